@@ -7,10 +7,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use raftwright_server::{Index, Queries, StateMachine};
-use raftwright_store::standby::Step;
-use raftwright_store::{
-    Answer, Command, LeaseTtl, Query, Record, RecordMeta, Refusal, Store, message,
-};
+use raftwright_store::{Answer, Command, Query, Refusal, Store, message};
 use raftwright_testkit::memory::{Cap, within};
 
 use crate::store_support::chance::Chance;
@@ -34,40 +31,6 @@ static OLD: LazyLock<Vec<u8>> = LazyLock::new(|| {
 fn old() -> Store {
     let mut store = keeping(6);
     store.restore(&mut &OLD[..]).expect("a snapshot");
-    store
-}
-
-/// Returns the commands that take a standby through an import and most of a cutover.
-fn steps() -> Vec<Bytes> {
-    let record = Record::checked(b"k", b"v", RecordMeta { lease: 5, ..RecordMeta::created_at(2) })
-        .expect("a record");
-    let length = (record.as_bytes().len() as u32).to_le_bytes();
-    let bytes = Bytes::from([&length, record.as_bytes()].concat());
-    let steps = [
-        Step::Begin,
-        Step::InvalidateUsers,
-        Step::NoOp,
-        Step::Stage { after: 0, bytes: bytes.slice(..9) },
-        Step::Import { after: 1, source: 7, compacted: 1, bytes: bytes.slice(9..) },
-        Step::Seen { revision: 2, date_ms: 1000 },
-        Step::Publish { after: 0, bytes },
-        Step::Compact(2),
-        Step::Leases {
-            epoch: 1,
-            ttls_ms: vec![LeaseTtl { id: 5, ttl_ms: 9000 }, LeaseTtl { id: 6, ttl_ms: 0 }],
-        },
-        Step::Users(3),
-        Step::Problem("why".into()),
-        Step::Lifted { epoch: 1 },
-        Step::Fence { epoch: 1 },
-    ];
-    steps.map(|step| Command::Standby(step).encode()).into()
-}
-
-/// Returns a standby that has applied the first `count` commands from `steps`.
-fn standby(count: usize) -> Store {
-    let mut store = Store::default();
-    steps().iter().take(count).for_each(|step| drop(apply(&mut store, step)));
     store
 }
 
@@ -95,14 +58,6 @@ fn command(input: &[u8]) -> Verdict {
         }
     };
     assert_eq!(command.encode(), bytes);
-    if let Command::Standby(_) = command {
-        // Whatever state the command leaves a standby in, that state must survive a snapshot and a
-        // restore.
-        for mut standby in [1, 3, 4, 12, 13].map(standby) {
-            apply(&mut standby, &bytes);
-            Store::default().restore(&mut &*saved(&standby)).expect("a valid snapshot");
-        }
-    }
     match &command {
         Command::Message(_) => assert_eq!(store.messages().count(), said + 1),
         _ => drop(Answer::decode(&response).expect("an answer")),

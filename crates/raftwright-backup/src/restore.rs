@@ -668,7 +668,7 @@ impl PartialState {
 
     fn apply(&mut self, entry: &Entry, until: Until) -> Result<(), Error> {
         self.replay.apply(entry).map_err(|halt| match halt {
-            Halt::TooNew(why) => Error::Unsupported(why),
+            Halt::UnknownFormat(why) => Error::Unsupported(why),
             Halt::StateMachine(why, _) => Error::Local(why),
         })?;
         self.date_ms = date_of(entry).unwrap_or(self.date_ms);

@@ -13,7 +13,6 @@ mod kv;
 pub(crate) mod log;
 pub(crate) mod member;
 pub(crate) mod server;
-mod standby;
 mod status;
 mod top;
 mod verify;
@@ -66,9 +65,6 @@ pub(crate) enum Command<More: MoreCommands> {
     /// Save, verify and restore backups, and recover from quorum loss
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Cut over to a standby (a live copy of etcd or of another cluster), or reimport it
-    #[command(subcommand)]
-    Standby(standby::StandbyCommand),
     /// Manage administrators and the cluster secret, and show the audit log
     #[command(subcommand)]
     Auth(auth::AuthCommand),
@@ -97,7 +93,6 @@ impl<More: MoreCommands> Command<More> {
             Self::Verify(client) => verify::run(client, context),
             Self::Member(command) => command.run(context),
             Self::Backup(command) => command.run(context),
-            Self::Standby(command) => command.run(context),
             Self::Auth(command) => command.run(context),
             Self::Log(command) => command.run(context),
             Self::Version => version::run(context),

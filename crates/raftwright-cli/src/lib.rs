@@ -24,7 +24,6 @@ pub mod output;
 mod program;
 mod route;
 mod secret;
-mod source;
 mod usage;
 pub mod values;
 

@@ -713,9 +713,6 @@ pub struct StatusResponse {
     pub db_size_quota: i64,
     #[prost(message, optional, tag = "13")]
     pub downgrade_info: ::core::option::Option<DowngradeInfo>,
-    /// Not in etcd: the number of messages in the message log, which a standby does not copy.
-    #[prost(uint64, tag = "1000")]
-    pub messages: u64,
 }
 /// In etcd, this describes a downgrade in progress. This server always leaves it empty.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -61,9 +61,9 @@ pub use services::health::{Phase, READY_CHECKS, ROLLOUT_CHECK};
 pub use services::long_responses::STALL_MAX;
 pub use services::maintenance::ETCD_VERSION;
 pub use services::request_limits::RequestLimits;
-pub use services::{Counts, Etcd, StandbyLag};
+pub use services::{Counts, Etcd};
 pub use status::{Code, Status};
-pub use store_problem::{STILL_FENCED, store_problem};
+pub use store_problem::store_problem;
 pub use transport::websocket::{accept_websocket, is_websocket};
 pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, refuse};
 
@@ -73,9 +73,8 @@ pub const ETCD_PEERS: ForeignPeers = ForeignPeers {
     name: "etcd",
     paths: &["/raft", "/members", "/version", "/downgrade", "/leases"],
     cluster_header: "x-etcd-cluster-id",
-    advice: "etcd and this server cannot share a cluster; either stop etcd on all members and \
-             start this server on their data directories, or migrate while etcd is running: raft \
-             standby cutover",
+    advice: "etcd and this server cannot share a cluster; stop etcd on all members and start this \
+             server on their data directories",
 };
 
 pub use raftwright_protocol::member_data::MEMBER_NAME;

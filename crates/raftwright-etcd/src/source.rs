@@ -29,8 +29,6 @@ pub(crate) struct Source {
     pub(crate) oldest: u64,
     /// Reads must name their revision, because the view may be newer than this.
     pub(crate) newest: u64,
-    /// See [`Store::replaced_revisions`].
-    generation: u64,
     state: Mutex<State>,
 }
 
@@ -46,12 +44,10 @@ struct State {
 pub(crate) struct Sources(Mutex<Vec<Weak<Source>>>);
 
 impl Source {
-    /// `view` must have just been taken from `store`.
-    pub(crate) fn new(store: &Store, view: ReadView) -> Arc<Self> {
+    pub(crate) fn new(view: ReadView) -> Arc<Self> {
         Arc::new(Self {
             oldest: view.oldest(),
             newest: view.revision(),
-            generation: store.replaced_revisions(),
             state: Mutex::new(State { view: Some(Arc::new(view)), outdated_since: None }),
         })
     }
@@ -64,7 +60,7 @@ impl Source {
     }
 
     fn newer_view(&self, store: &Store) -> Option<ReadView> {
-        if store.replaced_revisions() != self.generation || store.revision() < self.newest {
+        if store.revision() < self.newest {
             return None;
         }
         // The only error is that the revision is compacted.
@@ -141,7 +137,7 @@ mod tests {
     #[test]
     fn a_long_read_releases_its_view_unless_its_revision_is_compacted() {
         let (old, sources) = (store(5, true), Sources::default());
-        let reads = [(); 2].map(|()| Source::new(&old, old.newest_view()));
+        let reads = [(); 2].map(|()| Source::new(old.newest_view()));
         reads.iter().for_each(|source| sources.add(source));
         let revisions = || reads.each_ref().map(|it| it.view().ok().map(|view| view.revision()));
 

@@ -189,8 +189,7 @@ impl Status {
     /// it. etcd would let such a call time out.
     pub(crate) fn starting() -> Self {
         Self::new(Code::Unavailable, "request timed out").because(
-            "not applied: this server has not caught up with a leader since startup, or it is a \
-             standby that has not caught up with its source; run: raft why",
+            "not applied: this server has not caught up with a leader since startup; run: raft why",
         )
     }
 
@@ -282,13 +281,6 @@ impl From<Refusal> for Status {
             Refusal::Future { .. } => {
                 (Code::OutOfRange, "mvcc: required revision is a future revision")
             }
-            Refusal::Standby => {
-                let text = format_args!(
-                    "not applied: {refusal}; a standby serves only serializable reads, so send the \
-                     request to its source, or promote the standby: raft standby cutover"
-                );
-                return Self::refusal(Code::FailedPrecondition, text);
-            }
             Refusal::Fenced => {
                 return Self::new(Code::DataLoss, "corrupt cluster")
                     .because(format_args!("not applied: {refusal}; see: etcdctl alarm list"));
@@ -298,7 +290,7 @@ impl From<Refusal> for Status {
                     format_args!("{refusal}; retry on another member, and check this member's log");
                 return Self::refusal(Code::Unavailable, text);
             }
-            Refusal::UnknownFormat { .. } | Refusal::Malformed | Refusal::StaleStep => {
+            Refusal::UnknownFormat { .. } | Refusal::Malformed => {
                 let text = format_args!("{refusal}; check that all members run the same version");
                 return Self::refusal(Code::Internal, text);
             }

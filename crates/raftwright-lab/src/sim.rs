@@ -42,7 +42,6 @@ impl SimArgs {
         stop_on_signal(move || !on_signal.swap(true, Ordering::Relaxed))?;
         let plan = Plan {
             seed: args.seed.unwrap_or_default(),
-            standby: args.standby,
             backup: args.backup,
             schedule: args.schedule,
             members: args.members.map(usize::from),

@@ -155,7 +155,7 @@ pub enum Conflict {
     DifferentSnapshots(String, String),
     #[error(
         "etcd on {0} has an active CORRUPT alarm: either the data of etcd's members differs, or a \
-         cutover to a standby has fenced this cluster"
+         client has fenced this cluster"
     )]
     Corrupt(String),
 }

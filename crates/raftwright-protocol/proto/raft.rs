@@ -512,8 +512,6 @@ pub struct Sections {
     pub diagnosis: bool,
     #[prost(uint32, tag = "4")]
     pub top_seconds: u32,
-    #[prost(bool, tag = "5")]
-    pub inspection: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Register {

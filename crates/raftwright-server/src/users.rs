@@ -389,7 +389,7 @@ impl Users {
                 let kept = role.0.iter().filter(|it| !replaced.contains(&it.scope));
                 let permissions = kept.chain(&granted).cloned().collect();
                 let command = AdminCommand::SetRole { name, permissions };
-                // A role must stay small enough to be copied to a standby in one command.
+                // A role must stay small enough to be set in one command.
                 if encode_admin_command(&command).len() > ADMIN_COMMAND_BYTES_MAX {
                     return Err("the permissions of a role may take at most 512 KiB".into());
                 }

@@ -12,7 +12,6 @@ use raftwright::{
     SnapshotLimits,
 };
 use raftwright_etcd::{ApiOptions, BCRYPT_COSTS, RequestLimits};
-use raftwright_migrate::etcd::SourceConfig;
 use raftwright_store::{Retention, StorageOptions};
 
 use crate::ConfigError;
@@ -174,9 +173,6 @@ pub struct Config {
     pub if_backup_exists: IfBackupExists,
 
     // Migration from etcd.
-    /// The running etcd cluster to replicate from (`--source`). Setting this makes the cluster a
-    /// read-only standby of that source.
-    pub source: Option<SourceConfig>,
     /// The directory that contains etcd's WAL, if it is outside the data directory (etcd's
     /// `--wal-dir`). Used only when importing etcd's data.
     pub etcd_wal_dir: Option<PathBuf>,
@@ -283,7 +279,6 @@ impl Config {
             backup: None,
             turns_backup_off: false,
             if_backup_exists: IfBackupExists::Wait,
-            source: None,
             etcd_wal_dir: None,
             etcd_serves_v2: false,
             logs_readiness: false,
@@ -333,9 +328,6 @@ impl Config {
         let RequestLimits { bytes, txn_ops } = self.api.limits;
         if bytes > RequestLimits::CEILING.bytes || txn_ops > RequestLimits::CEILING.txn_ops {
             return invalid("api.limits", "must not exceed `RequestLimits::CEILING`");
-        }
-        if self.source.as_ref().is_some_and(|source| source.urls.is_empty()) {
-            return invalid("source", "needs at least one URL");
         }
         if self.tls.is_none()
             && self.client_urls.iter().chain(&self.metrics_urls).any(|url| url.needs_tls)

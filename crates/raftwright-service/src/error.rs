@@ -33,6 +33,14 @@ pub enum Error {
     /// The data directory belongs to etcd, and importing it failed.
     #[error(transparent)]
     Import(ImportError),
+    /// The data directory depends on a feature that this version does not have.
+    #[error("cannot use {}: {source}", dir.display())]
+    Unsupported {
+        /// The data directory, which was not changed.
+        dir: PathBuf,
+        /// The feature, and how to convert the data.
+        source: io::Error,
+    },
     /// The recovery for [`Config::force_new_cluster`](crate::Config::force_new_cluster) failed.
     #[error(transparent)]
     Recovery(Failure),
@@ -102,10 +110,6 @@ pub enum ConfigError {
     /// The peer certificates cannot be loaded. The string gives the file and the reason.
     #[error("cannot use the peer certificates: {0}")]
     PeerCertificates(String),
-    /// The certificates or the password for a standby's source cannot be loaded. The string gives
-    /// the file and the reason.
-    #[error("cannot use the source: {0}")]
-    Source(String),
     /// The file with root's password cannot be used. The string gives the file and the reason.
     #[error("cannot use --root-password-file: {0}")]
     RootPassword(String),

@@ -20,7 +20,6 @@ mod page;
 mod routes;
 mod server;
 mod source;
-mod waiting;
 
 pub use access::{AccessError, AccessOptions};
 pub use connection::Tls;

@@ -6,7 +6,6 @@ use std::fmt;
 
 use bytes::Bytes;
 use raftwright::backup::{NewCluster, Restore, Survivor};
-use raftwright_store::standby::Phase;
 use raftwright_store::{Answer, Keys, Only, Query, Range};
 
 /// A summary of what the state machine in a snapshot contains.
@@ -18,8 +17,6 @@ pub struct ItemCounts {
     pub keys: u64,
     /// Current revision of the key-value store.
     pub revision: u64,
-    /// The phase of the standby, or `None` if the store is not a standby or has been promoted.
-    pub standby: Option<Phase>,
 }
 
 impl ItemCounts {
@@ -38,11 +35,7 @@ impl ItemCounts {
             Ok(Answer::Range { revision, found }) => (found.count, revision),
             _ => (0, 0),
         };
-        let standby = match ask(Query::Standby) {
-            Ok(Answer::Standby(Some(state))) if state.phase != Phase::Promoted => Some(state.phase),
-            _ => None,
-        };
-        Self { messages, keys, revision, standby }
+        Self { messages, keys, revision }
     }
 }
 
@@ -69,21 +62,15 @@ pub fn describe_recovery(recovery: &Restore, survivor: &Survivor) -> Vec<String>
 #[must_use]
 pub fn describe_revisions(new: &NewCluster, counts: ItemCounts) -> String {
     let revision = counts.revision;
-    match counts.standby {
-        Some(Phase::Importing) => {
-            "the cluster is a standby with no data, because its first import did not finish".into()
-        }
-        Some(_) => format!(
-            "the cluster remains a standby at revision {revision} and rejects writes; start it \
-             with --source to resume replication, or promote it: raft standby cutover --source-lost"
-        ),
-        None if new.keeps_revisions => format!(
+    if new.keeps_revisions {
+        format!(
             "the revision stays {revision}; restart all clients that have seen a higher revision, \
              or their watches will silently miss changes"
-        ),
-        None => format!(
+        )
+    } else {
+        format!(
             "revision {revision} is increased by at least a billion and all older revisions are \
              compacted, so existing watches fail with an error and clients reload their data"
-        ),
+        )
     }
 }

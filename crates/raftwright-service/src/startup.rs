@@ -4,6 +4,7 @@
 mod backup;
 pub(crate) mod dry_run;
 mod force_new_cluster;
+mod former_standby;
 pub(crate) mod listeners;
 pub(crate) mod quota;
 mod readiness;
@@ -22,7 +23,6 @@ use raftwright::{Builder, FailureClass, Node, PeerCertificates, PeerTrust, Serve
 use raftwright_etcd::top::Collector;
 use raftwright_etcd::{ETCD_PEERS, MEMBER_CLIENT_URLS, MEMBER_NAME};
 use raftwright_migrate::etcd::import::{Import, ImportError};
-use raftwright_migrate::etcd::{Inspector, SourceConfig, follow_source};
 use raftwright_store::{COMMANDS_VERSION, Limits, Storage, Store};
 use tracing::warn;
 
@@ -64,6 +64,7 @@ pub(crate) fn start(mut config: Config, hooks: Hooks) -> Result<Running, Error> 
     config.validate()?;
     let loaded = load_files(&config)?;
     let limits = store_limits(&config);
+    former_standby::check(&config.data_dir)?;
 
     // Convert etcd's data to this member's initial state before the node opens the directory. The
     // import may wait days for the other members, so only probes are answered meanwhile.
@@ -109,12 +110,6 @@ pub(crate) fn start(mut config: Config, hooks: Hooks) -> Result<Running, Error> 
         )
     };
 
-    // Start the standby threads after HTTP, because the inspection before a cutover connects to
-    // this server's own listeners.
-    if let Some(source) = &config.source {
-        start_standby(source, &config, own, http.as_ref(), &mut running).map_err(Error::Thread)?;
-    }
-
     // Start the supervisor last, because it reports to systemd and to the log that the server is
     // ready.
     let supervisor = Supervisor { config, node, storage, http, stop };
@@ -150,9 +145,6 @@ fn load_files(config: &Config) -> Result<Loaded, ConfigError> {
     if let Some(file) = &config.root_password_file {
         root_password::read(file).map_err(ConfigError::RootPassword)?;
     }
-    if let Some(source) = &config.source {
-        source.check().map_err(ConfigError::Source)?;
-    }
     if let Some(backup) = config.backup.as_ref().filter(|_| !config.turns_backup_off) {
         loaded.backup = Some(backup::target(backup, &config.data_dir)?);
     }
@@ -169,7 +161,6 @@ fn store_limits(config: &Config) -> Limits {
         text_bytes_max: config.text_log_max.unwrap_or(defaults.text_bytes_max.min(room)),
         print_bytes_max: config.print_max.unwrap_or(defaults.print_bytes_max),
         history: config.history,
-        has_source: config.source.is_some(),
         ..defaults
     };
     if limits.text_bytes_max > room {
@@ -221,7 +212,7 @@ fn import_settings<'a>(
         address: &config.address,
         initial_members: &config.initial_members,
         force_new_cluster: config.force_new_cluster,
-        needs_empty_dir: config.join.is_some() || config.source.is_some(),
+        needs_empty_dir: config.join.is_some(),
         etcd_serves_v2: config.etcd_serves_v2,
         storage: config.storage_options(),
         builder_in,
@@ -338,24 +329,4 @@ fn serve_http(
         source.routes = routes(&source)?;
     }
     http::serve_on_threads(listeners, &source, &mut running.threads)
-}
-
-/// Starts the two threads of a standby. One runs the inspections that `raft standby cutover`
-/// requests. The other replicates from the source while this server is the leader.
-fn start_standby(
-    source: &SourceConfig,
-    config: &Config,
-    own: OwnServer<'_>,
-    http: Option<&HttpServer>,
-    running: &mut Running,
-) -> io::Result<()> {
-    let listeners = http.map(HttpServer::client_listeners).unwrap_or_default();
-    let urls = config.client_url().unwrap_or_default();
-    // Unix socket URLs fail to parse and are skipped, because an inspection cannot connect to them.
-    let advertised = urls.split(',').filter_map(|url| url.parse().ok()).collect();
-    let (inspector, thread) = Inspector::start(own.node, source.clone(), listeners, advertised)?;
-    running.threads.push(thread);
-    own.collector.set_inspector(move |done| inspector.ask(done));
-    running.threads.push(follow_source(own.node, source.clone(), config.data_dir.clone())?);
-    Ok(())
 }

@@ -18,13 +18,13 @@ use raftwright_etcd::messages::{
     wal_record::Type,
 };
 use raftwright_service::http::AccessError;
-use raftwright_service::{Config, ConfigError, Error, Hooks, Listener, Service, SourceConfig};
+use raftwright_service::{Config, ConfigError, Error, Hooks, Listener, Service};
 use raftwright_store::Store;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{TIMEOUT, free_ports};
 
 /// The name prefixes of a server's threads.
-const THREADS: [&str; 7] = ["raft", "http", "supervisor", "top", "standby", "inspector", "tokio"];
+const THREADS: [&str; 5] = ["raft", "http", "supervisor", "top", "tokio"];
 
 const METADATA: Metadata =
     Metadata { user_agent: "test", token: String::new(), needs_leader: false };
@@ -151,19 +151,6 @@ fn two_clusters_in_one_process_have_their_own_data() {
     services.iter().for_each(wait_until_ready);
     put(&configs[0], "beer", "cold");
     assert_eq!(get(&configs[1], "beer"), None);
-}
-
-#[test]
-fn a_standby_leaves_no_thread_behind() {
-    let alone = Alone::begin();
-    let dir = tempfile::tempdir().expect("a directory");
-    let [nobody] = free_ports();
-    let urls = vec![ClientUrl { address: Address::local(nobody), is_tls: false }];
-    let source = Some(SourceConfig { urls, ..SourceConfig::default() });
-    let service = Service::start(Config { source, ..config(dir.path()) }).expect("it starts");
-    wait_until_ready(&service);
-    service.stop().expect("a clean stop");
-    alone.check_nothing_runs(dir.path());
 }
 
 #[test]

@@ -36,9 +36,8 @@ fn main() {
     for seed in 0..runs_max {
         let runs = seed + 1;
         began.send(seed).expect("the watchdog thread is still running");
-        let standby = checker.starts_with("standby");
         let backup = checker.starts_with("backup");
-        let plan = Plan { standby, backup, network: Some(Reach::Local), ..Plan::of_seed(seed) };
+        let plan = Plan { backup, network: Some(Reach::Local), ..Plan::of_seed(seed) };
         let Err(failure) = raftwright_sim::run(&plan, false) else { continue };
         let found = failure.violation;
         if checker == "any" || checker == found.checker {

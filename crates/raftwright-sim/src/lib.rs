@@ -57,7 +57,6 @@ pub mod plan;
 mod probes;
 mod run;
 mod schedule;
-mod standby;
 pub mod story;
 pub mod trace;
 mod world;

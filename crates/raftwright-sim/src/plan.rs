@@ -10,9 +10,6 @@ use crate::schedule::Schedule;
 pub struct Plan {
     /// Seed of all random numbers.
     pub seed: u64,
-    /// Whether to simulate a standby and the source cluster that it replicates, instead of a Raft
-    /// cluster.
-    pub standby: bool,
     /// Whether the cluster also writes a continuous backup.
     pub backup: bool,
     /// Fault schedule; drawn from the seed if `None`.
@@ -74,7 +71,7 @@ impl Plan {
 /// Formats the plan as the `raft sim` options that reproduce the run.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "--seed {}{}", self.seed, if self.standby { " --standby" } else { "" })?;
+        write!(f, "--seed {}", self.seed)?;
         if self.backup {
             f.write_str(" --backup")?;
         }

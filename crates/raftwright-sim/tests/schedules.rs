@@ -26,7 +26,7 @@ fn every_schedule_causes_its_faults_and_enough_events() {
         let runs = 4;
         for seed in 0..runs {
             let report = play(&of(schedule, seed));
-            assert_eq!(report.schedule, Some(schedule));
+            assert_eq!(report.schedule, schedule);
             events += report.events;
             for (kind, count) in report.kinds {
                 *kinds.entry(kind).or_default() += count;

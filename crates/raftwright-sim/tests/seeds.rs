@@ -32,9 +32,6 @@ const PROBES_MIN: usize = 80;
 /// The number of runs needed to reach `PROBES_MIN` probes.
 const RUNS: u64 = 150;
 
-/// The number of standby runs needed to cover every kind of step and fault.
-const STANDBY_RUNS: u64 = 200;
-
 /// The minimum number of backup runs.
 const BACKUP_RUNS: u64 = 40;
 
@@ -123,22 +120,6 @@ fn damage_beyond_repair_is_refused() {
 }
 
 #[test]
-fn a_standby_takes_over_after_each_kind_of_step_and_fault() {
-    let plan = |seed| Plan { standby: true, ..Plan::of_seed(seed) };
-    let reports = Vec::from_iter((0..STANDBY_RUNS).map(|seed| run_plan(&plan(seed), false)));
-    let names = reports.iter().flat_map(|report| report.probes.keys().chain(report.kinds.keys()));
-    let wanted = "seen,stage,publish,import,compact,leases,users,problem,diverged,fence,stop,hold,promote,\
-        promote alone,abort,lifted,refusal,slow,request lost,request unanswered,request late,call lost,\
-        short maximum pause,pause too long,lag too large,link congested,servers differ,login refused,source taken for lost,\
-        call unanswered,call late,follower killed,command killed,second follower,second command,standby restarted,\
-        source compacted,watch skips,users changed,member killed,member stops slowly,fence disarmed,foreign fence,\
-        source lost,source wiped,source restored,users restored,new cluster id,revision bumped,hidden by a proxy,\
-        watch falls behind,source replaced,one value differs,hold overtaken,reimport";
-    assert_eq!(BTreeSet::from_iter(names.copied()), wanted.split(',').collect());
-    assert_eq!(run_plan(&plan(1), true).hash, reports[1].hash, "a run depends only on its plan");
-}
-
-#[test]
 fn each_point_of_a_backup_is_restored_after_each_kind_of_fault() {
     let plan = |seed| Plan { backup: true, ..Plan::of_seed(seed) };
     let wanted = "gap in the backup,objects of the backup expire,restore with a hash,restore offers the last good point,\
@@ -187,7 +168,6 @@ fn parse_plan(text: &str) -> Plan {
     let number = |option: &str| value(option)?.trim_end_matches("ms").parse::<u64>().ok();
     let plan = Plan {
         seed: number("--seed").expect(text),
-        standby: words.contains(&"--standby"),
         backup: words.contains(&"--backup"),
         schedule: Schedule::ALL.into_iter().find(|it| value("--schedule") == Some(it.name())),
         members: number("--members").map(|members| members as usize),

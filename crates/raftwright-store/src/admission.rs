@@ -37,7 +37,6 @@ use raftwright_server::{Admission, NotAdmitted, Usage};
 use crate::alarms::ALARMS_MAX;
 use crate::mvcc::cost::{scanning_txn, txn_in};
 use crate::permissions::leases_of;
-use crate::standby::{STANDBY_FORMAT, Step};
 use crate::{
     Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Refusal, Store, TXN_FORMAT,
     status,
@@ -72,7 +71,7 @@ impl Area {
     fn of(command: &Bytes) -> Result<Self, NotAdmitted> {
         match command.first().copied() {
             Some(MESSAGE_FORMAT) => Ok(Self::TextLog),
-            Some(TXN_FORMAT | LEASE_FORMAT | STANDBY_FORMAT) => Ok(Self::Map),
+            Some(TXN_FORMAT | LEASE_FORMAT) => Ok(Self::Map),
             first => Err(invalid(Refusal::UnknownFormat { format: first.unwrap_or_default() })),
         }
     }
@@ -109,7 +108,7 @@ impl Quota {
 
 impl Admission for Store {
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
-        self.check_standby_and_fence(command)?;
+        self.check_fence(command)?;
         // A long scan would stall every member when it is applied, so it must not reach the log.
         if let Some(txn) = scanning_txn(command) {
             self.map.check_scans(&txn, ahead)?;
@@ -139,16 +138,8 @@ impl Admission for Store {
             bytes: 8 * self.fences.0.len() as u64,
             bytes_max: 8 * ALARMS_MAX as u64,
         };
-        let staged = Quota {
-            what: status::STAGED,
-            bytes: self.staged.bytes(),
-            bytes_max: self.staged_bytes_max(),
-        };
         let mut quotas = vec![self.text_log_quota(), self.map_quota(history), self.history_quota()];
         quotas.extend(self.memory_quota());
-        if self.is_following() {
-            quotas.push(staged);
-        }
         if fences.bytes > 0 {
             quotas.push(fences);
         }
@@ -180,38 +171,15 @@ impl Admission for Store {
 }
 
 impl Store {
-    /// Performs the checks that are specific to a standby or a fenced store.
+    /// Rejects a message while the store is fenced.
     ///
     /// Writes to the key-value store are not rejected here but in `apply`, because the log may
-    /// contain a promotion that this member has not applied yet.
-    fn check_standby_and_fence(&self, command: &Bytes) -> Result<(), NotAdmitted> {
-        match (command.first(), self.write_refusal()) {
-            _ if self.is_new_standby() && command.first() != Some(&STANDBY_FORMAT) => {
-                Err(NotAdmitted::Undecided("this cluster is about to become a standby".into()))
-            }
-            (Some(&MESSAGE_FORMAT), Some(why)) => Err(NotAdmitted::Invalid(why.to_string())),
-            // An import keeps the old data until it is complete, so the staged records have a
-            // separate quota. A step that starts a new upload is admitted, because it frees the
-            // staged records.
-            (Some(&STANDBY_FORMAT), _) if self.staged.bytes() > self.staged_bytes_max() => {
-                match Command::decode(command) {
-                    Ok(Command::Standby(Step::Stage { after: 1.., .. })) => {
-                        let quota = self.staged_bytes_max();
-                        Err(NotAdmitted::Full(format!(
-                            "the data received from the source exceeds the quota of {quota} bytes"
-                        )))
-                    }
-                    _ => Ok(()),
-                }
-            }
-            _ => Ok(()),
+    /// contain a command that lifts the fence, which this member has not applied yet.
+    fn check_fence(&self, command: &Bytes) -> Result<(), NotAdmitted> {
+        if self.is_fenced() && command.first() == Some(&MESSAGE_FORMAT) {
+            return Err(NotAdmitted::Invalid(Refusal::Fenced.to_string()));
         }
-    }
-
-    /// Returns the quota for a standby's staged records, which equals the quota of the key-value
-    /// store.
-    fn staged_bytes_max(&self) -> u64 {
-        self.map_quota(0).bytes_max
+        Ok(())
     }
 
     /// Rejects a command that would grow the key-value store while a `NOSPACE` alarm is set. As in
@@ -364,15 +332,13 @@ fn added_map_bytes(command: &Command) -> u64 {
     match command {
         Command::Txn(txn) => txn.max_added_bytes(),
         Command::GrantLease { .. } => LEASE_BYTES,
-        Command::Standby(Step::Publish { bytes, .. }) => bytes.len() as u64,
         _ => 0,
     }
 }
 
 /// Returns `true` if a command adds a message, a key or a lease.
 pub(crate) fn adds_data(command: &Command) -> bool {
-    matches!(command, Command::Message(_) | Command::Standby(Step::Stage { .. }))
-        || added_map_bytes(command) > 0
+    matches!(command, Command::Message(_)) || added_map_bytes(command) > 0
 }
 
 /// Returns `true` if applying this command clears the `NOSPACE` alarm that an earlier rejection has

@@ -41,6 +41,7 @@
 mod admission;
 mod alarms;
 mod command;
+pub mod former_standby;
 mod lsm;
 mod message_files;
 mod messages;
@@ -50,7 +51,6 @@ mod repair;
 mod retention;
 mod snapshot;
 mod snapshot_codec;
-pub mod standby;
 mod status;
 mod watch;
 
@@ -69,16 +69,13 @@ use admission::{adds_data, clears_refused_bytes};
 use alarms::Alarms;
 use command::answer::encode_txn;
 use command::parse_single_put;
-use lsm::Spool;
 use message_files::MessageFiles;
 use mvcc::MvccMap;
-use raftwright_server::disk_budget::reserve_for_import;
 use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
-use standby::{Standby, Step};
 use watch::watcher::{ChangeLimits, ChangeReader, Selection};
 
-pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, LeaseTtl, Query};
+pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
 pub use command::compare::{Compare, CompareOp, Test};
 pub use command::outline::{outline, verb_and_key};
 pub use command::refusal::Refusal;
@@ -116,7 +113,7 @@ pub const MESSAGE_BYTES: u64 = 4;
 ///
 /// The leader checks each command against its own [`Limits`] before appending it to the Raft log
 /// (`admission.rs`). Once the command is committed, every member applies it. The fields from
-/// `messages` to `staged` are replicated state and are saved in snapshots.
+/// `messages` to `promotion_record` are replicated state and are saved in snapshots.
 #[derive(Debug, Default)]
 pub struct Store {
     limits: Limits,
@@ -133,11 +130,8 @@ pub struct Store {
     alarms: Alarms,
     /// `CORRUPT` alarms, which this project calls fences. While any is set, no key can change.
     fences: Alarms,
-    /// Replication state if this cluster is or was a standby (an asynchronous copy of another
-    /// cluster). `None` if it has never been a standby.
-    standby: Option<Standby>,
-    /// Records that a standby has received but not yet added to the key-value store.
-    staged: Spool,
+    /// See [`former_standby`]. Empty in most stores.
+    promotion_record: Bytes,
     /// Log index of the last applied command.
     index: Index,
     /// Cluster time of the last applied command.
@@ -171,9 +165,6 @@ pub struct Limits {
     pub memory_bytes_max: Option<u64>,
     /// How much history to keep.
     pub history: Retention,
-    /// Whether this member is configured to replicate from another cluster (the source). If so, the
-    /// member turns an empty store into a [standby] when it is the leader.
-    pub has_source: bool,
 }
 
 impl Default for Limits {
@@ -184,7 +175,6 @@ impl Default for Limits {
             print_bytes_max: u64::MAX,
             memory_bytes_max: None,
             history: Retention::DEFAULT,
-            has_source: false,
         }
     }
 }
@@ -397,35 +387,26 @@ impl Store {
             Query::Range(range) => return self.map.range(range),
             Query::Events { keys, after, skip } => return self.map.events(keys, after, skip),
             Query::Count => Answer::Count(self.messages.count()),
-            Query::Standby => Answer::Standby(self.standby.clone().map(Box::new)),
-            Query::Leases => Answer::Leases(
-                self.map.leases.iter().map(|(id, it)| LeaseTtl { id, ttl_ms: it.ttl_ms }).collect(),
-            ),
         };
         Answering::Done(answer)
     }
 
-    /// Returns why the store is read-only, or `None` if it is writable.
-    ///
-    /// In a read-only store, clients cannot change keys, leases or the history, and leases do not
-    /// expire.
-    fn write_refusal(&self) -> Option<Refusal> {
-        let fenced = (!self.fences.0.is_empty()).then_some(Refusal::Fenced);
-        self.is_following().then_some(Refusal::Standby).or(fenced)
+    /// Returns `true` if a fence is set. Clients then cannot change keys, leases or the history, and
+    /// leases do not expire.
+    fn is_fenced(&self) -> bool {
+        !self.fences.0.is_empty()
     }
 
-    /// Returns the command if it may be applied, or the reason why a standby or a fenced store
-    /// rejects it.
+    /// Returns the command, unless a fence forbids it.
     fn check_writable(&self, command: Command) -> Result<Command, Refusal> {
-        match (self.write_refusal(), &command) {
-            (None, _) | (_, Command::Message(_) | Command::Standby(_)) => Ok(command),
-            (_, Command::SetAlarm { .. } | Command::SetFence { .. }) => Ok(command),
-            // As in etcd, a fenced store still renews leases. A standby also accepts a renewal of
-            // no leases, because that only updates the cluster time.
-            (Some(why), Command::RenewLeases(ids)) if why == Refusal::Fenced || ids.is_empty() => {
+        match command {
+            Command::Message(_) | Command::SetAlarm { .. } | Command::SetFence { .. } => {
                 Ok(command)
             }
-            (Some(why), _) => Err(why),
+            // As in etcd, a fenced store still renews leases.
+            Command::RenewLeases(_) => Ok(command),
+            _ if self.is_fenced() => Err(Refusal::Fenced),
+            _ => Ok(command),
         }
     }
 
@@ -458,8 +439,7 @@ impl Store {
             files: None,
             alarms: self.alarms.clone(),
             fences: self.fences.clone(),
-            standby: self.standby.clone(),
-            staged: self.staged.clone(),
+            promotion_record: self.promotion_record.clone(),
         }
     }
 
@@ -502,7 +482,7 @@ impl StateMachine for Store {
 
         // Fast path: most commands are a single put, which is parsed without copying.
         if let Some((key, value)) = parse_single_put(&entry.command)
-            && self.write_refusal().is_none()
+            && !self.is_fenced()
         {
             *self.refused_bytes.get_mut() = 0;
             let revision = self.map.apply_put(key, value)?;
@@ -537,10 +517,10 @@ impl StateMachine for Store {
                 self.fences.set(id, is_on);
                 Answer::Changed { revision: self.revision() }
             }
-            Ok(Command::Standby(step)) => self.apply_step(step, entry.time_ms, entry.date_ms)?,
             // A newer version sent this command, and members that run that version may have applied
             // it. Skipping the command would make this member's state diverge.
             Err(refusal @ Refusal::UnknownFormat { .. }) => {
+                former_standby::check_command(&entry.command)?;
                 return Err(io::Error::new(io::ErrorKind::Unsupported, refusal.to_string()));
             }
             Err(refusal) => Answer::Refused(refusal),
@@ -550,9 +530,9 @@ impl StateMachine for Store {
     }
 
     /// Returns the cluster time at which the next lease expires. Leases do not expire while the
-    /// store is read-only.
+    /// store is fenced.
     fn next_wake(&self) -> Option<u64> {
-        self.map.leases.next_end().filter(|_| self.write_refusal().is_none())
+        self.map.leases.next_end().filter(|_| !self.is_fenced())
     }
 
     /// Removes the expired leases and deletes their keys.
@@ -568,16 +548,9 @@ impl StateMachine for Store {
 
     /// Prepares a store that was restored from a backup: removes all fences and jumps to a much
     /// higher revision.
-    ///
-    /// A restored standby remains a standby and keeps its source's revisions. It aborts any cutover
-    /// (planned promotion) in progress, because it no longer knows whether the source is fenced.
     fn bump_revision(&mut self, date_ms: u64) {
         self.fences = Alarms::default();
-        if !self.is_following() {
-            self.map.bump_revision(date_ms);
-        } else if let Some(standby) = &mut self.standby {
-            standby.abort();
-        }
+        self.map.bump_revision(date_ms);
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
@@ -626,9 +599,6 @@ impl FileStorage for Store {
     fn file_needs(&self) -> FileNeeds {
         let mut needs = self.map.file_needs();
         needs.wants_checkpoint |= self.message_files.has_corrupt_file();
-        if self.map.has_files() {
-            needs.reserved_bytes += reserve_for_import(self.staged.bytes());
-        }
         needs
     }
 
@@ -682,9 +652,7 @@ impl Queries for Store {
 
     /// Returns the total number of revisions and messages.
     fn version(&self, _: Index) -> u64 {
-        // A reimport on a standby may lower the revision, but the version must never decrease. So
-        // the revisions of replaced copies are counted too.
-        (self.map.revision + self.messages.count()).saturating_add(self.replaced_revisions())
+        self.map.revision + self.messages.count()
     }
 
     /// Returns `true` if the response to `query` may have changed since the version `since`.
@@ -709,26 +677,13 @@ impl Queries for Store {
 }
 
 impl Maintenance for Store {
-    /// Returns the command that the leader should propose on its own: the step that turns an empty
-    /// store into a standby, or a history compaction that is due.
+    /// Returns a history compaction if one is due.
     fn leader_proposal(&self, time_ms: u64) -> Option<Bytes> {
-        if self.is_new_standby() {
-            return Some(Step::Begin.encode());
-        }
-        // A standby that has diverged from its source keeps its history, because an operator may
-        // need it to return to the last good revision.
-        if self.is_following() && self.standby().is_some_and(|standby| standby.has_diverged) {
+        // A fenced store would reject the compaction.
+        if self.is_fenced() {
             return None;
         }
-        let command = match self.write_refusal() {
-            None => Command::Compact(self.due_compaction(time_ms)?),
-            Some(Refusal::Standby) => {
-                Command::Standby(Step::Compact(self.due_compaction(time_ms)?))
-            }
-            // A fenced store would reject the compaction.
-            Some(_) => return None,
-        };
-        Some(command.encode())
+        Some(Command::Compact(self.due_compaction(time_ms)?).encode())
     }
 
     fn reclaim(&mut self) -> bool {

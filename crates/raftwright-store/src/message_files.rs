@@ -38,7 +38,7 @@ use crate::messages::Messages;
 use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
 
 /// The [sequence number](Span::sequence) that identifies message files. The key-value store uses
-/// log indexes as its sequence numbers, so its files sort before the message files.
+/// lower sequence numbers, so its files sort before the message files.
 const SEQUENCE: u64 = u64::MAX;
 
 /// Size of the read and write buffers in bytes.

@@ -29,7 +29,7 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
         Command::Compact(_) | Command::MarkCompacted(_) | Command::SetAlarm { .. } => {
             permissions.allow(Access::Write, &Scope::all_keys())
         }
-        Command::SetFence { .. } | Command::Standby(_) => false,
+        Command::SetFence { .. } => false,
     }
 }
 
@@ -85,7 +85,6 @@ pub(crate) fn permits_query(permissions: &Permissions, query: &Query) -> bool {
         Query::Range(range) => range.keys.scope(),
         Query::Events { keys, .. } => keys.scope(),
         Query::Count => Scope::Log,
-        Query::Standby | Query::Leases => Scope::all_keys(),
     };
     permissions.allow(Access::Read, &scope)
 }

@@ -3,17 +3,17 @@
 //!
 //! Members have the same records and messages, but split them into files differently. A repair
 //! therefore requests data by its revision or position, and writes a new file. `lsm/repair/` does
-//! this for the key-value store, and this module for the other files.
+//! this for the key-value store, and this module for the message files.
 
 use std::io::{self, BufReader, Read};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use raftwright_server::{
-    ListedFile, RepairFuture, RepairPeers, RepairedFiles, StateFiles, StoredCheckpoint, Writing,
+    ListedFile, RepairFuture, RepairPeers, RepairedFiles, StateFiles, StoredCheckpoint,
 };
 
-use crate::lsm::{Fetch, Storage, TreeCheckpoint, is_spool};
+use crate::lsm::{Fetch, Storage, TreeCheckpoint};
 use crate::message_files::{MessageFileWriter, has_messages, intact_messages, stored_messages};
 use crate::mvcc::open_for_repair;
 use crate::snapshot::CHECKPOINT_FORMAT;
@@ -30,7 +30,6 @@ const MESSAGES: u8 = 0;
 /// A checkpoint of the store, opened without loading it.
 pub(crate) struct Checkpoint {
     tree: TreeCheckpoint,
-    spool_files: Vec<ListedFile>,
     message_files: Vec<ListedFile>,
     /// Number of messages in `message_files`.
     messages_in_files: u64,
@@ -136,10 +135,9 @@ impl Checkpoint {
         for _ in 0..from.u64()? {
             newest_messages.push(Bytes::copy_from_slice(from.piece()?));
         }
-        let (message_files, others): (_, Vec<_>) = files.into_iter().partition(has_messages);
-        let (spool_files, tree_files) = others.into_iter().partition(is_spool);
+        let (message_files, tree_files) = files.into_iter().partition(has_messages);
         let tree = open_for_repair(from, tree_files, storage)?;
-        Ok(Self { tree, spool_files, message_files, messages_in_files, newest_messages })
+        Ok(Self { tree, message_files, messages_in_files, newest_messages })
     }
 
     /// Returns a batch of consecutive intact messages that begins at `start`. It may be empty.
@@ -183,13 +181,11 @@ impl Checkpoint {
     async fn repair_files(mut self, dir: StateFiles, peers: RepairPeers) -> RepairedFiles {
         let mut error = self.tree.repair(&dir, &peers).await.err();
         let mut files = self.tree.list();
-        for old in self.spool_files.iter().chain(&self.message_files) {
-            let new = if !old.file.is_damaged() {
-                Ok(old.clone())
-            } else if has_messages(old) {
+        for old in &self.message_files {
+            let new = if old.file.is_damaged() {
                 self.repair_messages(old, &dir, &peers).await
             } else {
-                copy_of(old, &dir)
+                Ok(old.clone())
             };
             files.push(new.unwrap_or_else(|why| {
                 error.get_or_insert(why);
@@ -198,18 +194,6 @@ impl Checkpoint {
         }
         RepairedFiles { files, error }
     }
-}
-
-/// Copies a file whose read error may have been temporary. If a spool file is really corrupt, a
-/// leader's snapshot has to replace it.
-fn copy_of(old: &ListedFile, dir: &StateFiles) -> io::Result<ListedFile> {
-    let (mut from, mut to) = (old.file.reader(), dir.create(Writing::Background)?);
-    let mut buffer = vec![0; BATCH_BYTES];
-    while to.bytes() < old.file.bytes() {
-        let length = from.read(&mut buffer)?;
-        to.append(&buffer[..length])?;
-    }
-    Ok(ListedFile { file: to.finish()?, ..old.clone() })
 }
 
 impl StoredCheckpoint for Checkpoint {

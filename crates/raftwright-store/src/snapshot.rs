@@ -1,9 +1,8 @@
 //! The snapshot format of the store.
 //!
 //! There are two variants. A *full snapshot* is self-contained. A *checkpoint* refers to immutable
-//! files, which contain the records of the key-value store, the older messages, and the older data
-//! that a standby has staged. The checkpoint itself contains only the remaining state, such as
-//! counters and leases.
+//! files, which contain the records of the key-value store and the older messages. The checkpoint
+//! itself contains only the remaining state, such as counters and leases.
 //!
 //! All integers are little-endian. A *piece* is a `u32` length followed by that many bytes.
 //!
@@ -16,9 +15,8 @@
 //! u64      the revision recorded by Command::MarkCompacted
 //! ...      NOSPACE alarms (see alarms.rs)
 //! ...      fences, which are CORRUPT alarms
-//! piece    the standby state; empty if the store has never been a standby
-//! u64      number of staged pieces that follow
-//! pieces   the staged data
+//! piece    the promotion record, which is usually empty (see former_standby.rs)
+//! u64      reserved, always 0
 //! ```
 
 use std::io::{self, BufReader, Read, Write};
@@ -27,15 +25,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_server::{ListedFile, Snapshot, StateFiles};
 
-use crate::Store;
 use crate::alarms::Alarms;
-use crate::command::codec::Reader;
-use crate::lsm::{Spool, Storage};
+use crate::lsm::Storage;
 use crate::message_files::{MessageFiles, has_messages};
 use crate::messages::Messages;
 use crate::mvcc::{CheckpointFiles, MapView, MvccMap};
 use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
-use crate::standby::Standby;
+use crate::{Store, former_standby};
 
 /// First byte of a full snapshot.
 const FORMAT: u8 = 4;
@@ -56,15 +52,13 @@ pub(crate) struct StoreSnapshot {
     pub(crate) files: Option<CheckpointFiles>,
     pub(crate) alarms: Alarms,
     pub(crate) fences: Alarms,
-    pub(crate) standby: Option<Standby>,
-    pub(crate) staged: Spool,
+    pub(crate) promotion_record: Bytes,
 }
 
 impl Snapshot for StoreSnapshot {
     fn files(&self, dir: &StateFiles) -> io::Result<Vec<ListedFile>> {
         let Some(files) = &self.files else { return Ok(Vec::new()) };
         let mut list = files.write(dir)?;
-        list.extend(self.staged.list());
         list.extend(self.message_files.write(&self.messages, dir)?);
         Ok(list)
     }
@@ -104,22 +98,8 @@ impl StoreSnapshot {
         to.write_all(&self.map.marked_compacted.to_le_bytes())?;
         self.alarms.write(to)?;
         self.fences.write(to)?;
-
-        let mut standby = Vec::new();
-        if let Some(state) = &self.standby {
-            state.encode(&mut standby);
-        }
-        write_piece(to, &standby)?;
-
-        if format == CHECKPOINT_FORMAT {
-            to.write_all(&(self.staged.recent().len() as u64).to_le_bytes())?;
-            for piece in self.staged.recent() {
-                write_piece(to, piece)?;
-            }
-            return Ok(());
-        }
-        to.write_all(&self.staged.count().to_le_bytes())?;
-        self.staged.visit(|piece| write_piece(to, piece))
+        write_piece(to, &self.promotion_record)?;
+        to.write_all(&0_u64.to_le_bytes())
     }
 }
 
@@ -145,7 +125,7 @@ pub(crate) fn read_snapshot(
         return Err(damage_error("a full snapshot must not list any files"));
     }
 
-    let (files_with_messages, other_files) = files.into_iter().partition(has_messages);
+    let (files_with_messages, map_files) = files.into_iter().partition(has_messages);
     let (message_files, mut messages) = MessageFiles::read(files_with_messages)?;
     let expected = from.u64()?;
     if expected != messages.count() {
@@ -156,7 +136,17 @@ pub(crate) fn read_snapshot(
         messages.push(&Bytes::copy_from_slice(from.piece()?));
     }
 
-    let (mut staged, map_files) = Spool::open(other_files, storage);
+    Ok(Store { messages, message_files, ..read_after_messages(from, format, map_files, storage)? })
+}
+
+/// Reads the part of a snapshot that follows the messages.
+pub(crate) fn read_after_messages(
+    from: &mut SnapshotReader<impl Read>,
+    format: u8,
+    map_files: Vec<ListedFile>,
+    storage: &Arc<Storage>,
+) -> io::Result<Store> {
+    former_standby::check_files(&map_files)?;
     let mut map = match format {
         CHECKPOINT_FORMAT => MvccMap::read_checkpoint(from, map_files, storage)?,
         _ => MvccMap::read(from)?,
@@ -164,31 +154,18 @@ pub(crate) fn read_snapshot(
     map.marked_compacted = from.u64()?;
     let alarms = Alarms::read(from)?;
     let fences = Alarms::read(from)?;
-    let standby = read_standby(from.piece()?)?;
-    for _ in 0..from.u64()? {
-        staged.push(Bytes::copy_from_slice(from.piece()?));
+    let promotion_record = Bytes::copy_from_slice(from.piece()?);
+    former_standby::check_record(&promotion_record)?;
+    if from.u64()? != 0 {
+        return Err(damage_error("the reserved field is not 0"));
     }
     from.end()?;
     Ok(Store {
-        messages,
-        message_files,
         map,
         alarms,
         fences,
-        standby,
-        staged,
+        promotion_record,
         storage: Arc::clone(storage),
         ..Store::default()
     })
-}
-
-fn read_standby(bytes: &[u8]) -> io::Result<Option<Standby>> {
-    if bytes.is_empty() {
-        return Ok(None);
-    }
-    let malformed = |_| damage_error("the standby state is malformed");
-    let mut reader = Reader::new(Bytes::copy_from_slice(bytes));
-    let standby = Standby::decode(&mut reader).map_err(malformed)?;
-    reader.end().map_err(malformed)?;
-    Ok(Some(standby))
 }

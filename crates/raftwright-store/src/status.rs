@@ -9,8 +9,6 @@ pub(crate) const TEXT_LOG: &str = "text log";
 pub(crate) const MAP: &str = "map";
 pub(crate) const HISTORY: &str = "history";
 pub(crate) const MEMORY: &str = "memory";
-/// This row is present only on a standby.
-pub(crate) const STAGED: &str = "staged";
 /// This row is present only while the store is fenced (made read-only by a `CORRUPT` alarm).
 pub(crate) const FENCES: &str = "fences";
 /// This row is present only while a `NOSPACE` alarm is set.
@@ -24,10 +22,7 @@ pub struct StoreStatus {
     pub map: Usage,
     /// Size of the message log in bytes.
     pub text_log_bytes: u64,
-    /// Whether the store is a standby that replicates from another cluster and has not been
-    /// promoted yet.
-    pub is_standby: bool,
-    /// Whether the store rejects writes because a standby is taking over from this cluster.
+    /// Whether the store rejects writes because a fence is set.
     pub is_fenced: bool,
     /// Whether a client has set a `NOSPACE` alarm.
     pub has_alarm: bool,
@@ -42,7 +37,6 @@ impl StoreStatus {
         Some(Self {
             map: row(MAP)?.clone(),
             text_log_bytes: row(TEXT_LOG)?.bytes,
-            is_standby: row(STAGED).is_some(),
             is_fenced: row(FENCES).is_some(),
             has_alarm: row(ALARMS).is_some(),
         })

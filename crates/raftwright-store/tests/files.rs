@@ -8,7 +8,6 @@ mod support;
 
 use bytes::Bytes;
 use raftwright_server::{Admission, FileStorage, Maintenance, NotAdmitted, StateMachine};
-use raftwright_store::standby::{Step, stage_record};
 use raftwright_store::{
     Answer, Command, Compare, CompareOp, Keys, Limits, MapImport, Only, Op, Query, Range,
     ReadError, ReadMode, ReadView, Record, Refusal, Storage, StorageOptions, Store, Test, Txn,
@@ -654,69 +653,6 @@ fn an_import_into_files_gives_the_store_of_one_in_memory() {
         member.store.set_limits(Limits::default());
         compare_all(&member.store, &oracle);
     }
-}
-
-/// Returns the commands with which a new standby imports `source`. The data is split into chunks in
-/// the middle of records.
-fn steps_of_import(source: &Store) -> Vec<Bytes> {
-    let mut records = Vec::new();
-    source.map_view().all_records().for_each(|it| stage_record(&mut records, &it.unwrap()));
-    let pieces = Vec::from_iter(records.chunks(100).map(Bytes::copy_from_slice));
-    let (after, compacted) = (pieces.len() as u64, source.oldest_revision());
-    let staging = (0..).zip(pieces).map(|(after, bytes)| Step::Stage { after, bytes });
-    let import = Step::Import { after, source: 7, compacted, bytes: Bytes::new() };
-    let steps = [Step::Begin].into_iter().chain(staging).chain([import]);
-    steps.map(|step| Command::Standby(step).encode()).collect()
-}
-
-#[test]
-fn a_standby_stages_and_imports_in_files() {
-    let (_, source, _) = after_random_commands(0, 600);
-    let steps = steps_of_import(&source);
-    let (import, staging) = steps.split_last().unwrap();
-    let mut oracle = empty_store();
-    let [mut leader, mut follower] = [1, 2].map(|seed| Member::new(seed, TINY));
-    leader.use_files();
-    for (position, step) in staging.iter().enumerate() {
-        assert_eq!(leader.apply(step), apply_at(&mut oracle, position, step).unwrap());
-        if position % 30 == 0 {
-            leader.checkpoint();
-            leader.restart().unwrap();
-        }
-    }
-    let staged_bytes = 100 * staging.len();
-    assert!(leader.file_bytes() + TINY.memtable_bytes as usize > staged_bytes);
-    assert!(leader.store.file_needs().reserved_bytes > staged_bytes as u64);
-    follower.catch_up(&mut leader);
-    compare_all(&follower.store, &oracle);
-    let spool = follower.file_names();
-
-    let answer = apply_at(&mut oracle, staging.len(), import).unwrap();
-    assert_eq!(oracle.revision(), source.revision());
-    for member in [&mut leader, &mut follower] {
-        assert_eq!(member.apply(import), answer);
-        assert!(member.store.file_stats().index_files > 0);
-        compare_all(&member.store, &oracle);
-        member.settle();
-        member.restart().unwrap();
-        compare_all(&member.store, &oracle);
-        assert!(member.file_names().iter().all(|name| !spool.contains(name)));
-    }
-}
-
-/// Applying the import must fail. Otherwise, this one member would record that the source's
-/// snapshot is invalid, and its state would differ from that of the other members.
-#[test]
-fn damage_of_the_staged_records_fails_the_import_of_that_member() {
-    let (_, source, _) = after_random_commands(0, 600);
-    let steps = steps_of_import(&source);
-    let (import, staging) = steps.split_last().unwrap();
-    let mut member = Member::new(1, TINY);
-    member.use_files();
-    staging.iter().for_each(|step| drop(member.apply(step)));
-    member.disk.damage(&member.file_names()[0], |bytes| bytes[0] ^= 1);
-    assert!(apply_at(&mut member.store, staging.len(), import).is_err());
-    assert!(member.snapshots.state_files().damage().is_some());
 }
 
 #[test]

@@ -38,16 +38,6 @@ pub trait Monitor: Debug + Send + Sync {
     /// the report receives it as [`ServerReport::top`](crate::client::ServerReport::top). The
     /// report is limited to 450 KiB of JSON.
     fn report(&self, seconds: u32, done: Box<dyn FnOnce(Value) + Send>);
-
-    /// Runs the application's own checks, and passes the result to `done` in the same way as
-    /// [`Self::report`].
-    ///
-    /// The administrator receives the result as
-    /// [`ServerReport::inspection`](crate::client::ServerReport::inspection). The default
-    /// implementation runs no checks and passes `null`.
-    fn inspect(&self, done: Box<dyn FnOnce(Value) + Send>) {
-        done(Value::Null);
-    }
 }
 
 /// The measurements for one client request. A `Call` does not keep the request's buffers alive.

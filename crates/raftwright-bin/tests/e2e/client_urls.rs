@@ -70,8 +70,8 @@ const ADMINISTRATION: [&str; 9] = [
     "auth set-admin carol --no-password",
     "backup snapshot",
     "member finish-upgrade",
-    "standby fence",
-    "standby fence --lift",
+    "member fence",
+    "member fence --lift",
 ];
 
 #[test]

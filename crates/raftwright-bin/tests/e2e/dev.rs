@@ -194,7 +194,7 @@ fn ports_in_use_are_skipped() {
 fn the_variables_of_another_server_are_ignored() {
     let (test_dir, ports) = (TestDir::new(), share_dev_ports());
     let mut command = command(&test_dir, &[]);
-    command.envs([("RAFT_SOURCE", "http://127.0.0.1:1"), ("RAFT_PEER_CERT", "missing.pem")]);
+    command.envs([("RAFT_JOIN", "no token"), ("RAFT_PEER_CERT", "missing.pem")]);
     let process = Process::spawn(command, "raft dev", &test_dir.record("dev"));
     shown(Begun { process, ports }, 3).append_everywhere(&test_dir);
 }

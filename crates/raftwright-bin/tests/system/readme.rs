@@ -3,7 +3,7 @@
 //!
 //! A command that ends with `& NAME=$!` runs in the background until `kill $NAME; wait $NAME`.
 
-use raftwright_testkit::e2e::documents::{follow, follow_in_order};
+use raftwright_testkit::e2e::documents::follow;
 use raftwright_testkit::e2e::require;
 
 #[test]
@@ -23,6 +23,6 @@ fn the_commands_of_the_etcd_guide_work_as_shown() {
 #[test]
 fn the_commands_of_the_migration_guide_work_as_shown() {
     require(&["etcd", "etcdctl", "etcdutl"]);
-    let entered = follow_in_order(&["docs/etcd/migrate.md", "docs/etcd/standby.md"]);
-    assert!(entered >= 25, "the guide contains only {entered} commands");
+    let entered = follow("docs/etcd/snapshots.md") + follow("docs/etcd/return.md");
+    assert!(entered >= 19, "the guides contain only {entered} commands");
 }

@@ -52,11 +52,11 @@ struct Life {
 }
 
 impl Life {
-    /// Starts the server at `place`, with `members` as its member list.
-    fn start(&self, place: usize, members: &[Peer], state: &str, source: Option<&str>) -> Process {
+    /// Starts the server at `place`.
+    fn start(&self, place: usize, state: &str) -> Process {
         let own = self.peers[place].address();
         let port = self.peers[place].http;
-        let list = |of: fn(&Peer) -> String| Vec::from_iter(members.iter().map(of)).join(",");
+        let list = |of: fn(&Peer) -> String| Vec::from_iter(self.peers.iter().map(of)).join(",");
         let gate = if place == 2 { self.gate } else { "--http " };
         let line = match gate {
             "" => format!(
@@ -73,7 +73,6 @@ impl Life {
         let name = format!("member-{place}");
         let mut command = raft(line.split(' ').chain(["--data-dir", &name]));
         command.current_dir(self.test_dir.path()).env("RAFT_SECRET_FILE", "secret");
-        command.envs(source.map(|url| ("RAFT_SOURCE", url)));
         let process = Process::spawn(command, &name, &self.test_dir.record(&name));
         process.wait_err("listening at");
         process
@@ -172,13 +171,8 @@ fn live_behind(gate: &'static str) {
     ca.issue("server", "IP:127.0.0.1", 9);
     ca.issue("stranger", "DNS:stranger", 9);
     raftwright::Secret::create_file(life.test_dir.join("secret")).expect("a secret");
-    let start = |place, state| life.start(place, &life.peers, state, None);
+    let start = |place, state| life.start(place, state);
     let healthy = life.peers[0].http;
-
-    let server = life.start(2, &life.peers[2..], "new", Some("http://127.0.0.1:1"));
-    server.wait_err("cannot use the source");
-    life.shows_nothing("a standby before its first import");
-    life.wipe(&server);
 
     let server = start(2, "new");
     life.shows_nothing("before the cluster exists");

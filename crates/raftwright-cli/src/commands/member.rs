@@ -3,6 +3,7 @@
 
 mod accept_loss;
 mod dry_run;
+mod fence;
 mod finish_upgrade;
 mod init;
 mod join_token;
@@ -129,6 +130,9 @@ pub(crate) enum MemberCommand {
     /// All members must be running the new binary. Afterwards, no server can be downgraded to the
     /// previous binary.
     FinishUpgrade(ClientArgs),
+    /// Make the cluster reject all changes to keys and leases, for example before migrating back to
+    /// etcd
+    Fence(fence::FenceArgs),
 }
 
 #[derive(Debug, PartialEq, Args)]
@@ -150,6 +154,7 @@ impl MemberCommand {
             Self::PrepareRollout(args) => return args.run(context),
             Self::MoveLeader(args) => return args.run(context),
             Self::FinishUpgrade(client) => return finish_upgrade::run(client, context),
+            Self::Fence(args) => return args.run(context),
             Self::Resync { member, client } => return resync::run(&member, client, context),
             Self::AcceptLoss { dry_run, client } => {
                 return accept_loss::run(dry_run, client, context);

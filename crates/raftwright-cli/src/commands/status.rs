@@ -10,7 +10,6 @@
 //! With `--watch`, the `watch` module repeats these stages.
 
 pub(super) mod report;
-pub(super) mod store;
 pub(super) mod survey;
 #[cfg(test)]
 mod tests;
@@ -30,7 +29,6 @@ use crate::output::{Format, Printer};
 use crate::route::Route;
 use crate::values::parse_interval;
 use report::StatusReport;
-use store::StoreState;
 use survey::SurveyedServer;
 
 #[derive(Debug, PartialEq, Args)]
@@ -48,7 +46,7 @@ impl StatusArgs {
         let config = &self.client.load(context)?;
         let output = &context.output;
         let Some(interval) = self.watch else {
-            let report = read_report(config, output)?;
+            let report = read_report(config)?;
             show_status_report(&report, output)?;
             return report.problem().map_or(Ok(()), Err);
         };
@@ -57,25 +55,15 @@ impl StatusArgs {
             Format::Plain => view::member_table(report).format_plain(),
             _ => view::report_json_line(report),
         };
-        let poll = || read_report(config, output);
+        let poll = || read_report(config);
         let report = watch::run(poll, view::format_report, document, interval, output)?;
         report.problem().map_or(Ok(()), Err)
     }
 }
 
-fn read_report(config: &ClientConfig, output: &Printer) -> Result<StatusReport, Problem> {
-    Ok(diagnose_with_store(&survey::survey_servers(config, Sections::STATUS)?, config, output))
-}
-
-/// Diagnoses the surveyed servers and their store.
-pub(super) fn diagnose_with_store(
-    surveyed: &[SurveyedServer],
-    config: &ClientConfig,
-    output: &Printer,
-) -> StatusReport {
-    let report = StatusReport::of(surveyed, &config.route);
-    let store = StoreState::of(&report, config, output);
-    report.with_store(store)
+fn read_report(config: &ClientConfig) -> Result<StatusReport, Problem> {
+    let surveyed = survey::survey_servers(config, Sections::STATUS)?;
+    Ok(StatusReport::of(&surveyed, &config.route).with_store_problem())
 }
 
 /// Formats the status of a single server as the JSON object that `raft status` would print for it.

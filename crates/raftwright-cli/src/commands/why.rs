@@ -18,7 +18,6 @@ use raftwright_etcd::top::Report;
 use raftwright_protocol::Sections;
 use serde_json::json;
 
-use super::status::diagnose_with_store;
 use super::status::report::StatusReport;
 use super::status::survey::{ask_servers, survey_servers};
 use super::top::{self, ClusterTop};
@@ -33,7 +32,7 @@ use crate::route::Route;
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
     let config = client.load(context)?;
     let surveyed = survey_servers(&config, Sections::DIAGNOSIS)?;
-    let report = diagnose_with_store(&surveyed, &config, &context.output);
+    let report = StatusReport::of(&surveyed, &config.route).with_store_problem();
 
     // The load statistics are a separate request, so that collecting them cannot delay the
     // diagnosis request. Wait for the prefix sizes only if the store is running out of space.
@@ -59,7 +58,7 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
 }
 
 /// Returns the output of `raft why` for the given responses, and the command's error if anything is
-/// wrong. Load statistics and standby state are not included.
+/// wrong. Load statistics, fences and alarms are not included.
 pub fn explain(surveyed: &[SurveyedServer], format: Format) -> (String, Option<Problem>) {
     let report = StatusReport::of(surveyed, &Route::default());
     (render(&report, surveyed, &Report::default(), format), report.problem())

@@ -4,7 +4,6 @@
 use std::ops::RangeInclusive;
 
 use clap::Args;
-use raftwright_server::StateMachine;
 use raftwright_store::{ReadError, Store};
 
 use crate::errors::Problem;
@@ -29,13 +28,6 @@ impl RevisionArgs {
     /// Rewinds the keys to `--to-revision`, if it is given, and prints notes about the
     /// consequences.
     pub(crate) fn rewind(&self, store: &mut Store, output: &Printer) -> Result<(), Problem> {
-        let is_standby = store.is_standby();
-        if is_standby && self.keep_revisions {
-            // For a standby, this call does not change the revision. It aborts any cutover in
-            // progress, because the fence that stopped writes at the source may have been lifted
-            // since the backup was taken.
-            store.bump_revision(0);
-        }
         let Some(revision) = self.to_revision else { return Ok(()) };
         let possible = describe_range(&store.restorable_revisions());
         let left_out = store.rewind(revision).map_err(|error| {
@@ -55,12 +47,6 @@ impl RevisionArgs {
             "rewinding the keys to revision {revision}: all later changes to keys are undone. \
              Users, leases and messages are not affected"
         ));
-        if is_standby {
-            output.write_note(
-                "the data came from a standby, but the new cluster is not a standby and accepts \
-                 writes. Its former source is not fenced by this command",
-            );
-        }
         if left_out > 0 {
             let keys = format_count(left_out, "key");
             output.write_note(&format!(

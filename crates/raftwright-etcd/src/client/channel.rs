@@ -21,10 +21,7 @@ use crate::method::{Method, Shape};
 
 /// HTTP/2 flow-control window of each stream: how much data the server may send before the client
 /// reads it.
-///
-/// The window is large because it buffers new watch events while a standby is still fetching older
-/// revisions from etcd.
-const WINDOW_BYTES: u32 = 256 << 20;
+const WINDOW_BYTES: u32 = 32 << 20;
 
 /// Size of the header that precedes each gRPC message: a compression flag (1 byte) and the message
 /// length (4 bytes).
@@ -35,10 +32,6 @@ const HEAD_BYTES: usize = 5;
 /// Responses to a canceled call can still arrive. If `h2` has already forgotten the call, it treats
 /// these responses as an attack.
 const DROPPED_CALLS_MAX: usize = 1024;
-
-/// Part of the error message for a call that receives an HTTP error status instead of a gRPC
-/// response. Callers search for this text to recognize a server that does not speak gRPC.
-pub const NO_GRPC: &str = "is this a client URL?";
 
 /// Any error of a connection or a call.
 pub type Failure = Box<dyn Error + Send + Sync>;
@@ -57,11 +50,6 @@ pub struct CallError {
 }
 
 impl Error for CallError {}
-
-/// A byte stream that can carry a connection, with or without TLS.
-pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 
 /// An HTTP/2 connection to one server. If the connection fails, the channel does not reconnect.
 pub struct Channel {
@@ -111,7 +99,10 @@ impl Channel {
     }
 
     /// Starts an HTTP/2 connection on a stream that is already connected.
-    pub async fn on(stream: impl Stream, url: &ClientUrl) -> Result<Self, Failure> {
+    pub async fn on(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        url: &ClientUrl,
+    ) -> Result<Self, Failure> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(3 * WINDOW_BYTES);
         builder.max_concurrent_reset_streams(DROPPED_CALLS_MAX);
@@ -171,7 +162,7 @@ impl Channel {
         let (head, body) = response.await?.into_parts();
         check_status(&head.headers)?;
         if !head.status.is_success() {
-            return Err(format!("HTTP status {}; {NO_GRPC}", head.status).into());
+            return Err(format!("HTTP status {}; is this a client URL?", head.status).into());
         }
         Ok(Messages { body, buffer: BytesMut::new(), _requests: requests })
     }

@@ -1,11 +1,10 @@
 //! Clients of etcd's gRPC API.
 //!
-//! [`channel`] is a small gRPC client. The `raft` command uses it, and so does a standby (a cluster
-//! that replicates from etcd in order to replace it). [`AdminTunnel`] builds on it, so that `raft`
-//! can administer a cluster through its client URLs.
+//! [`channel`] is a small gRPC client. [`AdminTunnel`] builds on it, so that `raft` can administer a
+//! cluster through its client URLs.
 
 pub mod channel;
-pub mod tls;
+mod tls;
 mod tunnel;
 
 use std::str::FromStr;

@@ -15,7 +15,7 @@ use super::channel::Failure;
 
 /// Returns a client configuration that trusts the CA certificates in `issuers`. To use a client
 /// certificate, pass the paths of the certificate file and the key file in `own`.
-pub fn client_config(
+pub(super) fn client_config(
     issuers: Vec<CertificateDer<'static>>,
     own: Option<&(PathBuf, PathBuf)>,
 ) -> Result<ClientConfig, Failure> {
@@ -37,7 +37,7 @@ pub fn client_config(
 }
 
 /// Reads all certificates in a PEM file. Fails if the file contains none.
-pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
+pub(super) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
     let items = CertificateDer::pem_file_iter(file).map_err(in_file(file))?;
     let all = items.collect::<Result<Vec<_>, _>>().map_err(in_file(file))?;
     if all.is_empty() {
@@ -47,40 +47,31 @@ pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure
 }
 
 /// Returns a function for `map_err` that prefixes an error with the path of a file.
-pub fn in_file<E: Display>(file: &Path) -> impl Fn(E) -> Failure {
+fn in_file<E: Display>(file: &Path) -> impl Fn(E) -> Failure {
     move |why| format!("{}: {why}", file.display()).into()
 }
 
 /// Disables the verification of server certificates.
-///
-/// During each handshake, `inspect` is called with the server's certificate, the intermediate
-/// certificates and the server name that the client connected to.
-pub fn accept_any_server(config: &mut ClientConfig, inspect: Inspect) {
+pub(super) fn accept_any_server(config: &mut ClientConfig) {
     let algorithms = config.crypto_provider().signature_verification_algorithms;
-    config.dangerous().set_certificate_verifier(Arc::new(AnyServer { algorithms, inspect }));
+    config.dangerous().set_certificate_verifier(Arc::new(AnyServer { algorithms }));
 }
 
-type Inspect =
-    Box<dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>], &ServerName<'_>) + Send + Sync>;
-
-#[derive(derive_more::Debug)]
-#[debug("AnyServer")]
 /// A verifier that accepts every server certificate. It still verifies the handshake signatures.
+#[derive(Debug)]
 struct AnyServer {
     algorithms: WebPkiSupportedAlgorithms,
-    inspect: Inspect,
 }
 
 impl ServerCertVerifier for AnyServer {
     fn verify_server_cert(
         &self,
-        certificate: &CertificateDer<'_>,
-        chain: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
+        _certificate: &CertificateDer<'_>,
+        _chain: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        (self.inspect)(certificate, chain, name);
         Ok(ServerCertVerified::assertion())
     }
 

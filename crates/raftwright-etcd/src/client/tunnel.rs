@@ -139,7 +139,7 @@ impl Credentials {
         };
         let mut config = client_config(issuers, self.certificate.as_ref())?;
         if self.skips_verification {
-            accept_any_server(&mut config, Box::new(|_, _, _| {}));
+            accept_any_server(&mut config);
         }
         Ok(Arc::new(config).into())
     }

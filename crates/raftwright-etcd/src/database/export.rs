@@ -2,13 +2,11 @@
 //! file.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::io::{self, Write};
 
 use bytes::Bytes;
 use prost::Message;
 use raftwright::users::Users;
-use raftwright_store::standby::UNKNOWN_TTL_MS;
 use raftwright_store::{MapView, Record};
 
 use super::bolt::{Bucket, Layout};
@@ -25,8 +23,6 @@ pub(crate) struct Export<'a> {
     /// The compacted revision as etcd defines it, or 0 if the history was never compacted.
     compacted: u64,
     users: &'a Users,
-    /// The TTLs of leases, in milliseconds, that a standby has copied only after `map` was taken.
-    pub(crate) late_ttls_ms: BTreeMap<u64, u64>,
 }
 
 /// Encodes a revision in etcd's format, as a key of the `key` bucket.
@@ -51,7 +47,7 @@ impl<'a> Export<'a> {
         // Cap the compacted revision at the current revision. If it were higher, etcd would
         // continue numbering revisions from there.
         let compacted = compacted.min(map.revision());
-        Self { map, error: RefCell::default(), compacted, users, late_ttls_ms: BTreeMap::new() }
+        Self { map, error: RefCell::default(), compacted, users }
     }
 
     /// Computes the layout of the file. This reads all records, so it takes about as long as
@@ -89,11 +85,6 @@ impl<'a> Export<'a> {
             Some(encode_change(*sub_revision, &record))
         });
         let leases = self.map.leases().map(|(id, ttl_ms)| {
-            // A standby has not copied this TTL yet. etcd would let the lease expire at once.
-            let ttl_ms = match ttl_ms {
-                0 => self.late_ttls_ms.get(&id).copied().unwrap_or(UNKNOWN_TTL_MS),
-                known => known,
-            };
             let ttl = ttl_ms.div_ceil(1000).cast_signed();
             let lease = StoredLease { id: id.cast_signed(), ttl, remaining_ttl: 0 };
             (id.to_be_bytes().to_vec(), lease.encode_to_vec())

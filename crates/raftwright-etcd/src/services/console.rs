@@ -83,15 +83,12 @@ impl ConsoleService<'_> {
     /// Lists one page of the keys and folders under a prefix. Each row costs one tree lookup,
     /// regardless of how many keys a folder contains.
     async fn list_keys(&self, request: KeyListRequest) -> Result<KeyListResponse, Status> {
-        // A standby rejects linearizable reads, because its source cluster may be ahead of it.
-        let is_standby = self.etcd.read_own(Store::is_standby).await?;
-        let consistency = if is_standby { Consistency::Local } else { Consistency::Linearizable };
         // The work is quadratic in the number of spans, because each span's read is checked against
         // all of the user's permissions.
         let span_count = self.readable()?.0.len();
         self.etcd.throttle(request.prefix.len() + span_count * span_count * KEY_WORK).await;
 
-        let mut view = self.etcd.view(consistency, NEWEST_ONLY).await?;
+        let mut view = self.etcd.view(Consistency::Linearizable, NEWEST_ONLY).await?;
         let (spans, _) = self.readable()?;
         let header = self.etcd.header(view.revision()).await?;
         let within = span_of(&request.prefix);

@@ -19,7 +19,7 @@ use crate::services::Etcd;
 use crate::services::cluster::is_learner;
 use crate::services::maintenance::MaintenanceService;
 use crate::status::{Code, Status, precondition};
-use crate::{date_ms, store_problem};
+use crate::store_problem;
 
 /// The names of the `/readyz` checks, as in etcd. `/livez` runs only the first check.
 pub const READY_CHECKS: [&str; 4] =
@@ -253,7 +253,7 @@ impl Etcd {
     pub async fn store_problem(&self) -> Option<MemberProblem> {
         let read = |store: &Store| {
             let has_alarm = store.alarms().next().is_some();
-            store_problem(store.standby(), store.fences().next().is_some(), has_alarm, date_ms())
+            store_problem(store.fences().next().is_some(), has_alarm)
         };
         let own = self.own.with_timeout(TIMEOUT);
         // Whatever keeps the state from being read is a problem in the status.
@@ -328,10 +328,7 @@ impl Etcd {
         if self.phase() == Phase::Stopping {
             return Err("this server is stopping".into());
         }
-        self.own.readiness().await?;
-        self.check_not_standby()
-            .await
-            .map_err(|_| "this cluster is a standby of another cluster".into())
+        self.own.readiness().await
     }
 
     /// Runs etcd's `/health` check. `query` is the query string of the URL.

@@ -52,7 +52,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::call_counts::{CallCounters, CallCounts};
 use crate::caller::{Caller, large_request_kib};
-use crate::date_ms;
 use crate::locked;
 use crate::message::{Kind, Message};
 use crate::messages::ResponseHeader;
@@ -174,9 +173,6 @@ pub struct Shared {
     slow_watchers: Arc<()>,
     /// `true` once this member has applied everything that was committed before it started.
     pub(crate) is_current: AtomicBool,
-    /// `true` once `is_current` is set and, on a standby, the source cluster's users have been
-    /// imported.
-    pub(crate) knows_users: AtomicBool,
     /// `true` if this member was a voter at the last status poll, in which case calls skip the
     /// learner check.
     has_vote: AtomicBool,
@@ -211,15 +207,6 @@ enum NewChanges {
     Bounds(Vec<u8>, Vec<u8>),
 }
 
-/// The replication lag of a standby cluster behind its source cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StandbyLag {
-    /// Lag in milliseconds.
-    pub ms: u64,
-    /// Number of revisions that the standby is known to be missing.
-    pub revisions: u64,
-}
-
 /// Current values of the metrics about the store and its watchers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
@@ -241,10 +228,6 @@ pub struct Counts {
     pub auth_revision: u64,
     /// What this member's store has applied.
     pub activity: Activity,
-    /// The replication lag, or `None` if the cluster is not a standby.
-    pub standby_lag: Option<StandbyLag>,
-    /// `true` if the cluster is a standby and `raft status` reports a replication problem for it.
-    pub has_standby_problem: bool,
 }
 
 impl Etcd {
@@ -281,7 +264,6 @@ impl Etcd {
             watch_streams: Arc::default(),
             slow_watchers: Arc::default(),
             is_current: AtomicBool::new(false),
-            knows_users: AtomicBool::new(false),
             has_vote: AtomicBool::new(false),
             has_passed_rollout: AtomicBool::new(false),
             learner_cache: None.into(),
@@ -347,8 +329,6 @@ impl Etcd {
             sleep(RETRY_PAUSE).await;
         }
         self.is_current.store(true, Ordering::Relaxed);
-        // Load the users now, because the state machine may be busy when the first call arrives.
-        self.wait_for_users().await;
 
         let follow = async {
             let mut version = 0;
@@ -380,23 +360,15 @@ impl Etcd {
                 store.hold_changes(after);
                 // Without watchers, only the revision is needed.
                 let view = has_watchers.then(|| store.changes_view(after));
-                (view, store.revision(), store.replaced_revisions())
+                (view, store.revision())
             };
-            let (view, revision, generation) = self.read_own(read).await?;
+            let (view, revision) = self.read_own(read).await?;
             let changes = match view {
                 Some(view) => Some(self.read_all_changes(view, after).await),
                 None => None,
             };
 
-            let is_replaced = generation != self.feed().generation();
             let (through, marked) = match changes {
-                _ if is_replaced => {
-                    // A standby has reimported its data, so earlier revision numbers no longer
-                    // refer to the same contents.
-                    self.written_revision.store(0, Ordering::Relaxed);
-                    self.feed().begin_generation(generation, revision);
-                    (revision, 0)
-                }
                 Some(Ok(NewChanges::Whole((changes, through)))) => {
                     (through, self.feed().push(changes, through))
                 }
@@ -496,21 +468,13 @@ impl Etcd {
     /// The timeout keeps metrics available on a restored cluster, which serves no reads until it
     /// has elected a leader.
     pub async fn counts(&self) -> Option<Counts> {
-        let read = |store: &Store| {
-            let standby = store.standby().filter(|_| store.is_standby());
-            Counts {
-                keys: store.key_count(),
-                leases: store.lease_count(),
-                revision: store.revision(),
-                compacted: compacted_revision(store),
-                activity: store.activity(),
-                standby_lag: standby.map(|standby| StandbyLag {
-                    ms: standby.lag_ms(date_ms()),
-                    revisions: standby.lag_revisions(),
-                }),
-                has_standby_problem: standby.is_some_and(|it| it.diagnose(date_ms()).is_some()),
-                ..Counts::default()
-            }
+        let read = |store: &Store| Counts {
+            keys: store.key_count(),
+            leases: store.lease_count(),
+            revision: store.revision(),
+            compacted: compacted_revision(store),
+            activity: store.activity(),
+            ..Counts::default()
         };
         let own = self.own.with_timeout(COUNTS_INTERVAL);
         // The caller receives `None` rather than counts of zero.
@@ -533,13 +497,9 @@ impl Etcd {
     /// Runs the service's periodic work. All of it shares one task, so that an idle server wakes up
     /// only once per interval.
     async fn run_periodic_tasks(self: Arc<Self>) {
-        let mut was_standby = false;
         while !self.node.has_ended() {
             if let Some(counts) = self.counts().await {
-                // A gauge cannot be removed, so the standby gauges are set to zero after a
-                // promotion.
-                was_standby |= counts.standby_lag.is_some();
-                self.publish_counts(counts, was_standby);
+                self.publish_counts(counts);
             }
             let read_by_now = self.feed().release();
             self.release_history(read_by_now).await;
@@ -549,14 +509,7 @@ impl Etcd {
     }
 
     /// Publishes the counts as gauges in the node's status, where the console reads them.
-    fn publish_counts(&self, counts: Counts, with_standby: bool) {
-        if with_standby {
-            let StandbyLag { ms, revisions } = counts.standby_lag.unwrap_or_default();
-            self.node.set_gauge("standby", counts.standby_lag.is_some().into());
-            self.node.set_gauge("standby_problem", counts.has_standby_problem.into());
-            self.node.set_gauge("standby_lag_ms", ms);
-            self.node.set_gauge("standby_lag_revisions", revisions);
-        }
+    fn publish_counts(&self, counts: Counts) {
         self.node.set_gauge("keys", counts.keys);
         self.node.set_gauge("leases", counts.leases as u64);
         self.node.set_gauge("watchers", counts.watchers as u64);

@@ -145,19 +145,9 @@ impl Etcd {
         if consistency == Consistency::Local {
             self.wait_for_own_writes().await?;
         }
-        let read = |store: &Store| {
-            let source = take(store).map(|view| (view.compacted(), Source::new(store, view)));
-            (source, store.is_standby())
-        };
+        let read = |store: &Store| take(store).map(|view| (view.compacted(), Source::new(view)));
         // No permission is needed yet, because each read from the view checks its own keys.
-        let (source, is_standby) = self.node.read_inline_for_any_user(consistency, read).await?;
-        if is_standby && consistency == Consistency::Linearizable {
-            // A standby cannot serve linearizable reads, because its source cluster may have
-            // acknowledged newer writes.
-            return Err(Refusal::Standby.into());
-        }
-
-        let (compacted, source) = source?;
+        let (compacted, source) = self.node.read_inline_for_any_user(consistency, read).await??;
         Ok(View {
             etcd: self,
             source,
@@ -205,12 +195,6 @@ impl Etcd {
             self.node.run_blocking(work).await
         };
         Box::pin(from_disk).await.map_err(|error| ReadError::Failed(error.to_string()))?
-    }
-
-    /// Rejects a call if this cluster is a standby. The check reads local state, so after a
-    /// promotion it keeps failing until this member has caught up.
-    pub(crate) async fn check_not_standby(&self) -> Result<(), Status> {
-        if self.read_own(Store::is_standby).await? { Err(Refusal::Standby.into()) } else { Ok(()) }
     }
 
     /// Returns the range of revisions in the history. This requires no permission for any key.

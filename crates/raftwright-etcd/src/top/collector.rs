@@ -46,12 +46,8 @@ const STALE_AFTER: Duration = Duration::from_secs(10);
 /// pause follows it.
 const SLICE_RECORDS: u64 = 16 * 1024;
 
-/// A callback that receives a report or the result of an inspection.
+/// A callback that receives a report.
 type Done = Box<dyn FnOnce(Value) + Send>;
-
-/// A function that queues an inspection and passes its result to the callback. An inspection is the
-/// check that `raft standby cutover` asks each member to run.
-type Inspect = Box<dyn Fn(Done) + Send>;
 
 /// A report request: the number of seconds to cover, and the callback for the result.
 type ReportRequest = (u32, Done);
@@ -75,8 +71,6 @@ pub struct Collector {
     /// The request queue and the handle of the thread that builds reports. `None` after
     /// [`Self::stop`].
     reporter: Mutex<Option<(SyncSender<ReportRequest>, JoinHandle<()>)>>,
-    #[debug(skip)]
-    inspector: Mutex<Option<Inspect>>,
 }
 
 impl Collector {
@@ -98,7 +92,6 @@ impl Collector {
             last_client: Mutex::default(),
             etcd: OnceLock::new(),
             reporter: Mutex::default(),
-            inspector: Mutex::default(),
         });
         let weak = Arc::downgrade(&collector);
         let thread = spawn_thread("top", move || serve(&weak, &requests))?;
@@ -107,17 +100,8 @@ impl Collector {
         Ok(collector)
     }
 
-    /// Sets the function that handles inspection requests from `raft standby cutover`.
-    pub fn set_inspector(&self, inspector: impl Fn(Done) + Send + Sync + 'static) {
-        *locked(&self.inspector) = Some(Box::new(inspector));
-    }
-
-    /// Drops the inspector and waits for the collector's thread to exit. Call this after the node
-    /// has stopped.
+    /// Waits for the collector's thread to exit. Call this after the node has stopped.
     pub fn stop(&self) {
-        // Break a reference cycle: the inspector references etcd's API, which references this
-        // collector.
-        *locked(&self.inspector) = None;
         let reporter = locked(&self.reporter).take();
         if let Some((requests, thread)) = reporter {
             drop(requests);
@@ -262,13 +246,6 @@ impl Monitor for Collector {
         if let Some((requests, _)) = &*locked(&self.reporter) {
             // If the queue is full, the request is dropped and its sender times out.
             let _queued = requests.try_send((seconds, done));
-        }
-    }
-
-    fn inspect(&self, done: Box<dyn FnOnce(Value) + Send>) {
-        match &*locked(&self.inspector) {
-            Some(inspector) => inspector(done),
-            None => done(Value::Null),
         }
     }
 }

@@ -21,12 +21,8 @@ pub(crate) struct SimArgs {
     /// Run new seeds for this many minutes
     #[arg(long, value_name = "M", value_parser = parse_minutes)]
     pub(crate) minutes: Option<Duration>,
-    /// Simulate a standby that replicates a source cluster, including cutovers, instead of a Raft
-    /// cluster
-    #[arg(long, conflicts_with_all = ["schedule", "members", "storage", "network", "short", "probes_all"])]
-    pub(crate) standby: bool,
     /// Also write a continuous backup to a faulty backup target, and verify every restore point
-    #[arg(long, conflicts_with = "standby")]
+    #[arg(long)]
     pub(crate) backup: bool,
     /// Fault schedule, which selects the faults to inject [default: chosen by the seed]
     #[arg(long, value_name = "NAME", value_parser = one_of(&Schedule::ALL, Schedule::name))]

@@ -8,7 +8,7 @@ use raftwright_cli::errors::Problem;
 use raftwright_cli::output::{Format, Printer, Table};
 use raftwright_sim::hash::TraceHash;
 use raftwright_sim::plan::EVENTS_MIN;
-use raftwright_sim::{Probe, Reach, RunReport, Schedule, Storage};
+use raftwright_sim::{Probe, Reach, RunReport, Storage};
 use serde_json::{Map, Value, json};
 
 /// Totals over all runs of the simulator.
@@ -83,9 +83,7 @@ impl SimulationSummary {
                 *sum.entry(what).or_default() += count;
             }
         }
-        if let Some(schedule) = report.schedule {
-            *self.schedules.entry(schedule.name()).or_default() += 1;
-        }
+        *self.schedules.entry(report.schedule.name()).or_default() += 1;
         self.exceeded += u64::from(report.storage == Storage::Exceeded);
         self.wide += u64::from(report.reach == Reach::Wide);
         *self.members.entry(report.members).or_default() += 1;
@@ -95,9 +93,7 @@ impl SimulationSummary {
     /// Returns the names of the simulator's probes that no run reached.
     pub(super) fn missed_probes(&self) -> Vec<&'static str> {
         let names = Probe::ALL.iter().map(|probe| probe.name());
-        // Standby runs have no schedule. They count the standby's steps instead of these probes, so
-        // no probe is missed if all runs are standby runs.
-        names.filter(|name| !self.schedules.is_empty() && !self.probes.contains_key(name)).collect()
+        names.filter(|name| !self.probes.contains_key(name)).collect()
     }
 
     pub(super) fn reached_probe_count(&self) -> usize {
@@ -225,9 +221,7 @@ impl SimulationSummary {
 
     fn probe_table(&self, format: Format) -> String {
         let mut table = Table::new(&["probe", "count", "meaning"]);
-        let all = Probe::ALL.map(|probe| (probe.name(), probe.meaning())).into();
-        let steps = Vec::from_iter(self.probes.keys().map(|name| (*name, "a step of the standby")));
-        for (name, meaning) in if self.schedules.is_empty() { steps } else { all } {
+        for (name, meaning) in Probe::ALL.map(|probe| (probe.name(), probe.meaning())) {
             let count = self.probes.get(name).copied().unwrap_or_default();
             table.add_row(vec![name.into(), count.to_string(), meaning.into()]);
         }
@@ -291,7 +285,7 @@ pub(super) fn run_report_object(seed: u64, report: &RunReport) -> Value {
         "virtual_seconds": report.time as f64 / 1000.0,
         "committed": report.committed,
         "acknowledged": report.acknowledged,
-        "schedule": report.schedule.map(Schedule::name),
+        "schedule": report.schedule.name(),
         "storage": report.storage.name(),
         "network": report.reach.name(),
         "members": report.members,

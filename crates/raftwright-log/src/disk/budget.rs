@@ -33,7 +33,6 @@
 //! | reserve for | bytes |
 //! |---|---|
 //! | the state files | what the state machine asks for |
-//! | [a standby's import](reserve_for_import) | 1.5 times the staged records |
 //! | [the spare segments of the log](reserve_with_spares) | an eighth on top of the above, plus two small segments |
 
 /// An amount of disk space, if the file system reports it.
@@ -189,13 +188,6 @@ impl DiskBudget {
             log_between_checkpoints: usage.free.minus(usage.reserved_bytes).fraction(8),
         }
     }
-}
-
-/// Returns the free bytes that a standby cluster needs to build a new value log and index during an
-/// import, while the `staged_bytes` of imported records are still on disk.
-#[must_use]
-pub const fn reserve_for_import(staged_bytes: u64) -> u64 {
-    staged_bytes / 2 * 3
 }
 
 /// Returns the free space that a member must report for `reserved_bytes` to be really available to

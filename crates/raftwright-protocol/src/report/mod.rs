@@ -40,15 +40,11 @@ pub struct Sections {
     /// Include the activity report that `raft top` shows, covering this many seconds. Zero omits
     /// the report.
     pub top_seconds: u32,
-    /// Instead of the activity report, include the result of an inspection, which is a set of
-    /// checks that the application runs on request. An inspection can take several seconds.
-    pub inspection: bool,
 }
 
 impl Sections {
     /// Only the status.
-    pub const STATUS: Self =
-        Self { events_after: None, tail: 0, diagnosis: false, top_seconds: 0, inspection: false };
+    pub const STATUS: Self = Self { events_after: None, tail: 0, diagnosis: false, top_seconds: 0 };
     /// The status and the diagnosis.
     pub const DIAGNOSIS: Self = Self { diagnosis: true, ..Self::STATUS };
 }
@@ -85,13 +81,6 @@ pub struct ServerReport {
     /// no activity monitor.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub top: Option<Value>,
-    /// Copied from [`Sections::inspection`].
-    #[serde(skip)]
-    pub wants_inspection: bool,
-    /// The result of the inspection, in a format that the application defines. `None` if the
-    /// application does not support inspections.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub inspection: Option<Value>,
 }
 
 impl ServerReport {
@@ -99,8 +88,8 @@ impl ServerReport {
     /// sections.
     #[must_use]
     pub fn of(status: NodeStatus, sections: Sections) -> Self {
-        let Sections { events_after, top_seconds, inspection, .. } = sections;
-        Self { status, events_after, top_seconds, wants_inspection: inspection, ..Self::default() }
+        let Sections { events_after, top_seconds, .. } = sections;
+        Self { status, events_after, top_seconds, ..Self::default() }
     }
 }
 

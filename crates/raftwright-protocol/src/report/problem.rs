@@ -110,10 +110,6 @@ pub enum ProblemKind {
     CorruptFile,
     /// Writes are being rejected because a disk or the state machine is full.
     WritesRejected,
-    /// The cluster is a standby that is not following its source, or whose cutover is unfinished.
-    Standby,
-    /// The cluster is a standby that lags behind its source, or is reimporting it on request.
-    StandbyBehind,
     /// The cluster is fenced, and rejects writes.
     Fenced,
     /// There is no recent report from the server.

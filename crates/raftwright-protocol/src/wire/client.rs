@@ -58,8 +58,8 @@ pub(super) fn encode_request(kind: Kind, body: pb::Request, request: &Request) -
         }
         Request::Transfer { to } => Ask::Transfer(pb::Transfer { to: to.clone() }),
         Request::Snapshot => Ask::Snapshot(Empty {}),
-        &Request::Report(Sections { events_after, tail, diagnosis, top_seconds, inspection }) => {
-            Ask::Report(pb::Sections { events_after, tail, diagnosis, top_seconds, inspection })
+        &Request::Report(Sections { events_after, tail, diagnosis, top_seconds }) => {
+            Ask::Report(pb::Sections { events_after, tail, diagnosis, top_seconds })
         }
         Request::Init => Ask::Init(Empty {}),
         Request::AcceptLoss => Ask::AcceptLoss(Empty {}),
@@ -145,8 +145,8 @@ fn decode_ask(fields: Fields, ask: Ask, trailer: Bytes) -> Decoded<Request> {
             Request::Transfer { to: to.map(|to| fields.client_given_address(to)).transpose()? }
         }
         Ask::Snapshot(Empty {}) => Request::Snapshot,
-        Ask::Report(pb::Sections { events_after, tail, diagnosis, top_seconds, inspection }) => {
-            Request::Report(Sections { events_after, tail, diagnosis, top_seconds, inspection })
+        Ask::Report(pb::Sections { events_after, tail, diagnosis, top_seconds }) => {
+            Request::Report(Sections { events_after, tail, diagnosis, top_seconds })
         }
         Ask::Init(Empty {}) => Request::Init,
         Ask::AcceptLoss(Empty {}) => Request::AcceptLoss,

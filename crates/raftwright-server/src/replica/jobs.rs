@@ -111,7 +111,7 @@ pub enum Halt {
     /// The entry was written by a newer version, and this version does not understand it. The
     /// string identifies the entry.
     #[error("{0}")]
-    TooNew(String),
+    UnknownFormat(String),
     /// The state machine returned an error or panicked. The string describes the entry and the
     /// failure. If the state machine returned an error, it is available as the source.
     #[error("{0}")]
@@ -210,7 +210,7 @@ impl Halt {
     /// entry.
     pub(super) fn for_unknown_entry(at: LogId, what: &str) -> Self {
         let LogId { index, .. } = at;
-        Self::TooNew(format!(
+        Self::UnknownFormat(format!(
             "entry {index} of the log is {what}, which this version does not know"
         ))
     }
@@ -220,7 +220,7 @@ impl Halt {
         let LogId { index, term } = at;
         let what = format!("applying entry {index} of term {term} failed: {error}");
         match error.kind() {
-            io::ErrorKind::Unsupported => Self::TooNew(what),
+            io::ErrorKind::Unsupported => Self::UnknownFormat(what),
             _ => Self::StateMachine(what, Some(ErrorSource::new(error))),
         }
     }

@@ -380,7 +380,7 @@ impl Joining {
             (Request::Report(sections), _) => {
                 // A removed server still has client data, but cannot tell who is an administrator.
                 // So the sections that expose client data are omitted.
-                let sections = fill!(Sections { top_seconds: 0, inspection: false, ..*sections });
+                let sections = fill!(Sections { top_seconds: 0, ..*sections });
                 let answer = Answer::Report(Box::new(ServerReport::of(self.status(), sections)));
                 let reply = Box::new(Reply { answer, forwarded_to: None });
                 return self.actions.push(Action::Report { origin, reply });

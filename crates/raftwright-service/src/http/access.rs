@@ -32,9 +32,6 @@ const LOGIN_NEEDED: &str = "authentication is enabled; log in to the console, or
 /// The path that returns the identity of the caller. Any user may request it.
 pub(crate) const SESSION_PATH: &str = "/v1/session";
 
-/// A UID that no operating system user has.
-const NO_USER: u32 = u32::MAX;
-
 /// The server options that determine who may use an `--http` address.
 #[derive(Clone, Debug, Default)]
 pub struct AccessOptions {
@@ -118,11 +115,6 @@ impl AccessPolicy {
                 | Self::Password { needs_tls: true }
                 | Self::Scheme { needs_tls: true }
         )
-    }
-
-    /// Returns `true` if access without a password is limited to selected local users.
-    pub(crate) fn is_private(&self) -> bool {
-        matches!(self, Self::LocalUsers(users) if users.check_user(NO_USER).is_err())
     }
 
     /// Returns the client's identity, or an error if the policy currently rejects all requests on

@@ -152,7 +152,7 @@ async fn wait_for_phase(etcd: Option<&Etcd>, is_reached: fn(Phase) -> bool) {
 /// repair the cluster.
 async fn wait_for_catch_up(etcd: &Etcd) {
     for _ in 0..CATCH_UP_SECONDS {
-        if etcd.wait_until_current().await || !etcd.is_serving() {
+        if etcd.wait_for_users().await || !etcd.is_serving() {
             return;
         }
     }

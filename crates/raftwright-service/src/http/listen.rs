@@ -52,9 +52,6 @@ pub struct ListenUrl {
 
 /// An HTTP address with its access policy and, once it has been [opened](Self::open), its listening
 /// sockets.
-///
-/// A standby keeps an address closed while the etcd that it replaces still uses the port, and opens
-/// the address at the cutover.
 #[derive(Debug)]
 pub struct HttpListeners {
     address: HttpAddress,
@@ -224,16 +221,6 @@ impl HttpListeners {
         let (tcp, unix) =
             sockets.map_err(|error| BindError::Listen(self.address.clone(), error))?;
         Ok(Self { address: self.address.clone(), policy: self.policy.clone(), tcp, unix, ..*self })
-    }
-
-    pub(crate) const fn is_open(&self) -> bool {
-        !self.tcp.is_empty() || self.unix.is_some()
-    }
-
-    /// Returns the local addresses of the TCP sockets.
-    pub(crate) fn sockets(&self) -> Vec<SocketAddr> {
-        // A bound socket always has an address.
-        self.tcp.iter().filter_map(|listener| listener.local_addr().ok()).collect()
     }
 
     /// Returns the host of a loopback address, or `localhost` if the address has no host.

@@ -3,7 +3,7 @@
 
 use raftwright::budget::Budget;
 use raftwright::metrics::MetricsPage;
-use raftwright_etcd::{Counts, ETCD_VERSION, StandbyLag, metrics_page};
+use raftwright_etcd::{Counts, ETCD_VERSION, metrics_page};
 use raftwright_protocol::NodeStatus;
 use raftwright_protocol::report::host::Resource;
 use raftwright_store::StoreStatus;
@@ -115,21 +115,13 @@ fn add_store_metrics(counts: &Counts, page: &mut MetricsPage) {
     }
 }
 
-/// Renders the key, lease, watcher and standby metrics of a server with etcd's API.
+/// Renders the key, lease and watcher metrics of a server with etcd's API.
 pub(crate) fn render_counts(counts: Counts) -> String {
     let mut page = metrics_page();
     add_store_metrics(&counts, &mut page);
     page.gauge("keys", "Keys in the key-value store.", counts.keys);
     page.gauge("leases", "Active leases.", counts.leases);
     page.gauge("watchers", "Active etcd watchers on this server.", counts.watchers);
-    let StandbyLag { ms, revisions } = counts.standby_lag.unwrap_or_default();
-    page.gauge("standby", "1 if the cluster is a standby.", u8::from(counts.standby_lag.is_some()));
-    let help = "Age of the newest source state that the standby is known to have replicated.";
-    page.gauge("standby_lag_seconds", help, ms as f64 / 1000.0);
-    let help = "Revisions by which the standby is known to be behind its source.";
-    page.gauge("standby_lag_revisions", help, revisions);
-    let help = "1 if the standby has stopped following its source or is making no progress.";
-    page.gauge("standby_problem", help, u8::from(counts.has_standby_problem));
     page.into()
 }
 

@@ -5,7 +5,6 @@
 //! all its calls stay on the same thread.
 
 use std::num::NonZero;
-use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -16,9 +15,7 @@ use raftwright::Node;
 use raftwright::budget::Budget;
 use raftwright::client::{Client, ClientOptions};
 use raftwright::frontend::{Frontend, spawn_thread};
-use raftwright_etcd::client::ClientUrl;
 use raftwright_etcd::{Etcd, Phase};
-use raftwright_migrate::etcd::ClientListener;
 use raftwright_protocol::fill;
 use raftwright_store::Store;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -28,10 +25,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::http::connection::{self, CONNECTION_BYTES};
 use crate::http::endpoint::Endpoint;
-use crate::http::listen::{Accepted, Content, HttpListeners, Listener};
+use crate::http::listen::{Content, HttpListeners, Listener};
 use crate::http::routes::App;
 use crate::http::source::{HttpSource, OwnServer, TIMEOUT};
-use crate::http::waiting::open_when_promoted;
 
 /// Upper limit for the default number of client threads. More threads would submit work faster than
 /// the node's event loop can process it.
@@ -53,7 +49,6 @@ const BLOCKING_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct HttpServer {
     stop: Arc<Notify>,
-    listeners: Vec<ClientListener>,
 }
 
 /// A thread that serves connections.
@@ -81,12 +76,6 @@ impl HttpServer {
     /// to five seconds. Finally, it stops the node.
     pub fn stop(&self) {
         self.stop.notify_one();
-    }
-
-    /// Returns the TCP addresses that serve etcd's API, including those that are not open yet.
-    #[must_use]
-    pub fn client_listeners(&self) -> Vec<ClientListener> {
-        self.listeners.clone()
     }
 }
 
@@ -176,7 +165,6 @@ pub(crate) fn serve_on_threads(
 
     let (open, closed) = mpsc::channel(1);
     let mut acceptors = JoinSet::new();
-    let mut listeners = Vec::new();
     let entered = runtime.enter();
     for address in addresses {
         let endpoint = Arc::new(Endpoint::new(&app, &address, source.tls.clone()));
@@ -184,29 +172,14 @@ pub(crate) fn serve_on_threads(
         let workers = if is_own { vec![own.clone()] } else { workers.clone() };
         let acceptor =
             Acceptor { endpoint, budget: Arc::clone(&budget), workers, open: open.clone() };
-        listeners.extend(acceptor.client_listener(&address));
-        if !address.is_open()
-            && let Some(node) = node.clone()
-        {
-            // A standby's source still uses this port, so open it only at the cutover.
-            acceptors.spawn(async move {
-                match open_when_promoted(&node, &address).await.register() {
-                    Ok(listeners) => acceptor.run(listeners).await,
-                    Err(error) => {
-                        tracing::error!(target: "raft", "cannot serve {}: {error}", address.url())
-                    }
-                }
-            });
-        } else {
-            acceptors.spawn(acceptor.run(address.register()?));
-        }
+        acceptors.spawn(acceptor.run(address.register()?));
     }
     drop(entered);
 
     let stop = Arc::<Notify>::default();
     let main = run(Arc::clone(&stop), source.stops_when_removed, node.zip(etcd), acceptors, closed);
     threads.push(run_on_thread("http", runtime, main)?);
-    Ok(HttpServer { stop, listeners })
+    Ok(HttpServer { stop })
 }
 
 /// Waits for a reason to stop, then shuts the HTTP server down gracefully and stops the node.
@@ -241,32 +214,6 @@ async fn run(
 }
 
 impl Acceptor {
-    /// Returns a handle for connecting to this address from within the process, even while its port
-    /// is not open. Such connections are served like any others.
-    fn client_listener(&self, address: &HttpListeners) -> Option<ClientListener> {
-        let tcp = address.address().tcp().filter(|_| address.content() == Content::Everything)?;
-        let worker = self.workers.first()?.clone();
-        let endpoint = Arc::clone(&self.endpoint);
-        let budget = Arc::clone(&self.budget);
-        let serve = move |stream: UnixStream| {
-            let endpoint = Arc::clone(&endpoint);
-            let budget = Arc::clone(&budget);
-            let etcd = worker.etcd.clone();
-            worker.runtime.spawn(async move {
-                let socket = Accepted::Unix(stream);
-                if let Some(permit) = budget.admit(&socket, socket.peer(), CONNECTION_BYTES).await {
-                    connection::serve(socket, permit, endpoint, etcd).await;
-                }
-            });
-        };
-        Some(ClientListener {
-            url: ClientUrl { address: tcp.clone(), is_tls: address.policy.needs_tls() },
-            waits: !address.is_open(),
-            is_private: address.policy.is_private(),
-            serve: Arc::new(serve),
-        })
-    }
-
     async fn run(self, listeners: Vec<Listener>) {
         join_all(listeners.iter().map(|listener| self.accept(listener))).await;
     }

@@ -6,7 +6,7 @@ use raftwright::PeerTrust;
 use raftwright_log::is_data_dir;
 use raftwright_migrate::etcd::import::{ImportPreview, has_etcd_data};
 
-use super::{import_settings, load_files, member_builder};
+use super::{former_standby, import_settings, load_files, member_builder};
 use crate::{Config, ConfigError, Credentials, Error};
 
 /// The result of [`dry_run`]. Each error would keep the server from serving.
@@ -27,7 +27,8 @@ pub fn dry_run(config: &Config) -> DryRun {
         Some(import_settings(config, &builder_in, &|| false).dry_run().map_err(Error::Import))
     } else if is_data_dir(&config.data_dir) {
         let facts = vec!["it belongs to this server, so there is nothing to import".into()];
-        Some(Ok(ImportPreview { facts, ..ImportPreview::default() }))
+        let preview = ImportPreview { facts, ..ImportPreview::default() };
+        Some(former_standby::check(&config.data_dir).map(|()| preview))
     } else {
         None
     };

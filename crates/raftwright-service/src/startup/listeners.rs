@@ -2,21 +2,13 @@
 
 use tracing::{info, warn};
 
-use crate::host::{HostLocation, locate_host};
 use crate::http::{self, AccessError, Content, HttpAddress, HttpListeners};
 use crate::{Config, ConfigError, Error, Listener};
 
 /// Listens on all HTTP addresses and logs their URLs.
-///
-/// A standby may share a port with its source, the etcd that it replaces. That address is returned
-/// unopened, and is opened at the cutover.
 pub(super) fn listen_for_http(config: &Config) -> Result<Vec<HttpListeners>, Error> {
     let mut all = listen_at_urls(config)?;
     for closed in closed_http_addresses(config).map_err(ConfigError::from)? {
-        if is_at_source(closed.address(), config) {
-            all.push(log_waiting(closed));
-            continue;
-        }
         let listeners =
             closed.open().map_err(|source| Error::Listen { listener: Listener::Http, source })?;
         let url = listeners.url();
@@ -74,20 +66,12 @@ pub(crate) fn closed_http_addresses(config: &Config) -> Result<Vec<HttpListeners
 }
 
 /// Listens on the client URLs and metrics URLs from etcd's flags.
-///
-/// If a standby's source uses one of the client URLs, it is assumed to use all of these URLs, and
-/// they all stay closed until the cutover.
 fn listen_at_urls(config: &Config) -> Result<Vec<HttpListeners>, Error> {
     let clients = config.client_urls.iter().map(|url| (url, Content::Everything));
     let metrics = config.metrics_urls.iter().map(|url| (url, Content::Health));
-    let waits = config.client_urls.iter().any(|url| is_at_source(&url.address, config));
     let mut all = Vec::new();
     for (url, content) in clients.chain(metrics) {
         let closed = HttpListeners::closed_at_url(url, content);
-        if waits {
-            all.push(log_waiting(closed));
-            continue;
-        }
         let listeners =
             closed.open().map_err(|source| Error::Listen { listener: Listener::Url, source })?;
         let at = listeners.url();
@@ -106,24 +90,6 @@ fn listen_at_urls(config: &Config) -> Result<Vec<HttpListeners>, Error> {
         all.push(listeners);
     }
     Ok(all)
-}
-
-fn log_waiting(closed: HttpListeners) -> HttpListeners {
-    info!(
-        target: "raft",
-        "{} is in use by the source; this server will open it during raft standby cutover",
-        closed.url()
-    );
-    closed
-}
-
-/// Returns `true` if the standby's source runs on this machine and uses the port of `address`.
-fn is_at_source(address: &HttpAddress, config: &Config) -> bool {
-    let (Some(own), Some(source)) = (address.tcp(), &config.source) else { return false };
-    let mut urls = source.urls.iter();
-    urls.any(|url| {
-        own.port() == url.address.port() && locate_host(url.host()) == HostLocation::Here
-    })
 }
 
 /// Returns the client URL to publish in etcd's member list, or `None` if the server has no valid

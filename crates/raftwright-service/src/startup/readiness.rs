@@ -8,14 +8,12 @@ use raftwright_store::Store;
 use tokio::time::sleep;
 use tracing::info;
 
-/// How long to wait before checking again, while the server is not a member yet or is a standby.
+/// How long to wait before checking again, while the server is not a member yet.
 const READY_RETRY: Duration = Duration::from_millis(50);
 
-/// Waits until this server can serve a read and is not a standby, then logs etcd's readiness lines.
+/// Waits until this server can serve a read, then logs etcd's readiness lines.
 pub(super) async fn log_when_ready(node: &Node<Store>) {
-    // Try a local read first, because it sends no messages and a standby may poll here for days.
-    while !(serves(node, Consistency::Local).await && serves(node, Consistency::Linearizable).await)
-    {
+    while node.read_inline_for_any_user(Consistency::Linearizable, |_| ()).await.is_err() {
         sleep(READY_RETRY).await;
     }
     if node.membership().next().await.is_some_and(|now| now.members.len() > 1) {
@@ -24,8 +22,4 @@ pub(super) async fn log_when_ready(node: &Node<Store>) {
         info!(target: "raft", "established TCP streaming connection with remote peer");
     }
     info!(target: "raft", "ready to serve client requests");
-}
-
-async fn serves(node: &Node<Store>, consistency: Consistency) -> bool {
-    matches!(node.read_inline_for_any_user(consistency, Store::is_standby).await, Ok(false))
 }

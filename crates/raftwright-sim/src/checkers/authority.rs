@@ -85,7 +85,6 @@ impl AuthorityChecker {
             Query::Range(range) => rights.allow_keys(Access::Read, &range.keys),
             Query::Events { keys, .. } => rights.allow_keys(Access::Read, keys),
             Query::Count => rights.allow_log(Access::Read),
-            _ => rights.allow_keys(Access::Read, &Keys::prefix("")),
         };
         if !is_allowed {
             return Err(format!("the user read {query:?} at entry {applied} without permission"));

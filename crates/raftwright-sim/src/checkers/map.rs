@@ -117,7 +117,7 @@ impl MapModel {
         }
         let expected = match Command::decode(&seen.command) {
             Ok(Command::Txn(txn)) => self.apply_transaction(at, &txn),
-            Ok(Command::Message(_) | Command::SetFence { .. } | Command::Standby(_)) => {
+            Ok(Command::Message(_) | Command::SetFence { .. }) => {
                 return Ok(());
             }
             Ok(Command::GrantLease { id, ttl_ms }) => {
@@ -315,7 +315,7 @@ impl MapModel {
         let (oldest, newest) = (self.oldest_revision(applied), self.revision_at(applied));
         let compacted = Answer::Refused(Refusal::Compacted { oldest });
         Some(match query {
-            Query::Count | Query::Standby | Query::Leases => return None,
+            Query::Count => return None,
             Query::Events { skip: 1.., .. } => return None,
             Query::Range(range) => match range.revision {
                 revision if revision > newest => {

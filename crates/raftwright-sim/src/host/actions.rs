@@ -81,7 +81,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
         world.checkers.check_file_damage(index, replica, ready);
         match &ready.halt {
             // An older binary is expected to halt at a format upgrade. See `Process::start_again`.
-            Some(Halt::TooNew(_)) if world.settings.mixed_versions => {}
+            Some(Halt::UnknownFormat(_)) if world.settings.mixed_versions => {}
             Some(why) if is_disk_fault(why) => {
                 let has_files = world.settings.has_files;
                 let probe = if has_files { Probe::ApplyFails } else { Probe::DatabaseFails };

@@ -411,7 +411,7 @@ impl Process {
             // process, because the peers may only have been down temporarily.
             Next::Damaged(what) => self.ends = Some(what),
             // An older binary halted at a format upgrade. The next process runs the current binary.
-            Next::Halted(why @ Halt::TooNew(_))
+            Next::Halted(why @ Halt::UnknownFormat(_))
                 if self.resources.settings.newest_format < NEWEST_FORMAT =>
             {
                 world.checkers.probe(Probe::OlderProgramStops);

@@ -21,8 +21,8 @@ use crate::trace::TraceLine;
 /// The result of a run in which no checker found a violation.
 #[derive(Clone, Debug, Default)]
 pub struct RunReport {
-    /// The fault schedule that was used. `None` for a standby run.
-    pub schedule: Option<Schedule>,
+    /// The fault schedule that was used.
+    pub schedule: Schedule,
     /// The amount of disk corruption that was allowed.
     pub storage: Storage,
     /// Kind of network.
@@ -79,9 +79,6 @@ pub struct RunFailure {
 /// Returns the first violation that a checker found. A panic is caught and reported as a violation
 /// of the checker `panic`.
 pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
-    if plan.standby {
-        return crate::standby::run(plan, tracing);
-    }
     let mut cluster = Cluster::new(plan, RunSettings::draw(plan), tracing);
     let ran = catch_unwind(AssertUnwindSafe(|| run_cluster(&mut cluster)));
     let recovered_after = ran.unwrap_or_else(|panic| {
@@ -109,7 +106,7 @@ pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
         .chain(world.checkers.backups.reached.clone())
         .collect();
     Ok(RunReport {
-        schedule: Some(world.settings.schedule),
+        schedule: world.settings.schedule,
         storage: world.settings.storage,
         reach: world.settings.reach,
         events: world.events,
@@ -128,7 +125,7 @@ pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
 }
 
 /// Returns the message of a caught panic.
-pub(crate) fn panic_text(panic: &dyn Any) -> String {
+fn panic_text(panic: &dyn Any) -> String {
     if let Some(text) = panic.downcast_ref::<String>() {
         text.clone()
     } else if let Some(text) = panic.downcast_ref::<&str>() {

@@ -24,10 +24,6 @@ pub fn is_mutated(name: &str) -> bool {
 }
 "#;
 
-/// The crates whose copies re-export the switch, for their dependents that do not depend directly
-/// on raftwright-core.
-const REEXPORTING: [&str; 2] = ["raftwright-server", "raftwright-store"];
-
 /// Returns the root of the repository.
 pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -57,7 +53,6 @@ fn home_of_switch(path: &str) -> &'static str {
     match path.split('/').next() {
         Some("raftwright-core") => "crate",
         Some("raftwright-store") => "raftwright_server",
-        Some("raftwright-migrate") => "raftwright_store",
         _ => "raftwright_core",
     }
 }
@@ -99,8 +94,9 @@ pub(crate) fn mutate_all(mutants: &[Mutant], target: &Path) -> PathBuf {
                 let is_root_of = |krate: &str| file.ends_with(format!("{krate}/src/lib.rs"));
                 if is_root_of("raftwright-core") {
                     text.push_str(SWITCH);
-                } else if let Some(krate) = REEXPORTING.into_iter().find(|it| is_root_of(it)) {
-                    text.push_str(&format!("\npub use {}::is_mutated;\n", home_of_switch(krate)));
+                } else if is_root_of("raftwright-server") {
+                    // The store does not depend directly on raftwright-core.
+                    text.push_str("\npub use raftwright_core::is_mutated;\n");
                 } else if file.ends_with("Cargo.toml") {
                     text = without_tests(&text);
                 }

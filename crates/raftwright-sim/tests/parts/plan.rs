@@ -8,7 +8,6 @@ fn a_plan_is_a_command_line() {
     assert_eq!(Plan::of_seed(7).to_string(), "--seed 7");
     let plan = Plan {
         seed: 8,
-        standby: false,
         backup: false,
         schedule: Some(Schedule::Random),
         members: Some(3),

@@ -22,10 +22,3 @@ fn backups_are_restored_after_faults() {
         assert_passes(&Plan { backup: true, ..Plan::of_seed(seed) });
     }
 }
-
-#[test]
-fn standbys_cut_over_under_faults() {
-    for seed in 0..10 {
-        assert_passes(&Plan { standby: true, ..Plan::of_seed(seed) });
-    }
-}

@@ -8,7 +8,6 @@ use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{Keys, LARGE_OPS_MAX, NESTING_MAX, Range};
 use crate::mvcc::Record;
-use crate::standby::Standby;
 
 /// Format version of queries and responses, which is stored in their first byte.
 pub const FORMAT: u8 = 1;
@@ -38,10 +37,6 @@ pub enum Query {
     },
     /// Reads the number of messages in the message log.
     Count,
-    /// Reads the replication state of a standby.
-    Standby,
-    /// Lists all leases.
-    Leases,
 }
 
 /// The store's response to a command or a query.
@@ -96,20 +91,6 @@ pub enum Answer {
     /// another [`Query::Events`] to read the next part. The final part arrives as an
     /// [`Answer::Events`].
     SomeEvents(Vec<Record>),
-    /// Response to [`Query::Standby`] or to a standby step. `None` if the store has never been a
-    /// standby.
-    Standby(Option<Box<Standby>>),
-    /// Response to [`Query::Leases`].
-    Leases(Vec<LeaseTtl>),
-}
-
-/// A lease and its granted time to live (TTL).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaseTtl {
-    /// ID of the lease.
-    pub id: u64,
-    /// The granted TTL in milliseconds.
-    pub ttl_ms: u64,
 }
 
 /// Result of one operation in a transaction.
@@ -158,8 +139,6 @@ impl Query {
                 bytes.put_u64_le(*skip);
             }
             Self::Count => bytes.put_u8(2),
-            Self::Standby => bytes.put_u8(3),
-            Self::Leases => bytes.put_u8(4),
         }
         bytes.into()
     }
@@ -178,8 +157,6 @@ impl Query {
                 skip: reader.u64()?,
             },
             2 => Self::Count,
-            3 => Self::Standby,
-            4 => Self::Leases,
             _ => return Err(Refusal::Malformed),
         };
         reader.end()?;
@@ -229,19 +206,6 @@ impl Answer {
                 to.put_u8(7);
                 put_list(to, events, put_record);
             }
-            Self::Standby(standby) => {
-                to.put_slice(&[8, standby.is_some().into()]);
-                if let Some(standby) = standby {
-                    standby.encode(to);
-                }
-            }
-            Self::Leases(leases) => {
-                to.put_u8(9);
-                put_list(to, leases, |LeaseTtl { id, ttl_ms }, to| {
-                    to.put_u64_le(*id);
-                    to.put_u64_le(*ttl_ms);
-                });
-            }
         }
         bytes.into()
     }
@@ -273,10 +237,6 @@ impl Answer {
                 ttls_ms: from.reserved_list(RENEWED_MAX, Reader::u64)?,
             },
             7 => Self::SomeEvents(from.reserved_list(usize::MAX, take_record)?),
-            8 => Self::Standby(from.optional(Standby::decode)?.map(Box::new)),
-            9 => Self::Leases(from.reserved_list(usize::MAX, |from| {
-                Ok(LeaseTtl { id: from.u64()?, ttl_ms: from.u64()? })
-            })?),
             _ => return Err(Refusal::Malformed),
         };
         reader.end()?;

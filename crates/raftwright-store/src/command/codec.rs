@@ -86,11 +86,6 @@ impl Reader {
         }
     }
 
-    /// Decodes a length-prefixed UTF-8 string.
-    pub(crate) fn text(&mut self) -> Result<String, Refusal> {
-        String::from_utf8(self.piece()?.into()).map_err(|_| Refusal::Malformed)
-    }
-
     /// Decodes a length-prefixed byte string. If the input is truncated, returns the part that is
     /// available.
     pub(crate) fn start_of_piece(&mut self) -> Result<Bytes, Refusal> {

@@ -23,7 +23,6 @@ impl fmt::Display for Command {
             Self::SetAlarm { member, is_on: false } => write!(f, "clear NOSPACE alarm {member:x}"),
             Self::SetFence { id, is_on: true } => write!(f, "set fence {id:x}"),
             Self::SetFence { id, is_on: false } => write!(f, "lift fence {id:x}"),
-            Self::Standby(step) => write!(f, "standby: {step}"),
         }
     }
 }

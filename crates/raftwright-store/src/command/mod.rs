@@ -15,7 +15,6 @@ use crate::command::codec::{Reader, put_list};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Txn};
 use crate::mvcc::RECORD_BYTES;
-use crate::standby::{STANDBY_FORMAT, Step};
 
 /// First byte of a message. The remaining bytes are the message's text.
 pub const MESSAGE_FORMAT: u8 = 1;
@@ -81,8 +80,6 @@ pub enum Command {
         /// `true` sets the fence, and `false` lifts it.
         is_on: bool,
     },
-    /// Changes the state of a [standby](crate::standby).
-    Standby(Step),
 }
 
 /// Encodes the command that appends `text` to the message log.
@@ -110,7 +107,6 @@ impl Command {
             Self::MarkCompacted(revision) => encode_numbers(4, &[*revision]),
             Self::SetAlarm { member, is_on } => encode_numbers(5, &[*member, u64::from(*is_on)]),
             Self::SetFence { id, is_on } => encode_numbers(6, &[*id, u64::from(*is_on)]),
-            Self::Standby(step) => step.encode(),
         }
     }
 
@@ -122,7 +118,6 @@ impl Command {
         match bytes.first() {
             Some(&MESSAGE_FORMAT) => Ok(Self::Message(bytes.slice(1..))),
             Some(&LEASE_FORMAT) => Self::decode_numbers(bytes),
-            Some(&STANDBY_FORMAT) => Step::decode(bytes).map(Self::Standby),
             _ => {
                 let mut reader = Reader::of_format(bytes, TXN_FORMAT)?;
                 let txn = Txn::decode(&mut reader)?;
@@ -132,10 +127,9 @@ impl Command {
         }
     }
 
-    /// Returns `true` if `bytes` encodes [`Self::RenewLeases`] or a standby's [`Step::Seen`]. Does
-    /// not decode the whole command.
+    /// Returns `true` if `bytes` encodes [`Self::RenewLeases`]. Does not decode the whole command.
     pub(crate) fn is_keep_alive(bytes: &[u8]) -> bool {
-        matches!(bytes, [LEASE_FORMAT | STANDBY_FORMAT, 1, ..])
+        matches!(bytes, [LEASE_FORMAT, 1, ..])
     }
 
     /// Decodes a command that [`encode_numbers`] has encoded.
@@ -183,7 +177,7 @@ pub(crate) fn parse_single_put(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Splits a length-prefixed byte string off the front of `bytes`. Returns the string and the
 /// remaining bytes, or `None` if `bytes` is too short.
-pub(crate) fn split_byte_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_byte_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(u32::from_le_bytes(*length) as usize)
 }

@@ -10,7 +10,6 @@ use crate::command::compare::{Compare, CompareOp, Test};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{COMMAND_OPS_MAX, Op};
 use crate::command::{Command, LEASE_FORMAT, MESSAGE_FORMAT, TXN_FORMAT, parse_single_put};
-use crate::standby::STANDBY_FORMAT;
 
 /// Returns a short description of a command. `start` may be truncated at any position.
 ///
@@ -25,7 +24,6 @@ pub fn outline(start: &Bytes) -> String {
             Ok(command) => command.to_string(),
             Err(_) => "leases".into(),
         },
-        Some((&STANDBY_FORMAT, _)) => "standby".into(),
         _ => outline_transaction(start).unwrap_or_else(|| "txn".into()),
     }
 }

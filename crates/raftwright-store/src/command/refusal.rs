@@ -58,15 +58,9 @@ pub enum Refusal {
         /// The current revision.
         revision: u64,
     },
-    /// The store is a standby, which changes only by replicating from its source cluster.
-    #[error("this cluster is a read-only standby of another cluster")]
-    Standby,
     /// The store is read-only because a [fence](crate::Command::SetFence) is set.
     #[error("this cluster is fenced against writes")]
     Fenced,
-    /// A standby step is not allowed in the standby's current state, or the store is not a standby.
-    #[error("the step is not allowed in the standby's current state")]
-    StaleStep,
     /// This member cannot run the query because a file is corrupt or unreadable. The client can
     /// retry on another member.
     #[error("this member cannot read the data from its disk")]
@@ -88,9 +82,7 @@ impl Refusal {
             Self::KeyNotFound => (9, 0),
             Self::LeaseNotFound => (10, 0),
             Self::LeaseExists => (11, 0),
-            Self::Standby => (12, 0),
             Self::Fenced => (13, 0),
-            Self::StaleStep => (14, 0),
             Self::Unreadable => (15, 0),
         };
         to.put_u8(code);
@@ -115,9 +107,7 @@ impl Refusal {
             (9, 0) => Self::KeyNotFound,
             (10, 0) => Self::LeaseNotFound,
             (11, 0) => Self::LeaseExists,
-            (12, 0) => Self::Standby,
             (13, 0) => Self::Fenced,
-            (14, 0) => Self::StaleStep,
             (15, 0) => Self::Unreadable,
             _ => return Err(Self::Malformed),
         };

@@ -63,9 +63,6 @@ impl FileSet {
                 (TableKind::Index, _) => {
                     set.index.push_listed(table, label).ok_or_else(malformed)?
                 }
-                (TableKind::Spool, _) => {
-                    return Err(damage_error("unexpected spool file among the key-value files"));
-                }
             }
         }
         if set.log_files.last().is_some_and(|last| last.end > point.end) {
@@ -76,9 +73,7 @@ impl FileSet {
 
     /// Returns the file list to store in a checkpoint.
     ///
-    /// `sequence` identifies the history that the revisions belong to. It changes when an import
-    /// replaces the store's contents, because the same revision numbers then refer to other
-    /// changes.
+    /// `sequence` identifies the history that the revisions belong to.
     pub(crate) fn list(&self, sequence: u64) -> Vec<ListedFile> {
         let log_files = self.spans().map(|(start, log_file)| {
             let span = Span { sequence, start: start.to_number(), end: log_file.end.to_number() };

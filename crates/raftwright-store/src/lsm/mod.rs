@@ -48,8 +48,6 @@
 //! - [`LsmTree`] owns the newest set. A flush (`flush.rs`) adds files to it, and background work
 //!   (`planner.rs`) replaces files.
 //! - [`Storage`] holds the settings and the cache.
-//! - [`Spool`] buffers the records that a standby (a cluster that replicates a running etcd) has
-//!   received but not yet added to the store.
 
 mod changes;
 mod compaction;
@@ -63,7 +61,6 @@ mod planner;
 mod repair;
 mod salvage;
 mod sorted_run;
-mod spool;
 mod sstable;
 mod storage;
 mod tree;
@@ -78,7 +75,6 @@ pub(crate) use index_entry::{IndexEntry, checksum_of};
 pub(crate) use merge_iterator::MergeIterator;
 pub(crate) use repair::{Fetch, Totals, TreeCheckpoint};
 pub(crate) use salvage::{Logged, Remains};
-pub(crate) use spool::{Spool, is_spool};
 pub(crate) use sstable::{Summary, read_unverified};
 pub use storage::{ReadMode, Storage, StorageOptions};
 pub(crate) use tree::{FileStatus, LsmTree};

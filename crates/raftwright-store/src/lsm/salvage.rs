@@ -76,7 +76,6 @@ impl Remains {
                     let table = SsTable::open(file, metadata, storage);
                     old.push_listed(table, label).ok_or_else(malformed)?;
                 }
-                TableKind::Spool => {}
             }
         }
 

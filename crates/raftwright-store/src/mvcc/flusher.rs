@@ -30,7 +30,7 @@ use super::memtable::Memtable;
 const RECORD_OVERHEAD: u64 = 128;
 
 /// The [sequence](Flusher::sequence) of a store that started empty. An import from etcd's database
-/// or a full snapshot uses 0, and a standby's copy of its source uses a higher number.
+/// or a full snapshot uses 0. A checkpoint of version 0.5.0 may have a higher number.
 const FIRST_SEQUENCE: u64 = 1;
 
 /// The applying thread flushes by itself once this many memtables' worth of changes are waiting for
@@ -41,8 +41,8 @@ const WAITING_MAX: u64 = 4;
 #[derive(Debug)]
 pub(super) struct Flusher {
     pub(super) tree: Arc<LsmTree>,
-    /// Identifies the history that the revisions belong to. When an import replaces the store's
-    /// contents, the same revision numbers refer to other changes, so the sequence changes too.
+    /// Identifies the history that the revisions belong to. In another sequence, the same revision
+    /// numbers may refer to other changes.
     pub(super) sequence: u64,
     /// Flushes that are not yet known to be complete, oldest first.
     queued: Vec<Arc<Flush>>,

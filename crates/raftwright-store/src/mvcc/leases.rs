@@ -26,8 +26,7 @@ const KEY_OVERHEAD: u64 = 64;
 /// A lease and its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Time to live in milliseconds: the time from a renewal to the expiry. In a standby, it is 0
-    /// until the source etcd has reported it.
+    /// Time to live in milliseconds: the time from a renewal to the expiry.
     pub ttl_ms: u64,
     /// Cluster time at which the lease expires, in milliseconds.
     pub ends_at: u64,
@@ -90,16 +89,6 @@ impl Leases {
         lease.ends_at = now.saturating_add(lease.ttl_ms);
         self.ends.insert((lease.ends_at, id));
         lease.ttl_ms
-    }
-
-    /// Sets a lease's TTL, creating the lease if necessary. The new TTL takes effect at the next
-    /// renewal.
-    pub(crate) fn set_ttl(&mut self, id: u64, ttl_ms: u64) {
-        match self.all.get_mut(&id) {
-            Some(lease) => lease.ttl_ms = ttl_ms,
-            // This cannot fail, because the lease does not exist.
-            None => _ = self.grant(id, ttl_ms, 0),
-        }
     }
 
     pub(crate) fn remove(&mut self, id: u64) -> Option<Lease> {

@@ -127,7 +127,6 @@ use record::NO_LEASE;
 pub use record::{RECORD_BYTES, Record, RecordMeta};
 pub use salvage::{Loss, Salvage, SalvageProgress, SalvageSummary};
 pub use transfer::MapImport;
-pub(crate) use transfer::Rejection;
 pub use view::{BATCH_BYTES, BATCH_KEYS, Batch, ReadError, ReadView};
 pub use whole::{MapView, SizeOf};
 

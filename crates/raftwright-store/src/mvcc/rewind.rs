@@ -8,7 +8,6 @@ use std::sync::Arc;
 use crate::Store;
 use crate::command::refusal::Refusal;
 use crate::lsm::ReadMode;
-use crate::standby::Phase;
 
 use super::record::NO_LEASE;
 use super::whole::ALL;
@@ -26,7 +25,7 @@ impl Store {
     ///
     /// A key is dropped if the lease that it had at `revision` no longer exists, because its owner
     /// has lost that lease since. Returns the number of keys dropped for this reason. Leases and
-    /// messages are not changed. A standby is promoted.
+    /// messages are not changed.
     ///
     /// The store keeps its current revision. After a restore, the new cluster bumps this revision
     /// above every revision that clients have seen. The store must not serve clients until then.
@@ -48,11 +47,6 @@ impl Store {
         self.map.oldest = self.map.revision;
         self.map.released_through = self.map.revision;
         self.map.marked_compacted = 0;
-
-        if let Some(mut standby) = self.standby.take_if(|it| it.phase != Phase::Promoted) {
-            self.promote(&mut standby);
-            self.standby = Some(standby);
-        }
         Ok(left_out)
     }
 }

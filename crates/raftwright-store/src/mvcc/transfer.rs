@@ -1,12 +1,8 @@
-//! Builds or extends the key-value store from records in revision order, which is how etcd stores
-//! its data.
+//! Builds the key-value store from records in revision order, which is how etcd stores its data.
 //!
-//! [`MapImport`] builds a new store, for example from an etcd database. A standby (a cluster that
-//! replicates a running etcd) also uses this module to append each revision that it receives. In
-//! both cases the records are external input, so each one is checked against the previous version
-//! of its key.
+//! The records are external input, so [`MapImport`] checks each one against the previous version of
+//! its key.
 
-use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
@@ -57,34 +53,9 @@ pub struct MapImport {
     quota: u64,
 }
 
-/// The payload of an error that is caused by the records themselves, so every member gets the same
-/// error. Any other error comes from one member's files, and must not affect the replicated state.
-///
-/// A standby stores the error message in its replicated state, which is hashed. All members must
-/// therefore produce exactly the same text.
-#[derive(Debug, derive_more::Display)]
-pub(crate) struct Rejection(String);
-
-impl std::error::Error for Rejection {}
-
-impl Rejection {
-    pub(crate) fn error(kind: ErrorKind, why: impl Into<String>) -> io::Error {
-        io::Error::new(kind, Self(why.into()))
-    }
-
-    /// Separates rejections from other errors: a rejection becomes the inner `Err` with its
-    /// message, and any other error remains the outer `Err`.
-    pub(crate) fn separate<T>(result: io::Result<T>) -> io::Result<Result<T, String>> {
-        match result {
-            Ok(value) => Ok(Ok(value)),
-            Err(error) => error.downcast().map(|Self(why)| Err(why)),
-        }
-    }
-}
-
 fn key_error(kind: ErrorKind, record: &Record, what: &str) -> io::Error {
     let key = record.key().get(..SHOWN_BYTES).unwrap_or(record.key()).escape_ascii();
-    Rejection::error(kind, format!("the key '{key}' at revision {} {what}", record.mod_revision()))
+    io::Error::new(kind, format!("the key '{key}' at revision {} {what}", record.mod_revision()))
 }
 
 impl MapImport {
@@ -97,7 +68,7 @@ impl MapImport {
     /// `compacted` is greater than 2^60.
     pub fn new(compacted: u64, keeps_history: bool, quota: u64) -> io::Result<Self> {
         if compacted > REVISION_MAX {
-            return Err(Rejection::error(ErrorKind::InvalidData, "its revision is too high"));
+            return Err(io::Error::new(ErrorKind::InvalidData, "its revision is too high"));
         }
         let mut store = Store::default();
         let compacted = compacted.max(1);
@@ -112,27 +83,11 @@ impl MapImport {
     /// Call this before adding the first change. All changes must then be added in revision order,
     /// including those up to the compacted revision.
     #[must_use]
-    pub fn with_files(self, dir: StateFiles, storage: &Arc<Storage>) -> Self {
+    pub fn with_files(mut self, dir: StateFiles, storage: &Arc<Storage>) -> Self {
         // Members that import the same data number its changes identically, so they can all use the
-        // same sequence number (see `with_sequence`). Sequence 0 is reserved for these imports.
-        self.with_sequence(Some(dir), storage, 0)
-    }
-
-    /// Does the same as [`Self::with_files`], but with the given sequence number. If `dir` is
-    /// `None`, the changes wait in memory.
-    ///
-    /// When an import replaces a store's contents, the same revision numbers refer to different
-    /// changes. The sequence number tells the old and the new contents apart.
-    pub(crate) fn with_sequence(
-        mut self,
-        dir: Option<StateFiles>,
-        storage: &Arc<Storage>,
-        sequence: u64,
-    ) -> Self {
-        let flusher = Flusher::new(storage, FileSet::default(), sequence);
-        if let Some(dir) = dir {
-            flusher.tree.set_dir(dir);
-        }
+        // same sequence number. Sequence 0 is reserved for these imports.
+        let flusher = Flusher::new(storage, FileSet::default(), 0);
+        flusher.tree.set_dir(dir);
         self.store.map.flusher = Some(flusher);
         self.store.storage = Arc::clone(storage);
         self
@@ -145,7 +100,7 @@ impl MapImport {
     pub fn add_lease(&mut self, id: u64, ttl_ms: u64, left_ms: u64) -> io::Result<()> {
         if id == 0 || self.store.map.leases.grant(id, ttl_ms, left_ms).is_err() {
             let why = format!("lease ID {id} is zero or already in use");
-            return Err(Rejection::error(ErrorKind::InvalidData, why));
+            return Err(io::Error::new(ErrorKind::InvalidData, why));
         }
         Ok(())
     }
@@ -156,17 +111,6 @@ impl MapImport {
     /// The change is inconsistent with the earlier changes, or exceeds a size limit or the quota.
     pub fn add_change(&mut self, key: &[u8], value: &[u8], meta: RecordMeta) -> io::Result<()> {
         let record = Record::new(&mut self.store.map.scratch, key, value, meta);
-        self.add_record(record)
-    }
-
-    /// Adds a change for a standby. If its lease is unknown, the lease is created without a TTL,
-    /// which the standby learns later.
-    pub(crate) fn add_copy(&mut self, record: Record) -> io::Result<()> {
-        self.store.map.ensure_lease(record.lease());
-        self.add_record(record)
-    }
-
-    fn add_record(&mut self, record: Record) -> io::Result<()> {
         let map = &mut self.store.map;
         let revision = record.mod_revision();
         let last = map.layers.last_change(record.key())?;
@@ -203,7 +147,7 @@ impl MapImport {
     /// # Errors
     /// The transaction exceeds a size limit or the quota.
     pub fn apply(&mut self, txn: &Txn) -> io::Result<()> {
-        let too_large = |why: Refusal| Rejection::error(ErrorKind::InvalidInput, why.to_string());
+        let too_large = |why: Refusal| io::Error::new(ErrorKind::InvalidInput, why.to_string());
         let may_change_twice = match txn.check_keys() {
             Ok(()) => false,
             Err(Refusal::DuplicateKey) => true,
@@ -251,7 +195,7 @@ impl MapImport {
         let dropped_bytes = if self.oldest == u64::MAX { map.history_bytes } else { 0 };
         if self.store.map_bytes() - dropped_bytes > self.quota {
             let what = format!("its keys take more than the quota of {} bytes", self.quota);
-            return Err(Rejection::error(ErrorKind::QuotaExceeded, what));
+            return Err(io::Error::new(ErrorKind::QuotaExceeded, what));
         }
         Ok(())
     }
@@ -306,37 +250,6 @@ fn check_change(
 }
 
 impl MvccMap {
-    /// Adds all changes of the next revision. If any of them causes a [`Rejection`], none is added.
-    pub(crate) fn copy_revision(&mut self, records: &[Record]) -> io::Result<()> {
-        let mut changed = BTreeMap::new();
-        let mut hides_a_put = false;
-        for record in records {
-            let before = match changed.insert(record.key(), record.meta()) {
-                None => self.layers.last_change(record.key())?,
-                earlier => earlier,
-            };
-            let before = before.filter(|old| old.version > 0);
-            hides_a_put |= before.is_some_and(|old| old.mod_revision > self.revision);
-            check_change(record, before, self.revision + 1, 0)?;
-            if record.mod_revision() != self.revision + 1 {
-                let what = "is not of the next revision";
-                return Err(key_error(ErrorKind::InvalidData, record, what));
-            }
-        }
-
-        for record in records {
-            self.ensure_lease(record.lease());
-            self.copy_change(record.clone(), true)?;
-        }
-        if hides_a_put {
-            // As in an import, the history cannot represent a record that is visible at no
-            // revision.
-            self.compact(self.revision)?;
-        }
-        self.limit_memory()?;
-        Ok(())
-    }
-
     /// Adds a change that has already been validated. `is_history` tells whether to add it to the
     /// history too.
     pub(super) fn copy_change(&mut self, record: Record, is_history: bool) -> io::Result<()> {
@@ -352,32 +265,5 @@ impl MvccMap {
         // than the store's revision.
         self.revision = self.revision.max(record.mod_revision());
         Ok(())
-    }
-
-    /// Creates the lease `id` with an unknown TTL, unless it already exists.
-    fn ensure_lease(&mut self, id: u64) {
-        if id != 0 {
-            // The grant fails if the lease exists, and leaves that lease unchanged.
-            let _exists = self.leases.grant(id, 0, 0);
-        }
-    }
-
-    /// Sets the TTL of a lease as reported by a standby's source. A TTL of 0 removes the lease, but
-    /// only once the deletions of all its keys have arrived.
-    pub(crate) fn copy_lease(&mut self, id: u64, ttl_ms: u64) {
-        if id != 0 && ttl_ms != 0 {
-            self.leases.set_ttl(id, ttl_ms);
-        } else if self.leases.get(id).is_some_and(|lease| lease.keys.is_empty()) {
-            self.leases.remove(id);
-        }
-    }
-
-    /// Restarts the TTL of every lease at `now`. Leases whose TTL is unknown get `unknown_ms`.
-    pub(crate) fn restart_leases(&mut self, now: u64, unknown_ms: u64) {
-        let all: Vec<_> = self.leases.iter().map(|(id, lease)| (id, lease.ttl_ms)).collect();
-        for (id, ttl_ms) in all {
-            self.leases.set_ttl(id, if ttl_ms == 0 { unknown_ms } else { ttl_ms });
-            self.leases.renew(id, now);
-        }
     }
 }

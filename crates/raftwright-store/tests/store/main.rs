@@ -2,10 +2,11 @@
 #![allow(missing_docs)]
 
 mod commands;
+mod fence;
+mod former_standby;
 mod large_transactions;
 mod leases;
 mod permissions;
-mod standby;
 #[path = "../support/mod.rs"]
 mod support;
 mod text_log;

@@ -153,7 +153,7 @@ impl From<RecoveryError> for Failure {
             RecoveryError::Directory(error) => return error.into(),
             RecoveryError::Database(error) => return error.into(),
             RecoveryError::Log(_) | RecoveryError::Node(_) => FailureClass::Disk,
-            RecoveryError::Entry(Halt::TooNew(_)) => FailureClass::UnknownFormat,
+            RecoveryError::Entry(Halt::UnknownFormat(_)) => FailureClass::UnknownFormat,
             RecoveryError::Entry(Halt::StateMachine(..)) | RecoveryError::StateMachine(_) => {
                 FailureClass::StateMachine
             }

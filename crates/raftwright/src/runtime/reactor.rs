@@ -780,29 +780,24 @@ impl<'a> Reactor<'a> {
     /// [`ReactorEvent::Reported`] arrives.
     fn send_report(&mut self, origin: Origin, reply: Reply) {
         let mut reply = self.add_runtime_status(reply);
-        let (seconds, inspects) = match &reply.answer {
-            Answer::Report(report) => (report.top_seconds, report.wants_inspection),
-            _ => (0, false),
+        let seconds = match &reply.answer {
+            Answer::Report(report) => report.top_seconds,
+            _ => 0,
         };
         let monitor = match &self.context.monitor {
-            Some(monitor) if seconds > 0 || inspects => monitor,
+            Some(monitor) if seconds > 0 => monitor,
             _ => return self.execute(Action::reply(origin, reply)),
         };
 
         let events = self.context.sender.clone();
         let done = move |part| {
             if let Answer::Report(report) = &mut reply.answer {
-                let field = if inspects { &mut report.inspection } else { &mut report.top };
-                *field = Some(part);
+                report.top = Some(part);
             }
             // The run of the server may have finished by now.
             let _sent = events.send(ReactorEvent::Reported { origin, reply: Box::new(reply) });
         };
-        if inspects {
-            monitor.inspect(Box::new(done));
-        } else {
-            monitor.report(seconds, Box::new(done));
-        }
+        monitor.report(seconds, Box::new(done));
     }
 
     /// Adds the statistics that only the runtime has to the server's status report.

@@ -87,10 +87,6 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         ("size", format!("{} bytes", info.bytes)),
         ("checksums", "ok for the whole file".into()),
     ];
-    if let Some(phase) = counts.standby {
-        object["standby"] = phase.name().into();
-        facts.push(("standby", phase.name().into()));
-    }
     write_facts(&facts, object, output)
 }
 

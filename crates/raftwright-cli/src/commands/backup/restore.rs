@@ -120,10 +120,8 @@ fn create(
 ) -> Result<(), Problem> {
     let rewind = |store: &mut Store| {
         // Replaying a continuous backup already stops at the requested revision, unless a single
-        // log entry created several revisions. A standby always needs the rewind, because only the
-        // rewind turns it into an ordinary cluster.
-        let is_needed =
-            |revision: &u64| backup.is_none() || store.revision() > *revision || store.is_standby();
+        // log entry created several revisions.
+        let is_needed = |revision: &u64| backup.is_none() || store.revision() > *revision;
         let to_revision = args.revisions.to_revision.filter(is_needed);
         RevisionArgs { to_revision, ..args.revisions }.rewind(store, output)
     };

@@ -242,12 +242,6 @@ fn write_next_steps(
             "keys that changed after revision {revision} may have other revisions than before"
         ));
     }
-    if summary.is_promoted {
-        output.write_note(
-            "the data came from a standby, but it no longer equals its source, so the new cluster \
-             is not a standby and accepts writes. Its former source is not fenced by this command",
-        );
-    }
     output.write_note(&describe_revisions(new, counts));
     let (own, dir) = (&new.address, new.dir.display());
     output.write_note(&format!(

@@ -21,7 +21,6 @@ const SUMMARIES: &[(&str, &str)] = &[
     ("verify", "compare the data of all members"),
     ("member", "add, remove and upgrade members"),
     ("backup", "save, restore and recover data"),
-    ("standby", "cut over from a running etcd"),
     ("auth", "manage admins and the secret"),
     ("log", "append messages, inspect the log"),
     ("version", "print the version"),

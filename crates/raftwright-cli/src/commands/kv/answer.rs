@@ -30,15 +30,7 @@ pub(super) fn refusal_problem(refusal: Refusal) -> Problem {
             "older revisions were compacted, or the cluster was restored: read the keys again",
         ),
         Refusal::Future { .. } => (Exit::NotFound, "to read the newest revision, omit --rev"),
-        Refusal::Standby => (
-            Exit::Refused,
-            "nothing was changed; write to the source instead, or promote the standby: raft \
-             standby cutover",
-        ),
-        Refusal::Fenced => (
-            Exit::Refused,
-            "nothing was changed; see raft standby fence -h and raft standby cutover -h",
-        ),
+        Refusal::Fenced => (Exit::Refused, "nothing was changed; see raft member fence -h"),
         Refusal::Unreadable => {
             (Exit::Damaged, "try another member, and check this member's log output")
         }

@@ -17,7 +17,6 @@ use crate::commands::server::log::{LogFormat, LogLevel};
 use crate::errors::Problem;
 use crate::host::environment::without_empty_variables;
 use crate::host::select::{FlagNames, MODERN};
-use crate::source::SourceArgs;
 use crate::usage::describe_parse_error;
 use crate::values::{
     Addresses, address, addresses, duration, election_timeout, named, parse_boolean_variable,
@@ -235,8 +234,6 @@ pub(crate) struct ServerOptions {
     pub(crate) insecure: bool,
     #[command(flatten)]
     pub(crate) peers: PeerArgs,
-    #[command(flatten)]
-    pub(crate) source: SourceArgs,
 }
 
 /// Parses an interval. `off` yields a duration of zero.

@@ -44,7 +44,6 @@ impl ServerArgs {
             backup: options.backup_config(notes),
             turns_backup_off: options.backup.as_deref() == Some(BACKUP_OFF),
             snapshots: options.snapshot_limits(),
-            source: options.source.load()?,
             if_backup_exists: options.if_backup_exists.unwrap_or_default(),
             name: options.name,
             bind: options.bind,

@@ -26,6 +26,7 @@ pub(crate) fn service_problem(error: Error, config: &Config, route: &Route) -> P
             Listener::Url => "free the address, or use another URL",
         }),
         Error::Node(failure) => node_problem(&failure, config, route),
+        Error::Unsupported { .. } => Problem::new(Exit::UnknownFormat, what).hint("nothing was changed"),
         Error::Import(error) => failed_import_problem(error),
         Error::Recovery(failure) => survivor_problem(failure, &config.data_dir),
         Error::FormerClusterServes(_) => Problem::new(Exit::Refused, what).hint(
@@ -60,7 +61,6 @@ fn config_problem(error: &ConfigError) -> Problem {
         | ConfigError::Certificates(_)
         | ConfigError::PeerCertificates(_)
         | ConfigError::RootPassword(_)
-        | ConfigError::Source(_)
         | ConfigError::BackupLocation(_) => problem,
     }
 }
@@ -99,7 +99,7 @@ fn failed_import_problem(error: ImportError) -> Problem {
                 database.display()
             )),
         ImportError::NotEmpty { .. } => Problem::new(Exit::Identity, what)
-            .hint("a standby or a joining server needs an empty directory: --data-dir DIR"),
+            .hint("a joining server needs an empty directory: --data-dir DIR"),
         ImportError::Locked { .. } => {
             Problem::new(Exit::Locked, what).hint("stop that process first")
         }

@@ -4,13 +4,14 @@
 //! `raft status` and `raft why` both finish with [`StatusReport::problem`], so they always exit with
 //! the same code.
 
+use raftwright_etcd::store_problem;
 use raftwright_protocol::health::{
     Absence, Diagnosis, Finding, Observation, Recovery, Remedy, Server, diagnose,
 };
 use raftwright_protocol::report::backup::BackupStatus;
 use raftwright_protocol::{LOST_FILES_ADVICE, ProblemKind, join_words};
+use raftwright_store::StoreStatus;
 
-use super::store::StoreState;
 use super::survey::SurveyedServer;
 use crate::commands::backup::recover;
 use crate::errors::{
@@ -43,7 +44,6 @@ const CAUSES: [ProblemKind; 3] = [
 #[derive(Debug)]
 pub(in crate::commands) struct StatusReport {
     pub(in crate::commands) diagnosis: Diagnosis,
-    pub(in crate::commands) store: StoreState,
     /// How the servers are reached, which determines the options of the commands in hints.
     route: Route,
 }
@@ -57,15 +57,21 @@ impl StatusReport {
             age_ms: 0,
         };
         let diagnosis = diagnose(seen.iter().map(observe).collect());
-        Self { diagnosis, store: StoreState::default(), route: route.clone() }
+        Self { diagnosis, route: route.clone() }
     }
 
-    /// Adds the state of the store, and its problem if it has one.
-    pub(in crate::commands) fn with_store(mut self, store: StoreState) -> Self {
-        if let Some(problem) = store.problem() {
+    /// Adds a fence or an alarm, according to the member with the highest applied index.
+    pub(in crate::commands) fn with_store_problem(mut self) -> Self {
+        let stores = self.diagnosis.servers.iter().filter_map(|row| {
+            let status = row.status()?;
+            Some((status.applied_index, StoreStatus::decode(&status.stats.usage)?))
+        });
+        if let Some((_, store)) = stores.max_by_key(|(applied, _)| *applied)
+            && let Some(problem) = store_problem(store.is_fenced, store.has_alarm)
+        {
             self.diagnosis.add_state_problem(&problem);
         }
-        Self { store, ..self }
+        self
     }
 
     /// Describes the continuous backup in one line, if the cluster has one.

@@ -38,8 +38,7 @@ pub(super) fn format_report(report: &StatusReport) -> String {
         text.push_str(&format!("{line}\n"));
     }
 
-    let paragraphs =
-        [report.store.describe(), report.describe_backup(), unfinished_upgrade(report)];
+    let paragraphs = [report.describe_backup(), unfinished_upgrade(report)];
     for paragraph in paragraphs.into_iter().flatten() {
         text.push_str(&format!("\n{paragraph}\n"));
     }
@@ -132,9 +131,6 @@ pub(super) fn report_json_line(report: &StatusReport) -> String {
         "format": report.format(),
         "members": rows.collect::<Vec<_>>(),
     });
-    if let Some(standby) = report.store.object() {
-        object["standby"] = standby;
-    }
     if let Some(backup) = report.backup() {
         object["backup"] = json!(backup);
     }

@@ -96,10 +96,7 @@ pub(super) fn explain_findings(
     let explain = |finding: &Finding| Statement {
         about: match finding.kind {
             _ if finding.member.is_some() => Subject::Member,
-            ProblemKind::Standby
-            | ProblemKind::StandbyBehind
-            | ProblemKind::Fenced
-            | ProblemKind::Alarm => Subject::Requests,
+            ProblemKind::Fenced | ProblemKind::Alarm => Subject::Requests,
             _ => Subject::Leader,
         },
         says: report.describe(finding),
@@ -118,7 +115,6 @@ pub(super) fn explain_findings(
         statements.push(cluster.state_no_problem(if notes.is_empty() { EARLIER_MAX } else { 0 }));
     }
     statements.extend(notes);
-    statements.extend(report.store.describe().map(|says| Statement::note(Subject::Requests, says)));
     statements.extend(report.describe_backup().map(|says| Statement::note(Subject::Member, says)));
     statements
 }

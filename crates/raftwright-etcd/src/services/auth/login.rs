@@ -8,11 +8,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
-use raftwright::frontend::Frontend;
 use raftwright::users::{Access, ROOT_ROLE, Users};
 use raftwright_protocol::health::NoAnswer;
-use raftwright_protocol::{Consistency, Index, UserId};
-use raftwright_store::{Keys, Store, StoreStatus};
+use raftwright_protocol::{Index, UserId};
+use raftwright_store::Keys;
 use tokio::task::spawn_blocking;
 
 use crate::message::{Kind, Message};
@@ -70,23 +69,22 @@ impl Etcd {
         self.node.users().is_auth_enabled()
     }
 
-    /// Waits until this member has loaded the current users after startup. Returns `false` if it
-    /// has not. The wait is short, because the cluster may have no leader.
+    /// Waits until this member has applied everything that was committed before it started, and so
+    /// knows the current users. Returns `false` if it has not caught up. The wait is short, because
+    /// the cluster may have no leader.
     pub async fn wait_for_users(&self) -> bool {
-        self.knows_users.load(Ordering::Relaxed) || Box::pin(self.learn_users()).await
-    }
-
-    /// Runs the slow path of [`Self::wait_for_users`], and caches a positive result.
-    async fn learn_users(&self) -> bool {
-        let knows = self.wait_until_current().await && self.state_has_users().await;
-        self.knows_users.fetch_or(knows, Ordering::Relaxed) || knows
+        if self.is_current.load(Ordering::Relaxed) {
+            return true;
+        }
+        let is_current = Box::pin(self.has_latest_users()).await;
+        self.is_current.fetch_or(is_current, Ordering::Relaxed) || is_current
     }
 
     /// Like [`Self::wait_for_users`], but a voter that has no leader may rely on the users stored
     /// on its disk. The risk of stale users is the same as on a running member that becomes
     /// partitioned.
     async fn has_stored_users(&self) -> bool {
-        if self.knows_users.load(Ordering::Relaxed) || self.is_serving() {
+        if self.is_current.load(Ordering::Relaxed) || self.is_serving() {
             return self.wait_for_users().await;
         }
         let Ok(status) = self.own_status().await else { return false };
@@ -96,11 +94,7 @@ impl Etcd {
         let has_replayed = status.commit_index.0 > 0 && status.applied_index >= status.commit_index;
         // A member that has lost its files has a correct state, which an operator needs to save.
         let is_usable = status.lost_files.is_some() || has_replayed && !status.is_out_of_service();
-        // A store that has data of its own awaits no import. The status shows that without a read,
-        // which a restored member rejects until it has had a leader.
-        let has_own_data = StoreStatus::decode(&status.stats.usage)
-            .is_some_and(|store| !store.is_standby && store.map.bytes > 0);
-        is_voter && is_usable && (has_own_data || self.state_has_users().await)
+        is_voter && is_usable
     }
 
     /// Returns why this server cannot load its users, if it is corrupt or has diverged.
@@ -108,16 +102,6 @@ impl Etcd {
         // A server that does not report its status is refused without this reason.
         let Ok(status) = self.own_status().await else { return None };
         NoAnswer::refusal_for(&status)
-    }
-
-    /// Returns `false` if this member is a standby that has not yet imported the users of its
-    /// source cluster. Until the import, authentication appears to be disabled, which would let
-    /// anyone add a member, for example.
-    async fn state_has_users(&self) -> bool {
-        let own = self.own.with_timeout(USERS_TIMEOUT);
-        let lacks_import =
-            own.read_inline_for_any_user(Consistency::Local, Store::awaits_import).await;
-        self.requires_logins() || matches!(lacks_import, Ok(false))
     }
 
     /// Returns `true` if this member has applied every change to the users that has been committed
@@ -131,16 +115,6 @@ impl Etcd {
         // timeout.
         let limit = if self.is_serving() { REQUEST_TIMEOUT } else { USERS_TIMEOUT };
         self.own.with_timeout(limit).ready().await.is_ok()
-    }
-
-    /// Waits for a limited time until this member has applied everything that was committed before
-    /// it started. Returns `false` if it has not caught up by then.
-    pub async fn wait_until_current(&self) -> bool {
-        if self.is_current.load(Ordering::Relaxed) {
-            return true;
-        }
-        let is_current = Box::pin(self.has_latest_users()).await;
-        self.is_current.fetch_or(is_current, Ordering::Relaxed) || is_current
     }
 
     /// Authenticates a call and checks that the user may call the method.

@@ -112,7 +112,6 @@ impl AuthService<'_> {
         };
         let plan_now = async || {
             let (users, header) = self.newest_users().await?;
-            self.etcd.check_not_standby().await?;
             let command = plan(method, request.clone(), hash.clone(), users.whole_view())?;
             Ok::<_, Status>((command, users.last_change(), header))
         };

@@ -186,10 +186,6 @@ impl Etcd {
 
 /// Returns the remaining TTL of a lease at the cluster time `now_ms`, in milliseconds.
 pub(crate) fn remaining_ms(store: &Store, lease: &Lease, now_ms: u64) -> u64 {
-    // On a standby, leases do not count down until the standby is promoted.
-    if store.is_standby() {
-        return lease.ttl_ms;
-    }
     lease.ends_at.saturating_sub(now_ms.max(store.time_ms()))
 }
 

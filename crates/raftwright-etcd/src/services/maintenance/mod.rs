@@ -102,11 +102,6 @@ impl MaintenanceService<'_> {
         let member = request.member_id;
         let requested_alarm = (kind, member);
         let is_on = request.action() == AlarmAction::Activate;
-        if is_on {
-            // On a standby, an alarm would stop replication from the source cluster, or block
-            // writes after promotion.
-            self.etcd.check_not_standby().await?;
-        }
         match (request.action(), kind) {
             (AlarmAction::Get, _) => {
                 alarms.retain(|alarm| kind == AlarmType::None || kind == alarm.0)
@@ -175,8 +170,7 @@ impl MaintenanceService<'_> {
         let alarms = alarms
             .iter()
             .map(|(kind, member)| format!("memberID:{member} alarm:{}", kind.as_str_name()));
-        let (revision, messages) =
-            self.etcd.read_own(|it| (it.revision(), it.messages().count())).await?;
+        let revision = self.etcd.read_own(Store::revision).await?;
         Ok(StatusResponse {
             header: self.etcd.header(revision).await?,
             version: ETCD_VERSION.into(),
@@ -191,7 +185,6 @@ impl MaintenanceService<'_> {
             storage_version: ETCD_VERSION.into(),
             db_size_quota: quota.cast_signed(),
             downgrade_info: Some(DowngradeInfo {}),
-            messages,
         })
     }
 

@@ -7,24 +7,20 @@
 //!
 //! After quorum loss, an operator rescues the data by taking a snapshot of a surviving member. A
 //! member without a quorum therefore sends its local state, which may be missing acknowledged
-//! writes. A client that needs every write, such as a standby, prevents this by requiring a leader
-//! in its call.
+//! writes. A client that needs every write prevents this by requiring a leader in its call.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftwright_protocol::{CANNOT_REPAIR_ADVICE, Consistency};
-use raftwright_store::standby::UNKNOWN_TTL_MS;
 use raftwright_store::watcher::compacted_revision;
-use raftwright_store::{MapView, Refusal, Store};
+use raftwright_store::{Refusal, Store};
 use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
 
 use crate::database::export::Export;
 use crate::messages::{ResponseHeader, SnapshotResponse};
@@ -38,10 +34,6 @@ const BLOB_BYTES: usize = 64 * 1024;
 /// How often an empty response is sent during the layout pass. For a large store that pass takes
 /// minutes, and clients disconnect from a server that stays silent.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// How long a standby waits for the TTLs of its newest leases, and how often it looks for them.
-const TTLS_WAIT: Duration = Duration::from_secs(8);
-const TTLS_POLL: Duration = Duration::from_millis(200);
 
 /// Maximum number of snapshots that are sent concurrently. Each snapshot occupies a thread and pins
 /// an old state in memory.
@@ -69,54 +61,16 @@ impl MaintenanceService<'_> {
         }
     }
 
-    /// Returns the TTLs that `map` lacks, as far as they arrive in time. A standby learns of a lease
-    /// from its first key, and copies the TTL about a second later.
-    async fn await_ttls(&self, map: &MapView) -> Result<BTreeMap<u64, u64>, Status> {
-        let mut missing = BTreeSet::from_iter(map.leases().filter(|it| it.1 == 0).map(|it| it.0));
-        let mut found = BTreeMap::new();
-        let deadline = Instant::now() + TTLS_WAIT;
-        while !missing.is_empty() && Instant::now() < deadline {
-            sleep(TTLS_POLL).await;
-            let later = self.etcd.own.read(Consistency::Local, Store::map_view).await?;
-            // A lease that is no longer listed has ended, so its TTL will never arrive.
-            let mut still_missing = BTreeSet::new();
-            for (id, ttl_ms) in later.leases().filter(|(id, _)| missing.contains(id)) {
-                if ttl_ms == 0 {
-                    still_missing.insert(id);
-                } else {
-                    found.insert(id, ttl_ms);
-                }
-            }
-            missing = still_missing;
-        }
-        if !missing.is_empty() {
-            tracing::warn!(
-                target: "raft",
-                "this standby has not copied the TTLs of {} leases; the snapshot gives them {} s",
-                missing.len(),
-                UNKNOWN_TTL_MS / 1000
-            );
-        }
-        Ok(found)
-    }
-
     async fn read_and_send(&self, needs_leader: bool, responses: Responses) -> Result<(), Status> {
         let is_local = !needs_leader && self.etcd.lacks_quorum().await;
         let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
-        let read =
-            |store: &Store| (store.map_view(), compacted_revision(store), store.awaits_import());
+        let read = |store: &Store| (store.map_view(), compacted_revision(store));
         // A member that has lost its files rejects every client's read, but not its own.
         let node = if is_local { &self.etcd.own } else { &self.etcd.node };
         let read = node.read(consistency, read).await;
         // Check again, because the user may have lost the permission since the call started.
         self.etcd.check_administrator(self.etcd.node.user())?;
-        let (map, compacted, awaits_import) = read?;
-        if awaits_import {
-            // An empty but valid snapshot could replace a good backup.
-            let text = "this standby has no data yet; wait for its import to finish, or take the \
-                        snapshot from its source cluster";
-            return Err(Status::refusal(Code::FailedPrecondition, text));
-        }
+        let (map, compacted) = read?;
         let users = self.etcd.node.users();
         let header = self.etcd.header(map.revision()).await?;
         if is_local {
@@ -127,13 +81,8 @@ impl MaintenanceService<'_> {
                 map.revision()
             );
         }
-        let late_ttls_ms = self.await_ttls(&map).await?;
         // If the client disconnects or stops reading, `send` stops with `BrokenPipe`.
-        let send = move || {
-            let mut export = Export::new(&map, compacted, &users);
-            export.late_ttls_ms = late_ttls_ms;
-            send(&export, header, responses)
-        };
+        let send = move || send(&Export::new(&map, compacted, &users), header, responses);
         let sent =
             spawn_blocking(send).await.map_err(|error| Status::refusal(Code::Internal, error))?;
         sent.map_err(|error| {

@@ -33,7 +33,6 @@ pub(super) struct Backlog {
     #[debug(skip)]
     etcd: Arc<Etcd>,
     id: WatcherId,
-    generation: u64,
     /// See [`Entrance::copies`](super::Entrance::copies).
     copies: usize,
     reader: ChangeReader,
@@ -59,8 +58,6 @@ pub(super) enum Next {
 pub(super) enum Stop {
     /// The events have been compacted. Contains the compacted revision.
     Compacted(u64),
-    /// A standby has reimported its data. Contains the new revision.
-    Replaced(u64),
     Failed(Status),
 }
 
@@ -69,7 +66,6 @@ impl Backlog {
         etcd: &Arc<Etcd>,
         id: WatcherId,
         selection: &Selection,
-        generation: u64,
         copies: usize,
     ) -> Self {
         let may_share = !matches!(selection.keys, Keys::One(_));
@@ -77,7 +73,6 @@ impl Backlog {
         Self {
             etcd: Arc::clone(etcd),
             id,
-            generation,
             copies,
             reader: ChangeReader::new(selection, 0),
             plan_charge: etcd.shared_pass.account.empty_charge(),
@@ -98,8 +93,7 @@ impl Backlog {
         // A watcher waits only once per batch. If the pass could not serve it, it reads by itself.
         let waits = !std::mem::take(&mut self.has_waited);
         if self.may_share && self.reader.is_scanning() {
-            let position = (self.generation, after);
-            match self.etcd.shared_pass.read((self.id, marks), selection, position, waits) {
+            match self.etcd.shared_pass.read((self.id, marks), selection, after, waits) {
                 Some(batch) => return Ok(Next::Events(batch, None)),
                 None if waits => {
                     self.has_waited = true;
@@ -192,9 +186,6 @@ impl Backlog {
 
     async fn read_store(&self, limits: ChangeLimits) -> Result<ChangeBatch, Stop> {
         let open = |store: &Store| {
-            if store.replaced_revisions() != self.generation {
-                return Err(Stop::Replaced(store.revision()));
-            }
             let view = store.changes_view(self.reader.after());
             view.map_err(|_compacted| Stop::Compacted(compacted_revision(store)))
         };

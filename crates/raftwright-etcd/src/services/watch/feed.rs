@@ -59,7 +59,6 @@ type Watchers = BTreeMap<WatcherId, Arc<Marks>>;
 #[derive(Debug)]
 pub(crate) struct Feed {
     recent: RecentChanges,
-    generation: u64,
     /// The most recently allocated stream number.
     last_stream: u64,
     watchers: usize,
@@ -198,7 +197,6 @@ impl Feed {
         let recent = RecentChanges::new(buffer_bytes(budget));
         Self {
             recent,
-            generation: 0,
             last_stream: 0,
             watchers: 0,
             single: HashMap::new(),
@@ -214,20 +212,6 @@ impl Feed {
     /// Returns the revision up to which the feed has read all changes, or 0 before the first read.
     pub(crate) const fn through(&self) -> u64 {
         self.recent.through()
-    }
-
-    /// Returns the generation of the data. It changes when a standby reimports its data, after
-    /// which earlier revision numbers no longer refer to the same contents.
-    pub(crate) const fn generation(&self) -> u64 {
-        self.generation
-    }
-
-    /// Restarts the feed after the revision `after` of newly imported data. All watchers are
-    /// marked, so that they notice the new generation and are canceled.
-    pub(crate) fn begin_generation(&mut self, generation: u64, after: u64) {
-        self.generation = generation;
-        self.announced = VecDeque::from([0]);
-        self.restart(after);
     }
 
     /// Notes that a watcher is reading a piece of the large `revision`.

@@ -120,8 +120,6 @@ impl WatchService<'_> {
 struct Watcher {
     selection: Selection,
     cursor: Cursor,
-    /// The [generation](feed::Feed::generation) of the data that the cursor refers to.
-    generation: u64,
     wants_idle_progress: bool,
     accepts_fragments: bool,
     /// `true` if no events have been sent since the last tick of the progress timer.
@@ -383,7 +381,6 @@ impl WatchStream {
         let watcher = Watcher {
             selection,
             cursor,
-            generation: self.etcd.feed().generation(),
             wants_idle_progress: request.progress_notify,
             accepts_fragments: request.fragment,
             is_idle: true,
@@ -423,11 +420,6 @@ impl WatchStream {
     async fn stop(&mut self, watch_id: i64, stop: Stop) -> Result<(), Status> {
         match stop {
             Stop::Compacted(compacted) => self.cancel_compacted(watch_id, compacted).await,
-            // The revisions that the client has seen no longer refer to the same contents.
-            Stop::Replaced(revision) => {
-                self.newest = 0;
-                self.cancel_compacted(watch_id, revision).await
-            }
             Stop::Failed(status) => Err(status),
         }
     }
@@ -460,19 +452,13 @@ impl WatchStream {
             watcher.backlog = None;
             Ok(Next::Events(batch, None))
         } else {
-            let Watcher { selection, generation, backlog, .. } = watcher;
+            let Watcher { selection, backlog, .. } = watcher;
             let id = WatcherId { stream: self.number, watch_id };
-            let new = || {
-                Box::new(Backlog::new(&self.etcd, id, selection, *generation, self.entrance.copies))
-            };
+            let new = || Box::new(Backlog::new(&self.etcd, id, selection, self.entrance.copies));
             Box::pin(backlog.get_or_insert_with(new).next(selection, after, &self.marks)).await
         };
         self.work += RESPONSE_WORK;
 
-        // If this server is a standby (a read-only replica of another cluster), a new import may
-        // have replaced its data since the watcher was created.
-        let is_replaced = watcher.generation != self.etcd.feed().generation();
-        let next = if is_replaced { Err(Stop::Replaced(self.etcd.feed().through())) } else { next };
         // The permission may have been revoked since the last batch.
         let is_denied = self.etcd.check_access(Access::Read, &watcher.selection.keys).is_err();
         match next {
@@ -549,9 +535,7 @@ impl WatchStream {
             Ok(piece) => piece,
             // Nothing can follow an incomplete gRPC message. The client learns of the compaction
             // when it resumes.
-            Err(Stop::Compacted(_) | Stop::Replaced(_))
-                if has_begun && !watcher.accepts_fragments =>
-            {
+            Err(Stop::Compacted(_)) if has_begun && !watcher.accepts_fragments => {
                 return abort("were compacted while they were being sent");
             }
             Err(stop) => return self.stop(watch_id, stop).await,

@@ -54,8 +54,6 @@ pub(crate) struct SharedPass {
 struct State {
     members: BTreeMap<WatcherId, Member>,
     blocks: PastChanges,
-    /// The [generation](super::feed::Feed::generation) of the data in `blocks`.
-    generation: u64,
     charge: Charge,
     patience: Duration,
     /// When the pass last served the watcher that had waited longest.
@@ -87,7 +85,6 @@ impl SharedPass {
         let state = State {
             members: BTreeMap::new(),
             blocks: PastChanges::new(buffer_bytes(account.budget().bytes_max())),
-            generation: 0,
             charge: account.empty_charge(),
             patience: PATIENCE,
             last_turn: Instant::now(),
@@ -112,12 +109,11 @@ impl SharedPass {
         &self,
         (id, marks): (WatcherId, &Arc<Marks>),
         selection: &Selection,
-        (generation, after): (u64, u64),
+        after: u64,
         waits: bool,
     ) -> Option<EventBatch> {
         let state = &mut *locked(&self.state);
         let batch = state.blocks.read(selection, after, EVENT_BYTES);
-        let batch = batch.filter(|_| generation == state.generation);
         let is_waiting = waits && batch.is_none();
         let member = Member {
             selection: selection.clone(),
@@ -178,12 +174,9 @@ impl State {
 
     /// Stores the block after the revision `after`, if it could be read, and wakes the watchers
     /// that have waited for it.
-    fn finish_turn(&mut self, after: u64, block: Option<(Block, u64)>, now: Instant) {
+    fn finish_turn(&mut self, after: u64, block: Option<Block>, now: Instant) {
         let mut end = after + 1;
-        if let Some((block, generation)) = block.filter(|_| !self.members.is_empty()) {
-            if generation != std::mem::replace(&mut self.generation, generation) {
-                self.blocks.clear();
-            }
+        if let Some(block) = block.filter(|_| !self.members.is_empty()) {
             end = block.through();
             self.blocks.push(block);
             self.charge.set(self.blocks.bytes());
@@ -219,26 +212,23 @@ impl Etcd {
         }
     }
 
-    /// Reads a block, and returns it with the generation of its data.
+    /// Reads a block.
     ///
     /// Returns `None` if the first revision is too large, compacted or unreadable. Each watcher
     /// then reads that revision itself, and reports any error to its client.
-    async fn read_block(&self, reader: ChangeReader) -> Option<(Block, u64)> {
+    async fn read_block(&self, reader: ChangeReader) -> Option<Block> {
         let account = &self.shared_pass.account;
         let limits = shared_limits(account.budget().bytes_max());
         // Only one block is read at a time, so it need not wait for room.
         let mut charge = account.empty_charge();
         charge.set(limits.first_bytes_max);
 
-        let open = |store: &Store| (store.changes_view(reader.after()), store.replaced_revisions());
-        let Ok((Ok(view), generation)) = self.read_own(open).await else { return None };
+        let open = |store: &Store| store.changes_view(reader.after());
+        let Ok(Ok(view)) = self.read_own(open).await else { return None };
         let read = move |map: &ReadView, mode| {
             Ok(Block::new(reader.clone(), reader.read(map, limits, mode)?))
         };
-        match self.read_view(&Arc::new(view), read).await {
-            Ok(Some(block)) => Some((block, generation)),
-            // The watchers meet the same error in their own reads.
-            Ok(None) | Err(_) => None,
-        }
+        // The watchers meet the same error in their own reads.
+        self.read_view(&Arc::new(view), read).await.ok()?
     }
 }

@@ -21,8 +21,8 @@ pub enum ImportError {
         /// The file or directory to move away in order to keep this server's data.
         of_etcd: PathBuf,
     },
-    /// The directory contains etcd data, but the server needs an empty directory because it is a
-    /// standby or has a join token.
+    /// The directory contains etcd data, but the server needs an empty directory because it has a
+    /// join token.
     #[error("{} is an etcd data directory; nothing was changed", dir.display())]
     NotEmpty {
         /// The data directory.

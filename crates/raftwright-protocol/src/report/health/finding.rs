@@ -159,8 +159,7 @@ const fn severity_of(kind: ProblemKind) -> Severity {
         | Kind::InitialMembersDiffer
         | Kind::CannotCreateFiles
         | Kind::CertificateExpired
-        | Kind::ConnectionLimit
-        | Kind::Standby => Severity::Critical,
+        | Kind::ConnectionLimit => Severity::Critical,
         _ => Severity::Warning,
     }
 }

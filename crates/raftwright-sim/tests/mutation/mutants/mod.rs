@@ -16,7 +16,6 @@ mod membership;
 mod server;
 mod slowness;
 mod snapshots;
-mod standby;
 mod state_files;
 mod state_machine;
 mod store;
@@ -64,7 +63,6 @@ pub(crate) fn all() -> Vec<Mutant> {
         idempotency::ALL,
         verification::ALL,
         health::ALL,
-        standby::ALL,
         backup::ALL,
     ]
     .concat()

@@ -67,8 +67,6 @@ pub(super) enum TableKind {
     ValueLog = 1,
     /// Index entries in key order.
     Index = 2,
-    /// Byte strings of a [`Spool`](super::Spool).
-    Spool = 3,
 }
 
 /// The location and checksum of a page.
@@ -166,7 +164,7 @@ impl TableMetadata {
     pub(super) fn decode(mut from: &[u8]) -> Option<(Self, &[u8])> {
         let kind = from.try_get_u8().ok()?;
         let metadata = Self {
-            kind: [TableKind::ValueLog, TableKind::Index, TableKind::Spool]
+            kind: [TableKind::ValueLog, TableKind::Index]
                 .into_iter()
                 .find(|it| *it as u8 == kind)?,
             height: from.try_get_u8().ok()?,
@@ -292,7 +290,7 @@ impl SsTable {
         let pointer = Pointer::decode(&mut rest).ok_or_else(malformed)?;
         let summary = match self.metadata.kind {
             TableKind::Index => Summary::decode(&mut rest).ok_or_else(malformed)?,
-            TableKind::ValueLog | TableKind::Spool => Summary::ANY,
+            TableKind::ValueLog => Summary::ANY,
         };
         Ok(Child { pointer, summary, filter: rest })
     }

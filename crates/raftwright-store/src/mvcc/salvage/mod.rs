@@ -40,7 +40,6 @@ use super::layers::{Layers, NEWEST, Version};
 use super::whole::ALL;
 use super::{RECORD_BYTES, RecordMeta};
 use crate::lsm::{ReadMode, Remains, Revision};
-use crate::standby::Phase;
 use crate::{Keys, Storage, StorageOptions, Store};
 
 /// A store that accepts a checkpoint with corrupt files. Call [`Self::finish`] after the last log
@@ -69,7 +68,6 @@ pub struct Salvage {
     skipped_ranges: Vec<Keys>,
     /// Set by the permission check if its result for the next command is unknown.
     is_permission_unknown: AtomicBool,
-    is_spool_lost: bool,
     /// The losses that do not concern a single key.
     losses: Vec<Loss>,
     summary: SalvageSummary,
@@ -106,8 +104,6 @@ pub struct SalvageSummary {
     pub skipped_entries: u64,
     /// Changes after this revision may have other revision numbers than in the original store.
     pub renumbered_after: Option<u64>,
-    /// Whether a standby was promoted, because it no longer equals its source.
-    pub is_promoted: bool,
 }
 
 impl Salvage {
@@ -129,7 +125,6 @@ impl Salvage {
             skipped_keys: BTreeSet::new(),
             skipped_ranges: Vec::new(),
             is_permission_unknown: AtomicBool::new(false),
-            is_spool_lost: false,
             losses: Vec::new(),
             summary: SalvageSummary::default(),
         }
@@ -143,12 +138,6 @@ impl Salvage {
         &mut self,
         report: &mut dyn FnMut(Loss) -> io::Result<()>,
     ) -> io::Result<SalvageSummary> {
-        let mut has_lost_keys = false;
-        let mut report = |loss| {
-            has_lost_keys |= !matches!(loss, Loss::Messages(_));
-            report(loss)
-        };
-
         let layers = self.store.map.layers.copy_after(self.store.revision());
         let total = self.store.key_count();
         for (done, version) in (0..).zip(layers.scan(&ALL, NEWEST, ReadMode::Streaming)?.existing())
@@ -177,15 +166,6 @@ impl Salvage {
         map.commit_changes()?;
         map.compact(map.revision)?;
         map.released_through = map.oldest;
-
-        // A standby would keep its source's revisions, and so pass for an exact copy.
-        if has_lost_keys
-            && let Some(mut standby) = self.store.standby.take_if(|it| it.phase != Phase::Promoted)
-        {
-            self.store.promote(&mut standby);
-            self.store.standby = Some(standby);
-            self.summary.is_promoted = true;
-        }
         Ok(self.summary)
     }
 

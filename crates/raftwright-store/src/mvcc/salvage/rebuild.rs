@@ -17,9 +17,7 @@ use raftwright_server::{ListedFile, StateFile, StateFiles};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Loss, Salvage, overlaps};
-use crate::lsm::{
-    Logged, ReadMode, Remains, Revision, Spool, checksum_of, is_spool, read_unverified,
-};
+use crate::lsm::{Logged, ReadMode, Remains, Revision, checksum_of, read_unverified};
 use crate::message_files::MessageFileWriter;
 use crate::mvcc::layers::{Layers, NEWEST, Version};
 use crate::mvcc::leases::Leases;
@@ -62,12 +60,10 @@ impl Salvage {
 
         let (mut usable, mut map_files) = (Vec::new(), Vec::new());
         for listed in files {
-            if !has_messages(&listed) && !is_spool(&listed) {
+            if !has_messages(&listed) {
                 map_files.push(listed);
             } else if is_intact(&listed.file) {
                 usable.push(listed);
-            } else if is_spool(&listed) {
-                self.is_spool_lost = true;
             } else {
                 let (listed, positions) = rewrite_messages(listed, &dir)?;
                 usable.push(listed);
@@ -78,11 +74,6 @@ impl Salvage {
         // Without the files of the key-value store, this reads everything except the keys.
         self.store = read_snapshot(from, usable, &storage)?;
         self.checkpoint_revision = self.store.revision();
-        if self.is_spool_lost {
-            // An upload with a hole must never be published. An empty record makes it malformed.
-            self.store.staged = Spool::default();
-            self.store.staged.push(Bytes::from_static(&[0; 4]));
-        }
         if !map_files.is_empty() {
             self.rebuild_keys(map_files, &dir, &storage)?;
             self.find_uncertain_ranges();

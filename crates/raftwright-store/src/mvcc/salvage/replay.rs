@@ -18,7 +18,6 @@ use crate::lsm::ReadMode;
 use crate::mvcc::layers::NEWEST;
 use crate::mvcc::record::NO_LEASE;
 use crate::permissions::leases_of;
-use crate::standby::Step;
 use crate::{Command, Compare, Keys, Op, Test, Txn};
 
 /// The response that is stored if the original response is unknown. A client that retries the
@@ -29,7 +28,7 @@ impl Salvage {
     /// Applies a command, unless its effect depends on lost data.
     pub(super) fn replay(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
         let is_permission_unknown = self.is_permission_unknown.swap(false, Ordering::Relaxed);
-        let is_writable = self.store.write_refusal().is_none();
+        let is_writable = !self.store.is_fenced();
         match Command::decode(&entry.command) {
             Ok(Command::Txn(txn)) if is_writable => {
                 return self.replay_txn(&txn, entry, is_permission_unknown);
@@ -38,11 +37,6 @@ impl Salvage {
                 "it is unknown whether a user was permitted to renew or revoke a lease",
             ),
             Ok(Command::RevokeLease(id)) => self.check_end_of_lease(id)?,
-            Ok(Command::Standby(Step::Publish { .. } | Step::Import { .. }))
-                if self.is_spool_lost || self.has_uncertain_keys() =>
-            {
-                self.doubt_all_keys("the standby may have rejected changes from its source");
-            }
             _ => {}
         }
         self.store.apply(entry)

@@ -98,11 +98,6 @@ export function showStore(state) {
   if (!statuses.length) return;
   const { gauges } = statuses.sort((a, b) => b.applied_index - a.applied_index)[0].stats;
   const { keys, leases } = gauges;
-  byId("standby").hidden = !gauges.standby;
-  if (gauges.standby) {
-    const lag = `${(gauges.standby_lag_ms / 1000).toFixed(1)} s and ${gauges.standby_lag_revisions} revisions`;
-    setText(byId("standby"), `This cluster is a standby, ${lag} behind its source. It accepts no writes.`);
-  }
   const watchers = statuses.reduce((sum, status) => sum + (status.stats.gauges.watchers ?? 0), 0);
   for (const [name, count] of Object.entries({ keys, leases, watchers })) {
     setText(byId(`count-${name}`), (count ?? 0).toLocaleString("en"));

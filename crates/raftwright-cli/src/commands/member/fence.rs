@@ -1,25 +1,21 @@
-//! `raft standby fence`: sets or lifts a fence, which makes a cluster reject all changes to keys
+//! `raft member fence`: sets or lifts a fence, which makes a cluster reject all changes to keys
 //! and leases.
 
 use clap::Args;
-use raftwright_protocol::Consistency;
-use raftwright_store::standby::Phase;
 use raftwright_store::{Answer, Command};
 use serde_json::json;
 
-use super::read_standby;
 use crate::client::ClientArgs;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
 
-/// ID of the fence that this command sets. A cutover uses its own fence IDs.
+/// ID of the fence that this command sets.
 const FENCE: u64 = 1;
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct FenceArgs {
-    /// Lift the fence, and accept writes again. To lift a fence that a cutover has set, use
-    /// `raft standby cutover --abort`
+    /// Lift the fence, and accept writes again
     #[arg(long)]
     lift: bool,
     #[command(flatten)]
@@ -30,14 +26,6 @@ impl FenceArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let config = &self.client.load(context)?;
         let output = &context.output;
-        let state = read_standby(config, output, Consistency::Linearizable)?;
-        if !self.lift && state.is_some_and(|state| state.phase != Phase::Promoted) {
-            let what = "this cluster is a standby, and a fence would remain in place after its \
-                        promotion; nothing was changed";
-            return Err(Problem::new(Exit::Refused, what)
-                .hint("to fence the source, pass the source's address in --endpoints"));
-        }
-
         let command = Command::SetFence { id: FENCE, is_on: !self.lift }.encode();
         let written = config.wait(config.store_client(output)?.write(command), "applied")?;
         let Ok(Answer::Changed { revision }) = Answer::decode(&written.response) else {
