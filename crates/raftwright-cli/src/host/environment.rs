@@ -28,10 +28,6 @@ pub(crate) fn ignored_variables(root: &Command) -> Vec<String> {
             _ if name.starts_with("ETCD_") => {
                 "to use etcd's variables and flags, run raft etcd".into()
             }
-            _ if ["RAFT_BACKUP_DIR", "RAFT_BACKUPS_KEPT"].contains(&name.as_str()) => {
-                "hourly backups were removed; set RAFT_BACKUP and RAFT_BACKUP_RETENTION instead"
-                    .into()
-            }
             Some(near) if levenshtein(near, name) <= 2 => format!("did you mean {near}?"),
             _ => "raft server -h lists the variables".into(),
         };

@@ -172,7 +172,9 @@ fn end_run(
             carry_over.damage = Some(what);
             Ok(ControlFlow::Continue(()))
         }
-        Next::Halted(Halt::UnknownFormat(what)) => Err(Failure::new(FailureClass::UnknownFormat, what)),
+        Next::Halted(Halt::UnknownFormat(what)) => {
+            Err(Failure::new(FailureClass::UnknownFormat, what))
+        }
         Next::Halted(Halt::StateMachine(what, source)) => {
             Err(Failure { class: FailureClass::StateMachine, what, source })
         }

@@ -18,6 +18,7 @@ use crate::context::Context;
 use crate::errors::Problem;
 use crate::host::datadir;
 use crate::host::select::find_own_address;
+use crate::removed;
 use crate::values::{BACKUP_OFF, backup_key_file};
 
 impl ServerArgs {
@@ -28,6 +29,7 @@ impl ServerArgs {
         context: &Context,
         notes: &mut Vec<String>,
     ) -> Result<Config, Problem> {
+        removed::check_variables()?;
         let options = self.options.clone();
         let initial_members = self.cluster.clone().unwrap_or_default();
         let address = self.own_address(&initial_members)?;

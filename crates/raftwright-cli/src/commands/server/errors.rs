@@ -26,7 +26,9 @@ pub(crate) fn service_problem(error: Error, config: &Config, route: &Route) -> P
             Listener::Url => "free the address, or use another URL",
         }),
         Error::Node(failure) => node_problem(&failure, config, route),
-        Error::Unsupported { .. } => Problem::new(Exit::UnknownFormat, what).hint("nothing was changed"),
+        Error::Unsupported { .. } => {
+            Problem::new(Exit::UnknownFormat, what).hint("nothing was changed")
+        }
         Error::Import(error) => failed_import_problem(error),
         Error::Recovery(failure) => survivor_problem(failure, &config.data_dir),
         Error::FormerClusterServes(_) => Problem::new(Exit::Refused, what).hint(
