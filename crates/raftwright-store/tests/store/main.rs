@@ -1,13 +1,24 @@
-//! Tests the store as a state machine: its commands, limits and permissions.
+//! Tests the store: its commands, limits, permissions, snapshots and files.
 #![allow(missing_docs)]
 
+mod background_work;
+mod changes;
 mod commands;
+mod cost;
 mod fence;
+mod files;
 mod former_standby;
+mod history;
 mod large_transactions;
 mod leases;
+mod map;
+mod message_files;
 mod permissions;
+mod power_cut;
+mod salvage;
+mod snapshot;
 #[path = "../support/mod.rs"]
 mod support;
 mod text_log;
+mod transfer;
 mod watch;

@@ -1,8 +1,5 @@
 //! Tests that the cost of the store's files stays bounded: disk space, rewritten bytes and visited
 //! keys. The tests count work, and never measure time.
-#![allow(missing_docs)]
-
-mod support;
 
 use std::collections::BTreeSet;
 
@@ -13,8 +10,8 @@ use raftwright_store::{
     Command, Keys, Only, Op, Range, ReadMode, SMALL_READS_BYTES_MAX, StorageOptions, Txn,
 };
 
-use support::chance::Chance;
-use support::member::Member;
+use crate::support::chance::Chance;
+use crate::support::member::Member;
 
 const OPTIONS: StorageOptions = StorageOptions {
     cache_bytes: 1 << 20,

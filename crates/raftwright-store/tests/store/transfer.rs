@@ -1,15 +1,13 @@
 //! Tests exporting and importing the key-value store as a list of records, which is how data is
 //! migrated to and from etcd.
 
-mod support;
-
 use std::io;
 
 use raftwright_core::Random;
 use raftwright_server::StateMachine;
 use raftwright_store::{Command, Keys, MapImport, RecordMeta, Store, Txn};
 
-use support::{apply, run, saved};
+use crate::support::{apply, run, saved};
 
 /// Imports changes of the key `k`. Each change is `[mod_revision, create_revision, version]`.
 fn import(compacted: u64, changes: &[[u64; 3]]) -> io::Result<Store> {

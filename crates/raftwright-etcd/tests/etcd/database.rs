@@ -9,12 +9,12 @@ use raftwright_etcd::{Database, Imported, is_database};
 use raftwright_store::{Keys, ReadMode, Storage, StorageOptions};
 
 const SNAPSHOTS: [&[u8]; 4] = [
-    include_bytes!("files/etcd-3.4.db"),
-    include_bytes!("files/etcd-3.5.db"),
-    include_bytes!("files/etcd-3.6.db"),
+    include_bytes!("../files/etcd-3.4.db"),
+    include_bytes!("../files/etcd-3.5.db"),
+    include_bytes!("../files/etcd-3.6.db"),
     NEWEST,
 ];
-const NEWEST: &[u8] = include_bytes!("files/etcd-3.7.db");
+const NEWEST: &[u8] = include_bytes!("../files/etcd-3.7.db");
 
 const PAGE: usize = 4096;
 

@@ -1,8 +1,5 @@
 //! Tests storing the message log in state files. Each message must be written and transferred about
 //! once, and corruption must be detected.
-#![allow(missing_docs)]
-
-mod support;
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -10,7 +7,7 @@ use std::ops::Range;
 use raftwright_server::{FileStorage, ListedFile, StateMachine};
 use raftwright_store::{Store, message};
 
-use support::member::{Member, TINY, empty_store};
+use crate::support::member::{Member, TINY, empty_store};
 
 /// The size of a message in a file. With [`TINY`], six messages are enough to trigger a new file.
 const STORED_BYTES: usize = 100;

@@ -1,8 +1,5 @@
 //! Tests how watchers read the history: that every way to read it yields the same changes, and that
 //! the cost follows what is delivered.
-#![allow(missing_docs)]
-
-mod support;
 
 use bytes::Bytes;
 use raftwright_server::Maintenance;
@@ -14,8 +11,8 @@ use raftwright_store::{
     StorageOptions, Store, Txn,
 };
 
-use support::chance::Chance;
-use support::member::Member;
+use crate::support::chance::Chance;
+use crate::support::member::Member;
 
 /// No cache, so every page that is read counts as a miss.
 const UNCACHED: StorageOptions = StorageOptions {

@@ -1,8 +1,5 @@
 //! Tests that a snapshot of the store contains the state at the time when it was taken, and that it
 //! can be restored.
-#![allow(missing_docs)]
-
-mod support;
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -11,8 +8,8 @@ use bytes::Bytes;
 use raftwright_server::{Admission, Index, NotAdmitted, Queries, StateMachine, Usage};
 use raftwright_store::{Answer, Command, Keys, Limits, Op, Query, Range, Store, Txn, message};
 
-use support::chance::Chance;
-use support::{apply, keeping, saved, written};
+use crate::support::chance::Chance;
+use crate::support::{apply, keeping, saved, written};
 
 fn store() -> Store {
     keeping(20)

@@ -1,8 +1,5 @@
 //! Tests the key-value store by comparing random commands with a simple reference model, and
 //! against the rules for revisions in etcd's documentation.
-#![allow(missing_docs)]
-
-mod support;
 
 use bytes::Bytes;
 use raftwright_server::{Admission, Index, Queries, StateMachine};
@@ -11,9 +8,9 @@ use raftwright_store::{
     OPS_MAX, Only, Op, Query, Range, Record, Refusal, Store, Test, Txn, Watch,
 };
 
-use support::chance::Chance;
-use support::reference_model::{Outcome, ReferenceModel};
-use support::{Row, apply, keeping, row, rows, run};
+use crate::support::chance::Chance;
+use crate::support::reference_model::{Outcome, ReferenceModel};
+use crate::support::{Row, apply, keeping, row, rows, run};
 
 fn seeds(count: u64) -> std::ops::Range<u64> {
     let alone = std::env::var("RAFT_STORE_SEED").ok();
@@ -22,7 +19,7 @@ fn seeds(count: u64) -> std::ops::Range<u64> {
 }
 
 fn again(seed: u64, test: &str) -> String {
-    format!("RAFT_STORE_SEED={seed} cargo test -p raftwright-store --test map -- --exact {test}")
+    format!("RAFT_STORE_SEED={seed} cargo test -p raftwright-store --test store map::{test}")
 }
 
 fn outcome(answer: Answer) -> Outcome {
@@ -120,9 +117,9 @@ fn full_transactions() {
             }
         }
         let mut restored = keeping(kept);
-        let saved = support::saved(&store);
+        let saved = crate::support::saved(&store);
         restored.restore(&mut &*saved).expect("a snapshot");
-        assert!(support::saved(&restored) == saved, "{how}");
+        assert!(crate::support::saved(&restored) == saved, "{how}");
         compare_reads(&restored, &reference_model, &mut chance, &how);
     }
 }

@@ -1,8 +1,5 @@
 //! Tests the MVCC history: when a leader compacts it, how it is compacted to make room for writes,
 //! and when its memory is freed.
-#![allow(missing_docs)]
-
-mod support;
 
 use bytes::Bytes;
 use raftwright_core::LogId;
@@ -10,7 +7,7 @@ use raftwright_server::{Admission, Entry, Maintenance, NotAdmitted, Output, Stat
 use raftwright_store::watcher::{Selection, compacted_revision};
 use raftwright_store::{Answer, Command, Keys, Limits, Query, Retention, Storage, Store, Txn};
 
-use support::saved;
+use crate::support::saved;
 
 const MINUTE: u64 = 60_000;
 

@@ -2,9 +2,6 @@
 //!
 //! The on-disk store must give the same responses as the oracle, regardless of its size settings
 //! and of when flushes, compactions, garbage collection, restarts and transfers happen.
-#![allow(missing_docs)]
-
-mod support;
 
 use bytes::Bytes;
 use raftwright_server::{Admission, FileStorage, Maintenance, NotAdmitted, StateMachine};
@@ -14,9 +11,9 @@ use raftwright_store::{
     message,
 };
 
-use support::chance::Chance;
-use support::member::{Member, TINY, apply_at, empty_store};
-use support::saved;
+use crate::support::chance::Chance;
+use crate::support::member::{Member, TINY, apply_at, empty_store};
+use crate::support::saved;
 
 fn options(chance: &mut Chance) -> StorageOptions {
     let mut one_of = |choices: &[u64]| choices[chance.below(choices.len() as u64) as usize];

@@ -1,9 +1,6 @@
 //! Simulates a power failure at every disk operation of flushes, LSM compactions, value-log GC and
 //! checkpoints. The newest checkpoint must then contain the state as of its log index, and the
 //! store must be able to continue from it.
-#![allow(missing_docs)]
-
-mod support;
 
 use std::error::Error;
 
@@ -12,8 +9,8 @@ use raftwright_server::{FileStorage, Maintenance};
 use raftwright_store::{Command, Keys, Op, Store, Txn};
 use raftwright_testkit::log::{Crash, MemDisk, Random};
 
-use support::member::{Member, TINY, apply_at, empty_store};
-use support::saved;
+use crate::support::member::{Member, TINY, apply_at, empty_store};
+use crate::support::saved;
 
 /// Returns commands that overwrite, lease, delete and compact keys, and the expected snapshot after
 /// each prefix of these commands.

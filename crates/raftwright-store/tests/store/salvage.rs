@@ -1,11 +1,11 @@
 //! Corrupts the files of a small store, salvages it, and compares the result with the original.
 //! Every key must be either right or reported.
 
-mod support;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::support::chance::Chance;
+use crate::support::member::{Member, TINY};
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_server::{Entry, FileStorage, ListedFile, Output, StateMachine};
@@ -13,8 +13,6 @@ use raftwright_store::{
     Answer, Command, Compare, CompareOp, Keys, Loss, Op, Query, Range, Record, Salvage,
     SalvageSummary, StorageOptions, Store, Test, Txn, has_messages, message,
 };
-use support::chance::Chance;
-use support::member::{Member, TINY};
 
 /// A few records fit into a page, and a file has up to three levels.
 const SMALL: StorageOptions = StorageOptions { page_bytes: 256, ..TINY };
