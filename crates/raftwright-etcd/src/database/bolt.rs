@@ -99,8 +99,10 @@ impl Layout {
             write_page(to, transaction, META, 0, &meta)?;
         }
         write_page(to, FREE_LIST_PAGE, FREE_LIST, 0, &[])?;
-        let written = write_buckets(buckets, to)?;
-        debug_assert_eq!(written, self, "the buckets changed after the layout was computed");
+        // A bucket ends early if the store cannot read one of its records.
+        if write_buckets(buckets, to)? != self {
+            return Err(io::Error::other("the buckets changed after the layout was computed"));
+        }
         Ok(())
     }
 }
@@ -213,10 +215,7 @@ impl TreePages<'_> {
     /// Writes a page that contains `elements`. Returns its first key and its page number, which the
     /// parent page needs.
     fn write(&mut self, kind: u16, elements: &[Element]) -> io::Result<(Vec<u8>, u64)> {
-        debug_assert!(
-            kind == LEAF || elements.len() > 1,
-            "a branch page needs at least two elements"
-        );
+        assert!(kind == LEAF || elements.len() > 1, "a branch page needs at least two elements");
         let mut content = Vec::with_capacity(PAGE_BYTES);
         let mut distance = elements.len() * ELEMENT_BYTES;
         for element in elements {
@@ -306,6 +305,15 @@ mod tests {
             reader.visit(bucket, add).unwrap();
         }
         assert!(read == *pairs);
+    }
+
+    #[test]
+    fn a_bucket_that_ends_early_is_an_error() {
+        let buckets = |count: u8| -> [Bucket<'_>; 1] {
+            [("key", Box::new((0..count).map(|key| (vec![key], vec![0; PAGE_BYTES]))))]
+        };
+        let layout = Layout::of(buckets(3), &mut io::sink()).expect("a layout");
+        assert!(layout.write(buckets(2), &mut io::sink()).is_err());
     }
 
     #[test]
