@@ -41,7 +41,9 @@ fn data_that_needs_a_standby_is_refused_unchanged() {
         run_raft(&test_dir, &line).exits(11).says(remedy);
         assert_eq!(checksums(&test_dir, dir), before);
     }
-    run_raft(&test_dir, "backup restore standby.snap --data-dir new").exits(11).says(remedy);
+    run_raft(&test_dir, "backup restore standby.snap --listen :9990 --data-dir new")
+        .exits(11)
+        .says(remedy);
     assert!(!test_dir.join("new/member").exists());
 }
 

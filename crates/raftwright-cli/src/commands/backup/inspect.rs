@@ -60,7 +60,7 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
     let members = machine.restored_snapshot().map(|base| format_members(&base.membership));
     let members = members.unwrap_or_default();
     let sessions = machine.sessions().count();
-    let mut object = json!({
+    let object = json!({
         "path": path.display().to_string(),
         "state_machine": machine.name(),
         "cluster": cluster,
@@ -74,7 +74,7 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         "sessions": sessions,
         "bytes": info.bytes,
     });
-    let mut facts = vec![
+    let facts = [
         ("snapshot", path.display().to_string()),
         ("data of", machine.name().into()),
         ("cluster", cluster),
