@@ -8,7 +8,7 @@ use std::thread;
 use tempfile::TempDir;
 
 /// Maximum number of clusters that run at the same time. More clusters would slow each other down.
-const CLUSTERS_MAX: u32 = 4;
+const CLUSTERS_MAX: u32 = 6;
 
 static CLUSTERS: Mutex<u32> = Mutex::new(0);
 static CLUSTER_ENDED: Condvar = Condvar::new();

@@ -402,7 +402,7 @@ impl Server {
 
     /// Moves the actions produced since the last call into `empty`, which must be an empty vector.
     pub fn take_actions(&mut self, empty: &mut Vec<Action>) {
-        debug_assert!(empty.is_empty(), "the vector that receives the actions must be empty");
+        assert!(empty.is_empty(), "the vector that receives the actions must be empty");
         let actions = match self {
             Self::Joining(joining) => &mut joining.actions,
             Self::Member(member) => &mut member.actions,
