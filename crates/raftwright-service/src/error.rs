@@ -7,7 +7,7 @@ use std::io;
 use std::path::PathBuf;
 
 use raftwright::Failure;
-use raftwright_migrate::etcd::import::ImportError;
+use raftwright_migrate::etcd::ImportError;
 
 use crate::http::{AccessError, BindError};
 

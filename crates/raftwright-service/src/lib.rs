@@ -30,7 +30,7 @@ pub use config::{BackupConfig, Config, PeerAuth, PeerTls};
 pub use credentials::Credentials;
 pub use error::{ConfigError, Error, Listener};
 pub use raftwright_etcd::{ApiOptions, BCRYPT_COSTS, RequestLimits};
-pub use raftwright_migrate::etcd::import::{ImportError, ImportPreview};
+pub use raftwright_migrate::etcd::{ImportError, ImportPreview};
 pub use raftwright_store::Retention;
 pub use service::{Hooks, OnNodeStart, Routes, Service, StopHandle};
 pub use startup::dry_run::{DryRun, dry_run};

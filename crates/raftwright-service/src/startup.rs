@@ -22,7 +22,7 @@ use raftwright::frontend::FrontendBuilder;
 use raftwright::{Builder, FailureClass, Node, PeerCertificates, PeerTrust, ServerCertificates};
 use raftwright_etcd::top::Collector;
 use raftwright_etcd::{ETCD_PEERS, MEMBER_CLIENT_URLS, MEMBER_NAME};
-use raftwright_migrate::etcd::import::{Import, ImportError};
+use raftwright_migrate::etcd::{Import, ImportError};
 use raftwright_store::{COMMANDS_VERSION, Limits, Storage, Store};
 use tracing::warn;
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use raftwright::state_machine::StateFiles;
 use raftwright_etcd::{Database, Imported, is_database};
-use raftwright_migrate::etcd::import::CORRUPT_WARNING;
+use raftwright_migrate::etcd::CORRUPT_WARNING;
 
 use crate::errors::Problem;
 use crate::exit::Exit;

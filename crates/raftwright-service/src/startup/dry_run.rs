@@ -4,7 +4,7 @@ use std::path::Path;
 
 use raftwright::PeerTrust;
 use raftwright_log::is_data_dir;
-use raftwright_migrate::etcd::import::{ImportPreview, has_etcd_data};
+use raftwright_migrate::etcd::{ImportPreview, has_etcd_data};
 
 use super::{former_standby, import_settings, load_files, member_builder};
 use crate::{Config, ConfigError, Credentials, Error};

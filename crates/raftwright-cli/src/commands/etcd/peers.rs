@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 
 use raftwright::ClusterState;
 use raftwright_log::is_data_dir;
-use raftwright_migrate::etcd::import::{etcd_member_address, has_etcd_data};
+use raftwright_migrate::etcd::{etcd_member_address, has_etcd_data};
 use raftwright_protocol::Address;
 use raftwright_service::host::is_wildcard;
 
