@@ -60,6 +60,14 @@ pub(crate) fn command(line: &str) -> Option<Problem> {
     None
 }
 
+/// Returns the error for `raft member join-token --user`. Merely dropping the flag would grant too much.
+pub(crate) fn join_token_for_user() -> Problem {
+    removed("raft member join-token --user").hint(
+        "every join token now grants full access; for limited access, use etcdctl user add and \
+         etcdctl user grant-role",
+    )
+}
+
 fn removed(name: &str) -> Problem {
     Problem::usage(format!("{name} was removed in version 0.6.0"))
 }

@@ -78,6 +78,9 @@ fn describe_removed(error: &Error, position: &Position<'_>) -> Option<Problem> {
     if argument.starts_with('-') && ["raft", "raft server"].contains(&path.as_str()) {
         return removed::flag(&argument);
     }
+    if argument == "--user" && path == "raft member join-token" {
+        return Some(removed::join_token_for_user());
+    }
     removed::command(&format!("{path} {}", position.rest.join(" ")))
 }
 

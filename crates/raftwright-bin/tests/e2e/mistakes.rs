@@ -112,6 +112,7 @@ fn removed_flags_and_commands_name_their_replacements() {
         ("standby fence", "raft member fence"),
         ("txn", "etcdctl txn"),
         ("-o plain auth user passwd root", "raft auth set-admin"),
+        ("member join-token --user alice", "etcdctl user add"),
         ("auth role list", "etcdctl role"),
         ("bench --clients 3", "etcdctl check perf"),
     ] {

@@ -15,7 +15,8 @@ const FENCE: u64 = 1;
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct FenceArgs {
-    /// Lift the fence, and accept writes again
+    /// Lift the fence, and accept writes again. To lift a fence that another client has set, use
+    /// `etcdctl alarm disarm`
     #[arg(long)]
     lift: bool,
     #[command(flatten)]
