@@ -83,7 +83,7 @@ impl Checker {
         self.check_revision(store.revision());
         let oldest = store.oldest_revision();
         assert_eq!(*self.oldest.get_or_insert(oldest), oldest, "two bumps");
-        let watch = store.changes(&Keys::prefix(""), self.floor, u64::MAX);
+        let watch = store.changes_view(self.floor);
         assert!(watch.is_err(), "a watch continues after revision {}", self.floor);
     }
 }

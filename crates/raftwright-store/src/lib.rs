@@ -73,7 +73,6 @@ use message_files::MessageFiles;
 use mvcc::MvccMap;
 use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
-use watch::watcher::{ChangeLimits, ChangeReader, Selection};
 
 pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
 pub use command::compare::{Compare, CompareOp, Test};
@@ -290,47 +289,16 @@ impl Store {
         self.map.oldest
     }
 
-    /// Returns the changes to `keys` after the revision `after`, and the revision up to which that
-    /// list is complete.
-    ///
-    /// A revision is never split. The result contains as many revisions as fit into `bytes_max`,
-    /// but at least one, however large it is. This method may block on disk I/O, so a server uses a
-    /// [`watcher::ChangeReader`] instead.
+    /// Returns a view for reading the [changes](watcher::ChangeReader) after the revision `after`.
     ///
     /// # Errors
     /// Returns [`Refusal::Compacted`] if the changes have been compacted and this member does not
     /// [hold](Self::hold_changes) them.
-    pub fn changes(
-        &self,
-        keys: &Keys,
-        after: u64,
-        bytes_max: u64,
-    ) -> Result<(Vec<KeyChange>, u64), Refusal> {
-        let view = self.changes_view(after)?;
-        let selection = Selection { has_previous: true, ..Selection::of(keys.clone()) };
-        let limits = ChangeLimits::of_bytes(usize::try_from(bytes_max).unwrap_or(usize::MAX));
-        let mut reader = ChangeReader::new(&selection, after);
-        let mut changes = Vec::new();
-        loop {
-            let batch = reader.read(&view, limits, ReadMode::Blocking)?;
-            let is_whole = batch.is_whole();
-            changes.extend(batch.changes);
-            reader = batch.rest;
-            if is_whole && (!changes.is_empty() || reader.after() >= view.revision()) {
-                return Ok((changes, reader.after().max(after)));
-            }
-        }
-    }
-
-    /// Returns a view for reading the [changes](watcher::ChangeReader) after the revision `after`.
-    ///
-    /// # Errors
-    /// The same as for [`Self::changes`].
     pub fn changes_view(&self, after: u64) -> Result<ReadView, Refusal> {
         self.map.changes_view(after)
     }
 
-    /// Keeps the changes after the revision `after` available to [`Self::changes`], even once they
+    /// Keeps the changes after the revision `after` available to watchers, even once they
     /// are compacted.
     ///
     /// A member may apply a change and the compaction that removes it in the same batch. Without

@@ -6,6 +6,7 @@ use std::io::{self, Cursor, ErrorKind};
 use raftwright::StateMachine;
 use raftwright::users::{Access, Scope};
 use raftwright_etcd::{Database, Imported, is_database};
+use raftwright_store::watcher::{ChangeLimits, ChangeReader, Selection};
 use raftwright_store::{Keys, ReadMode, Storage, StorageOptions};
 
 const SNAPSHOTS: [&[u8]; 4] = [
@@ -51,7 +52,15 @@ fn keys_history_leases_and_users_are_read() {
         let view = store.read_view(5);
         assert_eq!(view.count(&Keys::prefix(""), 0, ReadMode::Fast), Ok(33));
         assert_eq!(view.count(&Keys::prefix(""), 6, ReadMode::Fast), Ok(41));
-        let (changes, _) = store.changes(&Keys::One("beer".into()), 5, u64::MAX).unwrap();
+        let beer = Selection { has_previous: true, ..Selection::of(Keys::One("beer".into())) };
+        let (history, limits) =
+            (store.changes_view(5).unwrap(), ChangeLimits::of_bytes(usize::MAX));
+        let (mut reader, mut changes) = (ChangeReader::new(&beer, 5), Vec::new());
+        while reader.after() < history.revision() {
+            let batch = reader.read(&history, limits, ReadMode::Blocking).unwrap();
+            changes.extend(batch.changes);
+            reader = batch.rest;
+        }
         assert_eq!(
             format!("{:?}", (&changes[0].before, &changes[0].record)),
             "(Some(beer=warm (created 3, modified 3, version 1)), beer=cold (created 3, modified 6, version 2))"

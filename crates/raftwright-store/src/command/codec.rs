@@ -33,13 +33,10 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    pub(crate) const fn new(bytes: Bytes) -> Self {
-        Self { reservable: bytes.len(), bytes, items_left: usize::MAX }
-    }
-
     /// Creates a reader, and checks that the first byte is `format`.
     pub(crate) fn of_format(bytes: &Bytes, format: u8) -> Result<Self, Refusal> {
-        let mut reader = Self::new(bytes.clone());
+        let mut reader =
+            Self { reservable: bytes.len(), bytes: bytes.clone(), items_left: usize::MAX };
         match reader.u8()? {
             known if known == format => Ok(reader),
             other => Err(Refusal::UnknownFormat { format: other }),

@@ -145,8 +145,8 @@ pub(crate) struct MvccMap {
     /// advance beyond the changes that watchers hold.
     released_through: u64,
     layers: Layers,
-    /// Distinguishes this value from the one that a snapshot or an import replaces it with, in
-    /// which the same positions may hold other changes.
+    /// Distinguishes this value from the one that a snapshot replaces it with, in which the same
+    /// positions may hold other changes.
     instance: u64,
     /// The first unused position in the history.
     end: Revision,

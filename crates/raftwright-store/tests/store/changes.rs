@@ -7,7 +7,7 @@ use raftwright_store::watcher::{
     Block, ChangeBatch, ChangeLimits, ChangeReader, KeySet, PastChanges, Selection,
 };
 use raftwright_store::{
-    Answer, Command, KeyChange, Keys, Op, Query, Range, ReadError, ReadMode, Record,
+    Answer, Command, KeyChange, Keys, Op, Query, Range, ReadError, ReadMode, Record, Refusal,
     StorageOptions, Store, Txn,
 };
 
@@ -251,7 +251,7 @@ fn a_block_serves_only_the_watchers_that_it_covers() {
     let mut member = member_with(UNCACHED);
     put_all(&mut member, (0..60).map(|number| format!("{}/{}", number % 3, number % 30)), 10);
     flush(&mut member);
-    let (history, _) = member.store.changes(&Keys::ALL, 1, u64::MAX).expect("changes");
+    let (history, _) = changes_of(&member.store, &Keys::ALL, 1).expect("changes");
     let (first, second) = (Keys::prefix("0/"), Keys::prefix("1/"));
     let reader = ChangeReader::scanning(KeySet::of([&first, &second]), KeySet::of([&first]), 10);
     let batch = read(&member.store, &reader, ChangeLimits::of_bytes(usize::MAX));
@@ -271,5 +271,27 @@ fn a_block_serves_only_the_watchers_that_it_covers() {
         let selection = Selection { has_previous, ..Selection::of(keys) };
         let served = past.read(&selection, after, usize::MAX).map(|batch| events(batch.0));
         assert_eq!(served, is_served.then(|| expected(&history, &selection, after)));
+    }
+}
+
+/// Returns the first batch of whole revisions that change `keys` after the revision `after`, and the
+/// revision up to which it is complete.
+pub(crate) fn changes_of(
+    store: &Store,
+    keys: &Keys,
+    after: u64,
+) -> Result<(Vec<KeyChange>, u64), Refusal> {
+    let view = store.changes_view(after)?;
+    let selection = Selection { has_previous: true, ..Selection::of(keys.clone()) };
+    let mut reader = ChangeReader::new(&selection, after);
+    let mut changes = Vec::new();
+    loop {
+        let batch = reader.read(&view, ChangeLimits::of_bytes(usize::MAX), ReadMode::Blocking)?;
+        let is_whole = batch.is_whole();
+        changes.extend(batch.changes);
+        reader = batch.rest;
+        if is_whole && (!changes.is_empty() || reader.after() >= view.revision()) {
+            return Ok((changes, reader.after().max(after)));
+        }
     }
 }

@@ -11,6 +11,7 @@ use raftwright_store::{
     message,
 };
 
+use crate::changes::changes_of;
 use crate::support::chance::Chance;
 use crate::support::member::{Member, TINY, apply_at, empty_store};
 use crate::support::saved;
@@ -80,7 +81,7 @@ fn compare_some_reads(store: &Store, oracle: &Store, chance: &mut Chance) {
         assert_eq!(read(store), read(oracle), "{range:?}");
     }
     let keys = chance.some_keys();
-    let changes = |store: &Store| format!("{:?}", store.changes(&keys, revision, u64::MAX));
+    let changes = |store: &Store| format!("{:?}", changes_of(store, &keys, revision));
     assert_eq!(changes(store), changes(oracle), "{keys:?} after {revision}");
 }
 

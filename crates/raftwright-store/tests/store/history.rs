@@ -7,6 +7,7 @@ use raftwright_server::{Admission, Entry, Maintenance, NotAdmitted, Output, Stat
 use raftwright_store::watcher::{Selection, compacted_revision};
 use raftwright_store::{Answer, Command, Keys, Limits, Query, Retention, Storage, Store, Txn};
 
+use crate::changes::changes_of;
 use crate::support::saved;
 
 const MINUTE: u64 = 60_000;
@@ -144,7 +145,7 @@ fn held_changes_outlast_their_compaction_only_for_the_watchers() {
     store.hold_changes(1);
     (0..1000).for_each(|_| apply(&mut store, 0, put("k", 100)));
     apply(&mut store, 0, Command::Compact(1001).encode());
-    let count = |store: &Store, after| Some(store.changes(&all(), after, u64::MAX).ok()?.0.len());
+    let count = |store: &Store, after| Some(changes_of(store, &all(), after).ok()?.0.len());
     assert!(store.reclaim());
     assert_eq!(count(&store, 1), Some(1000));
     let query = Query::Events { keys: all(), after: 1, skip: 0 };
@@ -164,8 +165,8 @@ fn a_store_that_replaces_another_keeps_the_held_changes() {
     (0..10).for_each(|_| apply(&mut new, 0, put("k", 100)));
     apply(&mut new, 0, Command::Compact(11).encode());
     new.reclaim();
-    assert_eq!(new.changes(&all(), 4, u64::MAX).expect("held").0.len(), 7);
-    assert!(new.changes(&all(), 3, u64::MAX).is_err());
+    assert_eq!(changes_of(&new, &all(), 4).expect("held").0.len(), 7);
+    assert!(changes_of(&new, &all(), 3).is_err());
 }
 
 #[test]
@@ -176,7 +177,7 @@ fn an_event_of_the_compacted_revision_has_no_previous_record() {
     let (has_puts, has_deletions, has_previous) = (true, true, true);
     let compacted = compacted_revision(&store);
     let selection = Selection { keys: all(), has_puts, has_deletions, has_previous, compacted };
-    let (changes, through) = store.changes(&all(), 2, u64::MAX).expect("changes");
+    let (changes, through) = changes_of(&store, &all(), 2).expect("changes");
     let (events, _) = selection.events(&changes, through, usize::MAX);
     let previous = events.iter().map(|event| (event.record.mod_revision(), event.before.is_some()));
     assert_eq!(previous.collect::<Vec<_>>(), [(3, false), (4, true)]);

@@ -8,6 +8,7 @@ use raftwright_store::{
     Refusal, Store, Test, Txn,
 };
 
+use crate::changes::changes_of;
 use crate::support;
 
 /// Applies a command at the given cluster time.
@@ -96,11 +97,11 @@ fn an_update_keeps_what_it_does_not_name() {
 fn events_of_a_full_transaction_are_in_the_order_of_its_operations() {
     let mut store = Store::default();
     at(&mut store, 0, ops(vec![update("b", Some("1"), Some(0)), Op::Put("a".into(), "2".into())]));
-    let (changes, through) = store.changes(&Keys::prefix(""), 1, u64::MAX).expect("changes");
+    let (changes, through) = changes_of(&store, &Keys::prefix(""), 1).expect("changes");
     let keys: Vec<&[u8]> = changes.iter().map(|change| change.record.key()).collect();
     assert_eq!((keys, through), (vec![&b"b"[..], b"a"], 2));
     at(&mut store, 0, Command::from(Txn::put("a", "3")));
-    let (changes, _) = store.changes(&Keys::One("a".into()), 2, u64::MAX).expect("changes");
+    let (changes, _) = changes_of(&store, &Keys::One("a".into()), 2).expect("changes");
     let before = changes[0].before.as_ref().map(|record| record.value().to_vec());
     assert_eq!(before, Some(b"2".to_vec()));
 }
