@@ -12,7 +12,7 @@ use prost::Message;
 use raftwright::{Address, Consistency, FailureClass, block_on};
 use raftwright_etcd::Method;
 use raftwright_etcd::client::ClientUrl;
-use raftwright_etcd::client::channel::{Channel, Metadata, dial};
+use raftwright_etcd::client::channel::{Channel, Metadata};
 use raftwright_etcd::messages::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, WalEntry, WalMetadata, WalRecord,
     wal_record::Type,
@@ -26,8 +26,7 @@ use raftwright_testkit::e2e::{TIMEOUT, free_ports};
 /// The name prefixes of a server's threads.
 const THREADS: [&str; 5] = ["raft", "http", "supervisor", "top", "tokio"];
 
-const METADATA: Metadata =
-    Metadata { user_agent: "test", token: String::new(), needs_leader: false };
+const METADATA: Metadata = Metadata { token: String::new(), needs_leader: false };
 
 /// Serializes the tests, so that all server threads in the process belong to the running test.
 struct Alone {
@@ -83,7 +82,8 @@ fn with_channel<T>(config: &Config, calls: impl AsyncFnOnce(Channel) -> T) -> T 
     let url: ClientUrl = config.client_url().expect("a URL").parse().expect("a client URL");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(async {
-        let stream = dial(&url).await.expect("the server listens");
+        let address = (url.host(), url.address.port());
+        let stream = tokio::net::TcpStream::connect(address).await.expect("the server listens");
         calls(Channel::on(stream, &url).await.expect("it speaks HTTP/2")).await
     })
 }

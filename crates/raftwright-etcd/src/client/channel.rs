@@ -7,8 +7,8 @@ use std::error::Error;
 
 use axum::http::{HeaderMap, Request};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use h2::RecvStream;
 use h2::client::SendRequest;
-use h2::{RecvStream, SendStream};
 use prost::Message;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
 use super::ClientUrl;
-use crate::method::{Method, Shape};
+use crate::method::Method;
 
 /// HTTP/2 flow-control window of each stream: how much data the server may send before the client
 /// reads it.
@@ -61,8 +61,6 @@ pub struct Channel {
 
 /// The request metadata (HTTP/2 headers) of a call.
 pub struct Metadata {
-    /// Name of the calling application.
-    pub user_agent: &'static str,
     /// The authentication token, or an empty string if the client has not authenticated.
     pub token: String,
     /// Whether to send the `hasleader` header. A member that has no leader then rejects the call,
@@ -74,28 +72,18 @@ pub struct Metadata {
 pub struct Messages {
     body: RecvStream,
     buffer: BytesMut,
-    _requests: SendStream<Bytes>,
-}
-
-/// Opens a TCP connection to the address of a URL.
-pub async fn dial(url: &ClientUrl) -> Result<TcpStream, Failure> {
-    let stream = TcpStream::connect((url.host(), url.address.port())).await?;
-    stream.set_nodelay(true)?;
-    Ok(stream)
 }
 
 impl Channel {
-    /// Connects to a URL. Calls `tls` for the TLS settings only if the scheme is `https`.
-    pub async fn open(
-        url: &ClientUrl,
-        tls: impl FnOnce() -> Result<TlsConnector, Failure>,
-    ) -> Result<Self, Failure> {
-        let stream = dial(url).await?;
+    /// Connects to a URL. Uses `tls` only if the scheme is `https`.
+    pub(super) async fn open(url: &ClientUrl, tls: &TlsConnector) -> Result<Self, Failure> {
+        let stream = TcpStream::connect((url.host(), url.address.port())).await?;
+        stream.set_nodelay(true)?;
         if !url.is_tls {
             return Self::on(stream, url).await;
         }
         let name = ServerName::try_from(url.host().to_owned())?;
-        Self::on(tls()?.connect(name, stream).await?, url).await
+        Self::on(tls.connect(name, stream).await?, url).await
     }
 
     /// Starts an HTTP/2 connection on a stream that is already connected.
@@ -141,7 +129,7 @@ impl Channel {
         let mut head = Request::post(format!("{}/{package}.{method}", self.url))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
-            .header("user-agent", metadata.user_agent);
+            .header("user-agent", "raft");
         if metadata.needs_leader {
             head = head.header("hasleader", "true");
         }
@@ -157,14 +145,14 @@ impl Channel {
         let (response, mut requests) = sender.send_request(head.body(())?, false)?;
         // Sending fails if the server has already rejected the call. Ignore that failure, because
         // the response contains the actual error.
-        let _sent = requests.send_data(message.into(), method.row().shape != Shape::Bidi);
+        let _sent = requests.send_data(message.into(), true);
 
         let (head, body) = response.await?.into_parts();
         check_status(&head.headers)?;
         if !head.status.is_success() {
             return Err(format!("HTTP status {}; is this a client URL?", head.status).into());
         }
-        Ok(Messages { body, buffer: BytesMut::new(), _requests: requests })
+        Ok(Messages { body, buffer: BytesMut::new() })
     }
 }
 

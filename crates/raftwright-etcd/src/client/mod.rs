@@ -46,8 +46,7 @@ impl ClientUrl {
     }
 
     /// Returns `HOST:PORT`.
-    #[must_use]
-    pub fn authority(&self) -> String {
+    fn authority(&self) -> String {
         format!("{}{}", if self.address.is_hostless() { "localhost" } else { "" }, self.address)
     }
 }

@@ -212,7 +212,7 @@ impl AdminTunnel {
     pub async fn snapshot(&self, url: &ClientUrl) -> Result<SnapshotDownload, DialError> {
         let direct = self.open(url).await?;
         let token = locked(&self.0.token).clone();
-        let metadata = Metadata { user_agent: "raft", token, needs_leader: true };
+        let metadata = Metadata { token, needs_leader: true };
         let parts =
             direct.channel.begin(Method::Snapshot, &(), metadata).await.map_err(dial_error)?;
         Ok(SnapshotDownload { parts, _connection: direct })
@@ -226,7 +226,7 @@ impl AdminTunnel {
     /// Connects to a URL, asks the server for its member address, and records the URL as the
     /// preferred one for that member.
     async fn open(&self, url: &ClientUrl) -> Result<Direct, DialError> {
-        let channel = Channel::open(url, || Ok(self.0.tls.clone())).await.map_err(dial_error)?;
+        let channel = Channel::open(url, &self.0.tls).await.map_err(dial_error)?;
         let mut direct =
             Direct { tunnel: self.clone(), channel, server: ConnectResponse::default() };
         direct.server = direct.call(Method::Connect, &()).await?;
@@ -359,8 +359,7 @@ impl Direct {
         request: &impl Message,
     ) -> Result<R, Failure> {
         let token = locked(&self.tunnel.0.token).clone();
-        let metadata =
-            Metadata { user_agent: "raft", token, needs_leader: method == Method::Authenticate };
+        let metadata = Metadata { token, needs_leader: method == Method::Authenticate };
         self.channel.call(method, request, metadata).await
     }
 

@@ -52,9 +52,9 @@ pub struct Imported {
 pub struct Database<'a, R> {
     reader: BoltReader<'a, R>,
     /// The hash of the file. It is empty after [`Self::open_with_wal`].
-    pub file: FileHash,
+    file: FileHash,
     /// The compacted revision: etcd may have discarded the history up to this revision.
-    pub compacted: u64,
+    compacted: u64,
     /// Index of the last log entry that etcd applied to the database.
     pub(super) consistent_index: u64,
     /// The later log entries, which [`Self::import`] applies. There are none by default.
@@ -111,7 +111,7 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         let auth = read_auth(&mut self.reader, self.origin)?;
         let (alarms, version) = (self.alarms()?, self.cluster_version()?);
         self.reader.visit("lease", |_, lease| add_lease(&mut map, StoredLease::decode(lease)?))?;
-        self.visit_changes(|key, value, meta| map.add_change(key, value, meta))?;
+        self.add_changes(&mut map)?;
 
         let Self { compacted, origin, tail, file, .. } = self;
         let mut replay = Replay { map, auth, alarms, compacted, version, origin };
@@ -179,16 +179,12 @@ impl<'a, R: Read + Seek> Database<'a, R> {
     }
 
     /// Reads the users and roles.
-    pub fn users(&mut self) -> io::Result<Users> {
+    pub(super) fn users(&mut self) -> io::Result<Users> {
         Ok(read_auth(&mut self.reader, self.origin)?.users)
     }
 
-    /// Calls `visit` for each put and each deletion, in revision order. The arguments are those of
-    /// [`MapImport::add_change`].
-    pub fn visit_changes(
-        &mut self,
-        mut visit: impl FnMut(&[u8], &[u8], RecordMeta) -> io::Result<()>,
-    ) -> io::Result<()> {
+    /// Adds each put and each deletion to `map`, in revision order.
+    fn add_changes(&mut self, map: &mut MapImport) -> io::Result<()> {
         let mut newest = self.compacted.max(1);
         self.reader.visit("key", |revision, change| {
             let (revision, mark) = split_revision(&revision)?;
@@ -208,9 +204,9 @@ impl<'a, R: Read + Seek> Database<'a, R> {
                 // as compacted.
                 [] if key.is_empty() && is_known => Ok(()),
                 [] if mod_revision.cast_unsigned() == revision && version > 0 => {
-                    visit(&key, &value, meta)
+                    map.add_change(&key, &value, meta)
                 }
-                DELETION => visit(&key, b"", RecordMeta::deleted_at(revision)),
+                DELETION => map.add_change(&key, b"", RecordMeta::deleted_at(revision)),
                 _ => Err(damaged(format!("a change at revision {revision} is malformed"))),
             }
         })
