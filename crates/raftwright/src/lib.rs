@@ -164,7 +164,6 @@ pub use security::{
 #[cfg(feature = "tls")]
 #[doc(hidden)]
 pub mod x509 {
-    pub use crate::security::x509::fields::issuer_of;
     pub use crate::security::x509::keys::{own_certificate, verify_tls12, verify_tls13};
     pub use crate::security::x509::revocation::RevocationLists;
     pub use crate::security::x509::trust::{TrustedClients, TrustedServers};

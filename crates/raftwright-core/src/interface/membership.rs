@@ -299,7 +299,7 @@ impl Membership {
 
     /// Returns the ID that a new member gets if the log entry at `index` adds it.
     #[must_use]
-    pub const fn id_added_at(&self, index: Index) -> NodeId {
+    pub(crate) const fn id_added_at(&self, index: Index) -> NodeId {
         NodeId(self.initial_members + index.0)
     }
 }

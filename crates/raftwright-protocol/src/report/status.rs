@@ -142,7 +142,7 @@ pub struct NodeStatus {
     /// [`Request::Init`](crate::Request::Init) to create one.
     pub awaits_init: bool,
     /// Set if the server has no cluster, and does not create one yet because of its backup target.
-    /// Describes what the server is doing or waiting for, and what the operator can do.
+    /// Describes what the server is waiting for, and what the operator can do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub awaits_backup: Option<String>,
     /// Address conflicts with other clusters that the server has observed in the last few seconds.

@@ -235,7 +235,7 @@ impl Settings {
     pub fn member_start_notices(&self, me: &MemberIdentity) -> impl Iterator<Item = Notice> {
         let identity = Notice::Fact(format!("member {} of cluster {:032x}", me.id, me.cluster));
         let initial_members: Vec<&str> = me.initial_members.iter().map(|m| &*m.address).collect();
-        // An import can start with only a majority of the listed servers.
+        // An import leaves out learners, and version 0.5.0 also left out a minority of the voters.
         let listed = self.cluster.iter().filter(|it| initial_members.contains(&&*it.to_string()));
         let is_same = listed.count() == initial_members.len()
             && (self.cluster.len() == initial_members.len()

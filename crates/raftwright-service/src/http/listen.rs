@@ -205,8 +205,8 @@ impl HttpListeners {
         Self { serves_grpc: url.serves_grpc, ..closed }
     }
 
-    /// Binds the address and returns a copy of `self` that has the listening sockets.
-    pub fn open(&self) -> Result<Self, BindError> {
+    /// Binds the address and starts listening.
+    pub fn open(self) -> Result<Self, BindError> {
         let sockets = match &self.address {
             HttpAddress::Tcp(address) => listen(address).map(|tcp| (tcp, None)),
             HttpAddress::Unix(path) => listen_at_path(path).and_then(|unix| {
@@ -220,7 +220,7 @@ impl HttpListeners {
         };
         let (tcp, unix) =
             sockets.map_err(|error| BindError::Listen(self.address.clone(), error))?;
-        Ok(Self { address: self.address.clone(), policy: self.policy.clone(), tcp, unix, ..*self })
+        Ok(Self { tcp, unix, ..self })
     }
 
     /// Returns the host of a loopback address, or `localhost` if the address has no host.

@@ -51,8 +51,7 @@ pub fn common_name_in_certificate(certificate: &CertificateDer<'_>) -> Option<St
 }
 
 /// Returns the DER-encoded name of a certificate's issuer, without the outer tag and length.
-#[must_use]
-pub fn issuer_of(certificate: &[u8]) -> Option<&[u8]> {
+pub(super) fn issuer_of(certificate: &[u8]) -> Option<&[u8]> {
     Some(raw_fields(certificate)?.issuer.value())
 }
 
