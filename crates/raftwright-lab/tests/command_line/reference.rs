@@ -50,7 +50,7 @@ fn the_manual_has_a_page_for_every_subcommand_and_the_examples_line_for_line() {
     for name in Cli::command()
         .get_subcommands()
         .map(Command::get_name)
-        .chain(["member-add", "auth-user-set"])
+        .chain(["member-add", "auth-set-admin"])
     {
         assert!(page(&format!("raft-{name}")).contains(".SH SYNOPSIS"), "{name}");
     }
