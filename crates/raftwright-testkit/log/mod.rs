@@ -267,6 +267,18 @@ impl MemDisk {
         inner.durable_names.remove(name);
     }
 
+    /// Returns the total size of the files whose names end with `suffix`.
+    pub fn total_bytes(&self, suffix: &str) -> usize {
+        let inner = self.inner();
+        let mut bytes = 0;
+        for (name, inode) in &inner.names {
+            if name.ends_with(suffix) {
+                bytes += inner.inodes[*inode].cached.len();
+            }
+        }
+        bytes
+    }
+
     pub fn names(&self) -> Vec<String> {
         self.inner().names.keys().cloned().collect()
     }

@@ -291,8 +291,9 @@ impl OnVolume {
     }
 
     fn measure(&mut self) {
-        self.0.disk.set_free(Some(self.free()));
-        self.0.snapshots.state_files().set_free_space(Space::Bytes(self.free()));
+        let free = self.free();
+        self.0.disk.set_free(Some(free));
+        self.0.snapshots.state_files().set_free_space(Space::Bytes(free));
         self.0.store.reclaim();
     }
 

@@ -17,7 +17,6 @@ mod permissions;
 mod power_cut;
 mod salvage;
 mod snapshot;
-#[path = "../support/mod.rs"]
 mod support;
 mod text_log;
 mod transfer;

@@ -207,6 +207,6 @@ impl Member {
     }
 
     pub fn file_bytes(&self) -> usize {
-        self.file_names().iter().map(|name| self.disk.read(name).len()).sum()
+        self.disk.total_bytes(".data")
     }
 }
