@@ -12,7 +12,7 @@
 #![allow(clippy::print_stderr, reason = "the output of a test is shown if it fails")]
 
 pub mod image;
-#[path = "../crates/raftwright-store/tests/support/mod.rs"]
+#[path = "../crates/raftwright-store/tests/store/support/mod.rs"]
 mod store_support;
 mod targets {
     pub mod api;

@@ -5,7 +5,7 @@ use std::time::Instant;
 use serde_json::Value;
 
 use super::ports::free_port;
-use super::{Server, TIMEOUT, TestDir, raft, run};
+use super::{Server, TIMEOUT, TestDir, may_poll_again, raft, run};
 
 /// The servers of a test. Usually, they are members of the same cluster.
 pub struct Cluster {
@@ -136,7 +136,7 @@ impl Cluster {
             if let Some(position) = position.filter(|&at| ports.contains(&self.port(at))) {
                 return position;
             }
-            assert!(Instant::now() < deadline, "there is no leader: {members}");
+            assert!(may_poll_again(deadline), "there is no leader: {members}");
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use super::{Cluster, Ended, TIMEOUT, free_ports, raft, run};
+use super::{Cluster, Ended, TIMEOUT, free_ports, may_poll_again, raft, run};
 
 /// The kind and the name of each warning that an overloaded machine can cause.
 const LOAD_WARNINGS: [(&str, &str); 8] = [
@@ -115,7 +115,7 @@ impl Watched {
             let (_, metrics) = get(self.http, "/metrics");
             let (ready_code, mut ready) = self.readiness();
             if ready != earlier || self.status().1 != problems {
-                assert!(Instant::now() < deadline, "the problems keep changing");
+                assert!(may_poll_again(deadline), "the problems keep changing");
                 continue;
             }
             assert_eq!(why, problems, "raft why");
@@ -140,7 +140,7 @@ impl Watched {
     pub fn wait_for(&self, problem: &str) {
         let deadline = Instant::now() + TIMEOUT;
         while !self.status().1.contains(problem) {
-            assert!(Instant::now() < deadline, "the problem `{problem}` was never reported");
+            assert!(may_poll_again(deadline), "the problem `{problem}` was never reported");
         }
     }
 }
@@ -179,6 +179,6 @@ pub fn wait_for_metric(port: u16, name: &str, is_wanted: impl Fn(u64) -> bool) {
     while let value = metric(port, name)
         && !is_wanted(value)
     {
-        assert!(Instant::now() < deadline, "{name} stays at {value}");
+        assert!(may_poll_again(deadline), "{name} stays at {value}");
     }
 }

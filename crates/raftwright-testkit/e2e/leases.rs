@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::etcd::ask;
-use super::{Cluster, TIMEOUT};
+use super::{Cluster, TIMEOUT, may_poll_again};
 
 /// The TTL of the leases. It is long enough for renewals to arrive in time on a busy machine.
 pub const TTL: Duration = Duration::from_secs(5);
@@ -27,7 +27,7 @@ pub fn start(cluster: &mut Cluster) -> Vec<u16> {
 pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "it does not happen that {what}");
+        assert!(may_poll_again(deadline), "it does not happen that {what}");
     }
 }
 

@@ -21,6 +21,7 @@ pub mod logins;
 mod machines;
 pub mod peers;
 mod pidfd;
+mod poll;
 mod ports;
 mod process;
 mod rng;
@@ -46,6 +47,7 @@ pub use machines::Machines;
 #[cfg(target_os = "linux")]
 pub use machines::isolate_thread;
 pub use pidfd::Pidfd;
+pub use poll::may_poll_again;
 pub use ports::{free_ports, own_dev_ports, share_dev_ports};
 pub use process::{Process, Seen, Signal, clean, readable};
 pub use rng::Rng;

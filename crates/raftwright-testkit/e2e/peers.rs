@@ -6,7 +6,7 @@ use std::time::Instant;
 use serde_json::{Value, json};
 
 use super::etcd::ask;
-use super::{ELECTION_TIMEOUT, Process, TIMEOUT, TestDir, free_ports, raft};
+use super::{ELECTION_TIMEOUT, Process, TIMEOUT, TestDir, free_ports, may_poll_again, raft};
 
 /// The peer port and the HTTP port of one server on 127.0.0.1.
 #[derive(Clone, Copy)]
@@ -53,7 +53,7 @@ impl Peer {
             if let Some(member) = members.find(|member| member["ID"] == *id && is(member)) {
                 return member.clone();
             }
-            assert!(Instant::now() < until, "{id} is not as expected: {list}");
+            assert!(may_poll_again(until), "{id} is not as expected: {list}");
         }
     }
 
@@ -62,7 +62,7 @@ impl Peer {
         let until = Instant::now() + TIMEOUT;
         while self.wait_listed(id, |_| true)["isLearner"] == true {
             let answer = self.call("cluster/member/promote", json!({ "ID": id }));
-            assert!(Instant::now() < until, "{answer}");
+            assert!(may_poll_again(until), "{answer}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Instant;
 
 use raftwright_testkit::e2e::{
-    Cluster, Ended, TIMEOUT, append, messages_at_the_end, raft, remove, run, shell,
+    Cluster, Ended, TIMEOUT, append, may_poll_again, messages_at_the_end, raft, remove, run, shell,
 };
 
 /// Stops a server, removes its data, and starts it again.
@@ -26,7 +26,7 @@ fn ask(cluster: &Cluster, verb: &str, endpoints: &str, wanted: &str) -> Ended {
         if asked.out.contains(wanted) || asked.err.contains(wanted) {
             return asked.exits(3);
         }
-        assert!(Instant::now() < deadline, "`{wanted}` was never printed: {asked:?}");
+        assert!(may_poll_again(deadline), "`{wanted}` was never printed: {asked:?}");
     }
 }
 
@@ -56,7 +56,7 @@ fn wait_until_well(cluster: &Cluster) {
         if status.code == Some(0) {
             return;
         }
-        assert!(Instant::now() < deadline, "the problems did not end: {status:?}");
+        assert!(may_poll_again(deadline), "the problems did not end: {status:?}");
     }
 }
 

@@ -9,7 +9,9 @@ use serde_json::{Value, json};
 use raftwright_testkit::e2e::as_etcd::{READY, command, start};
 use raftwright_testkit::e2e::etcd::ask;
 use raftwright_testkit::e2e::http2::{Http2, field};
-use raftwright_testkit::e2e::{Process, TIMEOUT, TestDir, free_ports, http, raft, run};
+use raftwright_testkit::e2e::{
+    Process, TIMEOUT, TestDir, free_ports, http, may_poll_again, raft, run,
+};
 
 /// Returns the URL flags for a server. The advertised peer URL is left at its default.
 pub(crate) fn urls(peer: u16, client: u16) -> String {
@@ -118,7 +120,7 @@ fn members_with_flags_variables_and_a_file_form_a_cluster_and_exit_when_removed(
         != Some(2)
     {
         let answer = ask(clients[1], "cluster/member/remove", &removal);
-        assert!(Instant::now() < until, "{answer}");
+        assert!(may_poll_again(until), "{answer}");
     }
     let [removed, _others @ ..] = servers;
     removed.wait_err("the member has been permanently removed from the cluster");

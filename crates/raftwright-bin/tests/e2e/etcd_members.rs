@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::{ask, open, start_raft};
 use raftwright_testkit::e2e::peers::Peer;
-use raftwright_testkit::e2e::{Cluster, TIMEOUT};
+use raftwright_testkit::e2e::{Cluster, TIMEOUT, may_poll_again};
 
 #[test]
 fn a_server_that_was_added_before_its_start_joins_by_itself() {
@@ -66,7 +66,7 @@ fn wait_for_keys(port: u16, name: &str, count: usize) {
     let until = Instant::now() + TIMEOUT;
     while ask(port, "kv/range", &request.to_string())["kvs"].as_array().map_or(0, Vec::len) != count
     {
-        assert!(Instant::now() < until, "{name} does not have {count} keys");
+        assert!(may_poll_again(until), "{name} does not have {count} keys");
     }
 }
 
@@ -142,7 +142,7 @@ fn a_member_keeps_its_name_and_client_url_while_it_is_down() {
     };
     let until = Instant::now() + TIMEOUT;
     while named().is_none() {
-        assert!(Instant::now() < until, "no member has the name");
+        assert!(may_poll_again(until), "no member has the name");
     }
     cluster.servers[1].kill();
     assert_eq!(named().expect("listed")["clientURLs"], json!(["https://two:2379"]));

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::as_etcd::{READY, command};
 use raftwright_testkit::e2e::etcd::ask;
-use raftwright_testkit::e2e::{Process, TIMEOUT, TestDir, free_ports, raft, run};
+use raftwright_testkit::e2e::{Process, TIMEOUT, TestDir, free_ports, may_poll_again, raft, run};
 
 fn urls(ports: &[u16]) -> Vec<String> {
     let mut urls: Vec<_> = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
@@ -43,7 +43,7 @@ fn listed(client: u16, name: &str) -> Value {
         if let Some(member) = members.find(|member| member["name"] == name) {
             return member.clone();
         }
-        assert!(Instant::now() < until, "{name} is missing: {list}");
+        assert!(may_poll_again(until), "{name} is missing: {list}");
     }
 }
 
@@ -56,7 +56,7 @@ fn change(client: u16, verb: &str, request: &Value) -> Value {
         if answer["error"].is_null() {
             return answer;
         }
-        assert!(Instant::now() < until, "{answer}");
+        assert!(may_poll_again(until), "{answer}");
     }
 }
 
@@ -97,7 +97,7 @@ fn a_member_that_is_down_keeps_its_name_and_can_get_another_address() {
     servers.iter().for_each(|server| _ = server.wait_err(READY));
     let until = Instant::now() + TIMEOUT;
     while !has_name_in_log(&test_dir, "a.etcd", "c") || !has_name_in_log(&test_dir, "b.etcd", "c") {
-        assert!(Instant::now() < until, "the name is not in the log");
+        assert!(may_poll_again(until), "the name is not in the log");
     }
     servers.iter().for_each(|server| _ = server.kill());
 

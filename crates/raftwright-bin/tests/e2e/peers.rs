@@ -7,7 +7,7 @@ use serde_json::json;
 
 use raftwright_testkit::e2e::http::{get, send};
 use raftwright_testkit::e2e::peers::Peer;
-use raftwright_testkit::e2e::{TIMEOUT, TestDir, raft, run};
+use raftwright_testkit::e2e::{TIMEOUT, TestDir, may_poll_again, raft, run};
 
 const NEW: &str = "--peer-plaintext --cluster-state new";
 const EXISTING: &str = "--peer-plaintext --cluster-state existing";
@@ -53,7 +53,7 @@ fn a_learner_keeps_its_id_and_serves_few_calls_until_it_is_promoted() {
     assert_eq!(a.wait_listed(id, |member| member["name"] == "b")["isLearner"], true);
     let until = Instant::now() + TIMEOUT;
     while b.call("kv/range", json!({ "key": "beer", "serializable": true }))["count"] != "1" {
-        assert!(Instant::now() < until, "the learner lacks the key");
+        assert!(may_poll_again(until), "the learner lacks the key");
     }
     assert_eq!(b.call("maintenance/status", json!({}))["isLearner"], true);
     for path in ["kv/range", "kv/put", "kv/txn", "lease/grant", "cluster/member/list"] {

@@ -10,7 +10,9 @@ use serde_json::Value;
 
 use raftwright_testkit::e2e::health::get;
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::{Cluster, Ended, TIMEOUT, TestDir, append, free_ports, raft, run};
+use raftwright_testkit::e2e::{
+    Cluster, Ended, TIMEOUT, TestDir, append, free_ports, may_poll_again, raft, run,
+};
 
 /// A state machine that holds one number. Tests make members diverge by starting them with
 /// different numbers.
@@ -44,7 +46,7 @@ fn run_until(test_dir: &TestDir, line: &str, is_awaited: impl Fn(&Ended) -> bool
         if is_awaited(&ended) {
             return ended;
         }
-        assert!(Instant::now() < deadline, "{ended:?}");
+        assert!(may_poll_again(deadline), "{ended:?}");
     }
 }
 

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use raftwright_testkit::e2e::health::assert_healthy_but_for_load;
 use raftwright_testkit::e2e::{
-    Cluster, Ended, Signal, TIMEOUT, address_list, append, raft, remove, run,
+    Cluster, Ended, Signal, TIMEOUT, address_list, append, may_poll_again, raft, remove, run,
 };
 
 fn why(cluster: &Cluster) -> Ended {
@@ -23,7 +23,7 @@ fn why_until(cluster: &Cluster, is_wanted: impl Fn(&Ended) -> bool) -> Ended {
         if is_wanted(&asked) {
             return asked;
         }
-        assert!(Instant::now() < deadline, "{asked:?}");
+        assert!(may_poll_again(deadline), "{asked:?}");
     }
 }
 

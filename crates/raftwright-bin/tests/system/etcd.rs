@@ -4,7 +4,9 @@
 use std::time::Instant;
 
 use raftwright_testkit::e2e::etcd::{etcdctl, start_raft};
-use raftwright_testkit::e2e::{Cluster, Process, TIMEOUT, TestDir, clean, require, run};
+use raftwright_testkit::e2e::{
+    Cluster, Process, TIMEOUT, TestDir, clean, may_poll_again, require, run,
+};
 
 /// Version 3.4 of `etcdctl`, in Debian 12.
 const OLD_ETCDCTL: &str = "/usr/bin/etcdctl";
@@ -49,7 +51,7 @@ fn etcdctl_works_with_every_member() {
     let until = Instant::now() + TIMEOUT;
     while watcher.seen().out.len() < 3 {
         // Keep writing, because the watch may start after the first put.
-        assert!(Instant::now() < until, "the watch shows no change");
+        assert!(may_poll_again(until), "the watch shows no change");
         done(1, "put beer warm");
     }
     watcher.kill();

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use raftwright_testkit::e2e::etcd::etcdctl;
-use raftwright_testkit::e2e::{Cluster, TIMEOUT, clean, raft, require, run};
+use raftwright_testkit::e2e::{Cluster, TIMEOUT, clean, may_poll_again, raft, require, run};
 
 #[test]
 fn etcdctl_changes_members_and_the_leader() {
@@ -106,7 +106,7 @@ fn a_call_can_require_a_leader_and_has_a_time_limit() {
     cluster.servers[leader].process().kill();
     let until = Instant::now() + TIMEOUT;
     while call(health, "x: y").1 != [0, 0, 0, 0, 2, 8, 2] {
-        assert!(Instant::now() < until, "the server still knows a leader");
+        assert!(may_poll_again(until), "the server still knows a leader");
     }
     let (headers, _) = call(leases, "hasleader: true");
     assert!(headers.contains("grpc-message: etcdserver: no leader"), "{headers}");

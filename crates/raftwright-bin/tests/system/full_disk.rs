@@ -6,7 +6,8 @@ use std::time::Instant;
 use serde_json::Value;
 
 use raftwright_testkit::e2e::{
-    Cluster, Ended, Load, Report, TIMEOUT, TestDir, address_list, agree, append, raft, remove, run,
+    Cluster, Ended, Load, Report, TIMEOUT, TestDir, address_list, agree, append, may_poll_again,
+    raft, remove, run,
 };
 
 /// Exit code of a command whose outcome is unknown.
@@ -107,7 +108,7 @@ fn append_again(cluster: &Cluster, report: &mut Report) {
         if ended.code == Some(0) {
             return;
         }
-        assert!(Instant::now() < deadline, "there is space, but the message is refused: {ended:?}");
+        assert!(may_poll_again(deadline), "there is space, but the message is refused: {ended:?}");
     }
 }
 
@@ -143,7 +144,7 @@ fn status_of(cluster: &Cluster, at: usize) -> Value {
 fn wait_for_spare(cluster: &Cluster, at: usize) {
     let deadline = Instant::now() + TIMEOUT;
     while status_of(cluster, at)["stats"]["free_log_bytes"].as_u64() < Some(2_000_000) {
-        assert!(Instant::now() < deadline, "no segment was prepared: {}", status_of(cluster, at));
+        assert!(may_poll_again(deadline), "no segment was prepared: {}", status_of(cluster, at));
     }
 }
 
@@ -159,7 +160,7 @@ fn wait_until_told(cluster: &Cluster, at: usize) {
         if is_told && row["stats"]["free_log_bytes"].as_u64() < Some(300_000) {
             return;
         }
-        assert!(Instant::now() < deadline, "the full disk is not reported: {row}");
+        assert!(may_poll_again(deadline), "the full disk is not reported: {row}");
     }
 }
 
@@ -174,7 +175,7 @@ fn wait_until_well(cluster: &Cluster) {
         if rows.iter().all(|row| row["lag"] == 0 && !is_full(row)) {
             return;
         }
-        assert!(Instant::now() < deadline, "a server still has a problem: {status}");
+        assert!(may_poll_again(deadline), "a server still has a problem: {status}");
         append(&cluster.test_dir, "so-far", cluster.running()[0]);
     }
 }

@@ -9,7 +9,8 @@ use std::time::Instant;
 use serde_json::Value;
 
 use raftwright_testkit::e2e::{
-    ELECTION_TIMEOUT, Ended, Machines, Process, TIMEOUT, TestDir, binary, require, run,
+    ELECTION_TIMEOUT, Ended, Machines, Process, TIMEOUT, TestDir, binary, may_poll_again, require,
+    run,
 };
 
 const FIRST: &str = "10.99.0.1:9990";
@@ -56,7 +57,7 @@ impl Fixture {
             if ended.out.contains(wanted) {
                 return ended;
             }
-            assert!(Instant::now() < deadline, "`{wanted}` was never printed: {ended:?}");
+            assert!(may_poll_again(deadline), "`{wanted}` was never printed: {ended:?}");
         }
     }
 

@@ -13,7 +13,9 @@ use serde_json::Value;
 
 use crate::package::done;
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::{Ended, Machines, Process, Signal, TIMEOUT, TestDir, run};
+use raftwright_testkit::e2e::{
+    Ended, Machines, Process, Signal, TIMEOUT, TestDir, may_poll_again, run,
+};
 use raftwright_testkit::in_project;
 
 /// Host names of the machines in the guide.
@@ -202,7 +204,7 @@ impl Guide<'_> {
         });
         let deadline = Instant::now() + TIMEOUT;
         while is_member && !self.is_voter(place) {
-            assert!(Instant::now() < deadline, "it does not vote; {}", server.seen().story());
+            assert!(may_poll_again(deadline), "it does not vote; {}", server.seen().story());
         }
         server
     }

@@ -9,7 +9,8 @@ use tempfile::TempDir;
 
 use crate::package::done;
 use raftwright_testkit::e2e::{
-    Cluster, Pidfd, Process, Signal, TIMEOUT, clean, free_ports, require, require_root,
+    Cluster, Pidfd, Process, Signal, TIMEOUT, clean, free_ports, may_poll_again, require,
+    require_root,
 };
 
 const PROGRAMS: &str = "/usr/lib/postgresql/15/bin";
@@ -69,7 +70,7 @@ postgresql:
     fn wait_for(&self, statement: &str, expected: &str) {
         let until = Instant::now() + TIMEOUT;
         while self.query(statement).as_deref() != Some(expected) {
-            assert!(Instant::now() < until, "{}: {statement} never gives {expected}", self.name);
+            assert!(may_poll_again(until), "{}: {statement} never gives {expected}", self.name);
         }
     }
 

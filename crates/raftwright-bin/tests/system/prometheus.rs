@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use raftwright_testkit::e2e::http2::{Http2, field};
 use raftwright_testkit::e2e::{
-    Cluster, Process, TIMEOUT, TestDir, Tracer, clean, free_ports, http, require,
+    Cluster, Process, TIMEOUT, TestDir, Tracer, clean, free_ports, http, may_poll_again, require,
 };
 use serde_json::json;
 
@@ -110,10 +110,7 @@ impl Prometheus {
             if answer["data"]["result"][0].is_object() {
                 return;
             }
-            assert!(
-                answer["status"] == "success" && Instant::now() < deadline,
-                "{query}: {answer}"
-            );
+            assert!(answer["status"] == "success" && may_poll_again(deadline), "{query}: {answer}");
             let ended = self.process.ends_within(Duration::from_millis(200));
             assert!(ended.is_none(), "{}", self.process.seen().story());
         }

@@ -14,7 +14,8 @@ use raftwright_testkit::e2e::backup::{status, wait_for_error, wait_for_index};
 use raftwright_testkit::e2e::health::{assert_healthy_but_for_load, get, wait_for_metric};
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{
-    Cluster, Image, Process, Rng, TIMEOUT, TestDir, append, free_ports, raft, require, run, shell,
+    Cluster, Image, Process, Rng, TIMEOUT, TestDir, append, free_ports, may_poll_again, raft,
+    require, run, shell,
 };
 use serde_json::Value;
 
@@ -95,7 +96,7 @@ impl Volumes {
                 if reported == Some(bytes) && bytes <= bytes_max {
                     break;
                 }
-                assert!(Instant::now() < deadline, "{bytes} bytes, reported as {reported:?}");
+                assert!(may_poll_again(deadline), "{bytes} bytes, reported as {reported:?}");
             }
         }
     }

@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use raftwright_testkit::e2e::health::assert_healthy_but_for_load;
 use raftwright_testkit::e2e::{
-    Ca, Ended, Machines, Process, TIMEOUT, TestDir, binary, require, require_root, run,
+    Ca, Ended, Machines, Process, TIMEOUT, TestDir, binary, may_poll_again, require, require_root,
+    run,
 };
 
 #[test]
@@ -89,7 +90,7 @@ fn clients_log_in_with_certificates_of_their_company() {
     let carol = ca.issue("carol", "URI:spiffe://ca/carol", 9);
     let until = Instant::now() + TIMEOUT;
     while !server.seen().err.iter().any(|line| line.contains("reloaded the certificates")) {
-        assert!(Instant::now() < until, "the certificates were not read again");
+        assert!(may_poll_again(until), "the certificates were not read again");
         ask(None, &["status"]);
     }
     ask(None, &["auth", "set-admin", "cert:spiffe://ca/carol", "--no-password"]).exits(0);
@@ -101,7 +102,7 @@ fn clients_log_in_with_certificates_of_their_company() {
     std::fs::write(test_dir.join("server.pem"), "not a certificate").expect("written");
     let until = Instant::now() + TIMEOUT;
     while !ask(None, &["status"]).out.contains("certificate unusable") {
-        assert!(Instant::now() < until, "the unusable file was not reported");
+        assert!(may_poll_again(until), "the unusable file was not reported");
     }
     ask(Some(&carol), &["put", "x", "1"]).exits(0);
 }
