@@ -15,6 +15,7 @@ use std::num::NonZero;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -168,6 +169,18 @@ struct RealFile {
     staging: Arc<Mutex<AlignedBuffer>>,
     reads: Arc<Reads>,
     read_only: bool,
+    is_locked: AtomicBool,
+}
+
+impl Drop for RealFile {
+    fn drop(&mut self) {
+        // Closing the file is not enough. A child process that another thread is starting shares
+        // the descriptor, and with it the lock, until it executes its program.
+        if *self.is_locked.get_mut() {
+            // If this fails, the lock is still released when the last descriptor is closed.
+            let _ = self.file.unlock();
+        }
+    }
 }
 
 /// A staging buffer for direct I/O, which requires page-aligned memory. Copying into this buffer
@@ -356,11 +369,12 @@ impl RealDisk {
         let (file, staging) = (File::from(fd), Arc::clone(&self.staging));
         // Not all file systems support direct I/O. Writes then go through the page cache.
         let direct = if read_only { None } else { system::open_direct(&self.directory, name).ok() };
-        Ok(RealFile { file, direct, staging, reads: Arc::clone(&self.reads), read_only })
+        let reads = Arc::clone(&self.reads);
+        Ok(RealFile { file, direct, staging, reads, read_only, is_locked: AtomicBool::new(false) })
     }
 
     fn remove_and_keep_open(&self, name: &str) -> io::Result<RemovedFile> {
-        let file = self.open_file(name, OFlags::empty(), false)?.file;
+        let file = self.open_file(name, OFlags::empty(), false)?.file.try_clone()?;
         let directory = self.open_dir(name.rsplit_once('/').map_or(".", |(dir, _)| dir))?.into();
         self.remove(name)?;
         Ok(RemovedFile { file, directory })
@@ -711,7 +725,10 @@ impl DiskFile for RealFile {
             return Err(io::ErrorKind::ReadOnlyFilesystem.into());
         }
         match self.file.try_lock() {
-            Ok(()) => Ok(true),
+            Ok(()) => {
+                self.is_locked.store(true, Ordering::Relaxed);
+                Ok(true)
+            }
             Err(TryLockError::WouldBlock) => Ok(false),
             Err(TryLockError::Error(error)) => Err(error),
         }
@@ -741,4 +758,22 @@ pub(crate) fn write_file(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Resul
     let file = disk.create(name)?;
     file.write_at(&[bytes], 0)?;
     file.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_is_released_while_a_child_process_still_has_its_descriptor() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(dir.path()).unwrap();
+        let first = disk.open_file("LOCK", OFlags::CREATE, false).unwrap();
+        let second = disk.open("LOCK").unwrap();
+        assert!(first.try_lock().unwrap() && !second.try_lock().unwrap());
+
+        let _inherited = first.file.try_clone().unwrap();
+        drop(first);
+        assert!(second.try_lock().unwrap());
+    }
 }
