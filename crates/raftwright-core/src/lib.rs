@@ -25,6 +25,7 @@
 //! | `election`, `leading`, `following`, `replication` | paper, figure 2 |
 //! | `change` | membership changes (thesis, chapter 4) |
 //! | `transfer` | leadership transfer (thesis 3.10) |
+//! | `up` | which members a membership change can rely on |
 //! | `reads` | linearizable reads (thesis 6.4) |
 //! | `snapshots` | log compaction (thesis, chapter 5) |
 //! | `damage`, `slowness` | corrupt and slow disks, which the paper does not cover |
@@ -56,7 +57,7 @@ mod state;
 mod tests;
 
 pub use interface::config::{Config, Recovered};
-pub use interface::input::{Direction, Input};
+pub use interface::input::{Direction, Input, Room};
 pub use interface::membership::{
     Change, ChangeKind, ChangeOutcome, ChangeRefused, Member, Membership, OUTCOMES_MAX,
     PendingChange,

@@ -16,7 +16,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::interface::config::{Config, Recovered};
-use crate::interface::input::Input;
+use crate::interface::input::{Input, Room};
 use crate::interface::membership::Membership;
 use crate::interface::message::{AppendResult, Message, ReadRefused, VoteRefusal};
 use crate::interface::output::Output;
@@ -60,6 +60,8 @@ pub struct Raft {
     pub(crate) pending_replies: Vec<PendingReply>,
     /// State of the outbound connection to each peer.
     pub(crate) links: BTreeMap<NodeId, Link>,
+    /// See [`Self::room_of`].
+    pub(crate) rooms: BTreeMap<NodeId, Room>,
     /// Peers that violated the protocol. Their messages are ignored until they reconnect.
     pub(crate) quarantined: BTreeSet<NodeId>,
     pub(crate) election: ElectionTimer,
@@ -107,6 +109,7 @@ impl Raft {
             pending_writes: PendingWrites::restore(recovered.hard_state.term, last),
             pending_replies: Vec::new(),
             links: BTreeMap::new(),
+            rooms: BTreeMap::new(),
             quarantined: BTreeSet::new(),
             election: ElectionTimer::default(),
             lost_through: recovered.lost_through,
@@ -161,6 +164,9 @@ impl Raft {
             Input::Writable { peer, writable } => {
                 self.links.entry(peer).or_default().writable = writable;
             }
+            Input::Room { member, room } => {
+                self.rooms.insert(member, room);
+            }
             Input::Sent { peer, through, bytes } => self.on_sent(peer, through, bytes),
             Input::LogRead { request, entries } => self.on_log_read(request, entries),
             Input::Compacted { through } => self.on_compacted(through),
@@ -181,6 +187,7 @@ impl Raft {
         self.advance_commit();
         self.advance_apply();
         self.step_down_if_not_voter();
+        self.advance_due_index();
         self.advance_change();
         self.advance_transfer();
         self.advance_reads();
@@ -360,6 +367,8 @@ impl Raft {
             since: self.now,
             progressed: self.now,
             excused: self.now,
+            due_index: term_start,
+            commit_sample: (self.now, term_start),
             announce: None,
             transfer: None,
             slow_write: None,

@@ -80,7 +80,8 @@ scripts! {
         promotion_resumed, refused, remove, remove_a_learner, removed_does_not_disrupt,
         removed_feeding_ends, removed_gets_no_later_entry, removed_is_told, removed_must_campaign, repeated_request, replace,
         replace_in_place, replace_refused, replace_resumed, replace_the_leader, replace_undone,
-        rolled_back, single_server_bug, undone, undone_by_removal, undone_learner, update, update_refused, update_rolled_back,
+        rolled_back, single_server_bug, undone, undone_by_removal, undone_learner,
+        up_needs_no_snapshot, up_needs_progress, up_needs_room, update, update_refused, update_rolled_back,
         vote_for_an_unknown_peer;
     reads: follower_of_a_deposed_leader,
         asked_on_another_connection, blocked_socket, cluster_of_one, deposed, dies_with_its_connection, follower, joint,

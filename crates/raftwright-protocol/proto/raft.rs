@@ -231,6 +231,8 @@ pub struct PeerMessage {
     pub free_log_bytes: u64,
     #[prost(message, optional, tag = "11")]
     pub digest: ::core::option::Option<LogDigest>,
+    #[prost(bool, tag = "12")]
+    pub is_full: bool,
     #[prost(oneof = "peer_message::Content", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub content: ::core::option::Option<peer_message::Content>,
 }

@@ -244,7 +244,7 @@ impl Cluster {
             let bytes = Bytes::from(entries.concat());
             let chunk =
                 Chunk { entries: decode_entries(&bytes).expect("entries"), bytes: vec![bytes] };
-            process.replica.receive_message(now, from, message, chunk, u64::MAX);
+            process.replica.receive_message(now, from, message, chunk, u64::MAX, false);
         }
         if let Some(request) = request {
             process.replica.handle_request(now, Origin::default(), request);

@@ -101,7 +101,12 @@ fn a_member_continues_when_its_table_of_starts_is_full() {
     let last_log_id = LogId::new(7, 7);
     let vote = Message::RequestVote(RequestVote { term: Term(8), last_log_id, transfer: true });
     let content = PeerContent::Whole(vote);
-    wire.say(&Frame::Message(PeerMessage { free_log_bytes: 0, content, digest: None }));
+    wire.say(&Frame::Message(PeerMessage {
+        free_log_bytes: 0,
+        is_full: false,
+        content,
+        digest: None,
+    }));
     let answer = wire.hear_until(|frame| match frame {
         Frame::Message(PeerMessage { content: PeerContent::Whole(answer), .. }) => {
             Some(answer.clone())

@@ -108,7 +108,7 @@ fn why_reports_the_reason_of_a_refused_change() {
     let asked = why(&cluster).exits(3);
     let address = cluster.servers[gone].address();
     let says = format!(
-        "a membership change was rejected: the cluster would have no quorum after this change, because {address} did not respond"
+        "a membership change was rejected: the cluster would have no quorum after this change, because {address} cannot append to the log"
     );
     assert!(asked.out.lines().any(|line| line == says), "{asked:?}");
 }

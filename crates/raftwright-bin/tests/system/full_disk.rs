@@ -36,6 +36,8 @@ fn a_full_disk_of_a_follower_does_not_stop_the_cluster() {
 
 fn stops_nobody(cluster: &Cluster, full: usize) {
     cluster.images[full].fill();
+    // The cluster is idle, so that member lacks no entry and still has its preallocated segments.
+    spares_no_healthy_member(cluster, full);
     let large = |client: usize, count: u64| format!("m{client}-{count}-{}", "x".repeat(20_000));
     let load = Load::of(&cluster.running(), 4, large);
     wait_until_told(cluster, full);
@@ -44,9 +46,29 @@ fn stops_nobody(cluster: &Cluster, full: usize) {
     // Stop the load before freeing space, because more messages would only make catching up slower.
     let report = load.finish();
     assert!(report.refused.is_empty() && report.unknown.is_empty(), "some messages were refused");
+    spares_no_healthy_member(cluster, full);
     cluster.images[full].make_room();
     wait_until_well(cluster);
     agree(cluster, &report);
+}
+
+/// Checks that no command approves of losing a healthy member while the disk of `full` is full.
+fn spares_no_healthy_member(cluster: &Cluster, full: usize) {
+    let [full, healthy, other] = [0, 1, 2].map(|n| cluster.servers[(full + n) % 3].address());
+    let all = format!("{full},{healthy},{other}");
+    let member = |args: &[&str]| {
+        run(&cluster.test_dir, raft([&["member"], args, &["--endpoints", &all]].concat()))
+    };
+    let deadline = Instant::now() + TIMEOUT;
+    let approves = |address: &str| member(&["remove", address, "--dry-run"]).code == Some(0);
+    while approves(&healthy) || !approves(&full) {
+        // A status request makes the members measure their disks.
+        let status = status(cluster);
+        assert!(may_poll_again(deadline), "only {full} should be down: {status}");
+    }
+    member(&["remove", &healthy]).exits(1).says([&full]);
+    member(&["demote", &other]).exits(1).says([&full]);
+    member(&["prepare-rollout", &all, "--wait", "1ms"]).exits(1).says([&full]);
 }
 
 #[test]

@@ -220,14 +220,14 @@ fn warn_of_corruption(
 
 fn list_members(config: &ClientConfig, output: &Printer) -> Result<(), Problem> {
     let view = config.wait(config.client(output)?.members(), READ)?;
-    let mut table = Table::new(&["id", "address", "role", "match", "connected"]);
+    let mut table = Table::new(&["id", "address", "role", "match", "up"]);
     for row in &view.members {
         table.add_row(vec![
             row.id.to_string(),
             row.address.clone(),
             member_role(row).into(),
             row.match_index.map_or("-".into(), |index| index.to_string()),
-            if row.connected { "yes" } else { "no" }.into(),
+            if row.up { "yes" } else { "no" }.into(),
         ]);
     }
     if let Some(job) = &view.job {

@@ -131,7 +131,9 @@ pub(super) fn hint_after_refusal(
         Reason::ChangeInProgress => {
             return format!("wait for that change to finish; to check: {list}");
         }
-        Reason::NoNewQuorum { .. } => "start the unreachable servers, or remove them first",
+        Reason::NoNewQuorum { .. } => {
+            "first repair or remove the members that are stopped, full or behind; see raft status"
+        }
         Reason::NotMember { .. } => return format!("to list the members: {list}"),
         Reason::NotVoter { .. } => "remove the learner, then add the new server",
         Reason::LastMember => "add another voter first, or stop the server",

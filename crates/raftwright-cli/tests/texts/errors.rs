@@ -48,7 +48,7 @@ fn reasons() -> Vec<Reason> {
         Reason::ChangeInProgress,
         Reason::LeaderNotReady,
         Reason::HandingOver { to: ":9991".into() },
-        Reason::NoNewQuorum { silent: vec![":9991".into(), ":9992".into()] },
+        Reason::NoNewQuorum { down: vec![":9991".into(), ":9992".into()] },
         Reason::NotMember { address: address() },
         Reason::NotVoter { address: address() },
         Reason::LastMember,

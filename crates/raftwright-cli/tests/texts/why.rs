@@ -402,7 +402,7 @@ fn clusters_with_membership_changes() -> Vec<(&'static str, Heard)> {
     let mut refused = diagnosis(1);
     let silent_ones = vec![":9992".into(), ":9993".into()];
     refused.refused = vec![
-        refused_client_request(Asked::Change, Reason::NoNewQuorum { silent: silent_ones }, 5_000),
+        refused_client_request(Asked::Change, Reason::NoNewQuorum { down: silent_ones }, 5_000),
         refused_client_request(Asked::Change, Reason::ChangeInProgress, 4_000),
     ];
     let three =

@@ -65,6 +65,7 @@ impl fmt::Display for Input {
             Self::Writable { peer, writable } => {
                 write!(f, "{} {peer}", if *writable { "writable" } else { "full" })
             }
+            Self::Room { member, room } => write!(f, "room {member} {room:?}"),
             Self::Sent { peer, through, bytes } => write!(f, "sent {peer} ..{through}+{bytes}"),
             Self::LogRead { request, entries } => write!(f, "read {request} {}", entries.len()),
             Self::Compacted { through } => write!(f, "compacted ..{through}"),
@@ -320,8 +321,8 @@ impl fmt::Display for ChangeRefused {
             Self::ChangeInProgress { request } => write!(f, "change in progress {request}"),
             Self::LeaderNotReady => f.write_str("leader not ready"),
             Self::HandingOver { to } => write!(f, "handing over to {to}"),
-            Self::NoNewQuorum { silent } => {
-                write!(f, "no new quorum, silent={}", IdList(silent.iter().copied()))
+            Self::NoNewQuorum { down } => {
+                write!(f, "no new quorum, down={}", IdList(down.iter().copied()))
             }
             Self::AlreadyMember { id } => write!(f, "already member {id}"),
             Self::AddressTaken { id } => write!(f, "address taken by {id}"),

@@ -102,6 +102,14 @@ pub enum Input {
         /// `true` if the connection accepts bytes.
         writable: bool,
     },
+    /// The free disk space of a member has changed. Until this input says otherwise, a member has
+    /// room for everything. See [`crate::Raft::is_up`].
+    Room {
+        /// This member or a peer.
+        member: NodeId,
+        /// The entries that fit on its disk.
+        room: Room,
+    },
     /// The outbound socket to `peer` accepted more bytes of log entries. The leader counts this as
     /// progress, so that it does not step down while it sends a large entry (rule R15).
     Sent {
@@ -166,6 +174,19 @@ pub enum Input {
         /// Metadata from the snapshot file.
         snapshot: Snapshot,
     },
+}
+
+/// The kinds of entries that fit on a member's disk. Each level includes the ones before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Room {
+    /// No entries.
+    Nothing,
+    /// Membership changes.
+    Changes,
+    /// Commands that add no data to the state machine.
+    Deletions,
+    /// All entries.
+    Everything,
 }
 
 /// Direction of a connection between two members, which says who opened it.

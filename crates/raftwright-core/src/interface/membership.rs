@@ -213,11 +213,11 @@ pub enum ChangeRefused {
         /// Target of the transfer.
         to: NodeId,
     },
-    /// The new configuration would have no quorum, because too many of its voters are disconnected
-    /// or have not responded within an election timeout.
+    /// The new configuration would have no quorum, because too many of its voters are not
+    /// [up](crate::Raft::is_up).
     NoNewQuorum {
-        /// The unresponsive voters.
-        silent: Vec<NodeId>,
+        /// The voters that are not up.
+        down: Vec<NodeId>,
     },
     /// The change would have no effect: the server is already a voter, already has the requested
     /// address, or was already readmitted.

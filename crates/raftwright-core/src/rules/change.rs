@@ -20,10 +20,8 @@
 //! the change. It is also harmless if two leaders attempt the same stage, because both start from
 //! the same committed configuration.
 
-use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::sync::Arc;
-use alloc::vec::Vec;
 
 use crate::interface::membership::{
     Change, ChangeKind, ChangeOutcome, ChangeRefused, Member, Membership, OUTCOMES_MAX,
@@ -89,7 +87,7 @@ impl Raft {
                 && self.change_may_advance(leader)
             {
                 let undone = membership.with_promotion_undone(id, pending.request, false);
-                return self.accept_if_quorum_answers(undone.without_nonvoter(id, request));
+                return self.accept_if_quorum_is_up(undone.without_nonvoter(id, request));
             }
             return refused(ChangeRefused::ChangeInProgress { request: pending.request });
         }
@@ -180,7 +178,7 @@ impl Raft {
         let mut next = current.clone();
         next.members.insert(id, member.clone());
         let outcome = ChangeOutcome::Demoted { id, address: member.address.clone() };
-        self.accept_if_quorum_answers(next.with_change_ended(request, outcome))
+        self.accept_if_quorum_is_up(next.with_change_ended(request, outcome))
     }
 
     fn decide_replace(
@@ -230,7 +228,7 @@ impl Raft {
             return if current.is_voter(id) {
                 ChangeDecision::Ended(Err(ChangeRefused::AlreadyMember { id }))
             } else {
-                self.accept_if_quorum_answers(Membership {
+                self.accept_if_quorum_is_up(Membership {
                     pending_change: Some(pending(id)),
                     ..current.clone()
                 })
@@ -242,7 +240,7 @@ impl Raft {
             Some(id) => return ChangeDecision::Ended(Err(ChangeRefused::AddressTaken { id })),
             None => current.id_added_at(self.log.last_index().next()),
         };
-        self.accept_if_quorum_answers(current.with_learner(id, member.clone(), pending(id)))
+        self.accept_if_quorum_is_up(current.with_learner(id, member.clone(), pending(id)))
     }
 
     fn decide_address_update(
@@ -265,7 +263,7 @@ impl Raft {
         match refused {
             Some(why) => ChangeDecision::Ended(Err(why)),
             None => {
-                self.accept_if_quorum_answers(current.with_new_address(id, member.clone(), request))
+                self.accept_if_quorum_is_up(current.with_new_address(id, member.clone(), request))
             }
         }
     }
@@ -284,73 +282,57 @@ impl Raft {
         if !current.is_voter(id) {
             return match kind {
                 ChangeKind::Demote(_) => ChangeDecision::Ended(Err(ChangeRefused::NotVoter)),
-                _ => self.accept_if_quorum_answers(current.without_nonvoter(id, request)),
+                _ => self.accept_if_quorum_is_up(current.without_nonvoter(id, request)),
             };
         }
         if current.voters.len() == 1 {
             return ChangeDecision::Ended(Err(ChangeRefused::LastMember));
         }
-        if id == self.id {
+        let joint = current.joint_without(id, PendingChange { request, kind });
+        let decision = self.accept_if_quorum_is_up(joint);
+        if id == self.id && matches!(decision, ChangeDecision::Begins(_)) {
             // The leader itself is to lose its vote, so it transfers leadership instead of starting
             // the change. The client retries at the next leader, which then removes or demotes this
             // member.
             self.start_transfer(None);
-            let silent = current.voters.iter().copied().filter(|&voter| voter != id).collect();
             let refused = match self.handing_over() {
                 Some(to) => ChangeRefused::HandingOver { to },
-                None => self.refusal_for_silence(silent),
+                // The sockets to all other voters are full at the moment.
+                None => ChangeRefused::LeaderNotReady,
             };
             return ChangeDecision::Ended(Err(refused));
         }
-        self.accept_if_quorum_answers(current.joint_without(id, PendingChange { request, kind }))
+        decision
     }
 
-    /// Starts the change if a quorum of the new configuration is responsive. Otherwise, the cluster
-    /// could not commit anything after entering that configuration.
-    fn accept_if_quorum_answers(&self, membership: Membership) -> ChangeDecision {
-        let silent = self.silent_voters(&membership.voters);
-        if membership.is_quorum(|id| !silent.contains(&id)) {
-            ChangeDecision::Begins(membership)
-        } else {
-            ChangeDecision::Ended(Err(self.refusal_for_silence(silent)))
-        }
-    }
-
-    /// Chooses the error for a change whose new configuration has no responsive quorum.
+    /// Starts the change if a quorum of the new configuration is up. Otherwise, the cluster could not
+    /// commit anything after entering that configuration.
     ///
-    /// The final error `NoNewQuorum` is returned only if the leader can be sure that the `silent`
-    /// voters are down. In two cases it cannot, and it returns an error that makes the client
-    /// retry:
+    /// The final error `NoNewQuorum` is returned only if the leader can be sure that the voters are
+    /// down. In two cases it cannot, and it returns an error that makes the client retry:
     ///
     /// - The leader is new, and the voters may not have had time to respond.
     /// - The leader does not hear from a quorum of the current voters, so it may itself be
     ///   isolated. It will soon either regain contact or step down.
-    fn refusal_for_silence(&self, silent: Vec<NodeId>) -> ChangeRefused {
-        let current = self.membership();
-        let unheard = self.silent_voters(&current.voters);
-        if self.is_new_leader() {
+    fn accept_if_quorum_is_up(&self, membership: Membership) -> ChangeDecision {
+        if membership.is_quorum(|id| self.is_up(id)) {
+            return ChangeDecision::Begins(membership);
+        }
+        let refused = if self.is_new_leader() {
             ChangeRefused::LeaderNotReady
-        } else if current.is_quorum(|id| !unheard.contains(&id)) {
-            ChangeRefused::NoNewQuorum { silent }
+        } else if self.membership().is_quorum(|id| self.hears_from(id)) {
+            let down = membership.all_voters().filter(|&id| !self.is_up(id)).collect();
+            ChangeRefused::NoNewQuorum { down }
         } else {
             ChangeRefused::NotLeader { leader: None }
-        }
+        };
+        ChangeDecision::Ended(Err(refused))
     }
 
     /// Returns `true` if this member has been the leader for less than an election timeout.
     fn is_new_leader(&self) -> bool {
         let timeout = self.config.election_timeout;
         matches!(&self.role, RoleState::Leader(leader) if self.now - leader.since < timeout)
-    }
-
-    /// Returns those of `voters` that are disconnected or have not responded to the leader within
-    /// the last election timeout.
-    fn silent_voters(&self, voters: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let RoleState::Leader(leader) = &self.role else { return Vec::new() };
-        let since = Time(self.now - Time(self.config.election_timeout));
-        let is_up = |id| self.links.get(&id).is_some_and(|link| link.up);
-        let is_responsive = |id| id == self.id || (is_up(id) && leader.answered_since(id, since));
-        voters.iter().copied().filter(|&id| !is_responsive(id)).collect()
     }
 
     fn wait_for_change_outcome(&mut self, request: RequestId, begun_by: RequestId) {
@@ -416,7 +398,7 @@ impl Raft {
     }
 
     /// Promotes the learner `id` once it has caught up, or abandons the promotion if the learner
-    /// makes no progress.
+    /// makes no progress or its disk stays full.
     ///
     /// The learner catches up in rounds. Each round replicates the entries that the leader's log
     /// contained when the round began. When a round takes no longer than an election timeout, the
@@ -424,6 +406,7 @@ impl Raft {
     fn advance_catch_up(&mut self, id: NodeId, request: RequestId, membership: &Membership) {
         let (now, last_index) = (self.now, self.log.last_index());
         let (timeout, time_limit) = (self.config.election_timeout, self.config.join_timeout);
+        let has_room = self.has_room(id);
         let RoleState::Leader(leader) = &mut self.role else { return };
         let begin = CatchUp { id, round_end: last_index, round_started: now, progressed: now };
         let catch_up = leader.catch_up.get_or_insert(begin);
@@ -431,15 +414,19 @@ impl Raft {
             *catch_up = begin;
         }
 
-        if catch_up.progressed + time_limit <= now {
+        // A learner that only lacks disk space keeps acknowledging, but that is no progress.
+        let match_index = leader.progress.get(&id).map_or(Index(0), |p| p.match_index);
+        let has_entries = match_index >= catch_up.round_end;
+        let since =
+            if has_entries && !has_room { catch_up.round_started } else { catch_up.progressed };
+        if since + time_limit <= now {
             leader.catch_up = None;
             // Remove the learner only if this change added it. An existing learner stays.
             let is_new = membership.added_at(id) == self.history.current_index();
             return self.append_membership(membership.with_promotion_undone(id, request, is_new));
         }
 
-        let match_index = leader.progress.get(&id).map_or(Index(0), |p| p.match_index);
-        if match_index < catch_up.round_end {
+        if !has_entries || !has_room {
             return;
         }
 
@@ -450,9 +437,7 @@ impl Raft {
 
         // Enter the joint configuration only if it can commit.
         let promoted = membership.joint_with_caught_up(id);
-        let silent = self.silent_voters(&promoted.voters);
-        let quorum = promoted.is_quorum(|voter| !silent.contains(&voter));
-        if quick && quorum && !silent.contains(&id) {
+        if quick && self.is_up(id) && promoted.is_quorum(|voter| self.is_up(voter)) {
             if let RoleState::Leader(leader) = &mut self.role {
                 leader.catch_up = None;
             }

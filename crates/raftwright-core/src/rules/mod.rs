@@ -12,3 +12,4 @@ pub(crate) mod replication;
 pub(crate) mod slowness;
 pub(crate) mod snapshots;
 pub(crate) mod transfer;
+mod up;

@@ -46,13 +46,13 @@ impl Raft {
     }
 
     /// Returns the reachable voter with the highest match index, preferring the lowest ID in a tie.
-    /// In a joint configuration, only the new voters are considered.
+    /// Voters that are up come first. In a joint configuration, only the new voters are considered.
     fn best_successor(&self) -> Option<NodeId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         let voters = self.membership().voters.iter().copied();
         voters.filter(|&id| id != self.id && self.can_send_to(id)).max_by_key(|id| {
             let match_index = leader.peers().get(id).map_or(Index(0), |p| p.match_index);
-            (match_index, core::cmp::Reverse(*id))
+            (self.is_up(*id), match_index, core::cmp::Reverse(*id))
         })
     }
 

@@ -69,6 +69,7 @@ impl Hash for Raft {
             pending_writes,
             pending_replies,
             links,
+            rooms,
             quarantined,
             election,
             lost_through,
@@ -81,7 +82,7 @@ impl Hash for Raft {
         } = self;
         (id, now, random, hard_state, role, log).hash(hasher);
         (commit_index, apply_through, applied_index, history, pending_writes).hash(hasher);
-        (pending_replies, links, quarantined, election, lost_through).hash(hasher);
+        (pending_replies, links, rooms, quarantined, election, lost_through).hash(hasher);
         (successor_by, removed, log_reads, reads).hash(hasher);
     }
 }
@@ -109,6 +110,7 @@ impl Raft {
             pending_writes,
             pending_replies,
             links: _,
+            rooms: _,
             quarantined: _,
             election,
             lost_through: _,
@@ -159,6 +161,7 @@ impl Raft {
             pending_writes: _,
             pending_replies,
             links,
+            rooms,
             quarantined,
             election,
             lost_through: _,
@@ -183,6 +186,7 @@ impl Raft {
             message.rename(names);
         }
         *links = rename_keys(links, names);
+        *rooms = rename_keys(rooms, names);
         *quarantined = rename_ids(quarantined, names);
         election.rename(names);
         reads.rename(names);
@@ -210,6 +214,8 @@ fn rename_role(role: &mut RoleState, names: Names<'_>) {
                 transfer,
                 slow_write: _,
                 excused: _,
+                due_index: _,
+                commit_sample: _,
                 next_disk_check: _,
                 tried_transfer: _,
                 catch_up,
@@ -342,6 +348,8 @@ fn normalize_leader(leader: &mut Leader, timeout: u64) {
         transfer,
         slow_write,
         excused,
+        due_index,
+        commit_sample,
         next_disk_check,
         tried_transfer: _,
         catch_up,
@@ -350,6 +358,7 @@ fn normalize_leader(leader: &mut Leader, timeout: u64) {
     (*since, *progressed, *announce, *slow_write) = (Time(0), Time(0), None, None);
     *next_disk_check = Time(0);
     *excused = Time(0);
+    (*due_index, *commit_sample) = (Index(0), (Time(0), Index(0)));
     if let Some(transfer) = transfer {
         // Use 1 instead of 0, so that the transfer has not expired at time zero.
         transfer.deadline = Time(1);

@@ -73,6 +73,10 @@ pub(crate) struct Leader {
     /// Last time at which slow disks explained the lack of progress, so that a different leader
     /// would have done no better. The progress timeout also restarts from this time.
     pub(crate) excused: Time,
+    /// A member is up only if it has stored the committed entries up to this index.
+    pub(crate) due_index: Index,
+    /// A recent time and the commit index at that time, which becomes the next `due_index`.
+    pub(crate) commit_sample: (Time, Index),
     /// Time at which the leader sends the new commit index in an extra heartbeat, unless other
     /// messages have carried it by then.
     pub(crate) announce: Option<Time>,

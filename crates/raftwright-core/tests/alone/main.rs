@@ -310,7 +310,9 @@ fn refused_changes_have_a_reason() {
     let young = &one.change(1, Change::Remove(N2))[0];
     assert!(young.contains("leader not ready"), "n3 may still answer: {young}");
     one.pass(T, &[N2], Index(1));
-    assert!(one.change(1, Change::Remove(N2))[0].contains("no new quorum, silent=[n3]"));
+    assert!(one.change(1, Change::Remove(N2))[0].contains("no new quorum, down=[n3]"));
+    assert!(one.change(1, Change::Remove(N1))[0].contains("no new quorum, down=[n3]"));
+    one.answer(N3, Index(1));
     assert!(one.change(1, Change::Remove(N1)).join(";").contains("handing over to n2"));
     assert!(One::leader(1).change(1, Change::Remove(N1))[0].contains("last member"));
 }

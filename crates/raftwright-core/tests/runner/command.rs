@@ -132,6 +132,8 @@ pub(crate) enum Command {
     Refused(Id, Id),
     /// Sets whether the socket from the first member to the second is writable: `yes` or `no`.
     Writable(Id, Id, String),
+    /// Tells the first member that the disk of the second is full.
+    Full(Id, Id),
     /// Tells the first member that part of a message from the second has arrived.
     Arriving(Id, Id),
     /// Tells the first member that its socket to the second has accepted entries.

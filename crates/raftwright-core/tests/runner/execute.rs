@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raftwright_core::{
-    Change, Config, HardState, Index, Input, Member, NodeId, RequestId, Term, WriteId,
+    Change, Config, HardState, Index, Input, Member, NodeId, RequestId, Room, Term, WriteId,
 };
 
 use super::cluster::Cluster;
@@ -72,6 +72,7 @@ pub(crate) fn run(cluster: &mut Cluster, command: &Command) -> Result<bool, Stri
         }
         Command::Refused(..)
         | Command::Writable(..)
+        | Command::Full(..)
         | Command::Arriving(..)
         | Command::Sent { .. }
         | Command::Snapshot { .. }
@@ -280,6 +281,7 @@ fn run_network_command(cluster: &mut Cluster, command: &Command) -> Done {
 fn run_input_command(cluster: &mut Cluster, command: &Command) -> Done {
     let (id, input) = match command.clone() {
         Command::Refused(id, Id(peer)) => (id, Input::Refused { peer }),
+        Command::Full(id, Id(member)) => (id, Input::Room { member, room: Room::Nothing }),
         Command::Writable(id, Id(peer), word) => {
             (id, Input::Writable { peer, writable: word == "yes" })
         }

@@ -7,7 +7,7 @@ use raftwright::frontend::Frontend;
 use raftwright::{ClientError, PeerTrust, new_secret_advice};
 use raftwright_protocol::wire::ADDRESS_BYTES_MAX;
 use raftwright_protocol::{
-    Address, Changed, KnownMember, MemberChange, MemberName, MemberRow, NodeStatus, Outcome, Reason,
+    Address, Changed, KnownMember, MemberChange, MemberName, NodeStatus, Outcome, Reason,
 };
 use tokio::time::timeout;
 
@@ -25,10 +25,6 @@ use crate::{MEMBER_CLIENT_URLS, MEMBER_NAME};
 /// How long a call waits for a new member to catch up and become a voter. With a large data set
 /// that takes longer, and the change then continues after the call has returned.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How much of the committed log a learner must have before it can be promoted, in tenths. etcd
-/// also requires 90%.
-const IN_SYNC_TENTHS: u64 = 9;
 
 /// How long `MemberAdd` waits for the new server to respond to a probe. Some clients allow only 1 s
 /// for the whole call.
@@ -117,7 +113,7 @@ impl ClusterService<'_> {
         Ok(MemberUpdateResponse { header: self.etcd.header(0).await?, members })
     }
 
-    /// Promotes a learner to a voter, provided that it has nearly caught up with the leader.
+    /// Promotes a learner to a voter, provided that it is up.
     async fn promote_member(
         &self,
         request: MemberPromoteRequest,
@@ -128,11 +124,7 @@ impl ClusterService<'_> {
         }
 
         let view = self.etcd.node.members().await?;
-        let is_in_sync = |row: &MemberRow| {
-            let enough = view.index.0 / 10 * IN_SYNC_TENTHS;
-            row.id.0 == request.id && row.match_index.is_some_and(|at| at.0 > enough)
-        };
-        if !view.members.iter().any(is_in_sync) || self.is_out_of_service(&member.address).await {
+        if !view.members.iter().any(|row| row.id.0 == request.id && row.up) {
             let text = "can only promote a learner member which is in sync with leader";
             return Err(precondition(text));
         }
@@ -157,15 +149,6 @@ impl ClusterService<'_> {
     async fn is_running(&self, address: &Address) -> bool {
         let Ok(client) = (self.etcd.connect)(address.clone()) else { return false };
         matches!(timeout(PROBE_TIMEOUT, client.status()).await, Ok(Ok(_)))
-    }
-
-    /// Returns `true` if the server at `address` reports that it is out of service. The leader may
-    /// still see it as caught up, but its promotion would block other changes until it times out.
-    async fn is_out_of_service(&self, address: &str) -> bool {
-        let Ok(address) = address.parse::<Address>() else { return false };
-        let Ok(client) = (self.etcd.connect)(address) else { return false };
-        let status = timeout(PROBE_TIMEOUT, client.status()).await;
-        matches!(status, Ok(Ok(status)) if status.is_out_of_service())
     }
 
     /// Converts a member to etcd's `Member` message.

@@ -292,7 +292,7 @@ impl Etcd {
         }
     }
 
-    /// Checks that the next member may be restarted after this one: this member is a voter, and is
+    /// Checks that the next member may be restarted after this one: this voter is up, and is
     /// connected to every voter that the leader reaches. Being able to serve is not enough, because
     /// two followers that have each other's old IP address cannot replace a leader.
     ///
@@ -305,8 +305,8 @@ impl Etcd {
         let view = self.own.with_timeout(TIMEOUT).members().await.map_err(|error| error.what)?;
         let (own, others): (Vec<_>, Vec<_>) =
             view.members.iter().filter(|row| row.voter).partition(|row| Some(row.id) == status.id);
-        if view.joint || !own.iter().any(|row| row.connected) {
-            return Err("the leader does not count on this server as a voter yet".into());
+        if view.joint || !own.iter().any(|row| row.up) {
+            return Err("the leader does not count on this server as a voter that is up".into());
         }
         // The other declared servers may have the data of an older cluster, and be serving it.
         if 2 * (others.len() + 1) <= self.options.declared_members {

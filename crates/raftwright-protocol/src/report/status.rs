@@ -67,6 +67,9 @@ pub struct MemberRow {
     /// `true` if this is the responding member itself, or if the responding member is the leader
     /// and has a connection to this member.
     pub connected: bool,
+    /// Whether the member [can append entries](raftwright_core::Raft::is_up). Use this to decide
+    /// whether the cluster can spare another member. Only the leader knows this.
+    pub up: bool,
 }
 
 /// The status that a server reports about itself. The default value describes a server that does

@@ -540,14 +540,14 @@ pub enum Reason {
         /// Address of the new leader.
         to: String,
     },
-    /// Too few members of the new configuration are responding to form a quorum.
+    /// Too few members of the new configuration are up to form a quorum.
     #[error(
-        "the cluster would have no quorum after this change, because {} did not respond",
-        .silent.join(", ")
+        "the cluster would have no quorum after this change, because {} cannot append to the log",
+        .down.join(", ")
     )]
     NoNewQuorum {
-        /// Addresses of the members that are not responding.
-        silent: Vec<String>,
+        /// Addresses of the members that are unreachable, behind, or out of disk space.
+        down: Vec<String>,
     },
     /// The cluster has no such member.
     #[error("the cluster has no member {address}")]

@@ -25,6 +25,7 @@ pub fn encode_message(
     message: &Message,
     entries: &[Bytes],
     free_log_bytes: u64,
+    is_full: bool,
     digest: Option<LogDigest>,
 ) -> EncodedFrame {
     let content = match message {
@@ -32,7 +33,7 @@ pub fn encode_message(
             let AppendEntries { term, prev_log_id, commit_index, round, .. } = *append;
             let count = u32::try_from(append.entries.len()).unwrap_or(u32::MAX);
             let head = AppendHead { term, prev_log_id, commit_index, count, round };
-            return seal_append(head, entries, free_log_bytes, digest);
+            return seal_append(head, entries, free_log_bytes, is_full, digest);
         }
         Message::PreVote(vote) => Content::PreVote(vote.into()),
         Message::PreVoteResponse(response) => Content::PreVoteResponse(response.into()),
@@ -45,18 +46,24 @@ pub fn encode_message(
         }
         Message::ReadIndexResponse(response) => Content::ReadIndexResponse(response.into()),
     };
-    let body = pb::PeerMessage { free_log_bytes, content: Some(content), digest: None };
+    let body = pb::PeerMessage { free_log_bytes, is_full, content: Some(content), digest: None };
     EncodedFrame::seal(Kind::Message, &body, Vec::new())
 }
 
 /// Encodes a Raft message from its decoded form, [`PeerMessage`].
 pub(super) fn reencode_message(message: &PeerMessage) -> EncodedFrame {
-    let free_log_bytes = message.free_log_bytes;
+    let (free_log_bytes, is_full) = (message.free_log_bytes, message.is_full);
     match &message.content {
-        PeerContent::Whole(whole) => encode_message(whole, &[], free_log_bytes, message.digest),
-        PeerContent::Append(head, entries) => {
-            seal_append(*head, std::slice::from_ref(entries), free_log_bytes, message.digest)
+        PeerContent::Whole(whole) => {
+            encode_message(whole, &[], free_log_bytes, is_full, message.digest)
         }
+        PeerContent::Append(head, entries) => seal_append(
+            *head,
+            std::slice::from_ref(entries),
+            free_log_bytes,
+            is_full,
+            message.digest,
+        ),
     }
 }
 
@@ -65,6 +72,7 @@ fn seal_append(
     head: AppendHead,
     entries: &[Bytes],
     free_log_bytes: u64,
+    is_full: bool,
     digest: Option<LogDigest>,
 ) -> EncodedFrame {
     let append = pb::AppendEntries {
@@ -80,15 +88,19 @@ fn seal_append(
         value,
         time,
     });
-    let body =
-        pb::PeerMessage { free_log_bytes, content: Some(Content::AppendEntries(append)), digest };
+    let body = pb::PeerMessage {
+        free_log_bytes,
+        is_full,
+        content: Some(Content::AppendEntries(append)),
+        digest,
+    };
     EncodedFrame::seal(Kind::Message, &body, entries.to_vec())
 }
 
 /// Decodes and validates a Raft message. The entries of an `AppendEntries` are left encoded.
 pub(super) fn decode(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<PeerMessage> {
     let body: pb::PeerMessage = fields.decode(body)?;
-    let free_log_bytes = body.free_log_bytes;
+    let (free_log_bytes, is_full) = (body.free_log_bytes, body.is_full);
     let content = body.content.ok_or_else(|| unknown("Raft message type", 0))?;
     if !matches!(content, Content::AppendEntries(_)) {
         fields.no_trailer(&trailer)?;
@@ -98,7 +110,7 @@ pub(super) fn decode(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<Pee
             let head = append.validate(fields, &trailer)?;
             let content = PeerContent::Append(head, trailer);
             let digest = body.digest.map(|digest| digest.validate(fields)).transpose()?;
-            return Ok(PeerMessage { free_log_bytes, content, digest });
+            return Ok(PeerMessage { free_log_bytes, is_full, content, digest });
         }
         Content::PreVote(vote) => Message::PreVote(vote.validate(fields)?),
         Content::PreVoteResponse(response) => Message::PreVoteResponse(response.validate(fields)?),
@@ -117,7 +129,7 @@ pub(super) fn decode(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<Pee
         }
         Content::ReadIndexResponse(body) => Message::ReadIndexResponse(body.validate(fields)?),
     };
-    Ok(PeerMessage { free_log_bytes, content: PeerContent::Whole(message), digest: None })
+    Ok(PeerMessage { free_log_bytes, is_full, content: PeerContent::Whole(message), digest: None })
 }
 
 impl pb::LogDigest {

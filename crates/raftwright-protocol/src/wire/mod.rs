@@ -231,6 +231,8 @@ pub struct PeerMessage {
     /// Number of bytes that the sender can still write to its log. The leader uses this to accept
     /// only as many writes as a quorum can store.
     pub free_log_bytes: u64,
+    /// Whether the sender's disk has no room for new data, even if its preallocated log has.
+    pub is_full: bool,
     /// The message.
     pub content: PeerContent,
     /// Digest of the entries that the sender has applied. Only a leader's `AppendEntries` has one.

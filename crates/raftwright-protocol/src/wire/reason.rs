@@ -60,8 +60,8 @@ impl From<&Reason> for ReasonBody {
             Reason::ChangeInProgress => Self::ChangeInProgress(Empty {}),
             Reason::LeaderNotReady => Self::LeaderNotReady(Empty {}),
             Reason::HandingOver { to } => Self::HandingOver(to.clone()),
-            Reason::NoNewQuorum { silent } => {
-                Self::NoNewQuorum(pb::Addresses { addresses: silent.clone() })
+            Reason::NoNewQuorum { down } => {
+                Self::NoNewQuorum(pb::Addresses { addresses: down.clone() })
             }
             Reason::NotMember { address } => Self::NotMember(address.clone()),
             Reason::NotVoter { address } => Self::NotVoter(address.clone()),
@@ -112,7 +112,7 @@ impl ReasonBody {
             Self::LeaderNotReady(Empty {}) => Reason::LeaderNotReady,
             Self::HandingOver(to) => Reason::HandingOver { to },
             Self::NoNewQuorum(pb::Addresses { addresses }) => {
-                Reason::NoNewQuorum { silent: addresses }
+                Reason::NoNewQuorum { down: addresses }
             }
             Self::NotMember(address) => Reason::NotMember { address },
             Self::NotVoter(address) => Reason::NotVoter { address },

@@ -26,7 +26,7 @@ fn reasons() -> [(Reason, &'static str); 34] {
         (Reason::ChangeInProgress, "change_in_progress"),
         (Reason::LeaderNotReady, "leader_not_ready"),
         (Reason::HandingOver { to: text() }, "handing_over"),
-        (Reason::NoNewQuorum { silent: vec![text()] }, "no_new_quorum"),
+        (Reason::NoNewQuorum { down: vec![text()] }, "no_new_quorum"),
         (Reason::NotMember { address: text() }, "not_member"),
         (Reason::NotVoter { address: text() }, "not_voter"),
         (Reason::LastMember, "last_member"),

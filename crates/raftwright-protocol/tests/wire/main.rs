@@ -121,7 +121,7 @@ fn entries_are_not_copied_when_sent_or_received() {
     });
     let slices = [Bytes::from(ENTRY.to_vec()), Bytes::from(ENTRY.to_vec())];
     let digest = LogDigest { through: Index(4), value: 0xd1, time: 70 };
-    let encoded = encode_message(&message, &slices, 77, Some(digest));
+    let encoded = encode_message(&message, &slices, 77, true, Some(digest));
     let sent: Vec<*const u8> = encoded.trailer.iter().map(|slice| slice.as_ptr()).collect();
     assert_eq!(sent, slices.each_ref().map(|slice| slice.as_ptr()));
     assert_eq!(encoded.byte_count(), encoded.head.len() + 64);
@@ -131,8 +131,12 @@ fn entries_are_not_copied_when_sent_or_received() {
     let arrived = decoder.buffer()[encoded.head.len()..].as_ptr();
     let raw = decoder.next_frame().expect("a valid frame").expect("a complete frame");
     assert_eq!(raw.trailer.as_ptr(), arrived);
-    let Ok(Frame::Message(PeerMessage { free_log_bytes: 77, content, digest: Some(said) })) =
-        raw.decode()
+    let Ok(Frame::Message(PeerMessage {
+        free_log_bytes: 77,
+        is_full: true,
+        content,
+        digest: Some(said),
+    })) = raw.decode()
     else {
         panic!("an unexpected frame");
     };

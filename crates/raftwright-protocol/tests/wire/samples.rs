@@ -66,7 +66,7 @@ pub(crate) fn initial_members() -> Vec<InitialMember> {
 
 pub(crate) fn whole(message: Message) -> Frame {
     let content = PeerContent::Whole(message);
-    Frame::Message(PeerMessage { free_log_bytes: 1 << 30, content, digest: None })
+    Frame::Message(PeerMessage { free_log_bytes: 1 << 30, is_full: false, content, digest: None })
 }
 
 pub(crate) fn vote_refused(refusal: VoteRefusal) -> Frame {
@@ -106,7 +106,7 @@ fn append_in(round: u64) -> Frame {
         count: 1,
     };
     let content = PeerContent::Append(head, Bytes::from_static(&ENTRY));
-    Frame::Message(PeerMessage { free_log_bytes: 1 << 30, content, digest: None })
+    Frame::Message(PeerMessage { free_log_bytes: 1 << 30, is_full: false, content, digest: None })
 }
 
 fn hello_reasons() -> Vec<HelloReason> {
@@ -414,7 +414,7 @@ fn reasons() -> Vec<Reason> {
         Reason::ChangeInProgress,
         Reason::LeaderNotReady,
         Reason::HandingOver { to: text() },
-        Reason::NoNewQuorum { silent: vec![text()] },
+        Reason::NoNewQuorum { down: vec![text()] },
         Reason::NotMember { address: text() },
         Reason::NotVoter { address: text() },
         Reason::LastMember,
@@ -512,6 +512,7 @@ fn replies() -> Vec<(&'static str, Frame)> {
         leader: true,
         match_index: Some(Index(9)),
         connected: true,
+        up: true,
     });
     let view = fill!(MembersView {
         leader: Some(NodeId(1)),

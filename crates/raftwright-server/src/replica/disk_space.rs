@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use raftwright_core::{Input, NodeId, Raft, Time, WriteId};
+use raftwright_core::{Input, NodeId, Raft, Room, Time, WriteId};
 use raftwright_log::disk_budget::{DiskBudget, DiskUsage, Space};
 use raftwright_log::{Chunk, Entry};
 use raftwright_protocol::Reason;
@@ -22,6 +22,9 @@ use crate::state_machine::Persistence;
 /// Disk space that a follower reserves for writing its term and vote, in bytes. This is enough for
 /// a few dozen votes, so the members can elect a leader even if all their disks are full.
 const VOTES_BYTES: u64 = 64 * 1024;
+
+/// Disk space for the entries of a membership change, in bytes.
+const CHANGE_BYTES: u64 = 16 * 1024;
 
 /// Free space for the log on this member and its peers, in bytes.
 #[derive(Debug)]
@@ -104,6 +107,38 @@ impl DiskSpace {
 }
 
 impl Replica {
+    /// Returns `true` if this member had no room for new data in its last step.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.raft.room_of(self.raft.id()) < Room::Everything
+    }
+
+    /// Tells the Raft core which entries fit on this member's disk. The free space of the log is not
+    /// enough to tell, because the state machine's files cannot use its preallocated segments.
+    pub(super) fn update_own_room(&mut self, now: Time) {
+        let needed = self.machine.file_needs.reserved_bytes + self.limits.entry_room_min;
+        let is_full =
+            self.persistence() == Persistence::Files && self.machine.free_file_bytes() < needed;
+        self.update_room(now, self.raft.id(), self.space.own_free, is_full);
+    }
+
+    /// Tells the Raft core which entries fit into the `free` bytes of a member, if that has changed.
+    /// The limits are those at which a follower drops entries and a leader rejects commands.
+    pub(super) fn update_room(&mut self, now: Time, member: NodeId, free: u64, is_full: bool) {
+        let for_log = self.limits.entry_room_min + self.limits.reserved_log_bytes;
+        let room = if free < VOTES_BYTES + CHANGE_BYTES {
+            Room::Nothing
+        } else if free < for_log {
+            Room::Changes
+        } else if is_full || free < for_log + self.bytes_reserved_for_files() {
+            Room::Deletions
+        } else {
+            Room::Everything
+        };
+        if room != self.raft.room_of(member) {
+            self.step_core(now, Input::Room { member, room });
+        }
+    }
+
     /// Returns the size limits for the log, derived from this member's disk usage.
     pub(super) fn disk_budget(&self) -> DiskBudget {
         DiskBudget::of(DiskUsage {

@@ -438,8 +438,8 @@ impl Replica {
             ChangeRefused::ChangeInProgress { .. } => Reason::ChangeInProgress,
             ChangeRefused::LeaderNotReady => Reason::LeaderNotReady,
             ChangeRefused::HandingOver { to } => Reason::HandingOver { to: named(to) },
-            ChangeRefused::NoNewQuorum { silent } => {
-                Reason::NoNewQuorum { silent: silent.into_iter().map(named).collect() }
+            ChangeRefused::NoNewQuorum { down } => {
+                Reason::NoNewQuorum { down: down.into_iter().map(named).collect() }
             }
             ChangeRefused::AlreadyMember { id }
             | ChangeRefused::AddressTaken { id }
@@ -510,6 +510,7 @@ impl Replica {
                 leader: status.leader == Some(*id),
                 match_index: match_index.or(own.then_some(status.durable_index)),
                 connected: own || peer.is_some_and(|peer| peer.connected),
+                up: self.raft.is_up(*id),
             })
         };
         fill!(MembersView {

@@ -288,6 +288,7 @@ impl Replica {
     pub fn finish_step(&mut self, now: Time, ready: &mut Ready) {
         self.begin_call(now);
         self.needs_step = false;
+        self.update_own_room(now);
 
         // These calls may queue entries, so they run before the batch is proposed.
         self.continue_postponed_requests(now);
@@ -477,7 +478,8 @@ impl Replica {
     /// connection was opened.
     ///
     /// For an `AppendEntries`, `chunk` must contain exactly the entries that the message describes.
-    /// `free_log_bytes` is the free space for the log on the sender's disk.
+    /// `free_log_bytes` is the free space for the log on the sender's disk, and `is_full` says that
+    /// the disk has no room for new data.
     pub fn receive_message(
         &mut self,
         now: Time,
@@ -485,9 +487,11 @@ impl Replica {
         message: Message,
         chunk: Chunk,
         free_log_bytes: u64,
+        is_full: bool,
     ) {
         self.begin_call(now);
         self.space.free.insert(from, free_log_bytes);
+        self.update_room(now, from, free_log_bytes, is_full);
         if self.diverged_at.is_some() || !self.admit_entries(now, from, &chunk) {
             return;
         }

@@ -74,7 +74,7 @@ impl Replica {
         let step = membership.members.keys().find_map(|&old| {
             // Wait until the new ID has caught up, because a pending change would block all other
             // membership changes in the meantime.
-            let new = membership.readmitted_as(old).filter(|new| self.has_configuration(*new))?;
+            let new = membership.readmitted_as(old).filter(|new| self.may_be_promoted(*new))?;
             if membership.is_voter(old) {
                 Some(Change::Replace { old, new: membership.members.get(&new)?.clone() })
             } else {
@@ -83,7 +83,7 @@ impl Replica {
         });
         let promotion = || {
             let is_due = |(id, member): &(&NodeId, &Member)| {
-                self.is_owed_a_vote(**id, member) && self.has_configuration(**id)
+                self.is_owed_a_vote(**id, member) && self.may_be_promoted(**id)
             };
             let (_, member) = membership.members.iter().find(is_due)?;
             Some(Change::Add(member.clone()))
@@ -93,14 +93,15 @@ impl Replica {
         }
     }
 
-    /// Returns `true` if member `id` has acknowledged the log up to the current configuration.
-    fn has_configuration(&self, id: NodeId) -> bool {
+    /// Returns `true` if member `id` is up and has acknowledged the current configuration.
+    fn may_be_promoted(&self, id: NodeId) -> bool {
         let status = self.raft.status();
         id == status.id
-            || status
-                .peers
-                .iter()
-                .any(|peer| peer.id == id && peer.match_index >= status.membership_index)
+            || self.raft.is_up(id)
+                && status
+                    .peers
+                    .iter()
+                    .any(|peer| peer.id == id && peer.match_index >= status.membership_index)
     }
 
     /// Proposes a membership change for a repair. A rejection is ignored, because the event that

@@ -6,10 +6,10 @@
 //! healthy cluster of three gives:
 //!
 //! ```text
-//! phase   voters    majority           responding  blocked by a crash of
-//! before  :1 :2 :3  2 of 3             3           none
-//! during  both      2 of 3 and 2 of 2  3 and 2     :1 or :2
-//! after   :1 :2     2 of 2             2           :1 or :2
+//! phase   voters    majority           up       blocked by a crash of
+//! before  :1 :2 :3  2 of 3             3        none
+//! during  both      2 of 3 and 2 of 2  3 and 2  :1 or :2
+//! after   :1 :2     2 of 2             2        :1 or :2
 //! ```
 
 use std::collections::BTreeSet;
@@ -33,8 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Voter {
     name: String,
-    /// Whether the voter responds.
-    answers: bool,
+    is_up: bool,
 }
 
 /// One phase of a membership change: before, during or after.
@@ -66,8 +65,7 @@ pub(super) fn show_dry_run(
     }
 
     let phases = change_phases(change, members)?;
-    let mut table =
-        Table::new(&["phase", "voters", "majority", "responding", "blocked by a crash of"]);
+    let mut table = Table::new(&["phase", "voters", "majority", "up", "blocked by a crash of"]);
     for phase in &phases {
         table.add_row(phase.phase_cells());
     }
@@ -78,9 +76,9 @@ pub(super) fn show_dry_run(
         return Ok(());
     };
     let what = format!("the change would be rejected: no quorum {} the change", phase.name);
-    let silent: Vec<&str> = phase.names(|voter| !voter.answers);
+    let down: Vec<&str> = phase.names(|voter| !voter.is_up);
     Err(Problem::failed_check(Exit::Refused, what)
-        .hint(format!("start {} first", silent.join(", "))))
+        .hint(format!("first repair or remove {}; see raft status", down.join(", "))))
 }
 
 /// Returns the error for a server that cannot be added because it does not respond. Forgetting to
@@ -138,7 +136,7 @@ fn find_member_at<'a>(members: &'a MembersView, address: &str) -> Option<&'a Mem
 
 /// Returns the configurations before, during and after a membership change.
 fn change_phases(change: &MemberChange, members: &MembersView) -> Result<Vec<Phase>, Problem> {
-    let voter = |row: &MemberRow| Voter { name: row.address.clone(), answers: row.connected };
+    let voter = |row: &MemberRow| Voter { name: row.address.clone(), is_up: row.up };
     let rows = || members.members.iter().filter(|row| row.voter);
     let before: BTreeSet<Voter> = rows().map(voter).collect();
     let mut after = before.clone();
@@ -155,11 +153,16 @@ fn change_phases(change: &MemberChange, members: &MembersView) -> Result<Vec<Pha
         after.remove(&voter(gone));
     }
     if let MemberChange::Add(address) | MemberChange::Replace { new: address, .. } = change {
-        let is_voter = find_member_at(members, address).is_some_and(|row| row.voter);
-        if !is_voter {
-            after.insert(Voter { name: address.clone(), answers: true });
+        let known = find_member_at(members, address);
+        if known.is_some_and(|row| !row.voter && !row.up) {
+            let what = format!("the learner {address} cannot append to the log");
+            return Err(Problem::new(Exit::Refused, what)
+                .hint("wait until it has caught up, or repair it; see raft status"));
+        }
+        if !known.is_some_and(|row| row.voter) {
+            after.insert(Voter { name: address.clone(), is_up: true });
         } else if matches!(change, MemberChange::Replace { .. }) {
-            after.insert(Voter { name: format!("{address} (new)"), answers: true });
+            after.insert(Voter { name: format!("{address} (new)"), is_up: true });
         }
     }
     if after.is_empty() {
@@ -176,18 +179,18 @@ fn change_phases(change: &MemberChange, members: &MembersView) -> Result<Vec<Pha
 }
 
 impl Phase {
-    /// Returns `true` if each set of voters has a responding majority, not counting the voter named
+    /// Returns `true` if each set of voters has a majority that is up, not counting the voter named
     /// `without`.
     fn has_majority_without(&self, without: Option<&str>) -> bool {
         self.halves.iter().all(|half| {
-            let answers = |voter: &&Voter| voter.answers && Some(voter.name.as_str()) != without;
-            half.iter().filter(answers).count() >= majority_size(half)
+            let counts = |voter: &&Voter| voter.is_up && Some(voter.name.as_str()) != without;
+            half.iter().filter(counts).count() >= majority_size(half)
         })
     }
 
     /// Returns the voters whose crash alone would cause quorum loss.
     fn indispensable_voters(&self) -> Vec<&str> {
-        self.names(|voter| voter.answers && !self.has_majority_without(Some(&voter.name)))
+        self.names(|voter| voter.is_up && !self.has_majority_without(Some(&voter.name)))
     }
 
     /// Returns the names of the voters that match `wanted`, sorted and without duplicates.
@@ -214,7 +217,7 @@ impl Phase {
             self.name.into(),
             voters,
             self.format_halves(|half| format!("{} of {}", majority_size(half), half.len())),
-            self.format_halves(|half| count_answering(half).to_string()),
+            self.format_halves(|half| count_up(half).to_string()),
             stopped,
         ]
     }
@@ -224,7 +227,7 @@ impl Phase {
             json!({
                 "voters": half.iter().map(|voter| voter.name.as_str()).collect::<Vec<_>>(),
                 "majority": majority_size(half),
-                "answering": count_answering(half),
+                "up": count_up(half),
             })
         };
         json!({
@@ -240,8 +243,8 @@ fn majority_size(half: &BTreeSet<Voter>) -> usize {
     half.len() / 2 + 1
 }
 
-fn count_answering(half: &BTreeSet<Voter>) -> usize {
-    half.iter().filter(|voter| voter.answers).count()
+fn count_up(half: &BTreeSet<Voter>) -> usize {
+    half.iter().filter(|voter| voter.is_up).count()
 }
 
 #[cfg(test)]
@@ -250,24 +253,24 @@ mod tests {
 
     use super::*;
 
-    /// Returns a cluster with the voters `:1 :2 :3` and a learner at `:4`. The members in `silent`
-    /// do not respond.
-    fn members(silent: &[u64]) -> MembersView {
+    /// Returns a cluster with the voters `:1 :2 :3` and a learner at `:4`. The members in `down`
+    /// are not up.
+    fn members(down: &[u64]) -> MembersView {
         let row = |id: u64| {
             fill!(MemberRow {
                 id: NodeId(id),
                 address: format!(":{id}"),
                 voter: id < 4,
                 leader: id == 1,
-                connected: !silent.contains(&id),
+                up: !down.contains(&id),
             })
         };
         fill!(MembersView { members: (1..=4).map(row).collect() })
     }
 
-    /// Returns the dry run's table with one line per phase. The members in `silent` do not respond.
-    fn dry_run_table(change: &MemberChange, silent: &[u64]) -> Vec<String> {
-        let phases = change_phases(change, &members(silent)).expect("phases");
+    /// Returns the dry run's table with one line per phase. The members in `down` are not up.
+    fn dry_run_table(change: &MemberChange, down: &[u64]) -> Vec<String> {
+        let phases = change_phases(change, &members(down)).expect("phases");
         phases.iter().map(|phase| phase.phase_cells().join(" | ")).collect()
     }
 
@@ -330,5 +333,6 @@ mod tests {
         for change in changes {
             assert!(change_phases(&change, &members(&[])).is_err(), "{change:?}");
         }
+        assert!(change_phases(&MemberChange::Add(":4".into()), &members(&[4])).is_err());
     }
 }

@@ -12,8 +12,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use raftwright_protocol::health::Absence;
 use raftwright_protocol::{
-    Address, MemberChange, MemberName, MemberRow, MembersView, MembershipState, NodeStatus,
-    Sections,
+    Address, MemberChange, MemberName, MembersView, MembershipState, NodeStatus, Sections,
 };
 use serde_json::json;
 
@@ -99,10 +98,7 @@ fn prepare(
     };
     let config = &config.with_endpoints(addresses(leader).map_err(Problem::usage)?);
     let view = config.wait(config.client(output)?.members(), READ)?;
-    let is_up = |row: &MemberRow| {
-        row.connected && members.iter().any(|it| it.id == Some(row.id) && it.obstacle().is_none())
-    };
-    for member in members_to_remove(wanted, &view, is_up).map_err(refused)? {
+    for member in members_to_remove(wanted, &view).map_err(refused)? {
         // The leader itself may be removed, so the client must know the members that stay.
         let endpoints = config.endpoints.iter().chain(wanted).cloned().collect();
         let config = &config.with_endpoints(endpoints);
@@ -135,11 +131,7 @@ fn position(wanted: &[Address], address: &str) -> Option<usize> {
 
 /// Returns the members that are not wanted, in a safe order for removing them. Fails if the others
 /// would lose the quorum afterwards.
-fn members_to_remove(
-    wanted: &[Address],
-    view: &MembersView,
-    is_up: impl Fn(&MemberRow) -> bool,
-) -> Result<Vec<MemberName>, String> {
+fn members_to_remove(wanted: &[Address], view: &MembersView) -> Result<Vec<MemberName>, String> {
     if let Some(job) = &view.job {
         return Err(format!("a membership change is in progress ({job})"));
     }
@@ -153,9 +145,9 @@ fn members_to_remove(
 
     // The restarts go from the last server to the first, and each waits until the one before it is
     // up. So the worst moment is the restart of the last server that is up.
-    let down = Vec::from_iter(voters.iter().filter(|row| !is_up(row)).map(|row| &*row.address));
-    let last_up = voters.iter().rposition(|row| is_up(row)).unwrap_or(0);
-    let down_then = voters[..last_up].iter().filter(|row| !is_up(row)).count();
+    let down = Vec::from_iter(voters.iter().filter(|row| !row.up).map(|row| &*row.address));
+    let last_up = voters.iter().rposition(|row| row.up).unwrap_or(0);
+    let down_then = voters[..last_up].iter().filter(|row| !row.up).count();
     let tolerated = (voters.len() - 1) / 2;
     if down.len() > tolerated || (down_then > 0 && down_then + 1 > tolerated) {
         let (down, voters) = (down.join(", "), voters.len());
@@ -163,22 +155,25 @@ fn members_to_remove(
     }
 
     // Removing the members that are down first never reduces the share of those that are up.
-    unwanted.sort_by_key(|row| (is_up(row), row.leader));
+    unwanted.sort_by_key(|row| (row.up, row.leader));
     Ok(unwanted.iter().map(|row| MemberName::Id(row.id)).collect())
 }
 
 #[cfg(test)]
 mod tests {
-    use raftwright_protocol::{NodeId, fill};
+    use raftwright_protocol::{MemberRow, NodeId, fill};
 
     use super::*;
 
     /// Scales a cluster of the voters `:1` to `:from` to `to` members, and returns the removed IDs.
     fn scale(from: u64, to: u16, down: &[u64]) -> Option<String> {
-        let row = |id| fill!(MemberRow { id: NodeId(id), address: format!(":{id}"), voter: true });
+        let row = |id| {
+            let up = !down.contains(&id);
+            fill!(MemberRow { id: NodeId(id), address: format!(":{id}"), voter: true, up })
+        };
         let view = fill!(MembersView { members: (1..=from).map(row).collect() });
         let wanted = Vec::from_iter((1..=to).map(Address::local));
-        let removed = members_to_remove(&wanted, &view, |row| !down.contains(&row.id.0)).ok()?;
+        let removed = members_to_remove(&wanted, &view).ok()?;
         Some(Vec::from_iter(removed.iter().map(ToString::to_string)).join(" "))
     }
 

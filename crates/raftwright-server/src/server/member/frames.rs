@@ -227,7 +227,7 @@ impl Member {
         from: NodeId,
         message: PeerMessage,
     ) -> Result<(), String> {
-        let free_log_bytes = message.free_log_bytes;
+        let (free_log_bytes, is_full) = (message.free_log_bytes, message.is_full);
         let digest = message.digest;
         if let PeerContent::Whole(Message::PreVote(_)) = message.content {
             self.removed_peers.handle_removed_candidate(now, from);
@@ -243,7 +243,7 @@ impl Member {
             }
         };
         let term = message.term();
-        self.replica.receive_message(now, from, message, chunk, free_log_bytes);
+        self.replica.receive_message(now, from, message, chunk, free_log_bytes, is_full);
         if let Some(digest) = digest {
             self.replica.receive_digest(now, term, digest);
         }

@@ -183,7 +183,8 @@ impl Member {
         let Some(id) = link(&self.connections, *to) else { return };
         self.elections.record_vote(*to, message, &mut self.actions);
         let digest = self.replica.digest();
-        let frame = encode_message(message, entries, self.space.free_log_bytes(), digest);
+        let (free, is_full) = (self.space.free_log_bytes(), self.replica.is_disk_full());
+        let frame = encode_message(message, entries, free, is_full, digest);
         let entry_range = match message {
             Message::AppendEntries(append) if !append.entries.is_empty() => {
                 let prev = append.prev_log_id.index;

@@ -268,7 +268,14 @@ impl Fixture {
             };
             let message = Message::AppendEntriesResponse(response);
             self.step(vec![call(move |replica, now| {
-                replica.receive_message(now, from, message, Chunk::default(), free_log_bytes);
+                replica.receive_message(
+                    now,
+                    from,
+                    message,
+                    Chunk::default(),
+                    free_log_bytes,
+                    false,
+                );
             })]);
         }
     }
@@ -380,7 +387,7 @@ pub(crate) fn asked_by(origin: Origin, request: Request) -> Call {
 }
 
 fn heard(from: NodeId, message: Message, chunk: Chunk) -> Call {
-    call(move |replica, now| replica.receive_message(now, from, message, chunk, u64::MAX))
+    call(move |replica, now| replica.receive_message(now, from, message, chunk, u64::MAX, false))
 }
 
 pub(crate) fn write(session: u64, sequence: u64, command: &'static [u8]) -> Request {

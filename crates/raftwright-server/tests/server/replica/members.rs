@@ -5,9 +5,9 @@ use raftwright_core::{NodeId, RequestId};
 use raftwright_protocol::{
     Answer, Changed, MemberChange, MemberName, Outcome, Reason, Refusal, Request,
 };
-use raftwright_server::replica::Origin;
+use raftwright_server::replica::{Limits, Origin};
 
-use super::fixture::{Fixture, N1, N2, N3, call, link};
+use super::fixture::{Fixture, N1, N2, N3, call, link, space};
 
 /// The ID of a member that is added by the second entry. An ID is the number of initial members
 /// plus the entry's index.
@@ -188,5 +188,35 @@ fn the_last_voter_cannot_be_removed() {
     for change in [MemberChange::Demote(by_id(N1)), MemberChange::Remove(by_id(N1))] {
         let origin = fixture.change(3, change);
         fixture.refused(origin, Reason::LastMember);
+    }
+}
+
+#[test]
+fn a_removal_needs_a_quorum_with_disk_space() {
+    // `little` is enough for a membership change, but not for commands.
+    let (little, enough) = (Limits::default().reserved_log_bytes, 1 << 30);
+    for (own, n2, n3, removed, down) in [
+        (enough, enough, 0, N2, vec![":9993"]),
+        (enough, enough, little, N2, vec![":9993"]),
+        (enough, enough, little, N1, vec![":9993"]),
+        (little, enough, enough, N2, vec![":9991"]),
+        (little, little, 0, N2, vec![":9993"]),
+        (enough, 0, 0, N3, vec![":9992", ":9993"]),
+        (enough, enough, 0, N3, vec![]),
+        (enough, little, little, N3, vec![]),
+        (little, little, little, N3, vec![]),
+    ] {
+        let mut fixture = Fixture::leading();
+        fixture.session();
+        // A new leader would ask the client to retry.
+        fixture.now += 10_000;
+        fixture.peers_have(n2, n3);
+        fixture.step(vec![space(own)]);
+        let origin = fixture.change(1, MemberChange::Remove(by_id(removed)));
+        assert_eq!(fixture.replica.raft().membership().is_joint(), down.is_empty());
+        if !down.is_empty() {
+            let down = down.into_iter().map(String::from).collect();
+            fixture.refused(origin, Reason::NoNewQuorum { down });
+        }
     }
 }
