@@ -80,7 +80,9 @@ pub fn check_empty_start(
         _ => "To restore a backup, check the backup key, and see raft backup ls".into(),
     };
     Err(format!(
-        "{noun} {backups}. If this server should have data, check that its volume is mounted. To \
+        "{noun} {backups}. If this server should have data, check that its volume is mounted. A \
+         backup may also belong to a cluster that is still running; in that case, do not restore it \
+         here, and give this cluster its own backup target. To \
          start without data, set --if-backup-exists (RAFT_IF_BACKUP_EXISTS) to start-empty:{ids} \
          on all members. {restore}"
     ))

@@ -139,7 +139,9 @@ fn a_start_without_the_volume_does_not_fork_the_cluster() {
     run(&backed.cluster.test_dir, command).exits(2).says(["raft backup restore"]);
     assert!(!dir.exists());
     backed.start(0, "wait");
-    backed.wait_log(0, "check that its volume is mounted");
+    let line = backed.wait_log(0, "check that its volume is mounted");
+    let advice = ["is mounted", "still running", "start-empty:", "raft backup restore"];
+    assert!(advice.map(|text| line.find(text).expect(text)).is_sorted(), "{line}");
 
     backed.lose_volumes();
     fs::rename(volume, dir).expect("moved");
