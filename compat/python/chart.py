@@ -23,6 +23,8 @@ from harness.servers import ROOT, TARGET, WORK, encode, install_conda, install_d
 PAGE, CHART = "docs/operate/kubernetes.md", ROOT / "packaging/chart"
 S3 = {"AWS_ACCESS_KEY_ID": "raft", "AWS_SECRET_ACCESS_KEY": "beer", "AWS_ENDPOINT_URL": f"http://{GATEWAY}:8333"}
 PAUSE_MAX = 2.0
+# Some commands of the guide repeat until they succeed.
+COMMAND_TIMEOUT = 600
 
 # Five members have to fit on three nodes that share this machine's processors.
 SMALL = "spreading.nodeLabel=,resources.requests.cpu=50m,resources.requests.memory=128Mi"
@@ -125,7 +127,7 @@ class Release:
         return {key: base64.b64decode(value).decode() for key, value in data.items()}
 
     def shell(self, command, output=""):
-        return podman.shell(command, output, HELM, cwd=self.cluster.folder)
+        return podman.shell(command, output, HELM, cwd=self.cluster.folder, timeout=COMMAND_TIMEOUT)
 
     def follow(self, heading):
         for command, output in podman.commands(PAGE, heading):
@@ -188,8 +190,8 @@ def check_templates():
     assert not succeeds("helm", "template", CHART, "--set", "replicas=2"), "two members are accepted"
     unknown_action = "--set", "backup.target=s3://a/b,backup.ifExists=restore"
     assert not succeeds("helm", "template", CHART, *unknown_action), "a value that the server rejects is accepted"
-    forced_alone = "--set", "replicas=1", "--set-string", "env.RAFT_FORCE_NEW_CLUSTER=true"
-    assert not succeeds("helm", "template", CHART, *forced_alone), "a member that checks no other can force a cluster"
+    for forced in "env.RAFT_FORCE_NEW_CLUSTER=true", "recoverFrom=raft-0", "replicas=0,recoverFrom=all":
+        assert not succeeds("helm", "template", "raft", CHART, "--set", forced), f"{forced} is accepted"
     rendered = run("helm", "template", "other", CHART, "--set", everything)
     run("kubectl", "apply", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "-f", "-", input=rendered)
 
@@ -201,6 +203,14 @@ def check_sizes(release):
         release.shell(f"{UPGRADE} --set replicas=1")
     with release.under_load("scaling from 1 to 3 with old volumes", 3):
         release.shell(f"{UPGRADE} --set replicas=3")
+    with release.under_load("rolling back from 3 to 5", 5):
+        release.shell("helm rollback raft 1 --wait")
+    release.shell(f"{UPGRADE} --set replicas=0")
+    release.shell(f"{UPGRADE} --set replicas=1 2>&1 | grep 'with Helm: replicas=5'")
+    release.shell("helm rollback raft 1 --wait")
+    release.check(5)
+    release.shell("helm uninstall raft --wait")
+    release.shell("helm install raft packaging/chart --set replicas=1 2>&1 | grep 'install with replicas=5'")
     release.uninstall()
 
     release.shell("helm install raft packaging/chart --wait --set replicas=1")
@@ -230,7 +240,6 @@ def check_unsafe_changes(release):
             done = subprocess.run(command, shell=True, capture_output=True, text=True, cwd=ROOT, check=False)
             assert done.returncode != 0 and "raft-0.raft:9990 is down" in done.stderr, done
         release.shell(f"{UPGRADE} --set replicas=1,storage.size=30Gi 2>&1 | grep 'cannot change the storage'")
-        release.shell(f"{UPGRADE} --set restore.enabled=true 2>&1 | grep 'delete data-raft-1, data-raft-2'")
         eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "raft-1"}}
         (release.cluster.folder / "eviction.json").write_text(json.dumps(eviction))
         evict = "kubectl create --raw /api/v1/namespaces/default/pods/raft-1/eviction -f eviction.json"
@@ -254,7 +263,14 @@ def check_restores(release):
 
     os.environ["REVISION"] = wait_for_backup()
     release.shell("kubectl exec raft-0 -- raft put beer warm")
-    release.follow("Restore an earlier point in time")
+    *restore, _delete_old_volumes, scale_up = podman.commands(PAGE, "Restore an earlier point in time")
+    for command, output in restore:
+        release.shell(command, output)
+    release.shell(scale_up[0].replace(" --wait", ""))
+    for pod in "raft-1", "raft-2":
+        until_success("sh", "-c", f"kubectl logs {pod} | grep superseded")
+        assert not succeeds("kubectl", "exec", pod, "--", "etcdctl", "get", "beer"), f"{pod} serves its old volume"
+    release.shell("kubectl delete --wait=false pvc data-raft-1 data-raft-2 && kubectl delete pod raft-1 raft-2")
     release.check(3)
 
 

@@ -60,6 +60,10 @@ restore:
   # Extra arguments for `raft backup restore`, for example ["--to-time=10m ago", "--backup-id=6014db3d03434c2a"]
   arguments: []
 
+# The name of one pod, such as raft-0. With replicas=0, a Job makes that pod the only member of a new cluster. Use this
+# after the loss of most volumes.
+recoverFrom: ""
+
 spreading:
   # Node label for required anti-affinity: no two members run on nodes that have the same value of this label.
   # Set it to "" if your Kubernetes cluster has only one node.

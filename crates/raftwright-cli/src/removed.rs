@@ -5,6 +5,11 @@ use std::env;
 
 use crate::errors::Problem;
 
+/// The only removal that is a warning, because a server that used to join by itself now waits safely.
+pub(crate) const AUTOMATIC_JOIN: &str = "warning: --cluster-state auto was removed in version 0.6.0, \
+    and now means new. Add a server with raft member add, replace a lost data directory with raft \
+    member replace, and never give --force-new-cluster to more than one server";
+
 const INSTEAD_OF_STANDBY: &str = "to migrate from etcd, start raft etcd on etcd's data directories, \
     or restore its snapshot with raft backup restore; for a remote copy, use --backup or etcdctl \
     make-mirror";

@@ -26,9 +26,6 @@ pub struct ApiOptions {
     /// The bcrypt cost for hashing new passwords. It must be within
     /// [`BCRYPT_COSTS`](crate::BCRYPT_COSTS). The default is 10.
     pub bcrypt_cost: u32,
-    /// The number of members that a deployment tool has declared, or 0. `/readyz?rollout` fails until
-    /// more than half as many voters exist.
-    pub declared_members: usize,
     /// Whether the metrics include the histogram `grpc_server_handling_seconds`. The default is
     /// `true`.
     pub exports_call_durations: bool,
@@ -42,7 +39,6 @@ impl Default for ApiOptions {
             token_ttl: TOKEN_TTL,
             jwt: None,
             bcrypt_cost: BCRYPT_COST,
-            declared_members: 0,
             exports_call_durations: true,
         }
     }

@@ -305,14 +305,6 @@ impl Config {
         if self.join.is_some() && !self.initial_members.is_empty() {
             return invalid("join", "cannot be used together with `initial_members`");
         }
-        if self.cluster_state == Some(ClusterState::Auto)
-            && !matches!(self.peer_auth, PeerAuth::Secret)
-        {
-            return invalid(
-                "cluster_state",
-                "`auto` needs the cluster secret to authenticate members",
-            );
-        }
         if self.election_timeout < Duration::from_millis(50) {
             return invalid("election_timeout", "must be at least 50 ms");
         }

@@ -57,7 +57,7 @@ impl Loaded {
 
 /// Starts a server. If a step fails, everything created so far is dropped, which closes the ports
 /// and stops the threads.
-pub(crate) fn start(mut config: Config, hooks: Hooks) -> Result<Running, Error> {
+pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
     let Hooks { stop, lines, routes, on_node_start } = hooks;
 
     // Detect configuration errors before anything on disk is changed.
@@ -74,7 +74,7 @@ pub(crate) fn start(mut config: Config, hooks: Hooks) -> Result<Running, Error> 
     // server that is already taking part in elections.
     let listeners = listeners::listen_for_http(&config)?;
 
-    force_new_cluster::recover_once(&mut config, &loaded.credentials, &stop)?;
+    force_new_cluster::recover_once(&config, &loaded.credentials)?;
 
     // Set the quota before the node starts, because a leader with a lower quota would compact the
     // history.

@@ -158,8 +158,7 @@ impl Builder {
     ///
     /// With [`ClusterState::New`], a single initial member that is reachable from other machines
     /// creates the cluster without waiting for [`Admin::init`](crate::Admin::init). With
-    /// [`ClusterState::Existing`], the node never creates a cluster. With [`ClusterState::Auto`], the
-    /// node joins by itself if the cluster exists, also after it has lost its data directory.
+    /// [`ClusterState::Existing`], the node never creates a cluster.
     #[must_use]
     pub const fn cluster_state(mut self, state: Option<ClusterState>) -> Self {
         self.cluster_state = state;
@@ -376,8 +375,6 @@ impl Builder {
         self.report_settings(&address, dir.identity());
 
         let settings = self.server_settings(&address, M::NAME);
-        let mut others = self.cluster.clone();
-        others.retain(|other| !other.is_same_address(&address));
         let budget = self.budget.clone().unwrap_or_else(|| Budget::of_process(None));
         let limits = self.limits(&budget);
         let observed = Observed::new(&self.dir);
@@ -425,8 +422,6 @@ impl Builder {
         let node = Node::new(shared, state);
         if let Some(join) = self.join {
             node.join_cluster(join);
-        } else if self.cluster_state == Some(ClusterState::Auto) && !others.is_empty() {
-            node.join_automatically(others);
         }
         Ok(node)
     }

@@ -16,7 +16,6 @@ use raftwright_server::users::Users;
 use raftwright_server::{DiskStateMachine, StateMachine, StateView};
 use tokio::sync::{mpsc, watch};
 
-use crate::auto_join;
 use crate::batch::Submission;
 use crate::budget::Budget;
 use crate::clients::admin::{Admin, PROGRAM, take, timeout_ms};
@@ -425,13 +424,6 @@ impl<M: StateMachine> Node<M> {
     pub(crate) fn join_cluster(&self, join: Join) {
         let SharedHandle { address, checks, .. } = &*self.shared;
         let task = join.ask_to_be_added(address.clone(), self.peer_options(), self.membership());
-        checks.runtime.spawn(task);
-    }
-
-    /// Spawns a task that asks the cluster of `others` to add this node whenever it is not a member.
-    pub(crate) fn join_automatically(&self, others: Vec<Address>) {
-        let SharedHandle { address, checks, .. } = &*self.shared;
-        let task = auto_join::run(address.clone(), others, self.peer_options(), self.membership());
         checks.runtime.spawn(task);
     }
 

@@ -93,7 +93,6 @@
 
 #![warn(clippy::missing_errors_doc)]
 
-mod auto_join;
 pub mod backup;
 mod batch;
 pub mod budget;

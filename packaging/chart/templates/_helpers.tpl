@@ -18,8 +18,9 @@ app.kubernetes.io/component: member
 {{ .Values.auth.rootPasswordSecretName | default (printf "%s-root" .Release.Name) }}
 {{- end }}
 
+{{/* The addresses of the members. A restore creates a cluster of the first pod alone. */}}
 {{- define "raft.members" -}}
-{{- range $pod := until (int .Values.replicas) }}{{ if $pod }},{{ end }}{{ $.Release.Name }}-{{ $pod }}.{{ $.Release.Name }}:9990{{ end }}
+{{- range $pod := until (ternary 1 (int .Values.replicas) .Values.restore.enabled) }}{{ if $pod }},{{ end }}{{ $.Release.Name }}-{{ $pod }}.{{ $.Release.Name }}:9990{{ end }}
 {{- end }}
 
 {{- define "raft.claim" -}}
@@ -93,4 +94,24 @@ env:
   {{- range $name, $value := .Values.env }}
   - {name: {{ $name }}, value: {{ quote $value }}}
   {{- end }}
+{{- end }}
+
+{{/* The spec of a Job that runs a member command. It ends with the variables, so a caller can add more. */}}
+{{- define "raft.rolloutJob" -}}
+template:
+  metadata:
+    labels:
+      {{- include "raft.labels" . | nindent 6 }}
+      app.kubernetes.io/component: rollout
+  spec:
+    {{- include "raft.pod" . | nindent 4 }}
+      - {name: data, emptyDir: {}}
+    restartPolicy: Never
+    terminationGracePeriodSeconds: 1
+    containers:
+      - name: raft
+        resources:
+          requests: {cpu: 10m, memory: 64Mi}
+          limits: {memory: 256Mi}
+        {{- include "raft.container" . | nindent 8 }}
 {{- end }}

@@ -5,15 +5,23 @@
 {{- if and .Values.backup.target (not (regexMatch "^(wait|start-empty:.+)$" (toString .Values.backup.ifExists))) }}
 {{- fail "backup.ifExists must be wait or start-empty:ID,ID; set backup.ifExists=wait, and use restore.enabled=true when you need to restore the backup" }}
 {{- end }}
-{{- include "raft.checkVolumes" . }}
-# The list is not part of the pod template, so that scaling does not restart the members that stay.
+{{- if not (has (lower (toString (dig "RAFT_FORCE_NEW_CLUSTER" "" .Values.env))) (list "false" "0" "no" "off" "")) }}
+{{- fail "env.RAFT_FORCE_NEW_CLUSTER would make each pod a cluster of its own; remove it, and name one pod in recoverFrom" }}
+{{- end }}
+{{- include "raft.checkStorage" . }}
+{{- include "raft.checkReinstall" . }}
+{{- if include "raft.members" . }}
+# The list is not part of the pod template, so that scaling does not restart the members that stay. It is kept while
+# replicas is 0, because the rollout hook compares the next list with it.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ .Release.Name }}
   labels: {{- include "raft.labels" . | nindent 4 }}
+  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: Prune=false}
 data:
   members: {{ include "raft.members" . | quote }}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -77,7 +85,7 @@ spec:
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/raft
             - --cluster=$(MEMBERS)
-            - --cluster-state=auto
+            - --cluster-state=new
             - --listen=$(POD_NAME).{{ .Release.Name }}:9990
             - --bind=0.0.0.0:9990
             # Without this flag, anyone who can use kubectl port-forward would have root access.

@@ -5,7 +5,7 @@ kind: PersistentVolumeClaim
 metadata:
   name: data-{{ .Release.Name }}-0
   labels: {{- include "raft.memberLabels" . | nindent 4 }}
-  annotations: {helm.sh/resource-policy: keep}
+  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: Prune=false}
 spec: {{- include "raft.claim" . | nindent 2 }}
 ---
 apiVersion: batch/v1

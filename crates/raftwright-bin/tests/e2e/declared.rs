@@ -10,7 +10,7 @@ use raftwright_testkit::e2e::{
     raft, run,
 };
 
-/// Servers with `--cluster-state auto`, and their HTTP ports.
+/// Servers with the flags of the chart, and their HTTP ports.
 struct Declared {
     cluster: Cluster,
     http: Vec<u16>,
@@ -21,7 +21,7 @@ impl Declared {
         let mut cluster = Cluster::new(size);
         let http = cluster.add_http_addresses();
         for server in &mut cluster.servers {
-            server.add_arguments(&["--cluster-state", "auto"]);
+            server.add_arguments(&["--cluster-state", "new"]);
             server.add_arguments(more);
         }
         let mut declared = Self { cluster, http };
@@ -32,13 +32,17 @@ impl Declared {
     /// Starts the stopped servers, and waits until all are ready for a rollout.
     fn start_missing(&mut self) {
         self.cluster.start_all();
+        self.wait_until_ready();
+    }
+
+    fn wait_until_ready(&self) {
         for (server, port) in self.cluster.servers.iter().zip(&self.http) {
             server.process().wait_err("the console is ");
             wait_until("readiness", || health::get(*port, "/readyz?rollout").0 == 200);
         }
     }
 
-    /// Adds servers that list all servers as their cluster.
+    /// Invites and starts servers that list all servers. They have the flags of version 0.5.0.
     fn grow_by_two(&mut self) {
         let [first, second, first_http, second_http] = free_ports();
         let list = address_list(&[self.cluster.running(), vec![first, second]].concat());
@@ -48,14 +52,40 @@ impl Declared {
             self.cluster.servers.push(server);
             self.http.push(http);
         }
+        let size = self.http.len();
+        self.prepare_rollout(size - 2, size, "50s").exits(0);
         self.start_missing();
+        self.wait_log(size - 1, "--cluster-state auto was removed");
     }
 
-    fn prepare_rollout(&self, size: usize, wait: &str) -> Ended {
-        let wanted = address_list(&Vec::from_iter((0..size).map(|at| self.cluster.port(at))));
-        let all = address_list(&self.cluster.running());
-        let args = ["member", "prepare-rollout", &wanted, "--endpoints", &all, "--wait", wait];
-        run(&self.cluster.test_dir, raft(args))
+    fn prepare_rollout(&self, from: usize, to: usize, wait: &str) -> Ended {
+        let (from, to) = (self.list(from), self.list(to));
+        self.member(&format!("prepare-rollout {to} --previous {from} --wait {wait}"))
+    }
+
+    fn list(&self, size: usize) -> String {
+        address_list(&Vec::from_iter((0..size).map(|at| self.cluster.port(at))))
+    }
+
+    fn member(&self, line: &str) -> Ended {
+        let mut command = raft(["member"]);
+        command.args(line.split(' ')).env("RAFT_ENDPOINTS", self.list(self.cluster.servers.len()));
+        run(&self.cluster.test_dir, command)
+    }
+
+    fn wait_log(&self, at: usize, text: &str) -> String {
+        self.cluster.servers[at].process().wait_err(text)
+    }
+
+    /// Checks that a server waits for a command, even after a rollout that lists it, and then
+    /// runs the command from its log.
+    fn follow_hint(&self, at: usize, command: &str) {
+        let line = self.wait_log(at, command);
+        self.prepare_rollout(3, 3, "50s").exits(0);
+        self.member("finish-rollout").exits(0);
+        assert_eq!(health::get(self.http[at], "/readyz").0, 503);
+        let (_, hint) = line.rsplit_once(" raft ").expect("a command");
+        run(&self.cluster.test_dir, raft(hint.replace('\'', "").split_whitespace())).exits(0);
     }
 
     fn count_members(&self) -> usize {
@@ -67,66 +97,68 @@ impl Declared {
 }
 
 #[test]
-fn new_and_wiped_servers_join_by_themselves() {
+fn a_server_without_its_volume_waits_to_be_replaced() {
     let mut declared = Declared::start(1, &[]);
     append(&declared.cluster.test_dir, "precious", declared.cluster.port(0));
     declared.grow_by_two();
-    assert_eq!(declared.count_members(), 3);
 
-    let cluster = &mut declared.cluster;
-    let old_id = cluster.id_of(cluster.port(2));
-    cluster.servers[2].kill();
-    fs::remove_dir_all(cluster.servers[2].dir()).expect("removed");
-    declared.start_missing();
-    assert_ne!(declared.cluster.id_of(declared.cluster.port(2)), old_id);
+    declared.cluster.servers[2].kill();
+    fs::remove_dir_all(declared.cluster.servers[2].dir()).expect("removed");
+    declared.cluster.start_all();
+    declared.follow_hint(2, "waiting to be replaced");
+    declared.wait_until_ready();
     assert_eq!(declared.count_members(), 3);
     assert_eq!(messages_at_the_end(&declared.cluster)[0], "precious");
 }
 
 #[test]
-fn a_wiped_majority_neither_creates_a_cluster_nor_replaces_members() {
-    let Declared { mut cluster, http } = Declared::start(3, &[]);
-    cluster.kill_all();
-    for server in &cluster.servers[1..] {
-        fs::remove_dir_all(server.dir()).expect("removed");
+fn a_removed_server_returns_only_if_the_list_grows() {
+    let mut declared = Declared::start(3, &[]);
+    declared.prepare_rollout(3, 1, "50s").exits(0);
+    declared.cluster.kill_all();
+    declared.prepare_rollout(1, 1, "1ms").exits(0);
+    for (from, to) in [(1, 3), (3, 1)] {
+        declared.prepare_rollout(from, to, "1ms").exits(1).says(["none of them is running"]);
     }
-    cluster.start_all();
-    for (server, port) in cluster.servers.iter().zip(http).skip(1) {
-        server.process().wait_err("not a member yet: no other server has a leader");
-        assert_eq!(health::get(port, "/readyz").0, 503);
+
+    declared.cluster.start_all();
+    declared.wait_log(2, "it can be added again");
+    for (from, count) in [(3, 1), (1, 3)] {
+        declared.prepare_rollout(from, 3, "50s").exits(0);
+        declared.member("finish-rollout").exits(0);
+        assert_eq!(declared.count_members(), count);
     }
+    declared.wait_until_ready();
 }
 
 #[test]
-fn a_new_cluster_is_forced_only_if_no_other_server_has_data() {
+fn a_wiped_majority_waits_until_the_survivor_is_forced_and_adds_it() {
     let mut declared = Declared::start(3, &[]);
     append(&declared.cluster.test_dir, "precious", declared.cluster.port(0));
     let survivor = declared.cluster.leader();
-    let cluster = &mut declared.cluster;
-    cluster.kill_all();
-    cluster.servers[survivor].add_arguments(&["--force-new-cluster"]);
-    cluster.servers[(survivor + 1) % 3].start(&cluster.test_dir);
-    cluster.servers[survivor].start(&cluster.test_dir).wait_err("also has data");
-
-    cluster.kill_all();
-    for other in [1, 2].map(|step| (survivor + step) % 3) {
-        fs::remove_dir_all(cluster.servers[other].dir()).expect("removed");
+    let wiped = [1, 2].map(|step| (survivor + step) % 3);
+    declared.cluster.kill_all();
+    for at in wiped {
+        fs::remove_dir_all(declared.cluster.servers[at].dir()).expect("removed");
     }
-    declared.start_missing();
-    assert_eq!(messages_at_the_end(&declared.cluster)[0], "precious");
-}
+    declared.cluster.start_all();
+    for at in wiped {
+        declared.wait_log(at, "waiting to be replaced");
+        assert_eq!(health::get(declared.http[at], "/readyz").0, 503);
+    }
+    declared.prepare_rollout(3, 1, "1ms").exits(1).says(["without a leader"]);
 
-#[test]
-fn a_minority_of_the_declared_servers_is_not_ready() {
-    let Declared { mut cluster, http } = Declared::start(1, &[]);
-    cluster.kill_all();
-    let (port, dir) = (cluster.port(0), cluster.servers[0].dir().to_owned());
-    let [second, third] = free_ports();
-    let mut server = Server::with_dir(&address_list(&[port, second, third]), port, &dir);
-    server.add_arguments(&["--cluster-state", "auto", "--http", &format!(":{}", http[0])]);
-    server.start(&cluster.test_dir).wait_err("the console is ");
-    wait_until("readiness", || health::get(http[0], "/readyz").0 == 200);
-    assert_eq!(health::get(http[0], "/readyz?rollout").0, 503);
+    // The flag means nothing to the servers that have no data.
+    declared.cluster.kill_all();
+    for server in &mut declared.cluster.servers {
+        server.add_arguments(&["--force-new-cluster"]);
+    }
+    declared.cluster.start_all();
+    for at in wiped {
+        declared.follow_hint(at, "raft -C addserver");
+    }
+    declared.wait_until_ready();
+    assert_eq!(messages_at_the_end(&declared.cluster)[0], "precious");
 }
 
 #[test]
@@ -135,11 +167,11 @@ fn members_are_removed_only_if_the_rest_survives_a_rollout() {
     declared.grow_by_two();
     declared.cluster.servers[0].kill();
     declared.cluster.leader();
-    declared.prepare_rollout(3, "1ms").exits(1).says(["3 voters would lose their quorum"]);
+    declared.prepare_rollout(5, 3, "1ms").exits(1).says(["3 voters would lose their quorum"]);
     assert_eq!(declared.count_members(), 5);
 
     declared.start_missing();
-    declared.prepare_rollout(3, "50s").exits(0);
+    declared.prepare_rollout(5, 3, "50s").exits(0);
     declared.cluster.servers.truncate(3);
     assert_eq!(declared.count_members(), 3);
 }

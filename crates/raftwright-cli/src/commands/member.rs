@@ -117,12 +117,18 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Remove the members that are not listed, unless a rolling restart would then lose the quorum
+    /// Change the members to those listed, unless a rolling restart would then lose the quorum
     ///
     /// Run this before a deployment tool restarts the listed servers one at a time, from the last to
-    /// the first, and deletes all others. It succeeds if no cluster is running. Give it endpoints that
-    /// reach all current members.
+    /// the first, and deletes all others. It removes the members that are not listed, and invites
+    /// the servers that are not in --previous, like `etcdctl member add`. Without a leader, it
+    /// succeeds only if there is nothing to change. Give it endpoints that reach all current members.
     PrepareRollout(prepare_rollout::PrepareRolloutArgs),
+    /// Wait until all invited servers have joined, and add those that were members before
+    ///
+    /// An invited server with an empty data directory joins when it starts. One that still has the
+    /// directory of a removed member needs this command, or `raft member add`.
+    FinishRollout(prepare_rollout::FinishRolloutArgs),
     /// Transfer leadership to another member
     MoveLeader(move_leader::MoveLeaderArgs),
     /// Finish a rolling upgrade: switch the cluster to the newest format version
@@ -152,6 +158,7 @@ impl MemberCommand {
             Self::Init(client) => return init::run(client, context),
             Self::JoinToken(args) => return args.run(context),
             Self::PrepareRollout(args) => return args.run(context),
+            Self::FinishRollout(args) => return args.run(context),
             Self::MoveLeader(args) => return args.run(context),
             Self::FinishUpgrade(client) => return finish_upgrade::run(client, context),
             Self::Fence(args) => return args.run(context),

@@ -308,10 +308,6 @@ impl Etcd {
         if view.joint || !own.iter().any(|row| row.up) {
             return Err("the leader does not count on this server as a voter that is up".into());
         }
-        // The other declared servers may have the data of an older cluster, and be serving it.
-        if 2 * (others.len() + 1) <= self.options.declared_members {
-            return Err("most of the servers in --cluster have not joined this cluster".into());
-        }
         for voter in others.iter().filter(|row| row.connected) {
             let contact = status.signals.contacts.iter().find(|contact| contact.id == voter.id);
             if !contact.is_some_and(|it| it.connected && it.is_inbound_connected) {

@@ -126,7 +126,7 @@ fn the_meant_command_is_found_in_the_whole_tree() {
         ("append verify", "raft log append"),
         ("move-leader n2", "raft member move-leader"),
         ("transfer", "raft member move-leader"),
-        ("upgrade finish", "raft member finish-upgrade"),
+        ("upgrade finish", "raft member finish-rollout or raft member finish-upgrade"),
         ("backup list", "raft backup ls"),
         ("backup fence", "raft member fence"),
         ("bakup restore", "raft backup restore"),

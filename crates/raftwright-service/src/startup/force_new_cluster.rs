@@ -18,33 +18,25 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use raftwright::FailureClass;
 use raftwright::backup::{Restore, Source, Survivor};
 use raftwright::client::{Client, ClientOptions};
-use raftwright::{ClusterState, FailureClass};
 use raftwright_log::{RealDisk, is_data_dir, is_forced, member_dir, set_forced};
 use raftwright_protocol::{Address, MembershipState, NodeStatus, fill};
 use raftwright_store::{COMMANDS_VERSION, Storage, Store};
 use tracing::{info, warn};
 
 use crate::recovery::describe_recovery;
-use crate::{Config, Credentials, Error, StopHandle};
+use crate::{Config, Credentials, Error};
 
 /// The timeout for a status request to a former peer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a server with [`ClusterState::Auto`] waits for the other listed servers to respond.
-const DECLARED_WAIT: Duration = Duration::from_secs(90);
-
 /// Recovers the data directory if the configuration forces a new cluster and the previous run did
-/// not. Unsets the flag if it is still to be used up by a later run.
-pub(super) fn recover_once(
-    config: &mut Config,
-    credentials: &Credentials,
-    stop: &StopHandle,
-) -> Result<(), Error> {
+/// not.
+pub(super) fn recover_once(config: &Config, credentials: &Credentials) -> Result<(), Error> {
     if !config.force_new_cluster || !is_data_dir(&config.data_dir) {
         return Ok(());
     }
@@ -57,47 +49,7 @@ pub(super) fn recover_once(
         );
         return Ok(());
     }
-    if config.cluster_state == Some(ClusterState::Auto)
-        && let Some(obstacle) = find_other_data(config, credentials, stop)?
-    {
-        warn!(
-            target: "raft",
-            "--force-new-cluster is ignored, because {obstacle}; with --cluster-state auto, all \
-             other servers in --cluster must be running with empty data directories"
-        );
-        config.force_new_cluster = false;
-        return Ok(());
-    }
     recover(config, credentials)
-}
-
-/// Returns the reason why another listed server may have data. A deployment tool gives the flag to all
-/// servers, so each one that has data would create a cluster of its own.
-fn find_other_data(
-    config: &Config,
-    credentials: &Credentials,
-    stop: &StopHandle,
-) -> Result<Option<String>, Error> {
-    let deadline = Instant::now() + DECLARED_WAIT;
-    let mut silent = config.initial_members.clone();
-    silent.retain(|other| !other.is_same_address(&config.address));
-    info!(target: "raft", "--force-new-cluster: checking that the other servers have no data");
-    while !silent.is_empty() {
-        if stop.is_requested() {
-            return Err(Error::Stopped);
-        }
-        if Instant::now() >= deadline {
-            return Ok(Some(format!("{} does not respond", silent[0])));
-        }
-        for status in ask_status(silent.iter().map(Address::to_string), credentials)? {
-            if status.cluster.is_some() {
-                return Ok(Some(format!("{} also has data", status.address)));
-            }
-            silent.retain(|other| other.to_string() != status.address);
-        }
-        thread::sleep(Duration::from_millis(500));
-    }
-    Ok(None)
 }
 
 /// Returns the status of each of the servers that responds.

@@ -315,6 +315,7 @@ fn peer_args(
         peer_plaintext: false,
         is_peer_cert_optional: moves_to_tls,
         cluster_state,
+        state_flag: None,
     })
 }
 

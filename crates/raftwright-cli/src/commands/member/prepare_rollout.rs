@@ -5,6 +5,10 @@
 //! scaled to three while its first member is down. The two other members that stay are a majority of
 //! three, but the first restart would stop the cluster. This command then fails before it has removed
 //! anyone, and the deployment does not start.
+//!
+//! Only a change of the list adds a server. One that is listed but is no member may have been removed
+//! on purpose, or may have started without its volume. The change is recorded in the log as an
+//! invitation, so `raft member finish-rollout` can run at any time without guessing.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,17 +17,18 @@ use clap::Args;
 use raftwright_protocol::health::Absence;
 use raftwright_protocol::{
     Address, MemberChange, MemberName, MembersView, MembershipState, NodeStatus, Sections,
+    ServerRole,
 };
 use serde_json::json;
 
-use super::show_change;
+use super::{effect_participle, show_change};
 use crate::client::{ClientArgs, ClientConfig};
 use crate::commands::status::survey::{SurveyedServer, survey_servers};
 use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::Printer;
-use crate::values::{Addresses, addresses, duration, named};
+use crate::values::{Addresses, addresses, duration, join_addresses, named};
 
 /// Delay between two attempts.
 const RETRY: Duration = Duration::from_secs(2);
@@ -33,8 +38,20 @@ pub(crate) struct PrepareRolloutArgs {
     /// Addresses of the servers that will run afterwards
     #[arg(value_name = "ADDRESSES", value_parser = named("ADDRESSES", addresses))]
     wanted: Addresses,
+    /// Addresses of the servers that have been deployed so far [default: ADDRESSES]
+    #[arg(long, env = "RAFT_PREVIOUS", value_name = "ADDRESSES")]
+    previous: Option<String>,
     /// How long to wait for the cluster to become healthy enough
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = duration)]
+    wait: Duration,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct FinishRolloutArgs {
+    /// How long to wait for the invited servers
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration)]
     wait: Duration,
     #[command(flatten)]
     client: ClientArgs,
@@ -43,27 +60,48 @@ pub(crate) struct PrepareRolloutArgs {
 impl PrepareRolloutArgs {
     pub(super) fn run(self, context: &Context) -> Result<(), Problem> {
         let (config, output) = (&self.client.load(context)?, &context.output);
-        let deadline = Instant::now() + self.wait;
-        let mut shown = String::new();
-        loop {
-            match prepare(config, &self.wanted, output) {
-                Ok(text) => return output.write_line(text, json!({ "done": text })),
-                Err(problem) if Instant::now() >= deadline => return Err(problem),
-                Err(problem) if problem.what != shown => {
-                    output.write_note(&format!("waiting: {}", problem.what));
-                    shown = problem.what;
-                }
-                // This problem has been shown.
-                Err(_) => {}
-            }
-            thread::sleep(RETRY);
-        }
+        let previous = match self.previous.as_deref() {
+            None | Some("") => self.wanted.clone(),
+            Some(list) => addresses(list)
+                .map_err(|why| Problem::usage(format!("invalid --previous: {why}")))?,
+        };
+        repeat(self.wait, output, || prepare(config, &previous, &self.wanted, output))
     }
 }
 
-/// Makes one attempt, and returns the message for its success.
+impl FinishRolloutArgs {
+    pub(super) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (config, output) = (&self.client.load(context)?, &context.output);
+        repeat(self.wait, output, || finish(config, output))
+    }
+}
+
+/// Repeats `attempt` until it returns the message for its success, or `wait` has passed.
+fn repeat(
+    wait: Duration,
+    output: &Printer,
+    attempt: impl Fn() -> Result<&'static str, Problem>,
+) -> Result<(), Problem> {
+    let deadline = Instant::now() + wait;
+    let mut shown = String::new();
+    loop {
+        match attempt() {
+            Ok(text) => return output.write_line(text, json!({ "done": text })),
+            Err(problem) if Instant::now() >= deadline => return Err(problem),
+            Err(problem) if problem.what != shown => {
+                output.write_note(&format!("waiting: {}", problem.what));
+                shown = problem.what;
+            }
+            // This problem has been shown.
+            Err(_) => {}
+        }
+        thread::sleep(RETRY);
+    }
+}
+
 fn prepare(
     config: &ClientConfig,
+    previous: &[Address],
     wanted: &[Address],
     output: &Printer,
 ) -> Result<&'static str, Problem> {
@@ -74,6 +112,15 @@ fn prepare(
         servers.iter().filter_map(SurveyedServer::status).filter(is_member).collect();
     if members.is_empty() {
         check_all_stopped(&servers)?;
+        // Fewer servers could create an empty cluster beside the others' data. More could bring back
+        // the cluster from before a restore.
+        if previous.len() != wanted.len() || wanted.iter().any(|it| !previous.contains(it)) {
+            let what = "the members cannot change while none of them is running";
+            let (count, list) = (previous.len(), join_addresses(previous));
+            return Err(Problem::new(Exit::Refused, what).hint(format!(
+                "first start {list} (with Helm: replicas={count}), and then scale"
+            )));
+        }
         return Ok("no cluster is running, so there is nothing to prepare");
     }
     let refused = |what: String| {
@@ -86,28 +133,67 @@ fn prepare(
         return Err(refused(format!("{first} and {other} belong to different clusters"))
             .hint("delete the data of the servers that belong to the obsolete cluster"));
     }
+    let mut added = wanted.to_vec();
+    added.retain(|address| !previous.iter().any(|old| old.is_same_address(address)));
     let Some((_, leader)) = members.iter().find_map(|status| status.leader.as_ref()) else {
         // A rollout cannot harm a cluster that is down, and may be what repairs it.
-        let mut known = members.iter().flat_map(|status| &status.members);
-        return match known.find(|member| position(wanted, &member.address).is_none()) {
-            Some(member) => {
-                Err(refused(format!("{} cannot be removed without a leader", member.address)))
-            }
-            None => Ok("the cluster has no leader, and no member has to be removed"),
-        };
+        let known = || members.iter().flat_map(|status| &status.members);
+        if known().any(|it| !it.invited && position(wanted, &it.address).is_none())
+            || added.iter().any(|new| !known().any(|it| is_at(new, &it.address)))
+        {
+            return Err(refused("the members cannot change without a leader".into()));
+        }
+        return Ok("the cluster has no leader, and its members do not have to change");
     };
     let config = &config.with_endpoints(addresses(leader).map_err(Problem::usage)?);
     let view = config.wait(config.client(output)?.members(), READ)?;
-    for member in members_to_remove(wanted, &view).map_err(refused)? {
-        // The leader itself may be removed, so the client must know the members that stay.
-        let endpoints = config.endpoints.iter().chain(wanted).cloned().collect();
-        let config = &config.with_endpoints(endpoints);
-        let client = config.client(output)?;
-        let removal = client.change_members(MemberChange::Remove(member));
-        let (changed, served) = config.wait(removal, "removed")?;
-        show_change(&changed, &served, config, output)?;
+    let unwanted = members_to_remove(wanted, &view).map_err(refused)?;
+
+    // The leader itself may be removed, so the client must know the members that stay.
+    let config = &config.with_endpoints(config.endpoints.iter().chain(wanted).cloned().collect());
+    for member in unwanted {
+        change_members(config, MemberChange::Remove(member), output)?;
+    }
+    for new in added.iter().filter(|new| !view.members.iter().any(|it| is_at(new, &it.address))) {
+        let invitation = MemberChange::Invite { address: new.to_string(), is_learner: false };
+        config.wait(config.client(output)?.change_members(invitation), "added")?;
+        output.write_note(&format!("invited {new}"));
     }
     Ok("the cluster is ready for the rollout")
+}
+
+fn finish(config: &ClientConfig, output: &Printer) -> Result<&'static str, Problem> {
+    let unfinished =
+        |what: String| Problem::new(Exit::Refused, what).hint("raft status shows the reason");
+    let servers = survey_servers(config, Sections::STATUS)?;
+    let statuses = || servers.iter().filter_map(SurveyedServer::status);
+    let Some(leader) = statuses().find(|status| status.role == ServerRole::Leader) else {
+        return Err(unfinished("the cluster has no leader".into()));
+    };
+    let config = &config.with_endpoints(addresses(&leader.address).map_err(Problem::usage)?);
+    let mut missing = Vec::new();
+    for member in leader.members.iter().filter(|member| member.invited) {
+        let server = statuses().find(|status| status.address == member.address);
+        if server.is_some_and(|it| matches!(it.membership_state, MembershipState::Removed { .. })) {
+            change_members(config, MemberChange::Add(member.address.clone()), output)?;
+        } else {
+            missing.push(&*member.address);
+        }
+    }
+    if !missing.is_empty() {
+        return Err(unfinished(format!("not joined yet: {}", missing.join(", "))));
+    }
+    Ok("all invited servers have joined")
+}
+
+fn change_members(
+    config: &ClientConfig,
+    change: MemberChange,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let (client, effect) = (config.client(output)?, effect_participle(&change));
+    let (changed, served) = config.wait(client.change_members(change), effect)?;
+    show_change(&changed, &served, config, output)
 }
 
 /// Fails if a server may be running although it did not report its status.
@@ -125,8 +211,11 @@ fn check_all_stopped(servers: &[SurveyedServer]) -> Result<(), Problem> {
 }
 
 fn position(wanted: &[Address], address: &str) -> Option<usize> {
-    let address = address.parse().ok()?;
-    wanted.iter().position(|listed| listed.is_same_address(&address))
+    wanted.iter().position(|listed| is_at(listed, address))
+}
+
+fn is_at(listed: &Address, address: &str) -> bool {
+    address.parse().is_ok_and(|address| listed.is_same_address(&address))
 }
 
 /// Returns the members that are not wanted, in a safe order for removing them. Fails if the others

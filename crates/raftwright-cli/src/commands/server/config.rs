@@ -35,8 +35,6 @@ impl ServerArgs {
         let address = self.own_address(&initial_members)?;
         let defaults = Config::new(self.data_dir(notes)?);
         let is_interactive = io::stdout().is_terminal() && !context.output.format.is_json();
-        let is_declared = options.peers.cluster_state == Some(raftwright::ClusterState::Auto);
-        let declared_members = if is_declared { initial_members.len() } else { 0 };
         let mut config = Config {
             address,
             initial_members,
@@ -49,7 +47,7 @@ impl ServerArgs {
             if_backup_exists: options.if_backup_exists.unwrap_or_default(),
             name: options.name,
             bind: options.bind,
-            cluster_state: options.peers.cluster_state,
+            cluster_state: options.peers.chosen_cluster_state(notes),
             election_timeout: options.election_timeout.unwrap_or(defaults.election_timeout),
             http: options.http.unwrap_or_default(),
             http_allow_plaintext: options.http_allow_plaintext,
@@ -61,7 +59,6 @@ impl ServerArgs {
                 progress_interval: options
                     .watch_progress_interval
                     .unwrap_or(defaults.api.progress_interval),
-                declared_members,
                 ..ApiOptions::default()
             },
             common_name_users: options.common_name_users,

@@ -3,12 +3,13 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use raftwright::{AllowedNames, AllowedPeers, CertificateFiles, ClusterState};
 use raftwright_protocol::fill;
 use raftwright_service::{PeerAuth, PeerTls};
 
 use crate::errors::Problem;
+use crate::removed;
 use crate::values::parse_boolean_variable;
 
 #[derive(Clone, Debug, Default, PartialEq, Args)]
@@ -47,10 +48,22 @@ pub(crate) struct PeerArgs {
     pub(crate) is_peer_cert_optional: bool,
     /// What to do if the data directory is empty. With new, create a cluster without
     /// `raft member init`, even if --cluster lists only this server. With existing, join the other
-    /// servers in --cluster after `etcdctl member add`. With auto, create the cluster if none of
-    /// those servers has data, and otherwise join it, in place of any member at this address
-    #[arg(long, value_name = "new|existing|auto", value_parser = cluster_state_or_auto)]
+    /// servers in --cluster after `etcdctl member add`
+    #[arg(long = "cluster-state", value_name = "new|existing", hide_possible_values = true)]
+    pub(crate) state_flag: Option<StateFlag>,
+    /// The same setting, if it comes from etcd's flags.
+    #[arg(skip)]
     pub(crate) cluster_state: Option<ClusterState>,
+}
+
+/// The values of `--cluster-state`.
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+pub(crate) enum StateFlag {
+    New,
+    Existing,
+    // This is still accepted, so that the manifests of version 0.5.0 start.
+    #[value(hide = true)]
+    Auto,
 }
 
 pub(crate) fn cluster_state(text: &str) -> Result<ClusterState, String> {
@@ -61,14 +74,20 @@ pub(crate) fn cluster_state(text: &str) -> Result<ClusterState, String> {
     }
 }
 
-fn cluster_state_or_auto(text: &str) -> Result<ClusterState, String> {
-    match text {
-        "auto" => Ok(ClusterState::Auto),
-        _ => cluster_state(text).map_err(|_| "expected new, existing or auto".into()),
-    }
-}
-
 impl PeerArgs {
+    /// Returns what to do with an empty data directory. Any warning is appended to `notes`.
+    pub(super) fn chosen_cluster_state(&self, notes: &mut Vec<String>) -> Option<ClusterState> {
+        match self.state_flag {
+            None => self.cluster_state,
+            Some(StateFlag::New) => Some(ClusterState::New),
+            Some(StateFlag::Existing) => Some(ClusterState::Existing),
+            Some(StateFlag::Auto) => {
+                notes.push(removed::AUTOMATIC_JOIN.into());
+                Some(ClusterState::New)
+            }
+        }
+    }
+
     /// Returns the authentication method for members that these flags select.
     pub(super) fn auth(&self) -> Result<PeerAuth, Problem> {
         let files = (self.peer_cert.clone(), self.peer_key.clone(), self.peer_ca.clone());
