@@ -60,10 +60,6 @@ pub struct Config {
     /// Joins the cluster that issued this token (`--join`). Use this instead of `initial_members`.
     /// It requires `secret` or `secret_file`.
     pub join: Option<JoinToken>,
-    /// Treats the server like a member that has moved to a new address: it takes part in the
-    /// cluster only after another member has connected to it. The only voter of a cluster is exempt
-    /// and serves immediately at any address, as in etcd.
-    pub is_address_unconfirmed: bool,
     /// Makes this member the only member of a new cluster (etcd's `--force-new-cluster`). Writes
     /// that only the other members have stored are lost. The setting is ignored if the previous run
     /// also had it.
@@ -245,7 +241,6 @@ impl Config {
             initial_members: Vec::new(),
             cluster_state: None,
             join: None,
-            is_address_unconfirmed: false,
             force_new_cluster: false,
             stops_when_removed: false,
             election_timeout: Duration::from_secs(1),

@@ -19,7 +19,9 @@ use std::sync::Arc;
 use raftwright::backup::BackupTarget;
 use raftwright::budget::{Budget, available_memory};
 use raftwright::frontend::FrontendBuilder;
-use raftwright::{Builder, FailureClass, Node, PeerCertificates, PeerTrust, ServerCertificates};
+use raftwright::{
+    Builder, ClusterState, FailureClass, Node, PeerCertificates, PeerTrust, ServerCertificates,
+};
 use raftwright_etcd::top::Collector;
 use raftwright_etcd::{ETCD_PEERS, MEMBER_CLIENT_URLS, MEMBER_NAME};
 use raftwright_migrate::etcd::{Import, ImportError};
@@ -224,7 +226,8 @@ fn import_settings<'a>(
 /// import needs nothing more.
 fn member_builder(config: &Config, dir: &Path, credentials: &Credentials) -> Builder {
     let mut initial_members = config.initial_members.clone();
-    if initial_members.is_empty() && config.join.is_none() {
+    let joins = config.join.is_some() || config.cluster_state == Some(ClusterState::Existing);
+    if initial_members.is_empty() && !joins {
         initial_members.push(config.address.clone());
     }
     let mut builder = raftwright::node(dir)
@@ -249,7 +252,6 @@ fn member_builder(config: &Config, dir: &Path, credentials: &Credentials) -> Bui
 /// Returns a builder with all settings of the node.
 fn node_builder(config: &Config, loaded: &Loaded) -> Builder {
     let mut builder = member_builder(config, &config.data_dir, &loaded.credentials)
-        .unconfirmed_address(config.is_address_unconfirmed)
         .budget(Budget::of_process(config.client_memory))
         .election_timeout(config.election_timeout)
         .verify_interval(config.verify_interval)

@@ -64,7 +64,6 @@ pub struct Builder {
     pub(crate) security: Security,
     verify_interval: Duration,
     join: Option<Join>,
-    is_address_unconfirmed: bool,
     member_data: MemberData,
     lines: Lines,
     pub(crate) budget: Option<Arc<Budget>>,
@@ -104,7 +103,6 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         verify_interval: Duration::ZERO,
         security: Security::default(),
         join: None,
-        is_address_unconfirmed: false,
         member_data: MemberData::new(),
         lines: Box::new(|_| Ok(())),
         budget: None,
@@ -279,20 +277,6 @@ impl Builder {
         self
     }
 
-    /// Treats this node as a member that has moved to a new address, even if its data directory
-    /// records the same address.
-    ///
-    /// Such a node takes part in the cluster only after another member has connected to it. The
-    /// only voter of a cluster is exempt, and serves immediately at any address. This option exists
-    /// for etcd's command line, which does not have to state the address at which the other members
-    /// reach the server.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn unconfirmed_address(mut self, is_unconfirmed: bool) -> Self {
-        self.is_address_unconfirmed = is_unconfirmed;
-        self
-    }
-
     /// Sets the version of the application's command set, for rolling upgrades. The default is
     /// zero.
     ///
@@ -464,7 +448,7 @@ impl Builder {
             cluster: self.cluster.clone(),
             cluster_state,
             election_timeout: u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX),
-            is_address_unconfirmed: self.is_address_unconfirmed,
+            is_address_unconfirmed: true,
             member_data: self.member_data.clone(),
             #[cfg(feature = "backup")]
             backup: self.local_backup(),

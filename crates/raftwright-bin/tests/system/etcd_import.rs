@@ -294,18 +294,27 @@ fn a_dry_run_reports_obstacles_and_changes_nothing() {
 }
 
 #[test]
-fn members_without_initial_flags_keep_the_addresses_that_etcd_has_stored() {
+fn members_with_missing_or_outdated_initial_flags_keep_their_stored_addresses() {
     let fixture = Fixture::new(2);
     let etcd = fixture.start_all(Fixture::etcd);
     fixture.etcdctl(0, "put beer cold");
     stop(etcd);
-    let _raft = fixture.start_all(|fixture, member| {
-        let mut command = clean(binary());
-        command.args(["etcd", "--data-dir", &format!("m{member}")]);
-        fixture.spawn_with_urls(command, member)
-    });
-    assert_eq!(fixture.etcdctl(1, "get beer"), "beer\ncold\n");
-    assert!(fixture.etcdctl(1, "member list").contains(&fixture.peer_url(0)));
+    // The first round starts on etcd's files, and the second on the imported ones.
+    for _ in 0..2 {
+        let raft = fixture.start_all(|fixture, member| {
+            let mut command = clean(binary());
+            command.args(["etcd", "--election-timeout=200", &format!("--data-dir=m{member}")]);
+            if member == 0 {
+                command.arg("--initial-advertise-peer-urls=http://gone.invalid:1");
+                command.arg("--initial-cluster=default=http://gone.invalid:1,b=http://localhost:1");
+            }
+            fixture.spawn_with_urls(command, member)
+        });
+        assert_eq!(fixture.etcdctl(1, "get beer"), "beer\ncold\n");
+        assert!(fixture.etcdctl(1, "member list").contains(&fixture.peer_url(0)));
+        let log = raft[0].seen().story();
+        assert!(!log.contains("initial members is ignored"), "{log}");
+    }
 }
 
 #[test]

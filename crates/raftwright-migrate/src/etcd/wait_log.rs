@@ -97,7 +97,10 @@ fn describe_answer(own: &Status, address: &str, answers: &BTreeMap<String, Answe
             if !matches!(answers.get(&other.offer.address), Some(Answer::Importing(_))) =>
         {
             let address = &other.offer.address;
-            format!("it cannot be reached at {address}; correct its --initial-advertise-peer-urls")
+            format!(
+                "it cannot be reached at {address}, which is its address in its own files; if it has \
+                 moved, run etcdctl member update, and let it catch up in etcd"
+            )
         }
         Some(Answer::Importing(other)) if other.offer.is_restored && !own.offer.is_restored => {
             "it was restored from a snapshot, and this member was not".into()

@@ -7,7 +7,7 @@
 //! handshake is:
 //!
 //! 1. Both ends run TLS and verify each other's certificate.
-//! 2. The dialer sends its host name, the public key of its data directory, and a signature made
+//! 2. The dialer sends its host names, the public key of its data directory, and a signature made
 //!    with that key. The signed value is exported from this TLS session, so it cannot be replayed.
 //! 3. The acceptor checks the names in the dialer's certificate, and compares them with the
 //!    connection's source address. It sends the reason for a rejection, or an empty string.
@@ -15,7 +15,7 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use raftwright_protocol::credential::{Credential, incarnation_of_key};
 use raftwright_protocol::{Address, UserId};
@@ -48,6 +48,9 @@ pub struct PeerCertificates {
     pub(crate) files: Arc<ServerCertificates>,
     allowed: AllowedPeers,
     own_host: String,
+    /// The host name by which a member last dialed this server. After an address change that this
+    /// server has missed, `own_host` is outdated.
+    dialed_host: Arc<Mutex<String>>,
     is_optional: bool,
 }
 
@@ -78,7 +81,13 @@ impl PeerCertificates {
             return Err("peer certificates require a trusted CA file".into());
         }
         let files = Arc::new(ServerCertificates::load(files)?);
-        Ok(Self { files, allowed, own_host: host_of(own).into(), is_optional: false })
+        Ok(Self {
+            files,
+            allowed,
+            own_host: host_of(own).into(),
+            dialed_host: Arc::default(),
+            is_optional: false,
+        })
     }
 
     /// Sets whether servers without a certificate may also act as members, as with
@@ -136,7 +145,9 @@ impl PeerCertificates {
         self.check_allowed(tls.peer_certificate()?)?;
         let mut socket = SecuredSocket::new(&stream, tls);
 
-        socket.send_parts(Vec::new(), &[self.own_host.as_bytes()]).await?;
+        let dialed_host = self.dialed_host.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let hosts = format!("{},{dialed_host}", self.own_host);
+        socket.send_parts(Vec::new(), &[hosts.as_bytes()]).await?;
         prove_key(&mut socket, key, DIALLER).await?;
 
         let refusal = socket.receive_part().await?;
@@ -156,9 +167,10 @@ impl PeerCertificates {
         hello: Accepted,
         key: &TlsKey,
     ) -> io::Result<NewConnection> {
+        let dialed_host = hello.client_hello().server_name().map(str::to_owned);
         let tls = tls::answer_hello(&stream, hello, self.files.own_port_config()).await?;
         let mut socket = SecuredSocket::new(&stream, tls);
-        let host = String::from_utf8_lossy(&socket.receive_part().await?).into_owned();
+        let hosts = String::from_utf8_lossy(&socket.receive_part().await?).into_owned();
         let credential = receive_key(&mut socket, DIALLER).await?;
 
         let certificate = socket.tls.peer_certificate()?;
@@ -169,7 +181,7 @@ impl PeerCertificates {
             // A certificate without subject alternative names has no address to check. Only its
             // allowed common name distinguishes it from a client certificate of the same CA.
             Ok(()) if checks_common_name && lacks_alternative_names(certificate) => Ok(()),
-            Ok(()) => check_origin(certificate, from.to_canonical(), &host).await,
+            Ok(()) => check_origin(certificate, from.to_canonical(), &hosts).await,
             refused => refused,
         };
 
@@ -180,6 +192,9 @@ impl PeerCertificates {
         };
         socket.send_parts(Vec::new(), &[refusal.as_bytes()]).await?;
         checked?;
+        if let Some(host) = dialed_host {
+            *self.dialed_host.lock().unwrap_or_else(PoisonError::into_inner) = host;
+        }
         prove_key(&mut socket, key, ACCEPTOR).await?;
         let tls = socket.tls;
         new_connection(stream, Some(tls), credential)
@@ -214,11 +229,12 @@ pub(super) fn host_of(address: &Address) -> &str {
 /// Checks that a certificate covers the connection's source address `from`, either directly or
 /// through a DNS name that resolves to it.
 ///
-/// A wildcard name cannot be resolved, so the dialer also supplies its own host name as `host`.
+/// A wildcard name cannot be resolved, so the dialer also supplies up to two of its own names in
+/// `hosts`, separated by a comma.
 async fn check_origin(
     certificate: &CertificateDer<'_>,
     from: IpAddr,
-    host: &str,
+    hosts: &str,
 ) -> io::Result<()> {
     if is_valid_for(certificate, &from.to_string()) {
         return Ok(());
@@ -227,7 +243,7 @@ async fn check_origin(
         return Err(denied("its certificate names no host, so it needs an allowed common name"));
     }
     let parsed = EndEntityCert::try_from(certificate).map_err(io::Error::other)?;
-    let names = [host].into_iter().chain(parsed.valid_dns_names());
+    let names = hosts.split(',').take(2).chain(parsed.valid_dns_names());
     let names: Vec<&str> = names.filter(|name| is_valid_for(certificate, name)).collect();
     for name in names {
         let Ok(mut addresses) = lookup_host((name, 0)).await else { continue };

@@ -15,8 +15,8 @@
 //! authentication   none, because the URLs use http
 //! ```
 //!
-//! As in etcd, a member that already has data does not need the `--initial-*` flags. Its address
-//! then comes from the data directory.
+//! As in etcd, a member that already has data ignores the `--initial-*` flags, which are often
+//! outdated. Its address then comes from the data directory.
 
 use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
@@ -42,11 +42,8 @@ const NO_UNIX_SOCKETS: &str =
 pub(super) struct Peers {
     /// The address at which the other members connect to this server.
     pub(super) own: Address,
-    /// The addresses of the initial members, or `None` if this server is not one of them.
-    pub(super) cluster: Option<Vec<Address>>,
-    /// See `Config::is_address_unconfirmed`. Set when the flags and the data directory may disagree
-    /// about this member's address.
-    pub(super) is_address_unconfirmed: bool,
+    /// The addresses of the initial members, which a member with data does not need.
+    pub(super) cluster: Vec<Address>,
     /// The local address to listen on, or `None` to listen on `own`.
     pub(super) bind: Option<Address>,
     pub(super) args: PeerArgs,
@@ -61,26 +58,48 @@ struct PeerUrl {
     is_tls: bool,
 }
 
-/// This server's place in the cluster. The fields have the same meaning as in [`Peers`].
-struct OwnMember {
-    own: PeerUrl,
-    cluster: Option<Vec<Address>>,
-    is_address_unconfirmed: bool,
-}
-
 /// Reads the peer flags for the server with the given name and data directory.
 pub(super) fn peers(settings: &mut Settings, name: &str, dir: &Path) -> Result<Peers, Problem> {
-    let is_new = !is_data_dir(dir) && !has_etcd_data(dir);
     let advertised = settings.list("initial-advertise-peer-urls", listen_url)?;
     if !advertised.is_empty() && advertised.iter().all(|url| url.address.tcp().is_none()) {
-        return without_network(settings, name, is_new);
+        return without_network(settings, name);
     }
-    let OwnMember { own, cluster, is_address_unconfirmed } =
-        own_member(settings, name, is_new, stored_address(settings, dir))?;
+
+    let is_new = !is_data_dir(dir) && !has_etcd_data(dir);
+    let wal_dir = settings.text("wal-dir").map(Path::new);
+    let stored = member_address(dir).or_else(|| etcd_member_address(dir, wal_dir));
+    let (mut own, cluster) = match stored {
+        // The scheme is not stored. `--listen-peer-urls` sets it below, but the absence of that flag
+        // must not turn TLS off.
+        Some(address) => (PeerUrl { address, is_tls: has_initial_https(settings) }, Vec::new()),
+        None => members(settings, name, is_new)?,
+    };
+
+    let urls = settings.list("listen-peer-urls", peer_url)?;
+    let listen = join_urls(&urls);
+    if let Some(listen) = &listen
+        && settings.is_given("listen-peer-urls")
+    {
+        if is_new && urls.iter().any(|url| url.is_tls != own.is_tls) {
+            let why = "must use the same scheme as the advertised peer URL";
+            return Err(invalid("listen-peer-urls", why));
+        }
+        if urls.iter().any(|url| url.is_tls != listen.is_tls) {
+            let why = "cannot mix http and https, because one http URL would allow \
+                       unauthenticated access on all of them";
+            return Err(invalid("listen-peer-urls", why));
+        }
+        own.is_tls = listen.is_tls;
+    }
+    let bind = listen.map(|url| url.address).filter(|at| *at != own.address);
     let route = Route::of_etcd_flags(if own.is_tls { "https" } else { "http" });
-    let bind = peer_bind(settings, &own)?;
-    let args = peer_args(settings, &own, cluster.is_some(), is_new)?;
-    Ok(Peers { own: own.address, cluster, is_address_unconfirmed, bind, args, route })
+    let args = peer_args(settings, &own, !cluster.is_empty(), is_new)?;
+    Ok(Peers { own: own.address, cluster, bind, args, route })
+}
+
+fn has_initial_https(settings: &Settings) -> bool {
+    let flags = ["initial-advertise-peer-urls", "initial-cluster"].map(|name| settings.text(name));
+    flags.into_iter().flatten().any(|urls| urls.to_ascii_lowercase().contains("https:"))
 }
 
 /// Handles a peer URL that is a Unix socket. Tools use such a URL for a temporary server that will
@@ -88,16 +107,15 @@ pub(super) fn peers(settings: &mut Settings, name: &str, dir: &Path) -> Result<P
 ///
 /// Members cannot communicate over Unix sockets, so the server listens on a free loopback port
 /// instead. Only root and the user who runs the server may connect to that port.
-fn without_network(settings: &Settings, name: &str, is_new: bool) -> Result<Peers, Problem> {
+fn without_network(settings: &Settings, name: &str) -> Result<Peers, Problem> {
     let listed = settings.list("initial-cluster", owned)?;
     if !listed.iter().all(|member| member.split_once('=').is_some_and(|(own, _)| own == name)) {
         return Err(invalid("initial-cluster", NO_UNIX_SOCKETS));
     }
     let own = member_url("http://localhost:0").map_err(|why| invalid("listen-peer-urls", why))?;
     Ok(Peers {
-        own: own.address,
-        cluster: None,
-        is_address_unconfirmed: !is_new,
+        own: own.address.clone(),
+        cluster: vec![own.address],
         bind: None,
         args: PeerArgs { cluster_state: Some(ClusterState::New), ..PeerArgs::default() },
         route: Route::default(),
@@ -154,68 +172,15 @@ fn join_by_name(listed: &[(String, PeerUrl)]) -> Vec<(String, PeerUrl)> {
     members.into_iter().filter_map(|(name, urls)| Some((name, join_urls(&urls)?))).collect()
 }
 
-/// Returns the member address that is stored in the data directory, if any.
-///
-/// Reading the address from etcd's files is slow, so that is skipped if
-/// `--initial-advertise-peer-urls` is given.
-fn stored_address(settings: &Settings, dir: &Path) -> Option<Address> {
-    let wal_dir = settings.text("wal-dir").map(Path::new);
-    if settings.is_given("initial-advertise-peer-urls") {
-        return member_address(dir);
-    }
-    member_address(dir).or_else(|| etcd_member_address(dir, wal_dir))
-}
-
-/// Determines this server's address and the initial members. `stored` is the address in the data
-/// directory.
-///
-/// As in etcd, a member that has data needs no `--initial-*` flags, and the scheme of
-/// `--listen-peer-urls` decides whether peers must use TLS.
-fn own_member(
-    settings: &Settings,
-    name: &str,
-    is_new: bool,
-    stored: Option<Address>,
-) -> Result<OwnMember, Problem> {
-    let (mut own, mut cluster) = members(settings, name, is_new)?;
-    if settings.is_given("listen-peer-urls") {
-        let urls = settings.list("listen-peer-urls", peer_url)?;
-        if is_new && urls.iter().any(|url| url.is_tls != own.is_tls) {
-            let why = "must use the same scheme as the advertised peer URL";
-            return Err(invalid("listen-peer-urls", why));
-        }
-        if let Some(first) = urls.first() {
-            own.is_tls = first.is_tls;
-        }
-        if urls.iter().any(|url| url.is_tls != own.is_tls) {
-            let why = "cannot mix http and https, because one http URL would allow \
-                       unauthenticated access on all of them";
-            return Err(invalid("listen-peer-urls", why));
-        }
-    }
-
-    // If the flags disagree with the data directory, an explicit advertised URL wins. Otherwise
-    // keep the stored address.
-    let other = stored.filter(|stored| !stored.is_same_address(&own.address));
-    let is_address_unconfirmed = other.is_some();
-    if let Some(stored) = other
-        && !settings.is_given("initial-advertise-peer-urls")
-    {
-        own.address = stored;
-        cluster = None;
-    }
-    Ok(OwnMember { own, cluster, is_address_unconfirmed })
-}
-
 /// Returns this member's URL and the addresses of the initial members.
 ///
-/// The list is `None` if this member is not in `--initial-cluster`. As in etcd, that is only
-/// allowed if the member already has data.
+/// The list is empty if this member is not in `--initial-cluster`. That is only allowed if the
+/// directory is not new, so that unreadable data is reported instead of an outdated flag.
 fn members(
     settings: &Settings,
     name: &str,
     is_new: bool,
-) -> Result<(PeerUrl, Option<Vec<Address>>), Problem> {
+) -> Result<(PeerUrl, Vec<Address>), Problem> {
     if is_new && !settings.is_given("initial-cluster") {
         // Discovery is not supported. If these flags were ignored, each server would bootstrap its
         // own single-member cluster.
@@ -250,20 +215,13 @@ fn members(
     let entry = listed.iter().find(|(other, url)| other == name && is_advertised(url));
     if let Some((_, own)) = entry {
         let cluster = listed.iter().map(|(_, url)| url.address.clone()).collect();
-        return Ok((own.clone(), Some(cluster)));
+        return Ok((own.clone(), cluster));
     }
     if !is_new && let Some(own) = join_urls(&advertised) {
-        return Ok((own, None));
+        return Ok((own, Vec::new()));
     }
     let why = format!("must contain {name}=URL, where URL matches --initial-advertise-peer-urls");
     Err(invalid("initial-cluster", why))
-}
-
-/// Returns the local address on which to listen for peers, or `None` if it is the same as the
-/// advertised address.
-fn peer_bind(settings: &Settings, own: &PeerUrl) -> Result<Option<Address>, Problem> {
-    let urls = settings.list("listen-peer-urls", peer_url)?;
-    Ok(join_urls(&urls).map(|urls| urls.address).filter(|at| *at != own.address))
 }
 
 /// Translates the peer TLS flags and `--initial-cluster-state`. `is_listed` says whether this

@@ -48,8 +48,7 @@ pub(super) fn translate(
 ) -> Result<(ServerProcess, Result<Config, Problem>), Problem> {
     let name = settings.parse("name", parse_member_name)?.unwrap_or_default();
     let dir = settings.text("data-dir").map_or_else(|| format!("{name}.etcd"), Into::into);
-    let Peers { own, cluster, is_address_unconfirmed, bind, args, route } =
-        peers(settings, &name, dir.as_ref())?;
+    let Peers { own, cluster, bind, args, route } = peers(settings, &name, dir.as_ref())?;
     let quota = settings.parse("quota-backend-bytes", integer::<i64>)?.unwrap_or_default();
     let variables = own_variables()?;
     let mut options = ServerOptions {
@@ -86,7 +85,7 @@ pub(super) fn translate(
 
     // Most of etcd's flags have an equivalent option in `raft server`.
     let args = ServerArgs {
-        cluster: cluster.or(Some(vec![own.clone()])),
+        cluster: Some(if cluster.is_empty() { vec![own.clone()] } else { cluster.clone() }),
         listen: own,
         join: None,
         options,
@@ -107,7 +106,7 @@ pub(super) fn translate(
         tls.client_names = client_names;
     }
     let config = Config {
-        is_address_unconfirmed,
+        initial_members: cluster,
         client_urls,
         metrics_urls,
         api: ApiOptions { progress_interval: config.api.progress_interval, ..api },
