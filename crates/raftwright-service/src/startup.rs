@@ -63,10 +63,8 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
     let Hooks { stop, lines, routes, on_node_start } = hooks;
 
     // Detect configuration errors before anything on disk is changed.
-    config.validate()?;
-    let loaded = load_files(&config)?;
+    let loaded = check(&config)?;
     let limits = store_limits(&config);
-    former_standby::check(&config.data_dir)?;
 
     // Convert etcd's data to this member's initial state before the node opens the directory. The
     // import may wait days for the other members, so only probes are answered meanwhile.
@@ -117,6 +115,15 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
     let supervisor = Supervisor { config, node, storage, http, stop };
     running.threads.push(supervisor.start().map_err(Error::Thread)?);
     Ok(running)
+}
+
+/// Runs the checks that change nothing. The dry run calls this too.
+fn check(config: &Config) -> Result<Loaded, Error> {
+    config.validate()?;
+    let loaded = load_files(config)?;
+    node_builder(config, &loaded).validate().map_err(Error::Node)?;
+    former_standby::check(&config.data_dir)?;
+    Ok(loaded)
 }
 
 /// Loads the certificates and keys that the configuration refers to.

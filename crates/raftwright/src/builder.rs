@@ -512,7 +512,7 @@ impl Builder {
     }
 
     /// Validates the configuration, and returns the node's own address.
-    fn checked_address(&self) -> Result<Address, Failure> {
+    pub(crate) fn checked_address(&self) -> Result<Address, Failure> {
         let address = self.own_address()?.clone();
         let data_bytes = member_data_bytes(&self.member_data);
         if data_bytes > MEMBER_DATA_BYTES_MAX {

@@ -309,6 +309,12 @@ pub trait FrontendBuilder: Sized {
     #[must_use]
     fn cancel_when(self, is_cancelled: impl Fn() -> bool + Send + 'static) -> Self;
 
+    /// Validates the settings as [`Builder::start`] does, without touching a file or a port.
+    ///
+    /// # Errors
+    /// Fails with [`FailureClass::Usage`](crate::FailureClass::Usage) if a setting is invalid.
+    fn validate(&self) -> Result<(), Failure>;
+
     /// Listens on the node's address without starting the node, so that the members of a future
     /// cluster can agree on its initial state.
     ///
@@ -359,6 +365,10 @@ impl FrontendBuilder for Builder {
     fn cancel_when(mut self, is_cancelled: impl Fn() -> bool + Send + 'static) -> Self {
         self.is_cancelled = Box::new(is_cancelled);
         self
+    }
+
+    fn validate(&self) -> Result<(), Failure> {
+        self.checked_address().map(drop)
     }
 
     fn rendezvous(

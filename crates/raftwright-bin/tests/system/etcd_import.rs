@@ -65,6 +65,12 @@ impl Fixture {
         self.spawn(command, member)
     }
 
+    /// Returns the report of a dry run, as an error if the dry run has failed.
+    fn dry_run(&self, member: usize, flags: &str) -> Result<String, String> {
+        let seen = self.raft_with(member, &format!("--dry-run {flags}")).wait_end();
+        if seen.code() == Some(0) { Ok(seen.story()) } else { Err(seen.story()) }
+    }
+
     /// Starts all members with [`Self::etcd`] or [`Self::raft`], and waits until they serve.
     fn start_all(&self, start: fn(&Self, usize) -> Process) -> Vec<Process> {
         let all: Vec<_> = (0..self.ports.len()).map(|member| start(self, member)).collect();
@@ -190,11 +196,16 @@ fn the_import_waits_for_a_dead_voter_until_etcd_has_removed_it() {
     assert_eq!([probe("/livez"), probe("/readyz"), probe("/health")], [200, 503, 503]);
     fixture.etcdctl(1, "put beer warm");
 
-    let dry_run = fixture.raft_with(1, "--dry-run").wait_end().story();
-    assert!(dry_run.contains("remove a dead member first"), "{dry_run}");
+    let report = fixture.dry_run(1, "").expect("all voters listen");
+    assert!(report.contains("proxy") && report.contains("both directions"), "{report}");
+    let report = fixture.dry_run(1, "--force-new-cluster").expect_err("the others are running");
+    assert!(report.contains("still running"), "{report}");
     let members = fixture.etcdctl(1, "member list");
     let (dead, _) = members.lines().find_map(|it| it.split_once(", started, m2,")).expect("listed");
 
+    drop(etcd.pop());
+    let report = fixture.dry_run(1, "").expect_err("a voter is dead");
+    assert!(report.contains("remove a dead member first"), "{report}");
     drop(etcd);
     let files = [fixture.files(0), fixture.files(1)];
     let second = fixture.raft(1);
@@ -226,6 +237,7 @@ fn a_join_that_version_0_5_0_has_not_finished_is_refused_unchanged() {
     let fixture = Fixture::new(1);
     fixture.shell(r#"mkdir -p m0/member.etcd; echo '["b:2380"]' >m0/member.etcd/JOIN"#);
     let files = fixture.files(0);
+    assert!(fixture.dry_run(0, "").expect_err("refused").contains("cannot resume"));
     let refused = fixture.raft(0);
     refused.wait_err("--initial-cluster-state existing");
     assert_ne!(refused.wait_end().code(), Some(0));
@@ -272,25 +284,32 @@ fn an_old_wal_is_not_applied_to_a_later_restore() {
 #[test]
 fn a_dry_run_reports_obstacles_and_changes_nothing() {
     let fixture = Fixture::new(1);
-    let dry_run = || {
-        let seen = fixture.raft_with(0, "--dry-run").wait_end();
-        (seen.code() == Some(0), seen.story())
+    let fails = |why: &str| {
+        let report = fixture.dry_run(0, "").expect_err(why);
+        assert!(report.contains(why), "{report}");
     };
-    let (passes, text) = dry_run();
-    assert!(!passes && text.contains("has no data"), "{text}");
+    fails("has no data");
 
     let etcd = fixture.start_all(Fixture::etcd);
-    let (passes, text) = dry_run();
-    assert!(passes && text.contains("nothing was changed"), "{text}");
+    assert!(fixture.dry_run(0, "").expect("passes").contains("nothing was changed"));
     fixture.etcdctl(0, "put beer cold");
     stop(etcd);
 
     let files = fixture.files(0);
-    assert!(dry_run().0);
+    fixture.dry_run(0, "").expect("passes");
     assert_eq!(fixture.files(0), files);
+
+    // Change the key's `mod_revision`, which only the conversion of the keys notices.
+    let path = fixture.test_dir.join("m0/member/snap/db");
+    let mut database = fs::read(&path).expect("read");
+    while let Some(at) = database.windows(8).position(|it| it == b"beer\x10\x02\x18\x02") {
+        database[at + 7] = 9;
+    }
+    fs::write(&path, database).expect("written");
+    fails("is malformed");
+
     fixture.shell("rm -r m0/member/wal");
-    let (passes, text) = dry_run();
-    assert!(!passes && text.contains("WAL was not found"), "{text}");
+    fails("WAL was not found");
 }
 
 #[test]

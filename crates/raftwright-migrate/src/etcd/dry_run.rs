@@ -1,29 +1,40 @@
 //! Checks whether an import would succeed on this member, without changing anything. etcd may be
 //! running meanwhile.
+//!
+//! The dry run calls the import's own steps, up to building the store, which it then discards. It only
+//! adds checks for what would make the import wait, or fail while it writes.
 
-use std::fs::File;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::time::Duration;
 
 use raftwright_etcd::Directory;
 use raftwright_log::disk_budget::Volume;
+use raftwright_log::is_data_dir;
+use raftwright_log::layout::MEMBER_DIR;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
-use super::offer::{hash_database, peer_addresses, read_directory};
-use super::{Import, ImportError, learner_warnings};
-use crate::import::Plan;
+use super::meeting::Answer;
+use super::offer::{hash_database, is_in_use, read_unlocked};
+use super::{Import, ImportError, has_etcd_data, learner_warnings, refuse_live_cluster};
+use crate::import::{Offer, Plan};
 
-/// How often to read the files of a running etcd before believing an error. etcd reuses a page of
-/// its database two transactions after it has replaced that page, and deletes old WAL files.
-const READ_ATTEMPTS: usize = 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An import needs disk space for about this many copies of the database: one that it downloads or
 /// builds in temporary files, and the final one.
 const DATABASE_COPIES: u64 = 2;
 
-/// The dry run contacts no other member, so it cannot tell whether one is dead.
-const EVERY_VOTER_WARNING: &str = "the import waits for every voter; check them with etcdctl endpoint \
-    health --cluster, and remove a dead member first: etcdctl member remove";
+/// What a TCP connection from this member does not prove.
+const PEER_WARNINGS: [&str; 2] = [
+    "not checked: every voter must be healthy, and members must be able to dial each other in both \
+     directions; repeat this dry run on every member",
+    "not checked: members do not speak HTTP to each other, so a proxy or service mesh between them \
+     must forward TCP unchanged",
+];
 
 /// What a dry run has found in a directory that can be imported.
 #[derive(Debug, Default)]
@@ -37,51 +48,61 @@ pub struct ImportPreview {
 }
 
 impl Import<'_> {
-    /// Runs the checks of an import that need no other member. The directory must contain etcd data.
+    /// Rehearses the import. Returns `None` if the directory contains no data.
     ///
     /// # Errors
-    /// Returns the error with which [`Self::run`] would fail.
-    pub fn dry_run(&self) -> Result<ImportPreview, ImportError> {
-        self.check_settings()?;
-        let is_running = match self.refuse_running_etcd() {
-            Err(ImportError::Locked { .. }) => true,
-            result => result.map(|()| false)?,
-        };
-        let mut read = read_directory(self.dir, self.wal_dir);
-        for _ in 1..READ_ATTEMPTS {
-            if read.is_ok() || !is_running {
-                break;
-            }
-            read = read_directory(self.dir, self.wal_dir);
-        }
-        let directory = read?;
+    /// Returns the error with which [`Self::run`] would fail, or the reason why it would wait.
+    pub fn dry_run(&self) -> Result<Option<ImportPreview>, ImportError> {
+        self.check_layout()?;
         let mut preview = ImportPreview::default();
-        preview.warnings.extend(self.check_v2_keys(&directory)?);
-        preview.warnings.extend(self.check_volumes()?);
-        let offer = self.offer_of(&directory, 0);
-        Plan::alone(&offer)?;
-        if offer.voters().count() > 1 && !offer.is_restored {
-            preview.warnings.push(EVERY_VOTER_WARNING.into());
+        if self.files().moved().map_err(self.failed())?.is_some() {
+            preview
+                .warnings
+                .push("an unfinished import would resume, and needs every voter".into());
+        } else if has_etcd_data(self.dir) {
+            self.rehearse(&mut preview)?;
+        } else if is_data_dir(self.dir) {
+            preview.facts.push("it belongs to this server, so there is nothing to import".into());
+        } else {
+            return Ok(None);
         }
-        preview.warnings.extend(learner_warnings(&offer));
+        Ok(Some(preview))
+    }
+
+    fn rehearse(&self, preview: &mut ImportPreview) -> Result<(), ImportError> {
+        self.check_settings()?;
+        let modified = || {
+            let time = fs::metadata(self.files().database()).and_then(|it| it.modified());
+            time.map_err(self.failed())
+        };
+        let before = modified()?;
+        let directory = read_unlocked(self.dir, self.wal_dir)?;
+        preview.warnings.extend(self.check_directory(&directory)?);
+        let offer = self.offer_of(&directory, 0);
+        // Keep the history, as an import with all voters does.
+        let plan = Plan { keeps_revisions: !offer.is_restored, ..Plan::alone(&offer)? };
 
         let unreadable = |error| ImportError::of_file(&directory.database, error);
         let database = File::open(&directory.database).map_err(unreadable)?;
         let bytes = database.metadata().map_err(unreadable)?.len();
-        let version = match directory.version.strip_suffix(".0") {
-            Some(version) => format!("etcd {version}"),
-            None => "etcd".into(),
-        };
-        preview.facts.push(format!(
-            "{version} has a database of {} MiB up to log index {}, and a log up to index {}",
-            bytes.div_ceil(1 << 20),
-            directory.consistent_index,
-            directory.last_index
-        ));
-        match hash_database(&database, &directory.database) {
-            Ok(_) => preview.facts.push("the keys are readable and within the limits".into()),
+        preview.facts.extend(describe(&directory, bytes));
+        self.check_space(bytes)?;
+
+        let mut read = hash_database(&database, &directory.database).map(drop);
+        if self.is_read_only()? {
+            preview.warnings.push(format!(
+                "{} is read-only here, so the keys were not converted; it must be writable for the \
+                 import",
+                self.dir.display()
+            ));
+        } else if read.is_ok() {
+            read = self.load(&database, directory.tail, &plan).map(drop);
+        }
+        match read {
+            Ok(()) => preview.facts.push("the keys are readable and within the limits".into()),
             Err(ImportError::File { source, .. })
-                if is_running && source.kind() != ErrorKind::InvalidInput =>
+                if matches!(source.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
+                    && modified()? != before =>
             {
                 preview.warnings.push(format!(
                     "not all keys could be read, probably because etcd is changing them: {source}"
@@ -89,44 +110,57 @@ impl Import<'_> {
             }
             Err(error) => return Err(error),
         }
-        self.preview_members(&directory, &mut preview);
-        self.check_space(bytes, &mut preview)?;
-        Ok(preview)
+        self.check_voters(&offer, preview)
     }
 
-    fn preview_members(&self, directory: &Directory, preview: &mut ImportPreview) {
-        preview.has_peers = directory.members.len() > 1;
-        let mut names = Vec::new();
-        for member in &directory.members {
-            let urls = member.peer_urls().join(" and ");
-            names.push(if member.is_learner { format!("{urls} (learner)") } else { urls });
+    /// Checks that this member would take part in the import, and can connect to the other voters.
+    fn check_voters(&self, own: &Offer, preview: &mut ImportPreview) -> Result<(), ImportError> {
+        let mut answers = BTreeMap::new();
+        let mut unreachable = Vec::new();
+        for (id, voter) in own.voters().filter(|(id, _)| *id != own.member) {
+            match connect(&voter.addresses) {
+                Ok(address) => answers.extend([(address, Answer::Other("it is running".into()))]),
+                Err(why) => unreachable.push(format!("etcd member {id:x} ({why})")),
+            }
         }
-        preview.facts.push(format!("the members are {}", names.join(", ")));
-
-        let Some(own) = directory.members.iter().find(|it| it.id == directory.member_id) else {
-            let text = "this member is not in its own member list, so it would wait to be added";
-            return preview.warnings.push(text.into());
-        };
-        if !peer_addresses(own).any(|listed| listed.is_same_address(self.address)) {
-            preview.warnings.push(format!(
-                "etcd lists this member at {}, but its address would be {}; unless it is moving \
-                 there, correct --initial-advertise-peer-urls",
-                own.peer_urls().join(" and "),
-                self.address
-            ));
+        if self.force_new_cluster {
+            preview.warnings.push("--force-new-cluster would drop all other members".into());
+            return refuse_live_cluster(own, &answers);
         }
+        if !own.voters().any(|(id, _)| id == own.member) {
+            return Err(ImportError::NotVoter);
+        }
+        if !unreachable.is_empty() {
+            let error = ImportError::Unreachable(unreachable.join(" and "));
+            // If etcd is stopped here, the others may also have been stopped for the swap.
+            if is_in_use(self.dir) {
+                return Err(error);
+            }
+            preview.warnings.push(error.to_string());
+        }
+        preview.has_peers = own.members.len() > 1;
+        if preview.has_peers {
+            preview.warnings.extend(PEER_WARNINGS.map(String::from));
+        }
+        preview.warnings.extend(learner_warnings(own));
+        Ok(())
     }
 
-    /// Checks that the data directory is writable, and has room for a database of `bytes` bytes.
-    fn check_space(&self, bytes: u64, preview: &mut ImportPreview) -> Result<(), ImportError> {
-        match access(self.dir, Access::WRITE_OK) {
-            // A careful operator mounts the directory read-only for a dry run.
-            Err(Errno::ROFS) => preview.warnings.push(format!(
-                "{} is read-only here, but must be writable for the import",
-                self.dir.display()
-            )),
-            result => result.map_err(io::Error::from).map_err(self.failed())?,
+    /// Returns `true` on a read-only mount, which a careful operator uses for a dry run. Fails if this
+    /// user may not replace `member/`.
+    fn is_read_only(&self) -> Result<bool, ImportError> {
+        for dir in [self.dir.to_owned(), self.dir.join(MEMBER_DIR)] {
+            match access(&dir, Access::WRITE_OK) {
+                Ok(()) => {}
+                Err(Errno::ROFS) => return Ok(true),
+                Err(error) => return Err(ImportError::Io { dir, source: error.into() }),
+            }
         }
+        Ok(false)
+    }
+
+    /// Checks that the data directory has room for a database of `bytes` bytes.
+    fn check_space(&self, bytes: u64) -> Result<(), ImportError> {
         let needed = bytes.saturating_mul(DATABASE_COPIES);
         match Volume::of(self.dir).free.known() {
             Some(free) if free < needed => {
@@ -141,4 +175,43 @@ impl Import<'_> {
             _ => Ok(()),
         }
     }
+}
+
+/// Describes a directory whose database has `bytes` bytes.
+fn describe(directory: &Directory, bytes: u64) -> [String; 2] {
+    let version = match directory.version.strip_suffix(".0") {
+        Some(version) => format!("etcd {version}"),
+        None => "etcd".into(),
+    };
+    let data = format!(
+        "{version} has a database of {} MiB up to log index {}, and a log up to index {}",
+        bytes.div_ceil(1 << 20),
+        directory.consistent_index,
+        directory.last_index
+    );
+    let mut names = Vec::new();
+    for member in &directory.members {
+        let urls = member.peer_urls().join(" and ");
+        names.push(if member.is_learner { format!("{urls} (learner)") } else { urls });
+    }
+    [data, format!("the members are {}", names.join(", "))]
+}
+
+/// Returns the first of a member's addresses that accepts a connection, or else the last error.
+fn connect(addresses: &[String]) -> Result<String, String> {
+    let mut why = "it has no TCP address".to_owned();
+    for address in addresses {
+        match address.to_socket_addrs() {
+            Ok(found) => {
+                for socket in found {
+                    match TcpStream::connect_timeout(&socket, CONNECT_TIMEOUT) {
+                        Ok(_) => return Ok(address.clone()),
+                        Err(error) => why = format!("{address}: {error}"),
+                    }
+                }
+            }
+            Err(error) => why = format!("{address}: {error}"),
+        }
+    }
+    Err(why)
 }

@@ -79,6 +79,12 @@ pub enum ImportError {
          may have newer data; nothing was changed"
     )]
     EtcdRuns,
+    /// A dry run cannot connect to these voters.
+    #[error("the import would wait for every voter, but this member cannot connect to {0}")]
+    Unreachable(String),
+    /// A dry run has found that this member would take no part in the import.
+    #[error("the import would leave out this member, because it is a learner or was removed")]
+    NotVoter,
     /// Another member reported an invalid address.
     #[error(transparent)]
     Address(#[from] AddressError),

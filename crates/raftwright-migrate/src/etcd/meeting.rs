@@ -148,7 +148,8 @@ impl PeerDiscovery {
                 | ErrorKind::PermissionDenied
                 | ErrorKind::UnexpectedEof
                 | ErrorKind::Unsupported => Answer::Other(format!(
-                    "it still runs etcd, or it has different TLS settings ({error})"
+                    "it still runs etcd, has different TLS settings, or is behind an HTTP proxy \
+                     ({error})"
                 )),
                 _ => Answer::Silent(error.to_string()),
             },

@@ -117,10 +117,7 @@ impl Import<'_> {
     /// # Errors
     /// See [`ImportError`].
     pub fn run(&self) -> Result<(), ImportError> {
-        // Such a directory may look empty, and the server must not create a cluster in it.
-        if let Some(etcd_files) = self.files().unfinished_join().map_err(self.failed())? {
-            return Err(ImportError::UnfinishedJoin(etcd_files));
-        }
+        self.check_layout()?;
         layout::settle(self.dir).map_err(Failure::from)?;
         // Each pass resumes from the stage found on disk. A pass ends when the import is complete,
         // or when etcd's files were moved back and the import must start over.
@@ -173,7 +170,7 @@ impl Import<'_> {
         let lock = offer::lock_database(&self.files().database())?;
         info!(target: "raft", "importing the etcd data in {}", self.dir.display());
         let directory = offer::read_directory(self.dir, self.wal_dir)?;
-        for warning in [self.check_v2_keys(&directory)?, self.check_volumes()?].iter().flatten() {
+        for warning in self.check_directory(&directory)? {
             warn!(target: "raft", "{warning}");
         }
         let path = &directory.database;
@@ -206,6 +203,14 @@ impl Import<'_> {
             tail: LogTail::default(),
             _lock: lock,
         })
+    }
+
+    /// Rejects directories that may look empty, but in which the server must not create a cluster.
+    fn check_layout(&self) -> Result<(), ImportError> {
+        if let Some(etcd_files) = self.files().unfinished_join().map_err(self.failed())? {
+            return Err(ImportError::UnfinishedJoin(etcd_files));
+        }
+        Ok(layout::refuse_unknown_format(self.dir).map_err(Failure::from)?)
     }
 
     /// Rejects imports that the operator cannot have intended.

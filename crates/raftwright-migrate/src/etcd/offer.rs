@@ -11,11 +11,16 @@ use raftwright::Address;
 use raftwright_etcd::{Database, Directory, DirectoryError, StoredMember, wal_files};
 use raftwright_log::layout::MEMBER_DIR;
 
+use super::files::Files;
 use super::{Import, ImportError, has_etcd_data, log_progress};
 use crate::import::{Listed, Offer};
 
 /// Number of v2 keys that a message names.
 const V2_KEYS_SHOWN: usize = 3;
+
+/// How often to read the files of a running etcd before believing an error. etcd reuses a page of
+/// its database two transactions after it has replaced that page, and deletes old WAL files.
+const READ_ATTEMPTS: usize = 20;
 
 /// Opens and locks etcd's database. As long as the file stays open, neither etcd nor another import
 /// can start on this directory.
@@ -32,9 +37,24 @@ pub(super) fn lock_database(path: &Path) -> Result<File, ImportError> {
 #[must_use]
 pub fn etcd_member_address(dir: &Path, wal_dir: Option<&Path>) -> Option<Address> {
     // The import reads the same files again, and reports any error.
-    let directory = has_etcd_data(dir).then(|| read_directory(dir, wal_dir))?.ok()?;
+    let directory = has_etcd_data(dir).then(|| read_unlocked(dir, wal_dir))?.ok()?;
     let own = directory.members.iter().find(|member| member.id == directory.member_id)?;
     Address::any_of(peer_addresses(own))
+}
+
+pub(super) fn is_in_use(dir: &Path) -> bool {
+    matches!(lock_database(&Files(dir).database()), Err(ImportError::Locked { .. }))
+}
+
+/// Like [`read_directory`], for a directory on which etcd may be running.
+pub(super) fn read_unlocked(dir: &Path, wal_dir: Option<&Path>) -> Result<Directory, ImportError> {
+    for _ in 1..READ_ATTEMPTS {
+        let read = read_directory(dir, wal_dir);
+        if read.is_ok() || !is_in_use(dir) {
+            return read;
+        }
+    }
+    read_directory(dir, wal_dir)
 }
 
 /// Reads etcd's files in the data directory `dir`, except for the keys and leases.
@@ -80,11 +100,19 @@ impl Import<'_> {
         }
     }
 
+    /// Checks that the directory can be imported, and returns the warnings about it.
+    pub(super) fn check_directory(
+        &self,
+        directory: &Directory,
+    ) -> Result<Vec<String>, ImportError> {
+        Ok(self.check_v2_keys(directory)?.into_iter().chain(self.check_volumes()?).collect())
+    }
+
     /// Returns a warning if some of etcd's files are on another volume than the new files will be.
     ///
     /// # Errors
     /// Fails if `member/` is a mount point.
-    pub(super) fn check_volumes(&self) -> Result<Option<String>, ImportError> {
+    fn check_volumes(&self) -> Result<Option<String>, ImportError> {
         let device = |path: &Path| fs::metadata(path).map(|it| it.dev());
         let own = device(self.dir).map_err(self.failed())?;
         let member = self.dir.join(MEMBER_DIR);
@@ -106,10 +134,7 @@ impl Import<'_> {
     ///
     /// # Errors
     /// Fails instead if etcd was serving that data, because its clients still depend on it.
-    pub(super) fn check_v2_keys(
-        &self,
-        directory: &Directory,
-    ) -> Result<Option<String>, ImportError> {
+    fn check_v2_keys(&self, directory: &Directory) -> Result<Option<String>, ImportError> {
         let keys = &directory.v2_keys;
         if keys.is_empty() {
             return Ok(None);
@@ -149,7 +174,7 @@ fn listed_members(directory: &Directory) -> BTreeMap<u64, Listed> {
     directory.members.iter().map(listed).collect()
 }
 
-pub(super) fn peer_addresses(member: &StoredMember) -> impl Iterator<Item = Address> {
+fn peer_addresses(member: &StoredMember) -> impl Iterator<Item = Address> {
     member.peer_urls().iter().filter_map(|url| peer_address(url))
 }
 

@@ -3,10 +3,9 @@
 use std::path::Path;
 
 use raftwright::PeerTrust;
-use raftwright_log::is_data_dir;
-use raftwright_migrate::etcd::{ImportPreview, has_etcd_data};
+use raftwright_migrate::etcd::ImportPreview;
 
-use super::{former_standby, import_settings, load_files, member_builder};
+use super::{check, import_settings, member_builder};
 use crate::{Config, ConfigError, Credentials, Error};
 
 /// The result of [`dry_run`]. Each error would keep the server from serving.
@@ -22,30 +21,22 @@ pub struct DryRun {
 /// It is safe to call this while etcd or this server is running on the data directory.
 #[must_use]
 pub fn dry_run(config: &Config) -> DryRun {
-    let data = if has_etcd_data(&config.data_dir) {
-        let builder_in = |dir: &Path| member_builder(config, dir, &Credentials::default());
-        Some(import_settings(config, &builder_in, &|| false).dry_run().map_err(Error::Import))
-    } else if is_data_dir(&config.data_dir) {
-        let facts = vec!["it belongs to this server, so there is nothing to import".into()];
-        let preview = ImportPreview { facts, ..ImportPreview::default() };
-        Some(former_standby::check(&config.data_dir).map(|()| preview))
-    } else {
-        None
-    };
+    let builder_in = |dir: &Path| member_builder(config, dir, &Credentials::default());
+    let preview = import_settings(config, &builder_in, &|| false).dry_run();
+    let data = preview.map_err(Error::Import).transpose();
     let has_peers = matches!(&data, Some(Ok(preview)) if preview.has_peers);
-    DryRun { configuration: check_configuration(config, has_peers).map_err(Error::Config), data }
+    DryRun { configuration: check_configuration(config, has_peers), data }
 }
 
-fn check_configuration(config: &Config, has_peers: bool) -> Result<(), ConfigError> {
-    config.validate()?;
-    match load_files(config)?.credentials.peers {
+fn check_configuration(config: &Config, has_peers: bool) -> Result<(), Error> {
+    match check(config)?.credentials.peers {
         PeerTrust::Certificates(certificates) if has_peers => {
             certificates.check_own().map_err(|error| {
-                ConfigError::PeerCertificates(format!(
+                Error::Config(ConfigError::PeerCertificates(format!(
                     "members with the same settings would reject this one at {}: {error}; issue a \
                      new peer certificate while etcd is running",
                     config.address
-                ))
+                )))
             })
         }
         _ => Ok(()),

@@ -150,6 +150,14 @@ fn failed_import_problem(error: ImportError) -> Problem {
             "start without --force-new-cluster. If a member is lost, run etcd on the others, and \
              remove it first: etcdctl member remove. To force a cluster anyway, stop those members",
         ),
+        ImportError::Unreachable(_) => Problem::new(Exit::Refused, what).hint(
+            "run this in etcd's network. Open the firewall, correct the peer URL with etcdctl member \
+             update, or remove a dead member first: etcdctl member remove",
+        ),
+        ImportError::NotVoter => Problem::new(Exit::Refused, what).hint(
+            "promote a learner first with etcdctl member promote, or add this member again after the \
+             import, with an empty data directory",
+        ),
         ImportError::Address(_) => Problem::usage(what),
         ImportError::Io { .. } => Problem::new(Exit::Io, what).hint(
             "no data was lost; check the disk, its free space and the permissions, then \
