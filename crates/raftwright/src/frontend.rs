@@ -37,6 +37,19 @@ pub use crate::system::set_user_timeout;
 use crate::users::Users;
 use crate::{Builder, Failure, Faults, Node, PeerTrust, Pending};
 
+/// The data for [`FrontendBuilder::import`].
+#[derive(Debug)]
+pub struct ImportedState<M> {
+    /// The initial state.
+    pub state: M,
+    /// The users and roles.
+    pub users: Users,
+    /// A hash of the source. Members whose hashes differ reject each other.
+    pub hash: u128,
+    /// The ID of the cluster that the data came from, or 0 if it is unknown.
+    pub cluster: u128,
+}
+
 /// Additional [`Node`] methods for front ends.
 pub trait Frontend<M: StateMachine>: Sized {
     /// Returns a handle that represents a new client, such as one connection to the application's
@@ -331,9 +344,7 @@ pub trait FrontendBuilder: Sized {
 
     /// Like [`Builder::restore`], but takes the initial state from another system.
     ///
-    /// `load` returns the state, the users, and a hash of the data that they were loaded from.
-    /// Members whose hashes differ reject each other. `token` has the same meaning as in
-    /// [`Source::token`](crate::backup::Source::token).
+    /// `token` has the same meaning as in [`Source::token`](crate::backup::Source::token).
     ///
     /// # Errors
     /// Returns the errors of [`Builder::restore`] before it calls `load`, and then any error from
@@ -341,7 +352,7 @@ pub trait FrontendBuilder: Sized {
     fn import<M: StateMachine + Default, E: From<Failure>>(
         &self,
         token: &str,
-        load: impl FnOnce() -> Result<(M, Users, u128), E>,
+        load: impl FnOnce() -> Result<ImportedState<M>, E>,
     ) -> Result<Restore, E>;
 }
 
@@ -381,7 +392,7 @@ impl FrontendBuilder for Builder {
     fn import<M: StateMachine + Default, E: From<Failure>>(
         &self,
         token: &str,
-        load: impl FnOnce() -> Result<(M, Users, u128), E>,
+        load: impl FnOnce() -> Result<ImportedState<M>, E>,
     ) -> Result<Restore, E> {
         self.restore_loaded(token, load)
     }

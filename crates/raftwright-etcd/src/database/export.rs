@@ -10,7 +10,7 @@ use raftwright::users::Users;
 use raftwright_store::{MapView, Record};
 
 use super::bolt::{Bucket, Layout};
-use super::{AUTH_ENABLED, COMPACTIONS, DELETION};
+use super::{AUTH_ENABLED, CLUSTER_ID, COMPACTIONS, DELETION};
 use crate::convert::{key_value, message_of};
 use crate::messages::{KeyValue, StoredLease, StoredRole, StoredUser};
 
@@ -23,6 +23,7 @@ pub(crate) struct Export<'a> {
     /// The compacted revision as etcd defines it, or 0 if the history was never compacted.
     compacted: u64,
     users: &'a Users,
+    cluster: u128,
 }
 
 /// Encodes a revision in etcd's format, as a key of the `key` bucket.
@@ -43,11 +44,11 @@ fn encode_change(sub_revision: u64, record: &Record) -> (Vec<u8>, Vec<u8>) {
 }
 
 impl<'a> Export<'a> {
-    pub(crate) fn new(map: &'a MapView, compacted: u64, users: &'a Users) -> Self {
+    pub(crate) fn new(map: &'a MapView, compacted: u64, users: &'a Users, cluster: u128) -> Self {
         // Cap the compacted revision at the current revision. If it were higher, etcd would
         // continue numbering revisions from there.
         let compacted = compacted.min(map.revision());
-        Self { map, error: RefCell::default(), compacted, users }
+        Self { map, error: RefCell::default(), compacted, users, cluster }
     }
 
     /// Computes the layout of the file. This reads all records, so it takes about as long as
@@ -90,7 +91,9 @@ impl<'a> Export<'a> {
             (id.to_be_bytes().to_vec(), lease.encode_to_vec())
         });
         let compactions = COMPACTIONS.into_iter().filter(|_| self.compacted > 0);
-        let meta = compactions.map(|name| (name.into(), revision_key(self.compacted, 0)));
+        let meta = compactions.map(|name| (Vec::from(name), revision_key(self.compacted, 0)));
+        // Keys must be sorted, and this one comes last.
+        let meta = meta.chain([(CLUSTER_ID.into(), self.cluster.to_be_bytes().to_vec())]);
         [("key", Box::new(changes)), ("lease", Box::new(leases)), ("meta", Box::new(meta))]
     }
 

@@ -17,7 +17,7 @@ use super::bolt_reader::BoltReader;
 pub use super::bolt_reader::{FileHash, is_database};
 use super::members::StoredMember;
 use super::replay::{Alarms, Auth, LogTail, Replay};
-use super::{AUTH_ENABLED, COMPACTIONS, DELETION, damaged};
+use super::{AUTH_ENABLED, CLUSTER_ID, COMPACTIONS, DELETION, damaged};
 use crate::convert::permission_of;
 use crate::messages::auth_permission::Type;
 use crate::messages::{
@@ -46,6 +46,8 @@ pub struct Imported {
     pub file: FileHash,
     /// Whether the `CORRUPT` alarm is active. etcd raises it when the data of its members differs.
     pub has_corrupt_alarm: bool,
+    /// The ID of the Raftwright cluster that exported the data, or 0 if there is none.
+    pub cluster: u128,
 }
 
 /// An open etcd database. Each bucket can be read only once, so do not call a reading method twice.
@@ -57,6 +59,8 @@ pub struct Database<'a, R> {
     compacted: u64,
     /// Index of the last log entry that etcd applied to the database.
     pub(super) consistent_index: u64,
+    /// See [`Imported::cluster`].
+    cluster: u128,
     /// The later log entries, which [`Self::import`] applies. There are none by default.
     pub tail: LogTail,
     /// The seed from which user IDs are derived. It defaults to part of the file's hash.
@@ -88,9 +92,18 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         if !reader.has("key") || !reader.has("meta") {
             return Err(damaged("the file is a bbolt database, but it lacks etcd's buckets"));
         }
-        let (compacted, consistent_index) = read_meta(&mut reader)?;
+        let (compacted, consistent_index, cluster) = read_meta(&mut reader)?;
         let (file, tail) = (FileHash::default(), LogTail::default());
-        Ok(Self { reader, file, compacted, consistent_index, tail, origin: 0, files: None })
+        Ok(Self {
+            reader,
+            file,
+            compacted,
+            consistent_index,
+            cluster,
+            tail,
+            origin: 0,
+            files: None,
+        })
     }
 
     /// Reads the whole database into a new store, and applies [`Self::tail`].
@@ -113,13 +126,13 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         self.reader.visit("lease", |_, lease| add_lease(&mut map, StoredLease::decode(lease)?))?;
         self.add_changes(&mut map)?;
 
-        let Self { compacted, origin, tail, file, .. } = self;
+        let Self { compacted, origin, tail, file, cluster, .. } = self;
         let mut replay = Replay { map, auth, alarms, compacted, version, origin };
         replay.apply_all(&tail)?;
         let Replay { map, mut auth, alarms, .. } = replay;
         auth.users.continue_from_revision(auth.revision);
         let has_corrupt_alarm = alarms.has(AlarmType::Corrupt);
-        Ok(Imported { store: map.finish()?, users: auth.users, file, has_corrupt_alarm })
+        Ok(Imported { store: map.finish()?, users: auth.users, file, has_corrupt_alarm, cluster })
     }
 
     /// Returns a hash of everything that affects an import. It does not depend on how the data is
@@ -130,6 +143,10 @@ impl<'a, R: Read + Seek> Database<'a, R> {
     pub fn content_hash(mut self) -> io::Result<u128> {
         let mut hash = Context::new(&SHA256);
         hash.update(&self.compacted.to_be_bytes());
+        // An import that version 0.5.0 has prepared must keep its hash.
+        if self.cluster != 0 {
+            hash.update(&self.cluster.to_be_bytes());
+        }
         for bucket in ["alarm", "auth", "authRoles", "authUsers", "cluster", "key", "lease"] {
             self.reader.visit(bucket, |key, value| {
                 if bucket == "key" && value.len() > KEY_BYTES_MAX {
@@ -231,10 +248,11 @@ fn check_size(KeyValue { key, value, .. }: &KeyValue) -> io::Result<()> {
 }
 
 /// Reads the `meta` bucket and checks that the storage version is supported. Returns the compacted
-/// revision and the consistent index.
-fn read_meta(reader: &mut BoltReader<'_, impl Read + Seek>) -> io::Result<(u64, u64)> {
+/// revision, the consistent index and [`Imported::cluster`].
+fn read_meta(reader: &mut BoltReader<'_, impl Read + Seek>) -> io::Result<(u64, u64, u128)> {
     let mut compacted = 0;
     let mut consistent_index = 0;
+    let mut cluster = 0;
     reader.visit("meta", |key, value| {
         if COMPACTIONS.iter().any(|name| key == name) {
             compacted = compacted.max(split_revision(&value)?.0);
@@ -242,13 +260,16 @@ fn read_meta(reader: &mut BoltReader<'_, impl Read + Seek>) -> io::Result<(u64, 
             consistent_index = (&value[..])
                 .try_get_u64()
                 .map_err(|_| damaged("the value of consistent_index is too short"))?;
+        } else if key == CLUSTER_ID {
+            cluster =
+                (&value[..]).try_get_u128().map_err(|_| damaged("the cluster ID is too short"))?;
         } else if key == "storageVersion" && !VERSIONS.iter().any(|known| value == known) {
             let what = format!("it has the storage format of etcd {}", value.escape_ascii());
             return Err(io::Error::new(ErrorKind::Unsupported, what));
         }
         Ok(())
     })?;
-    Ok((compacted, consistent_index))
+    Ok((compacted, consistent_index, cluster))
 }
 
 /// Adds a lease to the store. Its countdown restarts, as it would after a restart of etcd: from the

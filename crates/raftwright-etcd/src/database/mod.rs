@@ -17,6 +17,7 @@
 //! | `members` | member ID | [`StoredMember`](members::StoredMember) as JSON |
 //! | `meta` | each of [`COMPACTIONS`] | revision |
 //! | `meta` | `consistent_index` | integer |
+//! | `meta` | [`CLUSTER_ID`] | 16 bytes, big-endian |
 //! | `meta` | `storageVersion` | string |
 //!
 //! Integers are 8 bytes, big-endian. A revision is 17 bytes: the main revision, `_`, and the sub
@@ -41,6 +42,10 @@ use std::io;
 /// Keys in the `meta` bucket that hold the revisions of the last finished and the last scheduled
 /// history compaction.
 const COMPACTIONS: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];
+
+/// Key in the `meta` bucket for the ID of the cluster that exported the file, so that a restored
+/// cluster knows its predecessor. etcd ignores this key, and `etcdutl snapshot restore` keeps it.
+const CLUSTER_ID: &str = "sourceRaftwrightCluster";
 
 /// Key in the `auth` bucket whose value is 1 if authentication is enabled.
 const AUTH_ENABLED: &str = "authEnabled";

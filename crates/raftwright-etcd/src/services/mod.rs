@@ -137,7 +137,7 @@ pub struct Shared {
     /// Creates clients for other servers, such as a server that is about to be added as a member.
     pub(crate) connect: Connect,
     /// The cluster ID for response headers, read once from the node's status.
-    cluster_id: OnceCell<u64>,
+    cluster_id: OnceCell<u128>,
     /// The member ID for response headers. It increases when this member is repaired and rejoins
     /// under a new ID.
     member_id: AtomicU64,
@@ -532,7 +532,7 @@ impl Etcd {
 
     /// Returns the cluster ID. Once this has succeeded, it never fails again, and the member ID is
     /// known as well.
-    async fn cluster_id(&self) -> Result<u64, Status> {
+    async fn cluster_id(&self) -> Result<u128, Status> {
         if let Some(id) = self.cluster_id.get() {
             return Ok(*id);
         }
@@ -540,7 +540,7 @@ impl Etcd {
             let status = self.own.status().await?;
             self.note_membership(&status);
             match (status.cluster, status.id) {
-                (Some(cluster), Some(_)) => Ok(cluster as u64 | FIRST_DIGIT),
+                (Some(cluster), Some(_)) => Ok(cluster),
                 _ => Err(Status::starting()),
             }
         });
@@ -550,7 +550,7 @@ impl Etcd {
     /// Builds a response header for `revision`. The term matters because clients abandon a member
     /// that reports an older term than they have already seen.
     pub(crate) async fn header(&self, revision: u64) -> Result<Option<ResponseHeader>, Status> {
-        let cluster_id = self.cluster_id().await?;
+        let cluster_id = self.cluster_id().await? as u64 | FIRST_DIGIT;
         let member_id = self.member_id.load(Ordering::Relaxed);
         let raft_term = self.term.load(Ordering::Relaxed);
         let revision = revision.cast_signed();

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use raftwright::frontend::{FrontendBuilder, scratch_files};
+use raftwright::frontend::{FrontendBuilder, ImportedState, scratch_files};
 use raftwright::{Address, Builder, Failure};
 use raftwright_etcd::{Database, Imported, LogTail, is_database};
 use raftwright_log::{is_data_dir, layout, member_dir};
@@ -424,12 +424,19 @@ impl Import<'_> {
         let builder = (self.builder_in)(dir).cluster(addresses);
         let token = serde_json::to_string(&plan).expect("a plan can always be serialized as JSON");
         let restore = builder.keep_revisions(plan.keeps_revisions).import(&token, || {
-            let Imported { store, users, has_corrupt_alarm, .. } =
+            let Imported { store, users, has_corrupt_alarm, cluster, .. } =
                 self.load(database, tail, plan)?;
             if has_corrupt_alarm {
                 warn!(target: "raft", "{CORRUPT_WARNING}");
             }
-            Ok::<_, ImportError>((store, users, plan.winner.content))
+            // Once etcd has served the data, this is a migration of that cluster, not a restore.
+            let cluster = if plan.winner.is_restored { cluster } else { 0 };
+            Ok::<_, ImportError>(ImportedState {
+                state: store,
+                users,
+                hash: plan.winner.content,
+                cluster,
+            })
         })?;
         info!(target: "raft", "writing the imported data");
         Ok(restore.create()?.id)

@@ -25,9 +25,9 @@ use super::save::file_name;
 use super::source::SourceKind;
 use super::survivor::OldDir;
 use super::{AsOwner, NewCluster, Salvaged, Source, Survivor, random_token};
+use crate::frontend::ImportedState;
 use crate::join::file_failure;
 use crate::runtime::stopping;
-use crate::users::Users;
 use crate::{
     Address, AddressList, Builder, DiskStateMachine, Entry, Failure, FailureClass, Secret,
     Snapshot, StateMachine,
@@ -145,13 +145,13 @@ impl Builder {
     pub(crate) fn restore_loaded<M: StateMachine + Default, E: From<Failure>>(
         &self,
         token: &str,
-        load: impl FnOnce() -> Result<(M, Users, u128), E>,
+        load: impl FnOnce() -> Result<ImportedState<M>, E>,
     ) -> Result<Restore, E> {
         let finish = self.begin_restore(token)?;
-        let (state, users, mark) = load()?;
+        let ImportedState { state, users, hash: mark, cluster } = load()?;
         let machine =
             self.offline_machine(Hosted::new(M::default).with_state(state), Membership::default());
-        let origin = Origin { cluster: 0, at: LogId::new(1, 1), mark, revisions: self.revisions };
+        let origin = Origin { cluster, at: LogId::new(1, 1), mark, revisions: self.revisions };
         Ok(finish(machine.with_users(users), origin)?)
     }
 

@@ -8,7 +8,7 @@ use clap::Args;
 use jiff::Timestamp;
 use raftwright::Builder;
 use raftwright::backup::{NewCluster, Restore, RestoreReport, Source};
-use raftwright::frontend::FrontendBuilder;
+use raftwright::frontend::{FrontendBuilder, ImportedState};
 use raftwright_etcd::Imported;
 use raftwright_log::{RealDisk, member_dir, set_forced};
 use raftwright_protocol::Address;
@@ -201,7 +201,7 @@ fn read_file(
     builder.import(token, || {
         let quota = quota_on_disk(args.quota, &args.data_dir);
         let scratch = scratch_files(&args.data_dir)?;
-        let Imported { store, users, mut file, .. } = read_etcd_file(
+        let Imported { store, users, mut file, cluster, .. } = read_etcd_file(
             file,
             &args.file,
             keep || to_revision.is_some(),
@@ -209,7 +209,7 @@ fn read_file(
             scratch,
             output,
         )?;
-        Ok::<_, Problem>((store, users, file.hash.get_u128()))
+        Ok::<_, Problem>(ImportedState { state: store, users, hash: file.hash.get_u128(), cluster })
     })
 }
 

@@ -73,6 +73,7 @@ impl MaintenanceService<'_> {
         let (map, compacted) = read?;
         let users = self.etcd.node.users();
         let header = self.etcd.header(map.revision()).await?;
+        let cluster = self.etcd.cluster_id().await?;
         if is_local {
             tracing::warn!(
                 target: "raft",
@@ -82,7 +83,7 @@ impl MaintenanceService<'_> {
             );
         }
         // If the client disconnects or stops reading, `send` stops with `BrokenPipe`.
-        let send = move || send(&Export::new(&map, compacted, &users), header, responses);
+        let send = move || send(&Export::new(&map, compacted, &users, cluster), header, responses);
         let sent =
             spawn_blocking(send).await.map_err(|error| Status::refusal(Code::Internal, error))?;
         sent.map_err(|error| {
