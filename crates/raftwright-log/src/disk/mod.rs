@@ -46,6 +46,10 @@ pub trait Disk: fmt::Debug + Send + Sync {
     fn create_dir(&self, name: &str) -> io::Result<()>;
     /// Renames a file atomically; replaces an existing file of the new name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
+    /// Creates `name` as a hard link to the immutable file at `source`. If this fails, copy the file.
+    fn link(&self, _source: &Path, _name: &str) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Removes a file like [`Self::remove`], but may free its space gradually in the background.
@@ -507,6 +511,15 @@ impl Disk for RealDisk {
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let directory = &self.directory;
         self.unlink(from, Some(to), || rustix::fs::renameat(directory, from, directory, to))
+    }
+
+    fn link(&self, source: &Path, name: &str) -> io::Result<()> {
+        self.check_writable()?;
+        // A link keeps the file's owner, who must not gain access to another user's data.
+        if fs::symlink_metadata(source)?.uid() != rustix::fs::fstat(&self.directory)?.st_uid {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        Ok(rustix::fs::linkat(rustix::fs::CWD, source, &self.directory, name, AtFlags::empty())?)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

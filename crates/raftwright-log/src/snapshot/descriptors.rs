@@ -189,6 +189,11 @@ impl Handle {
         Ok(file)
     }
 
+    /// Creates `name` on the disk `to` as a hard link to the file.
+    pub(super) fn link(&self, to: &dyn Disk, name: &str) -> io::Result<()> {
+        self.cache.find(self.key.0, |source| to.link(&self.cache.disk.path(source), name))
+    }
+
     /// Shares the descriptor of another handle of the same file, if any has one.
     pub(super) fn share(&self) -> Option<Arc<dyn DiskFile>> {
         let table = locked(&self.cache.table);

@@ -166,8 +166,8 @@ impl Snapshots {
     /// durable in the log. An existing snapshot of the same entry is replaced.
     ///
     /// - `own` is the server's own data, which is stored next to the state machine's data.
-    /// - `files` are the state files to list. Files that are not in this directory yet are copied
-    ///   into it.
+    /// - `files` are the state files to list. Files that are not in this directory yet are linked
+    ///   or copied into it.
     /// - `state` writes the state machine's data.
     pub fn write(
         &self,

@@ -482,6 +482,16 @@ impl StateFile {
         Ok(bytes)
     }
 
+    /// Tries to create `name` in another directory as a hard link to this file.
+    ///
+    /// Sharing is safe, because a named state file is never modified, and is truncated only after
+    /// its last link is gone. A scratch file, which gets holes, is never linked.
+    pub(super) fn link_into(&self, store: &Arc<SnapshotDirectory>, name: &str) -> bool {
+        let Source::Named(handle) = &self.source else { return false };
+        // The caller copies the file instead, for example to another file system.
+        !self.belongs_to(store) && handle.link(&*store.disk, name).is_ok()
+    }
+
     /// Frees the space of a scratch file after a snapshot has copied it, so that a restore does not
     /// need twice the disk space.
     pub(super) fn discard_if_scratch(&self) {

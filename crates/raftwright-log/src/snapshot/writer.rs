@@ -90,13 +90,17 @@ pub(super) fn write_sections(
     file.finish(own.len() as u64, state_bytes)
 }
 
-/// Copies a state file from another directory, or from a saved snapshot, and verifies it.
+/// Links or copies a state file from another directory, or from a saved snapshot, and verifies it.
 fn copy_into(
     store: &Arc<SnapshotDirectory>,
     file: &StateFile,
     hold: &mut FileRemovalGuard,
 ) -> Result<(), SnapshotError> {
     let temporary = TemporaryFile::named_after(store, &file.id.file_name(), hold)?;
+    if file.link_into(store, &temporary.name) {
+        file.read_all(|_| Ok(()))?;
+        return store.rename(&temporary.name, &file.id.file_name());
+    }
     let failed = |source| store.error(&temporary.name, "write", source);
     let copy = store.disk.create(&temporary.name).map_err(failed)?;
     let mut copy = StreamedFile::new(copy, Writing::Cached);

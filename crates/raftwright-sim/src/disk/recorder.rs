@@ -95,6 +95,10 @@ impl Disk for RecordedDisk {
         self.recorder.record(format_args!("move {from} {to}"), self.disk.rename(from, to))
     }
 
+    fn link(&self, source: &std::path::Path, name: &str) -> io::Result<()> {
+        self.disk.link(source, name)
+    }
+
     fn remove(&self, name: &str) -> io::Result<()> {
         self.recorder.record(format_args!("remove {name}"), self.disk.remove(name))
     }
