@@ -141,7 +141,7 @@ fn a_start_that_ends_after_the_recovery_can_be_repeated() {
     servers.run_first(FORCE).exits(8).says([IGNORED]);
     drop(taken);
 
-    // Simulate a crash after the recovery, but before the server records that the flag was used.
+    // Without the record that the flag was used, the recovery is repeated.
     let disk = RealDisk::open(servers.test_dir.join("m0/member")).expect("a directory");
     set_forced(&disk, false).expect("removed");
     let first = servers.start(0, 3, FORCE);

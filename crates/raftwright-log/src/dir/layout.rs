@@ -3,12 +3,19 @@
 //! The files are in `DIR/member/` rather than in `DIR` itself. `DIR` may therefore be a mount
 //! point, be owned by another user, and contain unrelated files.
 //!
-//! A restore, a recovery or an import replaces `member/` as a whole. If a crash interrupts the
-//! replacement, [`settle`] completes it at the next startup.
+//! A restore, a recovery, a salvage and an import all replace `member/` as a whole, in these steps:
+//!
+//! 1. The new files are written to a [`Staging`] directory.
+//! 2. [`rename_durably`] makes them `member/` if there is none, and otherwise `member.new/`.
+//! 3. [`swap_member_dir`] exchanges the two.
+//! 4. [`keep_old_files`] moves the old files into `member/`.
+//!
+//! After a crash, [`settle`] deletes the files of step 1, and completes step 3.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::io::ErrorKind::{NotADirectory, PermissionDenied};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -18,6 +25,7 @@ use super::{NODE_NAME, read_node};
 use crate::disk::{Disk, RealDisk, write_file};
 use crate::error::{OpenError, io_error};
 use crate::format::segment::{WAL_DIR, segment_number};
+use crate::nonces::NonceGenerator;
 use crate::snapshot::SNAPSHOT_DIR;
 
 /// Name of the subdirectory that contains the member's files.
@@ -27,6 +35,12 @@ pub const MEMBER_DIR: &str = "member";
 pub const NEW_MEMBER_DIR: &str = "member.new";
 /// Temporary name of the new directory on file systems that cannot swap two directories atomically.
 const SWAPPING_DIR: &str = "member.swapping";
+/// Prefix of the names of [`Staging`] directories.
+const STAGING_PREFIX: &str = "member.making-";
+/// The staging directory of an import by version 0.5.0.
+const FORMER_STAGING_DIR: &str = "member.importing";
+/// The subdirectory of `member/` that keeps the old files after a recovery.
+pub const BEFORE_RECOVERY: &str = "before-recovery";
 
 /// The subdirectories that can contain a `NODE` file. This version never creates `member.moving`,
 /// but a directory in an unknown format that has its files there must not be taken for empty.
@@ -38,6 +52,42 @@ const NODE_PLACES: [&str; 4] = [".", MEMBER_DIR, SWAPPING_DIR, "member.moving"];
 pub(super) const GUARD_NAME: &str = "db";
 const GUARD_TEXT: &str = "This is no database, and no backup. The data is in the other files of this directory, which \
                           raft has written. This file keeps etcd from starting here with an empty store.\n";
+
+/// A directory for unfinished files. It is deleted on drop unless it was renamed, or by the next
+/// [`settle`] if the process is killed.
+#[derive(Debug)]
+pub struct Staging {
+    path: PathBuf,
+    /// Tells other processes that the directory is in use.
+    _lock: File,
+}
+
+impl Staging {
+    /// Creates an empty staging directory in the data directory `dir`.
+    pub fn create(dir: &Path) -> io::Result<Self> {
+        let path = new_staging_path(dir);
+        DirBuilder::new().mode(0o700).create(&path)?;
+        let lock = File::open(&path)?;
+        match lock.try_lock() {
+            Err(taken @ TryLockError::WouldBlock) => Err(taken.into()),
+            // If the file system cannot lock directories, `settle` does not delete them either.
+            Ok(()) | Err(TryLockError::Error(_)) => Ok(Self { path, _lock: lock }),
+        }
+    }
+
+    /// Returns the path of the directory.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        // The directory may have been renamed. Otherwise, the next `settle` tries again.
+        let _removed = fs::remove_dir_all(&self.path);
+    }
+}
 
 /// Returns the directory that contains the member's files, given the data directory `dir`. This is
 /// normally `dir/member`, which may not exist yet.
@@ -92,12 +142,15 @@ pub fn refuse_unknown_format(dir: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Completes an interrupted [`swap_member_dir`]. Call it before the directory is opened.
+/// Deletes abandoned [`Staging`] directories, and completes an interrupted [`swap_member_dir`]. Call
+/// it before the directory is opened.
 ///
 /// # Errors
 /// If the directory has an unknown format, or if the replacement cannot be examined or renamed.
 pub fn settle(dir: &Path) -> Result<(), OpenError> {
     refuse_unknown_format(dir)?;
+    // Leftovers only take space, so they must not prevent a startup, for example if root owns them.
+    let _discarded = discard_abandoned_files(dir);
     let failed = |source| OpenError::Io {
         doing: "finish replacing the member directory",
         path: dir.to_owned(),
@@ -120,8 +173,7 @@ pub fn swap_member_dir(dir: &Path) -> io::Result<()> {
     match renameat_with(CWD, &new, CWD, dir.join(MEMBER_DIR), RenameFlags::EXCHANGE) {
         // NFS and the shared folders of virtual machines do not support the atomic exchange.
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
-            fs::rename(new, dir.join(SWAPPING_DIR))?;
-            sync(dir)?;
+            rename_durably(&new, dir, SWAPPING_DIR)?;
             finish_swap(dir)
         }
         Err(error) => Err(error.into()),
@@ -133,11 +185,52 @@ pub fn swap_member_dir(dir: &Path) -> io::Result<()> {
 fn finish_swap(dir: &Path) -> io::Result<()> {
     let member = dir.join(MEMBER_DIR);
     if member.try_exists()? {
-        fs::rename(&member, dir.join(NEW_MEMBER_DIR))?;
-        sync(dir)?;
+        rename_durably(&member, dir, NEW_MEMBER_DIR)?;
     }
-    fs::rename(dir.join(SWAPPING_DIR), member)?;
+    rename_durably(&dir.join(SWAPPING_DIR), dir, MEMBER_DIR)
+}
+
+/// Renames `from` to `dir/name`, and syncs `dir`.
+pub fn rename_durably(from: &Path, dir: &Path, name: &str) -> io::Result<()> {
+    fs::rename(from, dir.join(name))?;
     sync(dir)
+}
+
+/// Durably moves [`NEW_MEMBER_DIR`], if it exists, to `member/<name>`. Deleting `member/` then
+/// leaves the data directory empty.
+pub fn keep_old_files(dir: &Path, name: &str) -> io::Result<()> {
+    let (old, member) = (dir.join(NEW_MEMBER_DIR), dir.join(MEMBER_DIR));
+    if old.try_exists()? {
+        fs::rename(old, member.join(name))?;
+    }
+    sync(&member)?;
+    sync(dir)
+}
+
+/// Deletes the directory `dir/name`. It is renamed first, so that a part of its files can never be
+/// taken for all of them.
+pub fn discard(dir: &Path, name: &str) -> io::Result<()> {
+    let path = new_staging_path(dir);
+    fs::rename(dir.join(name), &path)?;
+    sync(dir)?;
+    fs::remove_dir_all(path)
+}
+
+fn discard_abandoned_files(dir: &Path) -> io::Result<()> {
+    for name in RealDisk::open_read_only(dir)?.list(".")? {
+        if name.starts_with(STAGING_PREFIX) || name == FORMER_STAGING_DIR {
+            let lock = File::open(dir.join(&name))?;
+            // Only the lock proves that the directory's process is gone.
+            if lock.try_lock().is_ok() {
+                discard(dir, &name)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn new_staging_path(dir: &Path) -> PathBuf {
+    dir.join(format!("{STAGING_PREFIX}{}", NonceGenerator::new(None).next_u64()))
 }
 
 /// Creates the guard file `snap/db` in a member's directory, unless it exists. The file keeps etcd
@@ -163,7 +256,8 @@ pub fn write_guard(disk: &dyn Disk) -> Result<(), OpenError> {
     write().map_err(io_error(disk, &name, "write"))
 }
 
-fn sync(dir: &Path) -> io::Result<()> {
+/// Makes the names in `dir` durable.
+pub fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
@@ -188,6 +282,20 @@ mod tests {
             let text = |place| fs::read_to_string(dir.join(place).join(NODE_NAME)).unwrap();
             assert_eq!([MEMBER_DIR, NEW_MEMBER_DIR].map(text), ["new", "old"]);
         }
+    }
+
+    #[test]
+    fn unfinished_files_are_deleted_unless_their_process_is_alive() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        for name in ["member.making-7/NODE", "member.importing/db", "member.new/NODE"] {
+            create(dir, name, "");
+        }
+        let in_use = Staging::create(dir).unwrap();
+        settle(dir).unwrap();
+        assert!(in_use.path().exists());
+        drop(in_use);
+        assert_eq!(RealDisk::open(dir).unwrap().list(".").unwrap(), [NEW_MEMBER_DIR]);
     }
 
     #[test]

@@ -12,14 +12,12 @@
 //!
 //! The file `IMPORT` contains the [`Agreement`], and marks the import as unfinished.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use raftwright::backup::AsOwner;
-use raftwright_log::layout::{MEMBER_DIR, NEW_MEMBER_DIR, swap_member_dir};
-use raftwright_log::{RealDisk, set_forced};
+use raftwright_log::layout::{self, MEMBER_DIR, NEW_MEMBER_DIR, Staging};
 use serde::{Deserialize, Serialize};
 
 use crate::import::{Offer, Plan};
@@ -28,10 +26,7 @@ use crate::import::{Offer, Plan};
 const DATABASE: &str = "snap/db";
 /// Name of the file that contains the [`Agreement`].
 const AGREEMENT: &str = "IMPORT";
-/// Holds the downloaded database and the new files until they are complete.
-const SCRATCH_DIR: &str = "member.importing";
-/// Where etcd's files are kept after the import. This is inside `member/`, so that deleting
-/// `member/` still leaves an empty data directory.
+/// Where etcd's files are kept after the import, relative to `member/`.
 const KEPT_DIR: &str = "etcd";
 
 /// The durable record of the plan that this member has prepared.
@@ -74,16 +69,10 @@ impl Files<'_> {
         read_agreement(&self.0.join(MEMBER_DIR).join(AGREEMENT))
     }
 
-    /// Returns to the stage *offered*, and removes whatever an earlier attempt left behind.
+    /// Returns to the stage *offered*.
     pub(super) fn withdraw(self) -> io::Result<()> {
-        let scratch = self.0.join(SCRATCH_DIR);
-        remove_if_exists(&scratch)?;
-        let new = self.0.join(NEW_MEMBER_DIR);
         if self.prepared()?.is_some() {
-            // Rename before deleting, so that the agreement is withdrawn atomically.
-            fs::rename(new, &scratch)?;
-            sync(self.0)?;
-            fs::remove_dir_all(&scratch)?;
+            layout::discard(self.0, NEW_MEMBER_DIR)?;
         }
         self.check_no_leftovers()
     }
@@ -99,32 +88,22 @@ impl Files<'_> {
         Ok(())
     }
 
-    /// Creates the scratch directory for a new attempt. Call [`Self::withdraw`] first.
-    pub(super) fn create_scratch(self) -> io::Result<PathBuf> {
-        let scratch = self.0.join(SCRATCH_DIR);
-        DirBuilder::new().mode(0o700).create(&scratch)?;
+    /// Creates a directory for the downloaded database and the new files.
+    pub(super) fn create_staging(self) -> io::Result<Staging> {
+        let staging = Staging::create(self.0)?;
         // If the import runs as root, the new files must belong to the owner of etcd's files.
-        AsOwner::of(&self.0.join(MEMBER_DIR), Some(&scratch))?;
-        Ok(scratch)
+        AsOwner::of(&self.0.join(MEMBER_DIR), Some(staging.path()))?;
+        Ok(staging)
     }
 
-    /// Enters the stage *prepared*. The new files must already be in the scratch directory that
-    /// [`Self::create_scratch`] returned.
-    pub(super) fn prepare(self, agreement: &Agreement) -> io::Result<()> {
-        let scratch = self.0.join(SCRATCH_DIR);
-        let member = scratch.join(MEMBER_DIR);
+    /// Enters the stage *prepared*, with the member that was restored in `staging`.
+    pub(super) fn prepare(self, staging: &Staging, agreement: &Agreement) -> io::Result<()> {
+        let member = staging.path().join(MEMBER_DIR);
         let mut file = File::create_new(member.join(AGREEMENT))?;
         file.write_all(&serde_json::to_vec(agreement)?)?;
         file.sync_all()?;
-        sync(&member)?;
-        fs::rename(member, self.0.join(NEW_MEMBER_DIR))?;
-        sync(self.0)?;
-        fs::remove_dir_all(scratch)
-    }
-
-    /// Switches from the stage *prepared* to *moved*, or back.
-    pub(super) fn swap(self) -> io::Result<()> {
-        swap_member_dir(self.0)
+        layout::sync(&member)?;
+        layout::rename_durably(&member, self.0, NEW_MEMBER_DIR)
     }
 
     /// Returns the directory in which version 0.5.0 has set etcd's files aside, if it was stopped while
@@ -134,31 +113,13 @@ impl Files<'_> {
         Ok(is_present(&etcd_files.join("JOIN"))?.then_some(etcd_files))
     }
 
-    /// Records in the new `member/` directory that `--force-new-cluster` has taken effect, so that
-    /// the rest of the startup does not apply the flag again.
-    pub(super) fn record_forced(self) -> io::Result<()> {
-        set_forced(&RealDisk::open(self.0.join(MEMBER_DIR))?.keeping_owner()?, true)
-    }
-
-    /// Fsyncs the data directory, so that the stage found on disk is durable. The previous process
-    /// may have been killed between a rename and its fsync.
-    pub(super) fn sync(self) -> io::Result<()> {
-        sync(self.0)
-    }
-
     /// Switches from the stage *moved* to *done*. If the process is killed after [`Self::kept_dir`]
     /// was created, the next startup must call this again.
     pub(super) fn finish(self) -> io::Result<()> {
         let member = self.0.join(MEMBER_DIR);
-        let etcd_files = self.0.join(NEW_MEMBER_DIR);
-        if etcd_files.try_exists()? {
-            fs::rename(etcd_files, self.kept_dir())?;
-        }
-        remove_if_exists(&self.0.join(SCRATCH_DIR))?;
-        sync(self.0)?;
-        sync(&member)?;
+        layout::keep_old_files(self.0, KEPT_DIR)?;
         fs::remove_file(member.join(AGREEMENT))?;
-        sync(&member)
+        layout::sync(&member)
     }
 }
 
@@ -177,14 +138,6 @@ pub(super) fn is_present(path: &Path) -> io::Result<bool> {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(false),
         found => found,
     }
-}
-
-fn remove_if_exists(dir: &Path) -> io::Result<()> {
-    if dir.try_exists()? { fs::remove_dir_all(dir) } else { Ok(()) }
-}
-
-fn sync(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]

@@ -131,7 +131,8 @@ impl Import<'_> {
                 None if has_etcd_data(self.dir) => self.begin()?,
                 None => return Ok(()),
             };
-            self.files().sync().map_err(self.failed())?;
+            // The previous process may have been killed between a rename and its fsync.
+            layout::sync(self.dir).map_err(self.failed())?;
             if self.force_new_cluster {
                 self.import_alone(importer)?;
             } else {
@@ -263,7 +264,7 @@ impl Import<'_> {
                         "another member has left the agreed import, for example to run etcd again; \
                          moving etcd's files back and restarting the import"
                     );
-                    return self.files().swap().map_err(self.failed());
+                    return layout::swap_member_dir(self.dir).map_err(self.failed());
                 }
                 Ok(Step::Serve) => {
                     assert!(
@@ -299,14 +300,12 @@ impl Import<'_> {
     fn import_alone(&self, mut own: Importer) -> Result<(), ImportError> {
         let peers = self.start_discovery(&own)?;
         refuse_live_cluster(&own.status.offer, &peers.ask_all())?;
+        // If the files have already been moved together with the other members, the recovery later
+        // in the startup creates the single-member cluster.
         if !matches!(own.status.stage, Stage::Moved(_)) {
             let plan = Plan::alone(&own.status.offer)?;
             self.prepare(&mut own, plan, &peers)?;
             self.move_files(&mut own)?;
-            // Record that the flag has taken effect. This is skipped if the files had already been
-            // moved together with the other members. In that case, the recovery later in the
-            // startup creates the single-member cluster.
-            self.files().record_forced().map_err(self.failed())?;
         }
         self.finish()
     }
@@ -353,11 +352,11 @@ impl Import<'_> {
     ) -> Result<(), ImportError> {
         self.withdraw(own)?;
         peers.publish(&own.status);
-        let scratch = self.files().create_scratch().map_err(self.failed())?;
+        let staging = self.files().create_staging().map_err(self.failed())?;
+        let scratch = staging.path();
         let (database, tail) = match self.fetch(own, &plan.winner, peers, &scratch.join("db")) {
             Ok(fetched) => fetched,
             Err(error) if error.kind() == ErrorKind::StorageFull => {
-                self.withdraw(own)?;
                 return Err(self.failed()(error));
             }
             Err(error) => {
@@ -366,15 +365,9 @@ impl Import<'_> {
                 return Ok(());
             }
         };
-        let cluster = match self.create_member(&scratch, &plan, &database, tail) {
-            Ok(cluster) => cluster,
-            Err(error) => {
-                self.withdraw(own)?;
-                return Err(error);
-            }
-        };
+        let cluster = self.create_member(scratch, &plan, &database, tail)?;
         let agreement = Agreement { own: own.status.offer.clone(), plan, cluster };
-        self.files().prepare(&agreement).map_err(self.failed())?;
+        self.files().prepare(&staging, &agreement).map_err(self.failed())?;
         own.status.stage = Stage::Prepared(agreement.plan);
         own.cluster = Some(cluster);
         Ok(())
@@ -423,7 +416,7 @@ impl Import<'_> {
         let addresses: Vec<Address> = addresses.collect::<Result<_, _>>()?;
         let builder = (self.builder_in)(dir).cluster(addresses);
         let token = serde_json::to_string(&plan).expect("a plan can always be serialized as JSON");
-        let restore = builder.keep_revisions(plan.keeps_revisions).import(&token, || {
+        let mut restore = builder.keep_revisions(plan.keeps_revisions).import(&token, || {
             let Imported { store, users, has_corrupt_alarm, cluster, .. } =
                 self.load(database, tail, plan)?;
             if has_corrupt_alarm {
@@ -439,6 +432,7 @@ impl Import<'_> {
             })
         })?;
         info!(target: "raft", "writing the imported data");
+        restore.uses_up_force_flag = self.force_new_cluster;
         Ok(restore.create()?.id)
     }
 
@@ -463,7 +457,7 @@ impl Import<'_> {
         let Stage::Prepared(plan) = own.status.stage.clone() else {
             unreachable!("a member must prepare before it moves etcd's files");
         };
-        self.files().swap().map_err(self.failed())?;
+        layout::swap_member_dir(self.dir).map_err(self.failed())?;
         let members = match plan.offers.len() {
             1 => "1 member".to_owned(),
             count => format!("{count} members"),

@@ -12,9 +12,7 @@
 //! run 4, without the flag:  normal startup; the flag would act again next time
 //! ```
 //!
-//! The record is made durable before the server serves clients. If the process is killed between
-//! the recovery and the record, the recovery is repeated. That is harmless, because the new cluster
-//! has never run.
+//! A recovery writes the record together with the new files, so a crash cannot make it act twice.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -89,7 +87,7 @@ fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
         raftwright::node(dir).listen(config.address.clone()).commands_version(COMMANDS_VERSION);
     let storage = Storage::new(config.storage_options());
     let store = move || Store::default().with_storage(&storage);
-    let recovery = match builder.restore(Source::survivor(), store) {
+    let mut recovery = match builder.restore(Source::survivor(), store) {
         // The server has never been a member, so there is nothing to recover. It starts as a new
         // server.
         Err(failure) if failure.class == FailureClass::NotFound => return Ok(()),
@@ -101,12 +99,10 @@ fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
         warn!(target: "raft", "--force-new-cluster: {fact}");
     }
 
+    recovery.uses_up_force_flag = true;
     let confirmed = recovery.confirm(&format!("{:032x}", survivor.old_id));
     let new = confirmed.and_then(Restore::create).map_err(Error::Recovery)?;
     let kept = new.old_files.clone().expect("a survivor's files are kept");
-    // Record the flag right away. If startup fails later, for example because a port is in use, the
-    // next run must not recover again and set aside yet another old directory.
-    record(dir, true)?;
     info!(target: "raft", "recovered {}: {new}; the old data is now in {}", new.at, kept.display());
     Ok(())
 }

@@ -1,29 +1,26 @@
 //! Builds a new `member/` directory under a temporary name, and renames it when it is complete. A
 //! node can therefore never start from a partially restored directory.
 
-use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{io, process};
 
 use raftwright_core::Term;
-use raftwright_log::layout::{self, MEMBER_DIR, NEW_MEMBER_DIR, member_dir};
-use raftwright_log::{LockHolder, RealDisk};
+use raftwright_log::layout::{
+    self, BEFORE_RECOVERY, MEMBER_DIR, NEW_MEMBER_DIR, Staging, member_dir,
+};
+use raftwright_log::{LockHolder, RealDisk, set_forced};
 use raftwright_server::replica::Machine;
 use raftwright_server::storage::recovery::{FirstState, InitialMembers, create_member_directory};
 
 use super::{AsOwner, NewCluster};
 use crate::Failure;
 
-/// The subdirectory that keeps the old files after a recovery. It is inside `member/`, so that
-/// deleting `member/` leaves the data directory empty.
-const BEFORE_RECOVERY: &str = "before-recovery";
-
 /// A complete member directory that still has its temporary name. It is deleted on drop unless it
 /// was moved into place.
 #[derive(Debug)]
 pub(super) struct NewDataDir {
-    temporary: PathBuf,
+    staging: Staging,
     /// The data directory.
     dir: PathBuf,
 }
@@ -39,55 +36,42 @@ impl NewDataDir {
         machine: &Machine,
         term: Term,
         state: FirstState<'_>,
+        is_forced: bool,
     ) -> Result<Self, Failure> {
         let failed = |error| Failure::of_directory("create", &new.dir, error);
         create_data_dir(&new.dir).map_err(failed)?;
-        let temporary = new.dir.join(format!("member.making-{}", rand::random::<u32>()));
-        let new_dir = Self { temporary, dir: new.dir.clone() };
-        let disk = Arc::new(RealDisk::open(&new_dir.temporary).map_err(failed)?);
-        let _as_owner =
-            AsOwner::of(&member_dir(&new.dir), Some(&new_dir.temporary)).map_err(failed)?;
+        let staging = Staging::create(&new.dir).map_err(failed)?;
+        let disk = Arc::new(RealDisk::open(staging.path()).map_err(failed)?);
+        let _as_owner = AsOwner::of(&member_dir(&new.dir), Some(staging.path())).map_err(failed)?;
 
         let holder = LockHolder { pid: process::id(), address: new.address.clone() };
         create_member_directory(disk.clone(), holder, members, machine, new.at, term, state)?;
         layout::write_guard(&*disk)?;
-        Ok(new_dir)
+        set_forced(&*disk, is_forced).map_err(failed)?;
+        Ok(Self { staging, dir: new.dir.clone() })
     }
 
     /// Renames the directory to `member/`, which must be absent or empty.
     pub(super) fn put_in_place(self) -> Result<(), Failure> {
-        let failed = |error| Failure::of_directory("create", &self.dir, error);
-        fs::rename(&self.temporary, self.dir.join(MEMBER_DIR)).map_err(failed)?;
-        File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(failed)
+        layout::rename_durably(self.staging.path(), &self.dir, MEMBER_DIR)
+            .map_err(|error| Failure::of_directory("create", &self.dir, error))
     }
 
     /// Replaces the existing `member/`, and returns the path where the old files are kept. The
     /// caller must hold the lock on the old directory.
     pub(super) fn replace_old(self) -> Result<PathBuf, Failure> {
-        self.swap().map_err(|error| Failure::of_directory("replace", &self.dir, error))?;
-        let old = self.dir.join(NEW_MEMBER_DIR);
-        let kept = self.dir.join(MEMBER_DIR).join(BEFORE_RECOVERY);
+        let dir = &self.dir;
+        let failed = |error| Failure::of_directory("replace", dir, error);
+        // What an interrupted recovery or import has left behind is kept with the old files.
+        let interrupted = format!("interrupted-{}", rand::random::<u32>());
+        layout::keep_old_files(dir, &interrupted).map_err(failed)?;
+        layout::rename_durably(self.staging.path(), dir, NEW_MEMBER_DIR).map_err(failed)?;
+        layout::swap_member_dir(dir).map_err(failed)?;
         // The recovery is complete even if this fails. The returned path says where the files are.
-        Ok(if fs::rename(&old, &kept).is_ok() { kept } else { old })
-    }
-
-    fn swap(&self) -> io::Result<()> {
-        let new = self.dir.join(NEW_MEMBER_DIR);
-        if new.try_exists()? {
-            // This is left over from an interrupted recovery or import. Keep it with the old files.
-            let kept = format!("interrupted-{}", rand::random::<u32>());
-            fs::rename(&new, self.dir.join(MEMBER_DIR).join(kept))?;
+        if layout::keep_old_files(dir, BEFORE_RECOVERY).is_err() {
+            return Ok(dir.join(NEW_MEMBER_DIR));
         }
-        fs::rename(&self.temporary, new)?;
-        layout::swap_member_dir(&self.dir)
-    }
-}
-
-impl Drop for NewDataDir {
-    fn drop(&mut self) {
-        // Ignore errors. Nothing depends on the temporary directory, and it no longer exists if it
-        // was moved into place.
-        let _removed = fs::remove_dir_all(&self.temporary);
+        Ok(dir.join(MEMBER_DIR).join(BEFORE_RECOVERY))
     }
 }
 

@@ -48,6 +48,10 @@ pub struct Restore {
     pub survivor: Option<Survivor>,
     /// What a [salvage](Source::salvage) found. `None` for other sources.
     pub salvaged: Option<Salvaged>,
+    /// Whether a server must ignore `--force-new-cluster` until it has run once without that flag.
+    /// This is public only for the etcd-compatible server.
+    #[doc(hidden)]
+    pub uses_up_force_flag: bool,
     initial_members: InitialMembers,
     machine: Machine,
     /// The snapshot file to copy the state from, if the state was not loaded into `machine`.
@@ -231,6 +235,7 @@ impl Restore {
             report: None,
             survivor: None,
             salvaged: None,
+            uses_up_force_flag: false,
             initial_members,
             machine,
             unloaded: None,
@@ -317,9 +322,13 @@ impl Restore {
             downloads.make_room_for_member();
         }
         let Self { new, initial_members, machine, unloaded, secret_file, old_dir, .. } = self;
-        if let Some(old) = old_dir {
-            let old_files = old.replace(&new, &initial_members, &machine)?;
-            return Ok(NewCluster { old_files: Some(old_files), ..new });
+        if old_dir.as_ref().is_some_and(|old| !old.is_confirmed) {
+            let what = format!(
+                "{}: the recovery is not confirmed, so nothing was changed; call Restore::confirm \
+                 with the ID of the lost cluster",
+                new.dir.display()
+            );
+            return Err(Failure::new(FailureClass::Refused, what));
         }
 
         // Open the snapshot before switching to the directory's owner, who may not have permission
@@ -329,11 +338,16 @@ impl Restore {
             Some(from) => FirstState::Copy(from),
             None => FirstState::Snapshot,
         };
-        let new_dir = NewDataDir::create(&new, &initial_members, &machine, new.at.term, state)?;
+        let term = old_dir.as_ref().map_or(new.at.term, |old| old.term);
+        let is_forced = self.uses_up_force_flag;
+        let new_dir = NewDataDir::create(&new, &initial_members, &machine, term, state, is_forced)?;
         if let Some(file) = secret_file {
             let failed = |error| file_failure("create", &file, error);
             let _as_owner = AsOwner::of(&new.dir, None).map_err(failed)?;
             Secret::create_file(&file).map_err(failed)?;
+        }
+        if old_dir.is_some() {
+            return Ok(NewCluster { old_files: Some(new_dir.replace_old()?), ..new });
         }
         if self.unused_dir.is_some() {
             new_dir.replace_old()?;
@@ -376,7 +390,7 @@ fn check_new_database(machine: &impl DiskStateMachine) -> Result<(), Failure> {
 /// Fails if the directory already contains a member's files. If it has the files of a node that has
 /// never joined a cluster, returns the lock on them.
 fn check_unused(dir: &Path, address: &Address) -> Result<Option<DataDir>, Failure> {
-    raftwright_log::layout::refuse_unknown_format(dir)?;
+    raftwright_log::layout::settle(dir)?;
     let files = member_dir(dir);
     match fs::read_dir(&files).map(|mut names| names.next()) {
         Ok(Some(_)) => {

@@ -8,7 +8,7 @@
 //! the new cluster starts with the state after entry 120. If the other members committed entry 121
 //! without the survivor, that write is lost.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process;
 use std::sync::Arc;
 
@@ -17,9 +17,8 @@ use raftwright_log::{DataDir, Inspection, LockHolder, NewIdentity, RealDisk, ins
 use raftwright_server::DynStateMachine;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Machine, initial_membership};
-use raftwright_server::storage::recovery::{FirstState, InitialMembers, Origin, apply_whole_log};
+use raftwright_server::storage::recovery::{InitialMembers, Origin, apply_whole_log};
 
-use super::new_dir::NewDataDir;
 use super::save::open_member_dir;
 use super::{NewCluster, Progress, ReadProgress, Restore, random_token};
 use crate::runtime::stopping;
@@ -50,7 +49,7 @@ pub struct Survivor {
 pub(super) struct OldDir {
     pub(super) cluster: u128,
     pub(super) is_confirmed: bool,
-    term: Term,
+    pub(super) term: Term,
     _locked: DataDir,
 }
 
@@ -125,28 +124,6 @@ impl Builder {
             _locked: locked,
         });
         Ok(restore)
-    }
-}
-
-impl OldDir {
-    /// Replaces the member's files with those for the new cluster. Returns the path where the old
-    /// files are kept.
-    pub(super) fn replace(
-        self,
-        new: &NewCluster,
-        initial_members: &InitialMembers,
-        machine: &Machine,
-    ) -> Result<PathBuf, Failure> {
-        if !self.is_confirmed {
-            let what = format!(
-                "{}: the recovery is not confirmed, so nothing was changed; call Restore::confirm \
-                 with the ID of the lost cluster",
-                new.dir.display()
-            );
-            return Err(Failure::new(FailureClass::Refused, what));
-        }
-        NewDataDir::create(new, initial_members, machine, self.term, FirstState::Snapshot)?
-            .replace_old()
     }
 }
 

@@ -1,7 +1,7 @@
 //! `raft backup restore`: creates the data directory of a new cluster from a continuous backup, a
 //! saved snapshot or an etcd snapshot.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use bytes::Buf;
 use clap::Args;
@@ -10,7 +10,6 @@ use raftwright::Builder;
 use raftwright::backup::{NewCluster, Restore, RestoreReport, Source};
 use raftwright::frontend::{FrontendBuilder, ImportedState};
 use raftwright_etcd::Imported;
-use raftwright_log::{RealDisk, member_dir, set_forced};
 use raftwright_protocol::Address;
 use raftwright_service::host::locate_host;
 use raftwright_service::quota_on_disk;
@@ -130,10 +129,10 @@ fn create(
     }
 
     let counts = ItemCounts::of(|query| restore.query(query));
+    // A `--force-new-cluster` that an earlier recovery has left in the server's settings would split
+    // this member off from the others.
+    restore.uses_up_force_flag = restore.new.members.len() > 1;
     let new = restore.create()?;
-    if new.members.len() > 1 {
-        use_up_force_flag(&new.dir)?;
-    }
     let object = json!({
         "directory": new.dir.display().to_string(),
         "cluster": format!("{:032x}", new.id),
@@ -167,16 +166,6 @@ fn create(
     };
     write_next_steps(&new, &source, output);
     Ok(())
-}
-
-/// Makes the server ignore a `--force-new-cluster` that an earlier recovery has left in its settings.
-/// The flag would split the restored member off from the others.
-fn use_up_force_flag(dir: &Path) -> Result<(), Problem> {
-    let disk = RealDisk::open(member_dir(dir)).and_then(RealDisk::keeping_owner);
-    disk.and_then(|disk| set_forced(&disk, true)).map_err(|error| {
-        Problem::new(Exit::Io, format!("cannot write to {}: {error}", dir.display()))
-            .hint("the restore is incomplete; empty the directory, and repeat it")
-    })
 }
 
 /// Reads and verifies a saved snapshot or a file from etcd.
