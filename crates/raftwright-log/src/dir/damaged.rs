@@ -16,7 +16,7 @@ use crate::error::{OpenError, damage_error, io_error};
 use crate::format::segment::WAL_DIR;
 use crate::snapshot::SNAPSHOT_DIR;
 
-const PREFIX: &str = "damaged-";
+pub(super) const PREFIX: &str = "damaged-";
 
 impl DataDir {
     /// Moves the log and the snapshots aside, and assigns the directory to the member `new`. If a

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::{NODE_NAME, read_node};
+use super::{NODE_NAME, damaged, read_node};
 use crate::disk::{Disk, RealDisk, write_file};
 use crate::error::{OpenError, io_error};
 use crate::format::segment::{WAL_DIR, segment_number};
@@ -216,6 +216,28 @@ pub fn discard(dir: &Path, name: &str) -> io::Result<()> {
     fs::remove_dir_all(path)
 }
 
+/// Returns the logs and snapshot directories that finished recoveries and repairs have kept in the
+/// directory `member` of a running member. The cluster has all their data.
+pub fn superseded_files(member: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(member)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let is_kept = name == BEFORE_RECOVERY || name.starts_with(damaged::PREFIX);
+        if !is_kept || !entry.file_type()?.is_dir() {
+            continue;
+        }
+        found.extend(superseded_files(&entry.path())?);
+        for part in [SNAPSHOT_DIR, WAL_DIR] {
+            let path = entry.path().join(part);
+            if path.try_exists()? {
+                found.push(path);
+            }
+        }
+    }
+    Ok(found)
+}
+
 fn discard_abandoned_files(dir: &Path) -> io::Result<()> {
     for name in RealDisk::open_read_only(dir)?.list(".")? {
         if name.starts_with(STAGING_PREFIX) || name == FORMER_STAGING_DIR {
@@ -296,6 +318,18 @@ mod tests {
         assert!(in_use.path().exists());
         drop(in_use);
         assert_eq!(RealDisk::open(dir).unwrap().list(".").unwrap(), [NEW_MEMBER_DIR]);
+    }
+
+    #[test]
+    fn only_the_files_of_recoveries_and_repairs_are_superseded() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        let superseded = ["before-recovery/damaged-n1/wal", "before-recovery/snap"];
+        for name in superseded.iter().chain(&["wal", "copy/wal", "before-recovery/etcd/snap"]) {
+            fs::create_dir_all(dir.join(name)).unwrap();
+        }
+        std::os::unix::fs::symlink("copy", dir.join("damaged-n2")).unwrap();
+        assert_eq!(superseded_files(dir).unwrap(), superseded.map(|name| dir.join(name)));
     }
 
     #[test]

@@ -4,16 +4,22 @@
 //! and segment preallocation never queue behind them. On Linux they also run at a lower priority,
 //! so that serving requests comes first when CPU time is scarce.
 
-use std::io;
+use std::path::Path;
+use std::{fs, io};
 
-use raftwright_log::Snapshots;
+use raftwright_log::disk_budget::Volume;
+use raftwright_log::{Snapshots, layout};
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob, SnapshotWorker};
 use tokio::sync::mpsc::UnboundedSender;
+use tracing::warn;
 
 use crate::event::ReactorEvent;
 use crate::system;
 use crate::workers::readers::Readers;
 use crate::workers::worker::Worker;
+
+/// Free space for the log and the reserve that kept files must leave even to a tiny state.
+const FREE_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// The threads that run snapshot jobs.
 ///
@@ -67,15 +73,47 @@ fn start_thread(
     snapshots: Snapshots,
     answers: UnboundedSender<ReactorEvent>,
 ) -> io::Result<Worker<SnapshotJob>> {
+    let mut member_dir = snapshots.path();
+    member_dir.pop();
     let mut worker = SnapshotWorker::new(snapshots);
     let mut is_first = true;
     Worker::start(name, answers, move |job| {
         if std::mem::take(&mut is_first) {
             system::lower_thread_priority();
         }
-        match worker.run(job) {
+        if let SnapshotJob::Begin { info, .. } = &job {
+            make_room(&member_dir, info.bytes);
+        }
+        let result = worker.run(job);
+        if let Ok(Some(SnapshotDone::Written(Ok(info)))) = &result {
+            make_room(&member_dir, info.bytes);
+        }
+        match result {
             Ok(done) => done.map(ReactorEvent::Snapshot),
             Err(error) => Some(ReactorEvent::WorkFailed { failure: error.into() }),
         }
     })
+}
+
+/// Deletes the files that earlier recoveries and repairs have kept, if the volume has room for
+/// fewer than two more copies of a state of `state_bytes`. The next recovery may need one copy, and
+/// the other allows for the log and for garbage.
+fn make_room(member_dir: &Path, state_bytes: u64) {
+    let needed = state_bytes.saturating_mul(2).saturating_add(FREE_BYTES_MIN);
+    let delete = || {
+        if Volume::of(member_dir).free.as_limit() < needed {
+            for path in layout::superseded_files(member_dir)? {
+                warn!(target: "raft", "disk space is low; deleting the old files in {}", path.display());
+                fs::remove_dir_all(path)?;
+            }
+        }
+        io::Result::Ok(())
+    };
+    if let Err(error) = delete() {
+        warn!(
+            target: "raft",
+            "cannot delete the old files in {}: {error}; delete before-recovery and damaged-* there",
+            member_dir.display()
+        );
+    }
 }
