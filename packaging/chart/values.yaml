@@ -12,7 +12,7 @@ image:
 replicas: 3
 
 storage:
-  # Size of each member's volume. The storage quota defaults to three quarters of this size.
+  # Size of each member's volume. The storage quota defaults to a fifth of this size.
   size: 20Gi
   className: ""
 

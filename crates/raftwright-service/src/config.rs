@@ -136,7 +136,7 @@ pub struct Config {
 
     // Storage.
     /// The maximum size of all keys and values, including their history, in bytes (`--quota`).
-    /// Defaults to three quarters of the smallest volume among the voters.
+    /// Defaults to a fifth of the smallest volume among the voters.
     pub quota: Option<u64>,
     /// Overrides the default for `quota`, in bytes. With etcd's flags, it is 2 GiB.
     pub default_quota: Option<u64>,

@@ -34,4 +34,3 @@ pub use raftwright_migrate::etcd::{ImportError, ImportPreview};
 pub use raftwright_store::Retention;
 pub use service::{Hooks, OnNodeStart, Routes, Service, StopHandle};
 pub use startup::dry_run::{DryRun, dry_run};
-pub use startup::quota::quota_on_disk;

@@ -6,7 +6,7 @@ pub(crate) mod dry_run;
 mod force_new_cluster;
 mod former_standby;
 pub(crate) mod listeners;
-pub(crate) mod quota;
+mod quota;
 mod readiness;
 mod root_password;
 mod supervisor;

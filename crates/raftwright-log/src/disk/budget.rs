@@ -13,7 +13,7 @@
 //!
 //! | budget | fraction | of |
 //! |---|---|---|
-//! | [`default_quota`](DiskBudget::default_quota) | 3/4 | the volume |
+//! | [`default_quota`](DiskBudget::default_quota) | 1/5 | the volume |
 //! | [`keys_and_history`](DiskBudget::keys_and_history) | 1/2 | free space + state files - reserve |
 //! | [`history_min`](DiskBudget::history_min) | 1/32 | free space + state files - reserve |
 //! | [`deletion_reserve`](DiskBudget::deletion_reserve) | 1/6 | free space + state files |
@@ -78,6 +78,10 @@ pub struct DiskUsage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskBudget {
     /// Quota for keys and history if the operator does not set one. Depends on `size`.
+    ///
+    /// A recovery may need two copies of the store. Each has the records that the quota counts, up
+    /// to half as much garbage, and an index that is nearly as large as the records if the values
+    /// are empty.
     pub default_quota: u64,
     /// Disk space of keys and history above which the history is compacted. Depends on `free`,
     /// `file_bytes` and `reserved_bytes`.
@@ -176,7 +180,7 @@ impl DiskBudget {
         let for_files = usage.free.plus(usage.file_bytes);
         let for_records = for_files.minus(usage.reserved_bytes);
         Self {
-            default_quota: usage.size.minus(usage.size.fraction(4)).as_limit(),
+            default_quota: usage.size.fraction(5),
             keys_and_history: for_records.fraction(2),
             history_min: for_records.fraction(32),
             deletion_reserve: for_files.fraction(6),

@@ -5,6 +5,7 @@ use std::path::Path;
 use raftwright::{Membership, Node};
 use raftwright_log::disk_budget::{DiskBudget, DiskUsage, Space, Volume};
 use raftwright_store::{Storage, Store};
+use tracing::warn;
 
 use crate::Config;
 
@@ -21,16 +22,21 @@ fn quota_for_volume(bytes: u64) -> u64 {
     DiskBudget::of(DiskUsage { size: Space::Bytes(bytes), ..DiskUsage::default() }).default_quota
 }
 
-/// Returns the quota in bytes: `wanted` if it is set, and otherwise the default for the volume that
-/// contains `dir`. Returns `u64::MAX` if the size of the volume is unknown.
-#[must_use]
-pub fn quota_on_disk(wanted: Option<u64>, dir: &Path) -> u64 {
-    wanted.or_else(|| volume_bytes(dir).map(quota_for_volume)).unwrap_or(u64::MAX)
-}
-
-/// Returns this server's quota, without considering the other members.
+/// Returns this server's quota, without considering the other members. Warns if a configured quota
+/// leaves no room for a recovery.
 pub(super) fn own_quota(config: &Config) -> u64 {
-    quota_on_disk(config.quota.or(config.default_quota), &config.data_dir)
+    let fitting = volume_bytes(&config.data_dir).map_or(u64::MAX, quota_for_volume);
+    let quota = config.quota.or(config.default_quota).unwrap_or(fitting);
+    if quota > fitting {
+        warn!(
+            target: "raft",
+            "the quota of {quota} bytes is more than a fifth of the volume of {}, so a full store may \
+             leave no room for a recovery or for catching up from a snapshot; enlarge the volume, or \
+             set --quota (--quota-backend-bytes) to at most {fitting}",
+            config.data_dir.display()
+        );
+    }
+    quota
 }
 
 /// Keeps the default quota in line with the smallest volume among the voters, because every voter

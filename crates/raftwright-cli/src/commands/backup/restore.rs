@@ -12,7 +12,6 @@ use raftwright::frontend::{FrontendBuilder, ImportedState};
 use raftwright_etcd::Imported;
 use raftwright_protocol::Address;
 use raftwright_service::host::locate_host;
-use raftwright_service::quota_on_disk;
 use raftwright_service::recovery::{ItemCounts, describe_revisions};
 use raftwright_store::{COMMANDS_VERSION, Store};
 use serde_json::json;
@@ -49,7 +48,6 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "WORD", requires = "cluster")]
     token: Option<String>,
     /// When restoring an etcd file: the servers' --quota; a file with more data is rejected
-    /// [default: the server's default]
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size, env = "RAFT_QUOTA")]
     quota: Option<u64>,
     #[command(flatten)]
@@ -188,7 +186,8 @@ fn read_file(
         return Ok(builder.restore(Source::file(&args.file).token(token), offline_store)?);
     };
     builder.import(token, || {
-        let quota = quota_on_disk(args.quota, &args.data_dir);
+        // The servers' quota may be above the default, and they start even if the data exceeds it.
+        let quota = args.quota.unwrap_or(u64::MAX);
         let scratch = scratch_files(&args.data_dir)?;
         let Imported { store, users, mut file, cluster, .. } = read_etcd_file(
             file,

@@ -174,7 +174,7 @@ pub(crate) struct ServerOptions {
     #[arg(long, env = "RAFT_TEXT_LOG_MAX", value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) text_log_max: Option<u64>,
     /// Maximum size of all keys and values, including their history. Near the quota, the oldest
-    /// history is compacted; at the quota, puts are rejected [default: 3/4 of the smallest voter's
+    /// history is compacted; at the quota, puts are rejected [default: 1/5 of the smallest voter's
     /// volume]
     #[arg(long, env = "RAFT_QUOTA", value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) quota: Option<u64>,
