@@ -1,5 +1,6 @@
 //! Tests of volumes that are smaller than the quota. Updates must keep working, a full volume must
-//! reject new data, and the space of deleted keys must be reclaimed automatically.
+//! reject new data, and the space of deleted keys must be reclaimed automatically. With the default
+//! quota, every recovery must fit.
 
 use std::fs;
 use std::ops::Range;
@@ -7,10 +8,11 @@ use std::path::Path;
 use std::time::Instant;
 
 use raftwright::client::{Client, ClientOptions, Reason};
-use raftwright_log::disk_budget::Volume;
+use raftwright_log::disk_budget::{DiskBudget, DiskUsage, Volume};
 use raftwright_protocol::fill;
 use raftwright_store::{Answer, Command, Keys, Op, Txn};
 use raftwright_testkit::e2e::backup::{status, wait_for_error, wait_for_index};
+use raftwright_testkit::e2e::damage::Block;
 use raftwright_testkit::e2e::health::{assert_healthy_but_for_load, get, wait_for_metric};
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{
@@ -37,6 +39,41 @@ impl Volumes {
         cluster.start_all();
         cluster.leader();
         Self { client: client_of(&cluster), cluster, value_bytes }
+    }
+
+    /// Starts members with the default quota on 64 MiB each, and fills nine tenths of the quota.
+    fn nearly_at_default_quota(members: usize) -> Self {
+        let mut cluster = Cluster::on_images_of(TestDir::new(), members, 64);
+        cluster.start_all();
+        cluster.leader();
+        let volumes = Self { client: client_of(&cluster), cluster, value_bytes: BATCH_BYTES };
+        volumes.rewrite_all();
+        volumes
+    }
+
+    /// Writes the keys that take nine tenths of the default quota.
+    fn rewrite_all(&self) {
+        let size = Volume::of(self.cluster.images[0].path()).size;
+        let quota = DiskBudget::of(DiskUsage { size, ..DiskUsage::default() }).default_quota;
+        assert!((0..quota / 10 * 9 / BATCH_BYTES).all(|batch| self.put(batch)));
+    }
+
+    /// Repeats a `raft` command until the member `at` has served it.
+    fn ask(&self, at: usize, line: &str) {
+        let address = self.cluster.servers[at].address();
+        wait_until(line, || {
+            let command = raft(line.split(' ').chain(["--endpoints", &address]));
+            run(&self.cluster.test_dir, command).code == Some(0)
+        });
+    }
+
+    /// Runs a script on the first volume. `$DIR` is the data directory.
+    fn shell(&self, script: &str) {
+        let mut command = shell(script);
+        command
+            .current_dir(self.cluster.images[0].path())
+            .env("DIR", self.cluster.servers[0].dir());
+        run(&self.cluster.test_dir, command).exits(0);
     }
 
     fn restart(&mut self) {
@@ -125,7 +162,52 @@ fn bytes_in(path: &Path) -> u64 {
 
 #[test]
 fn a_small_store_takes_updates_of_several_times_its_volume() {
-    Volumes::start(1, 64, 8192).update(200 * MIB);
+    let volumes = Volumes::start(1, 64, 8192);
+    volumes.cluster.servers[0].process().wait_err("may leave no room for a recovery");
+    volumes.update(200 * MIB);
+}
+
+#[test]
+fn a_full_store_has_room_to_catch_up_and_to_be_repaired() {
+    let mut volumes = Volumes::nearly_at_default_quota(3);
+    let at = volumes.cluster.follower();
+    volumes.ask(at, "get 0/0");
+    volumes.cluster.servers[at].kill();
+    volumes.rewrite_all();
+    volumes.cluster.servers[at].start(&volumes.cluster.test_dir);
+    for line in ["get 0/0", "put a <corrupt>", "get a", "put b later", "get b"] {
+        volumes.ask(at, line);
+    }
+
+    let server = &mut volumes.cluster.servers[at];
+    server.terminate();
+    Block::with("<corrupt>", server.dir()).flip();
+    // What an earlier repair has kept leaves no room for the leader's files.
+    let earlier = server.dir().join("member/damaged-n0/snap");
+    let free = Volume::of(server.dir()).free.as_limit();
+    fs::create_dir_all(&earlier).expect("a directory");
+    fs::write(earlier.join("0.data"), vec![1; (free - 8 * MIB) as usize]).expect("written");
+    server.start(&volumes.cluster.test_dir).wait_err("deleting the old files");
+    volumes.ask(at, "get b");
+}
+
+#[test]
+fn a_full_store_has_room_for_a_salvage_and_for_repeated_recoveries() {
+    let mut volumes = Volumes::nearly_at_default_quota(1);
+    volumes.ask(0, "backup snapshot");
+    volumes.cluster.servers[0].terminate();
+    volumes.shell("$RAFT backup salvage $DIR --data-dir new && rm -r new");
+    // Six copies of the store would not fit.
+    for _ in 0..6 {
+        volumes.shell("$RAFT backup recover $DIR --force-new-cluster --yes");
+    }
+    volumes.cluster.start_all();
+    volumes.client = client_of(&volumes.cluster);
+    volumes.ask(0, "get 0/0");
+    volumes.rewrite_all();
+    volumes.cluster.servers[0].process().wait_err("deleting the old files");
+    volumes.cluster.servers[0].terminate();
+    volumes.shell("$RAFT log verify $DIR");
 }
 
 #[test]
