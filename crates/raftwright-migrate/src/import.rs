@@ -64,6 +64,8 @@ pub struct Offer {
     pub tail: u128,
     /// Whether the directory was created by a snapshot restore and etcd has not run on it since.
     pub is_restored: bool,
+    /// The revision bump in the settings of a member whose directory was restored.
+    pub bump_revision: Option<u64>,
     /// Whether the `CORRUPT` alarm is active at the end of the log.
     pub has_corrupt_alarm: bool,
     /// The cluster members at the end of the log, by member ID.
@@ -153,6 +155,8 @@ pub enum Conflict {
     OtherHistory(String),
     #[error("{0} and {1} were restored from different snapshots")]
     DifferentSnapshots(String, String),
+    #[error("{0} and {1} have different settings for the revision bump")]
+    DifferentBumps(String, String),
     #[error(
         "etcd on {0} has an active CORRUPT alarm: either the data of etcd's members differs, or a \
          client has fenced this cluster"
@@ -318,6 +322,9 @@ impl Plan {
                 }
                 (true, true) if offer.content != winner.content => {
                     return Err(Conflict::DifferentSnapshots(winner.address.clone(), address));
+                }
+                (true, true) if offer.bump_revision != winner.bump_revision => {
+                    return Err(Conflict::DifferentBumps(winner.address.clone(), address));
                 }
                 _ => {}
             }

@@ -125,6 +125,11 @@ fn all_members_must_be_restored_from_one_snapshot() {
         offer.content = (offer.member / 2).into();
     });
     assert_eq!(step, Err(Conflict::DifferentSnapshots("m0".into(), "m2".into())));
+    let step = step_after(|offer| {
+        offer.is_restored = true;
+        offer.bump_revision = Some(offer.member / 2);
+    });
+    assert_eq!(step, Err(Conflict::DifferentBumps("m0".into(), "m2".into())));
 }
 
 #[test]

@@ -64,6 +64,10 @@ pub struct Config {
     /// that only the other members have stored are lost. The setting is ignored if the previous run
     /// also had it.
     pub force_new_cluster: bool,
+    /// The amount to add to the revision when forcing a new cluster, or when importing a directory
+    /// that etcdutl has restored without `--bump-revision`. `None` selects
+    /// [the default](raftwright::backup::DEFAULT_REVISION_BUMP).
+    pub bump_revision: Option<u64>,
     /// Stops the service when it is removed from the cluster, as etcd does. By default, a removed
     /// server keeps running and waits to be added again.
     pub stops_when_removed: bool,
@@ -242,6 +246,7 @@ impl Config {
             cluster_state: None,
             join: None,
             force_new_cluster: false,
+            bump_revision: None,
             stops_when_removed: false,
             election_timeout: Duration::from_secs(1),
             http: vec![Address::local(CLIENT_PORT).into()],

@@ -62,15 +62,17 @@ pub fn describe_recovery(recovery: &Restore, survivor: &Survivor) -> Vec<String>
 #[must_use]
 pub fn describe_revisions(new: &NewCluster, counts: ItemCounts) -> String {
     let revision = counts.revision;
-    if new.keeps_revisions {
+    if new.revision_bump == 0 {
         format!(
-            "the revision stays {revision}; restart all clients that have seen a higher revision, \
-             or their watches will silently miss changes"
+            "the revision stays {revision}; restart all clients that have seen a write that is now \
+             missing, or their watches will silently miss changes"
         )
     } else {
+        let bumped = revision.saturating_add(new.revision_bump);
         format!(
-            "revision {revision} is increased by at least a billion and all older revisions are \
-             compacted, so existing watches fail with an error and clients reload their data"
+            "revision {revision} is increased to {bumped} and all older revisions are compacted, so \
+             existing watches fail with an error and clients reload their data. Restart any client \
+             that has already seen revisions that high, for example after an earlier restore"
         )
     }
 }

@@ -221,6 +221,7 @@ fn import_settings<'a>(
         address: &config.address,
         initial_members: &config.initial_members,
         force_new_cluster: config.force_new_cluster,
+        bump_revision: config.bump_revision,
         needs_empty_dir: config.join.is_some(),
         etcd_serves_v2: config.etcd_serves_v2,
         storage: config.storage_options(),

@@ -13,8 +13,7 @@ use raftwright_log::{DataDir, LockHolder, Log, NodeState, Options, decode_entrie
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Consistency, Request};
 use raftwright_server::replica::{
-    Chunk, Limits, Machine, Origin, OutgoingMessage, Ready, Replica, Revisions, initial_membership,
-    recovered,
+    Chunk, Limits, Machine, Origin, OutgoingMessage, Ready, Replica, initial_membership, recovered,
 };
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::recovery::{
@@ -26,6 +25,9 @@ use raftwright_sim::disk::SimulatedDisk;
 use raftwright_store::{Command, Keys, Query, Range, Store, Txn};
 
 const MEMBERS: usize = 3;
+
+/// The revision bump of each of the four restores. It exceeds the number of writes in a run.
+const BUMP: u64 = 10_000;
 
 /// Milliseconds between two steps of a member.
 const STEP_MS: u64 = 20;
@@ -75,7 +77,7 @@ struct Cluster {
 impl Checker {
     fn check_revision(&mut self, revision: u64) {
         assert!(revision > self.floor, "revision {revision} is served after {}", self.floor);
-        assert!(revision < 1 << 53, "revision {revision} is too high for JSON");
+        assert!(revision < 5 * BUMP, "revision {revision} exceeds the sum of the bumps");
         self.highest = self.highest.max(revision);
     }
 
@@ -162,11 +164,11 @@ impl Cluster {
     fn restore(
         mut random: Random,
         (machine, at): (&Machine, LogId),
-        revisions: Revisions,
+        bump: u64,
         floor: u64,
     ) -> Self {
         let addresses: Vec<String> = (1..=MEMBERS).map(|port| format!(":{port}")).collect();
-        let origin = recovery::Origin { cluster: 1, at, mark: random.next_u128(), revisions };
+        let origin = recovery::Origin { cluster: 1, at, mark: random.next_u128(), bump };
         let mut member = |address: &String| {
             let disk = SimulatedDisk::new(random.next_u64());
             let members =
@@ -199,12 +201,8 @@ impl Cluster {
         // If the cluster has not served any client, the backup is complete and needs no new bump.
         // The cluster's own pending bump must still be preserved.
         let is_complete = self.checker.oldest.is_none();
-        let revisions = if is_complete { Revisions::Keep } else { Revisions::Bump };
-        // The backup may predate this cluster's bump. In that case, only correct clocks could
-        // ensure that the next bump exceeds it, so the floor is not raised.
-        let has_bump = machine.revisions_of_new_cluster(Revisions::Keep) == Revisions::Keep;
-        let floor = if has_bump { self.checker.highest } else { self.checker.floor };
-        Self::restore(self.random, (&machine, at), revisions, floor)
+        let bump = machine.bump_of_new_cluster(if is_complete { 0 } else { BUMP });
+        Self::restore(self.random, (&machine, at), bump, self.checker.highest)
     }
 
     fn run(&mut self, milliseconds: u64, has_faults: bool) {
@@ -338,7 +336,7 @@ fn revisions_never_go_back() {
             // The first backup has an empty log, so it lacks the 1000 revisions that clients have
             // seen.
             let backup = (&empty, LogId::default());
-            let mut cluster = Cluster::restore(Random::new(seed), backup, Revisions::Bump, 1000);
+            let mut cluster = Cluster::restore(Random::new(seed), backup, BUMP, 1000);
             for _ in 0..3 {
                 let milliseconds = [500, 4000, 12_000][cluster.random.below(3) as usize];
                 cluster.run(milliseconds, true);

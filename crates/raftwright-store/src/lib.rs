@@ -514,11 +514,11 @@ impl StateMachine for Store {
         self.map.revision
     }
 
-    /// Prepares a store that was restored from a backup: removes all fences and jumps to a much
-    /// higher revision.
-    fn bump_revision(&mut self, date_ms: u64) {
+    /// Prepares a store that was restored from a backup: removes all fences and jumps to a higher
+    /// revision.
+    fn bump_revision(&mut self, amount: u64, _date_ms: u64) {
         self.fences = Alarms::default();
-        self.map.bump_revision(date_ms);
+        self.map.bump_revision(amount);
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {

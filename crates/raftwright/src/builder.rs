@@ -17,7 +17,7 @@ use raftwright_protocol::status::{MEMBER_DATA_BYTES_MAX, member_data_bytes};
 use raftwright_protocol::wire::FRAME_BYTES_MAX;
 use raftwright_protocol::{Address, MemberData};
 use raftwright_server::notice::Notice;
-use raftwright_server::replica::{ClientLimits, Limits, Revisions, SnapshotLimits, Unusable};
+use raftwright_server::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
 use raftwright_server::server::{ClusterState, Settings};
 use raftwright_server::storage::database::{self, LoadError};
 use raftwright_server::{
@@ -70,7 +70,7 @@ pub struct Builder {
     /// Returns `true` if startup should stop waiting for the server that issued the join token.
     pub(crate) is_cancelled: Box<dyn Fn() -> bool + Send>,
     pub(crate) commands_version: u32,
-    pub(crate) revisions: Revisions,
+    pub(crate) bump: u64,
     #[cfg(feature = "backup")]
     pub(crate) backup: Option<crate::backup::BackupTarget>,
     #[cfg(feature = "backup")]
@@ -108,7 +108,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         budget: None,
         is_cancelled: Box::new(|| false),
         commands_version: 0,
-        revisions: Revisions::Bump,
+        bump: crate::backup::DEFAULT_REVISION_BUMP,
         #[cfg(feature = "backup")]
         backup: None,
         #[cfg(feature = "backup")]

@@ -189,7 +189,7 @@ fn a_restore_goes_back_to_a_time_or_a_revision() {
     backed.restore(&format!("--to-time {time} --keep-revisions")).exits(2);
     assert_eq!(backed.messages_after_restore(&format!("--to-time {time}")), ["first", "before"]);
     assert_eq!(backed.get(""), "cold");
-    assert!(backed.put("new") > 1_000_000_000, "revisions jump");
+    assert!(backed.put("new") > 100_000_000, "revisions jump");
 
     // The new backup supersedes the old one, which still provides the earlier points.
     let new = backed.back_up("restored");
@@ -439,7 +439,7 @@ fn a_salvage_skips_lost_entries_and_names_them() {
     backed.start();
     assert_eq!(ask(backed.http, "kv/range", r#"{"key":"kept"}"#)["count"], "1");
     backed.run("get beer").exits(3);
-    assert!(backed.put("new") > 1_000_000_000, "revisions jump");
+    assert!(backed.put("new") > 100_000_000, "revisions jump");
 }
 
 #[test]

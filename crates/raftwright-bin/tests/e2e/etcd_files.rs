@@ -64,7 +64,7 @@ fn three_members_continue_from_a_snapshot_of_etcd_at_a_higher_revision() {
     let alice = log_in(port, "alice");
     let beer = ask(port, &alice, "kv/range", r#"{"key":"beer"}"#);
     assert_eq!(beer["kvs"][0]["mod_revision"], "6");
-    assert!(beer["header"]["revision"].as_str().expect("a revision").len() > 9, "{beer}");
+    assert_eq!(beer["header"]["revision"].as_str().expect("a revision").len(), 9, "{beer}");
     assert_eq!(
         ask(port, &alice, "kv/put", r#"{"key":"many/1"}"#)["error"],
         "etcdserver: permission denied"

@@ -91,7 +91,7 @@ fn a_survivor_goes_on_alone_once_and_again_only_after_a_start_without_the_flag()
     let first = servers.start(0, 3, FORCE);
     first.wait_err(RECOVERED);
     let revision = servers.check(0, 1);
-    assert!(revision > 1_000_000_000);
+    assert_eq!(revision, 100_000_002);
 
     let former = servers.spawn(1, 3, "");
     former.wait_err("two clusters");
@@ -113,8 +113,11 @@ fn a_survivor_goes_on_alone_once_and_again_only_after_a_start_without_the_flag()
     first.kill();
     servers.start(0, 3, "").kill();
     second.kill();
-    let _first = servers.start(0, 3, FORCE);
-    assert!(servers.check(0, 1) > revision);
+    let mut forced = command(&servers.test_dir, &servers.flags(0, 3, FORCE));
+    forced.env("RAFT_BUMP_REVISION", "7");
+    let first = Process::spawn(forced, "etcd", &servers.test_dir.record("etcd"));
+    first.wait_err(READY);
+    assert_eq!(servers.check(0, 1), revision + 7);
 }
 
 #[test]
@@ -146,7 +149,7 @@ fn a_start_that_ends_after_the_recovery_can_be_repeated() {
     set_forced(&disk, false).expect("removed");
     let first = servers.start(0, 3, FORCE);
     first.wait_err(RECOVERED);
-    assert!(servers.check(0, 1) > 1_000_000_000);
+    assert!(servers.check(0, 1) > 100_000_000);
 }
 
 #[test]

@@ -116,7 +116,7 @@ fn assert_is_at_revision_3(test_dir: &TestDir, port: u16) {
     let ask = |line: &str| run(test_dir, raft(format!("{line} --endpoints :{port}").split(' ')));
     assert_eq!(["get beer", "get tea"].map(|line| ask(line).exits(0).out), ["cold\n", "hot\n"]);
     let put = json(test_dir, &["put", "wine", "red", "--endpoints", &format!(":{port}")]);
-    assert!(put["revision"].as_u64() > Some(1_000_000_000), "{put}");
+    assert!(put["revision"].as_u64() > Some(100_000_000), "{put}");
 }
 
 #[test]

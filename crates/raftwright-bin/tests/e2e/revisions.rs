@@ -11,7 +11,10 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::{ask, open};
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::{Cluster, Ended, Process, TIMEOUT, address_list, raft, run};
+use raftwright_testkit::e2e::{
+    Cluster, Ended, Process, Server, TIMEOUT, TestDir, address_list, clean, free_ports, raft, run,
+};
+use raftwright_testkit::in_project;
 
 /// A cluster with a backup that lacks its last writes.
 struct Disaster {
@@ -127,12 +130,12 @@ fn watchers_are_told_of_a_restore() {
     let watch = raft(["watch", "config", "--from", &from, "--endpoints", &endpoint]);
     let watch = Process::spawn(watch, "watch", &disaster.cluster.test_dir.record("watch"));
     watch.wait("the last change", |seen| (!seen.out.is_empty()).then_some(()));
-    disaster.restart_from_backup("").says(["at least a billion", "compacted"]);
+    disaster.restart_from_backup("").says(["is increased to 100000002", "compacted"]);
     watch.wait_err("the cluster was restored");
     assert_eq!(watch.wait_end().code(), Some(3));
 
     let bumped = disaster.revision(0);
-    assert!((disaster.seen + 1_000_000_000..1 << 53).contains(&bumped), "{bumped}");
+    assert_eq!(bumped, disaster.saved + 100_000_000);
     for start in [disaster.saved, disaster.seen, disaster.seen + 1, bumped - 1] {
         assert_eq!(number(&disaster.watch(start)["compact_revision"]), bumped, "from {start}");
     }
@@ -143,13 +146,13 @@ fn watchers_are_told_of_a_restore() {
         assert_eq!(number(&disaster.watch(start)["events"][0]["kv"]["mod_revision"]), bumped + 1);
     }
 
-    // A restart keeps the revision. Restoring the same file again continues at a higher revision.
+    // A restart keeps the revision. Restoring the same file again needs a larger amount.
     disaster.ask("backup snapshot").exits(0);
     disaster.cluster.kill_all();
     disaster.cluster.start_all();
     assert_eq!(disaster.put("newer"), bumped + 2);
-    disaster.restart_from_backup("");
-    assert!(disaster.revision(0) > bumped + 2);
+    disaster.restart_from_backup("--bump-revision 100000010");
+    assert_eq!(disaster.revision(0), bumped + 10);
 }
 
 #[test]
@@ -174,7 +177,7 @@ fn a_restored_member_serves_nothing_before_the_first_leader() {
 
     disaster.start(1);
     let revision = disaster.put("new");
-    assert!(revision > disaster.seen + 1_000_000_000);
+    assert_eq!(revision, disaster.saved + 100_000_001);
     disaster.start(2);
     disaster
         .run(&format!("get config --endpoints :{} --timeout 60s", disaster.cluster.port(2)))
@@ -183,11 +186,11 @@ fn a_restored_member_serves_nothing_before_the_first_leader() {
 }
 
 #[test]
-fn members_that_differ_in_keeping_revisions_refuse_each_other() {
+fn members_that_differ_in_their_bump_refuse_each_other() {
     let mut disaster = Disaster::new(2);
     disaster.cluster.kill_all();
     disaster.restore(0, &disaster.all_members());
-    disaster.restore(1, &format!("{} --keep-revisions", disaster.all_members()));
+    disaster.restore(1, &format!("{} --bump-revision 1000", disaster.all_members()));
     disaster.start(0);
     disaster.start(1).wait_err("two clusters (");
     // The log recommends `raft why`, so that must work at a client URL too.
@@ -220,7 +223,32 @@ fn recovery_bumps_the_revision_unless_it_is_kept() {
     assert_eq!(recover(&mut disaster, &["--keep-revisions"]), disaster.seen + 1);
     // The revision bump from the first recovery still applies, although the second recovery keeps
     // revisions.
-    assert!(recover(&mut disaster, &["", "--keep-revisions"]) > disaster.seen + 1_000_000_000);
+    assert_eq!(recover(&mut disaster, &["", "--keep-revisions"]), disaster.seen + 100_000_002);
+    let amounts = ["--bump-revision 10", "--bump-revision 20"];
+    assert_eq!(recover(&mut disaster, &amounts), disaster.seen + 100_000_033);
+}
+
+#[test]
+fn a_rewind_and_a_salvage_work_without_a_bump() {
+    let mut disaster = Disaster::new(1);
+    let (dir, saved) = (disaster.dir(0), disaster.saved);
+    let rewind = format!("recover {dir} --force-new-cluster --yes --to-revision {saved}");
+    let salvage = format!("salvage old --data-dir {dir}");
+    for (line, value) in [(&rewind, "saved\n"), (&salvage, "new\n")] {
+        disaster.ask("backup snapshot").exits(0);
+        disaster.cluster.kill_all();
+        if *line == salvage {
+            let old = disaster.cluster.test_dir.join("old");
+            fs::rename(disaster.cluster.servers[0].dir(), old).expect("renamed");
+        }
+        disaster.run(&format!("backup {line} --bump-revision 0")).exits(0);
+        disaster.cluster.start_all();
+        assert_eq!(disaster.ask("get config").exits(0).out, value);
+        disaster.seen += 1;
+        assert_eq!(disaster.put("new"), disaster.seen);
+        let watched = disaster.watch(disaster.seen);
+        assert_eq!(number(&watched["events"][0]["kv"]["mod_revision"]), disaster.seen);
+    }
 }
 
 #[test]
@@ -236,4 +264,27 @@ fn a_client_whose_session_was_lost_continues() {
     // outcome.
     client.read(Query::Count.encode(), Consistency::Linearizable).wait().expect("read");
     put().expect("written in a new session");
+}
+
+/// Version 0.5.0 has restored both directories in the archive. It has never run in `pending`. The
+/// log of `applied` has the entry that bumped the revision to the date, and one put.
+#[test]
+fn directories_that_version_0_5_has_restored_keep_their_bump() {
+    let test_dir = TestDir::new();
+    let archive = in_project("crates/raftwright-bin/tests/e2e/bumped_by_date.tar.gz");
+    let mut unpack = clean("tar");
+    unpack.arg("-xzf").arg(archive).current_dir(test_dir.path());
+    run(&test_dir, unpack).exits(0);
+    let next_revision = |dir: &str| {
+        let mut server = Server::with_dir(":19473", 19473, &test_dir.join(dir));
+        [server.port] = free_ports();
+        let address = server.address();
+        server.add_arguments(&["--bind", &address]);
+        server.start(&test_dir).wait_err("this server is the leader");
+        let put = raft(["put", "beer", "new", "-o", "json", "--endpoints", &address]);
+        let out = run(&test_dir, put).exits(0).out;
+        serde_json::from_str::<Value>(&out).expect("JSON")["revision"].as_u64().expect("a revision")
+    };
+    assert_eq!(next_revision("applied"), 1_798_934_833_746_002);
+    assert!(next_revision("pending") > 1_000_000_000);
 }

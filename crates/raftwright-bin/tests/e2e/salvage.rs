@@ -79,7 +79,7 @@ fn serves(cluster: &mut Cluster, port: u16, expected: &[(String, String)]) {
     at_member(cluster, 0, "log append count").exits(0);
     cluster.servers[0].wait_shown("Count 2");
     let revision = put_all(port, &pairs(0..1, "b", 1), 0);
-    assert!(revision.parse::<u64>().expect("a number") > 1_000_000_000);
+    assert!(revision.parse::<u64>().expect("a number") > 100_000_000);
 }
 
 #[test]

@@ -357,7 +357,23 @@ fn members_that_etcdutl_has_restored_compare_their_data_and_form_a_cluster() {
     assert_eq!(fixture.etcdctl(1, "get beer"), "beer\ncold\n");
     let put: serde_json::Value =
         serde_json::from_str(&fixture.etcdctl(1, "put beer new -w json")).expect("JSON");
-    assert!(put["header"]["revision"].as_u64() > Some(1000), "revisions jump: {put}");
+    assert_eq!(put["header"]["revision"], 100_000_003);
+}
+
+#[test]
+fn the_bump_of_etcdutl_is_kept_exactly() {
+    let fixture = Fixture::new(1);
+    let raft = fixture.start_all(Fixture::raft);
+    fixture.etcdctl(0, "put beer cold");
+    fixture.back_up("saved");
+    stop(raft);
+
+    fixture.restore(0, "saved --bump-revision 1000 --mark-compacted");
+    let _raft = fixture.start_all(Fixture::raft);
+    let put: serde_json::Value =
+        serde_json::from_str(&fixture.etcdctl(0, "put beer new -w json")).expect("JSON");
+    assert_eq!(put["header"]["revision"], 1003);
+    assert_eq!(fixture.etcdctl(0, "get beer --rev 1002"), "beer\ncold\n");
 }
 
 /// Kills the second of two members at each fsync of its import. The test also makes `renameat2`

@@ -1,9 +1,9 @@
-//! The options `--keep-revisions` and `--to-revision`, which control the revision at which a
-//! restored or recovered cluster continues.
+//! The options that control the revision at which a restored or recovered cluster continues.
 
 use std::ops::RangeInclusive;
 
-use clap::Args;
+use clap::{Args, value_parser};
+use raftwright::backup::DEFAULT_REVISION_BUMP;
 use raftwright_store::{ReadError, Store};
 
 use crate::errors::Problem;
@@ -11,12 +11,31 @@ use crate::exit::Exit;
 use crate::output::Printer;
 use crate::output::text::format_count;
 
+/// The largest `--bump-revision`. Many JSON readers round integers above twice this value.
+pub(crate) const BUMP_MAX: u64 = 1 << 52;
+
+#[derive(Clone, Copy, Debug, PartialEq, Args)]
+pub(crate) struct BumpArgs {
+    /// Add this amount to the revision and compact all older revisions, so that clients notice lost
+    /// writes; 0 does neither [default: 100000000]
+    #[arg(long, env = "RAFT_BUMP_REVISION", value_name = "AMOUNT")]
+    #[arg(value_parser = value_parser!(u64).range(..=BUMP_MAX))]
+    pub(crate) bump_revision: Option<u64>,
+}
+
+impl BumpArgs {
+    pub(crate) fn amount(self) -> u64 {
+        self.bump_revision.unwrap_or(DEFAULT_REVISION_BUMP)
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Args)]
 pub(crate) struct RevisionArgs {
-    /// Continue at the same revision and keep the history. Use this only if no write is missing, as
-    /// in a planned migration [default: jump to a much higher revision and compact all older
-    /// revisions]
-    #[arg(long)]
+    #[command(flatten)]
+    pub(crate) bump: BumpArgs,
+    /// Continue at the same revision and keep the history, for a planned migration. Unlike
+    /// --bump-revision 0, this fails if the backup may have later writes
+    #[arg(long, conflicts_with = "bump_revision")]
     pub(crate) keep_revisions: bool,
     /// Rewind the keys to their state at this revision; `raft backup inspect` and `raft backup ls`
     /// show the available revisions
@@ -25,6 +44,11 @@ pub(crate) struct RevisionArgs {
 }
 
 impl RevisionArgs {
+    /// Returns the amount to add to the revision.
+    pub(crate) fn amount(&self) -> u64 {
+        if self.keep_revisions { 0 } else { self.bump.amount() }
+    }
+
     /// Rewinds the keys to `--to-revision`, if it is given, and prints notes about the
     /// consequences.
     pub(crate) fn rewind(&self, store: &mut Store, output: &Printer) -> Result<(), Problem> {

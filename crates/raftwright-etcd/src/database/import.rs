@@ -48,6 +48,8 @@ pub struct Imported {
     pub has_corrupt_alarm: bool,
     /// The ID of the Raftwright cluster that exported the data, or 0 if there is none.
     pub cluster: u128,
+    /// Whether the newest revision is the result of `etcdutl snapshot restore --bump-revision`.
+    pub is_bumped: bool,
 }
 
 /// An open etcd database. Each bucket can be read only once, so do not call a reading method twice.
@@ -124,7 +126,7 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         let auth = read_auth(&mut self.reader, self.origin)?;
         let (alarms, version) = (self.alarms()?, self.cluster_version()?);
         self.reader.visit("lease", |_, lease| add_lease(&mut map, StoredLease::decode(lease)?))?;
-        self.add_changes(&mut map)?;
+        let bumped_to = self.add_changes(&mut map)?;
 
         let Self { compacted, origin, tail, file, cluster, .. } = self;
         let mut replay = Replay { map, auth, alarms, compacted, version, origin };
@@ -132,7 +134,9 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         let Replay { map, mut auth, alarms, .. } = replay;
         auth.users.continue_from_revision(auth.revision);
         let has_corrupt_alarm = alarms.has(AlarmType::Corrupt);
-        Ok(Imported { store: map.finish()?, users: auth.users, file, has_corrupt_alarm, cluster })
+        let store = map.finish()?;
+        let is_bumped = bumped_to == Some(store.revision());
+        Ok(Imported { store, users: auth.users, file, has_corrupt_alarm, cluster, is_bumped })
     }
 
     /// Returns a hash of everything that affects an import. It does not depend on how the data is
@@ -200,8 +204,10 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         Ok(read_auth(&mut self.reader, self.origin)?.users)
     }
 
-    /// Adds each put and each deletion to `map`, in revision order.
-    fn add_changes(&mut self, map: &mut MapImport) -> io::Result<()> {
+    /// Adds each put and each deletion to `map`, in revision order. Returns the last revision to
+    /// which etcdutl has bumped the database, if any.
+    fn add_changes(&mut self, map: &mut MapImport) -> io::Result<Option<u64>> {
+        let mut bumped_to = None;
         let mut newest = self.compacted.max(1);
         self.reader.visit("key", |revision, change| {
             let (revision, mark) = split_revision(&revision)?;
@@ -219,14 +225,18 @@ impl<'a, R: Read + Seek> Database<'a, R> {
                 // Skip the placeholder with an empty key that
                 // `etcdutl snapshot restore --bump-revision` writes at the revision that it marks
                 // as compacted.
-                [] if key.is_empty() && is_known => Ok(()),
+                [] if key.is_empty() && is_known => {
+                    bumped_to = Some(revision);
+                    Ok(())
+                }
                 [] if mod_revision.cast_unsigned() == revision && version > 0 => {
                     map.add_change(&key, &value, meta)
                 }
                 DELETION => map.add_change(&key, b"", RecordMeta::deleted_at(revision)),
                 _ => Err(damaged(format!("a change at revision {revision} is malformed"))),
             }
-        })
+        })?;
+        Ok(bumped_to)
     }
 }
 

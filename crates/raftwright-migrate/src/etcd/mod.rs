@@ -21,8 +21,9 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use raftwright::backup::DEFAULT_REVISION_BUMP;
 use raftwright::frontend::{FrontendBuilder, ImportedState, scratch_files};
-use raftwright::{Address, Builder, Failure};
+use raftwright::{Address, Builder, Failure, StateMachine};
 use raftwright_etcd::{Database, Imported, LogTail, is_database};
 use raftwright_log::{is_data_dir, layout, member_dir};
 use raftwright_store::{Storage, StorageOptions};
@@ -84,6 +85,9 @@ pub struct Import<'a> {
     /// Whether to create a single-member cluster from this member's database, without waiting for
     /// the other members.
     pub force_new_cluster: bool,
+    /// The amount to add to the revision if writes may be missing, unless etcdutl has added one.
+    /// `None` selects [`DEFAULT_REVISION_BUMP`].
+    pub bump_revision: Option<u64>,
     /// Whether to fail if the directory contains etcd data, because this server gets its state from
     /// elsewhere.
     pub needs_empty_dir: bool,
@@ -416,24 +420,31 @@ impl Import<'_> {
         let addresses: Vec<Address> = addresses.collect::<Result<_, _>>()?;
         let builder = (self.builder_in)(dir).cluster(addresses);
         let token = serde_json::to_string(&plan).expect("a plan can always be serialized as JSON");
-        let mut restore = builder.keep_revisions(plan.keeps_revisions).import(&token, || {
-            let Imported { store, users, has_corrupt_alarm, cluster, .. } =
-                self.load(database, tail, plan)?;
-            if has_corrupt_alarm {
-                warn!(target: "raft", "{CORRUPT_WARNING}");
-            }
-            // Once etcd has served the data, this is a migration of that cluster, not a restore.
-            let cluster = if plan.winner.is_restored { cluster } else { 0 };
-            Ok::<_, ImportError>(ImportedState {
-                state: store,
-                users,
-                hash: plan.winner.content,
-                cluster,
-            })
-        })?;
+        let mut bump = self.bump_for(plan);
+        let Imported { mut store, users, has_corrupt_alarm, cluster, is_bumped, .. } =
+            self.load(database, tail, plan)?;
+        if has_corrupt_alarm {
+            warn!(target: "raft", "{CORRUPT_WARNING}");
+        }
+        if is_bumped && plan.winner.is_restored {
+            // Add nothing to the operator's amount, but let watches start at the bumped revision.
+            bump = 0;
+            store.bump_revision(0, 0);
+        }
+        let revision = store.revision().saturating_add(bump);
+        info!(target: "raft", "the cluster will continue at revision {revision}");
+        // Once etcd has served the data, this is a migration of that cluster, not a restore.
+        let cluster = if plan.winner.is_restored { cluster } else { 0 };
+        let state = ImportedState { state: store, users, hash: plan.winner.content, cluster };
+        let mut restore = builder.bump_revision(bump).import(&token, || Ok::<_, Failure>(state))?;
         info!(target: "raft", "writing the imported data");
         restore.uses_up_force_flag = self.force_new_cluster;
         Ok(restore.create()?.id)
+    }
+
+    /// Returns the amount to add to the revision, unless etcdutl has added one.
+    fn bump_for(&self, plan: &Plan) -> u64 {
+        if plan.keeps_revisions { 0 } else { self.bump_revision.unwrap_or(DEFAULT_REVISION_BUMP) }
     }
 
     /// Reads an etcd database into a new store, and applies the log entries that it lacks.
@@ -447,7 +458,7 @@ impl Import<'_> {
             database.files = Some(files);
             database.tail = tail;
             // Like etcd, start even above the quota, so that clients can delete keys.
-            database.import(plan.keeps_revisions, u64::MAX)
+            database.import(self.bump_for(plan) == 0, u64::MAX)
         });
         imported.map_err(|error| ImportError::of_file(&self.files().database(), error))
     }
@@ -463,7 +474,7 @@ impl Import<'_> {
             count => format!("{count} members"),
         };
         let revisions =
-            if plan.keeps_revisions { "are preserved" } else { "jump ahead, as after a restore" };
+            if plan.keeps_revisions { "are preserved" } else { "continue as after a restore" };
         info!(
             target: "raft",
             "imported etcd's data up to log index {} for {members}; revisions {revisions}",

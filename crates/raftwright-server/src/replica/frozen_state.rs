@@ -15,6 +15,7 @@ use raftwright_protocol::member_data::{DataByMember, encode_member_data};
 use raftwright_protocol::wire::{decode_membership, encode_membership, encode_users};
 use xxhash_rust::xxh3::Xxh3Default;
 
+use super::bump::PendingBump;
 use crate::sessions::{Sessions, SessionsBody};
 use crate::state_machine::{self, CodecError, SnapshotCheck};
 use crate::users::Users;
@@ -42,7 +43,7 @@ pub struct FrozenState {
     pub(super) time: u64,
     pub(super) users: Arc<Users>,
     pub(super) member_data: Arc<DataByMember>,
-    pub(super) awaits_bump: bool,
+    pub(super) pending_bump: Option<PendingBump>,
     pub(super) backup: Arc<BackupState>,
     pub(super) changed_at: Index,
     pub(super) outvoted_at: Index,
@@ -91,6 +92,8 @@ pub(super) struct ReplicaStateBody {
     pub(super) backup: Option<BackupState>,
     #[prost(uint64, tag = "25")]
     pub(super) changed_at: u64,
+    #[prost(uint64, optional, tag = "26")]
+    pub(super) bump: Option<u64>,
 }
 
 /// A view of [`ReplicaStateBody`] with only the name of the state machine, so that the name can be
@@ -162,7 +165,8 @@ impl FrozenState {
             time: self.time,
             users: encode_users(self.users.whole_view()),
             state_machine: self.state_machine.into(),
-            awaits_bump: self.awaits_bump,
+            awaits_bump: self.pending_bump.is_some(),
+            bump: self.pending_bump.and_then(|bump| bump.fixed),
             member_data: encode_member_data(&self.member_data).into(),
             supersedes: self.supersedes,
             backup: Some(BackupState::clone(&self.backup))

@@ -32,6 +32,7 @@ use raftwright_protocol::{
     Answer, CANNOT_REPAIR_ADVICE, Reason, Refusal, RequestName, UserId, WriteResult,
 };
 
+use super::bump::PendingBump;
 use super::commit_record::Database;
 use super::digest;
 use super::frozen_state::{FrozenState, decode_replica_state, invalid_data};
@@ -43,17 +44,6 @@ use crate::state_machine::{
     StoredCheckpoint, stored_response,
 };
 use crate::users::Users;
-
-/// How a restored or recovered cluster continues the revision numbers of its data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Revisions {
-    /// Continue with much higher revisions, because clients may have seen writes that are missing
-    /// from the data.
-    Bump,
-    /// Continue from the revision in the data. This is correct only if the data contains all writes
-    /// of the old cluster.
-    Keep,
-}
 
 /// The application's state machine together with the rest of the replicated state, such as the
 /// client sessions and the applied index.
@@ -103,7 +93,7 @@ pub struct Machine {
     /// Set if the state was restored from another cluster, whose clients may have seen later
     /// writes. Reads are rejected until the first leader's entry has bumped the revision. See
     /// [`crate::storage::recovery`].
-    pub(super) awaits_bump: bool,
+    pub(super) pending_bump: Option<PendingBump>,
     /// The configuration, the writers and the verified point of the continuous backup.
     pub(super) backup: Arc<BackupState>,
     /// Index of the last entry that reported a state hash mismatch between a member and the
@@ -168,7 +158,7 @@ impl Machine {
             time: 0,
             users: Arc::default(),
             member_data: Arc::default(),
-            awaits_bump: false,
+            pending_bump: None,
             backup: Arc::default(),
             outvoted_at: Index(0),
             version: 0,
@@ -394,7 +384,7 @@ impl Machine {
 
     /// Publishes this state and its users as the ones that the application reads.
     pub(super) fn make_current(&self) {
-        self.apply.make_current(&self.users, self.awaits_bump || self.is_blocked());
+        self.apply.make_current(&self.users, self.pending_bump.is_some() || self.is_blocked());
     }
 
     /// Returns an empty machine of the same type, to be restored from a snapshot. A state machine
@@ -445,7 +435,7 @@ impl Machine {
         self.member_data = Arc::clone(&other.member_data);
         self.was_full = other.was_full;
         self.last_usage = Arc::clone(&other.last_usage);
-        self.awaits_bump = other.awaits_bump;
+        self.pending_bump = other.pending_bump;
         self.backup = Arc::clone(&other.backup);
         self.outvoted_at = other.outvoted_at;
         self.revision = other.revision;
@@ -483,7 +473,7 @@ impl Machine {
             format: self.format,
             digest: self.digest,
             time: self.time,
-            awaits_bump: self.awaits_bump,
+            pending_bump: self.pending_bump,
             backup: Arc::clone(&self.backup),
             changed_at: self.changed_at,
             outvoted_at: self.outvoted_at,
@@ -493,18 +483,20 @@ impl Machine {
         }
     }
 
-    /// Returns how a new cluster that starts from this state continues its revisions. This is
-    /// `wanted`, except that a state that still awaits an earlier bump is always bumped.
+    /// Returns by how much a new cluster that starts from this state bumps its revision.
+    ///
+    /// A bump that is pending in this state is added to `wanted`, because the old cluster may have
+    /// applied it and served clients after the state was saved.
     #[must_use]
-    pub const fn revisions_of_new_cluster(&self, wanted: Revisions) -> Revisions {
-        if self.awaits_bump { Revisions::Bump } else { wanted }
+    pub fn bump_of_new_cluster(&self, wanted: u64) -> u64 {
+        wanted.saturating_add(self.pending_bump.map_or(0, |bump| bump.amount(0, 0)))
     }
 
     /// Copies the state as the first snapshot of a new cluster.
     ///
     /// The old membership history is dropped, and `initial_members` becomes the configuration at
     /// index 0. Sessions are kept, so a client that retries a request gets the same response as
-    /// before.
+    /// before. `bump` comes from [`Self::bump_of_new_cluster`].
     ///
     /// # Errors
     /// Returns an error if the state machine cannot be copied.
@@ -512,7 +504,7 @@ impl Machine {
         &self,
         at: LogId,
         initial_members: Membership,
-        revisions: Revisions,
+        bump: u64,
     ) -> io::Result<FrozenState> {
         let membership = Arc::new(initial_members);
         // The new cluster may lack later changes that have invalidated some of the tokens.
@@ -526,7 +518,7 @@ impl Machine {
             // No member of the new cluster runs an older version.
             format: self.newest_format,
             digest: 0,
-            awaits_bump: self.revisions_of_new_cluster(revisions) == Revisions::Bump,
+            pending_bump: (bump > 0).then_some(PendingBump { fixed: Some(bump) }),
             backup: Arc::new(self.backup.for_new_cluster()),
             changed_at: Index(0),
             users,
@@ -608,7 +600,7 @@ impl Machine {
         self.digest = own.digest;
         self.time = own.time;
         self.users = Arc::new(Users::new(users));
-        self.awaits_bump = own.awaits_bump;
+        self.pending_bump = own.awaits_bump.then_some(PendingBump { fixed: own.bump });
         self.backup = Arc::new(own.backup.unwrap_or_default());
         self.outvoted_at = Index(own.outvoted_at);
         self.member_data = Arc::new(member_data);
@@ -831,10 +823,9 @@ impl Machine {
 
     /// Applies an entry that contains only a timestamp, and wakes the state machine.
     fn apply_time(&mut self, at: LogId, time: EntryTime, output: &mut Output) -> Result<(), Halt> {
-        // The bump uses the wall-clock time from the entry, so all members of a restored cluster
-        // bump by the same amount.
-        if std::mem::take(&mut self.awaits_bump) {
-            self.apply.bump_revision(time.date_ms);
+        if let Some(bump) = self.pending_bump.take() {
+            let amount = bump.amount(self.apply.revision(), time.date_ms);
+            self.apply.bump_revision(amount, time.date_ms);
         }
         self.advance_time(time.cluster_ms);
         let entry = state_machine::Entry {

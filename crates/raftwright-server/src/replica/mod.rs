@@ -67,6 +67,7 @@ use crate::state_machine::Persistence;
 mod backup;
 mod backup_adoption;
 mod backup_duty;
+mod bump;
 mod clients;
 mod cluster_time;
 mod commit_record;
@@ -111,7 +112,7 @@ pub(crate) use frozen_state::{decode_state_machine_name, decode_superseded};
 pub use jobs::{Halt, MachineJob, MachineResult};
 pub use limits::{ClientLimits, Limits};
 pub use log::entry_metadata;
-pub use machine::{Machine, Revisions};
+pub use machine::Machine;
 pub use raftwright_log::Chunk;
 pub use ready::{
     DIRECT, Forward, InstalledSnapshot, LOCAL, LogRead, Origin, OutgoingMessage, Ready, RoleChange,
@@ -552,8 +553,7 @@ impl Replica {
 
     /// Sets the wall-clock time in milliseconds since the Unix epoch.
     ///
-    /// The leader writes this time into log entries, where it is used for display and for bumping
-    /// the revision of a restored state.
+    /// The leader writes this time into log entries, where it is used for display.
     pub const fn set_date(&mut self, date: u64) {
         self.clock.date_ms = date;
     }
@@ -719,7 +719,7 @@ impl Replica {
     fn append_first_entry_of_term(&mut self, at: LogId) -> Index {
         self.leads_from = at.index;
         self.own_command_at = at.index;
-        if self.machine.awaits_bump {
+        if self.machine.pending_bump.is_some() {
             return self.append_bump_entry(at);
         }
 
@@ -734,9 +734,8 @@ impl Replica {
 
     /// Starts a term of a restored cluster with a timestamp entry instead of a no-op.
     ///
-    /// The first such entry to be committed bumps the revision, based on the leader's wall-clock
-    /// time. No command or linearizable read can see the old revision, because they all come after
-    /// the first entry of a term.
+    /// The first such entry to be committed bumps the revision. No command or linearizable read can
+    /// see the old revision, because they all come after the first entry of a term.
     fn append_bump_entry(&mut self, at: LogId) -> Index {
         let header = EntryHeader::new(None, &[self.machine.time, self.clock.date_ms]);
         self.log.buffer.append(at.term, Kind::TIME, &[&header])

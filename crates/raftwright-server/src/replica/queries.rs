@@ -187,7 +187,7 @@ impl PendingRead {
             return ReadResult::Postponed;
         }
         // A restored state must not be read until the first leader has bumped its revision.
-        if machine.awaits_bump {
+        if machine.pending_bump.is_some() {
             return ReadResult::Refused(Reason::NoLeader);
         }
         // An empty query from an in-process client is a read barrier: the caller reads the state

@@ -209,18 +209,18 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
         0
     }
 
-    /// Raises the counters that clients remember, such as revisions and fencing tokens, above every
-    /// value that a client may have seen.
+    /// Raises the counters that clients remember, such as revisions and fencing tokens, by
+    /// `amount`, which the operator has chosen to exceed the number of lost writes.
     ///
     /// This method is called when a new cluster is created from a backup or by disaster recovery.
     /// Such a state may be missing acknowledged writes, so without the bump the cluster could hand
     /// out the same numbers twice.
     ///
-    /// Each member of the new cluster calls it once, before any command or read. `date_ms` is the
-    /// wall-clock time of the cluster's first leader, in milliseconds since the Unix epoch. That
-    /// clock may be wrong.
-    fn bump_revision(&mut self, date_ms: u64) {
-        let _ = date_ms;
+    /// Each member of the new cluster calls it once, before any command or read, unless the amount
+    /// is zero. `date_ms` is the [date](Entry::date_ms) of the cluster's first entry. Version 0.5.0
+    /// passed only the date, so an implementation that has used it needs it to replay its logs.
+    fn bump_revision(&mut self, amount: u64, date_ms: u64) {
+        let _ = (amount, date_ms);
     }
 }
 

@@ -8,16 +8,14 @@
 //! reset, because it would leave the new cluster no terms to use.
 //!
 //! Clients may have seen revisions that are missing from the copy, so the new cluster must skip
-//! ahead to a higher revision. Its members are created independently of each other, but they must
-//! all pick the same revision. For example:
+//! ahead to a higher revision. The restore only records the amount, because it does not load every
+//! kind of state machine (see [`FirstState::Copy`]). For example:
 //!
 //! 1. A backup is taken at revision 500. The old cluster reaches revision 520 and is then lost.
 //! 2. Each new member is created from the backup. Its first snapshot contains the state at revision
-//!    500, and a flag that a revision bump is pending. The member serves no reads yet.
-//! 3. The first leader commits an entry that contains its wall-clock time.
-//! 4. Each member passes that time to
-//!    [`StateMachine::bump_revision`](crate::StateMachine::bump_revision), which derives the same,
-//!    much higher revision on all of them. The members can now serve reads.
+//!    500, and a pending bump of 1000. The member serves no reads yet.
+//! 3. When the first entry is committed, each member calls
+//!    [`StateMachine::bump_revision`](crate::StateMachine::bump_revision), and serves revision 1500.
 //!
 //! No server may be running in the data directory while these functions are called.
 
@@ -35,7 +33,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::cluster_id::cluster_id;
 use crate::notice::Notice;
-use crate::replica::{Halt, Machine, Revisions, initial_membership, outvoted_at};
+use crate::replica::{Halt, Machine, initial_membership, outvoted_at};
 use crate::state_machine::Output;
 use crate::storage::database::{LoadError, load};
 use crate::storage::snapshots::write;
@@ -52,7 +50,7 @@ const TERM_MAX: Term = Term(1 << 31);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMembers {
     me: MemberIdentity,
-    revisions: Revisions,
+    bump: u64,
 }
 
 /// Identifies the state from which a new cluster starts. Members that started from different states
@@ -67,8 +65,8 @@ pub struct Origin {
     /// A fingerprint that distinguishes copies of the data that end at the same entry, such as the
     /// data of different members.
     pub mark: u128,
-    /// Whether the new cluster bumps its revision or keeps it.
-    pub revisions: Revisions,
+    /// The amount that the new cluster adds to its revision. See [`Machine::bump_of_new_cluster`].
+    pub bump: u64,
 }
 
 /// Where the state machine's data for the new cluster's first snapshot comes from.
@@ -135,7 +133,7 @@ impl InitialMembers {
             address: own.to_owned(),
             initial_members,
         };
-        Some(Self { me, revisions: origin.revisions })
+        Some(Self { me, bump: origin.bump })
     }
 
     /// Returns this member's identity, which includes the cluster ID.
@@ -144,20 +142,20 @@ impl InitialMembers {
         &self.me
     }
 
-    /// Returns whether the new cluster bumps its revision or keeps it.
+    /// Returns the amount that the new cluster adds to its revision.
     #[must_use]
-    pub const fn revisions(&self) -> Revisions {
-        self.revisions
+    pub const fn bump(&self) -> u64 {
+        self.bump
     }
 }
 
 impl Origin {
     /// Returns the origin for a saved snapshot.
     #[must_use]
-    pub fn of(snapshot: &SnapshotReader, revisions: Revisions) -> Self {
+    pub fn of(snapshot: &SnapshotReader, bump: u64) -> Self {
         let info = snapshot.info();
         let mark = u128::from(info.bytes) << 32 | u128::from(info.checksum);
-        Self { cluster: snapshot.cluster(), at: info.id, mark, revisions }
+        Self { cluster: snapshot.cluster(), at: info.id, mark, bump }
     }
 
     /// Derives the incarnation of the initial member at address `own` from this origin, the
@@ -168,7 +166,7 @@ impl Origin {
         for number in [self.cluster, self.at.index.0.into(), self.at.term.0.into(), self.mark] {
             hash.update(&number.to_le_bytes());
         }
-        hash.update(&[self.revisions as u8]);
+        hash.update(&self.bump.to_le_bytes());
         for text in [token, own].into_iter().chain(all.iter().map(String::as_str)) {
             hash.update(&(text.len() as u64).to_le_bytes());
             hash.update(text.as_bytes());
@@ -192,7 +190,7 @@ impl Origin {
 pub fn create_member_directory(
     disk: Arc<dyn Disk>,
     holder: LockHolder,
-    InitialMembers { me, revisions }: &InitialMembers,
+    InitialMembers { me, bump }: &InitialMembers,
     machine: &Machine,
     at: LogId,
     term: Term,
@@ -218,7 +216,7 @@ pub fn create_member_directory(
     let mut log = dir.open_log(Options::default())?;
 
     let mut frozen = machine
-        .freeze_for_new_cluster(at, initial_membership(me), *revisions)
+        .freeze_for_new_cluster(at, initial_membership(me), *bump)
         .map_err(RecoveryError::StateMachine)?;
     frozen.supersedes = supersedes;
     match state {

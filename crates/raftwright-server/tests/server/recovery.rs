@@ -11,7 +11,7 @@ use raftwright_log::{
     Write, decode_entries, encode_entry, inspect,
 };
 use raftwright_protocol::Answer;
-use raftwright_server::replica::{Machine, Revisions, initial_membership, recovered};
+use raftwright_server::replica::{Machine, initial_membership, recovered};
 use raftwright_server::server::bootstrap::cluster_id;
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::recovery::{
@@ -21,12 +21,8 @@ use raftwright_server::{Codec, Hosted, Output};
 
 use crate::Counter;
 
-const ORIGIN: Origin = Origin {
-    cluster: 99,
-    at: LogId { term: Term(3), index: Index(6) },
-    mark: 7,
-    revisions: Revisions::Bump,
-};
+const ORIGIN: Origin =
+    Origin { cluster: 99, at: LogId { term: Term(3), index: Index(6) }, mark: 7, bump: 1000 };
 
 fn machine(me: &MemberIdentity) -> Machine {
     Machine::new(Box::new(Hosted::new(Counter::default)), Index(u64::MAX), initial_membership(me))
@@ -213,7 +209,8 @@ fn recovered_members_need_the_same_origin_list_and_word() {
         Origin { at: LogId::new(7, 3), ..ORIGIN },
         Origin { at: LogId::new(6, 4), ..ORIGIN },
         Origin { mark: 8, ..ORIGIN },
-        Origin { revisions: Revisions::Keep, ..ORIGIN },
+        Origin { bump: 0, ..ORIGIN },
+        Origin { bump: 1256, ..ORIGIN },
     ];
     let others = others.iter().map(|origin| of(":1", "word", origin));
     for other in others.chain([of(":1", "another", &ORIGIN), Some(alone())]).map(Option::unwrap) {

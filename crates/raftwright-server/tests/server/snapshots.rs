@@ -11,7 +11,7 @@ use raftwright_log::{
     SnapshotError, Write, encode_entry,
 };
 use raftwright_server::Hosted;
-use raftwright_server::replica::{Machine, Revisions, initial_membership};
+use raftwright_server::replica::{Machine, initial_membership};
 use raftwright_server::storage::database::{LoadError, load_state};
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob, SnapshotWorker, write};
 
@@ -41,9 +41,8 @@ fn two(path: &Path) -> (DataDir, Log, Machine) {
         let entries = vec![encode_entry(id.index, id.term, Kind::NOOP, &[])];
         let write_one = Write { first: id.index, entries, count: 1, ..Write::default() };
         log.writer.write(&[write_one]).expect("written");
-        let frozen = machine
-            .freeze_for_new_cluster(id, initial_membership(&me), Revisions::Keep)
-            .expect("a copy");
+        let frozen =
+            machine.freeze_for_new_cluster(id, initial_membership(&me), 0).expect("a copy");
         write(&log.snapshots, &frozen).expect("written");
     }
     drop(log);

@@ -19,7 +19,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftwright::FailureClass;
-use raftwright::backup::{Restore, Source, Survivor};
+use raftwright::backup::{DEFAULT_REVISION_BUMP, Restore, Source, Survivor};
 use raftwright::client::{Client, ClientOptions};
 use raftwright_log::{RealDisk, is_data_dir, is_forced, member_dir, set_forced};
 use raftwright_protocol::{Address, MembershipState, NodeStatus, fill};
@@ -83,8 +83,10 @@ pub(super) fn record(dir: &Path, forced: bool) -> Result<(), Error> {
 /// Makes the member in the data directory the only member of a new cluster.
 fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
     let dir = &config.data_dir;
-    let builder =
-        raftwright::node(dir).listen(config.address.clone()).commands_version(COMMANDS_VERSION);
+    let builder = raftwright::node(dir)
+        .listen(config.address.clone())
+        .commands_version(COMMANDS_VERSION)
+        .bump_revision(config.bump_revision.unwrap_or(DEFAULT_REVISION_BUMP));
     let storage = Storage::new(config.storage_options());
     let store = move || Store::default().with_storage(&storage);
     let mut recovery = match builder.restore(Source::survivor(), store) {

@@ -412,8 +412,8 @@ impl StateMachine for ObservedStore {
         lock(&self.state).store.revision()
     }
 
-    fn bump_revision(&mut self, date_ms: u64) {
-        lock(&self.state).store.bump_revision(date_ms);
+    fn bump_revision(&mut self, amount: u64, date_ms: u64) {
+        lock(&self.state).store.bump_revision(amount, date_ms);
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {

@@ -36,7 +36,6 @@ use crate::command::txn::KEY_BYTES_MAX;
 use crate::lsm::{ReadMode, Revision};
 use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
 
-use super::bump::BUMP_MIN;
 use super::history::{ChangeHistory, ChangeId, KeyChange};
 use super::layers::NEWEST;
 use super::record::NO_LEASE;
@@ -178,7 +177,7 @@ impl MvccMap {
         let mut newest = self.oldest;
         // Every revision has at least one change, except for the revision that a restore from a
         // backup jumps to (see `bump.rs`).
-        let may_be_empty = if self.oldest >= BUMP_MIN { self.oldest + 1 } else { 0 };
+        let may_be_empty = self.oldest + 1;
         for _ in 0..from.u64()? {
             let revision = from.u64()?;
             let before = self.read_record(from)?;

@@ -27,8 +27,8 @@ impl Store {
     /// has lost that lease since. Returns the number of keys dropped for this reason. Leases and
     /// messages are not changed.
     ///
-    /// The store keeps its current revision. After a restore, the new cluster bumps this revision
-    /// above every revision that clients have seen. The store must not serve clients until then.
+    /// The store keeps its current revision. Watchers therefore notice the rewind only if the new
+    /// cluster bumps the revision.
     ///
     /// # Errors
     /// Fails without changing anything if `revision` is compacted or in the future. Also fails if a

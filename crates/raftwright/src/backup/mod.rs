@@ -37,7 +37,7 @@ use raftwright_core::{Index, LogId, Membership};
 use raftwright_log::layout::{MEMBER_DIR, member_dir};
 use raftwright_protocol::format::newest_format;
 use raftwright_server::DynStateMachine;
-use raftwright_server::replica::{Halt, Machine, Revisions};
+use raftwright_server::replica::{Halt, Machine};
 use raftwright_server::storage::recovery::{InitialMembers, RecoveryError};
 
 use crate::frontend::scratch_files;
@@ -59,6 +59,12 @@ pub use save::{Saved, save_newest_snapshot};
 pub use source::{Progress, Source};
 pub use survivor::Survivor;
 
+/// The default for [`Builder::bump_revision`].
+///
+/// It covers a day of lost writes at 1,000 writes/s. Some clients keep revisions in a signed 32-bit
+/// integer, which has room for 21 such bumps.
+pub const DEFAULT_REVISION_BUMP: u64 = 100_000_000;
+
 /// Describes the cluster that a [`Restore`] creates, and this node's place in it.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
@@ -70,9 +76,9 @@ pub struct NewCluster {
     pub members: Vec<String>,
     /// The last log entry that is carried over from the old cluster.
     pub at: LogId,
-    /// Whether the cluster keeps the revisions of the old one. If `false`, it starts by calling
-    /// [`StateMachine::bump_revision`](crate::StateMachine::bump_revision).
-    pub keeps_revisions: bool,
+    /// The amount that the cluster adds to its revision. This is [`Builder::bump_revision`], plus
+    /// the amount of an earlier restore if the source was saved before that amount was added.
+    pub revision_bump: u64,
     /// The ID of this member.
     pub member_id: u64,
     /// The address of this member.
@@ -92,7 +98,7 @@ impl NewCluster {
             id: me.cluster,
             members: me.initial_members.iter().map(|member| member.address.clone()).collect(),
             at,
-            keeps_revisions: initial_members.revisions() == Revisions::Keep,
+            revision_bump: initial_members.bump(),
             member_id: me.id.0,
             address: me.address.clone(),
             dir,
@@ -102,14 +108,16 @@ impl NewCluster {
 }
 
 impl Builder {
-    /// Makes a restored or recovered cluster continue with the revision numbers in its state,
-    /// instead of calling [`StateMachine::bump_revision`](crate::StateMachine::bump_revision).
+    /// Sets the amount that a restored or recovered cluster passes to
+    /// [`StateMachine::bump_revision`](crate::StateMachine::bump_revision). The default is
+    /// [`DEFAULT_REVISION_BUMP`]. Members with different amounts reject each other.
     ///
-    /// This is safe only if the restored state contains every acknowledged write, for example in a
-    /// planned migration.
+    /// The new revision must exceed every revision that clients remember, including those from an
+    /// earlier restore of the same state. Zero leaves the state as it is, which suits a planned
+    /// migration that loses no write.
     #[must_use]
-    pub const fn keep_revisions(mut self, keep: bool) -> Self {
-        self.revisions = if keep { Revisions::Keep } else { Revisions::Bump };
+    pub const fn bump_revision(mut self, amount: u64) -> Self {
+        self.bump = amount;
         self
     }
 

@@ -155,7 +155,7 @@ impl Builder {
         let ImportedState { state, users, hash: mark, cluster } = load()?;
         let machine =
             self.offline_machine(Hosted::new(M::default).with_state(state), Membership::default());
-        let origin = Origin { cluster, at: LogId::new(1, 1), mark, revisions: self.revisions };
+        let origin = Origin { cluster, at: LogId::new(1, 1), mark, bump: self.bump };
         Ok(finish(machine.with_users(users), origin)?)
     }
 
@@ -171,7 +171,7 @@ impl Builder {
         let reader = open_saved(file)?;
         let mut machine = self.offline_machine(state, Membership::default());
         restore_from_reader(&reader, &mut machine)?;
-        let origin = Origin::of(&reader, machine.revisions_of_new_cluster(self.revisions));
+        let origin = Origin::of(&reader, machine.bump_of_new_cluster(self.bump));
         Ok((finish(machine, origin)?, reader))
     }
 

@@ -11,7 +11,7 @@ use raftwright_log::{
     inspect_without_node, member_dir, snapshots_without_node,
 };
 use raftwright_server::DynStateMachine;
-use raftwright_server::replica::{Revisions, initial_membership};
+use raftwright_server::replica::initial_membership;
 use raftwright_server::storage::recovery::Origin;
 use raftwright_server::storage::salvage::{Salvage, apply_readable_log};
 
@@ -93,9 +93,8 @@ impl Builder {
             ));
         }
 
-        // The state may lack writes that clients have seen, so the revisions can never be kept.
-        let revisions = Revisions::Bump;
-        let origin = Origin { cluster: old.cluster, at, mark: old.incarnation, revisions };
+        let bump = machine.bump_of_new_cluster(self.bump);
+        let origin = Origin { cluster: old.cluster, at, mark: old.incarnation, bump };
         let mut restore = finish(machine, origin)?;
         restore.salvaged = Some(Salvaged { old_id: old.cluster, missing_entries, warnings });
         Ok(restore)

@@ -74,7 +74,7 @@ impl<'a> Source<'a> {
     }
 
     /// Like [`Self::backup`], but continues where objects are missing or corrupt. The new cluster
-    /// must have a single member, and its revisions always jump.
+    /// must have a single member.
     ///
     /// Missing log entries are skipped, so the result can be a state that the old cluster never had.
     /// If no checkpoint is intact, a state machine with

@@ -82,8 +82,8 @@ impl Builder {
             error.into()
         })?;
 
-        let revisions = machine.revisions_of_new_cluster(self.revisions);
-        let origin = Origin { cluster: old.cluster, at, mark: old.incarnation, revisions };
+        let bump = machine.bump_of_new_cluster(self.bump);
+        let origin = Origin { cluster: old.cluster, at, mark: old.incarnation, bump };
         let (_, membership) = machine.final_membership();
         // After an address change, the identity in the data directory keeps the old address until
         // the next startup. Prefer the address in the cluster's membership if it matches the

@@ -17,7 +17,7 @@ use raftwright::{
 use crate::TIMEOUT;
 
 /// The amount that a revision bump adds to the sum.
-const BUMP: u64 = 1000;
+const BUMP: u64 = raftwright::backup::DEFAULT_REVISION_BUMP;
 
 #[derive(Clone, Copy, PartialEq)]
 enum State {
@@ -64,8 +64,8 @@ impl StateMachine for Sum {
         Ok(self.sum)
     }
 
-    fn bump_revision(&mut self, _: u64) {
-        self.sum += BUMP;
+    fn bump_revision(&mut self, amount: u64, _: u64) {
+        self.sum += amount;
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {

@@ -47,7 +47,7 @@ impl RecoverArgs {
         let output = &context.output;
         let builder = raftwright::node(&self.dir)
             .commands_version(COMMANDS_VERSION)
-            .keep_revisions(self.revisions.keep_revisions);
+            .bump_revision(self.revisions.amount());
 
         let meter = RefCell::new(ProgressLine::new("reading"));
         let progress = |step| {
@@ -83,7 +83,7 @@ impl RecoverArgs {
             "address": new.address,
             "index": new.at.index.0,
             "term": new.at.term.0,
-            "keeps_revisions": new.keeps_revisions,
+            "bump_revision": new.revision_bump,
             "to_revision": self.revisions.to_revision,
             "commit_hint": committed.0,
         });
@@ -142,10 +142,14 @@ fn confirm_recovery(args: &RecoverArgs, output: &Printer) -> Result<(), Problem>
             None if args.revisions.keep_revisions => " --keep-revisions".into(),
             None => String::new(),
         };
+        let bump = match args.revisions.bump.bump_revision {
+            Some(amount) => format!(" --bump-revision {amount}"),
+            None => String::new(),
+        };
         let what = "cannot ask for confirmation in non-interactive mode; nothing was changed";
         let command = recover_command_line(&args.dir.display().to_string());
         return Err(Problem::usage(what)
-            .hint(format!("to confirm on the command line: {command}{revisions} --yes")));
+            .hint(format!("to confirm on the command line: {command}{revisions}{bump} --yes")));
     }
 
     let cannot = |error| Problem::new(Exit::Io, format!("cannot ask for confirmation: {error}"));

@@ -73,7 +73,7 @@ fn restore(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
         .listen(own_address(args)?)
         .cluster(args.cluster.iter().flat_map(|cluster| cluster.iter().cloned()))
         .commands_version(COMMANDS_VERSION)
-        .keep_revisions(keep);
+        .bump_revision(args.revisions.amount());
     let to_revision = args.revisions.to_revision;
 
     // The revision becomes part of the token, and therefore of the cluster ID. Members that were
@@ -139,7 +139,7 @@ fn create(
         "members": new.members,
         "index": new.at.index.0,
         "term": new.at.term.0,
-        "keeps_revisions": new.keeps_revisions,
+        "bump_revision": new.revision_bump,
         "to_revision": args.revisions.to_revision,
         "backup": backup.map(|(id, report)| report_object(id, report)),
     });
@@ -173,7 +173,7 @@ fn read_file(
     token: &str,
     output: &Printer,
 ) -> Result<Restore, Problem> {
-    let RevisionArgs { keep_revisions: keep, to_revision, .. } = args.revisions;
+    let keeps_history = args.revisions.amount() == 0 || args.revisions.to_revision.is_some();
     args.backup.refuse_for_file(&args.file)?;
     if args.salvage {
         let what = format!(
@@ -189,14 +189,8 @@ fn read_file(
         // The servers' quota may be above the default, and they start even if the data exceeds it.
         let quota = args.quota.unwrap_or(u64::MAX);
         let scratch = scratch_files(&args.data_dir)?;
-        let Imported { store, users, mut file, cluster, .. } = read_etcd_file(
-            file,
-            &args.file,
-            keep || to_revision.is_some(),
-            quota,
-            scratch,
-            output,
-        )?;
+        let Imported { store, users, mut file, cluster, .. } =
+            read_etcd_file(file, &args.file, keeps_history, quota, scratch, output)?;
         Ok::<_, Problem>(ImportedState { state: store, users, hash: file.hash.get_u128(), cluster })
     })
 }

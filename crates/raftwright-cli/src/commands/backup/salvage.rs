@@ -22,6 +22,7 @@ use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::offline::backup::{Selection, describe_lost_entries, report_object};
 use crate::offline::open::{member_address, open_snapshots};
+use crate::offline::revisions::BumpArgs;
 use crate::offline::storage::scratch_files;
 use crate::output::progress_line::ProgressLine;
 use crate::output::text::{escape_for_terminal, format_count};
@@ -48,6 +49,8 @@ pub(crate) struct SalvageArgs {
     /// Address of the server that will use the new directory [default: the old member's address]
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     listen: Option<Address>,
+    #[command(flatten)]
+    bump: BumpArgs,
 }
 
 /// The list of losses. It is printed only once the new directory exists, and it may be longer than
@@ -106,8 +109,10 @@ impl SalvageArgs {
             return Err(Problem::usage("the old member's address is unreadable or invalid")
                 .hint("pass the address of the new server: --listen ADDRESS"));
         };
-        let builder =
-            raftwright::node(&self.data_dir).listen(own).commands_version(COMMANDS_VERSION);
+        let builder = raftwright::node(&self.data_dir)
+            .listen(own)
+            .commands_version(COMMANDS_VERSION)
+            .bump_revision(self.bump.amount());
 
         let progress = |step| match step {
             Progress::Reading(bytes) => meter.show("reading the log", bytes.done, bytes.total),

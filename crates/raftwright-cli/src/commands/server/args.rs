@@ -17,6 +17,7 @@ use crate::commands::server::log::{LogFormat, LogLevel};
 use crate::errors::Problem;
 use crate::host::environment::without_empty_variables;
 use crate::host::select::{FlagNames, MODERN};
+use crate::offline::revisions::BUMP_MAX;
 use crate::usage::describe_parse_error;
 use crate::values::{
     Addresses, address, addresses, duration, election_timeout, named, parse_boolean_variable,
@@ -229,6 +230,11 @@ pub(crate) struct ServerOptions {
     /// this only if the other members are lost. It is ignored if the previous run also had it
     #[arg(long, env = "RAFT_FORCE_NEW_CLUSTER", value_parser = parse_boolean_variable)]
     pub(crate) force_new_cluster: bool,
+    /// Amount to add to the revision with --force-new-cluster, or after an etcdutl snapshot restore
+    /// that has added none; may be 0 [default: 100000000]
+    #[arg(long, env = "RAFT_BUMP_REVISION", value_name = "AMOUNT")]
+    #[arg(value_parser = clap::value_parser!(u64).range(..=BUMP_MAX))]
+    pub(crate) bump_revision: Option<u64>,
     /// Allow anyone who can reach the server to use it, without encryption or the cluster secret
     #[arg(long, env = "RAFT_INSECURE", value_parser = parse_boolean_variable)]
     pub(crate) insecure: bool,

@@ -65,6 +65,7 @@ impl ServerArgs {
             local_users: options.local_users.unwrap_or_default(),
             root_password_file: options.root_password_file,
             force_new_cluster: options.force_new_cluster,
+            bump_revision: options.bump_revision,
             insecure: options.insecure,
             quota: options.quota,
             cache: options.cache,

@@ -179,7 +179,11 @@ const fn conflict_hint(conflict: &Conflict) -> &'static str {
              the restore, run etcd on all members instead, until they have caught up"
         }
         Conflict::DifferentSnapshots(..) => {
-            "restore the same snapshot on all members, and start them again"
+            "restore the same snapshot with the same --bump-revision on all members, and start them \
+             again"
+        }
+        Conflict::DifferentBumps(..) => {
+            "set the same RAFT_BUMP_REVISION on all members or on none, and start them again"
         }
         Conflict::Corrupt(_) => {
             "to keep this data, start etcd, run etcdctl alarm disarm, and stop etcd again; \

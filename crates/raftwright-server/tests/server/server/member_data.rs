@@ -6,7 +6,7 @@ use raftwright_log::MemberIdentity;
 use raftwright_protocol::member_data::MEMBER_NAME;
 use raftwright_protocol::{MemberChange, MemberName};
 use raftwright_server::Hosted;
-use raftwright_server::replica::{Machine, Revisions};
+use raftwright_server::replica::Machine;
 use raftwright_server::server::Settings;
 
 use super::init::change;
@@ -64,7 +64,7 @@ fn a_new_cluster_does_not_inherit_the_names_of_the_old_one() {
     let net = cluster(MEMBER_NAME);
     let old = machine(&net, ":1");
     let (at, members) = (LogId::new(2, 1), old.final_membership().1.clone());
-    let first = old.freeze_for_new_cluster(at, members, Revisions::Keep).expect("a copy");
+    let first = old.freeze_for_new_cluster(at, members, 0).expect("a copy");
     let mut new = Machine::new(Box::new(Hosted::new(|| Echo)), Index(0), Membership::default());
     new.restore(at, &first.own(), &mut &[][..], Vec::new()).expect("restored");
     assert_eq!(recorded(&new), "");

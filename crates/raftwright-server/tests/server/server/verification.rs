@@ -15,7 +15,7 @@ use raftwright_protocol::verification::{StateHash, Verification};
 use raftwright_protocol::{
     Answer, Consistency, Index, MemberChange, MemberName, NodeStatus, Reason, Request, fill,
 };
-use raftwright_server::replica::{Limits, Machine, Origin, Revisions};
+use raftwright_server::replica::{Limits, Machine, Origin};
 use raftwright_server::server::LOCAL;
 use raftwright_server::storage::recovery::apply_whole_log;
 use raftwright_server::{Codec, Entry, Hosted, Snapshot, StateMachine, StateView};
@@ -319,11 +319,7 @@ fn a_restored_state_has_one_hash_whichever_program_restored_it() {
         let machine = Box::new(Hosted::new(move || Number(number)));
         let machine = Machine::new(machine, Index(0), Membership::default())
             .with_newest_format(newest_format(version));
-        let frozen = machine.freeze_for_new_cluster(
-            LogId::new(1, 1),
-            Membership::default(),
-            Revisions::Keep,
-        );
+        let frozen = machine.freeze_for_new_cluster(LogId::new(1, 1), Membership::default(), 0);
         frozen.and_then(|frozen| frozen.hash()).expect("a hash")
     };
     assert_eq!(hash(7, 0), hash(7, 1));

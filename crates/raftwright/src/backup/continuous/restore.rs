@@ -8,7 +8,6 @@ use raftwright_backup::{
 };
 use raftwright_core::Membership;
 use raftwright_server::DynStateMachine;
-use raftwright_server::replica::Revisions;
 use raftwright_server::storage::recovery::Origin;
 
 use super::downloads::Downloads;
@@ -99,10 +98,9 @@ impl Builder {
             downloads.note_success();
         }
 
-        let wanted = if source.skips_losses { Revisions::Bump } else { self.revisions };
-        let revisions = machine.revisions_of_new_cluster(wanted);
+        let bump = machine.bump_of_new_cluster(self.bump);
         let mark = machine.digest().value.into();
-        let origin = Origin { cluster, at: report.point.at, mark, revisions };
+        let origin = Origin { cluster, at: report.point.at, mark, bump };
         let mut restore = finish(machine, origin)?;
         restore.report = Some(report);
         restore.downloads = downloads;
