@@ -163,6 +163,7 @@ fn open(path: &Path, spares: usize) -> Outcome<(DataDir, Log)> {
             id: NodeId(1),
             address: ":9990".into(),
             initial_members,
+            lineage: Default::default(),
         }))?;
     }
     let options = Options {

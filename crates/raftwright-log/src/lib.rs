@@ -53,7 +53,9 @@ mod write;
 pub use buffer::LogBuffer;
 pub use dir::forced::{is_forced, set_forced};
 pub use dir::layout::{self, is_data_dir, member_dir};
-pub use dir::node_file::{InitialMember, MemberIdentity, NodeState, is_state_machine_name};
+pub use dir::node_file::{
+    InitialMember, Lineage, MemberIdentity, NodeState, is_state_machine_name,
+};
 pub use dir::shown::{Shown, ShownMark};
 pub use dir::{DataDir, LockHolder, NewIdentity};
 pub use disk::budget::{self as disk_budget, Space};

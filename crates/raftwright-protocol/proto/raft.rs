@@ -31,8 +31,6 @@ pub struct Hello {
     pub from: ::core::option::Option<PeerIdentity>,
     #[prost(message, optional, tag = "4")]
     pub to: ::core::option::Option<ExpectedIdentity>,
-    #[prost(message, repeated, tag = "5")]
-    pub starts: ::prost::alloc::vec::Vec<Start>,
     #[prost(message, optional, tag = "7")]
     pub protocol: ::core::option::Option<Protocols>,
 }
@@ -70,14 +68,29 @@ pub struct PeerIdentity {
     pub nonce: u64,
     #[prost(string, tag = "6")]
     pub address: ::prost::alloc::string::String,
-    #[prost(bool, tag = "7")]
-    pub moved: bool,
     #[prost(string, tag = "8")]
     pub state_machine: ::prost::alloc::string::String,
     #[prost(btree_map = "string, string", tag = "9")]
     pub data: ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
     #[prost(uint64, optional, tag = "10")]
     pub former_id: ::core::option::Option<u64>,
+    #[prost(uint64, tag = "11")]
+    pub recorded_at: u64,
+    #[prost(bytes = "bytes", repeated, tag = "12")]
+    pub predecessors: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(uint64, optional, tag = "13")]
+    pub since_ms: ::core::option::Option<u64>,
+    #[prost(message, optional, tag = "14")]
+    pub service: ::core::option::Option<Service>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Service {
+    #[prost(uint64, tag = "1")]
+    pub from_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub until_ms: u64,
+    #[prost(bool, tag = "3")]
+    pub has_quorum: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExpectedIdentity {
@@ -161,6 +174,10 @@ pub struct Admit {
     pub initial_members: ::prost::alloc::vec::Vec<InitialMember>,
     #[prost(uint64, tag = "6")]
     pub at: u64,
+    #[prost(bytes = "bytes", repeated, tag = "7")]
+    pub predecessors: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(uint64, optional, tag = "8")]
+    pub since_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Refused {
@@ -170,7 +187,7 @@ pub struct Refused {
     pub refused: ::core::option::Option<PeerIdentity>,
     #[prost(string, tag = "3")]
     pub text: ::prost::alloc::string::String,
-    #[prost(oneof = "refused::Reason", tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25")]
+    #[prost(oneof = "refused::Reason", tags = "10, 11, 12, 13, 14, 15, 18, 19, 20, 21, 23, 24, 25, 26, 27")]
     pub reason: ::core::option::Option<refused::Reason>,
 }
 /// Nested message and enum types in `Refused`.
@@ -189,10 +206,6 @@ pub mod refused {
         Removed(u64),
         #[prost(bytes, tag = "15")]
         IncarnationMismatch(::prost::bytes::Bytes),
-        #[prost(uint64, tag = "16")]
-        EpochRegressed(u64),
-        #[prost(message, tag = "17")]
-        DuplicateIdentity(super::DuplicateIdentity),
         #[prost(message, tag = "18")]
         New(super::Empty),
         #[prost(uint64, tag = "19")]
@@ -200,15 +213,17 @@ pub mod refused {
         #[prost(string, tag = "20")]
         Invalid(::prost::alloc::string::String),
         #[prost(uint64, tag = "21")]
-        Copied(u64),
-        #[prost(uint64, tag = "22")]
-        StartNotNamed(u64),
+        RolledBack(u64),
         #[prost(message, tag = "23")]
         NoKey(super::Empty),
         #[prost(string, tag = "24")]
         Denied(::prost::alloc::string::String),
         #[prost(message, tag = "25")]
         OtherStateMachine(super::Empty),
+        #[prost(string, tag = "26")]
+        NotAtAddress(::prost::alloc::string::String),
+        #[prost(message, tag = "27")]
+        Superseded(super::Superseded),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -218,12 +233,12 @@ pub struct Unsupported {
     #[prost(message, optional, tag = "2")]
     pub theirs: ::core::option::Option<Protocols>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DuplicateIdentity {
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    #[prost(fixed64, tag = "2")]
-    pub nonce: u64,
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Superseded {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub by: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "2")]
+    pub is_final: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerMessage {
@@ -993,14 +1008,6 @@ pub struct Users {
     pub imported_revision: u64,
     #[prost(message, repeated, tag = "7")]
     pub tokens: ::prost::alloc::vec::Vec<Token>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DialBack {
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DialledBack {
-    #[prost(uint64, tag = "1")]
-    pub from: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupReport {

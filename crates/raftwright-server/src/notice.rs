@@ -30,17 +30,15 @@ pub enum Notice {
         /// The membership change that fixes the problem.
         remedy: Remedy,
     },
-    /// The other members expect this member at a different address, or have not yet confirmed the
-    /// address that it was started with.
+    /// The other members expect this member at a different address.
     #[display("{text}")]
     OtherAddress {
         /// Description of the problem.
         text: String,
         /// ID of this member.
         member: NodeId,
-        /// The address that this server was started with. `None` if the data directory already
-        /// records that address for this member.
-        address: Option<String>,
+        /// The address that this server was started with.
+        address: String,
     },
     /// This server does not belong to a cluster yet. It is waiting for a request to create or join
     /// one.
@@ -173,15 +171,17 @@ impl Notice {
                  empty data directory and replace the member",
                 replace,
             ),
-            HelloReason::EpochRegressed { .. } | HelloReason::Copied { .. } => (
-                "stop the server, restart it with an empty data directory, and replace the member",
-                replace,
-            ),
-            HelloReason::DuplicateIdentity { .. } => {
-                ("stop the process that runs on a copy of the data directory", None)
+            // Several members may have been rolled back, so this one may still have the newest data.
+            HelloReason::RolledBack { .. } => {
+                ("keep that directory, and run `raft why` for the way to recover", None)
             }
+            HelloReason::NotAtAddress(_) => (
+                "stop the server if it is a clone; otherwise check DNS and the firewall, or update \
+                 the member's address",
+                None,
+            ),
             HelloReason::NoKey => ("start the server with its own data directory", None),
-            HelloReason::StartNotNamed { .. }
+            HelloReason::Superseded { .. }
             | HelloReason::Denied(_)
             | HelloReason::New
             | HelloReason::AcceptorRemoved { .. }

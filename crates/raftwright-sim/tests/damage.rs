@@ -17,7 +17,14 @@ fn open(sim_disk: &SimulatedDisk, seed: u64) -> Result<(DataDir, Log), OpenError
     if let NodeState::New { incarnation } = *dir.identity() {
         let (cluster, id, address) = (5, NodeId(1), ":1".to_owned());
         let initial_members = vec![InitialMember { address: address.clone(), incarnation }];
-        let me = MemberIdentity { incarnation, cluster, id, address, initial_members };
+        let me = MemberIdentity {
+            incarnation,
+            cluster,
+            id,
+            address,
+            initial_members,
+            lineage: Default::default(),
+        };
         dir.set_identity(NodeState::Member(me)).expect("an undamaged disk");
     }
     let bytes = 32 * 1024;

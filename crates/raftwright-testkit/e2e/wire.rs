@@ -34,7 +34,6 @@ impl Wire {
             role,
             from,
             to: ExpectedIdentity::default(),
-            starts: Vec::new(),
         };
         wire.say([Frame::Hello(hello)]).ok()?;
         match wire.hear(Instant::now() + Duration::from_secs(1))? {

@@ -457,6 +457,7 @@ pub fn identity(incarnation: u128) -> MemberIdentity {
         id: NodeId(1),
         address: ":9990".into(),
         initial_members,
+        lineage: Default::default(),
     }
 }
 

@@ -434,7 +434,6 @@ impl Builder {
                 written => written?,
             }
         }
-        refuse_fenced(&dir, &self.dir)?;
         Ok((dir, key))
     }
 
@@ -448,7 +447,6 @@ impl Builder {
             cluster: self.cluster.clone(),
             cluster_state,
             election_timeout: u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX),
-            is_address_unconfirmed: true,
             member_data: self.member_data.clone(),
             #[cfg(feature = "backup")]
             backup: self.local_backup(),
@@ -610,19 +608,6 @@ fn check_state_machine_name(name: &str) -> Result<(), Failure> {
         "invalid state machine name {name:?}: use 1 to 64 printable ASCII characters without spaces"
     );
     Err(Failure::usage(what))
-}
-
-/// Fails if this member was fenced, which means that it stopped serving after it found that it had
-/// bootstrapped a second cluster. See [`ClusterState::New`].
-fn refuse_fenced(dir: &DataDir, path: &std::path::Path) -> Result<(), Failure> {
-    let file = dir.fence_file().map_err(|error| Failure::of_directory("use", path, error))?;
-    let Some(file) = file else { return Ok(()) };
-    let what = format!(
-        "this server has stopped serving, because an older cluster has a member at its address; \
-         if you are sure that the older cluster is obsolete, stop its members and remove {}",
-        file.display()
-    );
-    Err(Failure::new(FailureClass::Identity, what))
 }
 
 /// Opens the data directory and reads the private key stored in it.

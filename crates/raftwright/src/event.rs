@@ -12,8 +12,8 @@ use raftwright_log::{SnapshotInfo, Space, SpareSegmentError};
 use raftwright_protocol::Reply;
 use raftwright_protocol::wire::Frame;
 use raftwright_server::replica::{Chunk, LogRead, MachineResult, Origin};
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::DialId;
-use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::storage::snapshots::SnapshotDone;
 use tokio::sync::mpsc;
 

@@ -30,8 +30,6 @@ const NODE_NAME: &str = "NODE";
 /// File with the server's private key.
 const KEY_NAME: &str = "KEY";
 const NODE_TEMPORARY_NAME: &str = "NODE.tmp";
-/// Empty marker file. While it exists, the server refuses to start.
-const FENCED_NAME: &str = "FENCED";
 /// Marker file for a diverged log. While it exists, the member does not serve or change its log.
 const DIVERGED_NAME: &str = "DIVERGED";
 const LOCK_NAME: &str = "LOCK";
@@ -188,18 +186,6 @@ impl DataDir {
     /// so that offline tools can read it.
     pub const fn set_has_database(&mut self, has_database: bool) {
         self.node.has_database = has_database;
-    }
-
-    /// Durably records that this member must not serve again, by creating the file `FENCED`.
-    pub fn fence(&self) -> io::Result<()> {
-        self.disk.create(FENCED_NAME)?;
-        self.disk.sync_dir(".")
-    }
-
-    /// Returns the path of the file that [`Self::fence`] has created, if it exists.
-    pub fn fence_file(&self) -> io::Result<Option<std::path::PathBuf>> {
-        let is_fenced = self.disk.list(".")?.iter().any(|name| name == FENCED_NAME);
-        Ok(is_fenced.then(|| self.disk.path(FENCED_NAME)))
     }
 
     /// Durably records that a leader has contradicted this member's committed entry at index `at`.

@@ -55,6 +55,31 @@ pub struct MemberIdentity {
     /// Initial members of the cluster, which form the configuration at index 0. They are sorted by
     /// address, and have the IDs 1, 2, 3 and so on in that order.
     pub initial_members: Vec<InitialMember>,
+    /// The cluster's relation to the clusters before and after it.
+    pub lineage: Lineage,
+}
+
+/// Relates a cluster to those that a restore or a forced recovery has derived from the same data.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Lineage {
+    /// IDs of the clusters that this cluster replaces, newest first. There are at most
+    /// [`Self::PREDECESSORS_MAX`].
+    pub predecessors: Vec<u128>,
+    /// When a cluster with predecessors entered service, in milliseconds since the Unix epoch.
+    pub since_ms: Option<u64>,
+    /// ID of the related cluster that serves instead. The member never runs again if this is set.
+    pub superseded_by: Option<u128>,
+}
+
+impl Lineage {
+    /// Maximum number of predecessors that a cluster remembers.
+    pub const PREDECESSORS_MAX: usize = 64;
+
+    /// Returns `true` if the cluster replaces another one, and has not served yet.
+    #[must_use]
+    pub const fn awaits_service(&self) -> bool {
+        !self.predecessors.is_empty() && self.since_ms.is_none()
+    }
 }
 
 /// One of the servers that bootstrapped the cluster.
@@ -147,6 +172,15 @@ impl NodeFile {
             for initial_member in &identity.initial_members {
                 let address = check_address(&initial_member.address)?;
                 line("founder", format!("{:032x} {address}", initial_member.incarnation));
+            }
+            for cluster in &identity.lineage.predecessors {
+                line("predecessor", format!("{cluster:032x}"));
+            }
+            if let Some(date_ms) = identity.lineage.since_ms {
+                line("in-service-since", date_ms.to_string());
+            }
+            if let Some(cluster) = identity.lineage.superseded_by {
+                line("superseded-by", format!("{cluster:032x}"));
             }
         }
         if let Some(at) = removed_at {
@@ -252,7 +286,21 @@ impl<'a> NodeFileLines<'a> {
         if initial_members.is_empty() {
             return Err(NodeFileError::Damaged("the \"founder\" line is missing".to_owned()));
         }
-        Ok(MemberIdentity { incarnation, cluster, id, address, initial_members })
+        let lineage = self.lineage()?;
+        Ok(MemberIdentity { incarnation, cluster, id, address, initial_members, lineage })
+    }
+
+    fn lineage(&mut self) -> Result<Lineage, NodeFileError> {
+        let mut lineage = Lineage::default();
+        while let Some(value) = self.optional_value("predecessor") {
+            lineage.predecessors.push(hex(value)?);
+        }
+        if let Some(value) = self.optional_value("in-service-since") {
+            let invalid = |_| NodeFileError::Damaged(format!("invalid date {value:?}"));
+            lineage.since_ms = Some(value.parse().map_err(invalid)?);
+        }
+        lineage.superseded_by = self.optional_value("superseded-by").map(hex).transpose()?;
+        Ok(lineage)
     }
 }
 
@@ -304,11 +352,22 @@ mod tests {
             id: NodeId(2),
             address: ":9991".into(),
             initial_members: vec![initial_member(":9990", 1), initial_member(":9991", 0xabc)],
+            lineage: Lineage {
+                predecessors: vec![7, 5],
+                since_ms: Some(9),
+                superseded_by: Some(8),
+            },
         }
     }
 
     fn named(state: NodeState, epoch: u64) -> NodeFile {
         NodeFile { state_machine: Some("counter".into()), has_database: false, state, epoch }
+    }
+
+    #[test]
+    fn a_member_with_a_lineage_is_read_back() {
+        let node = named(NodeState::Member(identity()), 3);
+        assert_eq!(NodeFile::decode(node.encode().unwrap().as_bytes()), Ok(node));
     }
 
     #[test]

@@ -278,7 +278,14 @@ fn infer_identity(disk: &dyn Disk) -> Result<FoundIdentity, InspectError> {
         owner_of_segments(disk)?.ok_or_else(|| damage_error(disk, "NODE", what))?;
     let address = String::from("unknown");
     let initial_members = vec![InitialMember { address: address.clone(), incarnation }];
-    let identity = MemberIdentity { incarnation, cluster, id: NodeId(1), address, initial_members };
+    let identity = MemberIdentity {
+        incarnation,
+        cluster,
+        id: NodeId(1),
+        address,
+        initial_members,
+        lineage: Default::default(),
+    };
     let state = NodeState::Member(identity.clone());
     Ok((identity, None, NodeFile { state_machine: None, has_database: false, state, epoch: 0 }))
 }

@@ -60,6 +60,6 @@ pub enum View {
     },
     /// The server is a member of this cluster, which has already been formed.
     Formed(Formed, AddressUse),
-    /// The server is not in its own list of initial members, and is waiting to be added.
+    /// The server does not take part in the bootstrap, and is waiting to be added.
     Joining,
 }

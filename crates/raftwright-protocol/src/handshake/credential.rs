@@ -34,13 +34,18 @@ impl Credential {
         Self { key: Some(incarnation), user: UserId::ROOT }
     }
 
+    /// Returns `true` if the remote end's user may act as a server.
+    #[must_use]
+    pub const fn is_server(self) -> bool {
+        matches!(self.user, UserId::ROOT | UserId::PEER)
+    }
+
     /// Returns `true` if the remote end may connect as the server with this incarnation. Its user
     /// must be allowed to act as a server, and if the incarnation has a key, the remote end must
     /// hold that key.
     #[must_use]
     pub fn allows(self, incarnation: u128) -> bool {
-        matches!(self.user, UserId::ROOT | UserId::PEER)
-            && (!has_key(incarnation) || self.key == Some(incarnation))
+        self.is_server() && (!has_key(incarnation) || self.key == Some(incarnation))
     }
 }
 

@@ -12,20 +12,21 @@
 //!
 //! # Example
 //!
-//! The configuration lists `n1` with incarnation 7, and `n2` last saw `n1` at epoch 4. Each row is
-//! a hello that `n2` receives from a server that claims to be `n1`.
+//! The configuration lists `n1` with incarnation 7. `n2` last saw its startup `4:a`, written as epoch
+//! and nonce, and asks about that startup in its hello. Each row is a welcome from `n1`'s address.
 //!
 //! ```text
-//! incarnation  epoch  result
-//! 7            4      accepted: the same process has reconnected (the nonce is the same)
-//! 7            5      accepted: n1 has restarted (if its history includes the known startup)
-//! 7            3      EpochRegressed: the data directory is an older copy
-//! 9            1      IncarnationMismatch: the data directory was replaced
+//! incarnation  startup  remembers 4:a  result
+//! 7            4:a                     accepted: the same process
+//! 7            5:b      yes            accepted: n1 has restarted
+//! 7            4:x                     RolledBack: the data directory is an older copy
+//! 7            5:y      no             RolledBack: the same copy, started once more
+//! 9            1:z                     WrongNode: the data directory was replaced
 //! ```
 //!
 //! Both checks are pure functions of the server's [`HandshakeState`], and need no socket or clock.
-//! One case is left to the server: a peer connects with a new startup while connections from its
-//! previous startup are still open.
+//! A hello can come from a clone on any machine, so the server accepts a peer's hello only from the
+//! startup that has sent the last welcome.
 //!
 //! # Unknown node IDs
 //!
@@ -38,9 +39,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use raftwright_core::{Index, Membership, NodeId};
+use raftwright_log::Lineage;
 
 use crate::credential::Credential;
-use crate::earlier_starts::{EarlierStarts, contains_start};
 use crate::format::{FORMAT_NEWEST, FORMAT_OLDEST};
 use crate::status::MembershipState;
 
@@ -80,35 +81,10 @@ pub struct Boot {
 }
 
 impl Boot {
-    /// Compares `other` with `self`, which is the last known startup of the same server. Returns
-    /// `Ok(true)` if `other` is newer, and `Ok(false)` if it is the same startup.
-    ///
-    /// # Errors
-    /// Fails if `other` is older, or comes from a different or copied data directory.
-    pub fn compare_start(&self, other: &Self) -> Result<bool, HelloReason> {
-        if other.incarnation != self.incarnation {
-            return Err(HelloReason::IncarnationMismatch { known: self.incarnation });
-        }
-        if other.epoch < self.epoch {
-            return Err(HelloReason::EpochRegressed { known: self.epoch });
-        }
-        if other.epoch == self.epoch && other.nonce != self.nonce {
-            return Err(self.duplicate());
-        }
-        Ok(other.epoch > self.epoch)
-    }
-
     /// Returns the epoch and nonce of this startup, without the incarnation.
     #[must_use]
     pub const fn start(&self) -> raftwright_log::Boot {
         raftwright_log::Boot { epoch: self.epoch, nonce: self.nonce }
-    }
-
-    /// Returns the reason for rejecting a second process that has the same identity and epoch as
-    /// this one.
-    #[must_use]
-    pub const fn duplicate(&self) -> HelloReason {
-        HelloReason::DuplicateIdentity { epoch: self.epoch, nonce: self.nonce }
     }
 }
 
@@ -121,7 +97,7 @@ pub enum Role {
     Client,
     /// Bootstrap reports between initial members that have not formed a cluster yet.
     InitialMember,
-    /// A leader's invitation to a server that is being added.
+    /// A member asks for a server's identity, and may then admit the server to the cluster.
     Admission,
     /// A snapshot transfer from the leader to another member.
     Snapshot,
@@ -139,8 +115,6 @@ pub struct Hello {
     pub from: PeerIdentity,
     /// Expected identity of the acceptor.
     pub to: ExpectedIdentity,
-    /// The dialer's most recent earlier startups.
-    pub starts: Vec<raftwright_log::Boot>,
 }
 
 /// The reply to a [`Hello`] if the connection is accepted.
@@ -186,15 +160,31 @@ pub struct PeerIdentity {
     pub epoch: u64,
     /// A random number chosen at each startup.
     pub nonce: u64,
-    /// Listening address, as given by the user.
+    /// The address that the server's log records for it, or else its listening address.
     pub address: String,
-    /// Whether the server listens on a new address that is not in its configuration yet.
-    pub moved: bool,
+    /// Index of the configuration that `address` is from. Zero if it is not from a log entry.
+    pub recorded_at: Index,
+    /// The predecessors of the server's cluster. [`Lineage::superseded_by`] is not transmitted.
+    pub lineage: Lineage,
+    /// The current period of service of the member's cluster, or `None` if it is not serving.
+    pub service: Option<Service>,
     /// Name of the state machine that the server runs, or that the client sends commands for. Empty
     /// if the client works with any state machine.
     pub state_machine: String,
     /// The metadata that the member publishes, such as its client URLs.
     pub data: crate::MemberData,
+}
+
+/// A period in which a cluster has had a leader, apart from short elections. Dates are in milliseconds
+/// since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Service {
+    /// When the period began.
+    pub from_ms: u64,
+    /// When the member last knew of a leader.
+    pub until_ms: u64,
+    /// Whether the member is connected to a quorum now.
+    pub has_quorum: bool,
 }
 
 /// The identity that the dialer expects the acceptor to have. Fields that are `None` are not
@@ -213,8 +203,7 @@ pub struct ExpectedIdentity {
 
 /// Validates a [`Hello`] on the accepting server, and returns the reply to send.
 ///
-/// An accepted peer must still pass the check for duplicate processes in
-/// `raftwright_server::server::binding`.
+/// The caller must still check that a peer is the process at its recorded address.
 pub fn check_hello(
     known: &HandshakeState<'_>,
     credential: Credential,
@@ -244,9 +233,8 @@ pub fn check_welcome(
         Err(HelloReason::Unsupported { ours, theirs: answered })
     } else if !hello.to.matches(&welcome.from) {
         Err(HelloReason::WrongNode { believed: hello.to.clone() })
-    } else if matches!(hello.role, Role::Peer | Role::Snapshot) {
-        let earlier = EarlierStarts::Answered { asked: hello.to.start, answer: welcome.has_start };
-        check_member(known, hello.role, &welcome.from, earlier)
+    } else if hello.to.id.is_some() || matches!(hello.role, Role::Peer | Role::Snapshot) {
+        check_member(known, &welcome.from).and_then(|()| check_rollback(known, welcome))
     } else {
         Ok(())
     };
@@ -304,8 +292,10 @@ fn check_dialler(
     if role != Role::Client && from.incarnation == own.incarnation {
         // Both ends have the same data directory. If the startup is also the same, the server has
         // connected to itself. Otherwise the directory was copied.
-        let same_start = from.boot() == own.boot();
-        return Err(if same_start { HelloReason::Itself } else { own.boot().duplicate() });
+        if from.boot() == own.boot() {
+            return Err(HelloReason::Itself);
+        }
+        return Err(HelloReason::Invalid("they run on copies of one data directory".into()));
     }
     if !hello.to.matches(own) {
         return Err(HelloReason::WrongNode { believed: hello.to.clone() });
@@ -317,7 +307,7 @@ fn check_dialler(
         }
         (Role::Peer | Role::Snapshot, MembershipState::New) => Err(HelloReason::New),
         (Role::Peer | Role::Snapshot, MembershipState::Member) => {
-            check_member(known, role, from, EarlierStarts::Named(&hello.starts)).map(|()| protocol)
+            check_member(known, from).map(|()| protocol)
         }
         (Role::Client | Role::Admission | Role::InitialMember, _) => {
             match (own.cluster, from.cluster) {
@@ -329,13 +319,8 @@ fn check_dialler(
 }
 
 /// Checks that the remote server is a valid peer of this member: it belongs to the same cluster,
-/// has not been removed, and does not run on a copied or replaced data directory.
-fn check_member(
-    known: &HandshakeState<'_>,
-    role: Role,
-    other: &PeerIdentity,
-    earlier: EarlierStarts<'_>,
-) -> Result<(), HelloReason> {
+/// has not been removed, and does not run on a replaced data directory.
+fn check_member(known: &HandshakeState<'_>, other: &PeerIdentity) -> Result<(), HelloReason> {
     if other.cluster != known.own.cluster {
         return Err(HelloReason::WrongCluster);
     }
@@ -363,16 +348,29 @@ fn check_member(
         return Err(HelloReason::IncarnationMismatch { known });
     }
 
-    // Compare with the last known startup, to detect a copied data directory.
-    let Some(seen) = known.peers.get(&id) else { return Ok(()) };
-    match seen.compare_start(&other.boot()) {
-        // Accept the peer for now. `raftwright_server::server::binding` checks whether the other
-        // process with this identity is still running.
-        Err(HelloReason::DuplicateIdentity { .. }) if role == Role::Peer => Ok(()),
-        Err(reason) => Err(reason),
-        Ok(true) => earlier.check_last_start(seen.start()),
-        Ok(false) => Ok(()),
+    Ok(())
+}
+
+/// Checks that a peer's data directory is not older than the last startup that this member has seen.
+/// An older directory lacks votes and entries that the peer has acknowledged.
+fn check_rollback(known: &HandshakeState<'_>, welcome: &Welcome) -> Result<(), HelloReason> {
+    let Some(seen) = welcome.from.id.and_then(|id| known.peers.get(&id)) else { return Ok(()) };
+    let boot = welcome.from.boot();
+    if boot.incarnation != seen.incarnation {
+        return Err(HelloReason::IncarnationMismatch { known: seen.incarnation });
     }
+    // The epoch alone is not enough, because a copy can be restarted until its epoch is higher.
+    let is_restart = boot.epoch > seen.epoch && welcome.has_start != Some(false);
+    if boot != *seen && !is_restart {
+        return Err(HelloReason::RolledBack { start: seen.epoch });
+    }
+    Ok(())
+}
+
+/// Returns whether the history `earlier` contains `start`. Returns `None` if the history has no
+/// startup with that epoch, which happens if its file was corrupted.
+fn contains_start(earlier: &[raftwright_log::Boot], start: raftwright_log::Boot) -> Option<bool> {
+    earlier.iter().any(|other| other.epoch == start.epoch).then(|| earlier.contains(&start))
 }
 
 impl Protocols {

@@ -3,6 +3,5 @@
 
 pub mod bootstrap;
 pub mod credential;
-pub mod earlier_starts;
 pub mod hello;
 pub mod refused;

@@ -55,30 +55,21 @@ pub enum HelloReason {
         /// The incarnation that the member is known to have.
         known: u128,
     },
-    /// The rejected server has a lower epoch than its peer has already seen, so its data directory
-    /// is an older copy.
-    EpochRegressed {
-        /// Epoch of the last known startup.
-        known: u64,
-    },
-    /// Two running processes have the identity of the rejected server.
-    DuplicateIdentity {
-        /// Epoch of the other process.
-        epoch: u64,
-        /// Nonce of the other process.
-        nonce: u64,
-    },
-    /// The rejected server's history does not contain the last startup that its peer has seen, so
-    /// its data directory was copied before that startup.
-    Copied {
+    /// The rejected server does not remember the last startup that its peer has seen, so its data
+    /// directory is an older copy.
+    RolledBack {
         /// Epoch of the last known startup.
         start: u64,
     },
-    /// The last known startup is older than all startups listed in the hello. The rejecting server
-    /// will open its own connection to the rejected server and ask about that startup.
-    StartNotNamed {
-        /// Epoch of the last known startup.
-        start: u64,
+    /// The rejected server is not the process that answers at its member's recorded address. The string
+    /// says what the rejecting server has found there.
+    NotAtAddress(String),
+    /// A related cluster takes precedence over the cluster of the rejected server.
+    Superseded {
+        /// ID of that cluster.
+        by: u128,
+        /// Whether the rejected server must stop for good. Otherwise it only postpones elections.
+        is_final: bool,
     },
     /// The rejected server did not prove that it holds the private key of its data directory.
     NoKey,
@@ -138,23 +129,15 @@ impl HelloRefused {
                  ({known:032x})",
                 refused.incarnation
             ),
-            HelloReason::EpochRegressed { known: start } | HelloReason::Copied { start } => {
-                format!(
-                    "its data directory is a copy made before startup {start}, or a second process \
-                     is using it"
-                )
+            HelloReason::RolledBack { start } => {
+                format!("its data directory was rolled back to a copy made before startup {start}")
             }
-            HelloReason::StartNotNamed { start } => {
-                format!(
-                    "{refuser} must first connect back to verify startup {start} of that data \
-                    directory"
-                )
+            HelloReason::NotAtAddress(found) => {
+                format!("it does not answer at its recorded address: {found}")
             }
-            HelloReason::DuplicateIdentity { epoch, nonce } => format!(
-                "another running process has the same identity (that process: startup {epoch}, \
-                 nonce {nonce:016x}; rejected process: startup {}, nonce {:016x})",
-                refused.epoch, refused.nonce
-            ),
+            HelloReason::Superseded { by, .. } => {
+                format!("cluster {by:032x} replaces its cluster after a restore or recovery")
+            }
             HelloReason::NoKey => {
                 "it did not prove that it holds the private key for its data directory".into()
             }
@@ -180,12 +163,6 @@ impl HelloRefused {
     #[must_use]
     pub const fn waits_for_a_cluster(&self) -> bool {
         matches!(self.reason, HelloReason::New | HelloReason::AcceptorRemoved { .. })
-    }
-
-    /// Returns `true` if the rejection is a normal step of the handshake rather than an error.
-    #[must_use]
-    pub const fn is_normal_handshake_step(&self) -> bool {
-        matches!(self.reason, HelloReason::StartNotNamed { .. })
     }
 
     /// If this rejection reports that the server `own` was removed from its cluster, returns the

@@ -148,6 +148,10 @@ pub struct NodeStatus {
     /// Describes what the server is waiting for, and what the operator can do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub awaits_backup: Option<String>,
+    /// Set if the member does not serve because of a cluster that was restored from its data, or from
+    /// whose data it was restored. Describes the situation, and what the operator can do.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub succession: Option<String>,
     /// Address conflicts with other clusters that the server has observed in the last few seconds.
     pub claims: Vec<AddressClaim>,
     /// What the member observes about its own progress and about its peers.
@@ -200,6 +204,9 @@ pub struct AddressClaim {
     /// ID of the member that the other cluster's server tried to reach. `None` if that server uses
     /// a different cluster secret, or if this server opened the connection.
     pub member: Option<NodeId>,
+    /// Whether one of the two clusters is known to replace the other after a restore or recovery.
+    #[serde(default)]
+    pub is_related: bool,
 }
 
 impl NodeStatus {
@@ -228,6 +235,7 @@ impl NodeStatus {
             MembershipState::Removed { at } => {
                 Some(format!("this server was removed from its cluster at index {at}"))
             }
+            MembershipState::Member if self.succession.is_some() => self.succession.clone(),
             MembershipState::Member => {
                 use crate::ProblemKind::{Damaged, DiskHangs, Diverged, FilesLost, ReadHangs};
                 // A slow disk makes the member unavailable only after a long stall, because the

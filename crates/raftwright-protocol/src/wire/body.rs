@@ -169,10 +169,6 @@ impl RawFrame {
             Kind::Message => Frame::Message(message::decode(fields, body, trailer)?),
             Kind::Request | Kind::Forward => client::decode_request(fields, body, trailer)?,
             Kind::Reply | Kind::ForwardReply => client::decode_reply(fields, body, trailer)?,
-            Kind::DialBack => fields.decode::<pb::DialBack>(body).map(|_| Frame::DialBack)?,
-            Kind::DialledBack => Frame::DialledBack {
-                from: fields.node_id(fields.decode::<pb::DialledBack>(body)?.from)?,
-            },
             Kind::BackupReport => Frame::BackupReport(backup::decode_report(fields, body)?.into()),
             Kind::Ping => Frame::Ping { nonce: fields.decode::<pb::Ping>(body)?.nonce },
             Kind::Pong => {
@@ -222,8 +218,6 @@ impl Frame {
             Self::Reply { .. } => Kind::Reply,
             Self::Forward { .. } => Kind::Forward,
             Self::ForwardReply { .. } => Kind::ForwardReply,
-            Self::DialBack => Kind::DialBack,
-            Self::DialledBack { .. } => Kind::DialledBack,
             Self::BackupReport(_) => Kind::BackupReport,
             Self::Ping { .. } => Kind::Ping,
             Self::Pong { .. } => Kind::Pong,
@@ -258,8 +252,6 @@ impl Frame {
             Self::Reply { id, reply } | Self::ForwardReply { id, reply } => {
                 client::encode_reply(kind, *id, reply)
             }
-            Self::DialBack => seal(kind, &pb::DialBack {}),
-            Self::DialledBack { from } => seal(kind, &pb::DialledBack { from: from.0 }),
             Self::BackupReport(report) => seal(kind, &pb::BackupReport::from(report.as_ref())),
             Self::Ping { nonce } => seal(kind, &pb::Ping { nonce: *nonce, date_ms: 0 }),
             Self::Pong { nonce, date_ms } => {

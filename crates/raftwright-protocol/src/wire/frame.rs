@@ -75,11 +75,6 @@ pub enum Kind {
     SnapshotChunk = 15,
     /// The receiver's final response to a snapshot.
     SnapshotAnswer = 16,
-    /// Asks a member to open a connection to the sender, because the sender cannot connect to that
-    /// member.
-    DialBack = 17,
-    /// The first frame on a connection that was opened in response to `DialBack`.
-    DialledBack = 18,
     /// A member's backup settings, and whether it could take over the backup.
     BackupReport = 19,
 }

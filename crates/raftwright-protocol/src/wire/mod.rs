@@ -176,15 +176,6 @@ pub enum Frame {
     },
     /// The receiver's final response to a snapshot.
     SnapshotAnswer(SnapshotAnswer),
-    /// Asks a member to open a connection to the sender, because the sender cannot connect to that
-    /// member.
-    DialBack,
-    /// Sent instead of a hello on a connection that was opened in response to [`Self::DialBack`].
-    /// The receiver then continues as if it had opened the connection itself, and sends the hello.
-    DialledBack {
-        /// The sender's node ID.
-        from: NodeId,
-    },
     /// A member's backup settings, and whether it could take over the backup.
     BackupReport(Box<BackupReport>),
     /// Checks that the other end is alive.
@@ -217,6 +208,8 @@ pub struct Admit {
     pub address: String,
     /// The initial members, sorted by address. They form the configuration at index 0.
     pub initial_members: Vec<InitialMember>,
+    /// The cluster's predecessors, which the new member remembers too.
+    pub lineage: raftwright_log::Lineage,
     /// Index of a committed configuration that contains this ID and incarnation.
     ///
     /// A server that was removed at a later index ignores this message. The configuration at this

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raftwright_core::Index;
-use raftwright_log::is_state_machine_name;
+use raftwright_log::{Lineage, is_state_machine_name};
 
 use super::Admit;
 use super::body::{Decoded, Fields, encode_u128, unknown};
 use super::pb::bootstrap::View as ViewBody;
 use super::pb::{self, Empty};
 use crate::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
-use crate::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
+use crate::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Service, Welcome};
 use crate::status::{MEMBER_DATA_BYTES_MAX, MembershipState, member_data_bytes};
 
 impl From<&Hello> for pb::Hello {
@@ -28,7 +28,6 @@ impl From<&Hello> for pb::Hello {
             },
             from: Some((&hello.from).into()),
             to: Some((&hello.to).into()),
-            starts: hello.starts.iter().map(|start| (*start).into()).collect(),
         }
     }
 }
@@ -48,7 +47,6 @@ pub(super) fn decode_hello(fields: Fields, body: Bytes) -> Decoded<Hello> {
         role,
         from: decode_peer_identity(fields, body.from)?,
         to: decode_expected_identity(fields, body.to.unwrap_or_default())?,
-        starts: body.starts.into_iter().map(Into::into).collect(),
     })
 }
 
@@ -98,7 +96,14 @@ impl From<&PeerIdentity> for pb::PeerIdentity {
             epoch: party.epoch,
             nonce: party.nonce,
             address: party.address.clone(),
-            moved: party.moved,
+            recorded_at: party.recorded_at.0,
+            predecessors: party.lineage.predecessors.iter().copied().map(encode_u128).collect(),
+            since_ms: party.lineage.since_ms,
+            service: party.service.map(|Service { from_ms, until_ms, has_quorum }| pb::Service {
+                from_ms,
+                until_ms,
+                has_quorum,
+            }),
             former_id: party.former_id.map(|id| id.0),
             state_machine: party.state_machine.clone(),
             data: party.data.clone(),
@@ -124,7 +129,13 @@ pub(super) fn decode_peer_identity(
         epoch: body.epoch,
         nonce: body.nonce,
         address: body.address,
-        moved: body.moved,
+        recorded_at: fields.index(body.recorded_at)?,
+        lineage: decode_lineage(fields, &body.predecessors, body.since_ms)?,
+        service: body.service.map(|pb::Service { from_ms, until_ms, has_quorum }| Service {
+            from_ms,
+            until_ms,
+            has_quorum,
+        }),
         former_id: body.former_id.map(|id| fields.node_id(id)).transpose()?,
         state_machine: body.state_machine,
         data: body.data,
@@ -266,6 +277,8 @@ impl From<&Admit> for pb::Admit {
             address: admit.address.clone(),
             initial_members: initial_member_bodies(&admit.initial_members),
             at: admit.at.0,
+            predecessors: admit.lineage.predecessors.iter().copied().map(encode_u128).collect(),
+            since_ms: admit.lineage.since_ms,
         }
     }
 }
@@ -282,8 +295,17 @@ pub(super) fn decode_admit(fields: Fields, body: Bytes) -> Decoded<Admit> {
         incarnation: fields.decode_u128(&body.incarnation)?,
         address: body.address,
         initial_members: decode_initial_members(fields, body.initial_members)?,
+        lineage: decode_lineage(fields, &body.predecessors, body.since_ms)?,
         at,
     })
+}
+
+fn decode_lineage(fields: Fields, ids: &[Bytes], since_ms: Option<u64>) -> Decoded<Lineage> {
+    if ids.len() > Lineage::PREDECESSORS_MAX {
+        return Err(fields.invalid("the cluster has too many predecessors"));
+    }
+    let predecessors = ids.iter().map(|id| fields.decode_u128(id)).collect::<Decoded<_>>()?;
+    Ok(Lineage { predecessors, since_ms, superseded_by: None })
 }
 
 fn initial_member_bodies(initial_members: &[InitialMember]) -> Vec<pb::InitialMember> {

@@ -24,18 +24,17 @@ impl From<&HelloRefused> for pb::Refused {
             HelloReason::IncarnationMismatch { known } => {
                 HelloReasonBody::IncarnationMismatch(encode_u128(*known))
             }
-            HelloReason::EpochRegressed { known } => HelloReasonBody::EpochRegressed(*known),
-            HelloReason::DuplicateIdentity { epoch, nonce } => {
-                HelloReasonBody::DuplicateIdentity(pb::DuplicateIdentity {
-                    epoch: *epoch,
-                    nonce: *nonce,
+            HelloReason::NotAtAddress(found) => HelloReasonBody::NotAtAddress(found.clone()),
+            HelloReason::Superseded { by, is_final } => {
+                HelloReasonBody::Superseded(pb::Superseded {
+                    by: encode_u128(*by),
+                    is_final: *is_final,
                 })
             }
             HelloReason::New => HelloReasonBody::New(Empty {}),
             HelloReason::AcceptorRemoved { at } => HelloReasonBody::AcceptorRemoved(at.0),
             HelloReason::Invalid(what) => HelloReasonBody::Invalid(what.clone()),
-            HelloReason::Copied { start } => HelloReasonBody::Copied(*start),
-            HelloReason::StartNotNamed { start } => HelloReasonBody::StartNotNamed(*start),
+            HelloReason::RolledBack { start } => HelloReasonBody::RolledBack(*start),
             HelloReason::OtherStateMachine => HelloReasonBody::OtherStateMachine(Empty {}),
             HelloReason::NoKey => HelloReasonBody::NoKey(Empty {}),
             HelloReason::Denied(what) => HelloReasonBody::Denied(what.clone()),
@@ -65,17 +64,16 @@ pub(super) fn decode_refused(fields: Fields, body: Bytes) -> Decoded<HelloRefuse
         Some(HelloReasonBody::IncarnationMismatch(known)) => {
             HelloReason::IncarnationMismatch { known: fields.decode_u128(&known)? }
         }
-        Some(HelloReasonBody::EpochRegressed(known)) => HelloReason::EpochRegressed { known },
-        Some(HelloReasonBody::DuplicateIdentity(pb::DuplicateIdentity { epoch, nonce })) => {
-            HelloReason::DuplicateIdentity { epoch, nonce }
+        Some(HelloReasonBody::NotAtAddress(found)) => HelloReason::NotAtAddress(found),
+        Some(HelloReasonBody::Superseded(pb::Superseded { by, is_final })) => {
+            HelloReason::Superseded { by: fields.decode_u128(&by)?, is_final }
         }
         Some(HelloReasonBody::New(Empty {})) => HelloReason::New,
         Some(HelloReasonBody::AcceptorRemoved(at)) => {
             HelloReason::AcceptorRemoved { at: fields.index(at)? }
         }
         Some(HelloReasonBody::Invalid(what)) => HelloReason::Invalid(what),
-        Some(HelloReasonBody::Copied(start)) => HelloReason::Copied { start },
-        Some(HelloReasonBody::StartNotNamed(start)) => HelloReason::StartNotNamed { start },
+        Some(HelloReasonBody::RolledBack(start)) => HelloReason::RolledBack { start },
         Some(HelloReasonBody::OtherStateMachine(Empty {})) => HelloReason::OtherStateMachine,
         Some(HelloReasonBody::NoKey(Empty {})) => HelloReason::NoKey,
         Some(HelloReasonBody::Denied(what)) => HelloReason::Denied(what),

@@ -137,7 +137,6 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
         role: Role::Peer,
         from: party(1),
         to: believed(),
-        starts: Vec::new(),
     };
     let welcome = Welcome {
         protocol: 1,
@@ -182,6 +181,7 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
         address: ":9993".into(),
         initial_members: initial_members(),
         at: Index(7),
+        lineage: Default::default(),
     };
     frames.push(("admit", Frame::Admit(admit)));
     frames.push(("dial back", Frame::DialBack));
@@ -238,7 +238,6 @@ fn snapshots() -> Vec<(&'static str, Frame)> {
         role: Role::Snapshot,
         from: party(1),
         to: believed(),
-        starts: Vec::new(),
     };
     let mut frames = vec![
         ("hello for a snapshot", Frame::Hello(hello)),

@@ -566,11 +566,6 @@ impl Replica {
         self.give_up_leadership(now);
     }
 
-    /// Returns `true` after [`Self::begin_stop`].
-    pub(crate) const fn is_stopping(&self) -> bool {
-        self.stopping
-    }
-
     /// Transfers leadership to the most suitable voter, if this member is the leader.
     pub fn give_up_leadership(&mut self, now: Time) {
         self.begin_call(now);

@@ -12,9 +12,12 @@ use raftwright_protocol::wire::{EncodedFrame, Frame};
 
 use crate::notice::Notice;
 use crate::replica::{Compaction, LOCAL, LogRead, Origin};
-use crate::server::binding::ConnectionId;
 use crate::state_machine::Show;
 use crate::storage::snapshots::SnapshotJob;
+
+/// Identifies a connection. The runtime assigns the IDs and never reuses them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ConnectionId(pub u64);
 
 /// The result of a dial: the new connection, and the credential with which the remote end
 /// authenticated.
@@ -117,8 +120,6 @@ pub enum Action {
     BeginAgainAs(MemberIdentity),
     /// Durably record that a leader has contradicted the committed entry at this index.
     RecordDivergence(Index),
-    /// Durably record in the data directory that this member must not be started again.
-    Fence,
     /// Print the output lines of the state machine on this server.
     Show {
         /// Index of the entry that produced the lines.

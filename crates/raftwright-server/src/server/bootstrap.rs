@@ -50,7 +50,7 @@ use raftwright_core::Index;
 use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 
 use crate::notice::{Notice, Remedy};
-use crate::server::binding::ConnectionId;
+use crate::server::ConnectionId;
 
 pub use crate::cluster_id::cluster_id;
 
@@ -124,12 +124,13 @@ pub enum Obstacle {
 #[derive(Clone, Debug)]
 pub struct Bootstrap {
     own: InitialMember,
-    /// The address of each initial member, and its incarnation once it is known. If this server is
-    /// not in the list, it is not an initial member and waits to be added.
+    /// The address of each initial member, and its incarnation once it is known.
     list: BTreeMap<String, Option<u128>>,
+    /// Whether this server takes part in the bootstrap. Otherwise it only listens to the reports.
+    takes_part: bool,
     /// `true` while the backup target keeps this server from forming a cluster.
     awaits_backup: bool,
-    /// Revision of `list`, incremented whenever an incarnation in it or `awaits_backup` changes.
+    /// Revision of `list`, incremented whenever an incarnation in it or a flag above changes.
     revision: u64,
     links: BTreeMap<ConnectionId, BootstrapConnection>,
     formed: Option<Formed>,
@@ -150,24 +151,18 @@ struct BootstrapConnection {
     /// `true` if the peer's last report matches this server's current list and echoes this server's
     /// current revision.
     agrees: bool,
+    /// `true` if the peer takes part in a bootstrap with the same addresses.
+    has_same_addresses: bool,
     /// Whether the peer waits for its backup target. `None` unless the peer has reported that it is
     /// an initial member without a cluster.
     awaits_backup: Option<bool>,
 }
 
 impl Bootstrap {
-    /// Starts the bootstrap of a new server, given the addresses of the initial members. If this
-    /// server is the only one in the list, the cluster is formed immediately.
+    /// Creates the state of a new server, given the addresses of the initial members. The server does
+    /// not take part before [`Self::set_part`] says so.
     #[must_use]
-    pub fn new(own: InitialMember, list: &[String], out: &mut Vec<Output>) -> Self {
-        let mut bootstrap = Self::awaiting_backup(own, list);
-        bootstrap.awaits_backup = false;
-        bootstrap.form_if_agreed(out);
-        bootstrap
-    }
-
-    /// Like [`Self::new`], but no cluster is formed before [`Self::set_awaits_backup`] allows it.
-    pub(super) fn awaiting_backup(own: InitialMember, list: &[String]) -> Self {
+    pub fn new(own: InitialMember, list: &[String]) -> Self {
         let mut list: BTreeMap<String, Option<u128>> =
             list.iter().map(|address| (address.clone(), None)).collect();
         if let Some(incarnation) = list.get_mut(&own.address) {
@@ -176,7 +171,8 @@ impl Bootstrap {
         Self {
             own,
             list,
-            awaits_backup: true,
+            takes_part: false,
+            awaits_backup: false,
             revision: 1,
             links: BTreeMap::new(),
             formed: None,
@@ -185,23 +181,29 @@ impl Bootstrap {
         }
     }
 
-    /// Sets whether the backup target keeps this server from forming a cluster.
-    pub(super) fn set_awaits_backup(&mut self, awaits_backup: bool, out: &mut Vec<Output>) {
-        if self.formed.is_some() || self.awaits_backup == awaits_backup {
+    /// Sets whether this server takes part, and whether its backup target keeps it from forming a
+    /// cluster. A server that lists only itself forms the cluster as soon as it may.
+    pub fn set_part(&mut self, takes_part: bool, awaits_backup: bool, out: &mut Vec<Output>) {
+        let is_same = (self.takes_part, self.awaits_backup) == (takes_part, awaits_backup);
+        if self.formed.is_some() || is_same {
             return;
         }
-        self.awaits_backup = awaits_backup;
+        (self.takes_part, self.awaits_backup) = (takes_part, awaits_backup);
         self.begin_revision(out);
         self.form_if_agreed(out);
+    }
+
+    /// Returns `true` if another server takes part in a bootstrap with the same addresses, and none has
+    /// reported that the cluster exists already.
+    pub(super) fn is_peer_bootstrapping(&self) -> bool {
+        self.left_out.is_none() && self.links.values().any(|link| link.has_same_addresses)
     }
 
     /// Returns `true` if this server is an initial member, and all the others are connected and
     /// report that they have no data either.
     pub(super) fn are_all_new(&self) -> bool {
         let is_new = |address| self.links_to(address).any(|link| link.awaits_backup.is_some());
-        self.formed.is_none()
-            && self.list.contains_key(&self.own.address)
-            && self.addresses_to_dial().all(is_new)
+        self.formed.is_none() && self.takes_part && self.addresses_to_dial().all(is_new)
     }
 
     fn links_to(&self, address: &str) -> impl Iterator<Item = &BootstrapConnection> {
@@ -246,16 +248,15 @@ impl Bootstrap {
         if self.formed.is_some() {
             return None;
         }
-        // A server that is not in its own list was started in order to be added, so it is no
+        // A server that does not take part was started in order to be added, so it is no
         // surprise that the cluster does not know it.
-        let is_listed = self.list.contains_key(&self.own.address);
         if let Some((_, obstacle)) = &self.left_out
-            && (is_listed || matches!(obstacle, Obstacle::Replaced { .. }))
+            && (self.takes_part || matches!(obstacle, Obstacle::Replaced { .. }))
         {
             return Some(obstacle.operator_notice());
         }
-        if !is_listed {
-            let list: Vec<&str> = self.list.keys().map(String::as_str).collect();
+        if !self.takes_part {
+            let list: Vec<&str> = self.addresses_to_dial().collect();
             let members = if list.is_empty() { "ADDRESS".into() } else { list.join(",") };
             return Some(Notice::AwaitsAddition(Remedy::add(&self.own.address, &members)));
         }
@@ -288,8 +289,13 @@ impl Bootstrap {
         }
 
         let initial_member = peer.clone();
-        let link =
-            BootstrapConnection { initial_member, seen: 0, agrees: false, awaits_backup: None };
+        let link = BootstrapConnection {
+            initial_member,
+            seen: 0,
+            agrees: false,
+            has_same_addresses: false,
+            awaits_backup: None,
+        };
         self.links.insert(connection, link);
         if !self.update_list(&peer, out) {
             self.send_report(connection, out);
@@ -334,7 +340,7 @@ impl Bootstrap {
             return;
         }
         let peer = link.initial_member.address.clone();
-        link.awaits_backup = None;
+        (link.awaits_backup, link.agrees, link.has_same_addresses) = (None, false, false);
         match view {
             View::Gathering { revision, seen, initial_members, awaits_backup } => {
                 let is_new = link.seen != revision;
@@ -342,7 +348,8 @@ impl Bootstrap {
                 link.awaits_backup = Some(awaits_backup);
                 link.agrees =
                     initial_members == self.list && !awaits_backup && seen == self.revision;
-                if !initial_members.keys().eq(self.list.keys()) {
+                link.has_same_addresses = initial_members.keys().eq(self.list.keys());
+                if !link.has_same_addresses {
                     let ours = self.list.keys().cloned().collect();
                     let theirs = initial_members.into_keys().collect();
                     self.report_obstacle(Obstacle::DifferentLists { peer, ours, theirs }, out);
@@ -415,7 +422,8 @@ impl Bootstrap {
             }
             initial_members.push(member);
         }
-        if initial_members.contains(&self.own) && self.formed.is_none() && !self.awaits_backup {
+        let may_form = self.takes_part && !self.awaits_backup && self.formed.is_none();
+        if may_form && initial_members.contains(&self.own) {
             let cluster = cluster_id(&initial_members);
             self.form_cluster(Formed { cluster, initial_members }, out);
         }
@@ -446,7 +454,7 @@ impl Bootstrap {
             let mut members = formed.initial_members.iter();
             let is_taken = members.any(|member| member.address == peer.address && member != peer);
             View::Formed(formed.clone(), AddressUse { is_taken, at: Index(0) })
-        } else if self.list.contains_key(&self.own.address) {
+        } else if self.takes_part {
             let (initial_members, awaits_backup) = (self.list.clone(), self.awaits_backup);
             View::Gathering {
                 revision: self.revision,

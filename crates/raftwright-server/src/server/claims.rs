@@ -5,10 +5,9 @@
 //! its old cluster within seconds, and two clusters that share an address keep dialing each other.
 //! Each such contact is recorded as a claim, which expires unless it is repeated.
 //!
-//! A claim prevents a server from creating a cluster, and appears in the status. It normally does
-//! not stop a running member, because the member cannot tell which of the two clusters is the right
-//! one, and because any host can make a claim. There is one exception: a server that automatically
-//! created a single-member cluster stops serving if the claim comes from an authenticated peer.
+//! A claim prevents a server from creating a cluster by itself, and appears in the status. It never
+//! stops a member, because addresses are reused and any host can make a claim. Only related clusters
+//! stop each other (see `succession.rs`).
 
 use std::collections::BTreeMap;
 
@@ -18,7 +17,7 @@ use raftwright_protocol::hello::{Hello, PeerIdentity, Role};
 use raftwright_protocol::{Address, AddressClaim, fill};
 
 use super::dials::redial_time_max;
-use crate::notice::Notice;
+use super::succession::is_predecessor;
 
 /// Maximum number of claims to keep. Beyond this limit, the oldest claim is evicted.
 const CLAIMS_MAX: usize = 16;
@@ -31,19 +30,6 @@ pub(super) struct Claims {
     /// How long a claim remains valid, in milliseconds.
     lifetime: u64,
     own: PeerIdentity,
-}
-
-/// Returns the warning for a server that is configured to create a single-member cluster, but whose
-/// address is claimed by the member `by` of another cluster. `consequence` completes the sentence
-/// "this server ...".
-pub(super) fn former_cluster_notice(consequence: &str, by: &str) -> Notice {
-    Notice::Warning(format!(
-        "this server {consequence}, because {by} belongs to another cluster that has a member at \
-         this address; to rejoin that cluster, remove the member from it, add the member again, \
-         and start this server with an empty data directory and the cluster state `existing`; if \
-         that cluster is obsolete, stop its members, delete the file FENCED from this server's \
-         data directory if it exists, and restart this server"
-    ))
 }
 
 impl Claims {
@@ -66,7 +52,11 @@ impl Claims {
         if is_claim {
             let address = self.own.address.clone();
             let by = by.to_string();
-            self.record(now, fill!(AddressClaim { address, cluster, by, member: to.id }));
+            let is_related = self.is_related(from);
+            self.record(
+                now,
+                fill!(AddressClaim { address, cluster, by, is_related, member: to.id }),
+            );
         }
         is_claim && Some(cluster) != self.own.cluster
     }
@@ -75,13 +65,19 @@ impl Claims {
     /// the IP address `by`.
     pub(super) fn note_denied_member(&mut self, now: Time, cluster: u128, by: String) {
         let address = self.own.address.clone();
-        self.record(now, fill!(AddressClaim { address, cluster, by, member: None }));
+        let is_related = self.own.lineage.predecessors.contains(&cluster);
+        self.record(now, fill!(AddressClaim { address, cluster, by, is_related, member: None }));
     }
 
-    /// Records that a member of `cluster` responded at the address of one of this server's peers.
-    pub(super) fn note_answer(&mut self, now: Time, cluster: u128, address: String) {
-        let by = address.clone();
-        self.record(now, fill!(AddressClaim { address, cluster, by, member: None }));
+    /// Records that `other` responded at the address of one of this server's peers.
+    pub(super) fn note_answer(&mut self, now: Time, other: &PeerIdentity, address: String) {
+        let Some(cluster) = other.cluster else { return };
+        let (by, is_related) = (address.clone(), self.is_related(other));
+        self.record(now, fill!(AddressClaim { address, cluster, by, is_related, member: None }));
+    }
+
+    fn is_related(&self, other: &PeerIdentity) -> bool {
+        is_predecessor(&self.own.lineage, other) || is_predecessor(&other.lineage, &self.own)
     }
 
     /// Adds or renews a claim, unless it comes from this server's own cluster.

@@ -32,7 +32,7 @@ use raftwright_protocol::wire::{Admit, Frame};
 
 use super::action::{Action, DialId, DialResult, NoConnection};
 use crate::notice::Notice;
-use crate::server::binding::ConnectionId;
+use crate::server::ConnectionId;
 
 /// Initial backoff between two dials, in milliseconds.
 const BACKOFF_MIN: u64 = 50;
@@ -62,12 +62,10 @@ pub(super) const fn redial_time_max(election_timeout: u64) -> u64 {
 /// Tracks the dials and handshakes in progress, and the peers to which this server stays connected.
 #[derive(Debug)]
 pub(super) struct Dials {
-    own: PeerIdentity,
+    /// The identity that this server sends in its handshakes.
+    pub(super) own: PeerIdentity,
     /// The format versions that this server offers in handshakes.
     pub(super) formats: Protocols,
-    /// The most recent earlier boots of this server. Peers use them to detect a copied data
-    /// directory.
-    starts: Vec<raftwright_log::Boot>,
     election_timeout: u64,
     random: Random,
     last_dial_id: u64,
@@ -77,9 +75,6 @@ pub(super) struct Dials {
     attempts: BTreeMap<DialId, Attempt>,
     /// Connections on which the hello was sent, and whose handshake is not complete.
     handshakes: BTreeMap<ConnectionId, DialHandshake>,
-    /// Connections that peers have opened at this server's request (see `member/dial_back.rs`). The
-    /// next dial to such a peer uses the spare connection instead of opening a new one.
-    spares: BTreeMap<NodeId, (ConnectionId, Credential)>,
 }
 
 /// A dial that has no result yet.
@@ -87,12 +82,10 @@ pub(super) struct Dials {
 struct Attempt {
     purpose: DialPurpose,
     deadline: Time,
-    /// Time of the next [`DialOutcome::Slow`].
-    slow_at: Time,
 }
 
 /// The purpose of an outbound connection, which determines the hello that is sent.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum DialPurpose {
     /// Stay connected to the peer with this number.
     Persistent(u64),
@@ -103,20 +96,8 @@ pub(super) enum DialPurpose {
     Admit(NodeId, Box<Admit>),
     /// Send a snapshot to a member.
     SendSnapshot(NodeId, Box<ExpectedIdentity>),
-    /// Open a connection for a peer that cannot dial this server.
-    DialBack(NodeId),
-}
-
-impl DialPurpose {
-    /// Returns the peer that this server can ask to open the connection from the other side, if the
-    /// dial fails.
-    const fn peer(&self) -> Option<NodeId> {
-        match self {
-            Self::Persistent(number) => Some(NodeId(*number)),
-            Self::SendSnapshot(peer, _) => Some(*peer),
-            Self::Identify { .. } | Self::Admit(..) | Self::DialBack(_) => None,
-        }
-    }
+    /// Find out which process answers at a peer's recorded address.
+    Verify(Box<ExpectedIdentity>),
 }
 
 /// When to redial after a connection is lost.
@@ -187,38 +168,16 @@ pub(super) enum DialOutcome {
     SnapshotFailed { peer: NodeId },
     /// The result of asking a server for its identity. If `answer` contains a connection, the
     /// caller must close it.
-    Identified {
-        request: u64,
-        address: String,
-        /// Incarnation (data directory ID) of the server that responded, even if it rejected the
-        /// hello.
-        answered: Option<u128>,
-        answer: Result<(ConnectionId, Welcome), Reason>,
-    },
-    /// A dial to a member is taking long, and is still in progress.
-    Slow { peer: NodeId },
-    /// A connection that a peer requested is open. The caller now owns the connection.
-    DialledBack { peer: NodeId, connection: ConnectionId, credential: Credential },
-}
-
-impl DialOutcome {
-    /// Returns the peer that this dial failed to reach, if any. A rejection counts as a failure,
-    /// because a stale DNS record may point to a different server.
-    pub(super) const fn unreached_peer(&self) -> Option<NodeId> {
-        match self {
-            Self::Failed { number, .. } | Self::Rejected { number, .. } => Some(NodeId(*number)),
-            Self::SnapshotFailed { peer } | Self::Slow { peer } => Some(*peer),
-            _ => None,
-        }
-    }
+    Identified { request: u64, address: String, answer: Result<(ConnectionId, Welcome), Reason> },
+    /// The welcome from a peer's recorded address, or the reason why there is none.
+    Verified { hello: Box<Hello>, answer: Result<Welcome, String> },
 }
 
 impl Dials {
-    /// Creates a dialer without any connections. Each hello will contain the identity `own` and the
-    /// earlier boots in `starts`. `election_timeout` is in milliseconds.
+    /// Creates a dialer without any connections. Each hello will contain the identity `own`.
+    /// `election_timeout` is in milliseconds.
     pub(super) const fn new(
         own: PeerIdentity,
-        starts: Vec<raftwright_log::Boot>,
         formats: Protocols,
         election_timeout: u64,
         seed: u64,
@@ -226,25 +185,13 @@ impl Dials {
         Self {
             own,
             formats,
-            starts,
             election_timeout,
             random: Random::new(seed),
             last_dial_id: 0,
             persistent_peers: BTreeMap::new(),
             attempts: BTreeMap::new(),
             handshakes: BTreeMap::new(),
-            spares: BTreeMap::new(),
         }
-    }
-
-    /// Returns the identity that this server sends in its hello.
-    pub(super) const fn own(&self) -> &PeerIdentity {
-        &self.own
-    }
-
-    /// Stops announcing in handshakes that this server has moved to a new address.
-    pub(super) const fn clear_moved(&mut self) {
-        self.own.moved = false;
     }
 
     /// Dials a server and keeps redialing whenever the connection fails. Does nothing if `number`
@@ -324,54 +271,23 @@ impl Dials {
             let Some(peer) = self.persistent_peers.get_mut(number) else { return };
             peer.state = DialState::Dialling;
         }
-        if let Some(peer) = purpose.peer()
-            && let Some((connection, credential)) = self.spares.remove(&peer)
-        {
-            return self.send_hello(now, purpose, connection, credential, out);
-        }
 
         let ExpectedIdentity { address, incarnation, .. } = self.create_hello(&purpose).to;
         self.last_dial_id += 1;
         let dial = DialId(self.last_dial_id);
-        self.attempts.insert(
-            dial,
-            Attempt { purpose, deadline: now + DIAL_MAX, slow_at: now + self.election_timeout / 2 },
-        );
+        self.attempts.insert(dial, Attempt { purpose, deadline: now + DIAL_MAX });
         let with_keys = has_key(self.own.incarnation) || incarnation.is_none_or(has_key);
         out.push(Action::Dial { dial, address, with_keys });
     }
 
-    /// Opens a connection on behalf of a peer, unless such a dial is already in progress.
-    pub(super) fn dial_back(&mut self, now: Time, peer: NodeId, out: &mut Vec<Action>) {
-        let is_same = |it: &Attempt| matches!(it.purpose, DialPurpose::DialBack(to) if to == peer);
-        if self.persistent_peers.contains_key(&peer.0) && !self.attempts.values().any(is_same) {
-            self.dial(now, DialPurpose::DialBack(peer), out);
+    /// Asks which process answers at a peer's address, unless the same question is in progress.
+    pub(super) fn verify(&mut self, now: Time, to: ExpectedIdentity, out: &mut Vec<Action>) {
+        let purpose = DialPurpose::Verify(Box::new(to));
+        let is_in_progress = self.attempts.values().any(|it| it.purpose == purpose)
+            || self.handshakes.values().any(|it| it.purpose == purpose);
+        if !is_in_progress {
+            self.dial(now, purpose, out);
         }
-    }
-
-    /// Adopts a connection that a peer has opened for this server. It replaces a dial to that peer
-    /// that is in progress, or else it is kept for the next dial.
-    pub(super) fn add_spare(
-        &mut self,
-        now: Time,
-        peer: NodeId,
-        connection: ConnectionId,
-        credential: Credential,
-        out: &mut Vec<Action>,
-    ) {
-        let waiting = self.attempts.extract_if(.., |_, it| it.purpose.peer() == Some(peer)).next();
-        if let Some((dial, attempt)) = waiting {
-            out.push(Action::CancelDial(dial));
-            self.send_hello(now, attempt.purpose, connection, credential, out);
-        } else if let Some((older, _)) = self.spares.insert(peer, (connection, credential)) {
-            out.push(Action::Close(older));
-        }
-    }
-
-    /// Closes and forgets `connection` if it is an unused spare connection.
-    fn close_if_spare(&mut self, connection: ConnectionId, out: &mut Vec<Action>) {
-        let found = self.spares.extract_if(.., |_, (spare, _)| *spare == connection);
-        out.extend(found.map(|_| Action::Close(connection)));
     }
 
     /// Handles the result of a dial, and sends the hello if the dial succeeded.
@@ -389,15 +305,12 @@ impl Dials {
             }
             return None;
         };
-        match (purpose, result) {
-            (DialPurpose::DialBack(peer), Ok((connection, credential))) => {
-                Some(DialOutcome::DialledBack { peer, connection, credential })
-            }
-            (purpose, Ok((connection, credential))) => {
+        match result {
+            Ok((connection, credential)) => {
                 self.send_hello(now, purpose, connection, credential, out);
                 None
             }
-            (purpose, Err(why)) => self.handle_failed_dial(now, purpose, why, out),
+            Err(why) => self.handle_failed_dial(now, purpose, why, out),
         }
     }
 
@@ -413,7 +326,7 @@ impl Dials {
         let hello = Box::new(self.create_hello(&purpose));
         out.push(Action::push(connection, &Frame::Hello(Hello::clone(&hello))));
         // Allow 1.5 election timeouts: up to one for the round trip, and another half because the
-        // remote end may first wait for a pong from an earlier boot of this server.
+        // remote end may first verify this server's address.
         let deadline = now + self.election_timeout * 3 / 2;
         let handshake = DialHandshake { purpose, credential, hello, admitted: false, deadline };
         self.handshakes.insert(connection, handshake);
@@ -426,26 +339,22 @@ impl Dials {
             (Role::Admission, ExpectedIdentity { incarnation, address, ..Default::default() })
         };
         let (role, to) = match purpose {
-            DialPurpose::Persistent(number) | DialPurpose::DialBack(NodeId(number)) => {
-                match self.persistent_peers.get(number) {
-                    Some(peer) => (peer.role, peer.to.clone()),
-                    None => (Role::Peer, ExpectedIdentity::default()),
-                }
-            }
+            DialPurpose::Persistent(number) => match self.persistent_peers.get(number) {
+                Some(peer) => (peer.role, peer.to.clone()),
+                None => (Role::Peer, ExpectedIdentity::default()),
+            },
+            DialPurpose::Verify(to) => (Role::Admission, ExpectedIdentity::clone(to)),
             DialPurpose::Identify { address, .. } => admission(None, address),
             DialPurpose::Admit(_, admit) => admission(Some(admit.incarnation), &admit.address),
             DialPurpose::SendSnapshot(_, to) => (Role::Snapshot, ExpectedIdentity::clone(to)),
         };
         let from = self.own.clone();
-        let starts = self.starts.clone();
-        Hello { protocol: self.formats.versions_for_role(role), role, from, to, starts }
+        Hello { protocol: self.formats.versions_for_role(role), role, from, to }
     }
 
-    /// Returns `true` if this module still owns the connection, because it is a spare connection or
-    /// its handshake is not complete.
+    /// Returns `true` if this module still owns the connection, because its handshake is incomplete.
     pub(super) fn is_in_handshake(&self, connection: ConnectionId) -> bool {
         self.handshakes.contains_key(&connection)
-            || self.spares.values().any(|(spare, _)| *spare == connection)
     }
 
     /// Handles the response to the hello on a connection that this server dialed.
@@ -456,7 +365,6 @@ impl Dials {
         frame: Frame,
         out: &mut Vec<Action>,
     ) -> Option<DialOutcome> {
-        self.close_if_spare(connection, out);
         if self.handshakes.get(&connection)?.admitted {
             // Nothing more is expected. The remote server closes the connection once it has
             // persisted its identity.
@@ -471,6 +379,14 @@ impl Dials {
                 let reason = HelloReason::NoKey;
                 let refuser = self.own.clone();
                 Frame::Refused(Box::new(HelloRefused { reason, refuser, refused: from }))
+            }
+            Frame::Refused(mut refused)
+                if matches!(refused.reason, HelloReason::Superseded { .. })
+                    && !credential.is_server() =>
+            {
+                refused.reason = HelloReason::WrongCluster;
+                refused.refuser.former_id = None;
+                Frame::Refused(refused)
             }
             // A `former_id` makes the leader start a repair, so it is trusted only if the server
             // has proved that it holds the key of its data directory.
@@ -507,9 +423,15 @@ impl Dials {
                 Some(DialOutcome::SnapshotConnected { peer, connection, hello, welcome })
             }
             (DialPurpose::Identify { request, address }, Frame::Welcome(welcome)) => {
-                let answered = Some(welcome.from.incarnation);
                 let answer = Ok((connection, welcome));
-                Some(DialOutcome::Identified { request, address, answered, answer })
+                Some(DialOutcome::Identified { request, address, answer })
+            }
+            (DialPurpose::Verify(_), Frame::Welcome(welcome)) => {
+                out.push(Action::Close(connection));
+                Some(DialOutcome::Verified { hello, answer: Ok(welcome) })
+            }
+            (DialPurpose::Verify(_), Frame::Refused(refused)) => {
+                Some(DialOutcome::Verified { hello, answer: Err(refused.why()) })
             }
             (DialPurpose::Persistent(number), Frame::Refused(refused)) => {
                 self.start_backoff(now, number);
@@ -517,8 +439,7 @@ impl Dials {
             }
             (DialPurpose::Identify { request, address }, Frame::Refused(refused)) => {
                 let answer = Err(Reason::Invalid(refused.to_string()));
-                let answered = Some(refused.refuser.incarnation);
-                Some(DialOutcome::Identified { request, address, answered, answer })
+                Some(DialOutcome::Identified { request, address, answer })
             }
             (purpose, _) => {
                 let why = NoConnection::Failed("the server did not accept the handshake".into());
@@ -544,9 +465,13 @@ impl Dials {
             (DialPurpose::Identify { request, address }, why) => {
                 let error = why.to_string();
                 let answer = Err(Reason::Unreachable { address: address.clone(), error });
-                Some(DialOutcome::Identified { request, address, answered: None, answer })
+                Some(DialOutcome::Identified { request, address, answer })
             }
-            (DialPurpose::Admit(..) | DialPurpose::DialBack(_), _) => None,
+            (purpose @ DialPurpose::Verify(_), why) => {
+                let hello = Box::new(self.create_hello(&purpose));
+                Some(DialOutcome::Verified { hello, answer: Err(why.to_string()) })
+            }
+            (DialPurpose::Admit(..), _) => None,
             (DialPurpose::SendSnapshot(peer, _), _) => Some(DialOutcome::SnapshotFailed { peer }),
         }
     }
@@ -572,7 +497,6 @@ impl Dials {
         connection: ConnectionId,
         out: &mut Vec<Action>,
     ) -> Option<DialOutcome> {
-        self.close_if_spare(connection, out);
         let DialHandshake { purpose, admitted, .. } = self.handshakes.remove(&connection)?;
         out.push(Action::Close(connection));
         match purpose {
@@ -637,12 +561,12 @@ impl Dials {
             DialState::BackingOff { until } => Some(until),
             DialState::Dialling | DialState::Connected { .. } => None,
         });
-        let dials = self.attempts.values().map(|attempt| attempt.deadline.min(attempt.slow_at));
+        let dials = self.attempts.values().map(|attempt| attempt.deadline);
         let handshakes = self.handshakes.values().map(|handshake| handshake.deadline);
         backoffs.chain(dials).chain(handshakes).min()
     }
 
-    /// Fails the dials and handshakes that have timed out, reports slow dials, and redials the
+    /// Fails the dials and handshakes that have timed out, and redials the
     /// peers whose backoff has expired.
     pub(super) fn handle_timeouts(&mut self, now: Time, out: &mut Vec<Action>) -> Vec<DialOutcome> {
         let mut timed_out = Vec::new();
@@ -663,13 +587,6 @@ impl Dials {
             let why = NoConnection::Failed(why.into());
             if let Some(outcome) = self.handle_failed_dial(now, purpose, why, out) {
                 outcomes.push(outcome);
-            }
-        }
-
-        for attempt in self.attempts.values_mut().filter(|attempt| attempt.slow_at <= now) {
-            attempt.slow_at = now + self.election_timeout;
-            if let Some(peer) = attempt.purpose.peer() {
-                outcomes.push(DialOutcome::Slow { peer });
             }
         }
 

@@ -1,12 +1,10 @@
-//! A server that is not a member of a cluster. Until it becomes a member, it serves only status
-//! requests and the request to create a cluster.
+//! A server that does not run as a member. It serves only status requests and the request to create a
+//! cluster, collects what other servers say, and does what [`decide`] makes of that.
 //!
 //! There are four ways to become a member:
 //!
-//! - The server bootstraps a cluster together with the other initial members (`bootstrap.rs`).
-//! - It creates a single-member cluster, either automatically or on [`Request::Init`]. If other
-//!   machines can reach it, it first waits to see whether an existing cluster claims its address
-//!   (`claims.rs`).
+//! - The server bootstraps a cluster, alone or with the other initial members (`bootstrap.rs`).
+//! - It is the only member of a restored cluster, and no predecessor objects (`succession.rs`).
 //! - The leader of an existing cluster adds it, and sends its new identity in an [`Admit`] frame.
 //! - It is a member with corrupt files, and the leader [adds it again under a new
 //!   ID](crate::storage::repair).
@@ -19,12 +17,13 @@
 use std::collections::BTreeMap;
 
 use raftwright_core::{NodeId, Time};
-use raftwright_log::{MemberIdentity, NodeState};
+use raftwright_log::{Lineage, MemberIdentity, NodeState};
 use raftwright_protocol::bootstrap::{Formed, InitialMember};
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::format::FORMAT_OLDEST;
 use raftwright_protocol::hello::{
-    self, ExpectedIdentity, HandshakeState, Hello, PeerIdentity, Protocols, Role,
+    self, ExpectedIdentity, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity,
+    Protocols, Role,
 };
 use raftwright_protocol::wire::{Admit, FRAME_BYTES_MAX, Frame};
 use raftwright_protocol::{
@@ -34,13 +33,14 @@ use raftwright_protocol::{
 
 use super::action::{Action, DialId, DialResult, WriteStatus};
 use super::backup_gate::{BackupGate, BackupJob, BackupResult};
-use super::claims::{Claims, former_cluster_notice};
-use super::dials::{DialOutcome, Dials, Redial, redial_time_max};
-use super::{ClusterState, End, REPLY_BYTES_MAX, Settings, limit_request_of_peer};
-use crate::cluster_id::cluster_id;
+use super::claims::Claims;
+use super::dials::{DialOutcome, Dials, Redial};
+use super::startup::{Answers, Decision, Wait, decide};
+use super::succession::{Verdict, describe_superseded, is_predecessor, judge};
+use super::{End, REPLY_BYTES_MAX, Settings, limit_request_of_peer};
 use crate::notice::{Notice, Remedy};
 use crate::replica::{Origin, known_members};
-use crate::server::binding::ConnectionId;
+use crate::server::ConnectionId;
 use crate::server::bootstrap::{Bootstrap, Obstacle, Output};
 use crate::storage::repair::Damage;
 
@@ -48,20 +48,18 @@ use crate::storage::repair::Damage;
 /// The first check comes one interval after startup.
 const REPORT_DELAY: u64 = 500;
 
-/// Before a server automatically creates a cluster, it waits this many election timeouts to see
-/// whether former peers dial it.
-const LISTENING_TIMEOUTS: u64 = 3;
-
-/// A server that is not yet a member of a cluster, was removed from one, or is waiting for a
+/// A server that is not yet a member of a cluster, was removed or superseded, or is waiting for a
 /// repair.
 #[derive(Debug)]
 pub struct Joining {
     settings: Settings,
     own: PeerIdentity,
     membership_state: MembershipState,
-    /// If this server was removed: the address of another initial member, which the log suggests as
-    /// the endpoint for adding the server again.
-    other_initial_member: Option<String>,
+    /// The state of the data directory.
+    directory: NodeState,
+    answers: Answers,
+    /// The wall-clock time, in milliseconds since the Unix epoch.
+    pub(super) date_ms: u64,
     bootstrap: Option<Bootstrap>,
     /// `None` unless the server is new and has a backup target.
     gate: Option<BackupGate>,
@@ -75,12 +73,10 @@ pub struct Joining {
     clusters: BTreeMap<u64, u128>,
     pub(super) claims: Claims,
     /// The time by which any running cluster with a member at this address will have dialed this
-    /// server. `None` once that time has passed.
-    claims_due: Option<Time>,
+    /// server.
+    claims_due: Time,
     /// A request to create a cluster, which is deferred until `claims_due`.
     pending_init: Option<Origin>,
-    /// `true` if this server will create a cluster at `claims_due` without a request.
-    creates_automatically: bool,
     pub(super) actions: Vec<Action>,
     /// Time of the next check of what this server is waiting for.
     report_at: Time,
@@ -115,7 +111,7 @@ enum RemoteRole {
 }
 
 impl Joining {
-    /// Creates a server whose data directory is new or belongs to a removed member.
+    /// Creates a server whose data directory has no member that may run.
     #[must_use]
     pub fn new(settings: Settings, state: &NodeState, seed: u64, now: Time) -> Self {
         Self::create(settings, state, None, seed, now)
@@ -142,36 +138,40 @@ impl Joining {
                 NodeState::Member(me) | NodeState::Removed(me, _) => Some(me.id),
             },
             incarnation: state.incarnation(),
+            lineage: match state {
+                NodeState::Member(me) => me.lineage.clone(),
+                NodeState::New { .. } | NodeState::Removed(..) => Lineage::default(),
+            },
             address: settings.address.to_string(),
             state_machine: settings.state_machine.into(),
             ..PeerIdentity::default()
         };
-        let mut outputs = Vec::new();
         let (membership_state, bootstrap) = match state {
             NodeState::Removed(_, at) => (MembershipState::Removed { at: *at }, None),
             NodeState::Member(_) => (MembershipState::New, None),
             NodeState::New { .. } => {
                 let initial_member =
                     InitialMember { address: own.address.clone(), incarnation: own.incarnation };
-                let list = settings.bootstrap_list();
-                let bootstrap = match gate {
-                    Some(_) => Bootstrap::awaiting_backup(initial_member, &list),
-                    None => Bootstrap::new(initial_member, &list, &mut outputs),
+                let name = |it: &Address| {
+                    if it.is_same_address(&settings.address) {
+                        own.address.clone()
+                    } else {
+                        it.to_string()
+                    }
                 };
-                (MembershipState::New, Some(bootstrap))
+                let list: Vec<String> = settings.cluster.iter().map(name).collect();
+                (MembershipState::New, Some(Bootstrap::new(initial_member, &list)))
             }
         };
         let formats = Protocols { min: FORMAT_OLDEST, max: settings.newest_format };
         let timeout = settings.election_timeout;
-        let dials = Dials::new(own.clone(), Vec::new(), formats, timeout, seed);
-        let creates_automatically =
-            bootstrap.is_some() && settings.creates_alone() && settings.is_alone_and_reachable();
-        let listening = if creates_automatically { LISTENING_TIMEOUTS * timeout } else { 0 };
+        let dials = Dials::new(own.clone(), formats, timeout, seed);
         let mut joining = Self {
-            other_initial_member: other_initial_member(state, &own.address),
+            directory: state.clone(),
+            answers: Answers::default(),
+            date_ms: 0,
             claims: Claims::new(own.clone(), timeout),
-            claims_due: Some(now + redial_time_max(timeout).max(listening)),
-            creates_automatically,
+            claims_due: now + settings.listening_time(),
             pending_init: None,
             settings,
             own,
@@ -188,7 +188,7 @@ impl Joining {
             end: None,
         };
         joining.dial_others(now);
-        joining.execute_bootstrap_outputs(outputs);
+        joining.follow_decision();
         joining
     }
 
@@ -282,9 +282,7 @@ impl Joining {
             (RemoteRole::InitialMember(_), Frame::Bootstrap(report)) => {
                 self.update_bootstrap(|bootstrap, out| bootstrap.handle_report(id, report, out));
             }
-            (RemoteRole::Admission | RemoteRole::InitialMember(Some(_)), Frame::Admit(admit)) => {
-                self.handle_admission(admit)
-            }
+            (RemoteRole::Admission, Frame::Admit(admit)) => self.handle_admission(admit),
             (_, Frame::Ping { nonce }) => self.push(id, &Frame::Pong { nonce, date_ms: 0 }),
             _ => self.close(now, id),
         }
@@ -292,12 +290,15 @@ impl Joining {
 
     /// Accepts or rejects the hello on an inbound connection.
     fn handle_hello(&mut self, now: Time, id: ConnectionId, credential: Credential, hello: &Hello) {
-        // A stale DNS record can lead here from the name of another new server. Without an operator
-        // who chose that name, this server must not be added under it.
-        if self.joins_by_itself()
-            && hello.role == Role::Admission
-            && !self.settings.is_own_address(&hello.to.address)
+        if hello.role != Role::Client
+            && let Some(why) = self.describe_succession()
         {
+            let reason =
+                self.meet_other_server(now, credential, hello).unwrap_or(HelloReason::Denied(why));
+            // A former ID would ask the leader for a repair.
+            let refuser = PeerIdentity { former_id: None, ..self.own.clone() };
+            let refused = HelloRefused { reason, refuser, refused: hello.from.clone() };
+            self.push(id, &Frame::Refused(Box::new(refused)));
             return self.close(now, id);
         }
         let known = HandshakeState {
@@ -339,8 +340,55 @@ impl Joining {
         }
     }
 
-    fn joins_by_itself(&self) -> bool {
-        self.settings.cluster_state == Some(ClusterState::Auto)
+    /// Handles another server's hello to a member that is superseded or has not entered service. Returns
+    /// the reason for the rejection if that server must yield.
+    fn meet_other_server(
+        &mut self,
+        now: Time,
+        credential: Credential,
+        hello: &Hello,
+    ) -> Option<HelloReason> {
+        let NodeState::Member(me) = &self.directory else { return None };
+        if let Some(by) = me.lineage.superseded_by {
+            // Tell the peers, because they may not reach the other cluster. A predecessor never dials
+            // members that were added later, so for them this is the only notice.
+            let is_final = me.lineage.predecessors.contains(&by);
+            let is_peer = hello.from.cluster == Some(me.cluster) && hello.to.id == Some(me.id);
+            return is_peer.then_some(HelloReason::Superseded { by, is_final });
+        }
+        if !self.claims.note_hello(now, credential, hello)
+            || !is_predecessor(&me.lineage, &hello.from)
+        {
+            return None;
+        }
+        let is_own_name = self.settings.is_own_address(&hello.to.address);
+        if judge(&me.lineage, &hello.from, is_own_name, self.settings.listening_time())
+            == Verdict::OldServes
+        {
+            self.answers.serving_predecessor = hello.from.cluster;
+            return None;
+        }
+        Some(HelloReason::Superseded { by: me.cluster, is_final: false })
+    }
+
+    fn decision(&self) -> Decision {
+        decide(&self.directory, &self.settings, &self.answers)
+    }
+
+    /// Says why the member in the data directory may not run, if a related cluster is the reason.
+    fn describe_succession(&self) -> Option<String> {
+        let NodeState::Member(me) = &self.directory else { return None };
+        match self.decision() {
+            Decision::Run => None,
+            Decision::Yield(by) | Decision::Wait(Wait::Superseded(by)) => {
+                Some(describe_superseded(&me.lineage, by))
+            }
+            Decision::Wait(Wait::DialedBy(by)) => Some(format!(
+                "this restored member does not serve, because the old cluster still has a member \
+                 running at {by}; stop the old members, and restart this server"
+            )),
+            _ => Some("listening for members of the old cluster before serving".into()),
+        }
     }
 
     /// Handles a connection to another initial member, or to a member of an existing cluster.
@@ -410,12 +458,15 @@ impl Joining {
             newest_format: self.settings.newest_format,
             awaits_init: self.awaits_init(),
             awaits_backup: self.describe_backup_wait(),
+            succession: self.describe_succession(),
             claims: self.claims.iter().cloned().collect()
         });
-        if let Some(damage) = &self.damage {
-            // A server with corrupt files reports itself as the member that its peers still know.
-            status.id = Some(damage.me.id);
+        if let NodeState::Member(me) = &self.directory {
+            // The server reports itself as the member that its peers still know.
+            status.id = Some(me.id);
             status.membership_state = MembershipState::Member;
+        }
+        if let Some(damage) = &self.damage {
             status.members = known_members(&damage.membership);
             status.damage = Some(damage.what.clone());
         }
@@ -425,9 +476,7 @@ impl Joining {
     /// Returns the configured initial members, or an empty list if this server is not taking part
     /// in their bootstrap.
     fn initial_members(&self) -> Vec<KnownMember> {
-        let is_listed =
-            self.settings.bootstrap_list().iter().any(|it| self.settings.is_own_address(it));
-        if self.bootstrap.is_none() || !is_listed {
+        if self.decision() != Decision::Bootstrap {
             return Vec::new();
         }
         let known = |address: &Address| {
@@ -493,11 +542,6 @@ impl Joining {
         if let Some(bootstrap) = &mut self.bootstrap {
             act(bootstrap, &mut outputs);
         }
-        self.execute_bootstrap_outputs(outputs);
-    }
-
-    /// Executes the outputs of the bootstrap.
-    fn execute_bootstrap_outputs(&mut self, outputs: Vec<Output>) {
         for output in outputs {
             match output {
                 Output::Formed(formed) => self.join_formed_cluster(formed),
@@ -516,7 +560,11 @@ impl Joining {
         let own = (&self.own.address, self.own.incarnation);
         let position = initial_members.iter().position(|f| (&f.address, f.incarnation) == own);
         let Some(position) = position else { return };
-        self.become_member(cluster, NodeId(position as u64 + 1), initial_members);
+        let id = NodeId(position as u64 + 1);
+        self.become_member(cluster, id, initial_members, Lineage::default());
+        if let Some(origin) = self.pending_init.take() {
+            self.answer(origin, Answer::Initialized { cluster });
+        }
     }
 
     /// Returns the next job for the backup target, if one is due. At most one job runs at a time.
@@ -532,33 +580,74 @@ impl Joining {
     pub fn handle_backup_result(&mut self, now: Time, result: BackupResult) {
         if let Some(gate) = &mut self.gate {
             gate.handle_result(now, result);
-            self.continue_gate();
         }
     }
 
     /// Returns `true` if only the backup target can keep this server from creating a cluster. In all
     /// other cases the target is not accessed, so a server can join a cluster while it is down.
     fn could_create_cluster(&self) -> bool {
-        if self.settings.needs_init() || self.creates_automatically {
-            return self.claims.iter().next().is_none();
+        match self.decision() {
+            Decision::Wait(Wait::Listening | Wait::Init) => true,
+            Decision::Bootstrap => {
+                self.settings.is_alone()
+                    || self.bootstrap.as_ref().is_some_and(Bootstrap::are_all_new)
+            }
+            _ => false,
         }
-        self.bootstrap.as_ref().is_some_and(Bootstrap::are_all_new)
     }
 
-    /// Tells the bootstrap whether the backup target allows an empty cluster.
-    fn continue_gate(&mut self) {
-        let could_create = self.could_create_cluster();
-        let Some(gate) = self.gate.as_mut().filter(|_| self.end.is_none()) else { return };
-        if !could_create {
+    /// Brings [`Self::answers`] up to date.
+    fn collect_answers(&mut self, now: Time) {
+        self.claims.expire(now);
+        // A restored member judges the hellos of its predecessor, unless the secrets differ.
+        let is_restored = matches!(self.directory, NodeState::Member(_));
+        let mut claims = self.claims.iter();
+        let claim = claims.find(|it| !is_restored || it.is_related && it.member.is_none());
+        let answers = &mut self.answers;
+        // A cluster that has stopped dialing may only be cut off. Its claim therefore lasts until this
+        // server restarts, unless the server waits for an operator's command anyway.
+        if answers.dialed_by.is_none() || self.settings.needs_init() && !is_restored {
+            answers.dialed_by = claim.map(|claim| claim.by.clone());
+        }
+        answers.has_listened = self.claims_due <= now;
+        answers.is_init_requested = self.pending_init.is_some();
+        answers.is_peer_bootstrapping =
+            self.bootstrap.as_ref().is_some_and(Bootstrap::is_peer_bootstrapping);
+    }
+
+    /// Does what [`decide`] says.
+    fn follow_decision(&mut self) {
+        if !self.could_create_cluster()
+            && let Some(gate) = &mut self.gate
+        {
             gate.forget_result();
         }
-        let awaits_backup = !gate.allows_empty_start();
-        self.update_bootstrap(|bootstrap, out| bootstrap.set_awaits_backup(awaits_backup, out));
-    }
+        let decision = self.decision();
+        let takes_part = decision == Decision::Bootstrap;
+        let awaits_backup = self.gate.as_ref().is_some_and(|gate| !gate.allows_empty_start());
+        self.update_bootstrap(|bootstrap, out| bootstrap.set_part(takes_part, awaits_backup, out));
 
-    /// Returns `true` unless the backup target keeps this server from creating an empty cluster.
-    fn may_start_empty(&self) -> bool {
-        self.gate.as_ref().is_none_or(BackupGate::allows_empty_start)
+        match (decision, &mut self.directory) {
+            (Decision::EnterService, NodeState::Member(me)) => {
+                let lineage = Lineage { since_ms: Some(self.date_ms), ..me.lineage.clone() };
+                let me = MemberIdentity { lineage, ..me.clone() };
+                self.actions.push(Action::Store(NodeState::Member(me)));
+                self.end = Some(End::Member);
+            }
+            (Decision::Yield(cluster), NodeState::Member(me)) => {
+                me.lineage.superseded_by = Some(cluster);
+                self.actions.push(Action::Store(self.directory.clone()));
+            }
+            (Decision::Wait(Wait::DialedBy(by)), _) => {
+                self.refuse_waiting_init(Reason::CannotInit(InitObstacle::Claimed { by }));
+            }
+            (Decision::Bootstrap, _) => {
+                if let Some(why) = self.describe_backup_wait() {
+                    self.refuse_waiting_init(Reason::Invalid(why));
+                }
+            }
+            _ => {}
+        }
     }
 
     /// Describes what this server is waiting for, if that has to do with a backup.
@@ -600,8 +689,8 @@ impl Joining {
         // cast under that ID.
         let is_new_id = self.own.former_id < Some(admit.id);
         if admit.incarnation == self.own.incarnation && is_new_id && !is_stale {
-            self.refuse_waiting_init(InitObstacle::Joining);
-            self.become_member(admit.cluster, admit.id, admit.initial_members);
+            self.refuse_waiting_init(Reason::CannotInit(InitObstacle::Joining));
+            self.become_member(admit.cluster, admit.id, admit.initial_members, admit.lineage);
         }
     }
 
@@ -609,13 +698,20 @@ impl Joining {
     ///
     /// The identity stores the address that this server was started with, because the operator may
     /// have added the server under a different name.
-    fn become_member(&mut self, cluster: u128, id: NodeId, initial_members: Vec<InitialMember>) {
+    fn become_member(
+        &mut self,
+        cluster: u128,
+        id: NodeId,
+        initial_members: Vec<InitialMember>,
+        lineage: Lineage,
+    ) {
         let me = MemberIdentity {
             incarnation: self.own.incarnation,
             cluster,
             id,
             address: self.own.address.clone(),
             initial_members,
+            lineage,
         };
         match self.damage.take() {
             Some(Damage { me: old, .. }) => {
@@ -645,18 +741,17 @@ impl Joining {
         for outcome in self.dials.handle_timeouts(now, &mut self.actions) {
             self.handle_dial_outcome(now, Some(outcome));
         }
-        self.claims.expire(now);
-        self.claims_due.take_if(|due| *due <= now);
+        self.collect_answers(now);
         // A repair needs peers. If none is known and none has dialed by now, waiting is pointless.
         if let Some(damage) = &self.damage
             && !damage.has_peers
-            && self.claims_due.is_none()
+            && self.answers.has_listened
         {
             self.end.get_or_insert_with(|| End::Damaged(damage.what.clone()));
         }
-        self.continue_gate();
-        self.continue_init();
-        self.continue_creation();
+        if self.end.is_none() {
+            self.follow_decision();
+        }
         if self.report_at <= now && self.end != Some(End::Member) {
             self.report_waiting();
         }
@@ -693,13 +788,16 @@ impl Joining {
                 text: format!("removed from its cluster at index {at}; it can be added again"),
                 remedy: Remedy::add(
                     &self.own.address,
-                    self.other_initial_member.as_deref().unwrap_or("ADDRESS"),
+                    other_initial_member(&self.directory, &self.own.address)
+                        .as_deref()
+                        .unwrap_or("ADDRESS"),
                 ),
             }),
-            (None, _) => None,
+            (None, _) if self.decision() == Decision::Wait(Wait::Listening) => {
+                self.describe_succession().map(Notice::Fact)
+            }
+            (None, _) => self.describe_succession().map(Notice::Warning),
         };
-        let needs_operator = matches!(notice, Some(Notice::ChangeNeeded { .. }));
-        let notice = notice.filter(|_| !(needs_operator && self.joins_by_itself()));
         let notice = self.describe_backup_wait().map(Notice::Warning).or(notice);
         if notice != self.reported {
             self.reported.clone_from(&notice);
@@ -712,9 +810,21 @@ impl Joining {
     /// Returns the notice that says what a new server is waiting for, if its list contains no other
     /// server.
     fn lone_waiting_notice(&self, bootstrap: &Bootstrap) -> Option<Notice> {
-        if self.settings.creates_alone() {
-            let text = "listening for former peers before creating a new cluster";
-            return self.creates_automatically.then(|| Notice::Fact(text.into()));
+        match self.decision() {
+            _ if self.settings.needs_init() => {}
+            Decision::Wait(Wait::Listening) => {
+                let text = "listening for former peers before creating a new cluster";
+                return Some(Notice::Fact(text.into()));
+            }
+            Decision::Wait(Wait::DialedBy(by)) => {
+                return Some(Notice::Warning(format!(
+                    "this server will not create a cluster, because {by} belongs to another \
+                     cluster that has a member at this address; check that the data volume is \
+                     mounted; if the data is lost, replace the member in that cluster; if that \
+                     cluster is obsolete, stop its members and restart this server"
+                )));
+            }
+            _ => {}
         }
 
         let address = self.own.address.clone();
@@ -731,7 +841,7 @@ impl Joining {
             None if self.awaits_init() => Some(Notice::AwaitsInit { address }),
             // Until the wait for claims is over, it is unknown whether this server must be added or
             // must replace a member.
-            None if self.claims_due.is_some() => None,
+            None if !self.answers.has_listened => None,
             None => bootstrap.waiting_notice(),
         }
     }
@@ -758,7 +868,7 @@ impl Joining {
     }
 
     /// Handles a request to create a cluster. The request is either rejected immediately or
-    /// deferred to [`Self::continue_init`].
+    /// deferred to [`Self::follow_decision`].
     fn handle_init(&mut self, origin: Origin) {
         let has_cluster = self.own.cluster.is_some() || self.end == Some(End::Member);
         let reason = if !origin.user.is_root() {
@@ -778,60 +888,10 @@ impl Joining {
         self.answer(origin, Refusal::not_applied(reason).into());
     }
 
-    /// Creates the requested cluster, unless another cluster claims this server's address. Right
-    /// after startup, the request stays pending so that the members of such a cluster have time to
-    /// dial.
-    fn continue_init(&mut self) {
-        let claim = self.claims.iter().next().map(|claim| claim.by.clone());
-        if let Some(by) = claim {
-            return self.refuse_waiting_init(InitObstacle::Claimed { by });
-        }
-        if self.claims_due.is_some() || !self.awaits_init() {
-            return;
-        }
-        let Some(origin) = self.pending_init else { return };
-        let answer = if self.may_start_empty() {
-            Answer::Initialized { cluster: self.create_cluster_of_one() }
-        } else if let Some(why) = self.describe_backup_wait() {
-            Refusal::not_applied(Reason::Invalid(why)).into()
-        } else {
-            return;
-        };
-        self.pending_init = None;
-        self.answer(origin, answer);
-    }
-
-    /// Creates a cluster automatically if no former peer has dialed by `claims_due`. Once a claim
-    /// has been seen, no cluster is created until the server restarts, even if the claim expires.
-    fn continue_creation(&mut self) {
-        if !self.creates_automatically || self.end.is_some() {
-            return;
-        }
-        let claim = self.claims.iter().next().map(|claim| claim.by.clone());
-        let is_due = self.claims_due.is_none() && self.may_start_empty();
-        self.creates_automatically = claim.is_none() && !is_due;
-        if let Some(by) = claim {
-            self.actions.push(Action::Log(former_cluster_notice("will not create a cluster", &by)));
-        } else if is_due {
-            self.create_cluster_of_one();
-        }
-    }
-
-    /// Makes this server the only member of a new cluster, and returns the cluster ID.
-    fn create_cluster_of_one(&mut self) -> u128 {
-        let initial_members = vec![InitialMember {
-            address: self.own.address.clone(),
-            incarnation: self.own.incarnation,
-        }];
-        let cluster = cluster_id(&initial_members);
-        self.join_formed_cluster(Formed { cluster, initial_members });
-        cluster
-    }
-
     /// Rejects the pending request to create a cluster, if there is one.
-    fn refuse_waiting_init(&mut self, obstacle: InitObstacle) {
+    fn refuse_waiting_init(&mut self, reason: Reason) {
         if let Some(origin) = self.pending_init.take() {
-            self.answer(origin, Refusal::not_applied(Reason::CannotInit(obstacle)).into());
+            self.answer(origin, Refusal::not_applied(reason).into());
         }
     }
 }

@@ -18,27 +18,27 @@
 
 mod action;
 mod backup_gate;
-pub mod binding;
 pub mod bootstrap;
 mod claims;
 mod dials;
 mod joining;
 mod local_clients;
 mod member;
+pub mod startup;
+mod succession;
 
-use raftwright_core::{Index, Snapshot, Time};
-use raftwright_log::{MemberIdentity, NodeState, RecoveredLog};
+use raftwright_core::{Index, Time};
+use raftwright_log::{MemberIdentity, NodeState};
 use raftwright_protocol::backup::LocalBackup;
 use raftwright_protocol::credential::{Credential, is_restored};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Address, MemberData, Reason, Refusal, Reply, Request, UserId};
 
 use crate::notice::Notice;
-use crate::replica::{Halt, Machine, Origin, Unusable, recovered};
-use crate::server::binding::ConnectionId;
+use crate::replica::{Halt, Machine, Origin};
 
 pub use crate::replica::LOCAL;
-pub use action::{Action, DialId, DialResult, NoConnection, WriteStatus};
+pub use action::{Action, ConnectionId, DialId, DialResult, NoConnection, WriteStatus};
 pub use backup_gate::{BackupJob, BackupResult};
 pub use joining::Joining;
 pub use local_clients::{LocalClients, Operation};
@@ -53,6 +53,9 @@ const REPLY_BYTES_MAX: usize = 256 * 1024;
 const TEMPORARY_TIMEOUTS: u64 = 5;
 /// Lower bound for the timeout that results from [`TEMPORARY_TIMEOUTS`], in milliseconds.
 const TEMPORARY_TIMEOUT_MIN: u64 = 1000;
+
+/// How long a server that starts gives other clusters to object, in election timeouts.
+const LISTENING_TIMEOUTS: u64 = 3;
 
 /// Settings of a server that do not change while it runs.
 #[derive(Clone, Debug)]
@@ -73,10 +76,6 @@ pub struct Settings {
     pub state_machine: &'static str,
     /// Newest format version that this binary supports.
     pub newest_format: u32,
-    /// `true` if `address` may not be where this server actually listens. The server then behaves
-    /// like a member that has moved, and waits until a peer dials it. Unlike a member that has
-    /// moved, it may start even if it is a quorum by itself.
-    pub is_address_unconfirmed: bool,
     /// Data that this server publishes to the other members in its handshakes.
     pub member_data: MemberData,
     /// The settings for the continuous backup that this server was started with.
@@ -90,15 +89,11 @@ pub enum ClusterState {
     /// member and other machines can reach it.
     ///
     /// In that case, the server first waits for at least three election timeouts to see whether
-    /// members of a former cluster dial it. If such a member dials it only later, the server stops
-    /// serving.
+    /// members of a former cluster dial it.
     New,
-    /// Never create a cluster. Wait to be invited or added to the cluster of the other listed
-    /// servers.
+    /// Wait to be invited or added to the cluster of the other listed servers. Take part in a bootstrap
+    /// only if one of them begins it with the same list.
     Existing,
-    /// Like [`Self::New`] if none of the listed servers has data. Otherwise, ask their cluster to add
-    /// this server, in place of any member at its address. The server needs the cluster secret.
-    Auto,
 }
 
 /// The reason why a run of a [`Server`] finished.
@@ -110,6 +105,8 @@ pub enum End {
     Member,
     /// The configuration at this index removed the member.
     Removed(Index),
+    /// The related cluster with this ID serves instead of the member's own.
+    Superseded(u128),
     /// The member's files are corrupt. The string describes the corruption.
     Damaged(String),
     /// The member cannot continue: the state machine failed, or a newer version wrote an entry.
@@ -119,7 +116,7 @@ pub enum End {
 /// What the runtime must do after a run of a [`Server`] has finished: start another run, or exit.
 #[derive(Debug)]
 pub enum Next {
-    /// Exit normally. If the member was removed, first store the given state in the data directory.
+    /// Exit normally. If the member has retired, first store the given state in the data directory.
     Stop(Option<Box<NodeState>>),
     /// Exit, because the state machine failed or a newer version wrote an entry.
     Halted(Halt),
@@ -128,7 +125,7 @@ pub enum Next {
     /// Start a run that waits for a repair, because the member found corruption in its log. The
     /// string describes the corruption. Keep the state machine for the run that follows the repair.
     Repair(String, Box<Machine>),
-    /// Start another run from the state in the data directory. If the member was removed, first
+    /// Start another run from the state in the data directory. If the member has retired, first
     /// store the given state there, and pass the given state machine on to the next run.
     Live(Option<Box<(NodeState, Machine)>>),
 }
@@ -157,27 +154,16 @@ impl Settings {
         self.is_alone_and_reachable() && self.cluster_state.is_none()
     }
 
-    /// Returns `true` if a server with an empty data directory is configured to create a
-    /// single-member cluster without [`Request::Init`].
-    fn creates_alone(&self) -> bool {
-        self.is_alone()
-            && matches!(self.cluster_state, Some(ClusterState::New | ClusterState::Auto))
-    }
-
     /// Returns `true` if this server is the only initial member.
     fn is_alone(&self) -> bool {
         matches!(&self.cluster[..], [only] if only.is_same_address(&self.address))
     }
 
-    /// Returns the list of initial members to pass to the bootstrap.
-    ///
-    /// A server that is not in its own list never forms a cluster. So if this server must wait, its
-    /// own address is omitted.
-    fn bootstrap_list(&self) -> Vec<String> {
-        let joins = self.cluster_state == Some(ClusterState::Existing);
-        let waits = joins || self.is_alone_and_reachable();
-        let list = self.cluster.iter().filter(|it| !(waits && it.is_same_address(&self.address)));
-        list.map(ToString::to_string).collect()
+    /// Returns the time in milliseconds within which every running member that expects a peer at this
+    /// server's address dials it.
+    fn listening_time(&self) -> u64 {
+        dials::redial_time_max(self.election_timeout)
+            .max(LISTENING_TIMEOUTS * self.election_timeout)
     }
 
     /// Returns `true` if this server is the only initial member and other machines can reach it.
@@ -191,37 +177,6 @@ impl Settings {
     /// nor a member. The timeout keeps such sockets from accumulating.
     fn idle_connection_timeout(&self) -> u64 {
         (self.election_timeout * TEMPORARY_TIMEOUTS).max(TEMPORARY_TIMEOUT_MIN)
-    }
-
-    /// Returns the address to store in the member's identity at startup, or `None` if the member
-    /// must not start.
-    ///
-    /// If the server starts at an address that is in neither its identity nor its log, it may be
-    /// running on a copy of the data directory. The new address is then not stored, because the
-    /// copy would be indistinguishable from the real member after a restart. Instead, the member
-    /// starts and waits until a peer dials it.
-    ///
-    /// A member that is a quorum by itself must not start at such an address. It would serve
-    /// without any confirmation from a peer, possibly while the original is still running.
-    ///
-    /// # Errors
-    /// Returns the errors of [`recovered`].
-    pub fn address_to_store(
-        &self,
-        me: &MemberIdentity,
-        log: &RecoveredLog,
-        base: Option<&Snapshot>,
-    ) -> Result<Option<String>, Unusable> {
-        if self.is_own_address(&me.address) && !self.is_address_unconfirmed {
-            return Ok(Some(me.address.clone()));
-        }
-        let known = recovered(me, log, base)?;
-        let Some((_, newest)) = known.memberships.last() else { return Ok(None) };
-        let configured = newest.members.get(&me.id).map_or(&me.address, |member| &member.address);
-        let may_start = self.is_own_address(configured)
-            || self.is_address_unconfirmed
-            || !newest.is_quorum(|id| id == me.id);
-        Ok(may_start.then(|| configured.clone()))
     }
 
     /// Returns `true` if `address` is the address of this server.
@@ -243,11 +198,8 @@ impl Settings {
         // A server that joined an existing cluster is expected to list other addresses than the
         // initial members, so it gets no warning. A restored data directory did not join, so the
         // warning still applies to it.
-        let joins = match self.cluster_state {
-            Some(ClusterState::Existing) => !is_restored(me.incarnation),
-            Some(ClusterState::Auto) => true,
-            Some(ClusterState::New) | None => false,
-        };
+        let joins =
+            self.cluster_state == Some(ClusterState::Existing) && !is_restored(me.incarnation);
         // A list with only the server's own address is the default, so it is normal for a member
         // that was added later. For one of several initial members, it suggests that the user
         // expects a new single-member cluster.
@@ -266,6 +218,15 @@ impl Settings {
             )));
         }
         notices.into_iter()
+    }
+}
+
+/// Returns `true` if both strings are certainly the same address, for example `:9990` and
+/// `localhost:9990`. Host names are not resolved.
+fn is_same_address(one: &str, other: &str) -> bool {
+    match (one.parse::<Address>(), other.parse::<Address>()) {
+        (Ok(one), Ok(other)) => one.is_same_address(&other),
+        _ => one == other,
     }
 }
 
@@ -383,6 +344,14 @@ impl Server {
         }
     }
 
+    /// Sets the wall-clock time, in milliseconds since the Unix epoch. Call this before each step.
+    pub const fn set_date(&mut self, date_ms: u64) {
+        match self {
+            Self::Joining(joining) => joining.date_ms = date_ms,
+            Self::Member(member) => member.set_date(date_ms),
+        }
+    }
+
     /// Begins a graceful shutdown. A leader first transfers leadership.
     pub fn stop(&mut self, now: Time) {
         match self {
@@ -442,19 +411,19 @@ impl Server {
             (End::Halted(why), _) => Next::Halted(why),
             (End::Damaged(_), Self::Member(member)) if member.is_stopping() => Next::Stop(None),
             (End::Damaged(what), Self::Member(member)) => {
-                Next::Repair(what, Box::new(member.into_parts().1))
+                Next::Repair(what, Box::new(member.into_machine()))
             }
             (End::Damaged(what), Self::Joining(_)) => Next::Damaged(what),
             (End::Removed(at), Self::Member(member)) => {
-                let stops = member.is_stopping();
-                let (me, machine) = member.into_parts();
-                let state = NodeState::Removed(me, at);
-                if stops {
-                    return Next::Stop(Some(Box::new(state)));
-                }
-                Next::Live(Some(Box::new((state, machine))))
+                let state = NodeState::Removed(member.identity().clone(), at);
+                member.retire(state)
             }
-            (End::Member | End::Removed(_), _) => Next::Live(None),
+            (End::Superseded(cluster), Self::Member(member)) => {
+                let mut me = member.identity().clone();
+                me.lineage.superseded_by = Some(cluster);
+                member.retire(NodeState::Member(me))
+            }
+            (End::Member | End::Removed(_) | End::Superseded(_), _) => Next::Live(None),
         }
     }
 

@@ -24,8 +24,8 @@ use std::sync::Arc;
 
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
-    DataDir, Disk, Inspection, LockHolder, MemberIdentity, NewIdentity, NodeState, OpenError,
-    Options, SnapshotError, SnapshotReader, Snapshots, Write, WriteError,
+    DataDir, Disk, Inspection, Lineage, LockHolder, MemberIdentity, NewIdentity, NodeState,
+    OpenError, Options, SnapshotError, SnapshotReader, Snapshots, Write, WriteError,
 };
 use raftwright_protocol::bootstrap::InitialMember;
 use thiserror::Error;
@@ -126,14 +126,27 @@ impl InitialMembers {
             incarnation: origin.derive_incarnation(token, &addresses, address),
         };
         let initial_members: Vec<InitialMember> = addresses.iter().map(initial_member).collect();
+        // Data from another system has no cluster ID.
+        let predecessors = if origin.cluster == 0 { Vec::new() } else { vec![origin.cluster] };
         let me = MemberIdentity {
             incarnation: initial_members.get(position)?.incarnation,
             cluster: cluster_id(&initial_members),
             id: NodeId(position as u64 + 1),
             address: own.to_owned(),
             initial_members,
+            lineage: Lineage { predecessors, ..Lineage::default() },
         };
         Some(Self { me, bump: origin.bump })
+    }
+
+    /// Makes the new cluster also replace the clusters that its origin has replaced, and the cluster
+    /// that has superseded the origin.
+    #[must_use]
+    pub fn inheriting(mut self, origin: &Lineage) -> Self {
+        let predecessors = &mut self.me.lineage.predecessors;
+        predecessors.extend(origin.superseded_by.iter().chain(&origin.predecessors));
+        predecessors.truncate(Lineage::PREDECESSORS_MAX);
+        self
     }
 
     /// Returns this member's identity, which includes the cluster ID.

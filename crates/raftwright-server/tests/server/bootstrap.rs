@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use raftwright_core::Random;
 use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use raftwright_server::notice::{Notice, Remedy};
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::bootstrap::{Bootstrap, Obstacle, Output, cluster_id};
 
 /// A simulated server: the contents of its data directory, and its `Bootstrap` while it is running.

@@ -2,7 +2,6 @@
 //! replica and sessions.
 #![allow(missing_docs, unreachable_pub)]
 
-mod binding;
 mod bootstrap;
 mod client;
 mod group_commit;

@@ -68,6 +68,7 @@ fn survivor(path: &Path, more: Vec<Bytes>) -> DataDir {
         id: NodeId(1),
         address: ":1".into(),
         initial_members,
+        lineage: Default::default(),
     };
     dir.set_identity(NodeState::Member(me)).expect("a member");
     let mut log = dir.open_log(Options::default()).expect("a log");

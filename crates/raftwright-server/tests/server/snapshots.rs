@@ -33,6 +33,7 @@ fn two(path: &Path) -> (DataDir, Log, Machine) {
         id: NodeId(1),
         address: ":1".into(),
         initial_members,
+        lineage: Default::default(),
     };
     let machine = Machine::new(Box::new(Hosted::new(|| Echo)), Index(0), initial_membership(&me));
     dir.set_identity(NodeState::Member(me.clone())).expect("a member");

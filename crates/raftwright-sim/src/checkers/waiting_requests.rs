@@ -9,7 +9,7 @@ use raftwright_protocol::Request;
 use raftwright_protocol::wire::Frame;
 use raftwright_server::Admission;
 use raftwright_server::replica::{Origin, Replica};
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use raftwright_store::Store;
 
 use super::Checkers;

@@ -237,7 +237,6 @@ impl VirtualClient {
                     role: Role::Client,
                     from: PeerIdentity { incarnation: self.secret, ..PeerIdentity::default() },
                     to: ExpectedIdentity::default(),
-                    starts: Vec::new(),
                 };
                 world.send((wire, WireEnd::Dialler), Frame::Hello(hello).encode());
             }

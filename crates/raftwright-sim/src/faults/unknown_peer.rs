@@ -26,7 +26,7 @@ use raftwright_protocol::hello::{
 };
 use raftwright_protocol::wire::{Admit, EncodedFrame, Frame};
 use raftwright_server::replica::{Machine, initial_membership};
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::{self, Action, LogSpace, Member, Server};
 use raftwright_server::storage::database::load_state;
 
@@ -212,7 +212,6 @@ impl Cluster {
                     cluster_state: None,
                     election_timeout: self.world.settings.t,
                     newest_format: NEWEST_FORMAT,
-                    is_address_unconfirmed: false,
                     member_data: Default::default(),
                     backup: Default::default(),
                     state_machine: machine.name(),
@@ -254,7 +253,7 @@ impl Cluster {
 }
 
 fn new_hello(role: Role, from: PeerIdentity) -> Hello {
-    Hello { protocol: PROTOCOLS, role, from, to: ExpectedIdentity::default(), starts: Vec::new() }
+    Hello { protocol: PROTOCOLS, role, from, to: ExpectedIdentity::default() }
 }
 
 /// Returns the frames of an unknown peer that opens an admission connection to `member`, and then
@@ -290,6 +289,7 @@ fn false_admission(incarnation: u128) -> [EncodedFrame; 2] {
         address: ":9001".into(),
         initial_members: vec![initial_member],
         at: Index(1 << 40),
+        lineage: Default::default(),
     };
     [Frame::Hello(hello).encode(), Frame::Admit(admit).encode()]
 }

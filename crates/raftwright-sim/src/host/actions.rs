@@ -216,7 +216,6 @@ impl Process {
             Action::Snapshot(SnapshotJob::Maintain(work)) => self.begin_file_work(world, work),
             Action::Snapshot(job) => self.queue_snapshot(world, job),
             Action::Compact(compaction) => self.queue_compaction(world, compaction),
-            Action::Fence => unreachable!("no simulated server has the cluster state `new`"),
             // These actions need no simulation. Simulated connections have no socket options, and
             // the result of a canceled connection attempt is ignored.
             Action::AllowLargeFrames(_) | Action::SetUserTimeout(_) | Action::CancelDial(_) => {}

@@ -29,6 +29,7 @@ use raftwright_server::notice::Notice;
 use raftwright_server::replica::{
     Halt, Limits, LogRead, Machine, initial_membership, read_shown_mark,
 };
+use raftwright_server::server::startup::{Answers, Decision, decide};
 use raftwright_server::server::{End, Joining, LogSpace, Member, Next, Server, Settings, Start};
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::repair::{Damage, NoRepair, continue_after_state};
@@ -100,7 +101,8 @@ impl ProcessResources {
         let (seed, now) = (world.random.next_u64(), world.now());
         let settings = self.settings.clone();
         world.checkers.check_read_identity(self.index, self.dir.identity());
-        let NodeState::Member(mut me) = self.dir.identity().clone() else {
+        let decision = decide(self.dir.identity(), &settings, &Answers::default());
+        let (Decision::Run, NodeState::Member(me)) = (decision, self.dir.identity().clone()) else {
             let joining = Joining::new(settings, self.dir.identity(), seed, now);
             return Ok((Server::Joining(Box::new(joining)), None));
         };
@@ -119,20 +121,7 @@ impl ProcessResources {
             }
             loaded => loaded?,
         };
-        // The server may have been restarted at a new address, which it must store first.
         let base = machine.restored_snapshot();
-        let address = settings.address_to_store(&me, &log.recovered, base).ok().flatten();
-        if address.is_none() {
-            let what = format!("{} rejected its configured address {}", me.id, settings.address);
-            world.checkers.fail("recovery", what);
-        }
-        if let Some(address) = address.filter(|address| *address != me.address) {
-            me.address = address;
-            let path = self.dir.disk().path("NODE");
-            let error = |source| OpenError::Io { doing: "write", path, source };
-            self.dir.set_identity(NodeState::Member(me.clone())).map_err(error)?;
-            world.checkers.check_new_identity(self.index, Some(NodeState::Member(me.clone())));
-        }
         world.checkers.check_started_member(self.index, &me, &log, base, &self.sim_disk);
         if world.checkers.check_database(self.index, &self.sim_disk) {
             world.checkers.probe(Probe::StartFills);
@@ -314,7 +303,6 @@ impl Process {
             cluster_state: None,
             election_timeout: world.settings.t,
             newest_format: host.newest_format,
-            is_address_unconfirmed: false,
             member_data: name.into_iter().collect(),
             state_machine: ObservedStore::NAME,
             backup: world.start_with_backup(host.index),

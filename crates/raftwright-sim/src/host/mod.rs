@@ -38,7 +38,7 @@ use raftwright_protocol::format::{FORMAT_OLDEST, newest_format};
 use raftwright_protocol::{Address, Request};
 use raftwright_server::StateMachine;
 use raftwright_server::replica::{BackupNeeds, Chunk, LogRead, MachineJob, Origin};
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::{Action, LOCAL, Member, Server};
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
 
@@ -458,10 +458,8 @@ impl Process {
         for connection in read {
             self.read_received_frames(world, connection);
         }
-        if let Some(member) = self.server.member_mut() {
-            let date = world.backup.as_ref().map(|it| it.clocks.date(self.index, world.time()));
-            member.set_date(date.unwrap_or_else(|| wrong_date(self.index, now)));
-        }
+        let date = world.backup.as_ref().map(|it| it.clocks.date(self.index, world.time()));
+        self.server.set_date(date.unwrap_or_else(|| wrong_date(self.index, now)));
         self.send_local_requests(world);
         self.run_server_step(world);
         for (connection, flushed) in self.sockets.take_send_progress() {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raftwright_core::{Index, NodeId};
 use raftwright_protocol::wire::EncodedFrame;
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::{DialId, WriteStatus};
 
 use super::{Process, credential_of};

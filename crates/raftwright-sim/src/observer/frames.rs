@@ -36,8 +36,7 @@ impl Observer {
             Frame::Refused(refused) => self.count_refused_hello(&refused.reason),
             Frame::Bootstrap(_) => self.probe(Probe::BootstrapReport),
             Frame::Admit(_) => self.probe(Probe::Admitted),
-            Frame::DialledBack { .. } => self.probe(Probe::DialledBack),
-            Frame::Message(_) | Frame::DialBack | Frame::BackupReport(_) => {}
+            Frame::Message(_) | Frame::BackupReport(_) => {}
             Frame::Request { request, .. } => self.count_request(request),
             Frame::Reply { reply, .. } => self.count_answer(&reply.answer),
             Frame::Forward { .. } => self.probe(Probe::Forwarded),
@@ -99,16 +98,14 @@ impl Observer {
             HelloReason::WrongNode { .. } => Probe::RefusedNode,
             HelloReason::Removed { .. } => Probe::RefusedRemoved,
             HelloReason::IncarnationMismatch { .. } => Probe::RefusedIncarnation,
-            HelloReason::EpochRegressed { .. } | HelloReason::Copied { .. } => {
-                Probe::RefusedRegressed
-            }
-            HelloReason::DuplicateIdentity { .. } => Probe::RefusedDuplicate,
+            HelloReason::RolledBack { .. } => Probe::RefusedRegressed,
+            HelloReason::NotAtAddress(_) => Probe::RefusedDuplicate,
             HelloReason::NoKey => Probe::RefusedKey,
             HelloReason::New => Probe::RefusedNew,
             HelloReason::AcceptorRemoved { .. } => Probe::RefusedByRemoved,
             HelloReason::Unsupported { .. }
             | HelloReason::Itself
-            | HelloReason::StartNotNamed { .. }
+            | HelloReason::Superseded { .. }
             | HelloReason::Denied(_)
             | HelloReason::Invalid(_) => return,
         });
@@ -223,7 +220,6 @@ fn describe_frame(frame: &Frame) -> FrameDescription {
         Frame::SnapshotWant { offset } => (format!("SnapshotWant {offset}"), true),
         Frame::SnapshotChunk { offset, .. } => (format!("SnapshotChunk {offset}"), true),
         Frame::SnapshotAnswer(answer) => (format!("SnapshotAnswer {answer:?}"), false),
-        Frame::DialBack | Frame::DialledBack { .. } => (frame.kind().to_string(), true),
         Frame::BackupReport(report) => (format!("BackupReport {:?}", report.check), true),
         Frame::Ping { .. } => ("Ping".into(), true),
         Frame::Pong { .. } => ("Pong".into(), true),

@@ -98,8 +98,9 @@ impl Builder {
             &old.address
         };
         let alone = std::slice::from_ref(address);
-        let initial_members =
-            InitialMembers::of(address, alone, &random_token(), &origin).ok_or_else(absent)?;
+        let initial_members = InitialMembers::of(address, alone, &random_token(), &origin)
+            .ok_or_else(absent)?
+            .inheriting(&old.lineage);
 
         let others = membership
             .members
@@ -209,7 +210,7 @@ fn warnings(inspection: &Inspection, machine: &Machine, notices: &[Notice]) -> V
         ),
         None => "continue only if a majority of the members is permanently lost. Never restart \
                  the other members with their old data directories, because a majority of them \
-                 would revive the old cluster"
+                 would revive the old cluster while they cannot reach this member"
             .into(),
     });
     facts

@@ -18,8 +18,8 @@ use raftwright_protocol::client_core::{
 use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use raftwright_protocol::wire::{COMMAND_BYTES_MAX, Frame};
 use raftwright_protocol::{Address, Refusal, Reply};
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::Operation;
-use raftwright_server::server::binding::ConnectionId;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -336,7 +336,6 @@ impl Driver {
                 role: Role::Client,
                 from,
                 to: ExpectedIdentity { address: address.clone(), ..ExpectedIdentity::default() },
-                starts: Vec::new(),
             };
             let socket = async {
                 let welcomed = dial_and_handshake(&address, &security, hello, time_limit).await;

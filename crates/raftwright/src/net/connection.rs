@@ -29,7 +29,7 @@ use std::{io, mem};
 use bytes::{Bytes, BytesMut};
 use raftwright_core::Index;
 use raftwright_protocol::wire::EncodedFrame;
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 
@@ -510,7 +510,6 @@ mod tests {
             role,
             from: PeerIdentity::default(),
             to: ExpectedIdentity::default(),
-            starts: Vec::new(),
         };
         for slice in Frame::Hello(hello).encode().slices() {
             other.write_all(slice).unwrap();

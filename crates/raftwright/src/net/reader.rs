@@ -171,7 +171,6 @@ fn apply_hello_role(
 ) -> Result<Option<Arc<Account>>, ConnectionLimit> {
     let role = |frame: &Frame| match frame {
         Frame::Hello(hello) => Some(hello.role),
-        Frame::DialledBack { .. } => Some(Role::Peer),
         _ => None,
     };
     match frames.iter().find_map(role) {

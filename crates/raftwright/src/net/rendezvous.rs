@@ -130,7 +130,6 @@ impl Rendezvous {
             role: Role::Client,
             from: PeerIdentity { data, ..PeerIdentity::default() },
             to: ExpectedIdentity { address: address.to_owned(), ..ExpectedIdentity::default() },
-            starts: Vec::new(),
         };
         socket.send_frame(&Frame::Hello(hello)).await?;
         Ok(socket)

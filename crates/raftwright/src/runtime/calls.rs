@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use raftwright_protocol::wire::{EncodedFrame, Frame};
 use raftwright_protocol::{Request, UserId};
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 
 use crate::monitor::{Call, Monitor};
 

@@ -13,7 +13,7 @@ use raftwright_log::NodeState;
 use raftwright_protocol::MembershipState;
 use raftwright_protocol::hello::HelloRefused;
 use raftwright_server::notice::{Notice, escaped};
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::{LocalClients, Settings};
 use tokio::sync::mpsc;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use raftwright_core::Time;
 use raftwright_protocol::hello::Role;
 use raftwright_protocol::wire::Frame;
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep};
 
@@ -112,12 +112,8 @@ impl FaultState {
                 })
             }
             ReactorEvent::Frames { connection, ref frames } => {
-                let is_peer = match frames.first() {
-                    Some(Frame::Hello(hello)) => hello.role != Role::Client,
-                    Some(Frame::DialledBack { .. }) => true,
-                    _ => false,
-                };
-                if is_peer {
+                if matches!(frames.first(), Some(Frame::Hello(hello)) if hello.role != Role::Client)
+                {
                     self.add_peer(connection);
                 }
                 if self.faults == Faults::default() || !self.peers.contains(&connection) {

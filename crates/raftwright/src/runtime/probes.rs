@@ -16,8 +16,8 @@ use raftwright_protocol::report::host::{Host, Link, PAUSE_MS_MAX, WINDOW_MS, slo
 use raftwright_protocol::report::signals::Contact;
 use raftwright_protocol::stats::{Durations, Probes};
 use raftwright_protocol::wire::Frame;
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::Member;
-use raftwright_server::server::binding::ConnectionId;
 
 use crate::runtime::sockets::Sockets;
 

@@ -33,7 +33,7 @@ use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, MembershipState, Reply};
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{FrozenState, LogRead, MachineResult, Origin};
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::{Action, DialId, LogSpace, Member, Next, NoHooks, Server};
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
 use tokio::sync::Notify;
@@ -231,9 +231,7 @@ impl<'a> Reactor<'a> {
             self.probe(now, since_us);
         }
         self.context.clients.send_requests(now, since_us, &mut self.server);
-        if let Some(member) = self.server.member_mut() {
-            member.set_date(date_ms());
-        }
+        self.server.set_date(date_ms());
         self.server.step(now, &mut NoHooks);
         self.execute_actions();
         self.record_measurements();
@@ -707,7 +705,6 @@ impl<'a> Reactor<'a> {
             Action::Store(state) => self.store_identity(|dir| dir.set_identity(state)),
             Action::BeginAgainAs(me) => self.store_identity(|dir| dir.begin_again_as(me)),
             Action::RecordDivergence(at) => self.store_identity(|dir| dir.record_divergence(at)),
-            Action::Fence => self.store_identity(|dir| dir.fence()),
             Action::Show { index, lines } => {
                 if let Some(output) = self.output {
                     output.show(index, lines);

@@ -24,6 +24,7 @@ use raftwright_log::{DataDir, Log, MemberIdentity, NodeState, OpenError, Options
 use raftwright_server::DynStateMachine;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Halt, Limits, Machine, initial_membership, read_shown_mark};
+use raftwright_server::server::startup::{Answers, Decision, decide};
 use raftwright_server::server::{Joining, LogSpace, Member, Next, Server, Start};
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::repair::{Damage, continue_after_state};
@@ -82,11 +83,11 @@ pub(crate) async fn run(
         context.observed.repairs.store(repairs as u64, Ordering::Relaxed);
 
         let wal_wake = Arc::new(Notify::new());
+        let decision = decide(dir.identity(), &context.settings, &Answers::default());
         let (server, workers) = match dir.identity().clone() {
-            NodeState::Member(mut me) => {
+            NodeState::Member(me) if decision == Decision::Run => {
                 match load_member(&mut context, &mut dir, &me, &mut carry_over).await {
                     Ok(Some((log, machine))) => {
-                        check_and_store_address(&context, &mut dir, &mut me, &log, &machine)?;
                         let (member, workers) = create_member(
                             &context,
                             &dir,
@@ -131,7 +132,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Creates the server for a data directory that is new, or whose member was removed.
+/// Creates the server for a data directory that has no member that may run.
 fn create_joining(context: &mut NodeContext, dir: &DataDir) -> Result<Joining, Failure> {
     let (settings, seed, now) = (context.settings.clone(), rand::random(), context.now());
     #[cfg(feature = "backup")]
@@ -240,7 +241,7 @@ fn await_repair(
     Ok(Server::Joining(Box::new(joining)))
 }
 
-/// Records in the data directory that the member was removed.
+/// Records in the data directory that the member was removed or superseded.
 fn store_removal(dir: &mut DataDir, state: NodeState) -> Result<(), Failure> {
     dir.set_identity(state)
         .map_err(Failure::cannot("record the member's removal in the data directory"))
@@ -268,34 +269,6 @@ async fn open_log(context: &mut NodeContext, dir: &mut DataDir) -> Result<Option
             return Ok(None);
         }
     }
-}
-
-/// Checks that the member may start at the configured address, and updates the address in its
-/// stored identity if necessary.
-fn check_and_store_address(
-    context: &NodeContext,
-    dir: &mut DataDir,
-    me: &mut MemberIdentity,
-    log: &Log,
-    machine: &Machine,
-) -> Result<(), Failure> {
-    let (settings, base) = (&context.settings, machine.restored_snapshot());
-    let Some(address) = settings.address_to_store(me, &log.recovered, base)? else {
-        let what = format!(
-            "{}: belongs to the member at {}, but this server's address is {}; the member is the \
-             only voter, so no other member can confirm the address change",
-            dir.disk().path(".").display(),
-            me.address,
-            settings.address
-        );
-        return Err(Failure::new(FailureClass::OtherAddress, what));
-    };
-    if address != me.address {
-        me.address = address;
-        dir.set_identity(NodeState::Member(me.clone()))
-            .map_err(Failure::cannot("write the member's new address to the data directory"))?;
-    }
-    Ok(())
 }
 
 /// Creates a member from its recovered log and starts its worker threads.

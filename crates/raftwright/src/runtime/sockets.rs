@@ -7,7 +7,7 @@ use std::sync::Arc;
 use raftwright_core::Index;
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::wire::EncodedFrame;
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::{self, DialId};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::AbortHandle;

@@ -196,6 +196,7 @@ mod tests {
             id: NodeId(1),
             address: ":1".into(),
             initial_members: Vec::new(),
+            lineage: Default::default(),
         };
         data.set_identity(NodeState::Member(identity)).unwrap();
         let log = data.open_log(raftwright_log::Options::default()).unwrap();

@@ -101,6 +101,7 @@ impl Place {
                 initial_member(port, incarnation),
                 initial_member(other_port, OTHER),
             ],
+            lineage: Default::default(),
         };
         data.set_identity(NodeState::Member(identity)).expect("a member");
         Self { dir, incarnation, port, other_port, other }
@@ -140,6 +141,7 @@ impl Place {
                 initial_member(self.other_port, OTHER),
             ],
             at: Index(at),
+            lineage: Default::default(),
         })
     }
 

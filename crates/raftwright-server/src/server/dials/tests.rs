@@ -17,7 +17,7 @@ fn welcome(incarnation: u128, membership_state: MembershipState) -> Frame {
 
 /// Returns a dialer whose connection to [`PEER`] was established at time zero.
 fn connected() -> Dials {
-    let mut dials = Dials::new(PeerIdentity::default(), Vec::new(), Protocols::OURS, 1000, 7);
+    let mut dials = Dials::new(PeerIdentity::default(), Protocols::OURS, 1000, 7);
     let mut out = Vec::new();
     let now = Time(0);
     dials.keep_connected(now, PEER, Role::Peer, ExpectedIdentity::default(), &mut out);
@@ -52,7 +52,7 @@ fn a_connection_that_lasted_is_dialled_again_at_once() {
 
 #[test]
 fn an_unwanted_peer_is_neither_dialled_nor_greeted() {
-    let mut dials = Dials::new(PeerIdentity::default(), Vec::new(), Protocols::OURS, 1000, 7);
+    let mut dials = Dials::new(PeerIdentity::default(), Protocols::OURS, 1000, 7);
     let mut out = Vec::new();
     let now = Time(0);
     dials.keep_connected(now, 2, Role::Peer, ExpectedIdentity::default(), &mut out);
@@ -70,7 +70,7 @@ fn a_server_without_the_key_of_its_directory_gets_nothing() {
     let own = PeerIdentity::default();
     let incarnation = incarnation_of_key(&[7; 32]);
     for (key, accepted) in [(Some(incarnation), true), (Some(5), false), (None, false)] {
-        let mut dials = Dials::new(own.clone(), Vec::new(), Protocols::OURS, 1000, 7);
+        let mut dials = Dials::new(own.clone(), Protocols::OURS, 1000, 7);
         let mut out = Vec::new();
         let now = Time(0);
         dials.dial(now, DialPurpose::Identify { request: 1, address: ":1".into() }, &mut out);

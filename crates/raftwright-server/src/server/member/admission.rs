@@ -11,18 +11,21 @@
 //!    [`Admit`] frame. The server persists its identity, and accepts the following dials as `n4`.
 //!
 //! A server can also be *invited*, which adds it to the configuration before its incarnation is
-//! known. The incarnation is filled in when the server first dials the cluster.
+//! known. The incarnation is filled in when the server has dialed the cluster, and has answered at
+//! the invited address.
 
 use raftwright_core::{Index, Input, Member as Peer, Membership, NodeId, Time};
-use raftwright_protocol::hello::{Boot, ExpectedIdentity, HelloRefused, Role, Welcome};
+use raftwright_protocol::hello::{
+    Boot, ExpectedIdentity, HelloReason, HelloRefused, Role, Welcome,
+};
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{MembershipState, Reason, hello};
 
-use super::moves::{INTERNAL_REQUEST, is_same_address};
 use super::{Action, Member};
+use crate::server::ConnectionId;
 use crate::server::action::{DialId, DialResult, NoConnection};
-use crate::server::binding::ConnectionId;
 use crate::server::dials::{DialOutcome, DialPurpose};
+use crate::server::is_same_address;
 
 impl Member {
     /// Handles the result of an attempt to connect to another server.
@@ -34,29 +37,29 @@ impl Member {
 
     /// Handles the result of a dial and its handshake.
     pub(super) fn handle_dial_outcome(&mut self, now: Time, outcome: DialOutcome) {
-        if let Some(peer) = outcome.unreached_peer() {
-            self.ask_to_dial_back(peer);
+        if let DialOutcome::Welcomed { number, .. } | DialOutcome::Rejected { number, .. } = outcome
+        {
+            self.standing.unanswered.remove(&NodeId(number));
         }
         match outcome {
-            DialOutcome::DialledBack { peer, connection, credential } => {
-                self.hand_connection_over(now, connection, credential, peer)
+            DialOutcome::Verified { hello, answer } => {
+                self.handle_verification(now, &hello, answer)
             }
             DialOutcome::Welcomed { number, connection, hello, welcome } => {
                 self.handle_welcome(now, connection, NodeId(number), &hello, &welcome);
             }
-            DialOutcome::Failed { why: NoConnection::Failed(_), .. } | DialOutcome::Slow { .. } => {
-            }
+            DialOutcome::Failed { why: NoConnection::Failed(_), .. } => {}
             DialOutcome::Failed { number, why: NoConnection::Refused } => {
                 self.replica.handle_input(now, Input::Refused { peer: NodeId(number) });
             }
             DialOutcome::Failed { number, why: NoConnection::Denied { cluster } } => {
-                self.note_cluster_at_peer(now, NodeId(number), cluster);
+                let other = hello::PeerIdentity { cluster: Some(cluster), ..Default::default() };
+                self.claims.note_answer(now, &other, self.address_or_id(NodeId(number)));
             }
             DialOutcome::Rejected { number, refused } => {
-                if let Some(cluster) = refused.refuser.cluster
-                    && refused.is_between_clusters()
-                {
-                    self.note_cluster_at_peer(now, NodeId(number), cluster);
+                if refused.is_between_clusters() {
+                    let address = self.address_or_id(NodeId(number));
+                    self.claims.note_answer(now, &refused.refuser, address);
                 }
                 self.handle_refusal(now, NodeId(number), refused);
             }
@@ -64,10 +67,7 @@ impl Member {
                 self.handle_transfer_welcome(now, peer, connection, &hello, &welcome);
             }
             DialOutcome::SnapshotFailed { peer } => self.abort_transfer(now, peer),
-            DialOutcome::Identified { request: INTERNAL_REQUEST, address, answered, answer } => {
-                self.handle_identity_at_address(now, address, answered, answer)
-            }
-            DialOutcome::Identified { request, address, answer, .. } => {
+            DialOutcome::Identified { request, address, answer } => {
                 let result = match answer {
                     Ok((connection, welcome)) => {
                         self.close_identity_connection(connection, &welcome);
@@ -93,31 +93,14 @@ impl Member {
         self.actions.push(Action::Close(connection));
     }
 
-    /// Records that a member of `cluster` responded at the address of `peer`.
-    fn note_cluster_at_peer(&mut self, now: Time, peer: NodeId, cluster: u128) {
-        let address = self.moves.address_of(peer, &self.address_or_id(peer));
-        self.claims.note_answer(now, cluster, address);
-    }
-
     /// Connects to every other member of the configuration, and stops dialing servers that are not
     /// in it.
     pub(super) fn dial_members(&mut self, now: Time, membership: &Membership) {
-        let me = &self.me;
-        // A member that may have moved takes its own address from the configuration. It may be
-        // learning its new address only now, and another member may have taken over its old
-        // address.
-        let own = match membership.members.get(&me.id) {
-            Some(member) if self.was_address_in_doubt() => &member.address,
-            _ => &me.address,
-        };
+        let own = self.dials.own.address.clone();
         for (id, member) in membership.members.iter() {
             // Also skip a member that has this server's address. That member is this same server
             // under an earlier ID.
-            let address = self.moves.address_of(*id, &member.address);
-            if *id == me.id || address == *own || !is_dialled(*id, membership) {
-                continue;
-            }
-            if self.moves.must_not_dial(*id) {
+            if *id == self.me.id || member.address == own || !is_dialled(*id, membership) {
                 continue;
             }
             let to = self.expected_identity(*id, member);
@@ -131,8 +114,8 @@ impl Member {
         ExpectedIdentity {
             id: Some(id),
             incarnation: Some(member.incarnation),
-            address: self.moves.address_of(id, &member.address),
-            start: self.binding.last_starts().get(&id).map(Boot::start),
+            address: member.address.clone(),
+            start: self.peers.get(&id).map(Boot::start),
         }
     }
 
@@ -171,12 +154,12 @@ impl Member {
         }
     }
 
-    /// Accepts the invitation of a new server that has dialed this member. Returns `false` if the
+    /// Looks for a new server that has dialed this member at its invited address. Returns `false` if the
     /// server was not invited.
     ///
     /// Members never dial an invited address first, because any process on that machine could be
     /// listening there.
-    pub(super) fn accept_invitation(&mut self, now: Time, server: &hello::PeerIdentity) -> bool {
+    pub(super) fn verify_invitation(&mut self, now: Time, server: &hello::PeerIdentity) -> bool {
         let is_invitation = |(_, member): &(&NodeId, &Peer)| {
             member.is_invited() && is_same_address(&member.address, &server.address)
         };
@@ -184,24 +167,22 @@ impl Member {
         // A known incarnation belongs to an initial member that is starting late. It must get the
         // bootstrap report, even if its former address has since been invited.
         let is_known = members.values().any(|member| member.incarnation == server.incarnation);
-        let found = members.iter().find(is_invitation).map(|(id, _)| *id);
-        let Some(id) = found else { return false };
+        let Some((id, invited)) = members.iter().find(is_invitation) else { return false };
         if server.cluster.is_some() || is_known {
             return false;
         }
-        self.replica.accept_invitation(now, id, server.incarnation);
+        let incarnation = Some(server.incarnation);
+        let to = ExpectedIdentity { incarnation, ..self.expected_identity(*id, invited) };
+        self.dials.verify(now, to, &mut self.actions);
         true
     }
 
     /// Handles a peer's rejection of this member's hello. Depending on the reason, this member may
-    /// open a connection for the peer, start a repair of the peer, or admit the peer to the
+    /// yield to another cluster, start a repair of the peer, or admit the peer to the
     /// cluster.
     fn handle_refusal(&mut self, now: Time, peer: NodeId, refused: Box<HelloRefused>) {
-        if refused.is_normal_handshake_step() {
-            // The peer has to dial this member to ask about one of its earlier boots. The peer may
-            // be unable to dial, and has no connection on which to report that, so this member
-            // opens one for it.
-            self.dials.dial_back(now, peer, &mut self.actions);
+        if let HelloReason::Superseded { by, is_final } = refused.reason {
+            return self.yield_to(now, peer, by, is_final);
         }
 
         let server = &refused.refuser;
@@ -234,17 +215,6 @@ impl Member {
         }
     }
 
-    /// Returns the admission for a server that has dialed this member, if the server has no cluster
-    /// yet and was added as a learner.
-    pub(super) fn admission_of_dialler(&self, server: &hello::PeerIdentity) -> Option<Admit> {
-        if server.cluster.is_some() {
-            return None;
-        }
-        let mut learners =
-            self.members().members.keys().filter(|id| !self.members().is_voter(**id));
-        learners.find_map(|id| self.admission(*id, server))
-    }
-
     /// Returns the message that admits `server` as the member `id`. Returns `None` unless this
     /// member is the leader and the configuration that added the server is committed.
     fn admission(&self, id: NodeId, server: &hello::PeerIdentity) -> Option<Admit> {
@@ -259,8 +229,9 @@ impl Member {
             cluster: self.me.cluster,
             id,
             incarnation: member.incarnation,
-            address: self.moves.address_of(id, &member.address),
+            address: member.address.clone(),
             initial_members: self.me.initial_members.clone(),
+            lineage: self.me.lineage.clone(),
             at,
         })
     }
@@ -268,7 +239,7 @@ impl Member {
 
 /// Returns `true` if the member `id` should be dialed. A member is not dialed if it is only
 /// invited, or if a member with a higher ID has taken over its address.
-fn is_dialled(id: NodeId, membership: &Membership) -> bool {
+pub(super) fn is_dialled(id: NodeId, membership: &Membership) -> bool {
     let Some(member) = membership.members.get(&id) else { return false };
     let mut later = membership.members.range(id..).filter(|(other, _)| **other != id);
     !member.is_invited() && !later.any(|(_, other)| other.address == member.address)

@@ -1,29 +1,46 @@
 //! A member's side of the connection handshake, in which the dialing server sends a *hello* and the
 //! other server responds with a *welcome* or a rejection.
 //!
-//! A peer connection passes three steps before it carries Raft messages:
+//! **A peer is the process that answers at its recorded address.** A clone of a data directory has the
+//! member's ID and keys, so nothing in its hello gives it away. But each startup has its own *boot*, a
+//! counter and a random nonce. A member learns a peer's boot only from a welcome on a connection that
+//! the member has dialed itself, and accepts hellos only from that boot.
 //!
-//! 1. The hello or welcome is checked against this member's cluster and configuration.
-//! 2. The connection is bound to one *boot* (process startup) of the peer. This detects two
-//!    processes that run with the same identity (see [`ConnectionBindings`]).
-//! 3. The connection is activated, and the replica is told that the peer is connected.
+//! # Example
+//!
+//! This member knows boot 4 of `n2`, and gets a hello from boot 5. It delays its response, and dials
+//! the address of `n2`:
+//!
+//! - If boot 5 answers, `n2` has restarted. The old connections are closed, and the hello is accepted.
+//! - If boot 4 answers, or nobody does, the hello is rejected and nothing else changes.
+//!
+//! That dial only asks for an identity, which a server reveals at once. Two members that verify each
+//! other at the same time therefore do not deadlock.
 
-use raftwright_core::{Direction, NodeId, Time};
+use raftwright_core::{Direction, Index, NodeId, Time};
 use raftwright_log::{MemberIdentity, PEERS_MAX, PeerBoot, Write};
 use raftwright_protocol::bootstrap::{AddressUse, Formed, Report, View};
-use raftwright_protocol::credential::{Credential, is_restored};
+use raftwright_protocol::credential::Credential;
 use raftwright_protocol::diagnosis::RefusedItem;
 use raftwright_protocol::hello::{
-    Boot, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role, Welcome,
+    Boot, ExpectedIdentity, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role,
+    Welcome,
 };
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
 use raftwright_protocol::{ClientId, MembershipState, hello};
 
-use super::moves::is_same_address;
 use super::{Action, ConnectionKind, Member};
-use crate::server::binding::{ConnectionBindings, ConnectionId, Output};
-use crate::server::claims::former_cluster_notice;
 use crate::server::dials::Redial;
+use crate::server::{ConnectionId, is_same_address};
+
+/// A valid hello from a process that has not answered at its member's recorded address yet.
+#[derive(Debug)]
+pub(super) struct UnverifiedHello {
+    credential: Credential,
+    hello: Hello,
+    /// What this member is asking at that address.
+    question: ExpectedIdentity,
+}
 
 impl Member {
     /// Returns the bootstrap report for an initial member that starts late. The report says that
@@ -35,9 +52,9 @@ impl Member {
                 && is_same_address(&member.address, &to.address)
                 && member.incarnation != to.incarnation
         });
-        let MemberIdentity { address, incarnation, cluster, initial_members, .. } = self.me.clone();
+        let MemberIdentity { incarnation, cluster, initial_members, .. } = self.me.clone();
         let view = View::Formed(Formed { cluster, initial_members }, AddressUse { is_taken, at });
-        Report { address, incarnation, view }
+        Report { address: self.dials.own.address.clone(), incarnation, view }
     }
 
     /// Calls `check` with the state that is needed to validate a hello or a welcome.
@@ -47,11 +64,11 @@ impl Member {
     ) -> T {
         let (at, committed) = self.replica.final_membership();
         check(&HandshakeState {
-            own: self.dials.own(),
+            own: &self.dials.own,
             membership_state: MembershipState::Member,
             membership: Some(self.members()),
             committed: Some((at, committed)),
-            peers: &self.binding.last_starts(),
+            peers: &self.peers,
             starts: &self.starts,
             frame_bytes_max: u32::try_from(FRAME_BYTES_MAX).unwrap_or(u32::MAX),
             formats: self.dials.formats,
@@ -66,17 +83,19 @@ impl Member {
         credential: Credential,
         hello: &Hello,
     ) {
-        if self.is_impostor(id, hello) {
+        if self.unverified.contains_key(&id) {
+            // A second hello on one connection violates the protocol.
             return self.drop_connection(now, id);
         }
-        self.note_addresses_in_hello(now, id, credential, hello);
         let checked =
             self.with_handshake_context(|known| hello::check_hello(known, credential, hello));
         let welcome = match checked {
             Ok(welcome) => welcome,
-            Err(refused) => {
-                if self.claims.note_hello(now, credential, hello) {
-                    self.yield_to_former_cluster(now, &hello.from);
+            Err(mut refused) => {
+                if self.claims.note_hello(now, credential, hello)
+                    && let Some(reason) = self.meet_other_cluster(now, hello)
+                {
+                    refused.reason = reason;
                 }
                 return self.refuse_connection(now, id, refused);
             }
@@ -90,33 +109,34 @@ impl Member {
                 }
                 self.send_welcome(id, ConnectionKind::Client, welcome);
             }
+            (Role::Peer | Role::Snapshot, Some(peer)) if !self.is_verified(&hello.from) => {
+                let question = self.question_about(peer, &hello.from);
+                self.dials.verify(now, question.clone(), &mut self.actions);
+                self.unverified
+                    .insert(id, UnverifiedHello { credential, hello: hello.clone(), question });
+            }
             (Role::Peer, Some(peer)) => {
-                if let Some(end) = self.connections.other_end_mut(id) {
-                    end.welcome = Some(Box::new(welcome));
+                if let Some(old) = self.connections.inbound(peer) {
+                    self.drop_connection(now, old);
                 }
-                self.bind_connection(now, id, Direction::Inbound, peer, &hello.from);
+                self.reached_at = Some(hello.to.address.clone());
+                self.send_welcome(id, ConnectionKind::Inbound(peer), welcome);
+                // The peer is evidently running, so dial it without waiting for the backoff.
+                self.dials.dial_without_backoff(now, peer.0, &mut self.actions);
+                self.activate_connection(now, id, Direction::Inbound, peer, &hello.from);
             }
             (Role::Snapshot, Some(peer)) => {
                 self.send_welcome(id, ConnectionKind::SnapshotFrom(peer), welcome);
                 self.actions.push(Action::SetUserTimeout(id));
             }
-            // The server was invited (added to the configuration before it started), and its
-            // invitation is now being accepted. Close the connection, so that the server redials
-            // soon and can then be admitted.
-            (Role::InitialMember, _) if self.accept_invitation(now, &hello.from) => {
+            // The server was invited (added to the configuration before it started). Close the
+            // connection, so that the server tries again if this member cannot accept the invitation.
+            (Role::InitialMember, _) if self.verify_invitation(now, &hello.from) => {
                 self.send_welcome(id, ConnectionKind::Closing, welcome);
             }
             (Role::InitialMember, _) => {
-                // Admit a new member on the connection that it opened, so that it does not have to
-                // wait until the leader can dial it.
-                let is_new_enough = welcome.protocol >= self.dials.formats.min;
-                let admit = self.admission_of_dialler(&hello.from);
                 self.send_welcome(id, ConnectionKind::OneShot, welcome);
-                let frame = match admit {
-                    Some(admit) if is_new_enough => Frame::Admit(admit),
-                    _ => Frame::Bootstrap(self.bootstrap_report(&hello.from)),
-                };
-                self.push(id, &frame);
+                self.push(id, &Frame::Bootstrap(self.bootstrap_report(&hello.from)));
             }
             (Role::Admission | Role::Peer | Role::Snapshot, _) => {
                 self.send_welcome(id, ConnectionKind::OneShot, welcome)
@@ -124,21 +144,93 @@ impl Member {
         }
     }
 
-    /// Handles a hello from `peer` which shows that this address belongs to an older cluster.
-    ///
-    /// If this member automatically created a single-member cluster and is still its only member,
-    /// it stops serving to avoid split brain. It also writes a marker to the data directory, so
-    /// that it does not serve again after a restart.
-    fn yield_to_former_cluster(&mut self, now: Time, peer: &PeerIdentity) {
-        // A restored data directory is exempt, because the operator has deliberately abandoned the
-        // former cluster.
-        let is_own_creation = self.settings.creates_alone()
-            && !is_restored(self.me.incarnation)
-            && self.me.initial_members.len() == 1;
-        if is_own_creation && self.members().members.len() == 1 && !self.replica.is_stopping() {
-            self.replica.begin_stop(now);
-            let notice = former_cluster_notice("stops serving", &peer.address);
-            self.actions.extend([Action::Fence, Action::Log(notice)]);
+    /// Returns `true` if `server` is the process that last answered at its member's recorded address.
+    fn is_verified(&self, server: &PeerIdentity) -> bool {
+        server.id.and_then(|id| self.peers.get(&id)) == Some(&server.boot())
+    }
+
+    /// Returns where to look for `server`, which claims to be the member `peer`, and what to ask there.
+    fn question_about(&self, peer: NodeId, server: &PeerIdentity) -> ExpectedIdentity {
+        let raft = self.replica.raft();
+        let committed_at = raft.membership_at(raft.commit_index()).map_or(Index(0), |(at, _)| at);
+        // If this member lags, only the peer's log may have the peer's address. An old copy of that log
+        // must not bring back an address that the peer has left.
+        let address = match self.members().members.get(&peer) {
+            Some(member) if server.recorded_at < committed_at => &member.address,
+            _ => &server.address,
+        };
+        ExpectedIdentity {
+            id: Some(peer),
+            incarnation: Some(server.incarnation),
+            address: address.clone(),
+            start: self.peers.get(&peer).map(Boot::start),
+        }
+    }
+
+    /// Handles the answer from a peer's address, and responds to the hellos that have waited for it.
+    pub(super) fn handle_verification(
+        &mut self,
+        now: Time,
+        hello: &Hello,
+        answer: Result<Welcome, String>,
+    ) {
+        let Some(peer) = hello.to.id else { return };
+        let is_current = self.is_current_question(peer, hello);
+        let mut refused = None;
+        let found = match answer {
+            Ok(Welcome { from, .. }) if from.cluster.is_none() => {
+                let is_invited =
+                    self.members().members.get(&peer).is_some_and(|it| it.is_invited());
+                if is_invited && hello.to.matches(&from) {
+                    self.replica.accept_invitation(now, peer, from.incarnation);
+                }
+                "the server there is not a member".into()
+            }
+            Ok(welcome) => {
+                match self
+                    .with_handshake_context(|known| hello::check_welcome(known, hello, &welcome))
+                {
+                    Ok(()) if is_current => self.adopt_process(now, peer, &welcome.from),
+                    checked => refused = checked.err(),
+                }
+                "another process is running there as that member".into()
+            }
+            Err(error) => error,
+        };
+
+        let waiting = self.unverified.extract_if(.., |_, it| it.question == hello.to);
+        for (id, UnverifiedHello { credential, hello, question }) in waiting.collect::<Vec<_>>() {
+            if !is_current || self.is_verified(&hello.from) {
+                self.handle_hello(now, id, credential, &hello);
+                continue;
+            }
+            let reason = match &refused {
+                Some(it) if it.refused.boot() == hello.from.boot() => it.reason.clone(),
+                _ => HelloReason::NotAtAddress(format!("{}: {found}", question.address)),
+            };
+            let refuser = self.dials.own.clone();
+            self.refuse_connection(
+                now,
+                id,
+                Box::new(HelloRefused { reason, refuser, refused: hello.from }),
+            );
+        }
+    }
+
+    /// Returns `false` if this member has learned of another boot of `peer` since it sent `hello`. The
+    /// answer then does not show whether the peer remembers that boot.
+    fn is_current_question(&self, peer: NodeId, hello: &Hello) -> bool {
+        self.peers.get(&peer).is_none_or(|boot| hello.to.start == Some(boot.start()))
+    }
+
+    /// Makes `server`, which has sent a valid welcome from the address of `peer`, that peer's process.
+    fn adopt_process(&mut self, now: Time, peer: NodeId, server: &PeerIdentity) {
+        if self.peers.insert(peer, server.boot()) != Some(server.boot()) {
+            self.store_peer_starts();
+            let old = [self.connections.inbound(peer), self.connections.outbound(peer)];
+            for id in old.into_iter().flatten() {
+                self.drop_connection(now, id);
+            }
         }
     }
 
@@ -152,17 +244,8 @@ impl Member {
     /// Rejects a connection by sending the reason. The connection is closed once the reason has
     /// been written, or at its idle deadline.
     fn refuse_connection(&mut self, now: Time, id: ConnectionId, refused: Box<HelloRefused>) {
-        if let Some(peer) = refused.refused.id
-            && refused.is_normal_handshake_step()
-        {
-            // The hello lists the peer's recent boots, but the last boot that this member knows is
-            // older than all of them. This member has to dial the peer to ask about that boot, so
-            // skip the backoff.
-            self.dials.dial_without_backoff(now, peer.0, &mut self.actions);
-        } else {
-            self.note_refused_connection(now, &refused);
-            self.actions.push(Action::LogRefusal(refused.clone()));
-        }
+        self.note_refused_connection(now, &refused);
+        self.actions.push(Action::LogRefusal(refused.clone()));
         self.connections.set_kind(id, ConnectionKind::Closing);
         self.connections.set_idle_deadline(id, now + self.settings.idle_connection_timeout());
         self.push(id, &Frame::Refused(refused));
@@ -176,6 +259,8 @@ impl Member {
             if believed.id.is_some() && believed.id != refused.refuser.id);
         if let Some(peer) = refused.refused.id
             && !wants_another
+// A clone, or a member of another cluster, says nothing about the peer with the same ID.
+&& self.connections.inbound(peer).is_none()
             && self.members().members.contains_key(&peer)
         {
             self.replica.note_refusal(now, RefusedItem::Hello { from: peer, why: refused.why() });
@@ -191,30 +276,35 @@ impl Member {
         hello: &Hello,
         welcome: &Welcome,
     ) {
-        if let Err(refused) =
-            self.with_handshake_context(|known| hello::check_welcome(known, hello, welcome))
-        {
-            // A different server is listening at the peer's address, so redial only after the usual
-            // backoff.
-            if !refused.is_normal_handshake_step() {
-                self.actions.push(Action::LogRefusal(refused));
+        if self.is_verified(&welcome.from) || self.is_current_question(peer, hello) {
+            match self.with_handshake_context(|known| hello::check_welcome(known, hello, welcome)) {
+                Ok(()) => return self.accept_outbound(now, id, peer, welcome),
+                Err(refused) => {
+                    self.note_refused_connection(now, &refused);
+                    self.actions.push(Action::LogRefusal(refused));
+                }
             }
-            self.actions.push(Action::Close(id));
-            return self.dials.handle_lost_connection(
-                now,
-                peer.0,
-                Redial::AfterBackoff,
-                &mut self.actions,
-            );
         }
-        self.replica.set_peer_format(peer, welcome.protocol);
-        self.connections.add(id, ConnectionKind::Unbound(peer, Direction::Outbound));
-        self.bind_connection(now, id, Direction::Outbound, peer, &welcome.from);
+        self.actions.push(Action::Close(id));
+        self.dials.handle_lost_connection(now, peer.0, Redial::AfterBackoff, &mut self.actions);
     }
 
-    /// Binds a peer's connection to the peer's current boot, unless another process is running with
-    /// the same identity.
-    fn bind_connection(
+    fn accept_outbound(&mut self, now: Time, id: ConnectionId, peer: NodeId, welcome: &Welcome) {
+        // After an address change, the connection to the old address may still be open.
+        if let Some(old) = self.connections.outbound(peer) {
+            self.end_connection(now, old);
+        }
+        self.adopt_process(now, peer, &welcome.from);
+        self.replica.set_peer_format(peer, welcome.protocol);
+        self.removal.discard_removal_answer(peer);
+        let text = format!("connected to {}", self.address_or_id(peer));
+        self.actions.push(Action::RecordEvent("link", text));
+        self.connections.add(id, ConnectionKind::Outbound(peer));
+        self.activate_connection(now, id, Direction::Outbound, peer, &welcome.from);
+    }
+
+    /// Activates a connection with the verified process of `peer`, so that the replica can use it.
+    fn activate_connection(
         &mut self,
         now: Time,
         id: ConnectionId,
@@ -222,100 +312,32 @@ impl Member {
         peer: NodeId,
         from: &PeerIdentity,
     ) {
-        let boot = from.boot();
-        self.connections.set_kind(id, ConnectionKind::Unbound(peer, direction));
-        if let Some(end) = self.connections.other_end_mut(id) {
-            end.boot = Some(boot);
-            end.data = Some(from.data.clone());
-        }
-        self.update_bindings(now, |binding, out| {
-            binding.handle_hello(now, id, direction, peer, boot, out)
-        });
-    }
-
-    /// Passes an event to the connection bindings and executes the resulting outputs.
-    pub(super) fn update_bindings(
-        &mut self,
-        now: Time,
-        act: impl FnOnce(&mut ConnectionBindings, &mut Vec<Output>),
-    ) {
-        let mut outputs = Vec::new();
-        let mut lost = Vec::new();
-        act(&mut self.binding, &mut outputs);
-        for output in outputs {
-            match output {
-                Output::Accept(id) => self.activate_connection(now, id),
-                Output::Refuse(id, reason) => self.refuse_peer_connection(now, id, reason),
-                Output::Ping(id, nonce) => self.push(id, &Frame::Ping { nonce }),
-                Output::Close(id) => lost.extend(self.end_connection(now, id)),
-                Output::TableChanged => self.store_peer_starts(),
-            }
-        }
-        // Do not redial a peer whose closed connection has already been replaced.
-        lost.retain(|peer| self.connections.outbound(*peer).is_none());
-        for peer in lost {
-            self.redial(now, peer);
-        }
-    }
-
-    /// Activates a bound peer connection, so that its messages reach the replica.
-    fn activate_connection(&mut self, now: Time, id: ConnectionId) {
-        let Some((peer, direction)) = self.connections.link(id) else { return };
+        self.connections.link(id, peer, direction);
         self.actions.push(Action::SetUserTimeout(id));
-        if let Some(welcome) = self.connections.other_end_mut(id).and_then(|end| end.welcome.take())
-        {
-            self.send_welcome(id, ConnectionKind::Inbound(peer), *welcome);
-        }
-        if direction == Direction::Outbound {
-            self.removal.discard_removal_answer(peer);
-            let text = format!("connected to {}", self.address_or_id(peer));
-            self.actions.push(Action::RecordEvent("link", text));
-        } else {
-            // The peer is evidently running, so dial it without waiting for the backoff.
-            self.dials.dial_without_backoff(now, peer.0, &mut self.actions);
-        }
         self.replica.handle_link(now, peer, direction, true);
-        // The data that the peer published in its handshake can be trusted only now that the
-        // connection is bound.
-        if let Some(data) = self.connections.other_end_mut(id).and_then(|end| end.data.take()) {
-            self.note_member_data(peer, data);
-        }
+        self.note_member_data(peer, from.data.clone());
+        self.learn_service(from);
     }
 
-    /// Rejects a peer's connection, even if it is already active. This happens if another boot of
-    /// the same peer takes precedence, or if the peer is no longer a member.
-    pub(super) fn refuse_peer_connection(
+    /// Rejects the active inbound connection of a peer that was removed at index `at`.
+    pub(super) fn refuse_removed_peer(
         &mut self,
         now: Time,
         id: ConnectionId,
-        reason: HelloReason,
+        peer: NodeId,
+        at: Index,
     ) {
-        let Some(kind) = self.connections.kind(id) else { return };
-        let Some((peer, direction)) = kind.link() else { return };
-        let Some(boot) = self.connections.other_end(id).and_then(|end| end.boot) else { return };
+        let Some(boot) = self.peers.get(&peer) else { return self.drop_connection(now, id) };
         let refused = PeerIdentity {
             cluster: Some(self.me.cluster),
             id: Some(peer),
             incarnation: boot.incarnation,
-            epoch: boot.epoch,
-            nonce: boot.nonce,
             address: self.address_or_id(peer),
-            state_machine: self.settings.state_machine.into(),
             ..PeerIdentity::default()
         };
-        let refuser = self.dials.own().clone();
-        let refused = Box::new(HelloRefused { reason, refuser, refused });
-        match direction {
-            Direction::Inbound => {
-                self.deactivate_connection(now, id, kind);
-                self.refuse_connection(now, id, refused);
-            }
-            Direction::Outbound => {
-                self.note_refused_connection(now, &refused);
-                self.actions.push(Action::LogRefusal(refused));
-                self.drop_connection(now, id);
-            }
-        }
+        let (reason, refuser) = (HelloReason::Removed { at }, self.dials.own.clone());
+        self.deactivate_connection(now, id, ConnectionKind::Inbound(peer));
+        self.refuse_connection(now, id, Box::new(HelloRefused { reason, refuser, refused }));
     }
 
     /// Persists the last known boot of every peer in the log, so that this member recognizes an
@@ -325,15 +347,14 @@ impl Member {
     /// [`PEERS_MAX`] peers remain, current members take precedence.
     fn store_peer_starts(&mut self) {
         let (at, membership) = self.replica.final_membership();
-        // `TableChanged` is ignored here, because the table is written below in any case.
-        self.binding.retain_peers(|id| !membership.has_removed(id, at), &mut Vec::new());
-        let boot =
-            |(id, Boot { incarnation, epoch, nonce })| PeerBoot { id, incarnation, epoch, nonce };
-        let table = self.binding.last_starts();
-        for (id, boot) in &table {
+        self.peers
+            .retain(|id, _| !membership.has_removed(*id, at) || self.connections.is_connected(*id));
+        let mut peers = Vec::new();
+        for (&id, boot) in &self.peers {
             self.dials.note_peer_start(id.0, boot.start());
+            let Boot { incarnation, epoch, nonce } = *boot;
+            peers.push(PeerBoot { id, incarnation, epoch, nonce });
         }
-        let mut peers: Vec<PeerBoot> = table.into_iter().map(boot).collect();
         let members = &self.members().members;
         peers.sort_by_key(|peer| !members.contains_key(&peer.id));
         peers.truncate(PEERS_MAX);

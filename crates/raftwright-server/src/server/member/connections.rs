@@ -12,13 +12,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use raftwright_core::{Direction, Input, NodeId, Time};
 use raftwright_protocol::credential::Credential;
-use raftwright_protocol::hello::{Boot, Welcome};
-use raftwright_protocol::{ClientId, MemberData, Request, UserId};
+use raftwright_protocol::{ClientId, Request, UserId};
 
 use super::fair_queue::{ClientAccount, FairQueue, StartedRequests};
 use crate::replica::{ClientLimits, DIRECT, Origin, Replica};
+use crate::server::ConnectionId;
 use crate::server::action::{Action, WriteStatus};
-use crate::server::binding::ConnectionId;
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
 
 /// Minimum number of client accounts on one connection at which idle accounts are removed.
@@ -46,12 +45,10 @@ pub(super) struct Connections {
 /// The role of the remote end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ConnectionKind {
-    /// Unknown: no hello has arrived yet.
+    /// Unknown: no hello has been accepted yet.
     UnknownPeer(Credential),
     /// A client.
     Client,
-    /// A member whose connection is not yet bound to one boot of its process (see `binding.rs`).
-    Unbound(NodeId, Direction),
     /// A member that dialed this member.
     Inbound(NodeId),
     /// A member that this member dialed.
@@ -70,18 +67,10 @@ pub(super) enum ConnectionKind {
 /// What the handshake established about the remote end of a connection.
 #[derive(Debug, Default)]
 pub(super) struct OtherEnd {
-    /// The boot (process startup) of the remote member.
-    pub(super) boot: Option<Boot>,
-    /// The peer that asked this member to open the connection, if any.
-    pub(super) opened_for: Option<NodeId>,
     /// The client's ID, derived from its secret.
     pub(super) owner: ClientId,
     /// User that the client has authenticated as.
     pub(super) user: UserId,
-    /// The data that the remote member published, held here until the connection is bound.
-    pub(super) data: Option<MemberData>,
-    /// The welcome to send to the remote member once the connection is bound.
-    pub(super) welcome: Option<Box<Welcome>>,
 }
 
 /// The state of one connection: its remote end, its open requests and its unsent bytes.
@@ -169,38 +158,32 @@ impl Connections {
         self.all.get_mut(&id).map(|connection| &mut connection.other_end)
     }
 
-    /// Returns the peer of each member-to-member connection, including connections that are not
-    /// bound yet.
+    /// Returns the peer of each member-to-member connection.
     pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> {
-        self.all.values().filter_map(|connection| Some(connection.kind.link()?.0))
+        self.inbound.keys().chain(self.outbound.keys()).copied()
     }
 
-    /// Returns the bound connection that `peer` opened to this member.
+    /// Returns the connection that `peer` opened to this member.
     pub(super) fn inbound(&self, peer: NodeId) -> Option<ConnectionId> {
         self.inbound.get(&peer).copied()
     }
 
-    /// Returns the bound connection that this member opened to `peer`.
+    /// Returns the connection that this member opened to `peer`.
     pub(super) fn outbound(&self, peer: NodeId) -> Option<ConnectionId> {
         self.outbound.get(&peer).copied()
     }
 
-    /// Returns `true` if a peer has a bound connection in either direction.
+    /// Returns `true` if a peer has a connection in either direction.
     pub(super) fn is_connected(&self, peer: NodeId) -> bool {
         self.inbound.contains_key(&peer) || self.outbound.contains_key(&peer)
     }
 
-    /// Makes an unbound connection the active connection to its peer. Returns the peer and the
-    /// direction, or `None` if the connection is not unbound.
-    pub(super) fn link(&mut self, id: ConnectionId) -> Option<(NodeId, Direction)> {
-        let ConnectionKind::Unbound(peer, direction) = self.kind(id)? else { return None };
-        let (bound, links) = match direction {
-            Direction::Inbound => (ConnectionKind::Inbound(peer), &mut self.inbound),
-            Direction::Outbound => (ConnectionKind::Outbound(peer), &mut self.outbound),
+    /// Makes `id` the active connection to `peer` in this direction.
+    pub(super) fn link(&mut self, id: ConnectionId, peer: NodeId, direction: Direction) {
+        match direction {
+            Direction::Inbound => self.inbound.insert(peer, id),
+            Direction::Outbound => self.outbound.insert(peer, id),
         };
-        links.insert(peer, id);
-        self.set_kind(id, bound);
-        Some((peer, direction))
     }
 
     /// Deactivates a peer's connection and drops its queued requests. Returns `true` if it was the
@@ -402,19 +385,6 @@ impl Connections {
         if connection.paused && connection.may_read_more() {
             connection.paused = false;
             out.push(Action::Resume(id));
-        }
-    }
-}
-
-impl ConnectionKind {
-    /// Returns the peer and the direction if this is a member-to-member connection, whether or not
-    /// it is bound yet.
-    pub(super) const fn link(self) -> Option<(NodeId, Direction)> {
-        match self {
-            Self::Unbound(peer, direction) => Some((peer, direction)),
-            Self::Inbound(peer) => Some((peer, Direction::Inbound)),
-            Self::Outbound(peer) => Some((peer, Direction::Outbound)),
-            _ => None,
         }
     }
 }

@@ -27,7 +27,7 @@ use bytes::Bytes;
 use raftwright_protocol::Request;
 
 use crate::replica::{ClientLimits, Origin};
-use crate::server::binding::ConnectionId;
+use crate::server::ConnectionId;
 
 /// Number of request bytes that cost one unit of work in the fair queue.
 pub const UNIT_BYTES: usize = 4096;

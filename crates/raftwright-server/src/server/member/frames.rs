@@ -9,8 +9,8 @@ use raftwright_protocol::{Reason, Refusal, Reply, Request, UserId};
 
 use super::{Action, ConnectionKind, Member};
 use crate::replica::{Chunk, Origin, entry_metadata};
+use crate::server::ConnectionId;
 use crate::server::action::WriteStatus;
-use crate::server::binding::ConnectionId;
 use crate::server::dials::Redial;
 use crate::server::limit_request_of_peer;
 use raftwright_protocol::credential::Credential;
@@ -98,15 +98,6 @@ impl Member {
             (ConnectionKind::UnknownPeer(credential), Frame::Hello(hello)) => {
                 self.handle_hello(now, id, credential, &hello);
             }
-            (ConnectionKind::UnknownPeer(credential), Frame::DialledBack { from }) => {
-                self.take_connection_over(now, id, credential, from);
-            }
-            (
-                ConnectionKind::Outbound(peer) | ConnectionKind::Unbound(peer, Direction::Outbound),
-                Frame::DialBack,
-            ) => {
-                self.dials.dial_back(now, peer, &mut self.actions);
-            }
             (ConnectionKind::Client, Frame::Request { id: request, request: body }) => {
                 let (owner, user) = self
                     .connections
@@ -139,10 +130,7 @@ impl Member {
                 self.replica.handle_forwarded_reply(now, from, request, reply);
             }
             // The peer sends the reason before it closes the connection.
-            (
-                ConnectionKind::Outbound(peer) | ConnectionKind::Unbound(peer, Direction::Outbound),
-                Frame::Refused(refused),
-            ) => {
+            (ConnectionKind::Outbound(peer), Frame::Refused(refused)) => {
                 self.handle_peer_refusal(peer, refused);
                 self.drop_connection(now, id);
             }
@@ -153,10 +141,7 @@ impl Member {
                 }
                 self.push(id, &Frame::Pong { nonce, date_ms: 0 });
             }
-            (_, Frame::Pong { nonce, .. }) => {
-                self.update_bindings(now, |binding, out| binding.handle_pong(now, id, nonce, out));
-            }
-            (ConnectionKind::Closing | ConnectionKind::OneShot, _) => {}
+            (_, Frame::Pong { .. }) | (ConnectionKind::Closing | ConnectionKind::OneShot, _) => {}
             (kind, frame) => self.handle_snapshot_frame(now, id, kind, frame)?,
         }
         Ok(())
@@ -295,7 +280,6 @@ impl Member {
         let other_end = match kind {
             ConnectionKind::Inbound(peer)
             | ConnectionKind::Outbound(peer)
-            | ConnectionKind::Unbound(peer, _)
             | ConnectionKind::SnapshotTo(peer)
             | ConnectionKind::SnapshotFrom(peer) => self.address_or_id(peer),
             ConnectionKind::Client => "a client".into(),
@@ -328,12 +312,10 @@ impl Member {
         // Frames that were already pushed, such as a rejection, are still written.
         self.actions.push(Action::Close(id));
         self.deactivate_connection(now, id, kind);
-        self.update_bindings(now, |binding, out| binding.handle_closed_connection(id, out));
-        if let ConnectionKind::Outbound(peer) = kind {
-            self.drop_transfer(now, peer);
-        }
-        let (peer, direction) = kind.link()?;
-        (direction == Direction::Outbound).then_some(peer)
+        self.unverified.remove(&id);
+        let ConnectionKind::Outbound(peer) = kind else { return None };
+        self.drop_transfer(now, peer);
+        Some(peer)
     }
 
     /// Deactivates a connection and cancels everything that depends on it, such as open requests
@@ -361,10 +343,7 @@ impl Member {
             ConnectionKind::Client => self.drop_requests_of_connection(now, id),
             ConnectionKind::SnapshotTo(peer) => self.handle_sending_ended(now, id, peer),
             ConnectionKind::SnapshotFrom(_) => self.handle_receiving_ended(id),
-            ConnectionKind::Unbound(..)
-            | ConnectionKind::UnknownPeer(_)
-            | ConnectionKind::OneShot
-            | ConnectionKind::Closing => {}
+            ConnectionKind::UnknownPeer(_) | ConnectionKind::OneShot | ConnectionKind::Closing => {}
         }
     }
 

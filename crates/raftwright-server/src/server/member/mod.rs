@@ -6,31 +6,32 @@
 //! - `frames`, `connections` and `fair_queue` receive frames and schedule client requests.
 //! - `ready` turns the replica's results into actions for the runtime, and `events` describes them
 //!   for the operator.
-//! - `bind` and `dial_back` establish connections between members.
-//! - `admission`, `removal` and `moves` handle servers that join, leave or change their address.
+//! - `bind` establishes connections between members.
+//! - `admission`, `removal` and `address` handle servers that join, leave or change their address.
+//! - `standing` keeps a restored cluster and its predecessor from both serving.
 //! - `snapshot_transfers` sends and receives snapshots.
 //! - `published` tracks the data that members publish.
 //! - `space` monitors the disk space for the log.
 
+mod address;
 mod admission;
 mod bind;
 mod connections;
-mod dial_back;
 mod events;
 mod fair_queue;
 mod frames;
-mod moves;
 mod published;
 mod ready;
 mod removal;
 mod snapshot_transfers;
 mod space;
+mod standing;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftwright_core::{Config, Index, Input, LogId, Membership, NodeId, Random, Time, WriteId};
-use raftwright_log::{MemberIdentity, RecoveredLog, Space, SpareSegmentError};
-use raftwright_protocol::earlier_starts::NAMED_MAX;
+use raftwright_log::{MemberIdentity, NodeState, RecoveredLog, Space, SpareSegmentError};
 use raftwright_protocol::hello::{Boot, Protocols};
 use raftwright_protocol::stats::Counters;
 use raftwright_protocol::{LOST_FILES_ADVICE, Request, hello};
@@ -38,20 +39,20 @@ use raftwright_protocol::{LOST_FILES_ADVICE, Request, hello};
 use super::action::Action;
 use super::claims::Claims;
 use super::dials::Dials;
-use super::{End, Settings};
+use super::{ConnectionId, End, Next, Settings};
 use crate::notice::Notice;
 use crate::replica::{
     BackupNeeds, Chunk, Divergence, Limits, LogRead, Machine, MachineJob, MachineResult, Origin,
     Ready, Replica, Unusable, outvoted_at, recovered,
 };
-use crate::server::binding::ConnectionBindings;
+use bind::UnverifiedHello;
 use connections::{ConnectionKind, Connections};
 use events::ElectionEvents;
-use moves::Moves;
 use published::Published;
 use removal::{RemovalEvidence, RemovedPeers};
 use snapshot_transfers::SnapshotTransfers;
 use space::DiskMonitor;
+use standing::Standing;
 
 pub use fair_queue::UNIT_BYTES;
 pub use space::LogSpace;
@@ -78,8 +79,10 @@ pub struct Member {
     me: MemberIdentity,
     /// The Raft core, the log buffer and the state machine.
     replica: Replica,
-    /// Detects two processes that claim to be the same peer.
-    binding: ConnectionBindings,
+    /// The boot (process startup) that last answered at each peer's recorded address.
+    peers: BTreeMap<NodeId, Boot>,
+    /// Hellos from other boots, which wait until this member has dialed the peer's address.
+    unverified: BTreeMap<ConnectionId, UnverifiedHello>,
     /// Earlier boots (process startups) of this data directory, which peers ask about to detect a
     /// copy.
     starts: Vec<raftwright_log::Boot>,
@@ -97,8 +100,10 @@ pub struct Member {
     transfers: SnapshotTransfers,
     /// Removed members that still have to be notified of their removal.
     removed_peers: RemovedPeers,
-    /// Address changes that are not in the configuration yet.
-    moves: Moves,
+    /// The address at which a peer last reached this member.
+    reached_at: Option<String>,
+    /// Whether this cluster may serve beside related clusters.
+    standing: Standing,
     /// The data that each member has published about itself.
     published: Published,
     /// Reports from peers that this member was removed.
@@ -178,7 +183,7 @@ impl Member {
             let boot = Boot { incarnation: peer.incarnation, epoch: peer.epoch, nonce: peer.nonce };
             (peer.id, boot)
         };
-        let table = log.peers.iter().map(boot_of).collect();
+        let peers = log.peers.iter().map(boot_of).collect();
         let own = hello::PeerIdentity {
             cluster: Some(me.cluster),
             id: Some(me.id),
@@ -187,7 +192,9 @@ impl Member {
             epoch: log.boot.epoch,
             nonce: log.boot.nonce,
             address: me.address.clone(),
-            moved: !settings.is_own_address(&me.address),
+            recorded_at: Index(0),
+            lineage: me.lineage.clone(),
+            service: None,
             data: settings.member_data.clone(),
             state_machine: settings.state_machine.into(),
         };
@@ -197,14 +204,14 @@ impl Member {
         let connections = Connections::new(limits.clients);
         let mut replica = Replica::new(config, recovered, machine, limits, random.next_u64(), now);
         replica.set_local_backup(settings.backup.clone());
-        let starts = start.earlier_starts;
-        let latest = starts[starts.len().saturating_sub(NAMED_MAX)..].to_vec();
         let mut member = Self {
-            binding: ConnectionBindings::new(table, settings.election_timeout),
-            starts,
+            peers,
+            unverified: BTreeMap::new(),
+            starts: start.earlier_starts,
             claims: Claims::new(own.clone(), settings.election_timeout),
-            dials: Dials::new(own, latest, formats, settings.election_timeout, random.next_u64()),
-            moves: Moves::default(),
+            dials: Dials::new(own, formats, settings.election_timeout, random.next_u64()),
+            reached_at: None,
+            standing: Standing::default(),
             published: Published::new(me.id, settings.member_data.clone()),
             elections: ElectionEvents::new(me.id),
             settings,
@@ -236,8 +243,8 @@ impl Member {
         if let Some(lost) = self.replica.lost_entries() {
             self.actions.push(Action::Log(Notice::LostEntries(lost)));
         }
-        self.begin_moves(now, &membership);
-        self.warn_of_other_address(&membership);
+        self.begin_standing(now);
+        self.follow_recorded_address();
         self.dial_members(now, &membership);
         self.space.request_segment(&mut self.actions);
         self.space.request_check(&mut self.actions);
@@ -255,9 +262,17 @@ impl Member {
         &self.replica
     }
 
-    /// Returns the member's identity and its state machine.
-    pub(super) fn into_parts(self) -> (MemberIdentity, Machine) {
-        (self.me, self.replica.into_machine())
+    /// Returns the member's state machine.
+    pub(super) fn into_machine(self) -> Machine {
+        self.replica.into_machine()
+    }
+
+    /// Ends the run of a member that was removed or superseded. The runtime must store `state`.
+    pub(super) fn retire(self, state: NodeState) -> Next {
+        if self.is_stopping() {
+            return Next::Stop(Some(Box::new(state)));
+        }
+        Next::Live(Some(Box::new((state, self.into_machine()))))
     }
 
     /// Returns the event counts since the last call, for monitoring.
@@ -282,13 +297,12 @@ impl Member {
     pub fn next_deadline(&self) -> Option<Time> {
         let deadlines = [
             self.replica.next_deadline(),
-            self.binding.next_deadline(),
             self.dials.next_deadline(),
             self.connections.next_deadline(),
             self.space.next_deadline(),
             self.transfers.next_deadline(),
             self.removed_peers.next_deadline(),
-            self.moves.next_deadline(),
+            self.standing_deadline(),
             self.step_due,
             self.stop_by,
         ];
@@ -305,11 +319,8 @@ impl Member {
         self.space.handle_timer(now, &mut self.actions);
         self.claims.expire(now);
         self.continue_snapshot_transfers(now);
-        // Timeouts of bindings and dials may produce input for the replica, so they must be handled
+        // Timeouts of dials may produce input for the replica, so they must be handled
         // before `finish_step`.
-        if self.binding.next_deadline().is_some_and(|deadline| deadline <= now) {
-            self.update_bindings(now, |binding, out| binding.handle_timeouts(now, out));
-        }
         if self.dials.next_deadline().is_some_and(|deadline| deadline <= now) {
             for outcome in self.dials.handle_timeouts(now, &mut self.actions) {
                 self.handle_dial_outcome(now, outcome);
@@ -333,7 +344,7 @@ impl Member {
         }
         self.send_backup_reports(now);
         self.notify_removed_peers(now);
-        self.handle_moves(now);
+        self.update_standing(now);
         self.connections.set_disk_backlog(self.replica.has_disk_backlog());
         self.step_due = self.next_step_time(now);
         self.continue_stop(now);
@@ -374,10 +385,10 @@ impl Member {
         self.continue_stop(now);
     }
 
-    /// Sets the wall-clock time in milliseconds since the Unix epoch. It is written into log
-    /// entries for display only.
-    pub const fn set_date(&mut self, date: u64) {
-        self.replica.set_date(date);
+    /// See [`Server::set_date`](super::Server::set_date).
+    pub(super) const fn set_date(&mut self, date_ms: u64) {
+        self.standing.date_ms = date_ms;
+        self.replica.set_date(date_ms);
     }
 
     /// Tells the replica what the uploader of the continuous backup still needs.
@@ -556,7 +567,7 @@ impl Member {
         let catches_up = matches!(self.end, Some(End::Removed(_)))
             && !self.is_stopping()
             && (self.replica.is_behind() || self.replica.is_machine_busy());
-        let awaits_machine = matches!(self.end, Some(End::Damaged(_)))
+        let awaits_machine = matches!(self.end, Some(End::Damaged(_) | End::Superseded(_)))
             && !self.is_stopping()
             && self.replica.is_machine_busy();
         // A blocked state machine would never finish.

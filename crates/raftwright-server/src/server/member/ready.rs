@@ -5,7 +5,6 @@ use raftwright_core::{Index, Membership, Message, NodeId, Time};
 use raftwright_protocol::wire::{Frame, encode_message};
 use raftwright_protocol::{Answer, Reason, Refusal, Reply};
 
-use super::moves::INTERNAL_REQUEST;
 use super::{Action, Connections, End, Member, events};
 use crate::notice::{Notice, Remedy};
 use crate::replica::{
@@ -64,7 +63,7 @@ impl Member {
         }
 
         for message in messages.drain(..) {
-            self.send_message(&message);
+            self.send_or_hold(message);
         }
         if let Some(compaction) = compaction.take() {
             self.actions.push(Action::Compact(compaction));
@@ -169,7 +168,7 @@ impl Member {
     fn handle_membership_change(&mut self, now: Time, membership: &Membership) {
         let text = events::describe_membership(membership);
         self.actions.push(Action::RecordEvent("membership", text));
-        self.warn_of_other_address(membership);
+        self.follow_recorded_address();
         self.dial_members(now, membership);
     }
 
@@ -178,7 +177,10 @@ impl Member {
     ///
     /// If that connection does not exist, the message is dropped. This is safe because the core
     /// retransmits whatever a peer is missing.
-    fn send_message(&mut self, OutgoingMessage { to, message, entries }: &OutgoingMessage) {
+    pub(super) fn send_message(
+        &mut self,
+        OutgoingMessage { to, message, entries }: &OutgoingMessage,
+    ) {
         let link = if message.is_response() { Connections::inbound } else { Connections::outbound };
         let Some(id) = link(&self.connections, *to) else { return };
         self.elections.record_vote(*to, message, &mut self.actions);
@@ -211,9 +213,6 @@ impl Member {
 
     /// Sends a reply to the client that made the request, or to the member that forwarded it.
     fn send_reply(&mut self, now: Time, origin: Origin, mut reply: Reply) {
-        if (origin.connection, origin.request) == (LOCAL, INTERNAL_REQUEST) {
-            return self.handle_address_change_reply(&reply);
-        }
         if let Answer::Read(answer) = &reply.answer
             && answer.response.len() > REPLY_BYTES_MAX
             && origin.connection != LOCAL
@@ -232,6 +231,7 @@ impl Member {
             let status = &mut report.status;
             status.cluster = Some(self.me.cluster);
             status.claims = self.claims.iter().cloned().collect();
+            status.succession = self.describe_postponement();
             status.signals.other_address = self.unexpected_address();
             for contact in &mut status.signals.contacts {
                 contact.is_inbound_connected = self.connections.inbound(contact.id).is_some();

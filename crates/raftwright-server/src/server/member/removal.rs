@@ -82,13 +82,13 @@ impl Member {
     /// Handles a rejection from a peer that this member dialed. The rejection may report that this
     /// member was removed.
     pub(super) fn handle_peer_refusal(&mut self, peer: NodeId, refused: Box<HelloRefused>) {
-        let at = refused.removal_index_of(self.dials.own());
+        let at = refused.removal_index_of(&self.dials.own);
         if at.is_some() || has_left(peer, &refused, self.me.cluster) {
             self.removal.reports.insert(peer, at);
         }
         if let Some(at) = self.removal.removed_at(self.me.id, self.members()) {
             self.end_with(End::Removed(at));
-        } else if !refused.is_normal_handshake_step() && !refused.waits_for_a_cluster() {
+        } else if !refused.waits_for_a_cluster() {
             self.actions.push(Action::LogRefusal(refused));
         }
     }
@@ -96,7 +96,7 @@ impl Member {
     /// Logs a claim on an inbound connection that this member was removed. The claim is not trusted
     /// and has no other effect.
     pub(super) fn log_removal_claim(&mut self, refused: &HelloRefused) {
-        if let Some(at) = refused.removal_index_of(self.dials.own())
+        if let Some(at) = refused.removal_index_of(&self.dials.own)
             && !self.removal.is_claim_logged
         {
             self.removal.is_claim_logged = true;
@@ -132,7 +132,7 @@ impl Member {
         {
             self.removed_peers.deadlines.remove(&peer);
             if let Some(id) = self.connections.inbound(peer) {
-                self.refuse_peer_connection(now, id, HelloReason::Removed { at });
+                self.refuse_removed_peer(now, id, peer, at);
             }
             if let Some(id) = self.connections.outbound(peer) {
                 self.drop_connection(now, id);

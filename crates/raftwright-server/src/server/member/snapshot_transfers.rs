@@ -35,7 +35,7 @@ use raftwright_protocol::{SnapshotTransfer, fill};
 
 use super::{Action, ConnectionKind, Member};
 use crate::notice::Notice;
-use crate::server::binding::ConnectionId;
+use crate::server::ConnectionId;
 use crate::server::dials::DialPurpose;
 use crate::storage::snapshots::{CHUNK_BYTES, SnapshotDone, SnapshotJob};
 

@@ -112,7 +112,14 @@ impl Data {
         let (temp, mut dir) = new_directory();
         let (incarnation, address) = (dir.identity().incarnation(), ":1".to_owned());
         let initial_members = vec![InitialMember { address: address.clone(), incarnation }];
-        let me = MemberIdentity { incarnation, cluster, id: NodeId(1), address, initial_members };
+        let me = MemberIdentity {
+            incarnation,
+            cluster,
+            id: NodeId(1),
+            address,
+            initial_members,
+            lineage: Default::default(),
+        };
         dir.set_identity(NodeState::Member(me)).expect("a member");
         Self { tally: Tally::default(), snapshots: dir.snapshots().expect("a member"), _dir: temp }
     }

@@ -3,7 +3,6 @@
 
 mod backup;
 mod clusters;
-mod dial_back;
 mod init;
 mod invitations;
 mod member_data;
@@ -23,7 +22,7 @@ use raftwright_protocol::hello::{
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{Answer, MembershipState, Outcome, Reason, Request};
 use raftwright_server::replica::Origin;
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::{
     Action, DialId, End, Joining, LOCAL, Next, NoConnection, NoHooks, Server, WriteStatus,
 };
@@ -68,7 +67,7 @@ fn next_dial(server: &mut Server, now: &mut Time) -> DialId {
 
 fn hello(role: Role, from: PeerIdentity) -> Frame {
     let to = ExpectedIdentity::default();
-    Frame::Hello(Hello { protocol: Protocols::OURS, role, from, to, starts: Vec::new() })
+    Frame::Hello(Hello { protocol: Protocols::OURS, role, from, to })
 }
 
 fn welcome(incarnation: u128) -> Frame {
@@ -220,6 +219,7 @@ fn identity(addresses: &[&str]) -> MemberIdentity {
         id: NodeId(1),
         address: addresses[0].into(),
         initial_members: addresses.iter().enumerate().map(initial_member).collect(),
+        lineage: Default::default(),
     }
 }
 
@@ -237,7 +237,15 @@ fn readmitted() -> Server {
 fn admit(at: u64) -> Frame {
     let initial_members = Vec::new();
     let (cluster, id, incarnation, address) = (77, NodeId(2 + at), 1, ":1".to_owned());
-    Frame::Admit(Admit { cluster, id, incarnation, address, initial_members, at: Index(at) })
+    Frame::Admit(Admit {
+        cluster,
+        id,
+        incarnation,
+        address,
+        initial_members,
+        at: Index(at),
+        lineage: Default::default(),
+    })
 }
 
 #[test]

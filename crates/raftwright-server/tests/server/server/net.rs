@@ -14,7 +14,7 @@ use raftwright_protocol::wire::{EncodedFrame, FRAME_BYTES_MAX, Frame, FrameDecod
 use raftwright_protocol::{Answer, UserId};
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Limits, LogRead, Machine, initial_membership};
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::{
     Action, End, Joining, LogSpace, Member, NoConnection, NoHooks, Server, Settings, Start,
     WriteStatus,
@@ -44,7 +44,6 @@ pub fn settings(address: &str, cluster: &[&str]) -> Settings {
         election_timeout: T,
         state_machine: "echo",
         newest_format: FORMAT_NEWEST,
-        is_address_unconfirmed: false,
         member_data: Default::default(),
         backup: Default::default(),
     }

@@ -8,7 +8,7 @@ use raftwright_log::{InitialMember, MemberIdentity, NodeState};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, Reason, Request};
 use raftwright_server::replica::Origin;
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::bootstrap::cluster_id;
 use raftwright_server::server::{
     Action, BackupJob, BackupResult, ClusterState, End, Joining, LOCAL, NoConnection, Server,
@@ -77,7 +77,14 @@ impl World {
         let initial_members = Vec::from_iter(ALL[..self.hosts.len()].iter().enumerate().map(old));
         let InitialMember { address, incarnation } = initial_members[at].clone();
         let (cluster, id) = (cluster_id(&initial_members), NodeId(at as u64 + 1));
-        let me = MemberIdentity { incarnation, cluster, id, address, initial_members };
+        let me = MemberIdentity {
+            incarnation,
+            cluster,
+            id,
+            address,
+            initial_members,
+            lineage: Default::default(),
+        };
         self.hosts[at].dir = NodeState::Member(me);
     }
 

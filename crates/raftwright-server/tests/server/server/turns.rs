@@ -11,7 +11,7 @@ use raftwright_protocol::hello::{PeerIdentity, Role};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{ClientId, Consistency, Request, UserId};
 use raftwright_server::replica::{ClientLimits, Limits, Origin, Replica, URGENT};
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::ConnectionId;
 use raftwright_server::server::{
     Action, End, LocalClients, NoHooks, Operation, ReplicaHooks, Server, UNIT_BYTES, WriteStatus,
 };
