@@ -98,7 +98,6 @@ impl Exit {
             FailureClass::Identity
             | FailureClass::OtherStateMachine
             | FailureClass::OtherDatabase
-            | FailureClass::OtherAddress
             | FailureClass::OtherSecret => Self::Identity,
             FailureClass::UnknownFormat => Self::UnknownFormat,
             FailureClass::Usage | FailureClass::Exposed => Self::Usage,

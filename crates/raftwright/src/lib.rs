@@ -277,9 +277,6 @@ pub enum FailureClass {
     /// The database of a [`DiskStateMachine`] does not match the data directory. Either it belongs
     /// to a different cluster, or it is inconsistent with the log.
     OtherDatabase,
-    /// The data directory belongs to the only voter of a cluster, and the node was started with a
-    /// different address than that voter's. See [`Builder::bind`].
-    OtherAddress,
     /// The data was written by another version, in a format that this version cannot read.
     UnknownFormat,
     /// The state machine returned an error, panicked, or could not restore an intact snapshot. The

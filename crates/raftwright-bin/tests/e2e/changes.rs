@@ -160,7 +160,7 @@ fn a_member_can_move_to_another_address() {
     // The other members do not know the new address yet.
     cluster.servers[moved].terminate();
     let mut early = there();
-    let waits = early.start(&cluster.test_dir).wait_err("waiting for another member");
+    let waits = early.start(&cluster.test_dir).wait_err("the cluster expects this member");
     assert!([&*old, &*new, "raft member update"].iter().all(|it| waits.contains(it)), "{waits}");
     early.terminate();
 
@@ -223,10 +223,8 @@ fn the_address_of_a_stopped_member_can_change() {
     messages_at_the_end(&cluster);
 }
 
-/// The only voter cannot simply start at a new address. No other member could confirm the move, so
-/// a copy of its data directory would become a second cluster with the same ID.
 #[test]
-fn the_only_voter_moves_in_the_steps_of_the_hint() {
+fn the_only_voter_serves_at_any_address() {
     let mut cluster = Cluster::start(1);
     append(&cluster.test_dir, "precious", cluster.port(0));
     cluster.servers[0].terminate();
@@ -234,16 +232,11 @@ fn the_only_voter_moves_in_the_steps_of_the_hint() {
     let [port] = free_ports();
     let new = format!(":{port}");
     let mut moved = Server::with_dir(&new, port, &dir);
-    let refused = run(&cluster.test_dir, moved.command()).exits(10).shows_nothing();
-    refused.says([&*old, &*new, "--listen OLD --bind NEW"]);
-
-    cluster.servers[0].add_arguments(&["--bind", &new]);
-    cluster.servers[0].start(&cluster.test_dir).wait_err("is the leader in term");
-    run(&cluster.test_dir, raft(["member", "update", &old, &new, "--endpoints", &new])).exits(0);
-    cluster.servers[0].terminate();
-    moved.start(&cluster.test_dir);
+    moved.start(&cluster.test_dir).wait_err("the cluster expects this member at");
     append(&cluster.test_dir, "count", port);
     moved.wait_shown("Count 2");
+    let update = raft(["member", "update", &old, &new, "--endpoints", &new]);
+    assert!(run(&cluster.test_dir, update).exits(0).out.contains(&format!("is now at {new}")));
 }
 
 #[test]

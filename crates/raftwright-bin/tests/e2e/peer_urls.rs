@@ -111,10 +111,10 @@ fn a_member_that_is_down_keeps_its_name_and_can_get_another_address() {
         spawn(&test_dir, "c", clients[2], &ports[3..], &initial(&ports[3..], &[("c", &ports[3..])]))
     };
     let first = moved();
-    first.wait_err("waiting for another member to connect");
+    first.wait_err("does not answer at its recorded address");
     first.kill();
     let second = moved();
-    assert!(second.wait_err("waiting for another member").contains("raft member update"));
+    assert!(second.wait_err("does not answer at its recorded address").contains("member update"));
     change(clients[0], "update", &json!({ "ID": member["ID"], "peerURLs": urls(&ports[3..]) }));
     second.wait_err(READY);
 }

@@ -344,6 +344,7 @@ fn members_that_etcdutl_has_restored_compare_their_data_and_form_a_cluster() {
     fixture.back_up("first");
     fixture.etcdctl(0, "put beer warm");
     fixture.back_up("second");
+    let old_id = fixture.shell("sed -n 's/^cluster //p' m0/member/NODE");
     stop(raft);
 
     fixture.restore(0, "first");
@@ -355,6 +356,8 @@ fn members_that_etcdutl_has_restored_compare_their_data_and_form_a_cluster() {
     fixture.restore(1, "first");
     let _raft = fixture.start_all(Fixture::raft);
     assert_eq!(fixture.etcdctl(1, "get beer"), "beer\ncold\n");
+    assert_eq!(fixture.shell("sed -n 's/^predecessor //p' m1/member/NODE"), old_id);
+    assert_eq!(old_id.trim().len(), 32);
     let put: serde_json::Value =
         serde_json::from_str(&fixture.etcdctl(1, "put beer new -w json")).expect("JSON");
     assert_eq!(put["header"]["revision"], 100_000_003);

@@ -223,11 +223,6 @@ pub(super) fn hint_after_server_failure(
             "nothing was changed; use another directory with --data-dir, or start the application \
              that wrote this data"
         }
-        FailureClass::OtherAddress => {
-            "start the server at its old address, or use another directory with --data-dir. To \
-             move the member, start it with --listen OLD --bind NEW, run `raft member update OLD \
-             NEW --endpoints NEW`, and restart it with --listen NEW"
-        }
         FailureClass::UnknownFormat => UNKNOWN_FORMAT_HINT,
         FailureClass::StateMachine => {
             "no data was lost; start a fixed binary, which will resume at the same log entry"

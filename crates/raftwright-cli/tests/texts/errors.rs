@@ -144,7 +144,6 @@ fn failures() -> Vec<Failure> {
         FailureClass::Locked,
         FailureClass::Identity,
         FailureClass::OtherStateMachine,
-        FailureClass::OtherAddress,
         FailureClass::UnknownFormat,
         FailureClass::StateMachine,
         FailureClass::SecretFile,
