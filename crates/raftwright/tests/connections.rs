@@ -9,36 +9,26 @@ use raftwright::PeerTrust;
 use raftwright::{FailureClass, block_on};
 use raftwright_core::{Index, LogId, Message, NodeId, RequestVote, Term, VoteResponse};
 use raftwright_log::{Kind, NodeState, encode_entry};
-use raftwright_protocol::hello::{PeerIdentity, Role, Welcome};
+use raftwright_protocol::hello::{PeerIdentity, Role};
 use raftwright_protocol::refused::HelloReason;
 use raftwright_protocol::wire::{Frame, PeerContent, PeerMessage};
 use raftwright_protocol::{MembershipState, Request};
 
-use support::{Place, Wire};
+use support::{Place, Wire, welcome};
 
 #[test]
-fn two_processes_with_one_identity_are_both_refused() {
-    let running = Place::new(0).start(Duration::from_secs(2));
+fn of_two_processes_with_one_identity_only_the_one_at_the_address_is_accepted() {
+    let running = Place::new(0).start_trusting(PeerTrust::Everybody, Duration::from_secs(2));
     let place = &running.place;
-    let mut old = place.dial_as(1);
-    assert!(matches!(old.hear(), Some(Frame::Welcome(_))));
-    // A second process connects with the same identity, as if it ran on a copy of the data
-    // directory that has been started more often. The first process answers the node's ping, which
-    // proves that it is still running.
-    let mut new = place.dial_as(2);
-    let nonce = old.hear_until(|frame| match frame {
-        Frame::Ping { nonce } => Some(*nonce),
-        _ => None,
-    });
-    old.say(&Frame::Pong { nonce, date_ms: 0 });
-    for reference_model in [&mut new, &mut old] {
-        let refused = reference_model.hear_until(|frame| match frame {
-            Frame::Refused(refused) => Some(refused.clone()),
-            _ => None,
-        });
-        assert!(matches!(refused.reason, HelloReason::DuplicateIdentity { .. }), "{refused}");
-        reference_model.hear_the_end();
-    }
+    let mut original = place.dial_as(place.other(1), place.other(1));
+    assert!(matches!(original.hear(), Some(Frame::Welcome(_))));
+
+    let mut clone = place.dial_as(place.other(2), place.other(1));
+    let Some(Frame::Refused(refused)) = clone.hear() else { panic!("the clone was not rejected") };
+    assert!(matches!(refused.reason, HelloReason::NotAtAddress(_)), "{refused}");
+    clone.hear_the_end();
+    original.say(&Frame::Ping { nonce: 3 });
+    original.hear_until(|frame| matches!(frame, Frame::Pong { nonce: 3, .. }).then_some(()));
 }
 
 #[test]
@@ -52,13 +42,7 @@ fn a_peer_that_closes_connections_is_dialled_with_growing_pauses() {
         let (stream, _) = place.other.accept().expect("a dial");
         let mut wire = Wire::new(stream);
         assert!(matches!(wire.hear(), Some(Frame::Hello(_))));
-        wire.say(&Frame::Welcome(Welcome {
-            protocol: raftwright_protocol::format::FORMAT_NEWEST,
-            from: place.other(1),
-            membership_state: MembershipState::Member,
-            frame_bytes_max: 1 << 20,
-            has_start: None,
-        }));
+        wire.say(&welcome(place.other(1)));
     }
     // The backoff delays are 50, 100, 200, 400 and 800 ms. Jitter shortens each by up to 25%.
     assert!(begun.elapsed() > Duration::from_secs(1), "{:?}", begun.elapsed());
@@ -86,18 +70,18 @@ fn connections_without_a_handshake_are_closed() {
 
 #[test]
 fn a_member_continues_when_its_table_of_starts_is_full() {
-    let running = Place::new(6).start(Duration::from_secs(2));
+    let running = Place::new(6).start_trusting(PeerTrust::Everybody, Duration::from_secs(2));
     let place = &running.place;
     for id in 1000..1120 {
         // The node accepts peers with unknown IDs, because it may need their votes.
         let from =
             PeerIdentity { id: Some(NodeId(id)), incarnation: u128::from(id), ..place.other(1) };
-        let mut wire = place.dial();
-        wire.say(&place.hello(Role::Peer, from));
+        let mut wire = place.dial_as(from.clone(), from);
         assert!(matches!(wire.hear(), Some(Frame::Welcome(_))), "{id}");
     }
     // Check that the node can still write to its log. A vote is sent only after it is durable.
-    let mut wire = place.dial_as(1);
+    let mut wire = place.dial_as(place.other(1), place.other(1));
+    assert!(matches!(wire.hear(), Some(Frame::Welcome(_))));
     let last_log_id = LogId::new(7, 7);
     let vote = Message::RequestVote(RequestVote { term: Term(8), last_log_id, transfer: true });
     let content = PeerContent::Whole(vote);

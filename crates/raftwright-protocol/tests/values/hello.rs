@@ -36,9 +36,8 @@ fn party(id: u64) -> PeerIdentity {
         epoch: 3,
         nonce: 10 + id,
         address: format!(":999{id}"),
-        moved: false,
-        data: Default::default(),
         state_machine: "counter".into(),
+        ..PeerIdentity::default()
     }
 }
 
@@ -83,7 +82,7 @@ fn new_server() -> Server {
 
 fn hello(role: Role, from: PeerIdentity) -> Hello {
     let to = ExpectedIdentity { address: ":9992".into(), ..ExpectedIdentity::default() };
-    Hello { protocol: Protocols::OURS, role, from, to, starts: Vec::new() }
+    Hello { protocol: Protocols::OURS, role, from, to }
 }
 
 impl Server {
@@ -200,7 +199,7 @@ fn a_server_refuses_a_hello_for_another_server() {
 fn a_connection_to_itself_differs_from_one_to_a_copy() {
     assert_eq!(server().judge(&hello(Role::Peer, party(2))), Err(HelloReason::Itself));
     let copy = PeerIdentity { nonce: 99, ..party(2) };
-    let duplicate = HelloReason::DuplicateIdentity { epoch: 3, nonce: 12 };
+    let duplicate = HelloReason::Invalid("they run on copies of one data directory".into());
     assert_eq!(server().judge(&hello(Role::Peer, copy)), Err(duplicate));
     let reference_model = PeerIdentity { incarnation: 7, ..party(2) };
     let mismatch = HelloReason::IncarnationMismatch { known: 102 };
@@ -270,92 +269,44 @@ fn an_id_belongs_to_one_data_directory() {
     assert_eq!(server().judge(&hello(Role::Peer, wiped)), Err(mismatch));
 }
 
-#[test]
-fn an_older_start_is_refused() {
-    let mut server = server();
-    let seen = |epoch, nonce| Boot { incarnation: 101, epoch, nonce };
-    let peer = hello(Role::Peer, party(1));
-    for (boot, verdict) in [
-        (seen(3, 11), Ok(())),
-        (seen(2, 99), Ok(())),
-        (seen(4, 11), Err(HelloReason::EpochRegressed { known: 4 })),
-        (seen(3, 99), Ok(())),
-    ] {
-        server.peers.insert(NodeId(1), boot);
-        assert_eq!(server.judge(&peer), verdict);
-    }
-    // For peer connections, `ConnectionBindings` detects two processes with the same identity,
-    // because it knows the active connections. Snapshot connections from such a process are
-    // rejected here.
-    let duplicate = HelloReason::DuplicateIdentity { epoch: 3, nonce: 99 };
-    assert_eq!(server.judge(&hello(Role::Snapshot, party(1))), Err(duplicate));
-}
-
 /// Returns a list of startups with the given boot epochs, each with a different nonce.
 fn starts(numbers: std::ops::RangeInclusive<u64>) -> Vec<raftwright_log::Boot> {
     numbers.map(|epoch| raftwright_log::Boot { epoch, nonce: 900 + epoch }).collect()
 }
 
 #[test]
-fn a_copy_is_detected_after_any_number_of_starts() {
-    let mut server = server();
-    server.peers.insert(NodeId(1), Boot { incarnation: 101, epoch: 3, nonce: 903 });
-    let comes = |epoch: u64, starts: Vec<raftwright_log::Boot>| {
-        let from = PeerIdentity { epoch, nonce: 900 + epoch, ..party(1) };
-        server.judge(&Hello { starts, ..hello(Role::Peer, from) })
-    };
-    for epoch in [4, 9, 67] {
-        assert_eq!(comes(epoch, starts(3..=epoch - 1)), Ok(()), "start {epoch}");
-        let mut copied = starts(3..=epoch - 1);
-        copied[0].nonce = 7;
-        assert_eq!(comes(epoch, copied), Err(HelloReason::Copied { start: 3 }), "start {epoch}");
-    }
-    // A server that has lost the record of its earlier startups is accepted.
-    assert_eq!(comes(9, Vec::new()), Ok(()));
-    assert_eq!(comes(9, starts(5..=8)), Ok(()));
-    // The list does not reach back to startup 3.
-    assert_eq!(comes(1000, starts(936..=999)), Err(HelloReason::StartNotNamed { start: 3 }));
-}
-
-#[test]
-fn the_acceptor_must_name_the_start_that_was_seen() {
+fn the_acceptor_must_remember_the_start_that_was_seen() {
     let (mut dialler, mut acceptor) = (server(), server());
     let [seen, other] = [903, 7].map(|nonce| raftwright_log::Boot { epoch: 3, nonce });
-    let asked = |acceptor: &Server, start| {
-        let to = ExpectedIdentity { start, ..ExpectedIdentity::default() };
-        let hello = Hello { to, ..hello(Role::Peer, party(2)) };
-        let welcome =
-            check_hello(&acceptor.knowledge(), Credential::default(), &hello).expect("welcome");
-        (hello, welcome)
-    };
     dialler.peers.insert(NodeId(1), Boot { incarnation: 101, epoch: 3, nonce: 903 });
-    acceptor.own = PeerIdentity { epoch: 1000, ..party(1) };
-    for (earlier, start, verdict) in [
-        (starts(1..=999), Some(seen), Ok(())),
-        (vec![other], Some(seen), Err(HelloReason::Copied { start: 3 })),
+    let to =
+        ExpectedIdentity { id: Some(NodeId(1)), start: Some(seen), ..ExpectedIdentity::default() };
+    let rejection = ":9992 (n2) rejected :9991 (n1): its data directory was rolled back to a copy \
+                     made before startup 3";
+    for (epoch, nonce, earlier, is_accepted) in [
+        (3, 903, starts(1..=2), true),
+        (4, 904, starts(1..=3), true),
+        (1000, 1, starts(1..=999), true),
+        // An older copy, however often it is started.
+        (2, 6, starts(1..=1), false),
+        (3, 7, starts(1..=2), false),
+        (4, 8, vec![other], false),
+        (1000, 1, [vec![other], starts(4..=999)].concat(), false),
         // The acceptor has lost all or part of the record of its startups.
-        (Vec::new(), Some(seen), Ok(())),
-        (starts(5..=999), Some(seen), Ok(())),
-        // The connecting server has learned of another startup since it sent the hello.
-        (starts(1..=999), None, Err(HelloReason::StartNotNamed { start: 3 })),
-        (starts(1..=999), Some(other), Err(HelloReason::StartNotNamed { start: 3 })),
+        (1000, 1, Vec::new(), true),
+        (1000, 1, starts(5..=999), true),
     ] {
+        acceptor.own = PeerIdentity { epoch, nonce, ..party(1) };
         acceptor.starts = earlier;
-        let (hello, welcome) = asked(&acceptor, start);
-        let checked = check_welcome(&dialler.knowledge(), &hello, &welcome);
-        assert_eq!(checked.map_err(|refused| refused.reason), verdict, "{start:?}");
+        for role in [Role::Peer, Role::Snapshot, Role::Admission] {
+            let hello = Hello { to: to.clone(), ..hello(role, party(2)) };
+            let welcome =
+                check_hello(&acceptor.knowledge(), Credential::default(), &hello).expect("welcome");
+            let checked = check_welcome(&dialler.knowledge(), &hello, &welcome);
+            let expected = if is_accepted { Ok(()) } else { Err(rejection.to_owned()) };
+            assert_eq!(checked.map_err(|it| it.to_string()), expected, "{role:?} at {epoch}");
+        }
     }
-}
-
-#[test]
-fn the_refusal_of_a_copy_describes_the_cause() {
-    let mut server = server();
-    server.peers.insert(NodeId(1), Boot { incarnation: 101, epoch: 4, nonce: 1 });
-    assert_eq!(
-        server.text(&hello(Role::Peer, party(1))),
-        ":9992 (n2) rejected :9991 (n1): its data directory is a copy made before startup 4, or a \
-         second process is using it"
-    );
 }
 
 #[test]

@@ -8,13 +8,15 @@ use raftwright_core::{
     Membership, Message, NodeId, PendingChange, ReadIndex, ReadIndexResponse, ReadRefused,
     RequestId, RequestVote, Term, VoteRefusal, VoteResponse,
 };
-use raftwright_log::SnapshotInfo;
+use raftwright_log::{Lineage, SnapshotInfo};
 use raftwright_protocol::backup::{BackupConfig, BackupReport, CheckResult, LocalBackup};
 use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use raftwright_protocol::diagnosis::{
     Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest, StateAtRefusal,
 };
-use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
+use raftwright_protocol::hello::{
+    ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Service, Welcome,
+};
 use raftwright_protocol::refused::{HelloReason, HelloRefused};
 use raftwright_protocol::report::{RecentEvent, TailEntry, TailKind};
 use raftwright_protocol::stats::{Stats, Usage};
@@ -45,9 +47,7 @@ fn party(id: u64) -> PeerIdentity {
         epoch: 3,
         nonce: 0x0123_4567_89ab_cdef,
         address: format!(":999{id}"),
-        state_machine: String::new(),
-        moved: false,
-        data: Default::default(),
+        ..PeerIdentity::default()
     }
 }
 
@@ -118,13 +118,12 @@ fn hello_reasons() -> Vec<HelloReason> {
         HelloReason::Itself,
         HelloReason::Removed { at: Index(7) },
         HelloReason::IncarnationMismatch { known: 5 },
-        HelloReason::EpochRegressed { known: 5 },
-        HelloReason::DuplicateIdentity { epoch: 3, nonce: 4 },
         HelloReason::New,
         HelloReason::AcceptorRemoved { at: Index(7) },
         HelloReason::Invalid("why".into()),
-        HelloReason::Copied { start: 5 },
-        HelloReason::StartNotNamed { start: 5 },
+        HelloReason::RolledBack { start: 5 },
+        HelloReason::NotAtAddress("why".into()),
+        HelloReason::Superseded { by: 0xc2, is_final: true },
         HelloReason::NoKey,
         HelloReason::OtherStateMachine,
         HelloReason::Denied("why".into()),
@@ -150,10 +149,17 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
     let from = PeerIdentity { state_machine: "counter".into(), data, ..party(1) };
     let damaged = PeerIdentity { id: None, former_id: Some(NodeId(2)), ..party(2) };
     let named = Hello { from, ..hello.clone() };
+    let lineage =
+        Lineage { predecessors: vec![0xc0, 0xbf], since_ms: Some(5), superseded_by: None };
+    let service = Some(Service { from_ms: 6, until_ms: 7, has_quorum: true });
+    let from =
+        PeerIdentity { recorded_at: Index(4), lineage: lineage.clone(), service, ..party(1) };
+    let restored = Hello { from, ..hello.clone() };
     let mut frames = vec![
         ("hello", Frame::Hello(hello)),
         ("hello of a client", Frame::Hello(client)),
         ("hello with a state machine", Frame::Hello(named)),
+        ("hello of a restored member", Frame::Hello(restored)),
         ("welcome", Frame::Welcome(welcome.clone())),
         ("welcome of a damaged member", Frame::Welcome(Welcome { from: damaged, ..welcome })),
     ];
@@ -183,9 +189,8 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
         at: Index(7),
         lineage: Default::default(),
     };
-    frames.push(("admit", Frame::Admit(admit)));
-    frames.push(("dial back", Frame::DialBack));
-    frames.push(("dialled back", Frame::DialledBack { from: NodeId(2) }));
+    frames.push(("admit", Frame::Admit(admit.clone())));
+    frames.push(("admit to a restored cluster", Frame::Admit(Admit { lineage, ..admit })));
     let (target, key) = ("s3://backups/shop".into(), "0b".into());
     let config = BackupConfig { target, key, retention_ms: 60_000, interval_ms: 1000 };
     let on = LocalBackup::On { config, is_plain_text_wanted: true };

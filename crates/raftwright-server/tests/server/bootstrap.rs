@@ -39,11 +39,19 @@ fn addresses(count: u64) -> Vec<String> {
     (0..count).map(|n| format!(":999{n}")).collect()
 }
 
+/// Returns a `Bootstrap` for a server that takes part if it is in its own list.
+fn new_bootstrap(own: InitialMember, list: &[String], out: &mut Vec<Output>) -> Bootstrap {
+    let takes_part = list.contains(&own.address);
+    let mut bootstrap = Bootstrap::new(own, list);
+    bootstrap.set_part(takes_part, false, out);
+    bootstrap
+}
+
 /// Returns a `Bootstrap` for a server whose cluster already exists. Like a real member, it tells
 /// initial members that start late about the cluster.
 fn formed_bootstrap(own: InitialMember, formed: Formed) -> Bootstrap {
     let (connection, mut out) = (ConnectionId(0), Vec::new());
-    let mut bootstrap = Bootstrap::new(own, &[], &mut out);
+    let mut bootstrap = new_bootstrap(own, &[], &mut out);
     let (address, incarnation) = ("another member".to_owned(), 0);
     let member = InitialMember { address: address.clone(), incarnation };
     bootstrap.handle_connection(connection, member, &mut out);
@@ -93,7 +101,7 @@ impl Network {
         let server = self.servers.get_mut(address).expect("a server");
         server.running = Some(match &server.formed {
             Some(formed) => formed_bootstrap(own, formed.clone()),
-            None => Bootstrap::new(own, &server.list, &mut out),
+            None => new_bootstrap(own, &server.list, &mut out),
         });
         self.carry_out(address, out);
     }
@@ -451,7 +459,7 @@ fn a_member_with_a_wrong_hash_is_ignored() {
     let peer = InitialMember { address: ":9991".into(), incarnation: 2 };
     let mut out = Vec::new();
     let list = [own.address.clone(), peer.address.clone()];
-    let mut bootstrap = Bootstrap::new(own.clone(), &list, &mut out);
+    let mut bootstrap = new_bootstrap(own.clone(), &list, &mut out);
     bootstrap.handle_connection(ConnectionId(1), peer.clone(), &mut out);
     out.clear();
     let initial_members = vec![own, peer.clone()];
@@ -471,7 +479,7 @@ fn a_server_that_claimed_the_address_of_another_is_forgotten_when_it_stops() {
         |address: &str, incarnation| InitialMember { address: address.into(), incarnation };
     let (own, peer) = (member(":9990", 1), member(":9991", 2));
     let mut out = Vec::new();
-    let mut bootstrap = Bootstrap::new(own, &[":9990".into(), ":9991".into()], &mut out);
+    let mut bootstrap = new_bootstrap(own, &[":9990".into(), ":9991".into()], &mut out);
     bootstrap.handle_connection(ConnectionId(1), peer.clone(), &mut out);
     bootstrap.handle_connection(ConnectionId(2), member(":9991", 3), &mut out);
     out.clear();

@@ -1,5 +1,4 @@
-//! Tests the components of a server in isolation: connection bindings, bootstrap, the client, the
-//! replica and sessions.
+//! Tests the components of a server in isolation: bootstrap, the client, the replica and sessions.
 #![allow(missing_docs, unreachable_pub)]
 
 mod bootstrap;

@@ -15,7 +15,8 @@ use raftwright_log::{
     DataDir, InitialMember, LockHolder, MemberIdentity, NewIdentity, NodeState, Options, RealDisk,
     Write as LogWrite,
 };
-use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role};
+use raftwright_protocol::MembershipState;
+use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use raftwright_protocol::wire::{Admit, FRAME_BYTES_MAX, Frame, FrameDecoder, RawFrame};
 use raftwright_server::{Entry, Snapshot, StateMachine};
 use tempfile::TempDir;
@@ -168,28 +169,34 @@ impl Place {
             epoch,
             nonce: epoch,
             address: format!(":{}", self.other_port),
-            moved: false,
-            data: Default::default(),
             state_machine: Echo::NAME.into(),
+            ..PeerIdentity::default()
         }
     }
 
     pub fn hello(&self, role: Role, from: PeerIdentity) -> Frame {
         let to =
             ExpectedIdentity { address: format!(":{}", self.port), ..ExpectedIdentity::default() };
-        let starts = Vec::new();
-        Frame::Hello(Hello { protocol: Protocols::OURS, role, from, to, starts })
+        Frame::Hello(Hello { protocol: Protocols::OURS, role, from, to })
     }
 
     pub fn dial(&self) -> Wire {
         Wire::new(TcpStream::connect(("127.0.0.1", self.port)).expect("a connection"))
     }
 
-    /// Connects as the second member and sends the hello, without waiting for the response.
-    pub fn dial_as(&self, epoch: u64) -> Wire {
+    /// Sends the hello of the peer `from`. When the node verifies the peer's address, answers there as
+    /// `found`. The node must trust everybody, so that its first frame is the hello.
+    pub fn dial_as(&self, from: PeerIdentity, found: PeerIdentity) -> Wire {
         let mut wire = self.dial();
-        wire.say(&self.hello(Role::Peer, self.other(epoch)));
-        wire
+        wire.say(&self.hello(Role::Peer, from));
+        loop {
+            let mut dialed = Wire::new(self.other.accept().expect("a dial").0);
+            if matches!(dialed.hear(), Some(Frame::Hello(hello)) if hello.role == Role::Admission) {
+                dialed.say(&welcome(found));
+                dialed.hear_the_end();
+                return wire;
+            }
+        }
     }
 
     /// Connects as a client and completes the handshake.
@@ -199,6 +206,16 @@ impl Place {
         assert!(matches!(wire.hear(), Some(Frame::Welcome(_))));
         wire
     }
+}
+
+pub fn welcome(from: PeerIdentity) -> Frame {
+    Frame::Welcome(Welcome {
+        protocol: Protocols::OURS.max,
+        from,
+        membership_state: MembershipState::Member,
+        frame_bytes_max: 1 << 20,
+        has_start: None,
+    })
 }
 
 /// A `tracing` subscriber that forwards a node's log messages to the test.

@@ -253,7 +253,7 @@ fn with_the_state_new_a_server_creates_no_cluster_after_a_former_peer_has_dialle
 }
 
 #[test]
-fn a_server_that_created_a_second_cluster_stops_serving_only_for_a_trusted_peer() {
+fn an_unrelated_cluster_never_stops_a_server() {
     let mut net = grown();
     start_new(&mut net, A);
     let away = [B, C].map(|address| net.servers.remove_entry(address).expect("a server"));
@@ -263,10 +263,9 @@ fn a_server_that_created_a_second_cluster_stops_serving_only_for_a_trusted_peer(
     assert!(serves(&mut net, A));
     net.servers.extend(away);
     net.run(LONG);
-    assert!(!serves(&mut net, A) && serves(&mut net, B));
-    net.servers.retain(|address, _| address == A);
-    net.run(LONG);
-    assert!(!serves(&mut net, A), "also when that cluster is silent again");
+    assert!(serves(&mut net, A) && serves(&mut net, B));
+    let claims = status(&mut net, A).claims;
+    assert!(!claims.is_empty() && claims.iter().all(|claim| !claim.is_related), "{claims:?}");
 }
 
 #[test]

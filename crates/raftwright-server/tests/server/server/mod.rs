@@ -81,6 +81,19 @@ fn welcome(incarnation: u128) -> Frame {
     })
 }
 
+/// Connects member 2 to `server`, and answers the dial that verifies its address, if there is one.
+fn connect_second_member(server: &mut Server, now: Time, connection: ConnectionId) {
+    let Frame::Welcome(mut answer) = welcome(2) else { panic!("a welcome") };
+    answer.from = PeerIdentity { cluster: Some(77), id: Some(NodeId(2)), epoch: 1, ..answer.from };
+    server.handle_inbound_connection(now, connection, NO_KEY);
+    server.handle_frames(now, connection, vec![hello(Role::Peer, answer.from.clone())], 0);
+    if let [dial] = dials(&take(server))[..] {
+        let dialed = ConnectionId(1000);
+        server.handle_dial_result(now, dial, Ok((dialed, NO_KEY)));
+        server.handle_frames(now, dialed, vec![Frame::Welcome(answer)], 0);
+    }
+}
+
 fn closes(actions: &[Action], id: ConnectionId) -> bool {
     actions.iter().any(|action| matches!(action, Action::Close(closed) if *closed == id))
 }
@@ -270,18 +283,7 @@ fn the_last_start_of_an_absent_member_is_remembered() {
     let away = PeerBoot { id: NodeId(3), incarnation: 3, epoch: 5, nonce: 9 };
     let mut server = member_that_knows(&settings(":1", &[]), identity(&LIST), Time(0), vec![away]);
     take(&mut server);
-    server.handle_inbound_connection(Time(0), GUEST, NO_KEY);
-    let (cluster, id, address) = (Some(77), Some(NodeId(2)), ":2".into());
-    let from = PeerIdentity {
-        cluster,
-        id,
-        incarnation: 2,
-        epoch: 4,
-        nonce: 2,
-        address,
-        ..PeerIdentity::default()
-    };
-    server.handle_frames(Time(0), GUEST, vec![hello(Role::Peer, from)], 0);
+    connect_second_member(&mut server, Time(0), GUEST);
     let table = |action: Action| match action {
         Action::Write { write, .. } => write.peers,
         _ => None,

@@ -18,7 +18,7 @@ use raftwright_server::server::{
 use raftwright_server::{Admission, Entry, Extensions, Hosted, Queries, Snapshot, StateMachine};
 
 use super::net::{NO_KEY, Net, ROOM, T, finish_job, member_with, settings, take};
-use super::{LIST, hello, identity};
+use super::{LIST, connect_second_member, hello, identity};
 
 /// The size of each response.
 const ANSWER_BYTES: usize = 1 << 20;
@@ -278,10 +278,7 @@ fn a_heavy_client_waits_while_entries_pile_up_before_the_disk_of_the_leader() {
 
 fn connect_follower(leader: &mut Leader, id: u64) -> ConnectionId {
     let follower = ConnectionId(id);
-    leader.server.handle_inbound_connection(leader.now, follower, NO_KEY);
-    let from = PeerIdentity { id: Some(NodeId(2)), incarnation: 2, ..PeerIdentity::default() };
-    let from = PeerIdentity { cluster: Some(77), epoch: 1, address: ":2".into(), ..from };
-    leader.server.handle_frames(leader.now, follower, vec![hello(Role::Peer, from)], 0);
+    connect_second_member(&mut leader.server, leader.now, follower);
     follower
 }
 
