@@ -158,8 +158,8 @@ probes! {
     HelloPeer "hello of a member" "a member connected to a peer",
     HelloClient "hello of a client" "a client connected",
     HelloInitialMember "hello of an initial member" "an initial member connected during bootstrap",
-    HelloAdmission "hello of a leader that adds"
-        "a leader connected to a server that was waiting to be added",
+    HelloAdmission "hello for an identity"
+        "a member asked which server runs at an address, to verify or to add that server",
     HelloSnapshot "hello for a snapshot" "a member opened a connection to send a snapshot",
     SnapshotOffered "snapshot offered" "a leader offered a snapshot to a follower",
     SnapshotBegun "snapshot begun" "a snapshot transfer started at the first byte",
@@ -216,7 +216,8 @@ probes! {
         "a different data directory claimed the same member ID",
     RefusedRegressed "hello refused: older start"
         "a server ran on an outdated copy of its data directory",
-    RefusedDuplicate "hello refused: twice" "two servers claimed to be the same member",
+    RefusedElsewhere "hello refused: not at its address"
+        "a server claimed to be a member, but did not answer at that member's address",
     RefusedKey "hello refused: no key"
         "a server claimed a data directory without having that directory's key",
     RefusedNew "hello refused: new" "the accepting server does not belong to a cluster yet",
@@ -476,16 +477,16 @@ probes! {
     Contradicted "committed entry contradicted"
         "a member stopped serving because the leader lacked one of its committed entries",
     DiskForgets "disk forgets" "a disk silently lost writes that it had reported as durable",
-    DialledBack "dialled back"
-        "a member opened a connection on behalf of a peer that could not connect to it",
+    RolledBack "directory rolled back"
+        "a member restarted at its address on an older copy of its data directory",
     TailCut "tail cut" "startup truncated an incomplete write at the end of the log",
     LeaderDiskHung "leader with a hung disk" "a write to the leader's log hung",
     WriteWithoutEnd "write without end" "a disk write hung until the machine was switched off",
     StaysDead "stays dead" "a server stayed down after the faults had ended",
     LastPowerCut "last power cut" "all machines lost power at the end of the run",
     LastingFault "lasting fault" "a run ended with a fault whose victim the diagnosis had to name",
-    AllMoved "all members moved" "all members had new addresses after the last power cut",
+    OnlyVoterMoved "only voter moved" "the only voter of a cluster restarted at a new address",
     OneMoved "one member moved"
-        "a member restarted at a new address and waited until a client confirmed that address",
+        "a member restarted at a new address and waited until a client updated that address",
     LinesShown "lines shown" "a server printed state machine output",
 }

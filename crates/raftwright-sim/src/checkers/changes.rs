@@ -1,8 +1,8 @@
 //! Checks that membership changes match what clients requested and what they were told.
 //!
 //! - A change that is reported as successful is committed.
-//! - The membership changes only at a client's request. The exceptions are a member that moves to a
-//!   new address, an invited server that starts, and a member that is repaired under a new ID.
+//! - The membership changes only at a client's request. The exceptions are an invited server that
+//!   starts, and a member that is repaired under a new ID.
 //! - Each request takes effect at most once, and never if its client was told that it was not
 //!   applied.
 //!
@@ -29,9 +29,6 @@ pub(super) struct MembershipChangeChecker {
     requests: BTreeMap<RequestId, MembershipRequest>,
     /// The committed final configurations and their log indexes, oldest first.
     final_memberships: Vec<(Index, Arc<Membership>)>,
-    /// New addresses of the servers that moved, by incarnation (the ID of a data directory). The
-    /// leader adds these addresses to the configuration without a client request.
-    moved: BTreeMap<u128, String>,
     /// Members that were invited as voters, and whose server has started but is still a learner. The
     /// leader promotes them without a client request.
     owed_votes: BTreeSet<NodeId>,
@@ -57,7 +54,7 @@ enum RequestOutcome {
 
 impl MembershipChangeChecker {
     /// Checks that two consecutive final configurations differ by exactly one valid change: a
-    /// client's request, a member's new address, an accepted invitation, or a step of a repair.
+    /// client's request, an accepted invitation, or a step of a repair.
     fn check_change(&mut self, at: Index, old: &Membership, new: &Membership) -> CheckResult {
         let difference = Difference::between(old, new);
         let is_late_promotion = difference.is_promotion_of(&self.owed_votes);
@@ -66,12 +63,7 @@ impl MembershipChangeChecker {
 
         let newest = new.outcomes.last().map(|(request, _)| *request);
         let Some(request) = newest.and_then(|newest| self.requests.get_mut(&newest)) else {
-            let mut moves = old.members.iter().filter_map(|(id, member)| {
-                let address = self.moved.get(&member.incarnation)?.clone();
-                Some(MemberChange::Update { member: MemberName::Id(*id), address })
-            });
-            if moves.any(|change| difference.matches_request(&change, old, new))
-                || difference.is_acceptance(old)
+            if difference.is_acceptance(old)
                 || is_late_promotion
                 || difference.is_repair_step(old, new)
             {
@@ -281,13 +273,6 @@ impl Difference {
 }
 
 impl Checkers {
-    /// Records that a member is restarted at another address.
-    pub(crate) fn address_changed(&mut self, host: usize, address: String) {
-        if let Some(state) = self.disks.model_of(host).and_then(|model| model.state.as_ref()) {
-            self.changes.moved.insert(state.incarnation(), address);
-        }
-    }
-
     /// Records that a client sends or retries a membership change request.
     pub(crate) fn change_requested(&mut self, request: RequestId, change: &MemberChange) {
         let after = Index(self.committed_count() as u64);

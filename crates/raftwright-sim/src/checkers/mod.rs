@@ -329,16 +329,6 @@ impl Checkers {
 
     /// Records the messages in these frames, which a member handles in this step.
     pub(crate) fn messages_received(&mut self, host: usize, from: NodeId, frames: &[Frame]) {
-        // A pong can cause the member to close the connection, in which case it never reads the
-        // frames after the pong.
-        let pong = frames.iter().position(|frame| matches!(frame, Frame::Pong { .. }));
-        let (before, behind) = frames.split_at(pong.unwrap_or(frames.len()));
-        self.record_messages(host, from, before);
-        self.votes.confirm_refusals(host);
-        self.record_messages(host, from, behind);
-    }
-
-    fn record_messages(&mut self, host: usize, from: NodeId, frames: &[Frame]) {
         for frame in frames {
             let Frame::Message(PeerMessage { content: PeerContent::Whole(message), .. }) = frame
             else {
@@ -358,12 +348,6 @@ impl Checkers {
                 self.leadership.answer_received(host, from, message, self.now);
             }
         }
-    }
-
-    /// Records that a frame caused a member to close the connection and ignore the remaining
-    /// frames.
-    pub(crate) fn messages_dropped(&mut self, host: usize) {
-        self.votes.forget_unread_refusals(host);
     }
 
     /// Checks a write that a replica submitted to its log.

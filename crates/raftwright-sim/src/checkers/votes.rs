@@ -32,9 +32,6 @@ struct VotingStep {
     offered: BTreeMap<(NodeId, Term), LogId>,
     /// The highest term in any rejection.
     rejection_term: Term,
-    /// The value of `rejection_term` before the first pong among the latest frames. A pong can
-    /// close the connection, so the member may never read the later frames.
-    confirmed_rejection_term: Term,
 }
 
 impl VoteChecker {
@@ -67,21 +64,6 @@ impl VoteChecker {
                 step.rejection_term = step.rejection_term.max(response.term);
             }
             _ => {}
-        }
-    }
-
-    /// Records that the member will read the rejections received so far, even if the connection is
-    /// closed afterward.
-    pub(super) fn confirm_refusals(&mut self, host: usize) {
-        if let Some(step) = self.steps.get_mut(&host) {
-            step.confirmed_rejection_term = step.rejection_term;
-        }
-    }
-
-    /// Forgets the rejections received since the last [`Self::confirm_refusals`].
-    pub(super) fn forget_unread_refusals(&mut self, host: usize) {
-        if let Some(step) = self.steps.get_mut(&host) {
-            step.rejection_term = step.confirmed_rejection_term;
         }
     }
 

@@ -7,14 +7,13 @@
 //! Members tell their peers apart by two values. The *incarnation* identifies a data directory, and
 //! the *boot epoch* counts the startups of that directory.
 //!
-//! The hardest case is a server that runs on an old copy of a member's data directory. It would be
-//! unsafe to accept, because it has forgotten votes and duplicates an existing member. For example:
+//! The hardest case is a *clone*, a server that runs elsewhere on a copy of a member's data directory.
+//! If the original is down, the clone's hello is exactly that of a restarted member. For example:
 //!
-//! 1. The data directory of n2 is copied after its startup with boot epoch 3.
-//! 2. n2 restarts, and n1 sees it with boot epoch 4.
-//! 3. The simulator opens the copy between one and four times, so its boot epoch can catch up with
+//! 1. n2 exits with boot epoch 3, and its data directory is copied.
+//! 2. The simulator opens the copy between one and four times, so its boot epoch can keep up with
 //!    the real n2 or overtake it. The last time, it starts a real server on the copy.
-//! 4. That server connects to n1, which must reject it.
+//! 3. That server connects to n1, which must reject it, because it does not answer at n2's address.
 
 use bytes::Bytes;
 use raftwright_core::{Index, NodeId, Random, Time};
@@ -58,8 +57,7 @@ enum Claim {
     CurrentStart,
     /// The peer presents a member's current identity exactly, but does not have that member's key.
     OtherKey,
-    /// The peer runs on a copy of a member's data directory that was made before the member's
-    /// latest startup.
+    /// The peer runs on a copy of a member's data directory.
     Copy,
     /// The peer claims that the member it connects to was removed.
     Removal,
@@ -106,7 +104,7 @@ impl Cluster {
         // incarnation that it claims, as the owner of a copied data directory would.
         let (frames, incarnation) = match claim {
             Claim::Copy => {
-                let (hello, incarnation) = self.hello_of_a_copy(host, &peers, random)?;
+                let (hello, incarnation) = self.hello_of_a_copy(host, random)?;
                 (vec![hello], incarnation)
             }
             Claim::Removal => (false_removal(self.hosts[host].member()?).to_vec(), 99),
@@ -157,28 +155,17 @@ impl Cluster {
         }
     }
 
-    /// Starts a server on an old copy of a member's data directory. Returns the first frame that
+    /// Starts a server on a copy of a member's data directory. Returns the first frame that
     /// this server sends to the host `to`, and the incarnation of the directory.
-    ///
-    /// Returns `None` if the member on `to` has not seen a later startup of the original, because
-    /// it then cannot recognize the copy.
-    fn hello_of_a_copy(
-        &self,
-        to: usize,
-        peers: &[PeerBoot],
-        random: &mut Random,
-    ) -> Option<(EncodedFrame, u128)> {
+    fn hello_of_a_copy(&self, to: usize, random: &mut Random) -> Option<(EncodedFrame, u128)> {
         let any = random.below(self.hosts.len() as u64) as usize;
         // Prefer to copy a server that is down, because the original then cannot expose the copy.
-        let is_off = |host: &&Host| host.process.is_none() && host.copies[1].is_some();
+        let is_off = |host: &&Host| host.process.is_none() && host.copy.is_some();
         let host = self.hosts.iter().find(is_off).unwrap_or(&self.hosts[any]);
-        if host.index == to {
+        if host.index == to || self.hosts[to].member().is_none() {
             return None;
         }
-        let members = &self.hosts[to].raft()?.membership().members;
-        // Copies are made when a process exits. If the server is down, only the older of its two
-        // copies predates its latest startup.
-        let disk = host.copies[usize::from(host.process.is_none())].as_ref()?.to_simulated_disk();
+        let disk = host.copy.as_ref()?.to_simulated_disk();
 
         let holder = || LockHolder { pid: 1, address: String::new() };
         let starts = 1 + random.below(4);
@@ -189,11 +176,6 @@ impl Cluster {
             // log.
             dir.set_has_database(false);
             let log = dir.open_log(self.world.settings.log_options(random.next_u64())).ok()?;
-            let seen =
-                peers.iter().find(|peer| peer.id == me.id && members.contains_key(&me.id))?;
-            if start == 1 && log.recovered.boot.epoch > seen.epoch {
-                return None;
-            }
             // Each startup increments the boot epoch. Only the last one creates a server.
             if start < starts {
                 continue;

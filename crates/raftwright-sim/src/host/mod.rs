@@ -94,8 +94,8 @@ pub(crate) struct Host {
     /// `true` once this host has seen the cluster upgrade to the newest format. An older binary can
     /// no longer start here.
     is_upgraded: bool,
-    /// Copies of the data directory, taken at the last two process exits, newest first.
-    pub(crate) copies: [Option<FileContents>; 2],
+    /// A copy of the data directory, taken when a process last exited.
+    pub(crate) copy: Option<FileContents>,
 }
 
 /// The running process of a simulated server: the real server code, with simulated sockets and
@@ -191,7 +191,7 @@ impl Host {
             starts: 0,
             newest_format: NEWEST_FORMAT,
             is_upgraded: false,
-            copies: [None, None],
+            copy: None,
         }
     }
 
@@ -374,8 +374,7 @@ impl Host {
         }
         world.end_sync(self.index);
         world.network.close_all_ends(&mut world.clock, self.participant(), dark);
-        let newest = self.sim_disk.cached_files(|_| true);
-        self.copies = [Some(newest), self.copies[0].take()];
+        self.copy = Some(self.sim_disk.cached_files(|_| true));
         self.dark = dark;
         self.paused_until = Time(0);
 

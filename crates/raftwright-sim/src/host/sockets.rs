@@ -185,8 +185,7 @@ impl Process {
                 {
                     world.checkers.requests_received(connection, &frames);
                 }
-                let peer = self.peer_at(connection);
-                if let Some(peer) = peer {
+                if let Some(peer) = self.peer_at(connection) {
                     self.check_identity_of_peer(world, peer, wire, end);
                     // A member that has stopped serving ignores Raft messages.
                     if self.resources.store_observer.is_readable() {
@@ -198,9 +197,6 @@ impl Process {
                     }
                 }
                 self.server.handle_frames(now, connection, frames, 0);
-                if peer.is_some() && self.peer_at(connection).is_none() {
-                    world.checkers.messages_dropped(self.index);
-                }
             }
             Err(what) => {
                 self.handle_undecodable_bytes(world, wire, end, &what);

@@ -99,7 +99,7 @@ impl Observer {
             HelloReason::Removed { .. } => Probe::RefusedRemoved,
             HelloReason::IncarnationMismatch { .. } => Probe::RefusedIncarnation,
             HelloReason::RolledBack { .. } => Probe::RefusedRegressed,
-            HelloReason::NotAtAddress(_) => Probe::RefusedDuplicate,
+            HelloReason::NotAtAddress(_) => Probe::RefusedElsewhere,
             HelloReason::NoKey => Probe::RefusedKey,
             HelloReason::New => Probe::RefusedNew,
             HelloReason::AcceptorRemoved { .. } => Probe::RefusedByRemoved,

@@ -15,10 +15,12 @@
 //! 4. Start `forgetful` and `absent`. They elect a leader, which commits a different entry `9@3`.
 //! 5. Start `witness`. The new leader contradicts its committed entry `9@2`, so it must stop
 //!    serving instead of truncating its log.
+//!
+//! The peers cannot notice that fault, because `forgetful` has not restarted between the copy and the
+//! loss. Other runs test a copy that lacks a startup, which the peers must reject.
 
 use crate::cluster::Cluster;
 use crate::probes::Probe;
-use crate::world::random::random_stream;
 
 const CHECKER: &str = "contradiction";
 
@@ -71,16 +73,41 @@ impl Cluster {
         }
     }
 
+    /// Restarts a follower on a copy of its disk that lacks its last startup, and checks that it does not
+    /// rejoin the cluster, however often it is restarted.
+    pub(super) fn test_rolled_back_disk(&mut self, victim: usize) {
+        self.switch_off(victim);
+        let old_files = self.hosts[victim].sim_disk.durable_files(|_| true);
+        self.switch_on(victim);
+        // Give both peers the time to see this startup.
+        let t = self.world.settings.t;
+        self.run_until(self.world.time() + 3 * t);
+        self.switch_off(victim);
+
+        self.world.checkers.only = Some("rollback");
+        self.world.checkers.probe(Probe::RolledBack);
+        self.hosts[victim].sim_disk = old_files.to_simulated_disk();
+        // The first startup has the boot epoch that the peers know, and the second has a higher one.
+        for start in 1..=2 {
+            self.switch_on(victim);
+            self.run_until(self.world.time() + 2 * t);
+            if self.hosts[victim].raft().is_some_and(|raft| raft.leader().is_some()) {
+                let what = format!("host {victim} rejoined at startup {start} of an older copy");
+                self.world.checkers.fail("rollback", what);
+            }
+            self.switch_off(victim);
+        }
+    }
+
     /// Returns the hosts of the cluster's three healthy voters, with the leader first, or `None` if
-    /// this run skips the test.
+    /// this run cannot have these tests.
     ///
-    /// Runs with snapshots skip the test, because the new leader's snapshot could replace the
-    /// witness's entries without revealing a contradiction.
+    /// Runs with snapshots cannot, because the new leader's snapshot could replace the witness's
+    /// entries without revealing a contradiction.
     pub(super) fn choose_forgetful_roles(&self) -> Option<[usize; 3]> {
         let settings = &self.world.settings;
         let keeps_logs = settings.snapshots.is_none() && settings.commit_interval.is_none();
-        let random = &mut random_stream(self.world.plan.seed, "forgetful disk", 0);
-        if !keeps_logs || settings.byzantine.is_some() || random.below(2) == 0 {
+        if !keeps_logs || settings.byzantine.is_some() {
             return None;
         }
         let leader = self.current_leader()?;

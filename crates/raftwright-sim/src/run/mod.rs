@@ -17,6 +17,7 @@ use crate::faults::RunSettings;
 use crate::plan::{Plan, Reach, Storage};
 use crate::schedule::{InjectedFault, Schedule};
 use crate::trace::TraceLine;
+use crate::world::random::random_stream;
 
 /// The result of a run in which no checker found a violation.
 #[derive(Clone, Debug, Default)]
@@ -190,10 +191,15 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
     cluster.test_corruption_on_all_members();
     cluster.check_no_file_leaks();
     cluster.inspect_disks();
-    // Each of these tests needs an intact cluster, and the first does not leave one behind.
-    match cluster.choose_forgetful_roles() {
-        Some(roles) => cluster.test_forgetful_disk(roles),
-        None => cluster.test_health(),
+    // Each of these tests needs an intact cluster, and only the test of health leaves one behind.
+    let forgets = random_stream(cluster.world.plan.seed, "forgetful disk", 0).below(2) == 1;
+    if forgets && let Some(roles) = cluster.choose_forgetful_roles() {
+        cluster.test_forgetful_disk(roles);
+    } else {
+        cluster.test_health();
+        if let Some([_, follower, _]) = cluster.choose_forgetful_roles() {
+            cluster.test_rolled_back_disk(follower);
+        }
     }
     recovered_after
 }
@@ -257,7 +263,7 @@ mod tests {
         for seed in 0..2 {
             let mut cluster = cluster_with_checkpoints(seed);
             for host in 0..2 {
-                let random = &mut crate::world::random::random_stream(seed, "rot", host as u64);
+                let random = &mut random_stream(seed, "rot", host as u64);
                 let record = cluster.corrupt_any_file(host, 0, random).expect("a value-log file");
                 cluster.world.checkers.disk_damaged(host, record);
             }
@@ -297,7 +303,7 @@ mod tests {
             let mut cluster = cluster_with_checkpoints(seed);
             // As in a whole run, this test follows the comparison of the members.
             cluster.finish_and_compare_members();
-            let random = &mut crate::world::random::random_stream(seed, "rot", 0);
+            let random = &mut random_stream(seed, "rot", 0);
             cluster.corrupt_files_everywhere(&[0, 1, 2], random);
             cluster.end_all_faults();
             cluster.wait_for_agreement(cluster.recovery_timeout());

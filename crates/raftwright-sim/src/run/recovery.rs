@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use raftwright_core::{Index, NodeId, Term, Time};
 use raftwright_protocol::client_core::{ClientError, Op};
 use raftwright_protocol::member_data::MEMBER_NAME;
-use raftwright_protocol::{Address, Answer, MemberChange, MemberName, Reason};
+use raftwright_protocol::{Answer, MemberChange, MemberName, Reason};
 use raftwright_server::server::Member;
 use raftwright_store::message;
 
@@ -529,19 +529,6 @@ impl Cluster {
         }
     }
 
-    /// Moves all of these stopped servers to new addresses at once, and gives each of them the list
-    /// of new addresses in its settings.
-    fn move_members_to_new_addresses(&mut self, hosts: &[usize]) {
-        let parsed = |host: &usize| new_address(*host).parse().expect("a valid address");
-        let cluster: Vec<Address> = hosts.iter().map(parsed).collect();
-        for index in hosts {
-            let host = &mut self.hosts[*index];
-            (host.address, host.cluster, host.moved) = (new_address(*index), cluster.clone(), true);
-            self.world.checkers.address_changed(*index, new_address(*index));
-        }
-        self.world.checkers.probe(Probe::AllMoved);
-    }
-
     /// Returns the host and the ID of each running member without which the other running members
     /// still have a quorum.
     fn spare_members(&self) -> Vec<(usize, NodeId)> {
@@ -554,40 +541,37 @@ impl Cluster {
         running.iter().copied().filter(|(_, id)| is_spare(*id)).collect()
     }
 
-    /// Restarts one member at a new address that only its own settings list.
+    /// Restarts a stopped member at a new address, and later requests the update of its address through
+    /// the host `via`, which is the member's own host only if it is the only voter.
     ///
-    /// Its peers cannot distinguish it from a copy of its data directory, so it must not follow any
-    /// leader until its address has been updated in the configuration. This function checks that,
-    /// and then requests the update through the host `peer`.
-    ///
-    /// If a corrupt disk has meanwhile cost the other members their quorum, they cannot commit the
-    /// update. They are then restarted with the new address in their settings, as when a majority
-    /// moves.
-    fn move_one_member(&mut self, host: usize, id: NodeId, peer: usize) {
+    /// Its peers cannot distinguish it from a clone, so it must not follow any of them before the update.
+    /// If a corrupt disk has meanwhile cost them their quorum, they cannot commit the update, and the
+    /// member has to return to its old address.
+    fn move_member(&mut self, host: usize, id: NodeId, via: usize) {
         let address = new_address(host);
-        let moved = &mut self.hosts[host];
-        moved.cluster.push(address.parse().expect("a valid address"));
-        (moved.address, moved.moved) = (address.clone(), true);
+        let old_address = std::mem::replace(&mut self.hosts[host].address, address.clone());
         self.run_until(self.world.time() + self.recovery_time_max());
-        if let Some(leader) = self.hosts[host].raft().and_then(|raft| raft.leader()) {
+        if let Some(leader) = self.hosts[host].raft().and_then(|raft| raft.leader())
+            && via != host
+        {
             let what =
-                format!("{id} follows {leader} although its move to {address} is unconfirmed");
+                format!("{id} follows {leader} although {address} is not its recorded address");
             self.world.checkers.fail("new address", what);
         }
-        self.world.checkers.probe(Probe::OneMoved);
+        self.world.checkers.probe(if via == host {
+            Probe::OnlyVoterMoved
+        } else {
+            Probe::OneMoved
+        });
 
         let has_corruption = (0..self.hosts.len()).any(|it| self.world.checkers.is_damaged(it));
         if has_corruption && self.current_leader().is_none() {
-            self.world.checkers.address_changed(host, address.clone());
-            let others = self.running_members().map(|(other, _)| other).filter(|it| *it != host);
-            for other in Vec::from_iter(others) {
-                self.hosts[other].cluster.push(address.parse().expect("a valid address"));
-                self.stop_server(other, false);
-                self.start_server(other);
-            }
+            self.stop_server(host, false);
+            self.hosts[host].address = old_address;
             return;
         }
-        let client = self.add_client_of_host(peer);
+        self.hosts[host].moved = true;
+        let client = self.add_client_of_host(via);
         self.submit(
             client,
             Op::Change(MemberChange::Update { member: MemberName::Id(id), address }),
@@ -595,7 +579,7 @@ impl Cluster {
     }
 
     /// Cuts the power of all servers once more while writes are in flight, and checks that no
-    /// acknowledged write is lost. Sometimes all members, or just one, come back at new addresses.
+    /// acknowledged write is lost. Sometimes a member comes back at a new address.
     pub(crate) fn test_last_power_cut(&mut self) {
         let Ok(&[(host, _), ..]) = self.find_agreeing_members().as_deref() else { return };
         let random = &mut random_stream(self.world.plan.seed, "last cut", 0);
@@ -606,26 +590,25 @@ impl Cluster {
         }
         self.run_until(self.world.time() + random.below(30));
 
-        let members: Vec<usize> = self.running_members().map(|(host, _)| host).collect();
-        // A cluster's only voter refuses to start at a new address.
-        let has_only_voter = self.running_members().any(|(_, member)| {
-            member.replica().raft().membership().is_quorum(|id| id == member.identity().id)
+        let only_voter = self.current_leader().and_then(|leader| {
+            let raft = self.hosts[leader].raft()?;
+            raft.membership().is_quorum(|id| id == raft.id()).then_some((leader, raft.id()))
         });
         let spare = self.spare_members().into_iter().find(|(spare, _)| *spare != host);
         self.blackout();
         self.world.checkers.probe(Probe::LastPowerCut);
-        let kind = random.below(6);
-        if kind < 2 && !has_only_voter {
-            self.move_members_to_new_addresses(&members);
-        } else if let (2, Some((moved, id))) = (kind, spare) {
-            self.move_one_member(moved, id, host);
+        let mover = match random.below(6) {
+            0 | 1 => only_voter.map(|(moved, id)| (moved, id, moved)),
+            2 => spare.map(|(moved, id)| (moved, id, host)),
+            _ => None,
+        };
+        if let Some((moved, id, via)) = mover {
+            self.move_member(moved, id, via);
         }
 
         self.run_until(self.world.time() + 20);
-        // Allow more time after a move, because the addresses in the configuration are updated one
-        // at a time.
-        let has_moves = self.hosts.iter().any(|host| host.moved);
-        let time_limit = if has_moves { self.change_time_max() } else { self.recovery_time_max() };
+        let time_limit =
+            if mover.is_some() { self.change_time_max() } else { self.recovery_time_max() };
         let until = self.wait_for_agreement(time_limit);
         self.write_through_all_members(until);
         self.finish_and_compare_members();

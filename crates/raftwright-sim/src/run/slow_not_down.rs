@@ -1,6 +1,5 @@
 //! The fault phase of the `slow-not-down` schedule, in which nothing fails, but disks, links or DNS
-//! lookups are slow, or connections can be opened in only one direction. These conditions hold from
-//! the very start of the run.
+//! lookups are slow. These conditions hold from the very start of the run.
 //!
 //! The checker `progress` requires that the cluster bootstraps, keeps its leader when all members
 //! stall at once, and lets a restarted member catch up.
@@ -12,15 +11,14 @@ use raftwright_server::server::LOCAL;
 
 use crate::cluster::Cluster;
 use crate::host::{Host, Incoming};
-use crate::network::{LinkFault, Participant};
+use crate::network::LinkFault;
 use crate::world::random::{pick, random_stream};
 
 const CHECKER: &str = "progress";
 
-/// Fault numbers for the link faults that last for the whole fault phase. They are high enough not
+/// Fault number for the latency that lasts for the whole fault phase. It is high enough not
 /// to collide with the numbers of ordinary faults.
 const DISTANCE: u32 = u32::MAX;
-const WRONG_NAME: u32 = u32::MAX - 1;
 
 impl Cluster {
     /// Runs the fault phase of this schedule.
@@ -28,7 +26,10 @@ impl Cluster {
         let t = self.world.settings.t;
         let random = &mut random_stream(self.world.plan.seed, "slow", 0);
         let victim = random.below(self.hosts.len() as u64) as usize;
-        self.add_lasting_link_faults(victim, random);
+        let latency = LinkFault::Delay(pick(random, [0, t / 5]));
+        for host in 0..self.hosts.len() {
+            self.disturb_all_links(DISTANCE, host, latency);
+        }
         self.expect_progress("after the first start");
 
         let term = self.highest_term();
@@ -48,23 +49,6 @@ impl Cluster {
         self.run_until(self.world.time() + random.below(8 * t));
         self.switch_on(victim);
         self.expect_progress("after a restart");
-    }
-
-    /// Adds latency to all links between servers. In some runs, also makes all connection attempts
-    /// to `victim`, or from it, fail.
-    fn add_lasting_link_faults(&mut self, victim: usize, random: &mut Random) {
-        let t = self.world.settings.t;
-        let one_way = pick(random, [0, t / 5]);
-        let dials_fail_after = pick(random, [None, Some(1), Some(t)]);
-        let is_dialler = random.below(3) == 0;
-        for host in 0..self.hosts.len() {
-            self.disturb_all_links(DISTANCE, host, LinkFault::Delay(one_way));
-            if let Some(time) = dials_fail_after {
-                let (from, to) = if is_dialler { (victim, host) } else { (host, victim) };
-                let link = (Participant::Host(from), Participant::Host(to));
-                self.world.network.link_faults.add_fault(WRONG_NAME, link, LinkFault::NoDial(time));
-            }
-        }
     }
 
     /// Stalls all processes or all disks for the same duration, as a shared machine or shared

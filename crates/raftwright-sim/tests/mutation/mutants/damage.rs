@@ -121,7 +121,7 @@ pub(super) const ALL: &[Mutant] = &[
             replace: "let me = damage.me.clone();
         joining.damage = Some(damage);
         if MUTATED {
-            joining.become_member(me.cluster, NodeId(me.id.0 + 1000), me.initial_members);
+            joining.become_member(me.cluster, NodeId(me.id.0 + 1000), me.initial_members, me.lineage);
         }",
         }],
     },

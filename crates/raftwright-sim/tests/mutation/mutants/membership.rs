@@ -150,12 +150,11 @@ pub(super) const ALL: &[Mutant] = &[
         what: "members accept a copy of a peer's data directory once the copy has restarted \
                often enough",
         escaped: "restored backups, cloned disks",
-        caught_by: "unknown peers",
+        caught_by: "rollback",
         edits: &[Edit {
-            file: "raftwright-protocol/src/handshake/earlier_starts.rs",
-            find: "            Some(false) => Err(HelloReason::Copied { start: seen.epoch }),",
-            replace: "            Some(false) if !MUTATED => Err(HelloReason::Copied { start: seen.epoch }),
-            Some(false) => Ok(()),",
+            file: "raftwright-protocol/src/handshake/hello.rs",
+            find: "welcome.has_start != Some(false)",
+            replace: "(welcome.has_start != Some(false) || MUTATED)",
         }],
     },
     Mutant {
@@ -184,15 +183,14 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
-        name: "new-address-unconfirmed",
-        what: "a member at a new address connects to its peers before any peer has confirmed that \
-               address",
-        escaped: "synthetic",
-        caught_by: "new address",
+        name: "hello-believed",
+        what: "a member accepts a peer's new process without dialing the peer's address",
+        escaped: "our bug",
+        caught_by: "unknown peers",
         edits: &[Edit {
-            file: "raftwright-server/src/server/member/moves.rs",
-            find: "        self.wait.as_ref().is_some_and(|wait| wait.peers.contains(&peer))",
-            replace: "        !MUTATED && self.wait.as_ref().is_some_and(|wait| wait.peers.contains(&peer))",
+            file: "raftwright-server/src/server/member/bind.rs",
+            find: "Some(peer)) if !self.is_verified(&hello.from)",
+            replace: "Some(peer)) if !self.is_verified(&hello.from) && !MUTATED",
         }],
     },
     Mutant {

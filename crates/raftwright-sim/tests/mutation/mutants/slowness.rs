@@ -69,15 +69,4 @@ pub(super) const ALL: &[Mutant] = &[
             replace: "now + if MUTATED { self.election_timeout } else { DIAL_MAX }",
         }],
     },
-    Mutant {
-        name: "no-dial-back",
-        what: "a member that can only make outgoing connections cannot participate",
-        escaped: "our bug",
-        caught_by: "progress",
-        edits: &[Edit {
-            file: "raftwright-server/src/server/member/dial_back.rs",
-            find: "if let Some(id) = self.connections.inbound(peer) {",
-            replace: "if !MUTATED && let Some(id) = self.connections.inbound(peer) {",
-        }],
-    },
 ];
