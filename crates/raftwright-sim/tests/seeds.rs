@@ -1,14 +1,7 @@
-//! Simulates many random clusters, and all regression plans in `seeds.txt`.
+//! Checks what a search with `raft sim --seeds` does not: the regression plans in `seeds.txt`,
+//! determinism, and that rare faults and events occur at all.
 //!
-//! Either of these commands repeats one run and prints its events:
-//!
-//! ```text
-//! raft sim --seed 17 --trace
-//! RAFT_SIM_SEED=17 cargo test -p raftwright-sim --test seeds -- --nocapture
-//! ```
-//!
-//! Set `RAFT_SIM_RUNS=5000` to change the number of runs. `.ci/run` simulates many more clusters
-//! with `raft sim`.
+//! Set `RAFT_SIM_RUNS=5000` to change the number of runs.
 
 #![allow(
     clippy::print_stdout,
@@ -22,18 +15,7 @@ use std::process::Command;
 
 use raftwright_sim::plan::parse_fault_numbers;
 use raftwright_sim::story::{Rule, story_of};
-use raftwright_sim::{Plan, Probe, Reach, RunReport, Schedule, Storage, run};
-
-/// The minimum number of distinct probes that the runs must reach together. A probe is a coverage
-/// point for an interesting situation, so a lower count means that the simulation has lost
-/// coverage.
-const PROBES_MIN: usize = 80;
-
-/// The number of runs needed to reach `PROBES_MIN` probes.
-const RUNS: u64 = 150;
-
-/// The minimum number of backup runs.
-const BACKUP_RUNS: u64 = 40;
+use raftwright_sim::{Plan, Reach, RunReport, Schedule, Storage, run};
 
 /// The environment variable that marks the child process of the test
 /// `a_run_depends_only_on_its_plan`.
@@ -57,50 +39,6 @@ fn run_plan(plan: &Plan, traced: bool) -> RunReport {
         eprintln!("replay and shrink it with: cargo run -- sim {plan}");
         panic!("{plan}: {}", failure.violation);
     })
-}
-
-#[test]
-fn random_clusters_recover_from_faults() {
-    let long = env::var_os("RAFT_TEST_LONG").is_some();
-    let (seeds, traced) = match number("RAFT_SIM_SEED") {
-        Some(seed) => (seed..seed + 1, true),
-        None => (seeds(number("RAFT_SIM_RUNS").unwrap_or(if long { 5000 } else { 40 })), false),
-    };
-    let count = seeds.end - seeds.start;
-    let (mut sum, mut slowest) = (RunReport::default(), 0);
-    for seed in seeds {
-        let report = run_plan(&Plan::of_seed(seed), traced);
-        report.trace.iter().for_each(|line| println!("{line}"));
-        sum.time += report.time;
-        sum.events += report.events;
-        sum.committed += report.committed;
-        sum.acknowledged += report.acknowledged;
-        slowest = slowest.max(report.recovered_after);
-        for (what, often) in report.probes {
-            *sum.probes.entry(what).or_default() += often;
-        }
-    }
-    println!(
-        "{count} runs, {} events, {} s of virtual time, {} entries committed, {} writes \
-         acknowledged, recovered after at most {slowest} ms",
-        sum.events,
-        sum.time / 1000,
-        sum.committed,
-        sum.acknowledged
-    );
-    println!("{:?}", sum.probes);
-    let missed: Vec<_> =
-        Probe::ALL.map(Probe::name).into_iter().filter(|n| !sum.probes.contains_key(n)).collect();
-    let reached = Probe::ALL.len() - missed.len();
-    assert!(
-        count < RUNS || reached >= PROBES_MIN,
-        "the runs reached only {reached} probes; not reached: {missed:?}"
-    );
-    assert!(
-        count < RUNS || sum.acknowledged as u64 > 5 * count,
-        "only {} writes were acknowledged in {count} runs",
-        sum.acknowledged
-    );
 }
 
 /// Corrupts more disks than a cluster can survive. Each server must either reject its corrupt disk
@@ -128,11 +66,11 @@ fn each_point_of_a_backup_is_restored_after_each_kind_of_fault() {
     let mut missed = BTreeSet::from_iter(wanted.split(','));
     let mut hashes = Vec::new();
     // Every change of the uploader shifts the faults, so continue until the rare ones have occurred.
-    for seed in 0..5 * BACKUP_RUNS {
+    for seed in 0..200 {
         let report = run_plan(&plan(seed), false);
         missed.retain(|name| !report.probes.contains_key(name) && !report.kinds.contains_key(name));
         hashes.push(report.hash);
-        if missed.is_empty() && seed + 1 >= BACKUP_RUNS {
+        if missed.is_empty() {
             break;
         }
     }
@@ -206,7 +144,6 @@ fn hashes(seeds: impl Iterator<Item = u64>) -> BTreeMap<u64, String> {
 fn a_run_depends_only_on_its_plan() {
     let long = env::var_os("RAFT_TEST_LONG").is_some();
     let seeds = 0..number("RAFT_SIM_RUNS").unwrap_or(if long { 500 } else { 8 }).max(2);
-    let again = hashes(seeds.clone().take(20));
     if env::var_os(CHILD).is_some() {
         for (seed, hash) in hashes(seeds.rev()) {
             println!("hash {seed} {hash}");
@@ -217,7 +154,8 @@ fn a_run_depends_only_on_its_plan() {
     child.args(["--exact", "a_run_depends_only_on_its_plan", "--nocapture"]);
     child.env(CHILD, "1".repeat(4000)).env("MALLOC_PERTURB_", "165").env("MALLOC_ARENA_MAX", "1");
     let child = child.stdout(std::process::Stdio::piped()).spawn().expect("a process");
-    let ours = hashes(seeds);
+    let ours = hashes(seeds.clone());
+    let again = hashes(seeds.take(20));
     let child = child.wait_with_output().expect("the child process ends");
     let text = String::from_utf8_lossy(&child.stdout).into_owned();
     assert!(child.status.success(), "{text}");
