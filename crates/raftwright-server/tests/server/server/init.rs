@@ -222,7 +222,7 @@ fn start_new(net: &mut Net, address: &str) {
     net.start(settings, incarnation_of_key(&[9; 32]));
 }
 
-fn serves(net: &mut Net, address: &str) -> bool {
+pub(super) fn serves(net: &mut Net, address: &str) -> bool {
     matches!(ask(net, address, Request::Register { one_shot: true }), Answer::Registered { .. })
 }
 
@@ -270,7 +270,7 @@ fn an_unrelated_cluster_never_stops_a_server() {
 
 #[test]
 fn with_the_state_existing_servers_create_no_cluster() {
-    for list in [&[":1"][..], &[A, B]] {
+    for list in [&[":1"][..], &[A, B], &[A, B, C]] {
         let mut net = Net::default();
         for (incarnation, address) in (1..).zip(list) {
             let cluster_state = Some(ClusterState::Existing);
@@ -279,5 +279,28 @@ fn with_the_state_existing_servers_create_no_cluster() {
         net.run(LONG);
         assert!(net.stored.is_empty(), "{list:?}");
         assert_eq!(ask(&mut net, list[0], Request::Init), refused(InitObstacle::Joining));
+    }
+}
+
+#[test]
+fn an_initial_member_may_say_existing_unless_it_has_lost_its_data() {
+    use ClusterState::{Existing, New};
+    let with =
+        |state, address| Settings { cluster_state: Some(state), ..settings(address, &[A, B, C]) };
+    for states in [[New, New, Existing], [New, Existing, Existing], [Existing, Existing, New]] {
+        let mut net = Net::default();
+        for ((incarnation, address), state) in (1..).zip([A, B, C]).zip(states) {
+            net.start(with(state, address), incarnation);
+            net.run(LONG);
+        }
+        assert!([A, B, C].iter().all(|address| serves(&mut net, address)), "{states:?}");
+
+        net.stored.clear();
+        for (incarnation, address, state) in [(4, B, New), (5, C, Existing)] {
+            net.kill(address);
+            net.start(with(state, address), incarnation);
+        }
+        net.run(LONG);
+        assert!(net.stored.is_empty(), "{states:?}");
     }
 }

@@ -91,6 +91,22 @@ fn an_invitation_is_for_one_data_directory() {
 }
 
 #[test]
+fn an_invitation_cannot_be_claimed_from_another_address() {
+    let mut net = grown();
+    let id = invite(&mut net, false);
+    start_existing(&mut net, 9);
+    let impostor = net.servers.remove(D).expect("a server");
+    net.servers.insert("elsewhere:1".into(), impostor);
+    net.run(LONG);
+    assert!(members(&net).members[&id].is_invited());
+
+    start_existing(&mut net, 4);
+    net.run(LONG);
+    assert_eq!(members(&net).members[&id].incarnation, 4);
+    assert!(members(&net).is_voter(id) && !net.stored.contains_key("elsewhere:1"));
+}
+
+#[test]
 fn members_do_not_dial_an_invited_address_until_they_are_asked_to() {
     let mut net = grown();
     net.start(settings(D, &[]), 4);

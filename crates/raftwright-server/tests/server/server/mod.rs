@@ -7,8 +7,10 @@ mod init;
 mod invitations;
 mod member_data;
 mod net;
+mod peers;
 mod repair;
 mod restore;
+mod startup;
 mod turns;
 mod verification;
 

@@ -10,6 +10,7 @@ use raftwright_log::{
 };
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::format::FORMAT_NEWEST;
+use raftwright_protocol::hello::HelloReason;
 use raftwright_protocol::wire::{EncodedFrame, FRAME_BYTES_MAX, Frame, FrameDecoder, RawFrame};
 use raftwright_protocol::{Answer, UserId};
 use raftwright_server::notice::Notice;
@@ -106,6 +107,7 @@ fn start_member(
 
 /// Runs one step of a server, followed by its next state machine job.
 pub fn step(server: &mut Server, now: Time) {
+    server.set_date(now.0);
     server.step(now, &mut NoHooks);
     finish_job(server, now);
 }
@@ -154,6 +156,10 @@ pub struct Net {
     last_connection: u64,
     /// The identity that each server has stored in its directory.
     pub stored: BTreeMap<String, NodeState>,
+    /// Additional addresses, and the servers that they lead to.
+    pub aliases: BTreeMap<String, String>,
+    /// The reason in the last rejection that each server has received.
+    pub rejections: BTreeMap<String, HelloReason>,
     /// The kinds of all frames that were sent.
     pub said: Vec<String>,
     /// Pairs of sender and receiver between which Raft messages are dropped, although the
@@ -192,7 +198,7 @@ impl Net {
         (machine, limits): (Box<dyn DynStateMachine>, Limits),
     ) {
         let NodeState::Member(me) = dir.identity().clone() else { panic!("no member") };
-        let (address, bytes) = (me.address.clone(), 256 << 10);
+        let (address, bytes) = (settings.address.to_string(), 256 << 10);
         let options = Options {
             segment_bytes_start: bytes,
             segment_bytes_max: bytes,
@@ -227,6 +233,18 @@ impl Net {
         self.logs.remove(address);
         let others: Vec<String> = self.servers.keys().cloned().collect();
         others.iter().for_each(|other| self.part(address, other));
+    }
+
+    /// Like `kill`, but the other servers do not notice that their connections are gone.
+    pub fn cut_power(&mut self, address: &str) {
+        self.other_ends.retain(|end, far| end.0 != address && far.0 != address);
+        self.kill(address);
+    }
+
+    /// Returns the open connections between two servers.
+    pub fn connections(&self, one: &str, other: &str) -> Vec<ConnectionId> {
+        let between = self.other_ends.iter().filter(|(end, far)| end.0 == one && far.0 == other);
+        between.map(|(end, _)| end.1).collect()
     }
 
     /// Lets the hung disk finish its writes.
@@ -282,6 +300,9 @@ impl Net {
                     return;
                 }
                 let (_, other) = way;
+                if let Frame::Refused(refused) = &frame {
+                    self.rejections.insert(other.clone(), refused.reason.clone());
+                }
                 self.with(&other, |server| server.handle_frames(now, id, vec![frame], 0));
             }
             Action::Close(id) => {
@@ -289,6 +310,7 @@ impl Net {
                 self.with(&other, |server| server.handle_closed_connection(now, id, None));
             }
             Action::Dial { dial, address: wanted, .. } => {
+                let wanted = self.aliases.get(&wanted).cloned().unwrap_or(wanted);
                 let result = if self.servers.contains_key(&wanted) {
                     Ok((self.connect(address, &wanted), NO_KEY))
                 } else {
@@ -305,6 +327,11 @@ impl Net {
                     *waiting = write_id.or(*waiting);
                 } else if let Some(write_id) = write_id {
                     self.member_at(address).handle_persisted(now, write_id, ROOM);
+                }
+            }
+            Action::NoteCommit(index) => {
+                if let Some((log, _)) = self.logs.get_mut(address) {
+                    log.writer.note_commit(index);
                 }
             }
             Action::ReadLog(LogRead { request, first, last, bytes_max }) => {
