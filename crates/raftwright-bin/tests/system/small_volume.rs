@@ -196,7 +196,10 @@ fn a_full_store_has_room_for_a_salvage_and_for_repeated_recoveries() {
     let mut volumes = Volumes::nearly_at_default_quota(1);
     volumes.ask(0, "backup snapshot");
     volumes.cluster.servers[0].terminate();
-    volumes.shell("$RAFT backup salvage $DIR --data-dir new && rm -r new");
+    // This leaves room for one more copy of the store, but not for two.
+    let filler = Volume::of(volumes.cluster.images[0].path()).free.as_limit() - 18 * MIB;
+    volumes.shell(&format!("head -c {filler} /dev/zero >filler"));
+    volumes.shell("$RAFT backup salvage $DIR --data-dir new && rm -r new filler");
     // Six copies of the store would not fit.
     for _ in 0..6 {
         volumes.shell("$RAFT backup recover $DIR --force-new-cluster --yes");
