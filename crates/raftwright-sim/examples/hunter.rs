@@ -11,13 +11,16 @@
 
 #![allow(clippy::print_stdout, reason = "a command-line program")]
 
+#[path = "../tests/operator/mod.rs"]
+mod operator;
+
 use std::fs;
 use std::process::exit;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use raftwright_sim::{Plan, Reach};
+use raftwright_sim::{Plan, Reach, Violation};
 
 /// Limit on the CPU time of one run. A run normally takes milliseconds, so a run that reaches this
 /// limit is considered hung.
@@ -36,10 +39,7 @@ fn main() {
     for seed in 0..runs_max {
         let runs = seed + 1;
         began.send(seed).expect("the watchdog thread is still running");
-        let backup = checker.starts_with("backup");
-        let plan = Plan { backup, network: Some(Reach::Local), ..Plan::of_seed(seed) };
-        let Err(failure) = raftwright_sim::run(&plan, false) else { continue };
-        let found = failure.violation;
+        let Some(found) = simulate(&checker, seed) else { continue };
         if checker == "any" || checker == found.checker {
             println!("caught {seed} {runs} {:.1} {found}", seconds());
             return;
@@ -47,6 +47,16 @@ fn main() {
         println!("other {seed} {found}");
     }
     println!("clean {runs_max} {:.1}", seconds());
+}
+
+/// Runs the kind of simulation that has this checker.
+fn simulate(checker: &str, seed: u64) -> Option<Violation> {
+    if checker.starts_with("operator") {
+        return operator::run(seed).0;
+    }
+    let backup = checker.starts_with("backup");
+    let plan = Plan { backup, network: Some(Reach::Local), ..Plan::of_seed(seed) };
+    raftwright_sim::run(&plan, false).err().map(|failure| failure.violation)
 }
 
 /// Starts a watchdog thread that reports a hung run and exits the process. The caller sends the

@@ -4,6 +4,10 @@
 //! apart. Messages are lost, the power fails, and snapshots are taken at random times. The cluster
 //! is then restored from one member's snapshot, possibly before it has ever had a leader. The
 //! checker observes every revision that a client could see.
+//!
+//! The [`operator`] simulation checks which cluster serves after a restore.
+
+mod operator;
 
 use std::collections::VecDeque;
 
@@ -346,5 +350,22 @@ fn revisions_never_go_back() {
             cluster.check_liveness();
         };
         assert!(std::panic::catch_unwind(run).is_ok(), "seed {seed} failed");
+    }
+}
+
+#[test]
+fn an_operator_causes_no_loss_and_no_split_brain() {
+    let number = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().expect("a number"));
+    let is_long = std::env::var_os("RAFT_TEST_LONG").is_some();
+    let runs = number("RAFT_SIM_RUNS").unwrap_or(if is_long { 1000 } else { 4 });
+    let first = number("RAFT_TEST_SEED").unwrap_or(0);
+    for seed in first..first + runs {
+        let (violation, trace) = operator::run(seed);
+        if let Some(violation) = violation {
+            panic!("{}\nRAFT_TEST_SEED={seed}: {violation}", trace.join("\n"));
+        }
+        if seed == first {
+            assert!(trace == operator::run(seed).1, "seed {seed} is not deterministic");
+        }
     }
 }

@@ -1,0 +1,110 @@
+//! The state machine of the simulation, and the safety checkers, which see only acknowledged writes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
+
+use bytes::Bytes;
+use raftwright_core::{Index, Time};
+use raftwright_server::{Entry, Snapshot, StateMachine};
+
+use super::{Checked, LOSS, SPLIT, fail};
+
+/// Two clusters serve at once if they acknowledge writes within this many milliseconds.
+const OVERLAP_MS: u64 = 1000;
+
+/// A bitmap of write numbers. Each write responds with the whole bitmap, which reveals any loss.
+#[derive(Clone, Default)]
+pub(super) struct Writes(Vec<u8>);
+
+/// What a machine is for. Each purpose has its own clients, who expect to find only their own writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Purpose {
+    Production,
+    /// A restore of production's backup at other addresses.
+    Staging,
+    /// A cluster that has nothing in common with production except for a reused address.
+    Unrelated,
+}
+
+/// A write, as its client sees it.
+pub(super) struct Acknowledgment {
+    pub(super) cluster: u128,
+    pub(super) addresses: BTreeSet<String>,
+    pub(super) index: Index,
+    pub(super) number: u64,
+    pub(super) sent: Time,
+    pub(super) received: Time,
+    pub(super) state: Bytes,
+}
+
+/// What the clients of one purpose have been promised.
+#[derive(Default)]
+pub(super) struct Ledger {
+    /// The time at which each write was acknowledged.
+    pub(super) promised: BTreeMap<u64, Time>,
+    /// The latest write of each cluster.
+    pub(super) latest: BTreeMap<u128, Acknowledgment>,
+    /// A cluster that the operator has created on purpose, and the writes that its source is known to
+    /// have. All other writes are given up when that cluster first serves.
+    pub(super) successor: Option<(u128, BTreeSet<u64>)>,
+    /// A cluster whose writes do not count, because it has had no chance to meet its rival.
+    pub(super) excused: Option<u128>,
+}
+
+impl StateMachine for Writes {
+    const NAME: &str = "writes";
+    type Command = u64;
+    type Response = Bytes;
+
+    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<Bytes> {
+        let (byte, mask) = position(entry.command);
+        self.0.resize(self.0.len().max(byte + 1), 0);
+        self.0[byte] |= mask;
+        Ok(Bytes::from(self.0.clone()))
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(Bytes::from(self.0.clone())))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.0.clear();
+        from.read_to_end(&mut self.0).map(drop)
+    }
+}
+
+impl Ledger {
+    pub(super) fn check(&mut self, write: Acknowledgment) -> Checked {
+        let cluster = write.cluster;
+        if self.excused == Some(cluster) {
+            return Ok(());
+        }
+        for (other, theirs) in &self.latest {
+            if *other != cluster
+                && write.received - theirs.received < OVERLAP_MS
+                && let Some(shared) = write.addresses.intersection(&theirs.addresses).next()
+            {
+                return fail(SPLIT, format!("{cluster:x} and {other:x} serve, and share {shared}"));
+            }
+        }
+        if let Some((_, kept)) = self.successor.take_if(|(new, _)| *new == cluster) {
+            self.promised.retain(|number, _| kept.contains(number));
+        }
+        for (number, at) in &self.promised {
+            let (byte, mask) = position(*number);
+            if *at < write.sent && write.state.get(byte).is_none_or(|bits| bits & mask == 0) {
+                return fail(
+                    LOSS,
+                    format!("{cluster:x} lacks a write acknowledged at {} ms", at.0),
+                );
+            }
+        }
+        self.promised.insert(write.number, write.received);
+        self.latest.insert(cluster, write);
+        Ok(())
+    }
+}
+
+const fn position(number: u64) -> (usize, u8) {
+    ((number / 8) as usize, 1 << (number % 8))
+}
