@@ -176,8 +176,8 @@ impl Notice {
                 ("keep that directory, and run `raft why` for the way to recover", None)
             }
             HelloReason::NotAtAddress(_) => (
-                "stop the server if it is a clone; otherwise check DNS and the firewall, or update \
-                 the member's address",
+                "stop the server if it is a clone; otherwise check DNS and the firewall, or, if it \
+                 has moved, run raft member update",
                 None,
             ),
             HelloReason::NoKey => ("start the server with its own data directory", None),
