@@ -159,7 +159,7 @@ impl Notice {
                 ("if the original data directory is lost, replace the member", Some(remedy))
             }
             HelloReason::WrongNode { .. } if refusal.is_between_clusters() => {
-                ("stop the servers of one of these clusters", None)
+                ("stop the obsolete cluster, or remove its member at that address", None)
             }
             HelloReason::WrongNode { .. } => ("check which server listens on that address", None),
             HelloReason::Itself => ("give every member its own address", None),
@@ -172,9 +172,11 @@ impl Notice {
                 replace,
             ),
             // Several members may have been rolled back, so this one may still have the newest data.
-            HelloReason::RolledBack { .. } => {
-                ("keep that directory, and run `raft why` for the way to recover", None)
-            }
+            HelloReason::RolledBack { .. } => (
+                "keep that directory, and run `raft why`; with a leader, replace the member; without \
+                 a quorum, restart only the member with the newest log with --force-new-cluster",
+                None,
+            ),
             HelloReason::NotAtAddress(_) => (
                 "stop the server if it is a clone; otherwise check DNS and the firewall, or, if it \
                  has moved, run raft member update",

@@ -188,12 +188,7 @@ fn two_clusters_with_one_address_are_reported_on_both_sides() {
             for command in ["raft status", "raft why"] {
                 let shown =
                     fixture.wait_for(machine, command, &format!("both have a member at {FIRST}"));
-                if loss == Loss::DataAndSecret && machine > 1 {
-                    // The rejected secret is more severe than the warning.
-                    assert_ne!(shown.code, Some(0), "{shown:?}");
-                } else {
-                    shown.exits(3).says(["clients reach only the intended cluster"]);
-                }
+                shown.exits(3).says(["clients reach only the intended cluster"]);
             }
             fixture.wait_for(machine, metrics, "raft_conflicting_clusters 1");
         }

@@ -15,11 +15,12 @@ use raftwright_protocol::diagnosis::{
     AppendResult, Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest,
     RequestVote, StateAtRefusal, VoteRefusal,
 };
-use raftwright_protocol::report::signals::{Contact, Signals};
+use raftwright_protocol::report::signals::{Contact, Dispute, Signals};
 use raftwright_protocol::stats::{Stats, complete_status};
 use raftwright_protocol::{
-    Address, Index, KnownMember, LogId, MemberProblem, MembershipState, NodeId, NodeStatus,
-    ProblemKind, Reason, Refusal, Sections, ServerReport, ServerRole, SnapshotTransfer, Term, fill,
+    Address, AddressClaim, Index, KnownMember, LogId, MemberProblem, MembershipState, NodeId,
+    NodeStatus, ProblemKind, Reason, Refusal, Sections, ServerReport, ServerRole, SnapshotTransfer,
+    Term, fill,
 };
 use serde_json::Value;
 
@@ -323,8 +324,7 @@ fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
     let conflict = with(leader, follower);
     let (mut leader, follower) = leader_and_lagging_member();
     leader.peers[1].connected = false;
-    let why = "another running process has the same identity (start 3, nonce 0b, against start 2, \
-               nonce 0a)";
+    let why = "it does not answer at its recorded address: :9992: connection refused";
     contact_with(&mut leader, 3).rejected = Some(why.into());
     let hello = RefusedItem::Hello { from: NodeId(3), why: why.into() };
     leader.refused = vec![past_refusal(hello.clone(), 9, 200), past_refusal(hello, 4, 3_600_000)];
@@ -344,7 +344,7 @@ fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
         ("a snapshot comes", installing),
         ("one catches up", far),
         ("one refuses what it is sent", conflict),
-        ("one is there twice", twice),
+        ("the leader cannot dial one", twice),
     ]
 }
 
@@ -458,6 +458,71 @@ fn clusters_with_an_outvoted_member() -> Vec<(&'static str, Heard)> {
     ]
 }
 
+fn clusters_with_copies() -> Vec<(&'static str, Heard)> {
+    let disputing = |said, peers: &[u64], dispute: Dispute| {
+        let mut said = cut_from(said, peers);
+        for &id in peers {
+            contact_with(&mut said, id).dispute = Some(dispute.clone());
+        }
+        answer(with_own_problems(said))
+    };
+    let old = |said, peers: &[u64]| disputing(said, peers, Dispute::RolledBack);
+    let witness = |said, peers: &[u64]| disputing(said, peers, Dispute::PeerRolledBack);
+    let third = || witness(leaderless(3), &[1, 2]);
+    let mut newest = leaderless(2);
+    newest.status.last_log_id = LogId::new(13, 7);
+    let found = ":9992: another process is running there as that member".into();
+    let clone = disputing(leaderless(3), &[1, 2], Dispute::NotAtAddress(found));
+    vec![
+        (
+            "one is rolled back",
+            vec![
+                witness(diagnosis(1), &[3]),
+                witness(diagnosis(2), &[3]),
+                old(leaderless(3), &[1, 2]),
+            ],
+        ),
+        ("two are rolled back", vec![old(leaderless(1), &[2, 3]), old(newest, &[3]), third()]),
+        ("only the witness of two rollbacks answers", vec![silent(1), silent(2), third()]),
+        (
+            "rolled-back members have a leader",
+            vec![old(diagnosis(1), &[3]), old(diagnosis(2), &[3]), third()],
+        ),
+        ("a clone answers", vec![answer(diagnosis(1)), answer(diagnosis(2)), clone]),
+    ]
+}
+
+fn clusters_that_meet_another() -> Vec<(&'static str, Heard)> {
+    let claimed = |is_related: bool, is_idle: bool| {
+        let mut said = diagnosis(1);
+        let (address, by) = (":9990".to_owned(), ":9995".to_owned());
+        said.status.claims =
+            vec![fill!(AddressClaim { address, by, cluster: 7, is_related, is_idle })];
+        vec![answer(with_own_problems(said)), answer(diagnosis(2)), answer(diagnosis(3))]
+    };
+    let yielding = |id, is_superseded| {
+        let mut said = leaderless(id);
+        said.status.succession = Some("the server's explanation".into());
+        said.status.is_superseded = is_superseded;
+        if is_superseded {
+            said.status.members.clear();
+        }
+        answer(with_own_problems(said))
+    };
+    let mut successor = diagnosis(1);
+    successor.status.cluster = Some(7);
+    successor.status.members.truncate(1);
+    successor.peers.clear();
+    vec![
+        ("an unrelated cluster dials", claimed(false, false)),
+        ("a related cluster dials, and does not serve", claimed(true, true)),
+        ("a related cluster serves too", claimed(true, false)),
+        ("elections are postponed", (1..=3).map(|id| yielding(id, false)).collect()),
+        ("only a superseded member is queried", vec![yielding(2, true)]),
+        ("two are superseded", vec![yielding(2, true), yielding(3, true), answer(successor)]),
+    ]
+}
+
 fn all_test_clusters() -> Vec<(&'static str, Heard)> {
     [
         healthy_clusters(),
@@ -468,6 +533,8 @@ fn all_test_clusters() -> Vec<(&'static str, Heard)> {
         clusters_with_membership_changes(),
         clusters_with_refused_requests(),
         clusters_with_an_outvoted_member(),
+        clusters_with_copies(),
+        clusters_that_meet_another(),
     ]
     .concat()
 }

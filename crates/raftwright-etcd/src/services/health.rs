@@ -48,6 +48,9 @@ pub enum Phase {
     /// The server was removed from its cluster. It closes its connections, because gRPC clients
     /// switch to another server only when their connection closes.
     Removed,
+    /// A related cluster serves instead of the server's own. The server closes its connections and
+    /// streams, but accepts new connections in order to tell an operator why it refuses all calls.
+    Superseded,
     /// The process is shutting down.
     Stopping,
 }
@@ -115,7 +118,7 @@ impl Etcd {
                     let Some(leadership) = change else { return };
                     if let Leadership::Leader { term } | Leadership::Follower { term, .. } = leadership {
                         self.term.store(term.0, Ordering::Relaxed);
-                        self.set_removed(false);
+                        self.set_phase(Phase::Open);
                     }
                     has_leader = leadership != Leadership::Unknown;
                     has_lost_leader = !has_leader;
@@ -127,7 +130,7 @@ impl Etcd {
                 status = poll => if let Ok(status) = status {
                     has_obstacle = status.obstacle().is_some();
                     self.note_membership(&status);
-                    self.set_removed(matches!(status.membership_state, MembershipState::Removed { .. }));
+                    self.follow_phase(&status);
                 }
             }
 
@@ -172,10 +175,21 @@ impl Etcd {
         self.member_id.fetch_max(status.id.map_or(0, |id| id.0), Ordering::Relaxed);
     }
 
-    /// Switches between [`Phase::Open`] and [`Phase::Removed`], unless the server is already
-    /// stopping.
-    fn set_removed(&self, is_removed: bool) {
-        let new = if is_removed { Phase::Removed } else { Phase::Open };
+    /// Enters the phase that `status` calls for.
+    fn follow_phase(&self, status: &NodeStatus) {
+        if status.is_superseded {
+            // The users are as obsolete as the data, so they must not authorize another call.
+            self.is_current.store(false, Ordering::Relaxed);
+            self.set_phase(Phase::Superseded);
+        } else if let MembershipState::Removed { .. } = status.membership_state {
+            self.set_phase(Phase::Removed);
+        } else {
+            self.set_phase(Phase::Open);
+        }
+    }
+
+    /// Enters a phase, unless the server is already stopping.
+    fn set_phase(&self, new: Phase) {
         self.phase
             .send_if_modified(|old| *old != Phase::Stopping && std::mem::replace(old, new) != new);
     }
@@ -345,7 +359,8 @@ impl Etcd {
         let unreadable = |why: &str| format!("RANGE ERROR:{why}");
         let status = self.own_status().await.map_err(|why| unreadable(&why))?;
 
-        let asks_leader = !has("exclude=NOSPACE");
+        // A member that yields to a related cluster may have no state, so do not wait for its alarms.
+        let asks_leader = !has("exclude=NOSPACE") && status.succession.is_none();
         let maintenance = MaintenanceService { etcd: self };
         let alarms =
             maintenance.known_alarms(asks_leader).await.map_err(|it| unreadable(&it.text))?;

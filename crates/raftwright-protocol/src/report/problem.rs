@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::backup::BackupStatus;
 use super::files::FilesStatus;
+use super::signals::Dispute;
 use crate::stats::{DISK_FREE_LOW, Stats, Usage};
 use crate::status::{AddressClaim, NodeStatus};
 
@@ -58,8 +59,16 @@ pub struct MemberProblem {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ProblemKind {
-    /// This cluster and another cluster both have a member at the same address.
+    /// A restored or recovered cluster and its predecessor share an address, and both may be serving.
     TwoClusters,
+    /// A cluster that is unrelated, or does not serve beside this one, uses one of its addresses.
+    OtherCluster,
+    /// The member has stopped for good, because a related cluster serves instead of its own.
+    Superseded,
+    /// The member elects no leader for now, because a related cluster may take precedence.
+    Postponed,
+    /// The member's data directory is an older copy, so a peer rejects the member.
+    RolledBack,
     /// The member does not know of a leader.
     NoLeader,
     /// The member has stopped serving, because its log differs from the leader's or its state hash
@@ -154,7 +163,7 @@ pub enum ProblemKind {
     RequestsRejected,
     /// The member has a leader and pending entries, but none of them is being committed.
     CommitsStalled,
-    /// The server runs at a different address than the configuration lists for it.
+    /// The server does not run at its recorded address, or a peer does not reach it there.
     WrongAddress,
     /// The member cannot create a log segment or a snapshot, although the disk reports free space.
     CannotCreateFiles,
@@ -196,24 +205,18 @@ impl MemberProblem {
 
 /// Returns the problems that a member's status reveals. `election_timeout` is in milliseconds.
 pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<MemberProblem> {
-    let mut problems = Vec::new();
+    let of_identity = [
+        find_succession(status),
+        find_other_cluster(status),
+        find_rollback(status),
+        find_wrong_address(status),
+    ];
+    let mut problems: Vec<MemberProblem> = of_identity.into_iter().flatten().collect();
     let mut add = |kind, summary: &str, details: &str| {
         problems.push(MemberProblem::new(kind, summary, details));
     };
 
     // Problems with the cluster and with the member's data.
-    if let Some(AddressClaim { address, cluster, by, .. }) = status.claims.first() {
-        let own = status.cluster.unwrap_or_default();
-        let details = format!(
-            "this member's cluster ({own:032x}) and the cluster of {by} ({cluster:032x}) both have \
-             a member at {address}"
-        );
-        add(ProblemKind::TwoClusters, "two clusters", &details);
-    }
-    if let Some(actual) = &status.signals.other_address {
-        let details = format!("the cluster expects it at this address, but it runs at {actual}");
-        add(ProblemKind::WrongAddress, "wrong address", &details);
-    }
     if let Some((kind, summary, details)) = describe_damage(status) {
         add(kind, summary, &details);
     }
@@ -285,6 +288,57 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     problems.extend(stats.files.as_ref().and_then(FilesStatus::problem));
     problems.extend(super::host::find_problems(&stats.host));
     problems
+}
+
+fn find_succession(status: &NodeStatus) -> Option<MemberProblem> {
+    let why = status.succession.as_ref()?;
+    Some(if status.is_superseded {
+        MemberProblem::new(ProblemKind::Superseded, "superseded", why)
+    } else {
+        MemberProblem::new(ProblemKind::Postponed, "postponed", why)
+    })
+}
+
+/// Addresses get reused, so a shared address means split brain only between related clusters.
+fn find_other_cluster(status: &NodeStatus) -> Option<MemberProblem> {
+    let is_split = |it: &&AddressClaim| it.is_related && !it.is_idle && status.leader.is_some();
+    let (claim, kind, summary) = match status.claims.iter().find(is_split) {
+        Some(claim) => (claim, ProblemKind::TwoClusters, "two clusters"),
+        None => (status.claims.first()?, ProblemKind::OtherCluster, "shared address"),
+    };
+    let AddressClaim { address, cluster, by, .. } = claim;
+    let own = status.cluster.unwrap_or_default();
+    let details = format!(
+        "this member's cluster ({own:032x}) and the cluster of {by} ({cluster:032x}) both have a \
+         member at {address}"
+    );
+    Some(MemberProblem::new(kind, summary, &details))
+}
+
+fn find_rollback(status: &NodeStatus) -> Option<MemberProblem> {
+    let peer = status
+        .members
+        .iter()
+        .find(|it| status.dispute_with(it.id) == Some(&Dispute::RolledBack))?;
+    Some(rolled_back(&peer.address))
+}
+
+/// Returns the problem of a member whose rollback the peer at the address `by` has noticed.
+pub(super) fn rolled_back(by: &str) -> MemberProblem {
+    let details = format!("{by} rejects it, because its data directory is an older copy");
+    MemberProblem::new(ProblemKind::RolledBack, "rolled back", &details)
+}
+
+fn find_wrong_address(status: &NodeStatus) -> Option<MemberProblem> {
+    if let Some(actual) = &status.signals.other_address {
+        let details = format!("the cluster expects it at this address, but it runs at {actual}");
+        return Some(MemberProblem::new(ProblemKind::WrongAddress, "wrong address", &details));
+    }
+    status.members.iter().find_map(|peer| {
+        let Dispute::NotAtAddress(found) = status.dispute_with(peer.id)? else { return None };
+        let details = format!("{} rejects this process after dialing {found}", peer.address);
+        Some(MemberProblem::new(ProblemKind::WrongAddress, "not at its address", &details))
+    })
 }
 
 fn find_certificate_problems(stats: &Stats) -> Vec<MemberProblem> {

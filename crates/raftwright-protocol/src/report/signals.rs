@@ -65,6 +65,22 @@ pub struct Contact {
     pub behind_ms: Option<u64>,
     /// Why the member rejected a connection from the peer in the last few seconds, if it did.
     pub rejected: Option<String>,
+    /// Set if the member's last dial reached the peer, but one of them did not accept the other.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dispute: Option<Dispute>,
+}
+
+/// The reason why a member and a running peer do not work together.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Dispute {
+    /// The peer's data directory is older than a startup that the member has seen.
+    PeerRolledBack,
+    /// The member's data directory is older than a startup that the peer has seen.
+    RolledBack,
+    /// The peer does not reach this process at the member's recorded address. The string says what
+    /// the peer has found there.
+    NotAtAddress(String),
 }
 
 impl Signals {

@@ -8,7 +8,7 @@ use raftwright_core::{Index, LogId, NodeId, RoleKind, Term};
 use serde::{Deserialize, Serialize};
 
 use super::json::{self, LastEntry, Leader, SnapshotEntry};
-use super::signals::Signals;
+use super::signals::{Dispute, Signals};
 use crate::stats::Stats;
 
 /// If a log write or a read takes longer than this many milliseconds, the member reports that it
@@ -152,6 +152,12 @@ pub struct NodeStatus {
     /// whose data it was restored. Describes the situation, and what the operator can do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub succession: Option<String>,
+    /// Whether the situation in `succession` is permanent. The member then never serves again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_superseded: bool,
+    /// The clusters from whose data this cluster was restored or recovered, as 32 hex digits each.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub predecessors: Vec<String>,
     /// Address conflicts with other clusters that the server has observed in the last few seconds.
     pub claims: Vec<AddressClaim>,
     /// What the member observes about its own progress and about its peers.
@@ -207,6 +213,9 @@ pub struct AddressClaim {
     /// Whether one of the two clusters is known to replace the other after a restore or recovery.
     #[serde(default)]
     pub is_related: bool,
+    /// Whether the other cluster's server has said that it is not part of a serving quorum.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_idle: bool,
 }
 
 impl NodeStatus {
@@ -216,11 +225,20 @@ impl NodeStatus {
         self.membership_state == MembershipState::Member && self.cluster == cluster
     }
 
-    /// Returns `true` if the member neither serves requests nor votes, because it has diverged or
-    /// its data is corrupt or lost.
+    /// Returns `true` if the member neither serves requests nor votes, because it has diverged, is
+    /// superseded, or its data is corrupt or lost.
     #[must_use]
     pub const fn is_out_of_service(&self) -> bool {
-        self.diverged_at.is_some() || self.damage.is_some() || self.lost_files.is_some()
+        self.diverged_at.is_some()
+            || self.damage.is_some()
+            || self.lost_files.is_some()
+            || self.is_superseded
+    }
+
+    /// Returns why this member and the member `peer` do not accept each other, if that is the case.
+    #[must_use]
+    pub fn dispute_with(&self, peer: Option<NodeId>) -> Option<&Dispute> {
+        self.signals.contacts.iter().find(|it| Some(it.id) == peer)?.dispute.as_ref()
     }
 
     /// Returns the reason why this server cannot serve clients, if there is a reason that does not
@@ -237,7 +255,9 @@ impl NodeStatus {
             }
             MembershipState::Member if self.succession.is_some() => self.succession.clone(),
             MembershipState::Member => {
-                use crate::ProblemKind::{Damaged, DiskHangs, Diverged, FilesLost, ReadHangs};
+                use crate::ProblemKind::{
+                    Damaged, DiskHangs, Diverged, FilesLost, ReadHangs, RolledBack, WrongAddress,
+                };
                 // A slow disk makes the member unavailable only after a long stall, because the
                 // other members' disks may be no faster.
                 let kinds: &[crate::ProblemKind] = if self.stats.log_write_ms > HUNG_DISK_MS {
@@ -245,7 +265,14 @@ impl NodeStatus {
                 } else {
                     &[FilesLost, Damaged, Diverged, ReadHangs]
                 };
-                kinds.iter().find_map(|kind| self.stats.problem(*kind)).map(ToString::to_string)
+                // A member that only some of its peers reject may still have a leader.
+                let rejections =
+                    [RolledBack, WrongAddress].iter().filter(|_| self.leader.is_none());
+                kinds
+                    .iter()
+                    .chain(rejections)
+                    .find_map(|kind| self.stats.problem(*kind))
+                    .map(ToString::to_string)
             }
         }
     }

@@ -55,7 +55,14 @@ impl Claims {
             let is_related = self.is_related(from);
             self.record(
                 now,
-                fill!(AddressClaim { address, cluster, by, is_related, member: to.id }),
+                fill!(AddressClaim {
+                    address,
+                    cluster,
+                    by,
+                    is_related,
+                    is_idle: is_idle(from),
+                    member: to.id
+                }),
             );
         }
         is_claim && Some(cluster) != self.own.cluster
@@ -73,7 +80,8 @@ impl Claims {
     pub(super) fn note_answer(&mut self, now: Time, other: &PeerIdentity, address: String) {
         let Some(cluster) = other.cluster else { return };
         let (by, is_related) = (address.clone(), self.is_related(other));
-        self.record(now, fill!(AddressClaim { address, cluster, by, is_related, member: None }));
+        let is_idle = is_idle(other);
+        self.record(now, fill!(AddressClaim { address, cluster, by, is_related, is_idle }));
     }
 
     fn is_related(&self, other: &PeerIdentity) -> bool {
@@ -102,4 +110,9 @@ impl Claims {
     pub(super) fn iter(&self) -> impl Iterator<Item = &AddressClaim> {
         self.expires_at.keys()
     }
+}
+
+/// A server with another cluster secret reveals neither its ID nor whether it serves.
+fn is_idle(other: &PeerIdentity) -> bool {
+    other.id.is_some() && other.service.is_none_or(|service| !service.has_quorum)
 }

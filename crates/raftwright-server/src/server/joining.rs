@@ -36,7 +36,7 @@ use super::backup_gate::{BackupGate, BackupJob, BackupResult};
 use super::claims::Claims;
 use super::dials::{DialOutcome, Dials, Redial};
 use super::startup::{Answers, Decision, Wait, decide};
-use super::succession::{Verdict, describe_superseded, is_predecessor, judge};
+use super::succession::{Verdict, describe_superseded, is_predecessor, judge, name_predecessors};
 use super::{End, REPLY_BYTES_MAX, Settings, limit_request_of_peer};
 use crate::notice::{Notice, Remedy};
 use crate::replica::{Origin, known_members};
@@ -420,9 +420,11 @@ impl Joining {
     pub fn handle_request(&mut self, origin: Origin, request: &Request) {
         let reason = match (request, self.membership_state) {
             (Request::Init, _) => return self.handle_init(origin),
-            // The status lists the members. A server with corrupt files has no user table to check
-            // permissions against, so only root may see the status.
-            (Request::Report(_), _) if self.damage.is_some() && !origin.user.is_root() => {
+            // A member that does not run has no user table to check permissions against, so only
+            // root may see its status.
+            (Request::Report(_), _)
+                if matches!(self.directory, NodeState::Member(_)) && !origin.user.is_root() =>
+            {
                 Reason::NotReady
             }
             (Request::Report(sections), _) => {
@@ -464,6 +466,8 @@ impl Joining {
         if let NodeState::Member(me) = &self.directory {
             // The server reports itself as the member that its peers still know.
             status.id = Some(me.id);
+            status.is_superseded = me.lineage.superseded_by.is_some();
+            status.predecessors = name_predecessors(&me.lineage);
             status.membership_state = MembershipState::Member;
         }
         if let Some(damage) = &self.damage {

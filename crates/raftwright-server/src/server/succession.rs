@@ -64,6 +64,11 @@ pub(super) fn judge(new: &Lineage, old: &PeerIdentity, is_own_name: bool, gap_ms
     }
 }
 
+/// Returns the IDs of the predecessors as they appear in a status.
+pub(super) fn name_predecessors(own: &Lineage) -> Vec<String> {
+    own.predecessors.iter().map(|cluster| format!("{cluster:032x}")).collect()
+}
+
 /// Explains why a member that `cluster` has superseded does not serve, and what to do about it.
 pub(super) fn describe_superseded(own: &Lineage, cluster: u128) -> String {
     let why = if own.predecessors.contains(&cluster) || own.awaits_service() {

@@ -83,7 +83,8 @@ pub(crate) async fn serve(
     let peer = socket.peer();
     let etcd = etcd.as_deref();
     let begin = async {
-        let is_open = etcd.is_none_or(|etcd| etcd.phase() == Phase::Open);
+        let is_open =
+            etcd.is_none_or(|etcd| matches!(etcd.phase(), Phase::Open | Phase::Superseded));
         // A client that disconnects or stays silent has made no request that could fail.
         let (stream, proof) =
             timeout(HANDSHAKE_TIMEOUT, open(socket, &endpoint, is_open)).await.ok()??;
@@ -129,6 +130,7 @@ pub(crate) async fn serve(
     // A removed server still serves new HTTP/1.1 connections, so that operators can inspect it.
     let closing = match etcd.map(Etcd::phase) {
         Some(Phase::Removed) if !is_http2 => wait_for_phase(etcd, |phase| phase == Phase::Stopping),
+        Some(Phase::Superseded) => wait_for_phase(etcd, |phase| phase == Phase::Stopping),
         _ => wait_for_phase(etcd, |phase| phase != Phase::Open),
     };
     if is_http2 {

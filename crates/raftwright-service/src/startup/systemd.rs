@@ -4,13 +4,18 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::UnixDatagram;
+use std::time::Duration;
 
 use raftwright::{Node, NodeStatus};
 use raftwright_protocol::MembershipState;
 use raftwright_store::Store;
+use tokio::time::timeout;
 use tracing::warn;
 
 use crate::system;
+
+/// How often the role is checked, because a member can be superseded without a leader change.
+const ROLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A connection to systemd's notification socket.
 #[derive(Debug)]
@@ -42,14 +47,18 @@ impl Systemd {
     }
 
     /// Reports that the server is ready, which it is as soon as it listens. Then reports the
-    /// server's role after every leader change.
+    /// server's role whenever it changes.
     pub(super) async fn report_role(&self, node: &Node<Store>) {
         let mut changes = node.leadership();
         let mut ready = "READY=1\n";
-        while changes.next().await.is_some() {
-            let status = node.status().await.map(|status| describe_role(&status));
+        let mut reported = None;
+        while !matches!(timeout(ROLE_INTERVAL, changes.next()).await, Ok(None)) {
             // The status is unavailable only if the node is stopping.
-            self.send(&format!("{ready}STATUS={}", status.unwrap_or_default()));
+            let role = node.status().await.map(|status| describe_role(&status)).unwrap_or_default();
+            if reported.as_ref() != Some(&role) {
+                self.send(&format!("{ready}STATUS={role}"));
+            }
+            reported = Some(role);
             ready = "";
         }
     }
@@ -82,6 +91,10 @@ fn describe_role(status: &NodeStatus) -> String {
         }
         _ => return "waiting to become a member of a cluster".into(),
     };
+    if let Some(why) = status.obstacle() {
+        // A line break would begin another assignment.
+        return format!("{id} does not serve: {}", why.replace('\n', " "));
+    }
     let role = match &status.leader {
         Some((leader, _)) if *leader == id => "is the leader".to_owned(),
         Some((leader, _)) => format!("follows {leader}"),

@@ -34,7 +34,10 @@ const OUT_OF_SERVICE: &str = "add the client URL of a healthy member to --endpoi
 
 /// The advice for these kinds comes first, because they cause other findings, such as a partition or
 /// a missing leader.
-const CAUSES: [ProblemKind; 3] = [
+const CAUSES: [ProblemKind; 6] = [
+    ProblemKind::Postponed,
+    ProblemKind::RolledBack,
+    ProblemKind::WrongAddress,
     ProblemKind::CertificateExpired,
     ProblemKind::CertificateUnusable,
     ProblemKind::ConnectionLimit,
@@ -214,11 +217,16 @@ impl StatusReport {
         let mut problem = Problem::failed_check(Exit::NotFound, what);
         let is_running =
             servers.iter().any(|it| matches!(it.absence(), Some(Absence::OutOfService(_))));
-        let awaits_backup = |server: &&Server| match &server.answer {
+        let is_waiting = |server: &&Server| match &server.answer {
             Ok(status) => status.awaits_backup.is_some(),
-            Err(error) => error.absence == Absence::OutOfService(ProblemKind::NoCluster),
+            Err(error) => match error.absence {
+                Absence::OutOfService(kind) => {
+                    !matches!(kind, ProblemKind::Damaged | ProblemKind::Diverged)
+                }
+                _ => false,
+            },
         };
-        let awaited = servers.iter().find(awaits_backup).and_then(|it| it.findings.first());
+        let awaited = servers.iter().find(is_waiting).and_then(|it| it.findings.first());
         problem.hint = if let Some(finding) = awaited {
             Some(self.word_remedy(&finding.remedy))
         } else if is_running {
@@ -239,8 +247,10 @@ impl StatusReport {
     fn first_step(&self) -> Option<String> {
         let remedies = || self.diagnosis.findings().map(|finding| &finding.remedy);
         let urgency = |finding: &&Finding| match finding.remedy {
-            Remedy::Recover(_) | Remedy::AcceptLoss { .. } => 0,
+            Remedy::Recover(_) | Remedy::Force { .. } | Remedy::AcceptLoss { .. } => 0,
             Remedy::CorrectEndpoints | Remedy::Authenticate => 1,
+            // Starting more members of a cluster that has been replaced would not help.
+            Remedy::Advice { .. } if finding.kind == ProblemKind::Superseded => 1,
             Remedy::Start { .. } => 2,
             Remedy::Resync { .. } => 3,
             Remedy::Preserve { .. } => 4,
@@ -304,6 +314,22 @@ impl StatusReport {
                 format!("{start}. Only if that data is permanently lost: {command}")
             }
             Remedy::Recover(recovery) => self.word_recovery(recovery),
+            Remedy::Force { address, state_machine, start_first } => {
+                let force = match other_program(state_machine) {
+                    Some(name) => format!("recover only {address} with the `{name}` application"),
+                    None => format!("restart only {address} with --force-new-cluster"),
+                };
+                if start_first.is_empty() {
+                    return format!(
+                        "keep all data directories, and {force}; it has the newest log"
+                    );
+                }
+                format!(
+                    "keep all data directories, {}, and check again in case there is a newer log. \
+                     If that is impossible, {force}",
+                    how_to_start(start_first)
+                )
+            }
         }
     }
 

@@ -97,7 +97,7 @@ impl Etcd {
         is_voter && is_usable
     }
 
-    /// Returns why this server cannot load its users, if it is corrupt or has diverged.
+    /// Returns why this server cannot load its users, if it lacks more than a leader.
     async fn out_of_service_reason(&self) -> Option<String> {
         // A server that does not report its status is refused without this reason.
         let Ok(status) = self.own_status().await else { return None };

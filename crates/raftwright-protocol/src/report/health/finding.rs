@@ -68,6 +68,9 @@ pub enum Remedy {
     AcceptLoss { address: String, start_first: Vec<String> },
     /// Start a new cluster from the data of one member.
     Recover(Box<Recovery>),
+    /// Force a new cluster on the member at `address`, which runs `state_machine`. Its log is the
+    /// newest, unless one of the servers in `start_first` has a newer one.
+    Force { address: String, state_machine: String, start_first: Vec<String> },
 }
 
 /// How to recover from quorum loss. A recovery can lose writes, so it is the last resort.
@@ -143,6 +146,9 @@ const fn severity_of(kind: ProblemKind) -> Severity {
     match kind {
         Kind::Unknown | Kind::AccessDenied => Severity::Unknown,
         Kind::TwoClusters
+        | Kind::Superseded
+        | Kind::Postponed
+        | Kind::RolledBack
         | Kind::TwoLeaders
         | Kind::NoLeader
         | Kind::Diverged
@@ -167,21 +173,11 @@ const fn severity_of(kind: ProblemKind) -> Severity {
 const fn advice_for(kind: ProblemKind) -> &'static str {
     use ProblemKind as Kind;
     match kind {
-        Kind::TwoClusters => {
-            "decide which cluster has the correct data, and immediately stop all servers of the \
-             other cluster. Keep their data directories, and move their secret files away if the \
-             secrets differ. Then start them with empty directories, and run raft status again"
-        }
         Kind::TwoLeaders => "stop both leaders, and keep their data directories",
         Kind::NoLeader => "if this lasts, check the network between the members, and their disks",
         Kind::Unreachable | Kind::StaleLeader => {
             "check the network and the firewalls between these members, in both directions"
         }
-        Kind::WrongAddress => {
-            "restart the server at the expected address, or change that address with raft member \
-             update. If the server runs on a copy of a data directory, stop it"
-        }
-        Kind::ConnectionsRejected => "read the member's log, and check whether it is running twice",
         Kind::Behind | Kind::NotApplied => {
             "if the member does not catch up, check its disk, its CPU load and its network"
         }
@@ -250,6 +246,44 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
              check the backups with raft backup ls"
         }
         Kind::Unknown | Kind::BeingReplaced => "check again in a moment",
+        _ => advice_for_membership(kind),
+    }
+}
+
+const fn advice_for_membership(kind: ProblemKind) -> &'static str {
+    use ProblemKind as Kind;
+    match kind {
+        Kind::TwoClusters => {
+            "decide which cluster has the correct data, and immediately stop all servers of the \
+             other cluster. Keep their data directories, and move their secret files away if the \
+             secrets differ. Then start them with empty directories, and run raft status again"
+        }
+        Kind::OtherCluster => {
+            "make sure that clients reach only the intended cluster. Then stop the other cluster's \
+             servers, or remove its member at that address"
+        }
+        Kind::Superseded => {
+            "point clients and --endpoints at the cluster that serves, and keep the superseded \
+             data directory until you know that none of its writes are needed"
+        }
+        Kind::Postponed => {
+            "if this lasts for more than a few seconds, stop all servers of the cluster that should \
+             not serve, and keep their data directories"
+        }
+        Kind::RolledBack => {
+            "keep all data directories. If rolled-back members have elected a leader, it may lack \
+             writes; to get those back, stop these members, and restart the member that rejects \
+             them with --force-new-cluster"
+        }
+        Kind::WrongAddress => {
+            "if the server is a clone, stop it. Otherwise restart it at the expected address, check \
+             that DNS and firewalls let every member dial it there, or change that address with \
+             raft member update. If a majority has moved, restart one member with \
+             --force-new-cluster"
+        }
+        Kind::ConnectionsRejected => {
+            "read the member's log, and check that its peers can dial it at its address"
+        }
         Kind::NoCluster | Kind::Removed | Kind::WrongServer => {
             "check the server's address and its data directory"
         }

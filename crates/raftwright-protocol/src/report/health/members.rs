@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 use super::servers::listed_by;
 use super::{Absence, Diagnosis, Finding, NoAnswer, Remedy, Server, Severity};
 use crate::report::host::TOO_MANY_CONNECTIONS;
+use crate::report::problem::rolled_back;
+use crate::report::signals::Dispute;
 use crate::{MemberProblem, MembershipState, NodeStatus, ProblemKind, ServerRole};
 
 /// The remedy for [`Absence::Untrusted`].
@@ -20,6 +22,12 @@ const CLOSES: Remedy = Remedy::Advice {
            read its log or its metric raft_finding",
 };
 
+/// The remedy for a server that cannot authenticate the observer before it has had a leader.
+const WAITS: Remedy = Remedy::Advice {
+    text: "the server's log says what it is waiting for; start all other members, or add the \
+           client URL of a healthy member to --endpoints",
+};
+
 impl Diagnosis {
     pub(super) fn find_server_problems(&self, server: &Server) -> Vec<Finding> {
         let mut findings = Vec::new();
@@ -32,7 +40,39 @@ impl Diagnosis {
                 findings.extend(self.find_stale_leader(status));
             }
         }
+        if let Some(problem) = self.find_rollback(server) {
+            findings.retain(|it| it.kind != ProblemKind::RolledBack);
+            findings.insert(0, self.assess_rollback(server, &problem));
+        }
         findings.into_iter().map(|finding| finding.about(&server.address)).collect()
+    }
+
+    /// Returns the problem of a member that was rolled back, according to itself or to a peer.
+    pub(super) fn find_rollback(&self, server: &Server) -> Option<MemberProblem> {
+        let own = server.status().and_then(|it| it.stats.problem(ProblemKind::RolledBack));
+        if own.is_some() || server.voter.is_none() || server.is_emptied() {
+            return own.cloned();
+        }
+        let peer = self.servers.iter().filter_map(Server::status).find(|it| {
+            it.cluster == self.cluster
+                && it.dispute_with(server.id) == Some(&Dispute::PeerRolledBack)
+        })?;
+        Some(rolled_back(&peer.address))
+    }
+
+    /// Advises a replacement only if the other members are known to have all of the data.
+    fn assess_rollback(&self, server: &Server, problem: &MemberProblem) -> Finding {
+        let mut finding = Finding::of_problem(problem);
+        let is_intact = |it: &Server| self.find_rollback(it).is_none();
+        if self.leading_server().is_some_and(is_intact)
+            && self.has_majority(is_intact)
+            && let (Some(id), Some(contact)) = (server.id, self.contact())
+        {
+            finding.cause += "; restart it with the original directory, or else with an empty one";
+            let address = server.address.clone();
+            finding.remedy = Remedy::Replace { member: id.to_string(), address, contact };
+        }
+        finding
     }
 
     fn explain_absence(&self, server: &Server, error: &NoAnswer) -> Finding {
@@ -61,8 +101,18 @@ impl Diagnosis {
                 silent.with_remedy(Remedy::Start { servers: vec![server.address.clone()] })
             }
             Absence::OutOfService(ProblemKind::NoCluster) => waiting_for_backup(&error.what),
+            Absence::OutOfService(ProblemKind::NoLeader) => {
+                Finding::new(ProblemKind::NoResponse, "waiting", &error.what).with_remedy(WAITS)
+            }
             Absence::OutOfService(kind) => {
-                let summary = if kind == ProblemKind::Damaged { "corrupt" } else { "diverged" };
+                let summary = match kind {
+                    ProblemKind::Damaged => "corrupt",
+                    ProblemKind::Superseded => "superseded",
+                    ProblemKind::Postponed => "postponed",
+                    ProblemKind::RolledBack => "rolled back",
+                    ProblemKind::WrongAddress => "wrong address",
+                    _ => "diverged",
+                };
                 Finding::new(kind, summary, error.what.clone())
             }
             Absence::WrongProtocol => silent.with_remedy(Remedy::CorrectEndpoints),
@@ -131,11 +181,13 @@ impl Diagnosis {
                 let cause = "not in a cluster; waiting to be added";
                 Finding::new(ProblemKind::NoCluster, "no cluster", cause).with_remedy(add)
             }
+            // The server says why it does not serve, and may not have read its configuration.
+            MembershipState::Member if status.succession.is_some() => return None,
             MembershipState::Member if status.cluster != self.cluster => {
                 let other = status.cluster.unwrap_or_default();
                 let cause = format!("a member of another cluster ({other:032x})");
                 match server.voter {
-                    Some(_) => Finding::new(ProblemKind::TwoClusters, "another cluster", cause),
+                    Some(_) => Finding::new(ProblemKind::OtherCluster, "another cluster", cause),
                     None => wrong("another cluster", &cause),
                 }
             }

@@ -56,6 +56,9 @@ impl Diagnosis {
             Finding::new(ProblemKind::InitialMembersDiffer, "no cluster", cause)
         } else if self.cluster.is_none() {
             Finding::new(ProblemKind::NoCluster, "no cluster", self.describe_no_cluster())
+        } else if let Some(finding) = self.explain_succession().or_else(|| self.explain_rollbacks())
+        {
+            finding
         } else if self.servers.iter().all(|server| server.voter.is_none()) {
             let cause = "no leader is known: the responding servers were removed from the cluster; \
                          contact a current member";
@@ -69,6 +72,45 @@ impl Diagnosis {
         } else {
             no_leader(self.describe_undecided())
         })
+    }
+
+    /// Explains a missing leader by a related cluster. Advice to recover would create a third one.
+    fn explain_succession(&self) -> Option<Finding> {
+        let members = self.servers.iter().filter(|it| it.votes() || it.is_member(self.cluster));
+        let found = members
+            .flat_map(|server| &server.findings)
+            .find(|it| matches!(it.kind, ProblemKind::Superseded | ProblemKind::Postponed))?;
+        let cause = "no leader: after a restore or recovery, only one of the clusters may serve";
+        Some(
+            Finding::new(ProblemKind::NoLeader, "no leader", cause)
+                .with_remedy(found.remedy.clone()),
+        )
+    }
+
+    /// Explains a missing leader by rolled-back voters, if there is no quorum without them.
+    fn explain_rollbacks(&self) -> Option<Finding> {
+        let rejected: Vec<&Server> =
+            self.voters().filter(|it| self.find_rollback(it).is_some()).collect();
+        if rejected.is_empty() || self.has_majority(|it| self.can_vote(it)) {
+            return None;
+        }
+        // A rolled-back member can still have the newest log.
+        let logs = self.available_voters().filter_map(|it| Some((it, it.status()?)));
+        let (newest, status) =
+            logs.max_by_key(|(it, status)| (status.last_log_id, self.can_vote(it)))?;
+        let cause = format!(
+            "no leader: there is no quorum without {}, whose data was rolled back",
+            join_names(rejected)
+        );
+        Some(Finding::new(ProblemKind::NoLeader, "no leader", cause).with_remedy(Remedy::Force {
+            address: newest.address.clone(),
+            state_machine: status.stats.state_machine.clone(),
+            start_first: self.silent_voters(),
+        }))
+    }
+
+    fn can_vote(&self, server: &Server) -> bool {
+        server.is_available(self.cluster) && self.find_rollback(server).is_none()
     }
 
     /// Reports two leaders in the same term, which is a safety violation.
@@ -117,11 +159,11 @@ impl Diagnosis {
     /// any available member. Returns `None` without a quorum, because no change is possible then.
     pub(super) fn contact(&self) -> Option<String> {
         // If a leader exists, there is a quorum, even if the observer cannot reach the members.
-        if self.leader.is_none() && !self.has_majority(|it| it.is_available(self.cluster)) {
+        if self.leader.is_none() && !self.has_majority(|it| self.can_vote(it)) {
             return None;
         }
         let mut available =
-            self.servers.iter().filter(|it| it.voter.is_some() && it.is_available(self.cluster));
+            self.servers.iter().filter(|it| it.voter.is_some() && self.can_vote(it));
         let leader = available.clone().find(|server| self.is_leader(server));
         leader.or_else(|| available.next()).map(|server| server.address.clone())
     }
@@ -140,7 +182,7 @@ impl Diagnosis {
 
     /// Returns `true` if a majority of the voters satisfies `counts`. A joint configuration needs a
     /// majority of both the old and the new voters.
-    fn has_majority(&self, counts: impl Fn(&Server) -> bool) -> bool {
+    pub(super) fn has_majority(&self, counts: impl Fn(&Server) -> bool) -> bool {
         [OLD, NEW].into_iter().all(|set| {
             let size = self.voters_in(set).count();
             size == 0 || self.voters_in(set).filter(|server| counts(server)).count() > size / 2

@@ -93,6 +93,7 @@ impl Diagnosis {
     /// Returns `true` if a server has a finding that already explains why its peers miss it.
     fn is_known_to_be_out(&self, server: &Server) -> bool {
         match server.absence() {
+            _ if self.find_rollback(server).is_some() => true,
             // A member cannot respond to a new leader until it has stored the new term.
             None => self
                 .working_status(server)
@@ -176,10 +177,12 @@ impl Diagnosis {
         Some(Finding::new(ProblemKind::BadLink, "bad link", cause))
     }
 
-    /// Reports a member whose connections a peer rejects, for example because a copy of the member
-    /// is also running.
+    /// Reports a member whose connections a peer rejects, for example because the peer cannot dial it.
     fn find_rejection(&self, link: &Link<'_>) -> Option<Finding> {
         let why = link.contact.rejected.as_ref()?;
+        if self.find_rollback(&self.servers[link.to]).is_some() {
+            return None;
+        }
         let by = &self.servers[link.from].address;
         let cause = format!("rejected: {by} rejects its connections: {why}");
         Some(Finding::new(ProblemKind::ConnectionsRejected, "rejected", cause))

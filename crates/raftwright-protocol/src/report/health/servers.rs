@@ -102,11 +102,18 @@ impl Observation {
 }
 
 /// The words with which a server that is out of service introduces each kind of reason.
-const REFUSALS: [(ProblemKind, &str); 3] = [
+const REFUSALS: [(ProblemKind, &str); 7] = [
     (ProblemKind::Damaged, "the server is out of service until it is repaired: "),
     (ProblemKind::Diverged, "the server is out of service because it has diverged: "),
     (ProblemKind::NoCluster, "the server is waiting for its backup: "),
+    (ProblemKind::Superseded, "the server is out of service for good: "),
+    (ProblemKind::Postponed, "the server is waiting for a related cluster: "),
+    (ProblemKind::RolledBack, "the server's data is rejected: "),
+    (ProblemKind::WrongAddress, "the server's address is rejected: "),
 ];
+
+/// The words with which a server refuses a request for its status if it knows no better reason.
+const STARTING: &str = "this server has not caught up with a leader since startup";
 
 impl NoAnswer {
     /// Returns the text with which a server refuses a request for its status, if it is out of service
@@ -143,6 +150,10 @@ impl From<ClientError> for NoAnswer {
     fn from(error: ClientError) -> Self {
         if let Some(stopped) = Self::of_refusal(&error.what) {
             return stopped;
+        }
+        if error.what.contains(STARTING) {
+            let what = "running, but in no cluster yet, or without a leader since startup".into();
+            return Self { absence: Absence::OutOfService(ProblemKind::NoLeader), what };
         }
         let absence = match error.reason {
             // These are the words of rustls. If the server rejects the observer, it sends an alert.
@@ -212,12 +223,15 @@ impl Server {
 }
 
 /// Chooses the cluster to report on, and returns its ID. This is the cluster that the most servers
-/// belong to. In a tie, the cluster of the first server wins.
+/// belong to. In a tie, the cluster of the first server wins. Members that yield to a related cluster
+/// do not count.
 pub fn choose_cluster<'a>(statuses: impl Iterator<Item = &'a NodeStatus>) -> Option<u128> {
-    let clusters: Vec<u128> = statuses.filter_map(|status| status.cluster).collect();
-    let count = |cluster: &u128| clusters.iter().filter(|other| *other == cluster).count();
+    let statuses: Vec<&NodeStatus> = statuses.collect();
+    let count = |cluster: &u128| {
+        statuses.iter().filter(|it| it.cluster == Some(*cluster) && it.succession.is_none()).count()
+    };
     // `max_by_key` returns the last of several maxima, so reverse the order to get the first.
-    clusters.iter().copied().rev().max_by_key(count)
+    statuses.iter().filter_map(|status| status.cluster).rev().max_by_key(count)
 }
 
 /// Returns a diagnosis that lists the servers, but has no findings yet.

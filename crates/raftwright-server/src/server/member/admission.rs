@@ -18,6 +18,7 @@ use raftwright_core::{Index, Input, Member as Peer, Membership, NodeId, Time};
 use raftwright_protocol::hello::{
     Boot, ExpectedIdentity, HelloReason, HelloRefused, Role, Welcome,
 };
+use raftwright_protocol::report::signals::Dispute;
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{MembershipState, Reason, hello};
 
@@ -40,6 +41,12 @@ impl Member {
         if let DialOutcome::Welcomed { number, .. } | DialOutcome::Rejected { number, .. } = outcome
         {
             self.standing.unanswered.remove(&NodeId(number));
+        }
+        if let DialOutcome::Welcomed { number, .. }
+        | DialOutcome::Rejected { number, .. }
+        | DialOutcome::Failed { number, .. } = outcome
+        {
+            self.disputes.remove(&NodeId(number));
         }
         match outcome {
             DialOutcome::Verified { hello, answer } => {
@@ -183,6 +190,12 @@ impl Member {
     fn handle_refusal(&mut self, now: Time, peer: NodeId, refused: Box<HelloRefused>) {
         if let HelloReason::Superseded { by, is_final } = refused.reason {
             return self.yield_to(now, peer, by, is_final);
+        }
+
+        if let HelloReason::RolledBack { .. } = refused.reason {
+            self.disputes.insert(peer, Dispute::RolledBack);
+        } else if let HelloReason::NotAtAddress(found) = &refused.reason {
+            self.disputes.insert(peer, Dispute::NotAtAddress(found.clone()));
         }
 
         let server = &refused.refuser;

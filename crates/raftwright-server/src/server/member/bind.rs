@@ -26,6 +26,7 @@ use raftwright_protocol::hello::{
     Boot, ExpectedIdentity, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role,
     Welcome,
 };
+use raftwright_protocol::report::signals::Dispute;
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
 use raftwright_protocol::{ClientId, MembershipState, hello};
 
@@ -257,10 +258,11 @@ impl Member {
         // reported as missing, and nothing is wrong with the peer.
         let wants_another = matches!(&refused.reason, HelloReason::WrongNode { believed }
             if believed.id.is_some() && believed.id != refused.refuser.id);
+        // A clone, or a member of another cluster, says nothing about the peer with the same ID.
         if let Some(peer) = refused.refused.id
             && !wants_another
-// A clone, or a member of another cluster, says nothing about the peer with the same ID.
-&& self.connections.inbound(peer).is_none()
+            && !refused.is_between_clusters()
+            && self.connections.inbound(peer).is_none()
             && self.members().members.contains_key(&peer)
         {
             self.replica.note_refusal(now, RefusedItem::Hello { from: peer, why: refused.why() });
@@ -280,6 +282,9 @@ impl Member {
             match self.with_handshake_context(|known| hello::check_welcome(known, hello, welcome)) {
                 Ok(()) => return self.accept_outbound(now, id, peer, welcome),
                 Err(refused) => {
+                    if let HelloReason::RolledBack { .. } = refused.reason {
+                        self.disputes.insert(peer, Dispute::PeerRolledBack);
+                    }
                     self.note_refused_connection(now, &refused);
                     self.actions.push(Action::LogRefusal(refused));
                 }

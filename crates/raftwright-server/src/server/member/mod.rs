@@ -33,6 +33,7 @@ use std::sync::Arc;
 use raftwright_core::{Config, Index, Input, LogId, Membership, NodeId, Random, Time, WriteId};
 use raftwright_log::{MemberIdentity, NodeState, RecoveredLog, Space, SpareSegmentError};
 use raftwright_protocol::hello::{Boot, Protocols};
+use raftwright_protocol::report::signals::Dispute;
 use raftwright_protocol::stats::Counters;
 use raftwright_protocol::{LOST_FILES_ADVICE, Request, hello};
 
@@ -100,6 +101,8 @@ pub struct Member {
     transfers: SnapshotTransfers,
     /// Removed members that still have to be notified of their removal.
     removed_peers: RemovedPeers,
+    /// The peers that the last dial has reached in vain, for the status.
+    disputes: BTreeMap<NodeId, Dispute>,
     /// The address at which a peer last reached this member.
     reached_at: Option<String>,
     /// Whether this cluster may serve beside related clusters.
@@ -210,6 +213,7 @@ impl Member {
             starts: start.earlier_starts,
             claims: Claims::new(own.clone(), settings.election_timeout),
             dials: Dials::new(own, formats, settings.election_timeout, random.next_u64()),
+            disputes: BTreeMap::new(),
             reached_at: None,
             standing: Standing::default(),
             published: Published::new(me.id, settings.member_data.clone()),

@@ -12,6 +12,7 @@ use crate::replica::{
     URGENT,
 };
 use crate::server::dials::DialPurpose;
+use crate::server::succession::name_predecessors;
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
 use crate::storage::snapshots::SnapshotJob;
 
@@ -232,9 +233,11 @@ impl Member {
             status.cluster = Some(self.me.cluster);
             status.claims = self.claims.iter().cloned().collect();
             status.succession = self.describe_postponement();
+            status.predecessors = name_predecessors(&self.me.lineage);
             status.signals.other_address = self.unexpected_address();
             for contact in &mut status.signals.contacts {
                 contact.is_inbound_connected = self.connections.inbound(contact.id).is_some();
+                contact.dispute = self.disputes.get(&contact.id).cloned();
             }
             status.signals.file_error = self.space.file_error(now);
             status.snapshots.transfers = self.transfers();
