@@ -52,6 +52,13 @@ pub enum Error {
         .0.join(", ")
     )]
     FormerClusterServes(Vec<String>),
+    /// A new cluster was forced, but a cluster with the same origin is serving at these addresses.
+    #[error(
+        "cannot force a new cluster (--force-new-cluster) because, after an earlier restore or \
+         recovery, another cluster is serving at {}; nothing was changed",
+        .0.join(", ")
+    )]
+    RelatedClusterServes(Vec<String>),
     /// The marker file that records whether the last run forced a new cluster cannot be read or
     /// written.
     #[error("cannot use the data directory {}: {source}", dir.display())]

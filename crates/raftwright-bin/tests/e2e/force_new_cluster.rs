@@ -93,6 +93,8 @@ fn a_survivor_goes_on_alone_once_and_again_only_after_a_start_without_the_flag()
     let revision = servers.check(0, 1);
     assert_eq!(revision, 100_000_002);
 
+    let again = command(&servers.test_dir, &servers.flags(1, 3, FORCE));
+    run(&servers.test_dir, again).exits(1).says(["another cluster is serving"]);
     let former = servers.spawn(1, 3, "");
     former.wait_err("two clusters");
     let refused =

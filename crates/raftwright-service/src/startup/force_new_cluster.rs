@@ -96,7 +96,8 @@ fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
         read => read.map_err(Error::Recovery)?,
     };
     let survivor = recovery.survivor.clone().expect("a restore from a survivor describes it");
-    refuse_serving_cluster(&ask_former_peers(config, credentials, &recovery, &survivor)?, config)?;
+    let peers = ask_former_peers(config, credentials, &recovery, &survivor)?;
+    refuse_serving_cluster(peers, survivor.old_id, &config.address.to_string())?;
     for fact in describe_recovery(&recovery, &survivor) {
         warn!(target: "raft", "--force-new-cluster: {fact}");
     }
@@ -109,7 +110,7 @@ fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the status of each member of the old cluster that responds.
+/// Returns the status of each member of the old cluster, or of a related one, that responds.
 ///
 /// This queries the voters recorded in the log. It also queries the configured initial members,
 /// because the log may be outdated, and this member's old address, because the data directory may
@@ -123,27 +124,51 @@ fn ask_former_peers(
     let logged = survivor.other_voters.iter().chain([&recovery.new.address]).cloned();
     let configured = config.initial_members.iter().map(Address::to_string);
     let statuses = ask_status(logged.chain(configured), credentials)?.into_iter();
+    let ids = || survivor.related_ids.iter().chain([&survivor.old_id]);
     let is_member = |status: &NodeStatus| {
-        status.cluster == Some(survivor.old_id)
-            && status.membership_state == MembershipState::Member
+        ids().any(|id| {
+            status.cluster == Some(*id) || status.predecessors.contains(&format!("{id:032x}"))
+        }) && status.membership_state == MembershipState::Member
     };
     Ok(statuses.filter(is_member).collect())
 }
 
-/// Fails if the old cluster can still accept writes, because forcing a new one would then cause
-/// split brain.
-fn refuse_serving_cluster(peers: &[NodeStatus], config: &Config) -> Result<(), Error> {
-    if !can_serve(peers, &config.address.to_string()) {
-        return Ok(());
+/// Fails if the old cluster or a related one can accept writes, because forcing a new one would then
+/// cause split brain.
+fn refuse_serving_cluster(
+    mut peers: Vec<NodeStatus>,
+    old_id: u128,
+    own: &str,
+) -> Result<(), Error> {
+    peers.retain(|peer| !peer.is_superseded);
+    peers.sort_by_key(|peer| peer.cluster);
+    for members in peers.chunk_by(|one, other| one.cluster == other.cluster) {
+        let addresses = members.iter().map(|peer| peer.address.clone()).collect();
+        if members[0].cluster == Some(old_id) {
+            if can_serve(members, own) {
+                return Err(Error::FormerClusterServes(addresses));
+            }
+        } else if can_serve(members, own) || members.iter().any(is_about_to_serve) {
+            return Err(Error::RelatedClusterServes(addresses));
+        }
     }
-    Err(Error::FormerClusterServes(peers.iter().map(|peer| peer.address.clone()).collect()))
+    Ok(())
+}
+
+/// Returns `true` for the only member of a new cluster that is still listening for its predecessor.
+const fn is_about_to_serve(peer: &NodeStatus) -> bool {
+    peer.succession.is_some() && peer.members.is_empty()
 }
 
 /// Returns `true` if `peers` can serve without the member at address `own`. That is the case if
 /// they have another leader, or if they form a quorum and can elect one.
 fn can_serve(peers: &[NodeStatus], own: &str) -> bool {
-    let votes = |id| peers.iter().any(|peer| peer.id == id && !peer.is_out_of_service());
-    peers.iter().any(|peer| {
+    let is_active = |peer: &&NodeStatus| !peer.is_out_of_service() && peer.succession.is_none();
+    peers.iter().filter(is_active).any(|peer| {
+        let accepts = |other: &NodeStatus| {
+            peer.dispute_with(other.id).is_none() && other.dispute_with(peer.id).is_none()
+        };
+        let votes = |id| peers.iter().filter(is_active).any(|it| it.id == id && accepts(it));
         let voters = || peer.members.iter().filter(|member| member.voter);
         let has_quorum = voters().filter(|voter| votes(voter.id)).count() > voters().count() / 2;
         has_quorum || peer.leader.as_ref().is_some_and(|(_, leader)| leader != own)
@@ -154,6 +179,7 @@ fn can_serve(peers: &[NodeStatus], own: &str) -> bool {
 mod tests {
     use raftwright::NodeId;
     use raftwright_protocol::KnownMember;
+    use raftwright_protocol::report::signals::{Contact, Dispute};
 
     use super::*;
 
@@ -178,5 +204,28 @@ mod tests {
         );
         let damaged = fill!(NodeStatus { damage: Some("its log".into()), ..status(3, None) });
         assert!(!serves(&[status(2, None), damaged]));
+        let postponed = fill!(NodeStatus { succession: Some("why".into()), ..status(3, None) });
+        assert!(!serves(&[status(2, None), postponed]));
+        let rejected_by = |id| {
+            let mut third = status(3, None);
+            let dispute = Some(Dispute::RolledBack);
+            third.signals.contacts = vec![fill!(Contact { id: NodeId(id), dispute })];
+            serves(&[status(2, None), third])
+        };
+        assert!(!rejected_by(2));
+        assert!(rejected_by(1), "only the stopped server knows of the rollback");
+    }
+
+    #[test]
+    fn a_related_cluster_prevents_a_recovery_unless_it_is_superseded() {
+        let refuses = |peer: NodeStatus| {
+            let old = fill!(NodeStatus { cluster: Some(1), ..status(3, None) });
+            let peers = vec![old, fill!(NodeStatus { cluster: Some(2), ..peer })];
+            refuse_serving_cluster(peers, 1, ":1").is_err()
+        };
+        let listening = fill!(NodeStatus { succession: Some("why".into()) });
+        assert!(refuses(status(2, Some(2))) && refuses(listening.clone()));
+        assert!(!refuses(status(2, None)), "members of two clusters are no quorum");
+        assert!(!refuses(fill!(NodeStatus { is_superseded: true, ..listening })));
     }
 }

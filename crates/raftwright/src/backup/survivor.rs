@@ -32,6 +32,8 @@ use crate::{Address, Builder, Failure, FailureClass};
 pub struct Survivor {
     /// The ID of the lost cluster.
     pub old_id: u128,
+    /// The IDs of that cluster's predecessors, and of the cluster that has superseded this member.
+    pub related_ids: Vec<u128>,
     /// The addresses of the other voters of the lost cluster.
     pub other_voters: Vec<String>,
     /// The highest log index that is known to be committed.
@@ -108,6 +110,13 @@ impl Builder {
             .filter(|(id, _)| **id != old.id && membership.voters.contains(id));
         let survivor = Survivor {
             old_id: old.cluster,
+            related_ids: old
+                .lineage
+                .predecessors
+                .iter()
+                .copied()
+                .chain(old.lineage.superseded_by)
+                .collect(),
             other_voters: others.map(|(_, member)| member.address.clone()).collect(),
             committed: inspection.log.commit_hint,
             has_diverged: inspection.log.diverged_at.is_some(),
@@ -201,6 +210,10 @@ fn warnings(inspection: &Inspection, machine: &Machine, notices: &[Notice]) -> V
              have been recovered already"
                 .into(),
         );
+    }
+    if let Some(by) = me.lineage.superseded_by {
+        facts
+            .push(format!("cluster {by:032x} has superseded this member; its writes will be lost"));
     }
     facts.extend(notices.iter().map(Notice::to_string));
     facts.push(match inspection.log.diverged_at {

@@ -35,6 +35,10 @@ pub(crate) fn service_problem(error: Error, config: &Config, route: &Route) -> P
             "to rejoin that cluster, start without --force-new-cluster; to abandon it, first \
              stop all its other members",
         ),
+        Error::RelatedClusterServes(_) => Problem::new(Exit::Refused, what).hint(
+            "to join that cluster, move the data directory aside, start without \
+             --force-new-cluster, and add this server; to abandon it, first stop all its members",
+        ),
         Error::DataDir { .. } => Problem::new(Exit::Io, what).hint(
             "check the directory's permissions and its disk, then restart with the same flags",
         ),
