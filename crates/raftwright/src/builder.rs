@@ -156,7 +156,8 @@ impl Builder {
     ///
     /// With [`ClusterState::New`], a single initial member that is reachable from other machines
     /// creates the cluster without waiting for [`Admin::init`](crate::Admin::init). With
-    /// [`ClusterState::Existing`], the node never creates a cluster.
+    /// [`ClusterState::Existing`], the node waits to be added, unless another initial member is
+    /// creating the cluster with the same list.
     #[must_use]
     pub const fn cluster_state(mut self, state: Option<ClusterState>) -> Self {
         self.cluster_state = state;

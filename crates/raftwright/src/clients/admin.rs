@@ -176,8 +176,8 @@ impl Admin {
     /// Changes the address at which the other members connect to a member.
     ///
     /// Restart the member at the new address with its existing data directory, either before or
-    /// after this call. If so many members have moved that there is no quorum, pass all the new
-    /// addresses to [`Builder::cluster`](crate::Builder::cluster) on every member instead.
+    /// after this call. If so many members have moved that there is no quorum, recover
+    /// [one of them](crate::backup::Source::survivor) first.
     pub fn change_address(&self, old: &Address, new: &Address) -> Pending<(Changed, Served)> {
         let member = MemberName::Address(old.to_string());
         self.change_members(MemberChange::Update { member, address: new.to_string() })

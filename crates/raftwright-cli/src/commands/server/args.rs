@@ -227,7 +227,7 @@ pub(crate) struct ServerOptions {
     #[arg(long, env = "RAFT_ROOT_PASSWORD_FILE", value_name = "FILE")]
     pub(crate) root_password_file: Option<PathBuf>,
     /// Start a new single-member cluster from this member's data, like `raft backup recover`. Use
-    /// this only if the other members are lost. It is ignored if the previous run also had it
+    /// this only if the quorum is lost for good. It is ignored if the previous run also had it
     #[arg(long, env = "RAFT_FORCE_NEW_CLUSTER", value_parser = parse_boolean_variable)]
     pub(crate) force_new_cluster: bool,
     /// Amount to add to the revision with --force-new-cluster, or after an etcdutl snapshot restore
