@@ -67,6 +67,7 @@ impl Member {
                 if refused.is_between_clusters() {
                     let address = self.address_or_id(NodeId(number));
                     self.claims.note_answer(now, &refused.refuser, address);
+                    self.find_other_cluster(now, &refused.refuser);
                 }
                 self.handle_refusal(now, NodeId(number), refused);
             }

@@ -102,6 +102,14 @@ impl Member {
             }
         };
 
+        if hello.role == Role::Peer
+            && let Some(reason) = self.reason_to_wait(now)
+        {
+            let refused =
+                HelloRefused { reason, refuser: welcome.from, refused: hello.from.clone() };
+            return self.refuse_connection(now, id, Box::new(refused));
+        }
+
         match (hello.role, hello.from.id) {
             (Role::Client, _) => {
                 if let Some(end) = self.connections.other_end_mut(id) {

@@ -27,8 +27,8 @@ pub(super) struct Standing {
     answers_due: Time,
     /// Until when elections are postponed because of a related cluster, and why.
     postponed: Option<(Time, String)>,
-    /// Whether a predecessor has been serving beside this member, which has never served.
-    has_met_serving_predecessor: bool,
+    /// A predecessor that has been serving beside this member before its first election, and when.
+    serving_predecessor: Option<(u128, Time)>,
     /// The last vote request and the last response for each peer, while elections are postponed.
     held: BTreeMap<(NodeId, bool), OutgoingMessage>,
 }
@@ -162,22 +162,50 @@ impl Member {
             Verdict::NewServes => true,
             // The operator may be restoring one machine after another.
             Verdict::OldServes if lineage.awaits_service() => {
-                self.standing.has_met_serving_predecessor = true;
-                let why = format!(
-                    "this restored member elects no leader while the old cluster {old:032x} is \
-                     serving; stop the old members or, if the restore was a mistake, this server"
-                );
-                self.postpone_elections(now, why);
+                self.wait_for_predecessor(now, old);
                 return None;
             }
             Verdict::OldServes => {
                 self.end_with(End::Superseded(old));
                 return None;
             }
-            Verdict::Undecided if self.standing.has_met_serving_predecessor => return None,
+            Verdict::Undecided if self.standing.serving_predecessor.is_some() => return None,
             Verdict::Undecided => false,
         };
         Some(HelloReason::Superseded { by: self.me.cluster, is_final })
+    }
+
+    /// Handles a member of another cluster that has answered at the address of a peer.
+    pub(super) fn find_other_cluster(&mut self, now: Time, other: &PeerIdentity) {
+        if let Some(old) = other.cluster
+            && self.me.lineage.awaits_service()
+            && is_predecessor(&self.me.lineage, other)
+            && other.service.is_some_and(|service| service.has_quorum)
+        {
+            self.wait_for_predecessor(now, old);
+        }
+    }
+
+    /// Postpones the first election of this restored cluster, because the cluster `old` is serving.
+    fn wait_for_predecessor(&mut self, now: Time, old: u128) {
+        self.standing.serving_predecessor = Some((old, now));
+        let why = format!(
+            "this restored member elects no leader while the old cluster {old:032x} is serving; \
+             stop the old members or, if the restore was a mistake, this server"
+        );
+        self.postpone_elections(now, why);
+        // Peers at new addresses never meet the old cluster, and may be a quorum. Make them dial again.
+        let inbound = self.connections.peers().filter_map(|peer| self.connections.inbound(peer));
+        for id in inbound.collect::<BTreeSet<_>>() {
+            self.drop_connection(now, id);
+        }
+    }
+
+    /// Returns the rejection that makes a peer wait too, while this member waits for its predecessor.
+    pub(super) fn reason_to_wait(&self, now: Time) -> Option<HelloReason> {
+        let (by, met) = self.standing.serving_predecessor?;
+        let waits = self.me.lineage.awaits_service() && now - met < self.settings.listening_time();
+        waits.then_some(HelloReason::Superseded { by, is_final: false })
     }
 
     /// Obeys the server at the address of `peer`, which says that the cluster `by` takes precedence.
@@ -186,8 +214,9 @@ impl Member {
             return self.end_with(End::Superseded(by));
         }
         let why = format!(
-            "this member elects no leader, because the server at {} reports that the restored or \
-             recovered cluster {by:032x} replaces this one; if that is a mistake, stop that server",
+            "this member elects no leader, because the server at {} reports that cluster {by:032x} \
+             has precedence after a restore or recovery; stop the members of the cluster that must \
+             not serve, or that server if it is superseded",
             self.address_or_id(peer)
         );
         self.postpone_elections(now, why);
