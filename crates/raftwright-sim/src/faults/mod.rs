@@ -347,6 +347,8 @@ pub(crate) struct RunSettings {
     pub input_delay_max: u64,
     /// Maximum clock drift, in thousandths.
     pub skew: u64,
+    /// Whether the wall clocks of all hosts agree.
+    pub has_true_dates: bool,
     /// Index of a host whose member occasionally sends false messages.
     pub byzantine: Option<usize>,
     /// Whether a minority of the servers stays down after the fault phase.
@@ -405,6 +407,7 @@ impl RunSettings {
         let random = &mut random_stream(plan.seed, "settings", 0);
         let mut settings = Self::random_settings(random, schedule, reach, t);
         settings.mixed_versions = random_stream(plan.seed, "versions", 0).below(5) == 0;
+        settings.has_true_dates = random_stream(plan.seed, "dates", 0).below(3) == 0;
         settings.adapt_to_schedule(random);
         if plan.short && plan.length.is_none() {
             settings.shorten_fault_phase();

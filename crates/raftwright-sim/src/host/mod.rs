@@ -457,8 +457,7 @@ impl Process {
         for connection in read {
             self.read_received_frames(world, connection);
         }
-        let date = world.backup.as_ref().map(|it| it.clocks.date(self.index, world.time()));
-        self.server.set_date(date.unwrap_or_else(|| wrong_date(self.index, now)));
+        self.server.set_date(date_of(world, self.index));
         self.send_local_requests(world);
         self.run_server_step(world);
         for (connection, flushed) in self.sockets.take_send_progress() {
@@ -539,12 +538,16 @@ impl Process {
     }
 }
 
-/// Returns a deliberately wrong wall-clock time for a host, in milliseconds since the Unix epoch.
-/// The times of different hosts are up to 20 years apart, which must affect nothing but displayed
-/// timestamps.
-fn wrong_date(index: usize, now: Time) -> u64 {
+/// Returns the wall-clock time of the current host, in milliseconds since the Unix epoch. In most runs,
+/// the times of different hosts are up to 20 years apart. That may delay the first election of a
+/// restarted member, but must otherwise affect nothing but displayed timestamps.
+fn date_of(world: &World, index: usize) -> u64 {
     const TEN_YEARS: u64 = 10 * 365 * 86_400_000;
-    (index as u64 % 3 + 4) * TEN_YEARS + now.0
+    match &world.backup {
+        Some(backup) => backup.clocks.date(index, world.time()),
+        None if world.settings.has_true_dates => 5 * TEN_YEARS + world.time().0,
+        None => (index as u64 % 3 + 4) * TEN_YEARS + world.now().0,
+    }
 }
 
 /// Returns the credential of a server whose data directory has this incarnation (unique ID).

@@ -89,6 +89,9 @@ fn calm_settings(lesson: &Lesson, plan: &Plan) -> RunSettings {
         machine_delay_max: 0,
         input_delay_max: 0,
         skew: 0,
+        // Otherwise, a restarted server would not believe that its cluster is serving, and would
+        // postpone its elections.
+        has_true_dates: true,
         byzantine: None,
         mixed_versions: false,
         has_users: false,
