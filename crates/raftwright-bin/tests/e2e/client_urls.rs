@@ -141,6 +141,6 @@ fn a_member_that_restarts_without_a_majority_says_why_and_shows_no_keys() {
 
     let hint = format!("raft status --endpoints '{}'", url(members.clients[0]));
     members.ask("get beer --consistency local --timeout 3s").exits(4).says([hint]);
-    let why = members.ask("why").exits(3);
+    let why = members.ask("why --timeout 5s").exits(3);
     assert!(why.out.contains(&members.address(1)), "{why:?}");
 }

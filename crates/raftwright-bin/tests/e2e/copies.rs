@@ -1,7 +1,6 @@
 //! Tests with copies of a data directory that run at the same time as the original, and with
 //! removed members that come back.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -9,13 +8,14 @@ use raftwright_protocol::hello::{HelloReason, HelloRefused, PeerIdentity, Role};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Index, NodeId};
 
+use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{
-    Cluster, Load, Process, Seen, Server, Signal, Wire, address_list, agree, append, free_ports,
+    Cluster, Load, Server, Signal, Wire, address_list, agree, append, free_ports,
     messages_at_the_end, raft, remove, run, shell,
 };
 
-/// The reason that the other members give when they reject both processes.
-const SAME_IDENTITY: &str = "another running process has the same identity";
+const ELSEWHERE: &str = "it does not answer at its recorded address";
+const ROLLED_BACK: &str = "was rolled back to a copy made before startup 2";
 
 /// Copies a directory, like `cp -a`.
 fn copy(from: &Path, to: &Path) {
@@ -36,7 +36,7 @@ fn copy(from: &Path, to: &Path) {
 /// the original is stopped during the copy and then restarted. Otherwise, it is only paused.
 fn copied(cluster: &mut Cluster, original: usize, starts_anew: bool) -> Server {
     let [port] = free_ports();
-    let dir = cluster.test_dir.join("copy");
+    let dir = cluster.test_dir.join(format!("copy-{original}"));
     if starts_anew {
         cluster.servers[original].terminate();
         copy(cluster.servers[original].dir(), &dir);
@@ -59,84 +59,53 @@ fn posing_as(cluster: &Cluster, original: usize, copy: &Server) -> Server {
     server
 }
 
-/// Waits until a server has logged that it rejects both processes.
-fn refuses_both(process: &Process, named: &str) {
-    let lines = process.wait("that both are refused", |seen: &Seen| {
-        let lines = seen.err.iter().filter(|line| line.contains(SAME_IDENTITY));
-        let lines: BTreeSet<String> = lines.cloned().collect();
-        (lines.len() >= 2).then_some(lines)
-    });
-    assert!(lines.iter().all(|line| line.contains(named)), "{lines:?}");
-    assert!(lines.iter().all(|line| line.contains("stop the process that runs on a copy")));
-}
-
 #[test]
-fn two_processes_with_one_identity_are_both_refused() {
+fn clones_neither_vote_nor_disturb_the_originals() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster.running(), 2);
     load.wait_for_more(20);
-    let original = cluster.follower();
-    let address = cluster.servers[original].address();
-    let id = cluster.id_of(cluster.port(original)).expect("a member");
-    let mut duplicate = copied(&mut cluster, original, false);
-
-    // A copy at a different address only waits, and does not disturb the original.
-    duplicate.start(&cluster.test_dir).wait_err("waiting for another member to connect");
-    append(&cluster.test_dir, "undisturbed", cluster.port(original));
-    duplicate.kill();
-    let mut duplicate = posing_as(&cluster, original, &duplicate);
-    duplicate.start(&cluster.test_dir).wait_err(&format!("member n{id} of cluster"));
-    let others: Vec<usize> = (0..3).filter(|&at| at != original).collect();
-    for &other in &others {
-        refuses_both(cluster.servers[other].process(), &format!("rejected {address} (n{id})"));
+    // The first clone has been started as often as its original, and the others once more.
+    let mut clones = [0, 1, 2].map(|original| {
+        let copy = copied(&mut cluster, original, original == 0);
+        posing_as(&cluster, original, &copy)
+    });
+    for clone in &mut clones {
+        clone.start(&cluster.test_dir).wait_err(ELSEWHERE);
     }
-    duplicate.process().wait_err(SAME_IDENTITY);
-    cluster.servers[original].process().wait_err(SAME_IDENTITY);
-    // `raft why` reports the same problem.
-    let args = ["why", "--timeout", "5s", "--endpoints", &cluster.list];
-    let why = run(&cluster.test_dir, raft(args)).exits(3);
-    let named = format!("{address}: rejected: ");
-    let says = |line: &str| line.starts_with(&named) && line.contains(SAME_IDENTITY);
-    assert!(why.out.lines().any(says), "{why:?}");
-    // The other two members still form a quorum.
     load.wait_for_more(20);
-    let ports = others.iter().map(|&at| cluster.port(at)).collect::<Vec<_>>();
+    for original in 0..3 {
+        append(&cluster.test_dir, "undisturbed", cluster.port(original));
+    }
     let report = load.finish();
 
-    // Neither process can vote or acknowledge entries.
-    let leader = cluster.leader_among(&ports);
-    let follower = others.iter().copied().find(|&at| at != leader).expect("the other member");
-    cluster.servers[follower].kill();
+    // The clones do not stand in for originals that are down.
+    let leader = cluster.leader();
+    for follower in (0..3).filter(|at| *at != leader) {
+        cluster.servers[follower].kill();
+    }
+    clones[(leader + 1) % 3].process().wait_err("connection refused");
     let list = address_list(&[cluster.port(leader)]);
-    let args = ["log", "append", "unconfirmed", "--endpoints", &list, "--timeout", "4s"];
+    let args = ["log", "append", "unconfirmed", "--endpoints", &list, "--timeout", "3s"];
     let lost = run(&cluster.test_dir, raft(args)).shows_nothing();
     assert!([Some(4), Some(5)].contains(&lost.code), "{lost:?}");
 
-    // Once one process has exited, the other is accepted as a member again.
-    duplicate.kill();
-    append(&cluster.test_dir, "welcome-back", cluster.port(original));
     cluster.start_all();
-    append(&cluster.test_dir, "all-there", cluster.port(follower));
+    append(&cluster.test_dir, "all-there", cluster.port(leader));
     agree(&cluster, &report);
 }
 
 #[test]
-fn two_processes_with_equal_numbers_of_starts_are_both_refused() {
+fn copies_of_all_members_do_not_move_while_the_originals_are_silent() {
     let mut cluster = Cluster::start(3);
-    let original = cluster.follower();
-    let address = cluster.servers[original].address();
-    let id = cluster.id_of(cluster.port(original)).expect("a member");
-    let duplicate = copied(&mut cluster, original, true);
-    let mut duplicate = posing_as(&cluster, original, &duplicate);
-    duplicate.start(&cluster.test_dir).wait_err(&format!("member n{id} of cluster"));
-    for other in (0..3).filter(|&at| at != original) {
-        refuses_both(cluster.servers[other].process(), &format!("rejected {address} (n{id})"));
+    let copies = [0, 1, 2].map(|original| copied(&mut cluster, original, false));
+    cluster.kill_all();
+    let list = address_list(&copies.each_ref().map(|copy| copy.port));
+    let mut copies = copies.map(|copy| Server::with_dir(&list, copy.port, copy.dir()));
+    for copy in &mut copies {
+        copy.start(&cluster.test_dir).wait_err("the cluster expects this member at");
     }
-    cluster.servers[original].process().wait_err(SAME_IDENTITY);
-    duplicate.process().wait_err(SAME_IDENTITY);
-    // Once the copy has exited, the original is accepted again without a restart.
-    duplicate.kill();
-    append(&cluster.test_dir, "welcome-back", cluster.port(original));
+    let args = ["log", "append", "forked", "--endpoints", &list, "--timeout", "5s"];
+    run(&cluster.test_dir, raft(args)).exits(4).shows_nothing();
 }
 
 #[test]
@@ -190,7 +159,7 @@ fn an_old_copy_is_refused_after_any_number_of_starts() {
     cluster.servers[first].start(&cluster.test_dir);
     for _ in 0..4 {
         let process = cluster.servers[original].start(&cluster.test_dir);
-        process.wait_err("its data directory is a copy made before startup 2");
+        process.wait_err(ROLLED_BACK);
         let lost = raft(["log", "append", "lost", "--timeout", "1s", "--endpoints", &cluster.list]);
         run(&cluster.test_dir, lost).exits(4).shows_nothing();
         cluster.servers[original].terminate();
@@ -200,11 +169,16 @@ fn an_old_copy_is_refused_after_any_number_of_starts() {
     cluster.servers[second].start(&cluster.test_dir);
     append(&cluster.test_dir, "together", cluster.port(second));
     let process = cluster.servers[original].start(&cluster.test_dir);
-    let hint = process.wait_err("its data directory is a copy made before startup 2");
-    let (_, command) = hint.split_once("replace the member: raft ").expect("a command");
+    process.wait_err(ROLLED_BACK);
+    wait_until("the diagnosis advises a replacement", || {
+        let why = run(&cluster.test_dir, raft(["why", "--endpoints", &cluster.list]));
+        format!("{}{}", why.out, why.err).contains("raft member replace")
+    });
     cluster.servers[original].terminate();
     fs::remove_dir_all(cluster.servers[original].dir()).expect("removed");
-    cluster.servers[original].start(&cluster.test_dir).wait_err("waiting to be replaced");
+    let hint =
+        cluster.servers[original].start(&cluster.test_dir).wait_err("waiting to be replaced");
+    let (_, command) = hint.rsplit_once("raft ").expect("a command");
     run(&cluster.test_dir, shell(&format!("$RAFT {command}"))).exits(0);
     append(&cluster.test_dir, "again", cluster.port(original));
     let all = messages_at_the_end(&cluster);

@@ -1,4 +1,4 @@
-//! Tests of etcd's `--force-new-cluster`.
+//! Tests of etcd's `--force-new-cluster`, and of old members that meet a recovered or restored cluster.
 
 use std::fs;
 use std::net::TcpListener;
@@ -7,12 +7,14 @@ use serde_json::json;
 
 use raftwright_log::{RealDisk, set_forced};
 use raftwright_testkit::e2e::as_etcd::{READY, command};
+use raftwright_testkit::e2e::http::get;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::peers::Peer;
 use raftwright_testkit::e2e::{Ended, Process, TestDir, raft, run};
 
 const FORCE: &str = "--force-new-cluster";
 const RECOVERED: &str = "the old data is now in";
+const SUPERSEDED: &str = "this member is superseded";
 const IGNORED: &str = "--force-new-cluster is ignored";
 
 /// Three servers that use etcd's flags. Their data directories are `m0`, `m1` and `m2`.
@@ -75,6 +77,29 @@ impl Servers {
         found["header"]["revision"].as_str().and_then(|text| text.parse().ok()).expect("a revision")
     }
 
+    fn raft(&self, line: &str) {
+        let mut command = raft(line.split_whitespace());
+        command.current_dir(self.test_dir.path());
+        run(&self.test_dir, command).exits(0);
+    }
+
+    /// Saves the cluster's data, kills the first server, and restores it as a cluster of its own.
+    fn restore_first(&self, first: &Process) {
+        let peer = self.peers[0];
+        self.raft(&format!("backup export saved.db --endpoints http://127.0.0.1:{}", peer.http));
+        first.kill();
+        fs::remove_dir_all(self.test_dir.join("m0")).expect("removed");
+        self.raft(&format!("backup restore saved.db --data-dir m0 --listen {}", peer.address()));
+    }
+
+    /// Checks that a server is superseded, and serves not even stale data.
+    fn check_superseded(&self, at: usize, server: &Process) {
+        server.wait_err(SUPERSEDED);
+        assert_eq!(get(self.peers[at].http, "/readyz").status, 503);
+        let read = self.peers[at].call("kv/range", json!({ "key": "beer", "serializable": true }));
+        assert!(read["error"].is_string(), "{read}");
+    }
+
     /// Adds the second server, with an empty data directory, to the first server's cluster.
     fn grow(&self) -> Process {
         let request = json!({ "peerURLs": [self.url(1)] });
@@ -96,10 +121,10 @@ fn a_survivor_goes_on_alone_once_and_again_only_after_a_start_without_the_flag()
     let again = command(&servers.test_dir, &servers.flags(1, 3, FORCE));
     run(&servers.test_dir, again).exits(1).says(["another cluster is serving"]);
     let former = servers.spawn(1, 3, "");
-    former.wait_err("two clusters");
+    former.wait_err(SUPERSEDED);
     let refused =
         servers.peers[0].call("cluster/member/add", json!({ "peerURLs": [servers.url(1)] }));
-    assert!(refused["error"].to_string().contains("different clusters"), "{refused}");
+    assert!(refused["error"].to_string().contains(SUPERSEDED), "{refused}");
     former.kill();
     fs::remove_dir_all(servers.test_dir.join("m1")).expect("removed");
     let second = servers.grow();
@@ -120,6 +145,48 @@ fn a_survivor_goes_on_alone_once_and_again_only_after_a_start_without_the_flag()
     let first = Process::spawn(forced, "etcd", &servers.test_dir.record("etcd"));
     first.wait_err(READY);
     assert_eq!(servers.check(0, 1), revision + 7);
+}
+
+#[test]
+fn old_members_that_return_beside_a_successor_stay_out_of_service() {
+    for is_forced in [true, false] {
+        let servers = Servers::new();
+        let all = servers.start_cluster();
+        if is_forced {
+            all[0].kill();
+        } else {
+            servers.restore_first(&all[0]);
+        }
+        all[1..].iter().for_each(|server| _ = server.kill());
+        let first = servers.start(0, 3, if is_forced { FORCE } else { "" });
+        let return_to_service = || {
+            for (at, server) in [1, 2].map(|at| (at, servers.spawn(at, 3, ""))) {
+                servers.check_superseded(at, &server);
+                server.kill();
+            }
+        };
+        return_to_service();
+        servers.check(0, 1);
+        // The successor's silence changes nothing.
+        first.kill();
+        return_to_service();
+    }
+}
+
+#[test]
+fn a_restore_beside_a_serving_quorum_waits_until_it_is_forced() {
+    let servers = Servers::new();
+    let [first, others @ ..] = servers.start_cluster();
+    servers.restore_first(&first);
+    let has_leader = || get(servers.peers[1].http, "/readyz").status == 200;
+    wait_until("the other members serve", has_leader);
+    let restored = servers.spawn(0, 3, "");
+    servers.check_superseded(0, &restored);
+    assert_eq!(servers.check(1, 3), 2);
+
+    others.iter().chain([&restored]).for_each(|server| _ = server.kill());
+    let _first = servers.start(0, 3, FORCE);
+    servers.check(0, 1);
 }
 
 #[test]
@@ -169,17 +236,15 @@ fn the_flag_is_used_up_by_a_start_on_an_empty_directory() {
 fn a_leftover_flag_does_not_split_a_restored_cluster() {
     let servers = Servers::new();
     let all = servers.start_cluster();
-    let raft = |line: String| {
-        let mut command = raft(line.split_whitespace());
-        command.current_dir(servers.test_dir.path());
-        run(&servers.test_dir, command).exits(0);
-    };
-    raft(format!("backup export saved.db --endpoints http://127.0.0.1:{}", servers.peers[0].http));
+    servers.raft(&format!(
+        "backup export saved.db --endpoints http://127.0.0.1:{}",
+        servers.peers[0].http
+    ));
     all.iter().for_each(|server| _ = server.kill());
     let addresses = [0, 1, 2].map(|at| servers.peers[at].address());
     for (at, address) in addresses.iter().enumerate() {
         fs::remove_dir_all(servers.test_dir.join(format!("m{at}"))).expect("removed");
-        raft(format!(
+        servers.raft(&format!(
             "backup restore saved.db --data-dir m{at} --listen {address} --cluster {} --token t",
             addresses.join(",")
         ));

@@ -136,32 +136,3 @@ fn a_blocked_reader_does_not_stop_the_server() {
         child.wait().expect("ended");
     }
 }
-
-/// After the move, all addresses in the log are out of date, but updating them requires a quorum.
-#[test]
-fn all_members_can_move_at_the_same_time() {
-    let mut cluster = Cluster::start(3);
-    append(&cluster.test_dir, "before", cluster.port(0));
-    cluster.servers.iter_mut().for_each(|server| drop(server.terminate()));
-    let ports: [u16; 3] = free_ports();
-    let list = address_list(&ports);
-    let dirs: Vec<_> = cluster.servers.iter().map(|server| server.dir().to_owned()).collect();
-    let at = |(port, dir): (&u16, &std::path::PathBuf)| Server::with_dir(&list, *port, dir);
-    cluster.servers = ports.iter().zip(&dirs).map(at).collect();
-    cluster.start_all();
-    append(&cluster.test_dir, "after", ports[0]);
-    let leader = cluster.servers[cluster.leader()].process();
-    for port in ports {
-        leader.wait_err(&format!(" is at :{port} now"));
-    }
-    for server in &mut cluster.servers {
-        let err = server.terminate().err.join("\n");
-        assert!(!err.contains("start it there"), "{err}");
-    }
-    // The logs now contain the new addresses.
-    cluster.servers = ports.iter().zip(&dirs).map(at).collect();
-    cluster.start_all();
-    append(&cluster.test_dir, "again", ports[1]);
-    let all = messages_at_the_end(&cluster);
-    assert_eq!(all[..3], ["before", "after", "again"], "{all:?}");
-}

@@ -67,19 +67,26 @@ fn a_learner_keeps_its_id_and_serves_few_calls_until_it_is_promoted() {
 }
 
 #[test]
-fn a_first_server_that_lost_its_data_stops_serving_when_a_former_peer_dials() {
+fn a_retired_member_does_not_stop_a_new_cluster_at_the_address_of_its_peer() {
     let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
-    let first = a.start(&test_dir, "a", &[a], NEW);
-    first.wait_err("this server is the leader");
-    a.call("cluster/member/add", json!({ "peerURLs": [format!("http://{}", b.address())] }));
-    let second = b.start(&test_dir, "b", &[a, b], EXISTING);
-    second.wait_err("is the leader in term");
-    first.kill();
-    let again = a.start(&test_dir, "empty", &[a], NEW);
-    again.wait_err("this server stops serving");
-    assert_eq!(get(a.http, "/readyz").status, 503);
-    again.kill();
-    a.start(&test_dir, "empty", &[a], NEW).wait_err("FENCED");
+    let retired = [a.start(&test_dir, "a", &[a, b], NEW), b.start(&test_dir, "b", &[a, b], NEW)];
+    retired.iter().for_each(|server| _ = server.wait_err("is the leader in term"));
+    retired.iter().for_each(|server| _ = server.kill());
+    let new = a.start(&test_dir, "new", &[a], NEW);
+    new.wait_err("this server is the leader");
+
+    let _stray = b.start(&test_dir, "b", &[a, b], NEW);
+    new.wait_err("two clusters");
+    assert_eq!(a.call("kv/put", json!({ "key": "beer" }))["header"]["revision"], "2");
+    assert_eq!(get(a.http, "/readyz").status, 200);
+}
+
+#[test]
+fn a_late_initial_member_may_say_existing() {
+    let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
+    let first = a.start(&test_dir, "a", &[a, b], NEW);
+    first.wait_err("bootstrap needs all initial members");
+    b.start(&test_dir, "b", &[a, b], EXISTING).wait_err("is the leader in term");
 }
 
 #[test]

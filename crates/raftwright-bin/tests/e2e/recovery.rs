@@ -21,7 +21,8 @@ fn json(test_dir: &TestDir, args: &[&str]) -> Value {
 }
 
 /// The hint that is logged when servers of the two clusters reject each other.
-const REFUSED: &str = "stop the servers of one of these clusters";
+const REFUSED: &str = "stop the obsolete cluster";
+const SUPERSEDED: &str = "this member is superseded";
 
 /// Returns the cluster ID stored in a data directory.
 fn cluster_of(test_dir: &TestDir, dir: &Path) -> Value {
@@ -161,7 +162,7 @@ fn a_stopped_member_is_recovered_to_a_revision_in_its_log() {
 }
 
 #[test]
-fn a_member_of_the_old_cluster_is_refused() {
+fn a_restore_does_not_stop_the_members_that_keep_serving() {
     let mut cluster = Cluster::start(3);
     let file = saved(&cluster);
     let port = cluster.port(0);
@@ -170,9 +171,7 @@ fn a_member_of_the_old_cluster_is_refused() {
     restore(&cluster.test_dir, &file, &new, &["--listen", &format!(":{port}")]).exits(0);
     // The other members of the old cluster keep running, and connect to the lost member's address.
     let server = start(&cluster.test_dir, port, &new);
-    cluster.servers[1].process().wait_err(REFUSED);
-    append(&cluster.test_dir, "count", port);
-    server.wait_shown("Count 4");
+    server.process().wait_err(SUPERSEDED);
     append(&cluster.test_dir, "count", cluster.port(1));
     cluster.servers[1].wait_shown("Count 5");
 }
@@ -284,7 +283,7 @@ fn the_last_member_of_a_lost_cluster_can_start_a_new_one() {
     assert_ne!(cluster_of(&cluster.test_dir, &dir), cluster_of(&cluster.test_dir, &kept));
 
     // A member of the old cluster is rejected when it comes back.
-    cluster.servers[1].start(&cluster.test_dir).wait_err(REFUSED);
+    cluster.servers[1].start(&cluster.test_dir).wait_err(SUPERSEDED);
     cluster.servers[1].kill();
 
     // The server can be added once its data directory is empty.
