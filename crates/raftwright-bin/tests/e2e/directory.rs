@@ -137,22 +137,6 @@ fn the_lock_of_a_killed_process_is_released() {
 }
 
 #[test]
-fn a_directory_of_another_server_is_refused() {
-    let mut cluster = Cluster::start(1);
-    cluster.servers[0].terminate();
-    let [port] = free_ports();
-    let dir = cluster.servers[0].dir().to_owned();
-    let mut other = Server::with_dir(&format!(":{port}"), port, &dir);
-    refused(&cluster.test_dir, &mut other).exits(10).says([
-        &cluster.servers[0].address(),
-        &other.address(),
-        &text(&dir),
-    ]);
-    cluster.start_all();
-    append(&cluster.test_dir, "unharmed", cluster.port(0));
-}
-
-#[test]
 fn unknown_files_are_left_alone_and_refused_only_in_the_place_of_the_member() {
     let test_dir = TestDir::new();
     let [port] = free_ports();

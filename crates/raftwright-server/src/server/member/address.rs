@@ -19,17 +19,19 @@ impl Member {
         self.dials.own.address.clone_from(&recorded);
         self.dials.own.recorded_at = at;
 
-        if let Some(address) = self.unexpected_address() {
+        // With a bind address, the recorded address may well lead here. If not, the peers say so.
+        if self.settings.bind.is_none()
+            && let Some(address) = self.unexpected_address()
+        {
             let text = format!(
                 "the cluster expects this member at {recorded}, and other members accept it only \
                  there; start it there with this data directory, or change its address"
             );
             let notice = Notice::OtherAddress { text, member: self.me.id, address };
             self.actions.push(Action::Log(notice));
-        } else if self.settings.is_own_address(&recorded)
-            && !is_same_address(&recorded, &self.me.address)
-        {
-            // The member has moved. Tools that do not read the log take its address from `NODE`.
+        }
+        if !is_same_address(&recorded, &self.me.address) {
+            // A start with etcd's flags, and tools that do not read the log, use the address in `NODE`.
             self.me.address = recorded;
             self.actions.push(Action::Store(NodeState::Member(self.me.clone())));
         }
@@ -40,7 +42,10 @@ impl Member {
     /// server is only another name for it.
     pub(super) fn unexpected_address(&self) -> Option<String> {
         let expected = &self.members().members.get(&self.me.id)?.address;
-        let is_right = self.settings.is_own_address(expected)
+        // A bind address may have any name, and without peers nobody tries the recorded one.
+        let is_untested = self.settings.bind.is_some() && self.members().members.len() == 1;
+        let is_right = is_untested
+            || self.settings.is_own_address(expected)
             || self.reached_at.as_ref().is_some_and(|it| is_same_address(it, expected));
         (!is_right).then(|| self.settings.address.to_string())
     }
