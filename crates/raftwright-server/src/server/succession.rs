@@ -50,9 +50,12 @@ pub(super) fn judge(new: &Lineage, old: &PeerIdentity, is_own_name: bool, gap_ms
         if !is_own_name {
             return Verdict::Undecided;
         }
+        // A cluster that has served all along did so while the new one was still listening. Requiring
+        // half of that time tolerates a difference between the clocks in either direction.
         // The end of the period matters for a machine that was paused, and whose clock stood still.
         let has_served_all_along = old.service.is_some_and(|service| {
-            (service.from_ms..=service.until_ms.saturating_add(gap_ms)).contains(&since_ms)
+            service.from_ms.saturating_add(gap_ms / 2) <= since_ms
+                && since_ms <= service.until_ms.saturating_add(gap_ms)
         });
         if !has_served_all_along {
             return Verdict::NewServes;

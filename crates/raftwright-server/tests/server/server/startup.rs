@@ -140,6 +140,8 @@ fn a_predecessor_wins_only_if_it_has_served_all_along() {
         (since, served(10, 90, false), A, Effect::DialerPostpones),
         (since, None, A, Effect::DialerStops),
         (since, served(60, 90, true), A, Effect::DialerStops),
+        // It came back just afterward, and its clocks are behind.
+        (since, served(49, 90, true), A, Effect::DialerStops),
         // Its machines were paused.
         (since, served(10, 20, true), A, Effect::DialerStops),
         (since, None, "stale:1", Effect::DialerPostpones),
