@@ -184,6 +184,11 @@ impl Operator {
             self.interrupt(&self.members.clone())?;
             self.let_meet(old)?;
             self.await_production(RECOVERY)?;
+        } else if self.one_in(2) {
+            // They reach each other, and could elect a leader, before they reach production.
+            hosts.iter().for_each(|at| self.site.hosts[*at].partition = 1);
+            self.site.run(2 * T)?;
+            self.site.heal();
         }
         self.expect_no_effect()?;
         if self.one_in(3) {

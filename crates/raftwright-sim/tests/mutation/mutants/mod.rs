@@ -13,6 +13,7 @@ mod disk;
 mod health;
 mod idempotency;
 mod membership;
+mod operator;
 mod server;
 mod slowness;
 mod snapshots;
@@ -64,6 +65,7 @@ pub(crate) fn all() -> Vec<Mutant> {
         verification::ALL,
         health::ALL,
         backup::ALL,
+        operator::ALL,
     ]
     .concat()
 }
