@@ -1,6 +1,7 @@
 //! The list of episodes, and those in which nobody restores or recovers a cluster.
 
-use raftwright_protocol::{MemberChange, MemberName};
+use raftwright_core::RequestId;
+use raftwright_protocol::{MemberChange, MemberName, Request};
 use raftwright_sim::disk::SimulatedDisk;
 
 use super::ledger::Purpose;
@@ -15,6 +16,7 @@ pub(super) const ALL: &[(&str, Episode)] = &[
     ("revert a minority", Operator::revert_minority),
     ("unmount volumes", Operator::unmount),
     ("replace a member", Operator::replace_any),
+    ("remove a member beside stalled ones", Operator::remove_beside_stalled_members),
     ("move a member", Operator::move_member),
     ("reuse an address", Operator::reuse_address),
     ("force after a power loss", Operator::force_after_power_loss),
@@ -151,6 +153,26 @@ impl Operator {
         let old = self.address(victim);
         let new = if self.one_in(2) { old.clone() } else { self.free_addresses(1).remove(0) };
         self.join(&new, MemberChange::Replace { old: MemberName::Address(old), new: new.clone() })
+    }
+
+    /// Asks to remove a member that the quorum needs, because others respond but cannot append.
+    fn remove_beside_stalled_members(&mut self) -> Checked {
+        let (stalled, healthy) = self.draw(self.members.clone(), self.size / 2);
+        for at in &stalled {
+            self.site.process(*at).is_stalled = true;
+        }
+        self.site.run(5 * T)?;
+        self.await_service(RECOVERY, &healthy)?;
+
+        let request = RequestId(self.site.random.next_u128());
+        let change = MemberChange::Remove(MemberName::Address(self.address(healthy[0])));
+        for at in &healthy {
+            self.site.ask_leader(*at, Request::Change { request, change: change.clone() });
+        }
+        self.site.run(2 * T)?;
+        self.await_service(OUTAGE, &healthy)?;
+        stalled.iter().for_each(|at| self.site.start(*at));
+        Ok(())
     }
 
     /// Moves a member, while another one lags, or while a copy of it stays at the old address.

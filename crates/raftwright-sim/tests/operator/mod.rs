@@ -30,7 +30,7 @@ use site::{Site, T};
 const LOSS: &str = "operator loss";
 /// No two clusters with a shared member address serve at once.
 const SPLIT: &str = "operator split";
-/// A clone, an unrelated cluster or a restore does not stop a quorum that is serving.
+/// A clone, an unrelated cluster, a removal or a restore does not stop a quorum that is serving.
 const OUTAGE: &str = "operator outage";
 /// After the documented remedy, all members serve again.
 const RECOVERY: &str = "operator recovery";

@@ -31,6 +31,8 @@ const ROOM: LogSpace = LogSpace { spare_bytes: 64 << 20, segment_wanted: false, 
 pub(super) struct Process {
     pub(super) server: Server,
     pub(super) dir: DataDir,
+    /// Whether log writes hang until the process ends.
+    pub(super) is_stalled: bool,
     log: Option<(Log, SnapshotWorker)>,
     /// When each dial ends, and its address, or `None` if it is going to time out.
     pub(super) dials: Vec<(Time, DialId, Option<String>)>,
@@ -94,6 +96,7 @@ impl Process {
             server,
             dir,
             log,
+            is_stalled: false,
             dials: Vec::new(),
             session: None,
             sequence: 0,
@@ -111,6 +114,7 @@ impl Process {
             return;
         };
         match action {
+            Action::Write { .. } if self.is_stalled => {}
             Action::Write { write_id, write } => {
                 log.writer.write(&[write]).expect("a disk");
                 if let Some(write_id) = write_id {

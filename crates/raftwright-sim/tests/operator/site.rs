@@ -174,7 +174,7 @@ impl Site {
         Ok(())
     }
 
-    fn process(&mut self, at: usize) -> &mut Process {
+    pub(super) fn process(&mut self, at: usize) -> &mut Process {
         self.hosts[at].process.as_mut().expect("a running server")
     }
 

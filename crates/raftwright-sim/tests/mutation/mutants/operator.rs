@@ -41,6 +41,17 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "responding-counts-as-up",
+        what: "a removal counts on a member that responds but cannot append",
+        escaped: "our bug",
+        caught_by: "operator outage",
+        edits: &[Edit {
+            file: "raftwright-core/src/rules/up.rs",
+            find: "self.keeps_pace(id) && self.has_room(id)",
+            replace: "self.keeps_pace(id) && self.has_room(id) || MUTATED && self.hears_from(id)",
+        }],
+    },
+    Mutant {
         name: "wiped-first-member-bootstraps",
         what: "a wiped first member creates a cluster while its peers are dialing it",
         escaped: "synthetic",
