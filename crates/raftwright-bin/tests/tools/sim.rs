@@ -38,32 +38,32 @@ fn the_highest_seeds_are_accepted() {
 #[test]
 fn a_trace_shows_the_events_of_a_run() {
     let test_dir = TestDir::new();
-    let trace = test_dir.ok(&["sim", "--seed", "5", "--trace"]).out;
+    let trace = test_dir.ok(&["sim", "--seed", "1", "--trace"]).out;
     for told in ["all faults end", "leader, term", "commit 1", "fault 0: "] {
         assert!(trace.contains(told), "{told}");
     }
-    let drawn = test_dir.ok(&["sim", "--seed", "5", "--mermaid"]).out;
+    let drawn = test_dir.ok(&["sim", "--seed", "1", "--mermaid"]).out;
     assert!(drawn.starts_with("sequenceDiagram\n    participant "), "{drawn}");
-    let both = test_dir.json(&["sim", "--seed", "5", "--trace", "--mermaid", "-o", "json"]);
+    let both = test_dir.json(&["sim", "--seed", "1", "--trace", "--mermaid", "-o", "json"]);
     assert_eq!(both["mermaid"].as_str(), Some(drawn.as_str()));
     assert!(both["trace"].as_array().is_some_and(|lines| lines.len() > 100));
     // Excluded faults do not occur, and the others keep their numbers.
-    let without = test_dir.ok(&["sim", "--seed", "5", "--trace", "--without", "0"]).out;
+    let without = test_dir.ok(&["sim", "--seed", "1", "--trace", "--without", "0"]).out;
     assert!(!without.contains("fault 0: ") && without.contains("fault 1: "));
-    let short = test_dir.ok(&["sim", "--seed", "5", "--trace", "--length", "1ms"]).out;
+    let short = test_dir.ok(&["sim", "--seed", "1", "--trace", "--length", "1ms"]).out;
     assert!(!short.contains("fault 1: "));
 }
 
 #[test]
 fn a_story_has_sentences_with_their_rules() {
     let test_dir = TestDir::new();
-    let text = test_dir.ok(&["sim", "--seed", "5", "--story"]).out;
+    let text = test_dir.ok(&["sim", "--seed", "1", "--story"]).out;
     for told in [" wins term ", "[§5.2, advance_campaign]", "fault 0: "] {
         assert!(text.contains(told), "{told}: {text}");
     }
     let times = |more: &[&str]| -> Vec<u64> {
         let answer =
-            test_dir.json(&[&["sim", "--seed", "5", "--story", "-o", "json"], more].concat());
+            test_dir.json(&[&["sim", "--seed", "1", "--story", "-o", "json"], more].concat());
         answer["story"]
             .as_array()
             .expect("a story")
