@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use raftwright_protocol::hello::{HelloReason, HelloRefused, PeerIdentity, Role};
 use raftwright_protocol::wire::Frame;
@@ -200,8 +201,11 @@ fn an_unknown_server_cannot_remove_members() {
             let reason = HelloReason::Removed { at: Index(1 << 40) };
             let refused = HelloRefused { reason, refuser, refused: welcome.from.clone() };
             wire.say([Frame::Refused(Box::new(refused))]).expect("an open connection");
+            // The pong shows that the server has handled the claim.
+            wire.say([Frame::Ping { nonce: 1 }]).expect("an open connection");
+            let deadline = Instant::now() + Duration::from_secs(30);
+            while !matches!(wire.hear(deadline).expect("a pong"), Frame::Pong { .. }) {}
         }
-        server.process().wait_err("says that this member was removed from its cluster");
     }
     append(&cluster.test_dir, "after", cluster.port(1));
     cluster.kill_all();

@@ -241,20 +241,6 @@ pub fn check_welcome(
     verdict.map_err(|reason| create_refusal(known, reason, &welcome.from))
 }
 
-/// Returns a message that notifies a server of its removal, if `welcome` comes from a removed
-/// server that still considers itself a member.
-pub fn create_removal_notice(
-    known: &HandshakeState<'_>,
-    welcome: &Welcome,
-) -> Option<Box<HelloRefused>> {
-    let from = &welcome.from;
-    let (at, membership) = known.committed?;
-    let is_ours =
-        welcome.membership_state == MembershipState::Member && from.cluster == known.own.cluster;
-    let is_removed = is_ours && from.id.is_some_and(|id| membership.has_removed(id, at));
-    is_removed.then(|| create_refusal(known, HelloReason::Removed { at }, from))
-}
-
 /// Creates the message with which this server rejects the remote end `of`.
 fn create_refusal(
     known: &HandshakeState<'_>,

@@ -166,9 +166,8 @@ pub(super) enum DialOutcome {
     },
     /// A connection for a snapshot transfer could not be opened, or was rejected.
     SnapshotFailed { peer: NodeId },
-    /// The result of asking a server for its identity. If `answer` contains a connection, the
-    /// caller must close it.
-    Identified { request: u64, address: String, answer: Result<(ConnectionId, Welcome), Reason> },
+    /// The result of asking a server for its identity.
+    Identified { request: u64, address: String, answer: Result<Welcome, Reason> },
     /// The welcome from a peer's recorded address, or the reason why there is none.
     Verified { hello: Box<Hello>, answer: Result<Welcome, String> },
 }
@@ -423,8 +422,8 @@ impl Dials {
                 Some(DialOutcome::SnapshotConnected { peer, connection, hello, welcome })
             }
             (DialPurpose::Identify { request, address }, Frame::Welcome(welcome)) => {
-                let answer = Ok((connection, welcome));
-                Some(DialOutcome::Identified { request, address, answer })
+                out.push(Action::Close(connection));
+                Some(DialOutcome::Identified { request, address, answer: Ok(welcome) })
             }
             (DialPurpose::Verify(_), Frame::Welcome(welcome)) => {
                 out.push(Action::Close(connection));

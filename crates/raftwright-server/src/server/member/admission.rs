@@ -19,11 +19,10 @@ use raftwright_protocol::hello::{
     Boot, ExpectedIdentity, HelloReason, HelloRefused, Role, Welcome,
 };
 use raftwright_protocol::report::signals::Dispute;
-use raftwright_protocol::wire::{Admit, Frame};
+use raftwright_protocol::wire::Admit;
 use raftwright_protocol::{MembershipState, Reason, hello};
 
-use super::{Action, Member};
-use crate::server::ConnectionId;
+use super::Member;
 use crate::server::action::{DialId, DialResult, NoConnection};
 use crate::server::dials::{DialOutcome, DialPurpose};
 use crate::server::is_same_address;
@@ -76,29 +75,10 @@ impl Member {
             }
             DialOutcome::SnapshotFailed { peer } => self.abort_transfer(now, peer),
             DialOutcome::Identified { request, address, answer } => {
-                let result = match answer {
-                    Ok((connection, welcome)) => {
-                        self.close_identity_connection(connection, &welcome);
-                        self.check_addable(&address, &welcome)
-                    }
-                    Err(reason) => Err(reason),
-                };
+                let result = answer.and_then(|welcome| self.check_addable(&address, &welcome));
                 self.replica.continue_change(now, request, result);
             }
         }
-    }
-
-    /// Closes the connection on which a server was asked for its identity. If that server has been
-    /// removed from the cluster, it is notified first.
-    fn close_identity_connection(&mut self, connection: ConnectionId, welcome: &Welcome) {
-        // The server may have missed its removal, and may not know any of the remaining members.
-        // This frame is then its only way to learn of the removal.
-        let removal =
-            self.with_handshake_context(|known| hello::create_removal_notice(known, welcome));
-        if let Some(removal) = removal {
-            self.actions.push(Action::push(connection, &Frame::Refused(removal)));
-        }
-        self.actions.push(Action::Close(connection));
     }
 
     /// Connects to every other member of the configuration, and stops dialing servers that are not
@@ -154,7 +134,10 @@ impl Member {
                 )))
             }
             (MembershipState::Member, None) if is_ours => Err(Reason::Busy {
-                what: format!("{address} has not yet learned that it was removed"),
+                what: format!(
+                    "{address} has not yet learned that it was removed; if this lasts, restart it \
+                     with an empty data directory"
+                ),
             }),
             (MembershipState::Removed { .. } | MembershipState::Member, _) => {
                 Err(Reason::HasData { address: address.to_owned() })

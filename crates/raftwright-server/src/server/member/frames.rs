@@ -134,7 +134,6 @@ impl Member {
                 self.handle_peer_refusal(peer, refused);
                 self.drop_connection(now, id);
             }
-            (ConnectionKind::OneShot, Frame::Refused(refused)) => self.log_removal_claim(&refused),
             (kind, Frame::Ping { nonce }) => {
                 if let ConnectionKind::SnapshotTo(peer) = kind {
                     self.note_receiver_progress(now, peer);

@@ -18,7 +18,6 @@ use raftwright_core::{Index, Membership, NodeId, Time};
 use raftwright_protocol::hello::{HelloReason, HelloRefused};
 
 use super::{Action, End, Member};
-use crate::notice::Notice;
 
 /// How long a leader may keep sending entries to a removed member, in election timeouts.
 const REPLICATION_TIMEOUTS: u64 = 10;
@@ -30,9 +29,6 @@ pub(super) struct RemovalEvidence {
     /// For each voter that reported: the index of the configuration that removed this member, or
     /// `None` if the voter has left the cluster itself.
     reports: BTreeMap<NodeId, Option<Index>>,
-    /// `true` once an unverified claim of this member's removal has been logged. Only the first
-    /// claim is logged.
-    is_claim_logged: bool,
 }
 
 impl RemovalEvidence {
@@ -90,22 +86,6 @@ impl Member {
             self.end_with(End::Removed(at));
         } else if !refused.waits_for_a_cluster() {
             self.actions.push(Action::LogRefusal(refused));
-        }
-    }
-
-    /// Logs a claim on an inbound connection that this member was removed. The claim is not trusted
-    /// and has no other effect.
-    pub(super) fn log_removal_claim(&mut self, refused: &HelloRefused) {
-        if let Some(at) = refused.removal_index_of(&self.dials.own)
-            && !self.removal.is_claim_logged
-        {
-            self.removal.is_claim_logged = true;
-            let what = format!(
-                "{} says that this member was removed from its cluster at index {at}; ignoring \
-                 this until a majority of the other voters confirm it",
-                refused.refuser
-            );
-            self.actions.push(Action::Log(Notice::Warning(what)));
         }
     }
 

@@ -349,12 +349,7 @@ fn incoming_connections_cannot_remove_a_member() {
         server.handle_frames(Time(0), guest, vec![hello(role, from), removed], 0);
     }
     server.step(Time(0), &mut NoHooks);
-    let actions = take(&mut server);
-    let told = |action: &Action| match action {
-        Action::Log(notice) => notice.to_string().contains("removed"),
-        _ => false,
-    };
-    assert!(actions.iter().any(told), "{actions:?}");
+    take(&mut server);
     assert_eq!(server.take_end(), None);
 }
 

@@ -163,12 +163,14 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "removal",
         edits: &[Edit {
-            file: "raftwright-server/src/server/member/removal.rs",
-            find: "            self.actions.push(Action::Log(Notice::Warning(what)));",
-            replace: "            self.actions.push(Action::Log(Notice::Warning(what)));
-            if MUTATED {
-                self.end_with(End::Removed(at));
-            }",
+            file: "raftwright-server/src/server/member/frames.rs",
+            find: "(kind, Frame::Ping { nonce }) => {",
+            replace: "(ConnectionKind::OneShot, Frame::Refused(refused)) if MUTATED => {
+                if let Some(at) = refused.removal_index_of(&self.dials.own) {
+                    self.end_with(crate::server::End::Removed(at));
+                }
+            }
+            (kind, Frame::Ping { nonce }) => {",
         }],
     },
     Mutant {
