@@ -71,10 +71,3 @@ pub const fn has_key(incarnation: u128) -> bool {
 pub const fn incarnation_without_key(random: u128) -> u128 {
     (NO_TLS_TAG as u128) << 96 | random >> 32
 }
-
-/// Returns `true` if the data directory with this incarnation was created by a restore, rather than
-/// by a server at startup.
-#[must_use]
-pub const fn is_restored(incarnation: u128) -> bool {
-    !matches!((incarnation >> 96) as u32, KEY_TAG | NO_TLS_TAG)
-}

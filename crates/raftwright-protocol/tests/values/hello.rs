@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raftwright_core::{Index, Member, Membership, NodeId};
 use raftwright_protocol::credential::{
-    Credential, has_key, incarnation_of_key, incarnation_without_key, is_restored,
+    Credential, has_key, incarnation_of_key, incarnation_without_key,
 };
 use raftwright_protocol::format::FORMAT_NEWEST;
 use raftwright_protocol::hello::{
@@ -407,7 +407,6 @@ fn only_the_owner_of_the_key_may_have_its_incarnation() {
     assert!(Credential::default().allows(5), "no key belongs to it");
     let plain = incarnation_without_key(u128::MAX);
     assert!(Credential::default().allows(plain));
-    assert!(is_restored(5) && !is_restored(plain) && !is_restored(own));
     let user = Credential { user: UserId::of_number(7), ..Credential::default() };
     assert!(!user.allows(5), "a user with few rights cannot be a server");
 }

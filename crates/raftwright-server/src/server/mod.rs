@@ -30,7 +30,7 @@ mod succession;
 use raftwright_core::{Index, Time};
 use raftwright_log::{MemberIdentity, NodeState};
 use raftwright_protocol::backup::LocalBackup;
-use raftwright_protocol::credential::{Credential, is_restored};
+use raftwright_protocol::credential::Credential;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Address, MemberData, Reason, Refusal, Reply, Request, UserId};
 
@@ -190,16 +190,11 @@ impl Settings {
     pub fn member_start_notices(&self, me: &MemberIdentity) -> impl Iterator<Item = Notice> {
         let identity = Notice::Fact(format!("member {} of cluster {:032x}", me.id, me.cluster));
         let initial_members: Vec<&str> = me.initial_members.iter().map(|m| &*m.address).collect();
-        // An import leaves out learners, and version 0.5.0 also left out a minority of the voters.
-        let listed = self.cluster.iter().filter(|it| initial_members.contains(&&*it.to_string()));
-        let is_same = listed.count() == initial_members.len()
-            && (self.cluster.len() == initial_members.len()
-                || is_restored(me.incarnation) && 2 * initial_members.len() > self.cluster.len());
+        let is_same = self.cluster.len() == initial_members.len()
+            && self.cluster.iter().all(|it| initial_members.contains(&&*it.to_string()));
         // A server that joined an existing cluster is expected to list other addresses than the
-        // initial members, so it gets no warning. A restored data directory did not join, so the
-        // warning still applies to it.
-        let joins =
-            self.cluster_state == Some(ClusterState::Existing) && !is_restored(me.incarnation);
+        // initial members, so it gets no warning.
+        let joins = self.cluster_state == Some(ClusterState::Existing);
         // A list with only the server's own address is the default, so it is normal for a member
         // that was added later. For one of several initial members, it suggests that the user
         // expects a new single-member cluster.
