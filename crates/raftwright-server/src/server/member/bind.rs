@@ -112,11 +112,8 @@ impl Member {
 
         match (hello.role, hello.from.id) {
             (Role::Client, _) => {
-                if let Some(end) = self.connections.other_end_mut(id) {
-                    end.owner = ClientId::of_secret(hello.from.incarnation);
-                    end.user = credential.user;
-                }
-                self.send_welcome(id, ConnectionKind::Client, welcome);
+                let owner = ClientId::of_secret(hello.from.incarnation);
+                self.send_welcome(id, ConnectionKind::Client(owner, credential.user), welcome);
             }
             (Role::Peer | Role::Snapshot, Some(peer)) if !self.is_verified(&hello.from) => {
                 let question = self.question_about(peer, &hello.from);

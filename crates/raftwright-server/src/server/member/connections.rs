@@ -47,8 +47,8 @@ pub(super) struct Connections {
 pub(super) enum ConnectionKind {
     /// Unknown: no hello has been accepted yet.
     UnknownPeer(Credential),
-    /// A client.
-    Client,
+    /// A client, with the ID that is derived from its secret, and its authenticated user.
+    Client(ClientId, UserId),
     /// A member that dialed this member.
     Inbound(NodeId),
     /// A member that this member dialed.
@@ -64,20 +64,10 @@ pub(super) enum ConnectionKind {
     Closing,
 }
 
-/// What the handshake established about the remote end of a connection.
-#[derive(Debug, Default)]
-pub(super) struct OtherEnd {
-    /// The client's ID, derived from its secret.
-    pub(super) owner: ClientId,
-    /// User that the client has authenticated as.
-    pub(super) user: UserId,
-}
-
 /// The state of one connection: its remote end, its open requests and its unsent bytes.
 #[derive(Debug)]
 struct Connection {
     kind: ConnectionKind,
-    other_end: OtherEnd,
     /// The account for requests that the remote end makes on its own behalf.
     own: ClientAccount,
     /// The accounts of the clients that share this connection, by client number. These are the
@@ -107,7 +97,8 @@ impl Connections {
             unread: 0,
             unread_max: limits.unread_bytes_max,
         };
-        connections.add(ConnectionId(LOCAL), ConnectionKind::Client);
+        let local = ConnectionKind::Client(ClientId::default(), UserId::default());
+        connections.add(ConnectionId(LOCAL), local);
         connections
     }
 
@@ -115,7 +106,6 @@ impl Connections {
     pub(super) fn add(&mut self, id: ConnectionId, kind: ConnectionKind) {
         let new = Connection {
             kind,
-            other_end: OtherEnd::default(),
             own: ClientAccount::default(),
             forwarded_accounts: BTreeMap::new(),
             accounts_after_cleanup: 0,
@@ -148,14 +138,6 @@ impl Connections {
             connection.kind = kind;
             self.unread += connection.unread_answer_bytes();
         }
-    }
-
-    pub(super) fn other_end(&self, id: ConnectionId) -> Option<&OtherEnd> {
-        self.all.get(&id).map(|connection| &connection.other_end)
-    }
-
-    pub(super) fn other_end_mut(&mut self, id: ConnectionId) -> Option<&mut OtherEnd> {
-        self.all.get_mut(&id).map(|connection| &mut connection.other_end)
     }
 
     /// Returns the peer of each member-to-member connection.
@@ -417,8 +399,8 @@ impl Connection {
     /// have read all of them.
     const fn takes_answers(&self, is_unread_limit_reached: bool) -> bool {
         match self.kind {
-            ConnectionKind::Client if is_unread_limit_reached => self.waiting == 0,
-            ConnectionKind::Client => self.waiting < REPLY_BYTES_MAX,
+            ConnectionKind::Client(..) if is_unread_limit_reached => self.waiting == 0,
+            ConnectionKind::Client(..) => self.waiting < REPLY_BYTES_MAX,
             _ => true,
         }
     }
@@ -426,7 +408,7 @@ impl Connection {
     /// Returns the bytes of responses that the client has not read yet, or 0 if the remote end is
     /// not a client.
     fn unread_answer_bytes(&self) -> usize {
-        if self.kind == ConnectionKind::Client { self.waiting } else { 0 }
+        if matches!(self.kind, ConnectionKind::Client(..)) { self.waiting } else { 0 }
     }
 
     /// Drops all requests that arrived on this connection.

@@ -34,10 +34,8 @@ impl Member {
     /// Returns the authenticated user of a client connection, or `None` for any other connection.
     #[must_use]
     pub fn user_at(&self, id: ConnectionId) -> Option<UserId> {
-        if self.connections.kind(id) != Some(ConnectionKind::Client) {
-            return None;
-        }
-        self.connections.other_end(id).map(|end| end.user)
+        let ConnectionKind::Client(_, user) = self.connections.kind(id)? else { return None };
+        Some(user)
     }
 
     /// Returns each other member together with this member's outbound connection to it, if there is
@@ -98,12 +96,10 @@ impl Member {
             (ConnectionKind::UnknownPeer(credential), Frame::Hello(hello)) => {
                 self.handle_hello(now, id, credential, &hello);
             }
-            (ConnectionKind::Client, Frame::Request { id: request, request: body }) => {
-                let (owner, user) = self
-                    .connections
-                    .other_end(id)
-                    .map(|end| (end.owner, end.user))
-                    .unwrap_or_default();
+            (
+                ConnectionKind::Client(owner, user),
+                Frame::Request { id: request, request: body },
+            ) => {
                 let origin = Origin { request, owner, user, ..arrival };
                 match limit_request_of_peer(origin, body) {
                     Ok((origin, body)) => self.handle_request(origin, body),
@@ -281,7 +277,7 @@ impl Member {
             | ConnectionKind::Outbound(peer)
             | ConnectionKind::SnapshotTo(peer)
             | ConnectionKind::SnapshotFrom(peer) => self.address_or_id(peer),
-            ConnectionKind::Client => "a client".into(),
+            ConnectionKind::Client(..) => "a client".into(),
             ConnectionKind::UnknownPeer(_) | ConnectionKind::OneShot | ConnectionKind::Closing => {
                 "an unidentified caller".into()
             }
@@ -339,7 +335,7 @@ impl Member {
                     self.replica.handle_link(now, peer, Direction::Outbound, false);
                 }
             }
-            ConnectionKind::Client => self.drop_requests_of_connection(now, id),
+            ConnectionKind::Client(..) => self.drop_requests_of_connection(now, id),
             ConnectionKind::SnapshotTo(peer) => self.handle_sending_ended(now, id, peer),
             ConnectionKind::SnapshotFrom(_) => self.handle_receiving_ended(id),
             ConnectionKind::UnknownPeer(_) | ConnectionKind::OneShot | ConnectionKind::Closing => {}
