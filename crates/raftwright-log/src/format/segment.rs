@@ -64,6 +64,14 @@ pub struct PeerBoot {
     pub nonce: u64,
 }
 
+impl PeerBoot {
+    /// Returns the epoch and nonce of this startup.
+    #[must_use]
+    pub const fn start(&self) -> Boot {
+        Boot { epoch: self.epoch, nonce: self.nonce }
+    }
+}
+
 /// Identifies one run of a server on a data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Boot {

@@ -39,7 +39,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use raftwright_core::{Index, Membership, NodeId};
-use raftwright_log::Lineage;
+use raftwright_log::{Boot, Lineage, PeerBoot};
 
 use crate::credential::Credential;
 use crate::format::{FORMAT_NEWEST, FORMAT_OLDEST};
@@ -59,33 +59,14 @@ pub struct HandshakeState<'a> {
     /// The last committed configuration that is not joint, and its index.
     pub committed: Option<(Index, &'a Membership)>,
     /// The last known startup of each peer.
-    pub peers: &'a BTreeMap<NodeId, Boot>,
+    pub peers: &'a BTreeMap<NodeId, PeerBoot>,
     /// The earlier startups of this server's data directory.
-    pub starts: &'a [raftwright_log::Boot],
+    pub starts: &'a [Boot],
     /// Size in bytes of the largest frame that this server accepts.
     pub frame_bytes_max: u32,
     /// The format versions that a peer may use, from the cluster's current version to the newest
     /// version that this server supports.
     pub formats: Protocols,
-}
-
-/// Identifies one startup of a server process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Boot {
-    /// ID of the data directory, chosen when the directory is created.
-    pub incarnation: u128,
-    /// Number of this startup.
-    pub epoch: u64,
-    /// A random number chosen at this startup.
-    pub nonce: u64,
-}
-
-impl Boot {
-    /// Returns the epoch and nonce of this startup, without the incarnation.
-    #[must_use]
-    pub const fn start(&self) -> raftwright_log::Boot {
-        raftwright_log::Boot { epoch: self.epoch, nonce: self.nonce }
-    }
 }
 
 /// The purpose of a connection, such as client requests or Raft messages.
@@ -198,7 +179,7 @@ pub struct ExpectedIdentity {
     /// The address that the dialer connected to.
     pub address: String,
     /// The last startup of the acceptor that the dialer has seen.
-    pub start: Option<raftwright_log::Boot>,
+    pub start: Option<Boot>,
 }
 
 /// Validates a [`Hello`] on the accepting server, and returns the reply to send.
@@ -278,7 +259,7 @@ fn check_dialler(
     if role != Role::Client && from.incarnation == own.incarnation {
         // Both ends have the same data directory. If the startup is also the same, the server has
         // connected to itself. Otherwise the directory was copied.
-        if from.boot() == own.boot() {
+        if from.epoch == own.epoch && from.nonce == own.nonce {
             return Err(HelloReason::Itself);
         }
         return Err(HelloReason::Invalid("they run on copies of one data directory".into()));
@@ -341,7 +322,7 @@ fn check_member(known: &HandshakeState<'_>, other: &PeerIdentity) -> Result<(), 
 /// An older directory lacks votes and entries that the peer has acknowledged.
 fn check_rollback(known: &HandshakeState<'_>, welcome: &Welcome) -> Result<(), HelloReason> {
     let Some(seen) = welcome.from.id.and_then(|id| known.peers.get(&id)) else { return Ok(()) };
-    let boot = welcome.from.boot();
+    let boot = welcome.from.boot(seen.id);
     if boot.incarnation != seen.incarnation {
         return Err(HelloReason::IncarnationMismatch { known: seen.incarnation });
     }
@@ -355,7 +336,7 @@ fn check_rollback(known: &HandshakeState<'_>, welcome: &Welcome) -> Result<(), H
 
 /// Returns whether the history `earlier` contains `start`. Returns `None` if the history has no
 /// startup with that epoch, which happens if its file was corrupted.
-fn contains_start(earlier: &[raftwright_log::Boot], start: raftwright_log::Boot) -> Option<bool> {
+fn contains_start(earlier: &[Boot], start: Boot) -> Option<bool> {
     earlier.iter().any(|other| other.epoch == start.epoch).then(|| earlier.contains(&start))
 }
 
@@ -382,10 +363,10 @@ impl Protocols {
 }
 
 impl PeerIdentity {
-    /// Returns the startup that this identity describes.
+    /// Returns the startup that this identity describes, as a startup of the member `id`.
     #[must_use]
-    pub const fn boot(&self) -> Boot {
-        Boot { incarnation: self.incarnation, epoch: self.epoch, nonce: self.nonce }
+    pub const fn boot(&self, id: NodeId) -> PeerBoot {
+        PeerBoot { id, incarnation: self.incarnation, epoch: self.epoch, nonce: self.nonce }
     }
 }
 

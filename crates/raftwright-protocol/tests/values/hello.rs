@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use raftwright_core::{Index, Member, Membership, NodeId};
+use raftwright_log::PeerBoot;
 use raftwright_protocol::credential::{
     Credential, has_key, incarnation_of_key, incarnation_without_key,
 };
 use raftwright_protocol::format::FORMAT_NEWEST;
 use raftwright_protocol::hello::{
-    Boot, ExpectedIdentity, HandshakeState, Hello, PeerIdentity, Protocols, Role, Welcome,
-    check_hello, check_welcome,
+    ExpectedIdentity, HandshakeState, Hello, PeerIdentity, Protocols, Role, Welcome, check_hello,
+    check_welcome,
 };
 use raftwright_protocol::refused::HelloReason;
 use raftwright_protocol::{MembershipState, UserId};
@@ -22,7 +23,7 @@ struct Server {
     membership_state: MembershipState,
     membership: Option<Membership>,
     committed: Option<(Index, Membership)>,
-    peers: BTreeMap<NodeId, Boot>,
+    peers: BTreeMap<NodeId, PeerBoot>,
     formats: Protocols,
     starts: Vec<raftwright_log::Boot>,
 }
@@ -278,7 +279,9 @@ fn starts(numbers: std::ops::RangeInclusive<u64>) -> Vec<raftwright_log::Boot> {
 fn the_acceptor_must_remember_the_start_that_was_seen() {
     let (mut dialler, mut acceptor) = (server(), server());
     let [seen, other] = [903, 7].map(|nonce| raftwright_log::Boot { epoch: 3, nonce });
-    dialler.peers.insert(NodeId(1), Boot { incarnation: 101, epoch: 3, nonce: 903 });
+    dialler
+        .peers
+        .insert(NodeId(1), PeerBoot { id: NodeId(1), incarnation: 101, epoch: 3, nonce: 903 });
     let to =
         ExpectedIdentity { id: Some(NodeId(1)), start: Some(seen), ..ExpectedIdentity::default() };
     let rejection = ":9992 (n2) rejected :9991 (n1): its data directory was rolled back to a copy \

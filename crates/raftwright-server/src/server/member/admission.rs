@@ -15,9 +15,8 @@
 //! the invited address.
 
 use raftwright_core::{Index, Input, Member as Peer, Membership, NodeId, Time};
-use raftwright_protocol::hello::{
-    Boot, ExpectedIdentity, HelloReason, HelloRefused, Role, Welcome,
-};
+use raftwright_log::PeerBoot;
+use raftwright_protocol::hello::{ExpectedIdentity, HelloReason, HelloRefused, Role, Welcome};
 use raftwright_protocol::report::signals::Dispute;
 use raftwright_protocol::wire::Admit;
 use raftwright_protocol::{MembershipState, Reason, hello};
@@ -103,7 +102,7 @@ impl Member {
             id: Some(id),
             incarnation: Some(member.incarnation),
             address: member.address.clone(),
-            start: self.peers.get(&id).map(Boot::start),
+            start: self.peers.get(&id).map(PeerBoot::start),
         }
     }
 

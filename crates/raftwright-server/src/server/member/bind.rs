@@ -23,8 +23,7 @@ use raftwright_protocol::bootstrap::{AddressUse, Formed, Report, View};
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::diagnosis::RefusedItem;
 use raftwright_protocol::hello::{
-    Boot, ExpectedIdentity, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role,
-    Welcome,
+    ExpectedIdentity, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role, Welcome,
 };
 use raftwright_protocol::report::signals::Dispute;
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
@@ -152,7 +151,7 @@ impl Member {
 
     /// Returns `true` if `server` is the process that last answered at its member's recorded address.
     fn is_verified(&self, server: &PeerIdentity) -> bool {
-        server.id.and_then(|id| self.peers.get(&id)) == Some(&server.boot())
+        server.id.is_some_and(|id| self.peers.get(&id) == Some(&server.boot(id)))
     }
 
     /// Returns where to look for `server`, which claims to be the member `peer`, and what to ask there.
@@ -169,7 +168,7 @@ impl Member {
             id: Some(peer),
             incarnation: Some(server.incarnation),
             address: address.clone(),
-            start: self.peers.get(&peer).map(Boot::start),
+            start: self.peers.get(&peer).map(PeerBoot::start),
         }
     }
 
@@ -211,7 +210,7 @@ impl Member {
                 continue;
             }
             let reason = match &refused {
-                Some(it) if it.refused.boot() == hello.from.boot() => it.reason.clone(),
+                Some(it) if it.refused.boot(peer) == hello.from.boot(peer) => it.reason.clone(),
                 _ => HelloReason::NotAtAddress(format!("{}: {found}", question.address)),
             };
             let refuser = self.dials.own.clone();
@@ -231,7 +230,7 @@ impl Member {
 
     /// Makes `server`, which has sent a valid welcome from the address of `peer`, that peer's process.
     fn adopt_process(&mut self, now: Time, peer: NodeId, server: &PeerIdentity) {
-        if self.peers.insert(peer, server.boot()) != Some(server.boot()) {
+        if self.peers.insert(peer, server.boot(peer)) != Some(server.boot(peer)) {
             self.store_peer_starts();
             let old = [self.connections.inbound(peer), self.connections.outbound(peer)];
             for id in old.into_iter().flatten() {
@@ -359,11 +358,9 @@ impl Member {
         let (at, membership) = self.replica.final_membership();
         self.peers
             .retain(|id, _| !membership.has_removed(*id, at) || self.connections.is_connected(*id));
-        let mut peers = Vec::new();
-        for (&id, boot) in &self.peers {
-            self.dials.note_peer_start(id.0, boot.start());
-            let Boot { incarnation, epoch, nonce } = *boot;
-            peers.push(PeerBoot { id, incarnation, epoch, nonce });
+        let mut peers: Vec<PeerBoot> = self.peers.values().copied().collect();
+        for peer in &peers {
+            self.dials.note_peer_start(peer.id.0, peer.start());
         }
         let members = &self.members().members;
         peers.sort_by_key(|peer| !members.contains_key(&peer.id));

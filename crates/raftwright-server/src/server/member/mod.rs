@@ -31,8 +31,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftwright_core::{Config, Index, Input, LogId, Membership, NodeId, Random, Time, WriteId};
-use raftwright_log::{MemberIdentity, NodeState, RecoveredLog, Space, SpareSegmentError};
-use raftwright_protocol::hello::{Boot, Protocols};
+use raftwright_log::{MemberIdentity, NodeState, PeerBoot, RecoveredLog, Space, SpareSegmentError};
+use raftwright_protocol::hello::Protocols;
 use raftwright_protocol::report::signals::Dispute;
 use raftwright_protocol::stats::Counters;
 use raftwright_protocol::{LOST_FILES_ADVICE, Request, hello};
@@ -81,7 +81,7 @@ pub struct Member {
     /// The Raft core, the log buffer and the state machine.
     replica: Replica,
     /// The boot (process startup) that last answered at each peer's recorded address.
-    peers: BTreeMap<NodeId, Boot>,
+    peers: BTreeMap<NodeId, PeerBoot>,
     /// Hellos from other boots, which wait until this member has dialed the peer's address.
     unverified: BTreeMap<ConnectionId, UnverifiedHello>,
     /// Earlier boots (process startups) of this data directory, which peers ask about to detect a
@@ -182,11 +182,7 @@ impl Member {
         let outvoted = outvoted_at(me.id, log, machine.applied()).map(Divergence::State);
         machine.divergence = log.diverged_at.map(Divergence::Log).or(outvoted);
 
-        let boot_of = |peer: &raftwright_log::PeerBoot| {
-            let boot = Boot { incarnation: peer.incarnation, epoch: peer.epoch, nonce: peer.nonce };
-            (peer.id, boot)
-        };
-        let peers = log.peers.iter().map(boot_of).collect();
+        let peers = log.peers.iter().map(|peer| (peer.id, *peer)).collect();
         let own = hello::PeerIdentity {
             cluster: Some(me.cluster),
             id: Some(me.id),
