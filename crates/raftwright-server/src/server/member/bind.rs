@@ -97,16 +97,14 @@ impl Member {
                 {
                     refused.reason = reason;
                 }
-                return self.refuse_connection(now, id, refused);
+                return self.refuse(now, id, hello.from.clone(), refused.reason);
             }
         };
 
         if hello.role == Role::Peer
             && let Some(reason) = self.reason_to_wait(now)
         {
-            let refused =
-                HelloRefused { reason, refuser: welcome.from, refused: hello.from.clone() };
-            return self.refuse_connection(now, id, Box::new(refused));
+            return self.refuse(now, id, hello.from.clone(), reason);
         }
 
         match (hello.role, hello.from.id) {
@@ -213,12 +211,7 @@ impl Member {
                 Some(it) if it.refused.boot(peer) == hello.from.boot(peer) => it.reason.clone(),
                 _ => HelloReason::NotAtAddress(format!("{}: {found}", question.address)),
             };
-            let refuser = self.dials.own.clone();
-            self.refuse_connection(
-                now,
-                id,
-                Box::new(HelloRefused { reason, refuser, refused: hello.from }),
-            );
+            self.refuse(now, id, hello.from, reason);
         }
     }
 
@@ -248,7 +241,8 @@ impl Member {
 
     /// Rejects a connection by sending the reason. The connection is closed once the reason has
     /// been written, or at its idle deadline.
-    fn refuse_connection(&mut self, now: Time, id: ConnectionId, refused: Box<HelloRefused>) {
+    fn refuse(&mut self, now: Time, id: ConnectionId, refused: PeerIdentity, reason: HelloReason) {
+        let refused = Box::new(HelloRefused { reason, refuser: self.dials.own.clone(), refused });
         self.note_refused_connection(now, &refused);
         self.actions.push(Action::LogRefusal(refused.clone()));
         self.connections.set_kind(id, ConnectionKind::Closing);
@@ -344,9 +338,8 @@ impl Member {
             address: self.address_or_id(peer),
             ..PeerIdentity::default()
         };
-        let (reason, refuser) = (HelloReason::Removed { at }, self.dials.own.clone());
         self.deactivate_connection(now, id, ConnectionKind::Inbound(peer));
-        self.refuse_connection(now, id, Box::new(HelloRefused { reason, refuser, refused }));
+        self.refuse(now, id, refused, HelloReason::Removed { at });
     }
 
     /// Persists the last known boot of every peer in the log, so that this member recognizes an
