@@ -1,8 +1,6 @@
 //! The I/O that a server requests from its runtime, and the results that the runtime reports back.
 //! The runtime owns all sockets, files and timers.
 
-use std::fmt;
-
 use raftwright_core::{Index, NodeId, Term, WriteId};
 use raftwright_log::{MemberIdentity, NodeState, Write};
 use raftwright_protocol::Reply;
@@ -29,17 +27,20 @@ pub type DialResult = Result<(ConnectionId, Credential), NoConnection>;
 pub struct DialId(pub u64);
 
 /// The reason why an attempt to connect to another server failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum NoConnection {
     /// The connection was refused: no process is listening at the address.
+    #[display("connection refused")]
     Refused,
     /// The server at the address has a different cluster secret, and reports that it is a member of
     /// a cluster.
+    #[display("the server has a different cluster secret")]
     Denied {
         /// ID of the remote server's cluster.
         cluster: u128,
     },
     /// Any other error.
+    #[display("{_0}")]
     Failed(String),
 }
 
@@ -182,15 +183,5 @@ impl Action {
             Frame::Reply { id, reply }
         };
         Self::push(ConnectionId(origin.connection), &frame)
-    }
-}
-
-impl fmt::Display for NoConnection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Refused => "connection refused",
-            Self::Denied { .. } => "the server has a different cluster secret",
-            Self::Failed(error) => error,
-        })
     }
 }

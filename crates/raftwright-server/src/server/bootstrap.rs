@@ -481,35 +481,25 @@ impl Obstacle {
     /// Returns the notice that explains this obstacle to the operator.
     #[must_use]
     pub fn operator_notice(&self) -> Notice {
-        let Some(remedy) = self.suggested_membership_change() else {
-            let advice = match self {
-                Self::DifferentLists { .. } => {
-                    "; restart the server that has the wrong list (-c, --cluster or \
-                     --initial-cluster); the others keep waiting"
-                }
-                Self::AddressClash { .. } => "; give each server its own address",
-                _ => "",
-            };
-            return Notice::Warning(format!("{self}{advice}"));
-        };
-        let text = if matches!(self, Self::Replaced { .. }) {
-            format!(
-                "{self}; restart with that directory if it still exists; waiting to be replaced"
-            )
-        } else {
-            format!("{self}; waiting to be added")
-        };
-        Notice::ChangeNeeded { text, remedy }
-    }
-
-    /// Returns the membership change that adds this server to a cluster that was formed without it.
-    fn suggested_membership_change(&self) -> Option<Remedy> {
         match self {
-            Self::Replaced { address, member } => Some(Remedy::replace(address, address, member)),
-            Self::NotMember { address, member } => Some(Remedy::add(address, member)),
-            Self::DifferentLists { .. } | Self::AddressClash { .. } | Self::WrongHash { .. } => {
-                None
+            Self::DifferentLists { .. } => Notice::Warning(format!(
+                "{self}; restart the server that has the wrong list (-c, --cluster or \
+                 --initial-cluster); the others keep waiting"
+            )),
+            Self::AddressClash { .. } => {
+                Notice::Warning(format!("{self}; give each server its own address"))
             }
+            Self::WrongHash { .. } => Notice::Warning(self.to_string()),
+            Self::Replaced { address, member } => Notice::ChangeNeeded {
+                text: format!(
+                    "{self}; restart with that directory if it still exists; waiting to be replaced"
+                ),
+                remedy: Remedy::replace(address, address, member),
+            },
+            Self::NotMember { address, member } => Notice::ChangeNeeded {
+                text: format!("{self}; waiting to be added"),
+                remedy: Remedy::add(address, member),
+            },
         }
     }
 }

@@ -782,21 +782,18 @@ impl Joining {
 
     /// Logs what this server is waiting for, if that has changed since the last check.
     fn report_waiting(&mut self) {
-        let notice = match (&self.bootstrap, self.membership_state) {
+        let notice = match (&self.bootstrap, &self.directory) {
             // The list contains no other server, so the notice depends on the address claims.
             (Some(bootstrap), _) if bootstrap.addresses_to_dial().next().is_none() => {
                 self.lone_waiting_notice(bootstrap)
             }
             (Some(bootstrap), _) => bootstrap.waiting_notice(),
-            (None, MembershipState::Removed { at }) => Some(Notice::ChangeNeeded {
-                text: format!("removed from its cluster at index {at}; it can be added again"),
-                remedy: Remedy::add(
-                    &self.own.address,
-                    other_initial_member(&self.directory, &self.own.address)
-                        .as_deref()
-                        .unwrap_or("ADDRESS"),
-                ),
-            }),
+            (None, NodeState::Removed(me, at)) => {
+                let other = me.initial_members.iter().find(|it| it.address != self.own.address);
+                let contact = other.map_or("ADDRESS", |it| it.address.as_str());
+                let text = format!("removed from its cluster at index {at}; it can be added again");
+                Some(Notice::ChangeNeeded { text, remedy: Remedy::add(&self.own.address, contact) })
+            }
             (None, _) if self.decision() == Decision::Wait(Wait::Listening) => {
                 self.describe_succession().map(Notice::Fact)
             }
@@ -898,10 +895,4 @@ impl Joining {
             self.answer(origin, Refusal::not_applied(reason).into());
         }
     }
-}
-
-/// Returns the address of another initial member of the cluster from which this server was removed.
-fn other_initial_member(state: &NodeState, own: &str) -> Option<String> {
-    let NodeState::Removed(me, _) = state else { return None };
-    me.initial_members.iter().map(|member| &member.address).find(|other| *other != own).cloned()
 }
