@@ -522,12 +522,9 @@ impl Joining {
 
     /// Handles a connection's write status, and resumes reading once the remote end has read enough
     /// of its replies.
-    pub fn handle_write_status(&mut self, now: Time, id: ConnectionId, flushed: WriteStatus) {
+    pub fn handle_write_status(&mut self, id: ConnectionId, flushed: WriteStatus) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.waiting = flushed.waiting;
-        if connection.party == RemoteRole::Closing && flushed.waiting == 0 {
-            return self.close(now, id);
-        }
         self.resume_if_read(id);
     }
 

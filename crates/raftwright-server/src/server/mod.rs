@@ -318,7 +318,7 @@ impl Server {
     /// Handles a report of how much data has been written to a connection's socket.
     pub fn handle_write_status(&mut self, now: Time, id: ConnectionId, status: WriteStatus) {
         match self {
-            Self::Joining(joining) => joining.handle_write_status(now, id, status),
+            Self::Joining(joining) => joining.handle_write_status(id, status),
             Self::Member(member) => member.handle_write_status(now, id, status),
         }
     }
