@@ -72,7 +72,8 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
 
     // Bind the HTTP ports before the node starts. Otherwise a port conflict would shut down a
     // server that is already taking part in elections.
-    let listeners = listeners::listen_for_http(&config)?;
+    let listeners = listeners::open_all(&config)?;
+    listeners.iter().for_each(HttpListeners::log_url);
 
     force_new_cluster::recover_once(&config, &loaded.credentials)?;
 

@@ -12,6 +12,7 @@ use std::{fs, io};
 use raftwright::frontend::set_user_timeout;
 use raftwright_protocol::Address;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use tracing::{info, warn};
 
 use crate::http::access::{AccessError, AccessOptions, AccessPolicy};
 
@@ -240,6 +241,28 @@ impl HttpListeners {
     /// Returns the URL of the console.
     pub fn url(&self) -> String {
         self.url_with(|host| host.unwrap_or("localhost")) + "/"
+    }
+
+    /// Logs what is served at this address.
+    pub(crate) fn log_url(&self) {
+        let url = self.url();
+        let has_etcd_rules = matches!(self.policy, AccessPolicy::Scheme { .. });
+        let is_local = self.address.tcp().is_none_or(|tcp| tcp.is_loopback());
+        if self.content == Content::Health {
+            info!(target: "raft", "health checks and metrics are at {url}");
+        } else if has_etcd_rules && (self.policy.needs_tls() || is_local) {
+            info!(target: "raft", "etcd's API is at {url}");
+        } else if has_etcd_rules {
+            warn!(
+                target: "raft",
+                "etcd's API is at {url}; it is unencrypted, and open to anyone unless \
+                 authentication is enabled"
+            );
+        } else if self.address.tcp().is_some() {
+            info!(target: "raft", "the console is {url}, metrics are at {url}metrics");
+        } else {
+            info!(target: "raft", "etcd's API is at {}", url.trim_end_matches('/'));
+        }
     }
 
     /// Returns the URL to publish in etcd's member list. Clients cannot connect to a wildcard

@@ -1,37 +1,9 @@
 //! Opens a server's HTTP addresses at startup, and chooses the client URL that it publishes.
 
-use tracing::{info, warn};
-
 use crate::http::{self, AccessError, Content, HttpAddress, HttpListeners};
 use crate::{Config, ConfigError, Error, Listener};
 
-/// Listens on all HTTP addresses and logs their URLs.
-pub(super) fn listen_for_http(config: &Config) -> Result<Vec<HttpListeners>, Error> {
-    let mut all = listen_at_urls(config)?;
-    for closed in closed_http_addresses(config).map_err(ConfigError::from)? {
-        let listeners =
-            closed.open().map_err(|source| Error::Listen { listener: Listener::Http, source })?;
-        let url = listeners.url();
-        match listeners.address() {
-            HttpAddress::Tcp(_) => {
-                info!(target: "raft", "the console is {url}, metrics are at {url}metrics")
-            }
-            HttpAddress::Unix(_) => {
-                info!(target: "raft", "etcd's API is at {}", url.trim_end_matches('/'))
-            }
-        }
-        all.push(listeners);
-    }
-    if let Some(address) = &config.health {
-        let listeners = http::bind_health(address)
-            .map_err(|source| Error::Listen { listener: Listener::Health, source })?;
-        info!(target: "raft", "health checks and metrics are at {}", listeners.url());
-        all.push(listeners);
-    }
-    Ok(all)
-}
-
-/// Opens all HTTP addresses without logging them.
+/// Opens all HTTP addresses.
 pub(super) fn open_all(config: &Config) -> Result<Vec<HttpListeners>, Error> {
     let failed = |listener| move |source| Error::Listen { listener, source };
     let clients = config.client_urls.iter().map(|url| (url, Content::Everything));
@@ -63,33 +35,6 @@ pub(crate) fn closed_http_addresses(config: &Config) -> Result<Vec<HttpListeners
         .iter()
         .map(|address| HttpListeners::closed(address.clone(), access.clone()))
         .collect()
-}
-
-/// Listens on the client URLs and metrics URLs from etcd's flags.
-fn listen_at_urls(config: &Config) -> Result<Vec<HttpListeners>, Error> {
-    let clients = config.client_urls.iter().map(|url| (url, Content::Everything));
-    let metrics = config.metrics_urls.iter().map(|url| (url, Content::Health));
-    let mut all = Vec::new();
-    for (url, content) in clients.chain(metrics) {
-        let closed = HttpListeners::closed_at_url(url, content);
-        let listeners =
-            closed.open().map_err(|source| Error::Listen { listener: Listener::Url, source })?;
-        let at = listeners.url();
-        let is_local = url.address.tcp().is_none_or(|tcp| tcp.is_loopback());
-        if content == Content::Health {
-            info!(target: "raft", "health checks and metrics are at {at}");
-        } else if url.needs_tls || is_local {
-            info!(target: "raft", "etcd's API is at {at}");
-        } else {
-            warn!(
-                target: "raft",
-                "etcd's API is at {at}; it is unencrypted, and open to anyone unless \
-                 authentication is enabled"
-            );
-        }
-        all.push(listeners);
-    }
-    Ok(all)
 }
 
 /// Returns the client URL to publish in etcd's member list, or `None` if the server has no valid
