@@ -50,23 +50,6 @@ pub(super) fn recover_once(config: &Config, credentials: &Credentials) -> Result
     recover(config, credentials)
 }
 
-/// Returns the status of each of the servers that responds.
-fn ask_status(
-    addresses: impl Iterator<Item = String>,
-    credentials: &Credentials,
-) -> Result<Vec<NodeStatus>, Error> {
-    let mut probes = Vec::new();
-    for address in addresses.collect::<BTreeSet<_>>() {
-        let Ok(address) = address.parse::<Address>() else { continue };
-        let options = credentials.client_options();
-        let options = fill!(ClientOptions { timeout: PROBE_TIMEOUT, fail_fast: true, ..options });
-        let client = Client::new([address], options).map_err(Error::Thread)?;
-        probes.push((client.status(), client));
-    }
-    // Servers are expected to be down. Only a response proves anything.
-    Ok(probes.into_iter().filter_map(|(status, _client)| status.wait().ok()).collect())
-}
-
 fn was_forced(dir: &Path) -> Result<bool, Error> {
     let found = RealDisk::open_data_dir_read_only(dir).and_then(|disk| is_forced(&disk));
     found.map_err(|source| Error::DataDir { dir: dir.into(), source })
@@ -123,7 +106,17 @@ fn ask_former_peers(
 ) -> Result<Vec<NodeStatus>, Error> {
     let logged = survivor.other_voters.iter().chain([&recovery.new.address]).cloned();
     let configured = config.initial_members.iter().map(Address::to_string);
-    let statuses = ask_status(logged.chain(configured), credentials)?.into_iter();
+    let mut probes = Vec::new();
+    for address in logged.chain(configured).collect::<BTreeSet<_>>() {
+        let Ok(address) = address.parse::<Address>() else { continue };
+        let options = credentials.client_options();
+        let options = fill!(ClientOptions { timeout: PROBE_TIMEOUT, fail_fast: true, ..options });
+        let client = Client::new([address], options).map_err(Error::Thread)?;
+        probes.push((client.status(), client));
+    }
+    // Servers are expected to be down. Only a response proves anything.
+    let statuses = probes.into_iter().filter_map(|(status, _client)| status.wait().ok());
+
     let ids = || survivor.related_ids.iter().chain([&survivor.old_id]);
     let is_member = |status: &NodeStatus| {
         ids().any(|id| {
