@@ -21,7 +21,6 @@
 use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
 
-use raftwright::ClusterState;
 use raftwright_log::is_data_dir;
 use raftwright_migrate::etcd::{etcd_member_address, has_etcd_data};
 use raftwright_protocol::Address;
@@ -29,7 +28,7 @@ use raftwright_service::host::is_wildcard;
 
 use super::settings::{Settings, invalid};
 use super::translate::{listen_url, owned, refuse_any};
-use crate::commands::server::peers::{PeerArgs, cluster_state};
+use crate::commands::server::peers::{PeerArgs, StateFlag, cluster_state};
 use crate::errors::Problem;
 use crate::offline::open::member_address;
 use crate::route::Route;
@@ -117,7 +116,7 @@ fn without_network(settings: &Settings, name: &str) -> Result<Peers, Problem> {
         own: own.address.clone(),
         cluster: vec![own.address],
         bind: None,
-        args: PeerArgs { cluster_state: Some(ClusterState::New), ..PeerArgs::default() },
+        args: PeerArgs { cluster_state: Some(StateFlag::New), ..PeerArgs::default() },
         route: Route::default(),
     })
 }
@@ -233,7 +232,7 @@ fn peer_args(
     is_new: bool,
 ) -> Result<PeerArgs, Problem> {
     let state = settings.parse("initial-cluster-state", cluster_state)?;
-    let cluster_state = if is_listed { state } else { Some(ClusterState::Existing) };
+    let cluster_state = if is_listed { state } else { Some(StateFlag::Existing) };
     // While a cluster migrates to https, an existing member may already have certificates but still
     // use an http URL.
     let files = ["peer-cert-file", "peer-key-file", "peer-trusted-ca-file"];
@@ -273,7 +272,6 @@ fn peer_args(
         peer_plaintext: false,
         is_peer_cert_optional: moves_to_tls,
         cluster_state,
-        state_flag: None,
     })
 }
 

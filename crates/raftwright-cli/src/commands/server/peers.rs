@@ -49,11 +49,8 @@ pub(crate) struct PeerArgs {
     /// What to do if the data directory is empty. With new, create a cluster without
     /// `raft member init`, even if --cluster lists only this server. With existing, join the other
     /// servers in --cluster after `etcdctl member add`
-    #[arg(long = "cluster-state", value_name = "new|existing", hide_possible_values = true)]
-    pub(crate) state_flag: Option<StateFlag>,
-    /// The same setting, if it comes from etcd's flags.
-    #[arg(skip)]
-    pub(crate) cluster_state: Option<ClusterState>,
+    #[arg(long, value_name = "new|existing", hide_possible_values = true)]
+    pub(crate) cluster_state: Option<StateFlag>,
 }
 
 /// The values of `--cluster-state`.
@@ -66,10 +63,10 @@ pub(crate) enum StateFlag {
     Auto,
 }
 
-pub(crate) fn cluster_state(text: &str) -> Result<ClusterState, String> {
+pub(crate) fn cluster_state(text: &str) -> Result<StateFlag, String> {
     match text {
-        "new" => Ok(ClusterState::New),
-        "existing" => Ok(ClusterState::Existing),
+        "new" => Ok(StateFlag::New),
+        "existing" => Ok(StateFlag::Existing),
         _ => Err("expected new or existing".into()),
     }
 }
@@ -77,11 +74,10 @@ pub(crate) fn cluster_state(text: &str) -> Result<ClusterState, String> {
 impl PeerArgs {
     /// Returns what to do with an empty data directory. Any warning is appended to `notes`.
     pub(super) fn chosen_cluster_state(&self, notes: &mut Vec<String>) -> Option<ClusterState> {
-        match self.state_flag {
-            None => self.cluster_state,
-            Some(StateFlag::New) => Some(ClusterState::New),
-            Some(StateFlag::Existing) => Some(ClusterState::Existing),
-            Some(StateFlag::Auto) => {
+        match self.cluster_state? {
+            StateFlag::New => Some(ClusterState::New),
+            StateFlag::Existing => Some(ClusterState::Existing),
+            StateFlag::Auto => {
                 notes.push(removed::AUTOMATIC_JOIN.into());
                 Some(ClusterState::New)
             }
