@@ -422,19 +422,14 @@ impl<M: StateMachine> Node<M> {
     /// Spawns a task that asks the cluster to add this node. The task holds no handle, so it does
     /// not keep the node running.
     pub(crate) fn join_cluster(&self, join: Join) {
-        let SharedHandle { address, checks, .. } = &*self.shared;
-        let task = join.ask_to_be_added(address.clone(), self.peer_options(), self.membership());
-        checks.runtime.spawn(task);
-    }
-
-    fn peer_options(&self) -> ClientOptions {
-        let security = &self.shared.security;
-        ClientOptions {
+        let SharedHandle { address, checks, security, .. } = &*self.shared;
+        let options = ClientOptions {
             cluster_secret: security.secret.clone(),
             insecure: security.insecure,
             peers: security.peers.clone(),
             ..ClientOptions::default()
-        }
+        };
+        checks.runtime.spawn(join.ask_to_be_added(address.clone(), options, self.membership()));
     }
 
     pub(crate) fn checks(&self) -> &Checks {
