@@ -16,63 +16,46 @@ use raftwright_server::storage::recovery::{FirstState, InitialMembers, create_me
 use super::{AsOwner, NewCluster};
 use crate::Failure;
 
-/// A complete member directory that still has its temporary name. It is deleted on drop unless it
-/// was moved into place.
-#[derive(Debug)]
-pub(super) struct NewDataDir {
-    staging: Staging,
-    /// The data directory.
-    dir: PathBuf,
+/// Creates the member's files under a temporary name, with the state of `machine`. They are deleted
+/// when the result is dropped, unless they were moved into place.
+///
+/// If the process runs as root, the files get the owner of the first of these directories that
+/// exists: the old `member/`, the data directory, or its parent.
+pub(super) fn stage_member(
+    new: &NewCluster,
+    members: &InitialMembers,
+    machine: &Machine,
+    term: Term,
+    state: FirstState<'_>,
+    is_forced: bool,
+) -> Result<Staging, Failure> {
+    let failed = |error| Failure::of_directory("create", &new.dir, error);
+    create_data_dir(&new.dir).map_err(failed)?;
+    let staging = Staging::create(&new.dir).map_err(failed)?;
+    let disk = Arc::new(RealDisk::open(staging.path()).map_err(failed)?);
+    let _as_owner = AsOwner::of(&member_dir(&new.dir), Some(staging.path())).map_err(failed)?;
+
+    let holder = LockHolder { pid: process::id(), address: new.address.clone() };
+    create_member_directory(disk.clone(), holder, members, machine, new.at, term, state)?;
+    layout::write_guard(&*disk)?;
+    set_forced(&*disk, is_forced).map_err(failed)?;
+    Ok(staging)
 }
 
-impl NewDataDir {
-    /// Creates the member's files, with the state of `machine`.
-    ///
-    /// If the process runs as root, the files get the owner of the first of these directories that
-    /// exists: the old `member/`, the data directory, or its parent.
-    pub(super) fn create(
-        new: &NewCluster,
-        members: &InitialMembers,
-        machine: &Machine,
-        term: Term,
-        state: FirstState<'_>,
-        is_forced: bool,
-    ) -> Result<Self, Failure> {
-        let failed = |error| Failure::of_directory("create", &new.dir, error);
-        create_data_dir(&new.dir).map_err(failed)?;
-        let staging = Staging::create(&new.dir).map_err(failed)?;
-        let disk = Arc::new(RealDisk::open(staging.path()).map_err(failed)?);
-        let _as_owner = AsOwner::of(&member_dir(&new.dir), Some(staging.path())).map_err(failed)?;
-
-        let holder = LockHolder { pid: process::id(), address: new.address.clone() };
-        create_member_directory(disk.clone(), holder, members, machine, new.at, term, state)?;
-        layout::write_guard(&*disk)?;
-        set_forced(&*disk, is_forced).map_err(failed)?;
-        Ok(Self { staging, dir: new.dir.clone() })
+/// Replaces the existing `member/`, and returns the path where the old files are kept. The
+/// caller must hold the lock on the old directory.
+pub(super) fn replace_member_dir(staging: &Staging, dir: &Path) -> Result<PathBuf, Failure> {
+    let failed = |error| Failure::of_directory("replace", dir, error);
+    // What an interrupted recovery or import has left behind is kept with the old files.
+    let interrupted = format!("interrupted-{}", rand::random::<u32>());
+    layout::keep_old_files(dir, &interrupted).map_err(failed)?;
+    layout::rename_durably(staging.path(), dir, NEW_MEMBER_DIR).map_err(failed)?;
+    layout::swap_member_dir(dir).map_err(failed)?;
+    // The recovery is complete even if this fails. The returned path says where the files are.
+    if layout::keep_old_files(dir, BEFORE_RECOVERY).is_err() {
+        return Ok(dir.join(NEW_MEMBER_DIR));
     }
-
-    /// Renames the directory to `member/`, which must be absent or empty.
-    pub(super) fn put_in_place(self) -> Result<(), Failure> {
-        layout::rename_durably(self.staging.path(), &self.dir, MEMBER_DIR)
-            .map_err(|error| Failure::of_directory("create", &self.dir, error))
-    }
-
-    /// Replaces the existing `member/`, and returns the path where the old files are kept. The
-    /// caller must hold the lock on the old directory.
-    pub(super) fn replace_old(self) -> Result<PathBuf, Failure> {
-        let dir = &self.dir;
-        let failed = |error| Failure::of_directory("replace", dir, error);
-        // What an interrupted recovery or import has left behind is kept with the old files.
-        let interrupted = format!("interrupted-{}", rand::random::<u32>());
-        layout::keep_old_files(dir, &interrupted).map_err(failed)?;
-        layout::rename_durably(self.staging.path(), dir, NEW_MEMBER_DIR).map_err(failed)?;
-        layout::swap_member_dir(dir).map_err(failed)?;
-        // The recovery is complete even if this fails. The returned path says where the files are.
-        if layout::keep_old_files(dir, BEFORE_RECOVERY).is_err() {
-            return Ok(dir.join(NEW_MEMBER_DIR));
-        }
-        Ok(dir.join(MEMBER_DIR).join(BEFORE_RECOVERY))
-    }
+    Ok(dir.join(MEMBER_DIR).join(BEFORE_RECOVERY))
 }
 
 /// Creates a data directory with the owner of its parent. Returns `false` if it already exists.

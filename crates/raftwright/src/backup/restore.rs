@@ -13,14 +13,14 @@ use bytes::Bytes;
 use raftwright_core::{LogId, Membership};
 use raftwright_log::{
     DataDir, Disk, InspectError, LockHolder, NodeState, RealDisk, SnapshotReader, Snapshots,
-    member_dir, snapshots_of,
+    layout, member_dir, snapshots_of,
 };
 use raftwright_server::replica::Machine;
 use raftwright_server::storage::recovery::{FirstState, InitialMembers, Origin};
 use raftwright_server::storage::snapshots::restore_from_reader;
 use raftwright_server::{DynStateMachine, Hosted};
 
-use super::new_dir::{NewDataDir, parent_of};
+use super::new_dir::{parent_of, replace_member_dir, stage_member};
 use super::save::file_name;
 use super::source::SourceKind;
 use super::survivor::OldDir;
@@ -340,19 +340,22 @@ impl Restore {
         };
         let term = old_dir.as_ref().map_or(new.at.term, |old| old.term);
         let is_forced = self.uses_up_force_flag;
-        let new_dir = NewDataDir::create(&new, &initial_members, &machine, term, state, is_forced)?;
+        let staging = stage_member(&new, &initial_members, &machine, term, state, is_forced)?;
         if let Some(file) = secret_file {
             let failed = |error| file_failure("create", &file, error);
             let _as_owner = AsOwner::of(&new.dir, None).map_err(failed)?;
             Secret::create_file(&file).map_err(failed)?;
         }
         if old_dir.is_some() {
-            return Ok(NewCluster { old_files: Some(new_dir.replace_old()?), ..new });
+            let old_files = Some(replace_member_dir(&staging, &new.dir)?);
+            return Ok(NewCluster { old_files, ..new });
         }
         if self.unused_dir.is_some() {
-            new_dir.replace_old()?;
+            replace_member_dir(&staging, &new.dir)?;
         } else {
-            new_dir.put_in_place()?;
+            // This fails unless `member/` is absent or empty.
+            layout::rename_durably(staging.path(), &new.dir, layout::MEMBER_DIR)
+                .map_err(|error| Failure::of_directory("create", &new.dir, error))?;
         }
         Ok(new)
     }
@@ -390,7 +393,7 @@ fn check_new_database(machine: &impl DiskStateMachine) -> Result<(), Failure> {
 /// Fails if the directory already contains a member's files. If it has the files of a node that has
 /// never joined a cluster, returns the lock on them.
 fn check_unused(dir: &Path, address: &Address) -> Result<Option<DataDir>, Failure> {
-    raftwright_log::layout::settle(dir)?;
+    layout::settle(dir)?;
     let files = member_dir(dir);
     match fs::read_dir(&files).map(|mut names| names.next()) {
         Ok(Some(_)) => {
