@@ -265,6 +265,12 @@ fn check_dialler(
         return Err(HelloReason::Invalid("they run on copies of one data directory".into()));
     }
     if !hello.to.matches(own) {
+        // A removed member must learn of that even if all of its former peers have been replaced.
+        if role == Role::Peer
+            && let Err(removed @ HelloReason::Removed { .. }) = check_member(known, from)
+        {
+            return Err(removed);
+        }
         return Err(HelloReason::WrongNode { believed: hello.to.clone() });
     }
 

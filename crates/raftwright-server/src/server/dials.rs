@@ -379,9 +379,12 @@ impl Dials {
                 let refuser = self.own.clone();
                 Frame::Refused(Box::new(HelloRefused { reason, refuser, refused: from }))
             }
+            // These rejections stop this member, so they must come from a server.
             Frame::Refused(mut refused)
-                if matches!(refused.reason, HelloReason::Superseded { .. })
-                    && !credential.is_server() =>
+                if matches!(
+                    refused.reason,
+                    HelloReason::Superseded { .. } | HelloReason::Removed { .. }
+                ) && !credential.is_server() =>
             {
                 refused.reason = HelloReason::WrongCluster;
                 refused.refuser.former_id = None;

@@ -424,8 +424,8 @@ impl Cluster {
         let stays = |id: &NodeId| newest.members.contains_key(id);
         let runs =
             |id: &NodeId| self.running_members().any(|(_, member)| member.identity().id == *id);
-        // A removed member can learn of its removal only if a majority of the other voters in its
-        // own configuration are running and are still members.
+        // A removed member learns of its removal from any peer that it dials. Some of those may have
+        // moved, so this is required only if most of its voters are running and are still members.
         let mut unaware = self.running_members().filter(|(_, member)| {
             let (own, known) = (member.identity().id, member.replica().raft().membership());
             let voters = known.voters.iter().chain(known.old_voters.iter().flatten());

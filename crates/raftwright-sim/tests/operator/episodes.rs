@@ -7,7 +7,7 @@ use raftwright_sim::disk::SimulatedDisk;
 use super::ledger::Purpose;
 use super::process::copy_of;
 use super::site::{Site, T};
-use super::{Checked, OUTAGE, Operator, RECOVERY, fail};
+use super::{Checked, OUTAGE, Operator, RECOVERY, SPLIT, fail};
 
 type Episode = fn(&mut Operator) -> Checked;
 
@@ -16,6 +16,7 @@ pub(super) const ALL: &[(&str, Episode)] = &[
     ("revert a minority", Operator::revert_minority),
     ("unmount volumes", Operator::unmount),
     ("replace a member", Operator::replace_any),
+    ("replace a majority", Operator::replace_majority),
     ("remove a member beside stalled ones", Operator::remove_beside_stalled_members),
     ("move a member", Operator::move_member),
     ("reuse an address", Operator::reuse_address),
@@ -144,6 +145,22 @@ impl Operator {
         }
         self.replace(victim)?;
         self.shake(&self.members.clone())
+    }
+
+    /// Replaces a majority, one member after another. Their machines come back together later.
+    fn replace_majority(&mut self) -> Checked {
+        let (victims, _) = self.draw(self.members.clone(), self.size / 2 + 1);
+        let images: Vec<usize> = victims.iter().map(|at| self.clone_of(*at)).collect();
+        for victim in victims {
+            self.replace(victim)?;
+        }
+        images.iter().for_each(|at| self.site.start(*at));
+        self.expect_no_effect()?;
+        if images.iter().any(|at| self.site.member(*at).is_some()) {
+            return fail(SPLIT, "a removed member is running".into());
+        }
+        images.iter().for_each(|at| self.site.unplug(*at));
+        Ok(())
     }
 
     fn replace(&mut self, victim: usize) -> Checked {

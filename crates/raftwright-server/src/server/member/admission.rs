@@ -190,7 +190,7 @@ impl Member {
             let is_lost = |former| peer <= former || self.members().is_voter(peer);
             if server.former_id.is_some_and(is_lost) {
                 self.replica.begin_repair(now, peer);
-                return self.handle_peer_refusal(peer, refused);
+                return self.handle_peer_refusal(refused);
             }
             if let Some(old) = server.id {
                 self.replica.cancel_repair(now, old, peer);
@@ -207,7 +207,7 @@ impl Member {
         {
             self.dials.dial(now, DialPurpose::Admit(peer, Box::new(admit)), &mut self.actions);
         } else {
-            self.handle_peer_refusal(peer, refused);
+            self.handle_peer_refusal(refused);
         }
     }
 

@@ -299,7 +299,6 @@ impl Member {
         }
         self.adopt_process(now, peer, &welcome.from);
         self.replica.set_peer_format(peer, welcome.protocol);
-        self.removal.discard_removal_answer(peer);
         let text = format!("connected to {}", self.address_or_id(peer));
         self.actions.push(Action::RecordEvent("link", text));
         self.connections.add(id, ConnectionKind::Outbound(peer));

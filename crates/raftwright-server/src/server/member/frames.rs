@@ -126,8 +126,8 @@ impl Member {
                 self.replica.handle_forwarded_reply(now, from, request, reply);
             }
             // The peer sends the reason before it closes the connection.
-            (ConnectionKind::Outbound(peer), Frame::Refused(refused)) => {
-                self.handle_peer_refusal(peer, refused);
+            (ConnectionKind::Outbound(_), Frame::Refused(refused)) => {
+                self.handle_peer_refusal(refused);
                 self.drop_connection(now, id);
             }
             (kind, Frame::Ping { nonce }) => {

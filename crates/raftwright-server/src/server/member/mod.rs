@@ -50,7 +50,7 @@ use bind::UnverifiedHello;
 use connections::{ConnectionKind, Connections};
 use events::ElectionEvents;
 use published::Published;
-use removal::{RemovalEvidence, RemovedPeers};
+use removal::RemovedPeers;
 use snapshot_transfers::SnapshotTransfers;
 use space::DiskMonitor;
 use standing::Standing;
@@ -109,8 +109,6 @@ pub struct Member {
     standing: Standing,
     /// The data that each member has published about itself.
     published: Published,
-    /// Reports from peers that this member was removed.
-    removal: RemovalEvidence,
     /// Client requests that the fair queue has released. The next step passes them to the replica.
     requests: Vec<(Origin, Request)>,
     /// Empty [`Ready`], kept to reuse its buffers.
@@ -221,7 +219,6 @@ impl Member {
             space: DiskMonitor::new(room),
             transfers: SnapshotTransfers::default(),
             removed_peers: RemovedPeers::default(),
-            removal: RemovalEvidence::default(),
             requests: Vec::new(),
             ready: Ready::default(),
             actions: Vec::new(),

@@ -2,53 +2,19 @@
 //! lets a member detect that it was removed, and notifies removed peers.
 //!
 //! Any server that can reach a member's port can claim that the member was removed. The member
-//! therefore trusts only the voters in its own configuration, only on connections that it dialed
-//! itself, and only if a majority of the other voters agree. A voter that has itself left the
-//! cluster cannot know about the removal, but still counts toward that majority. At least one voter
-//! must report the configuration that removed the member.
-//!
-//! For example, `n5` is one of five voters and is removed at index 40 while it is down. After a
-//! restart, it dials the other four. `n1` and `n2` report the removal at index 40, and `n3` reports
-//! that it has left the cluster itself. That makes three of four, so `n5` accepts that it was
-//! removed at index 40.
+//! therefore trusts only a member of its own cluster that answers at a peer's address. As in etcd, one
+//! such answer is enough, because it reports a committed configuration. Waiting for a majority would
+//! let old copies of two removed members elect a leader.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use raftwright_core::{Index, Membership, NodeId, Time};
-use raftwright_protocol::hello::{HelloReason, HelloRefused};
+use raftwright_core::{Index, NodeId, Time};
+use raftwright_protocol::hello::HelloRefused;
 
 use super::{Action, End, Member};
 
 /// How long a leader may keep sending entries to a removed member, in election timeouts.
 const REPLICATION_TIMEOUTS: u64 = 10;
-
-/// Reports from voters that this member was removed. Reports from a majority of the other voters
-/// prove the removal.
-#[derive(Debug, Default)]
-pub(super) struct RemovalEvidence {
-    /// For each voter that reported: the index of the configuration that removed this member, or
-    /// `None` if the voter has left the cluster itself.
-    reports: BTreeMap<NodeId, Option<Index>>,
-}
-
-impl RemovalEvidence {
-    /// Discards a peer's report that this member was removed, because the peer now accepts this
-    /// member.
-    pub(super) fn discard_removal_answer(&mut self, peer: NodeId) {
-        self.reports.remove(&peer);
-    }
-
-    /// Returns the lowest reported index of a configuration without this member, if a majority of
-    /// the other voters have reported.
-    fn removed_at(&self, me: NodeId, membership: &Membership) -> Option<Index> {
-        let voters = membership.voters.iter().chain(membership.old_voters.iter().flatten());
-        let others: BTreeSet<NodeId> = voters.copied().filter(|id| *id != me).collect();
-        let reports: Vec<Option<Index>> =
-            others.iter().filter_map(|id| self.reports.get(id).copied()).collect();
-        let at = reports.iter().flatten().min().copied()?;
-        (2 * reports.len() > others.len()).then_some(at)
-    }
-}
 
 /// Removed members that still have to be notified of their removal, and when to notify each of
 /// them.
@@ -77,12 +43,8 @@ impl RemovedPeers {
 impl Member {
     /// Handles a rejection from a peer that this member dialed. The rejection may report that this
     /// member was removed.
-    pub(super) fn handle_peer_refusal(&mut self, peer: NodeId, refused: Box<HelloRefused>) {
-        let at = refused.removal_index_of(&self.dials.own);
-        if at.is_some() || has_left(peer, &refused, self.me.cluster) {
-            self.removal.reports.insert(peer, at);
-        }
-        if let Some(at) = self.removal.removed_at(self.me.id, self.members()) {
+    pub(super) fn handle_peer_refusal(&mut self, refused: Box<HelloRefused>) {
+        if let Some(at) = refused.removal_index_of(&self.dials.own) {
             self.end_with(End::Removed(at));
         } else if !refused.waits_for_a_cluster() {
             self.actions.push(Action::LogRefusal(refused));
@@ -119,16 +81,4 @@ impl Member {
             }
         }
     }
-}
-
-/// Returns `true` if a rejection shows that the dialed member has left the cluster: either it says
-/// so, or a different member is now at its address.
-fn has_left(peer: NodeId, refused: &HelloRefused, cluster: u128) -> bool {
-    let HelloRefused { reason, refuser, .. } = refused;
-    let is_gone = match reason {
-        HelloReason::AcceptorRemoved { .. } => true,
-        HelloReason::WrongNode { .. } => refuser.id.is_some_and(|id| id != peer),
-        _ => false,
-    };
-    is_gone && refuser.cluster == Some(cluster)
 }

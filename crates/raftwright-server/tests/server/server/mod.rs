@@ -325,16 +325,11 @@ fn removed_by(answers: &[(u64, HelloReason)]) -> Option<End> {
 }
 
 #[test]
-fn a_removal_counts_when_a_majority_of_the_others_confirms_it() {
-    let removed = |at| HelloReason::Removed { at: Index(at) };
+fn one_peer_is_enough_to_report_a_removal() {
+    let removed = HelloReason::Removed { at: Index(9) };
+    assert_eq!(removed_by(&[(2, removed)]), Some(End::Removed(Index(9))));
+    // Members that were removed themselves cannot know.
     let left = HelloReason::AcceptorRemoved { at: Index(1) };
-    assert_eq!(removed_by(&[(2, removed(9))]), None);
-    assert_eq!(removed_by(&[(2, removed(9)), (4, removed(1 << 40))]), None);
-    let three = [(2, removed(1 << 40)), (3, removed(9)), (5, removed(12))];
-    assert_eq!(removed_by(&three), Some(End::Removed(Index(9))));
-    // Members that were removed themselves cannot know, so they do not count.
-    let some_left = [(2, left.clone()), (3, left.clone()), (5, removed(12))];
-    assert_eq!(removed_by(&some_left), Some(End::Removed(Index(12))));
     assert_eq!(removed_by(&[(2, left.clone()), (3, left.clone()), (5, left)]), None);
 }
 
