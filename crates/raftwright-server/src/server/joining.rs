@@ -354,7 +354,8 @@ impl Joining {
             // members that were added later, so for them this is the only notice.
             let is_final = me.lineage.predecessors.contains(&by);
             let is_peer = hello.from.cluster == Some(me.cluster) && hello.to.id == Some(me.id);
-            return is_peer.then_some(HelloReason::Superseded { by, is_final });
+            return (is_peer && by != me.cluster)
+                .then_some(HelloReason::Superseded { by, is_final });
         }
         if !self.claims.note_hello(now, credential, hello)
             || !is_predecessor(&me.lineage, &hello.from)
@@ -381,7 +382,7 @@ impl Joining {
         match self.decision() {
             Decision::Run => None,
             Decision::Yield(by) | Decision::Wait(Wait::Superseded(by)) => {
-                Some(describe_superseded(&me.lineage, by))
+                Some(describe_superseded(me, by))
             }
             Decision::Wait(Wait::DialedBy(by)) => Some(format!(
                 "this restored member does not serve, because the old cluster still has a member \

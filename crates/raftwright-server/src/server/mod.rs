@@ -105,7 +105,8 @@ pub enum End {
     Member,
     /// The configuration at this index removed the member.
     Removed(Index),
-    /// The related cluster with this ID serves instead of the member's own.
+    /// The related cluster with this ID serves instead of the member's own. The member's own ID means
+    /// that its cluster has grown since this copy of the directory was made.
     Superseded(u128),
     /// The member's files are corrupt. The string describes the corruption.
     Damaged(String),

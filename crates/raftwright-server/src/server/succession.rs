@@ -16,7 +16,7 @@
 //! from 09:00 until now   a was restored by mistake behind a firewall  OldServes
 //! ```
 
-use raftwright_log::Lineage;
+use raftwright_log::{Lineage, MemberIdentity};
 use raftwright_protocol::hello::PeerIdentity;
 
 /// The outcome of a meeting between a member of a new cluster and a member of its predecessor.
@@ -73,8 +73,11 @@ pub(super) fn name_predecessors(own: &Lineage) -> Vec<String> {
 }
 
 /// Explains why a member that `cluster` has superseded does not serve, and what to do about it.
-pub(super) fn describe_superseded(own: &Lineage, cluster: u128) -> String {
-    let why = if own.predecessors.contains(&cluster) || own.awaits_service() {
+pub(super) fn describe_superseded(me: &MemberIdentity, cluster: u128) -> String {
+    let own = &me.lineage;
+    let why = if cluster == me.cluster {
+        format!("its data was rolled back to before cluster {cluster:032x} got more members")
+    } else if own.predecessors.contains(&cluster) || own.awaits_service() {
         format!("it was restored or recovered while the old cluster {cluster:032x} was serving")
     } else {
         format!("after a restore or recovery, cluster {cluster:032x} serves instead of its own")

@@ -14,6 +14,7 @@ type Episode = fn(&mut Operator) -> Checked;
 pub(super) const ALL: &[(&str, Episode)] = &[
     ("clone machines", Operator::clone_machines),
     ("revert a minority", Operator::revert_minority),
+    ("revert a majority", Operator::revert_majority),
     ("unmount volumes", Operator::unmount),
     ("replace a member", Operator::replace_any),
     ("replace a majority", Operator::replace_majority),
@@ -119,6 +120,37 @@ impl Operator {
         self.site.run(7 * T)?;
         witnesses.iter().for_each(|at| self.site.start(*at));
         self.replace(victim)
+    }
+
+    /// Reverts members that accept each other, beside a peer that knows better.
+    fn revert_majority(&mut self) -> Checked {
+        let (victims, _) = self.draw(self.members.clone(), self.size - 1);
+        let snapshots: Vec<_> = victims.iter().map(|at| self.copy(*at).0).collect();
+        victims.iter().for_each(|at| self.site.start(*at));
+        self.site.run(4 * T)?;
+        self.await_production(RECOVERY)?;
+
+        victims.iter().for_each(|at| self.site.stop(*at));
+        let swap = |(at, snapshot): (&usize, _)| (*at, self.swap_disk(*at, snapshot));
+        let originals: Vec<_> = victims.iter().zip(snapshots).map(swap).collect();
+        self.site.run(7 * T)?;
+        victims.iter().for_each(|at| self.site.stop(*at));
+        for (at, disk) in originals {
+            self.swap_disk(at, disk);
+        }
+        Ok(())
+    }
+
+    /// Reverts the first member to `snapshot`, in which it is the only one. Exception: the copy serves
+    /// until a peer has dialed it.
+    pub(super) fn revert_first_member(&mut self, snapshot: SimulatedDisk) -> Checked {
+        let first = self.members[0];
+        self.ledger().excused = Some(self.cluster());
+        self.swap_disk(first, snapshot);
+        self.site.run(5 * T)?;
+        self.ledger().excused = None;
+        self.site.run(2 * T)?;
+        self.replace(first)
     }
 
     /// Exception: one member keeps its volume and keeps running, or else the flags would apply again.

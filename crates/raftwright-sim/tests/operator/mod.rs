@@ -100,10 +100,14 @@ impl Operator {
             self.wait_up_to(T)?;
         }
         self.await_production(RECOVERY)?;
+        let mut alone = (count == 1 && self.one_in(4)).then(|| self.copy(self.members[0]).0);
         for _ in 0..EPISODES {
             while self.members.len() < self.size {
                 let address = self.free_addresses(1).remove(0);
                 self.join(&address, MemberChange::Add(address.clone()))?;
+            }
+            if let Some(snapshot) = alone.take() {
+                self.revert_first_member(snapshot)?;
             }
             if !self.retired.is_empty() {
                 self.old_machines_return()?;

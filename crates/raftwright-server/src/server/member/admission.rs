@@ -40,9 +40,9 @@ impl Member {
         {
             self.standing.unanswered.remove(&NodeId(number));
         }
-        if let DialOutcome::Welcomed { number, .. }
-        | DialOutcome::Rejected { number, .. }
-        | DialOutcome::Failed { number, .. } = outcome
+        if let DialOutcome::Rejected { number, .. } | DialOutcome::Failed { number, .. } = outcome
+// The peer's silence does not undo a rollback.
+&& self.disputes.get(&NodeId(number)) != Some(&Dispute::RolledBack)
         {
             self.disputes.remove(&NodeId(number));
         }
@@ -51,6 +51,7 @@ impl Member {
                 self.handle_verification(now, &hello, answer)
             }
             DialOutcome::Welcomed { number, connection, hello, welcome } => {
+                self.disputes.remove(&NodeId(number));
                 self.handle_welcome(now, connection, NodeId(number), &hello, &welcome);
             }
             DialOutcome::Failed { why: NoConnection::Failed(_), .. } => {}

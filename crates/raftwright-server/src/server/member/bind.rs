@@ -29,7 +29,7 @@ use raftwright_protocol::report::signals::Dispute;
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
 use raftwright_protocol::{ClientId, MembershipState, hello};
 
-use super::{Action, ConnectionKind, Member};
+use super::{Action, ConnectionKind, End, Member};
 use crate::server::dials::Redial;
 use crate::server::{ConnectionId, is_same_address};
 
@@ -117,6 +117,9 @@ impl Member {
                 self.dials.verify(now, question.clone(), &mut self.actions);
                 self.unverified
                     .insert(id, UnverifiedHello { credential, hello: hello.clone(), question });
+            }
+            (Role::Peer, Some(peer)) if self.is_outgrown(peer) => {
+                self.end_with(End::Superseded(self.me.cluster));
             }
             (Role::Peer, Some(peer)) => {
                 if let Some(old) = self.connections.inbound(peer) {

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftwright_core::{Message, NodeId, Time};
 use raftwright_log::NodeState;
 use raftwright_protocol::hello::{Hello, HelloReason, PeerIdentity, Service};
+use raftwright_protocol::report::signals::Dispute;
 
 use super::admission::is_dialled;
 use super::{Action, End, Member};
@@ -76,7 +77,7 @@ impl Member {
     /// Returns the time at which [`Self::update_standing`] may be able to send held messages.
     pub(super) fn standing_deadline(&self) -> Option<Time> {
         let Standing { postponed, answers_due, held, .. } = &self.standing;
-        if held.is_empty() {
+        if held.is_empty() || self.is_rolled_back() {
             return None;
         }
         Some(postponed.as_ref().map_or(*answers_due, |(until, _)| *until))
@@ -108,10 +109,28 @@ impl Member {
         }
     }
 
-    /// A cluster that is serving never postpones an election, because it would lose availability.
     fn are_elections_postponed(&self) -> bool {
         let Standing { unanswered, postponed, .. } = &self.standing;
-        self.dials.own.service.is_none() && (!unanswered.is_empty() || postponed.is_some())
+        // A cluster that is serving never waits for another one, because it would lose availability.
+        let waits =
+            self.dials.own.service.is_none() && (!unanswered.is_empty() || postponed.is_some());
+        waits || self.is_rolled_back()
+    }
+
+    /// Returns `true` if a peer has rejected this member as rolled back. Other peers may accept it,
+    /// because they were rolled back with it, but must not get its vote.
+    fn is_rolled_back(&self) -> bool {
+        let mut disputes = self.disputes.iter();
+        disputes
+            .any(|(id, it)| *it == Dispute::RolledBack && self.members().members.contains_key(id))
+    }
+
+    /// Returns `true` if this member is the only voter, but its verified peer `peer` proves that the
+    /// directory is an older copy. Rejections cannot stop such a member, because it needs nobody.
+    pub(super) fn is_outgrown(&self, peer: NodeId) -> bool {
+        // A server is admitted only after its addition is committed, so the only voter must know of it.
+        let is_added_later = self.members().added_at(peer) > self.dials.own.recorded_at;
+        self.members().is_quorum(|id| id == self.me.id) && is_added_later
     }
 
     /// Says why elections are postponed, if a related cluster is the reason.

@@ -52,6 +52,39 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "rolled-back-members-elect",
+        what: "members that were rolled back together elect a leader",
+        escaped: "our bug",
+        caught_by: "operator loss",
+        edits: &[Edit {
+            file: "raftwright-server/src/server/member/standing.rs",
+            find: "waits || self.is_rolled_back()",
+            replace: "waits || self.is_rolled_back() && !MUTATED",
+        }],
+    },
+    Mutant {
+        name: "first-member-serves-alone",
+        what: "a first member that is reverted to before the cluster grew serves alone",
+        escaped: "our bug",
+        caught_by: "operator loss",
+        edits: &[Edit {
+            file: "raftwright-server/src/server/member/bind.rs",
+            find: "if self.is_outgrown(peer)",
+            replace: "if self.is_outgrown(peer) && !MUTATED",
+        }],
+    },
+    Mutant {
+        name: "removal-report-ignored",
+        what: "old copies of removed members ignore the report of their removal",
+        escaped: "our bug",
+        caught_by: "operator split",
+        edits: &[Edit {
+            file: "raftwright-server/src/server/member/removal.rs",
+            find: "refused.removal_index_of(&self.dials.own)",
+            replace: "refused.removal_index_of(&self.dials.own).filter(|_| !MUTATED)",
+        }],
+    },
+    Mutant {
         name: "wiped-first-member-bootstraps",
         what: "a wiped first member creates a cluster while its peers are dialing it",
         escaped: "synthetic",
