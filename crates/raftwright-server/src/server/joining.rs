@@ -362,10 +362,7 @@ impl Joining {
         {
             return None;
         }
-        let is_own_name = self.settings.is_own_address(&hello.to.address);
-        if judge(&me.lineage, &hello.from, is_own_name, self.settings.listening_time())
-            == Verdict::OldServes
-        {
+        if judge(me, hello, self.settings.listening_time()) == Verdict::OldServes {
             self.answers.serving_predecessor = hello.from.cluster;
             return None;
         }

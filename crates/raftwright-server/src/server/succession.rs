@@ -17,7 +17,9 @@
 //! ```
 
 use raftwright_log::{Lineage, MemberIdentity};
-use raftwright_protocol::hello::PeerIdentity;
+use raftwright_protocol::hello::{Hello, PeerIdentity};
+
+use super::is_same_address;
 
 /// The outcome of a meeting between a member of a new cluster and a member of its predecessor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,14 +42,17 @@ pub(super) fn is_predecessor(new: &Lineage, other: &PeerIdentity) -> bool {
         || is_sibling && entered(&other.lineage) < entered(new)
 }
 
-/// Judges the hello of `old`, a member of a predecessor of `new`.
+/// Judges the hello of a member of a predecessor of `new`.
 ///
-/// `is_own_name` says whether `old` has dialed the new member's own address. Otherwise a stale DNS
-/// record may have led it to a restore somewhere else. `gap_ms` is the longest time without a leader
-/// that does not interrupt a cluster's service.
-pub(super) fn judge(new: &Lineage, old: &PeerIdentity, is_own_name: bool, gap_ms: u64) -> Verdict {
-    if let Some(since_ms) = new.since_ms {
-        if !is_own_name {
+/// `gap_ms` is the longest time without a leader that does not interrupt a cluster's service.
+pub(super) fn judge(new: &MemberIdentity, hello: &Hello, gap_ms: u64) -> Verdict {
+    let old = &hello.from;
+    if let Some(since_ms) = new.lineage.since_ms {
+        // The operator has put the new cluster in the old one's place only at its initial addresses. A
+        // restore somewhere else is reached through stale DNS, or at an address that it has reused since.
+        let is_in_place =
+            new.initial_members.iter().any(|it| is_same_address(&it.address, &hello.to.address));
+        if !is_in_place {
             return Verdict::Undecided;
         }
         // A cluster that has served all along did so while the new one was still listening. Requiring

@@ -148,7 +148,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Restores a staging cluster, to which a stale DNS record then leads production's members.
+    /// Restores a staging cluster, to which stale DNS or a reused address then leads production.
     pub(super) fn restore_elsewhere(&mut self) -> Checked {
         let list: Vec<String> =
             (0..self.pick(&[1, 3])).map(|it| format!("staging{it}:1")).collect();
@@ -160,6 +160,13 @@ impl Operator {
 
         let (victim, others) = self.some_members(1);
         self.site.unplug(victim[0]);
+        if self.one_in(2) {
+            // Staging takes the address over.
+            self.site.unplug(hosts[0]);
+            self.site.hosts[hosts[0]].address = self.address(victim[0]);
+            self.site.start(hosts[0]);
+            self.site.names.insert(list[0].clone(), hosts[0]);
+        }
         self.site.names.insert(self.address(victim[0]), hosts[0]);
         self.site.run(MEETING_MS)?;
         self.await_service(OUTAGE, &others)?;
@@ -200,11 +207,17 @@ impl Operator {
         self.await_production(RECOVERY)
     }
 
-    /// Exception: a machine stays off if production cannot know its cluster, or has none of the
-    /// addresses that it dials.
+    /// Exception: a machine stays off if production cannot know its cluster, or no longer has an
+    /// initial address that it dials.
     fn draw_old_machines(&mut self) -> (u128, Vec<usize>) {
         let any = self.pick(&self.retired.clone());
-        let (old, addresses) = (self.contents[&any].cluster, self.addresses());
+        let (old, mut addresses) = (self.contents[&any].cluster, self.addresses());
+        if old != self.cluster()
+            && let Some(member) = self.site.member(self.members[0])
+        {
+            let initial = &member.identity().initial_members;
+            addresses.retain(|address| initial.iter().any(|it| it.address == *address));
+        }
         let is_known = !self.family(old).is_disjoint(&self.family(self.cluster()));
         let mut hosts = self.retired.clone();
         hosts.retain(|at| {

@@ -14,8 +14,8 @@ use raftwright_protocol::report::signals::Dispute;
 use super::admission::is_dialled;
 use super::{Action, End, Member};
 use crate::replica::OutgoingMessage;
+use crate::server::LISTENING_TIMEOUTS;
 use crate::server::succession::{Verdict, is_predecessor, judge};
-use crate::server::{LISTENING_TIMEOUTS, is_same_address};
 
 /// What a member knows about its cluster's right to serve.
 #[derive(Debug, Default)]
@@ -165,7 +165,7 @@ impl Member {
     /// Handles the hello of another cluster's member that expects its peer at this address. Returns the
     /// reason for the rejection if that member must yield.
     pub(super) fn meet_other_cluster(&mut self, now: Time, hello: &Hello) -> Option<HelloReason> {
-        let Hello { from, to, .. } = hello;
+        let from = &hello.from;
         let lineage = &self.me.lineage;
         let old = from.cluster?;
         // A member that is about to be superseded must not supersede others.
@@ -175,9 +175,7 @@ impl Member {
         {
             return None;
         }
-        let is_own_name = self.settings.is_own_address(&to.address)
-            || is_same_address(&to.address, &self.dials.own.address);
-        let is_final = match judge(lineage, from, is_own_name, self.settings.listening_time()) {
+        let is_final = match judge(&self.me, hello, self.settings.listening_time()) {
             Verdict::NewServes => true,
             // The operator may be restoring one machine after another.
             Verdict::OldServes if lineage.awaits_service() => {

@@ -223,8 +223,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "operator outage",
         edits: &[Edit {
             file: "raftwright-server/src/server/succession.rs",
-            find: "if !is_own_name",
-            replace: "if !is_own_name && !MUTATED",
+            find: "if !is_in_place",
+            replace: "if !is_in_place && !MUTATED",
         }],
     },
     Mutant {
