@@ -259,6 +259,9 @@ fn only_the_last_survivor_can_force_a_new_cluster() {
     survivor.wait_err(READY);
     assert_eq!(fixture.etcdctl(0, "get beer"), "beer\ncold\n");
     assert_eq!(fixture.etcdctl(0, "member list").lines().count(), 1);
+
+    let returned = fixture.etcd(1);
+    returned.wait_err("permanently removed from the cluster");
 }
 
 #[test]

@@ -434,7 +434,11 @@ impl Import<'_> {
         let revision = store.revision().saturating_add(bump);
         info!(target: "raft", "the cluster will continue at revision {revision}");
         // Once etcd has served the data, this is a migration of that cluster, not a restore.
-        let cluster = if plan.winner.is_restored { cluster } else { 0 };
+        let mut cluster = if plan.winner.is_restored { cluster } else { 0 };
+        if !plan.winner.is_restored && !plan.keeps_revisions {
+            // The import was forced, so other members may return with etcd.
+            cluster = u128::from(plan.winner.cluster) << 64;
+        }
         let state = ImportedState { state: store, users, hash: plan.winner.content, cluster };
         let mut restore = builder.bump_revision(bump).import(&token, || Ok::<_, Failure>(state))?;
         info!(target: "raft", "writing the imported data");

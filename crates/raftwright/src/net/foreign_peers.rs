@@ -7,7 +7,8 @@ use std::io;
 
 use crate::net::handshake_socket::{HandshakeSocket, READ_BYTES_MIN};
 use crate::net::transport::Transport;
-use crate::security::policy::{DeniedMember, WRONG_PORT, denied};
+use crate::security::policy::{DeniedMember, Security, WRONG_PORT, denied};
+use crate::threads::lock;
 
 /// Describes how to recognize members of another system, such as etcd, when they connect to this
 /// server's peer port.
@@ -24,14 +25,15 @@ pub struct ForeignPeers {
     pub advice: &'static str,
 }
 
-/// Rejects an HTTP connection to the peer port. If the request comes from a `foreign` member, this
+/// Rejects an HTTP connection to the peer port. If the request comes from a foreign member, this
 /// first sends it an explanation.
 ///
 /// The `Ok` value is the reason for the rejection. `Err` means that reading the request failed.
 pub(crate) async fn refuse_http(
     transport: Transport,
-    foreign: Option<&'static ForeignPeers>,
+    security: &Security,
 ) -> io::Result<io::Error> {
+    let foreign = security.foreign_peers;
     let mut socket = HandshakeSocket::new(transport)?;
     while socket.decoder.buffer().is_empty() {
         socket.transport.readable().await?;
@@ -47,19 +49,23 @@ pub(crate) async fn refuse_http(
         return Ok(denied(WRONG_PORT));
     };
 
-    // Respond with 412, because 403 or 410 could make the remote member conclude that it was
-    // removed from its own cluster.
+    let id = head.lines().find_map(|line| line.strip_prefix(cluster_header)?.strip_prefix(": "));
+    let cluster = id.and_then(|id| u64::from_str_radix(id, 16).ok()).map(|id| u128::from(id) << 64);
+    let is_replaced = cluster.is_some_and(|id| lock(&security.predecessors).contains(&id));
+    // 403 tells the remote member that it was removed from its cluster, and makes it exit.
+    let status = if is_replaced { "403 Forbidden" } else { "412 Precondition Failed" };
     let length = advice.len();
     let answer = format!(
-        "HTTP/1.1 412 Precondition Failed\r\nconnection: close\r\n\
-         content-length: {length}\r\n\r\n{advice}"
+        "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{advice}"
     );
     // The connection is rejected even if the response cannot be delivered.
     let _sent = socket.send_slices([answer.into()].into()).await;
 
-    let id = head.lines().find_map(|line| line.strip_prefix(cluster_header)?.strip_prefix(": "));
-    Ok(match id.and_then(|id| u64::from_str_radix(id, 16).ok()) {
-        Some(id) => DeniedMember { cluster: u128::from(id) << 64, foreign }.into(),
+    Ok(match cluster {
+        _ if is_replaced => {
+            denied(&format!("its {name} cluster was replaced by a forced recovery"))
+        }
+        Some(cluster) => DeniedMember { cluster, foreign }.into(),
         None => denied(&format!("it appears to be a member of {name}; {advice}")),
     })
 }

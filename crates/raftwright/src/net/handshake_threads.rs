@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use raftwright_log::NodeState;
 use raftwright_server::notice::Notice;
 use raftwright_server::server::DialId;
 use rustix::event::{PollFd, Timespec, poll};
@@ -108,9 +109,12 @@ impl HandshakeThreads {
         &self.dialling.runtime
     }
 
-    /// Sets the cluster ID that this server reports in future handshakes.
-    pub(crate) fn set_cluster(&self, cluster: Option<u128>) {
+    /// Sets the cluster that this server reports in future handshakes, and the clusters that it replaces.
+    pub(crate) fn set_cluster(&self, cluster: Option<u128>, directory: &NodeState) {
         *lock(&self.security.cluster) = cluster;
+        if let NodeState::Member(me) = directory {
+            lock(&self.security.predecessors).clone_from(&me.lineage.predecessors);
+        }
     }
 
     /// Starts accepting connections on `listeners` until the node stops. Also starts the tasks that

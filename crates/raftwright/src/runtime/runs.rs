@@ -109,7 +109,7 @@ pub(crate) async fn run(
             _ => (Server::Joining(Box::new(create_joining(&mut context, &dir)?)), None),
         };
         let cluster = server.member().map(|member| member.identity().cluster);
-        context.handshakes.set_cluster(cluster);
+        context.handshakes.set_cluster(cluster, dir.identity());
         if let Some(file) = cluster.and(context.handshakes.security.secret_file.as_deref()) {
             mark_as_used(file);
         }

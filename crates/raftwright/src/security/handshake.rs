@@ -374,7 +374,7 @@ impl Security {
             PeerTrust::Certificates(peers) => {
                 let tls = tls::answer_hello(&stream, hello, peers.files.own_port_config()).await?;
                 let connection = new_connection(stream, Some(tls), Credential::default())?;
-                Err(refuse_http(Transport::new(connection)?, self.foreign_peers).await?)
+                Err(refuse_http(Transport::new(connection)?, self).await?)
             }
             _ => {
                 let hint = match self.foreign_peers {

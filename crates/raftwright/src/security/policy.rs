@@ -106,6 +106,8 @@ pub(crate) struct Security {
     /// different secret. A server that has lost both its data and its secret can then still
     /// discover its old cluster.
     pub(crate) cluster: Mutex<Option<u128>>,
+    /// The IDs of the clusters that this one replaces.
+    pub(crate) predecessors: Mutex<Vec<u128>>,
 }
 
 /// The cause of a denied connection whose remote end claims to be a member of `cluster`, but has a
@@ -212,9 +214,7 @@ impl Security {
         let access = self.access_without_secret(&stream).await?;
         match (detect_protocol(&stream).await?, &access) {
             (InitialProtocol::Tls, _) => self.accept_tls(stream, &access, address).await,
-            (InitialProtocol::Http, _) => {
-                Err(refuse_http(Transport::plain(stream), self.foreign_peers).await?)
-            }
+            (InitialProtocol::Http, _) => Err(refuse_http(Transport::plain(stream), self).await?),
             (InitialProtocol::Frame, LocalAccess::Denied(why)) => {
                 Err(refuse(Transport::plain(stream), address, why.clone()).await?)
             }
