@@ -228,10 +228,7 @@ impl Member {
     fn adopt_process(&mut self, now: Time, peer: NodeId, server: &PeerIdentity) {
         if self.peers.insert(peer, server.boot(peer)) != Some(server.boot(peer)) {
             self.store_peer_starts();
-            let old = [self.connections.inbound(peer), self.connections.outbound(peer)];
-            for id in old.into_iter().flatten() {
-                self.drop_connection(now, id);
-            }
+            self.drop_peer(now, peer);
         }
     }
 
@@ -322,26 +319,6 @@ impl Member {
         self.replica.handle_link(now, peer, direction, true);
         self.note_member_data(peer, from.data.clone());
         self.learn_service(from);
-    }
-
-    /// Rejects the active inbound connection of a peer that was removed at index `at`.
-    pub(super) fn refuse_removed_peer(
-        &mut self,
-        now: Time,
-        id: ConnectionId,
-        peer: NodeId,
-        at: Index,
-    ) {
-        let Some(boot) = self.peers.get(&peer) else { return self.drop_connection(now, id) };
-        let refused = PeerIdentity {
-            cluster: Some(self.me.cluster),
-            id: Some(peer),
-            incarnation: boot.incarnation,
-            address: self.address_or_id(peer),
-            ..PeerIdentity::default()
-        };
-        self.deactivate_connection(now, id, ConnectionKind::Inbound(peer));
-        self.refuse(now, id, refused, HelloReason::Removed { at });
     }
 
     /// Persists the last known boot of every peer in the log, so that this member recognizes an

@@ -125,11 +125,6 @@ impl Member {
             (ConnectionKind::Outbound(from), Frame::ForwardReply { id: request, reply }) => {
                 self.replica.handle_forwarded_reply(now, from, request, reply);
             }
-            // The peer sends the reason before it closes the connection.
-            (ConnectionKind::Outbound(_), Frame::Refused(refused)) => {
-                self.handle_peer_refusal(refused);
-                self.drop_connection(now, id);
-            }
             (kind, Frame::Ping { nonce }) => {
                 if let ConnectionKind::SnapshotTo(peer) = kind {
                     self.note_receiver_progress(now, peer);
@@ -294,6 +289,14 @@ impl Member {
         }
     }
 
+    /// Closes the connections to and from a peer.
+    pub(super) fn drop_peer(&mut self, now: Time, peer: NodeId) {
+        let both = [self.connections.inbound(peer), self.connections.outbound(peer)];
+        for id in both.into_iter().flatten() {
+            self.drop_connection(now, id);
+        }
+    }
+
     /// Redials a peer after its connection was closed, if the peer is still a member.
     pub(super) fn redial(&mut self, now: Time, peer: NodeId) {
         self.dials.handle_lost_connection(now, peer.0, Redial::Immediately, &mut self.actions);
@@ -315,12 +318,7 @@ impl Member {
 
     /// Deactivates a connection and cancels everything that depends on it, such as open requests
     /// and snapshot transfers.
-    pub(super) fn deactivate_connection(
-        &mut self,
-        now: Time,
-        id: ConnectionId,
-        kind: ConnectionKind,
-    ) {
+    fn deactivate_connection(&mut self, now: Time, id: ConnectionId, kind: ConnectionKind) {
         match kind {
             ConnectionKind::Inbound(peer) => {
                 if self.connections.unlink(id, peer, Direction::Inbound) {

@@ -159,10 +159,7 @@ impl Member {
             "{} sent an invalid message ({what}); its connections were closed",
             self.address_or_id(peer)
         )));
-        let both = [self.connections.inbound(peer), self.connections.outbound(peer)];
-        for id in both.into_iter().flatten() {
-            self.drop_connection(now, id);
-        }
+        self.drop_peer(now, peer);
     }
 
     /// Reports a new configuration and connects to its members.

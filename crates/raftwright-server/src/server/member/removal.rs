@@ -57,7 +57,7 @@ impl Member {
     /// that removes it. However, the leader may fail first, or its messages may be lost. The
     /// removed member would then never find out, because it sends no new hello that could be
     /// rejected while its connections stay open. So every member that has applied the removal
-    /// notifies the removed member, once no leader is replicating to it any more.
+    /// disconnects the removed member, once no leader is replicating to it any more.
     pub(super) fn notify_removed_peers(&mut self, now: Time) {
         let (at, membership) = self.replica.final_membership();
         if at > self.removed_peers.checked_index {
@@ -73,12 +73,7 @@ impl Member {
             self.removed_peers.deadlines.iter().find(|(_, deadline)| **deadline <= now)
         {
             self.removed_peers.deadlines.remove(&peer);
-            if let Some(id) = self.connections.inbound(peer) {
-                self.refuse_removed_peer(now, id, peer, at);
-            }
-            if let Some(id) = self.connections.outbound(peer) {
-                self.drop_connection(now, id);
-            }
+            self.drop_peer(now, peer);
         }
     }
 }
