@@ -30,35 +30,21 @@ pub(crate) struct FlagNames {
 pub(crate) const CLASSIC: FlagNames = FlagNames { cluster: "-c", listen: "-p" };
 pub(crate) const MODERN: FlagNames = FlagNames { cluster: "--cluster", listen: "--listen" };
 
-/// Whether a new server is an initial member or joins later.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Selection {
-    /// The server is an initial member, and this is its entry in the list.
-    InitialMember(Address),
-    /// The server is not in the list, and waits to be added with this address.
-    Joiner(Address),
-}
-
-impl Selection {
-    /// Returns the address by which the other members reach this server.
-    pub(crate) const fn address(&self) -> &Address {
-        let (Self::InitialMember(address) | Self::Joiner(address)) = self;
-        address
-    }
-}
-
-/// Looks for this server in `cluster`. `locate` reports whether a host name refers to this machine.
+/// Returns the address by which the other members reach this server: its entry in `cluster`, or
+/// `listen` if it is not listed and joins later.
+///
+/// `locate` reports whether a host name refers to this machine.
 pub(crate) fn find_own_address(
     cluster: &[Address],
     listen: &Address,
     flags: FlagNames,
     locate: impl Fn(&str) -> HostLocation,
-) -> Result<Selection, Problem> {
+) -> Result<Address, Problem> {
     check_initial_members(cluster, flags.cluster)?;
     let FlagNames { cluster: cluster_flag, listen: listen_flag } = flags;
     let port = listen.port();
     if !listen.is_hostless() && cluster.contains(listen) {
-        return Ok(Selection::InitialMember(listen.clone()));
+        return Ok(listen.clone());
     }
 
     let mut here = Vec::new();
@@ -72,7 +58,7 @@ pub(crate) fn find_own_address(
     }
 
     let (what, hint) = match here.as_slice() {
-        [entry] => return Ok(Selection::InitialMember((*entry).clone())),
+        [entry] => return Ok((*entry).clone()),
         [] if unresolved.is_empty() => return select_joining_server(cluster, listen, flags),
         [] => (
             format!(
@@ -98,7 +84,7 @@ fn select_joining_server(
     cluster: &[Address],
     listen: &Address,
     flags: FlagNames,
-) -> Result<Selection, Problem> {
+) -> Result<Address, Problem> {
     let given = format!("{} '{listen}'", flags.listen);
     let with_host = format!("{} HOST:{}", flags.listen, listen.port());
     if listen.host().is_some_and(is_wildcard) {
@@ -110,7 +96,7 @@ fn select_joining_server(
     }
     let local_cluster = cluster.iter().all(Address::is_loopback);
     if local_cluster == listen.is_loopback() {
-        return Ok(Selection::Joiner(listen.clone()));
+        return Ok(listen.clone());
     }
     let list = join_addresses(cluster);
     if local_cluster {
@@ -163,7 +149,7 @@ mod tests {
         }
     }
 
-    fn select_from_text(cluster: &str, listen: &str) -> Result<Selection, Problem> {
+    fn select_from_text(cluster: &str, listen: &str) -> Result<Address, Problem> {
         let cluster = addresses(cluster).expect("a list");
         let listen = address(listen).expect("an address");
         find_own_address(&cluster, &listen, CLASSIC, fake_host_location)
@@ -184,7 +170,7 @@ mod tests {
             (":9990", "9990", ":9990"),
         ];
         for (cluster, listen, expected) in cases {
-            let expected = Selection::InitialMember(address(expected).expect("an address"));
+            let expected = address(expected).expect("an address");
             assert_eq!(select_from_text(cluster, listen), Ok(expected), "{cluster} {listen}");
         }
     }
@@ -198,7 +184,7 @@ mod tests {
             ("a:9990,b:9990", "a:9991"),
         ];
         for (cluster, listen) in cases {
-            let expected = Selection::Joiner(address(listen).expect("an address"));
+            let expected = address(listen).expect("an address");
             assert_eq!(select_from_text(cluster, listen), Ok(expected), "{cluster} {listen}");
         }
     }

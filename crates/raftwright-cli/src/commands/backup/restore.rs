@@ -19,7 +19,7 @@ use serde_json::json;
 use super::salvage::salvage_backup;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::host::select::{MODERN, Selection, find_own_address};
+use crate::host::select::{MODERN, find_own_address};
 use crate::offline::backup::{PointArgs, as_backup_target, describe_report, report_object};
 use crate::offline::etcd_file::{open_etcd_file, read_etcd_file};
 use crate::offline::revisions::RevisionArgs;
@@ -220,13 +220,12 @@ fn write_next_steps(new: &NewCluster, source: &str, output: &Printer) {
 /// Returns the address at which the other members will reach the restored server.
 fn own_address(args: &RestoreArgs) -> Result<Address, Problem> {
     let Some(cluster) = &args.cluster else { return Ok(args.listen.clone()) };
-    match find_own_address(cluster, &args.listen, MODERN, locate_host)? {
-        Selection::InitialMember(address) => Ok(address),
-        Selection::Joiner(address) => Err(Problem::usage(format!(
-            "--listen '{address}' is not one of --cluster"
-        ))
-        .hint("start that server with an empty directory, and add it later: raft member add")),
+    let address = find_own_address(cluster, &args.listen, MODERN, locate_host)?;
+    if cluster.contains(&address) {
+        return Ok(address);
     }
+    Err(Problem::usage(format!("--listen '{address}' is not one of --cluster"))
+        .hint("start that server with an empty directory, and add it later: raft member add"))
 }
 
 /// Returns the token from which the members derive their cluster ID. Fails if `--cluster` is given

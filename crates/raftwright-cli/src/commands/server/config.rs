@@ -99,8 +99,7 @@ impl ServerArgs {
         if initial_members.is_empty() {
             return Ok(self.listen.clone());
         }
-        let selection = find_own_address(initial_members, &self.listen, self.flags, locate_host)?;
-        Ok(selection.address().clone())
+        find_own_address(initial_members, &self.listen, self.flags, locate_host)
     }
 
     fn data_dir(&self, notes: &mut Vec<String>) -> Result<PathBuf, Problem> {
