@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use raftwright::FailureClass;
-use raftwright::backup::{BackupKey, BackupSummary, Standing};
+use raftwright::backup::{BackupKey, BackupSummary, NewCluster, Standing};
 use raftwright::budget::raise_open_files_limit;
 use raftwright_log::is_data_dir;
 use serde_json::{Value, json};
@@ -168,4 +168,15 @@ fn create_key(file: &Path, output: &Printer) -> Result<(), Problem> {
          backup cannot be restored without the key",
     );
     Ok(())
+}
+
+/// Adds the fields that describe the created member to the JSON result of a command.
+fn with_new_cluster(new: &NewCluster, mut object: Value) -> Value {
+    object["directory"] = new.dir.display().to_string().into();
+    object["cluster"] = format!("{:032x}", new.id).into();
+    object["id"] = new.member_id.into();
+    object["address"] = new.address.as_str().into();
+    object["index"] = new.at.index.0.into();
+    object["term"] = new.at.term.0.into();
+    object
 }

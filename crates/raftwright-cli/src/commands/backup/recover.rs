@@ -13,6 +13,7 @@ use raftwright_store::COMMANDS_VERSION;
 use serde_json::json;
 
 use super::salvage::salvage_command_line;
+use super::with_new_cluster;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -58,9 +59,7 @@ impl RecoverArgs {
         let read = builder.restore(Source::survivor().progress(&progress), offline_store);
         meter.borrow_mut().clear();
         let mut recovery = read.map_err(|failure| survivor_problem(failure, &self.dir))?;
-        if let Some(rewound) = recovery.edit(|store| self.revisions.rewind(store, output)) {
-            rewound?;
-        }
+        recovery.edit(|store| self.revisions.rewind(store, output)).transpose()?;
 
         let survivor = recovery.survivor.clone().expect("the source is a survivor");
         for fact in describe_recovery(&recovery, &survivor) {
@@ -75,20 +74,14 @@ impl RecoverArgs {
         let new = created.map_err(|failure| survivor_problem(failure, &self.dir))?;
         let kept = new.old_files.clone().expect("a survivor's files are kept");
         let object = json!({
-            "directory": new.dir.display().to_string(),
             "kept": kept.display().to_string(),
-            "cluster": format!("{:032x}", new.id),
             "old_cluster": old_id,
-            "id": new.member_id,
-            "address": new.address,
-            "index": new.at.index.0,
-            "term": new.at.term.0,
             "bump_revision": new.revision_bump,
             "to_revision": self.revisions.to_revision,
             "commit_hint": committed.0,
         });
-        output
-            .write_line(&format!("recovered {} in {}: {new}", new.at, new.dir.display()), object)?;
+        let text = format!("recovered {} in {}: {new}", new.at, new.dir.display());
+        output.write_line(&text, with_new_cluster(&new, object))?;
         output.write_note(&format!("the old directory was moved to {}", kept.display()));
 
         let address = &new.address;

@@ -17,6 +17,7 @@ use raftwright_store::{COMMANDS_VERSION, Store};
 use serde_json::json;
 
 use super::salvage::salvage_backup;
+use super::with_new_cluster;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::select::{MODERN, find_own_address};
@@ -122,9 +123,7 @@ fn create(
         let to_revision = args.revisions.to_revision.filter(is_needed);
         RevisionArgs { to_revision, ..args.revisions }.rewind(store, output)
     };
-    if let Some(rewound) = restore.edit(rewind) {
-        rewound?;
-    }
+    restore.edit(rewind).transpose()?;
 
     let counts = ItemCounts::of(|query| restore.query(query));
     // A `--force-new-cluster` that an earlier recovery has left in the server's settings would split
@@ -132,19 +131,13 @@ fn create(
     restore.uses_up_force_flag = restore.new.members.len() > 1;
     let new = restore.create()?;
     let object = json!({
-        "directory": new.dir.display().to_string(),
-        "cluster": format!("{:032x}", new.id),
-        "id": new.member_id,
-        "address": new.address,
         "members": new.members,
-        "index": new.at.index.0,
-        "term": new.at.term.0,
         "bump_revision": new.revision_bump,
         "to_revision": args.revisions.to_revision,
         "backup": backup.map(|(id, report)| report_object(id, report)),
     });
     let text = format!("restored {} into {}: {counts}, {new}", new.at, new.dir.display());
-    output.write_line(&text, object)?;
+    output.write_line(&text, with_new_cluster(&new, object))?;
     if let Some((_, report)) = backup {
         for line in describe_report(report) {
             output.write_note(&line);

@@ -18,6 +18,7 @@ use raftwright_service::recovery::{ItemCounts, describe_revisions};
 use raftwright_store::{COMMANDS_VERSION, Keys, Loss, Salvage, SalvageSummary, StorageOptions};
 use serde_json::{Value, json};
 
+use super::with_new_cluster;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::offline::backup::{Selection, describe_lost_entries, report_object};
@@ -180,13 +181,7 @@ fn finish(
     }
     let new = restore.create()?;
     let object = json!({
-        "directory": new.dir.display().to_string(),
-        "cluster": format!("{:032x}", new.id),
         (findings.source.0): findings.source.1,
-        "id": new.member_id,
-        "address": new.address,
-        "index": new.at.index.0,
-        "term": new.at.term.0,
         "keys": counts.keys,
         "messages": counts.messages,
         "skipped_entries": summary.skipped_entries,
@@ -194,7 +189,7 @@ fn finish(
         "is_complete": losses.is_empty(),
     });
     let text = format!("salvaged {} into {}: {counts}, {new}", new.at, new.dir.display());
-    list.print(&text, object, output)?;
+    list.print(&text, with_new_cluster(&new, object), output)?;
 
     for (kind, (count, meaning)) in &losses {
         output.write_note(&format!("{kind} ({count}): {meaning}"));
