@@ -154,6 +154,13 @@ impl Printer {
         self.write_styled_note(&[(Style::new(), note)]);
     }
 
+    /// Prints each of `notes` as [`Self::write_note`] does.
+    pub(crate) fn write_notes(&self, notes: impl IntoIterator<Item: AsRef<str>>) {
+        for note in notes {
+            self.write_note(note.as_ref());
+        }
+    }
+
     /// Prints a note to standard error. On a terminal, each part is shown in its style.
     pub fn write_styled_note(&self, parts: &[(Style, &str)]) {
         // The note may contain names from clients or peers, which can include control characters.

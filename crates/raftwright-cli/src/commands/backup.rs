@@ -124,9 +124,7 @@ fn list(location: &str, access: &AccessArgs, output: &Printer) -> Result<(), Pro
     let mut summaries = summarize(&access.open(location, output)?)?;
     let objects = summaries.iter().map(summary_object).collect();
     output.write_table(&backup_table(&summaries), "backups", objects, Value::Null)?;
-    for fault in summaries.iter().flat_map(|summary| &summary.faults) {
-        output.write_note(fault);
-    }
+    output.write_notes(summaries.iter().flat_map(|summary| &summary.faults));
     for BackupSummary { id, .. } in summaries.iter().filter(|summary| summary.has_wrong_dates) {
         output.write_note(&format!(
             "warning: the dates of backup {id} are out of order, because a leader's clock was wrong"

@@ -80,9 +80,7 @@ fn show_status_report(report: &StatusReport, output: &Printer) -> Result<(), Pro
         Format::Table => output.write_text(&view::format_report(report)),
         Format::Plain => {
             output.write_text(&view::member_table(report).format_plain())?;
-            for line in view::problem_lines(report) {
-                output.write_note(&line);
-            }
+            output.write_notes(view::problem_lines(report));
             Ok(())
         }
         Format::Json => output.write_text(&view::report_json_line(report)),

@@ -143,9 +143,7 @@ impl TopArgs {
         let document = |top: &ClusterTop| match output.format {
             Format::Table => layout.format(top),
             Format::Plain => {
-                for line in top.missing_lines() {
-                    output.write_note(&line);
-                }
+                output.write_notes(top.missing_lines());
                 layout.format_plain(top)
             }
             Format::Json | Format::Jsonl => with_format_version(top.object()).to_string() + "\n",

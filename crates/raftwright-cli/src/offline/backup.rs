@@ -120,9 +120,7 @@ pub(crate) fn summarize(target: &BackupTarget) -> Result<Vec<BackupSummary>, Pro
 /// Prints the backups from which the user has to choose, and adds the hint to `problem`.
 fn ask_for_choice(problem: Problem, summaries: &[BackupSummary], output: &Printer) -> Problem {
     let table = backup_table(summaries).format_aligned();
-    for line in strip_str(&table).to_string().lines() {
-        output.write_note(line);
-    }
+    output.write_notes(strip_str(&table).to_string().lines());
     problem.hint(
         "choose one of these with --backup-id ID, or delete the subdirectories of the backups that \
          you no longer need; nothing was changed",

@@ -62,9 +62,7 @@ impl RecoverArgs {
         recovery.edit(|store| self.revisions.rewind(store, output)).transpose()?;
 
         let survivor = recovery.survivor.clone().expect("the source is a survivor");
-        for fact in describe_recovery(&recovery, &survivor) {
-            output.write_note(&fact);
-        }
+        output.write_notes(describe_recovery(&recovery, &survivor));
         let Survivor { old_id, other_voters: others, committed, has_diverged, .. } = survivor;
         confirm_recovery(&self, output)?;
 

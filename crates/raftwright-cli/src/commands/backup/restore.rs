@@ -139,9 +139,7 @@ fn create(
     let text = format!("restored {} into {}: {counts}, {new}", new.at, new.dir.display());
     output.write_line(&text, with_new_cluster(&new, object))?;
     if let Some((_, report)) = backup {
-        for line in describe_report(report) {
-            output.write_note(&line);
-        }
+        output.write_notes(describe_report(report));
     }
     output.write_note(&describe_revisions(&new, counts));
 

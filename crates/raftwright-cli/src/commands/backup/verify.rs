@@ -167,9 +167,7 @@ fn check_integrity(
     report: &RestoreReport,
     output: &Printer,
 ) -> Result<(), Problem> {
-    for fault in &report.faults {
-        output.write_note(fault);
-    }
+    output.write_notes(&report.faults);
     let start_anew = "check the cluster with raft verify, then point --backup at a new target so \
                       that the servers upload a complete new backup";
 

@@ -21,9 +21,7 @@ pub(super) fn verify_log(inspection: &Inspection, output: &Printer) -> Result<()
         note_incomplete_write(inspection, output);
         let mut facts = describe_harmless_damage(inspection);
         facts.extend(snapshots::describe_damaged_snapshots(inspection));
-        for fact in &facts {
-            output.write_note(fact);
-        }
+        output.write_notes(&facts);
     }
     check_log_intact(inspection, true, output)
 }
