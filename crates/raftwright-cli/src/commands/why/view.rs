@@ -104,7 +104,9 @@ fn refusal_object(past: &PastRefusal) -> Value {
         RefusedItem::Hello { from, .. } => ("connection", Some(from.0)),
         // This differs from the text in messages, but is a stable value in the JSON format.
         RefusedItem::Client { asked: Asked::Change, .. } => ("changes of members", None),
-        RefusedItem::Client { asked, .. } => (wording::describe_requests(*asked), None),
+        RefusedItem::Client { asked: Asked::Write, .. } => ("writes", None),
+        RefusedItem::Client { asked: Asked::Read, .. } => ("reads", None),
+        RefusedItem::Client { .. } => ("requests", None),
         _ => ("other", None),
     };
     let ids = |id: NodeId| id.to_string();

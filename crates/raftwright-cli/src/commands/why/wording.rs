@@ -95,15 +95,6 @@ const fn describe_request(asked: Asked) -> &'static str {
     }
 }
 
-pub(super) const fn describe_requests(asked: Asked) -> &'static str {
-    match asked {
-        Asked::Write => "writes",
-        Asked::Read => "reads",
-        Asked::Change => "membership changes",
-        _ => "requests",
-    }
-}
-
 /// Formats an age in milliseconds, as in `just now` or `3 min ago`.
 pub(super) fn format_age(ms: u64) -> String {
     match ms / 1_000 {
