@@ -105,12 +105,9 @@ fn check_new_server(
     address: &str,
     members: &MembersView,
 ) -> Result<(), Problem> {
-    let timeout = Some(config.timeout.map_or(TIMEOUT, |timeout| timeout.min(TIMEOUT)));
-    let direct = ClientConfig {
-        endpoints: vec![named("ADDRESS", values::address)(address)?],
-        timeout,
-        ..config.clone()
-    };
+    let timeout = config.timeout.map_or(TIMEOUT, |timeout| timeout.min(TIMEOUT));
+    let endpoint = named("ADDRESS", values::address)(address)?;
+    let direct = config.with_endpoints(vec![endpoint]).with_timeout(timeout);
     let status = direct.client_without_notices()?.status().wait();
     let status = status.map_err(|error| match error.reason {
         Some(Reason::Denied { .. }) => direct.problem(&error, READ),
