@@ -8,11 +8,12 @@
 use std::io::{self, BufReader, Read};
 use std::sync::Arc;
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 use raftwright_server::{
     ListedFile, RepairFuture, RepairPeers, RepairedFiles, StateFiles, StoredCheckpoint,
 };
 
+use crate::command::codec::put_piece;
 use crate::lsm::{Fetch, Storage, TreeCheckpoint};
 use crate::message_files::{MessageFileWriter, has_messages, intact_messages, stored_messages};
 use crate::mvcc::open_for_repair;
@@ -41,12 +42,6 @@ pub(crate) struct Checkpoint {
 /// gets a batch of its own, because a frame has no room for anything else.
 pub(crate) const fn has_room(batch_bytes: usize, item_bytes: usize) -> bool {
     batch_bytes == 0 || batch_bytes + item_bytes <= BATCH_BYTES
-}
-
-/// Appends a byte string with its length.
-pub(crate) fn put_piece(to: &mut Vec<u8>, piece: &[u8]) {
-    to.put_u32_le(piece.len() as u32);
-    to.put_slice(piece);
 }
 
 /// Removes what [`put_piece`] has written from the front of `from`, if it is complete.

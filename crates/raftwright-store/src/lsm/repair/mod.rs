@@ -23,7 +23,8 @@ use self::value_log::{ENTRIES_PER_STEP, search};
 use super::value_log::{ValueLogCursor, key_of};
 use super::{FileSet, ReadMode, Revision, Storage};
 use crate::Record;
-use crate::repair::{BATCH_BYTES, has_room, put_piece, take_piece};
+use crate::command::codec::put_piece;
+use crate::repair::{BATCH_BYTES, has_room, take_piece};
 
 /// The LSM tree of a checkpoint. Any of its files may be corrupt.
 pub(crate) struct TreeCheckpoint {
