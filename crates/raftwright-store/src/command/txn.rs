@@ -133,6 +133,15 @@ impl Keys {
     /// Selects all keys.
     pub const ALL: Self = Self::From(Bytes::new());
 
+    /// Returns the first key of the range, and the key after it unless the range is open-ended.
+    pub fn bounds(&self) -> (Bytes, Option<Bytes>) {
+        match self {
+            Self::One(key) => (key.clone(), Some([key, &b"\0"[..]].concat().into())),
+            Self::Between(first, end) => (first.clone(), Some(end.clone())),
+            Self::From(first) => (first.clone(), None),
+        }
+    }
+
     /// Selects all keys that start with `prefix`. An empty prefix selects all keys.
     #[must_use]
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {

@@ -13,18 +13,10 @@ type Bounds = (Bytes, Option<Bytes>);
 #[derive(Clone, Debug, Default)]
 pub struct KeySet(Arc<[Bounds]>);
 
-fn bounds_of(keys: &Keys) -> Bounds {
-    match keys {
-        Keys::One(key) => (key.clone(), Some([key, &b"\0"[..]].concat().into())),
-        Keys::Between(first, end) => (first.clone(), Some(end.clone())),
-        Keys::From(first) => (first.clone(), None),
-    }
-}
-
 impl KeySet {
     /// Returns the union of `ranges`.
     pub fn of<'a>(ranges: impl IntoIterator<Item = &'a Keys>) -> Self {
-        let mut sorted: Vec<Bounds> = ranges.into_iter().map(bounds_of).collect();
+        let mut sorted: Vec<Bounds> = ranges.into_iter().map(Keys::bounds).collect();
         sorted.retain(|(first, end)| end.as_ref().is_none_or(|end| first < end));
         sorted.sort_unstable();
         let mut merged: Vec<Bounds> = Vec::new();

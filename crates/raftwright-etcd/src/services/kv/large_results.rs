@@ -206,7 +206,7 @@ fn add_steps(operations: &[RequestOp], done: &[Done], steps: &mut Vec<Step>) -> 
         if let Some(keys) = change
             && done.next().is_some_and(has_changed)
         {
-            steps.push(Step::Change(bounds_of(&keys)));
+            steps.push(Step::Change(keys.bounds()));
         }
     }
     Ok(())
@@ -219,14 +219,6 @@ fn is_whole(range: &Range, found: &Found) -> bool {
     }
     let has_limit = range.limit > 0 && found.records.len() as u64 == range.limit;
     !found.more || has_limit
-}
-
-fn bounds_of(keys: &Keys) -> Bounds {
-    match keys {
-        Keys::One(key) => (key.clone(), Some([key, &b"\0"[..]].concat().into())),
-        Keys::Between(first, end) => (first.clone(), Some(end.clone())),
-        Keys::From(first) => (first.clone(), None),
-    }
 }
 
 /// Removes the keys that change `later` from the parts that are read at the revision `after`. Those
@@ -256,7 +248,7 @@ fn split(range: &Range, changed: &[Bounds], before: u64, after: u64) -> VecDeque
         };
         Range { keys, revision, ..*range }
     };
-    let (mut at, end) = bounds_of(&range.keys);
+    let (mut at, end) = range.keys.bounds();
     let is_inside = |key: &Bytes| end.as_ref().is_none_or(|end| key < end);
     let mut parts = VecDeque::new();
     for (first, last) in changed.iter().take_while(|(first, _)| is_inside(first)) {
