@@ -53,6 +53,8 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// At a minimum, set the node's address with [`Self::listen`], and then call [`Self::start`]. To
 /// bootstrap a new cluster, also call [`Self::cluster`]. To join an existing one, use
 /// [`Self::join`] or [`Admin::add_member`](crate::Admin::add_member).
+#[derive(derive_more::Debug)]
+#[debug("Builder {{ dir: {dir:?}, .. }}")]
 pub struct Builder {
     pub(crate) dir: PathBuf,
     listen: Option<Address>,
@@ -79,12 +81,6 @@ pub struct Builder {
     pub(crate) restore_advice: crate::frontend::RestoreAdvice,
     #[cfg(feature = "backup")]
     pub(crate) turns_backup_off: bool,
-}
-
-impl std::fmt::Debug for Builder {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Builder").field("dir", &self.dir).finish_non_exhaustive()
-    }
 }
 
 /// Returns a builder for a node that stores its data in `dir`.

@@ -47,6 +47,8 @@ use crate::users::Users;
 
 /// The application's state machine together with the rest of the replicated state, such as the
 /// client sessions and the applied index.
+#[derive(derive_more::Debug)]
+#[debug("Machine {{ applied: {applied:?}, .. }}")]
 pub struct Machine {
     /// The application's state machine.
     pub(super) apply: Box<dyn DynStateMachine>,
@@ -123,12 +125,6 @@ pub struct Machine {
     pub(super) file_needs: FileNeeds,
     /// The statistics of the files as of the last job.
     pub(super) file_stats: FileStats,
-}
-
-impl std::fmt::Debug for Machine {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Machine").field("applied", &self.applied).finish_non_exhaustive()
-    }
 }
 
 impl Machine {

@@ -2,9 +2,9 @@
 //! [`Driver`], which does the I/O.
 
 use std::future::Future;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
 
 use bytes::Bytes;
 use raftwright_core::LogId;
@@ -28,6 +28,8 @@ use crate::threads::{DetachedRuntime, JoinOnDrop};
 /// The settings of a [`Client`]. Start from `ClientOptions::default()`, and set the fields that you
 /// need.
 #[non_exhaustive]
+#[derive(derive_more::Debug)]
+#[debug("ClientOptions {{ timeout: {timeout:?}, .. }}")]
 pub struct ClientOptions {
     /// The timeout for an operation, including all retries. The default is 5 s.
     pub timeout: Duration,
@@ -73,12 +75,6 @@ impl Default for ClientOptions {
             state_machine: None,
             tunnel: None,
         }
-    }
-}
-
-impl fmt::Debug for ClientOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClientOptions").field("timeout", &self.timeout).finish_non_exhaustive()
     }
 }
 
