@@ -3,8 +3,6 @@
 //! This is the first stage of the [diagnosis](super::health). A problem that is added here appears
 //! in `raft status`, `raft why`, the console, `/readyz`, `/metrics` and the alerts.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use super::backup::BackupStatus;
@@ -55,8 +53,9 @@ pub struct MemberProblem {
 }
 
 /// Kind of a [`MemberProblem`], or of a finding about a cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "snake_case")]
+#[display(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ProblemKind {
     /// A restored or recovered cluster and its predecessor share an address, and both may be serving.
@@ -186,13 +185,6 @@ pub enum ProblemKind {
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,
-}
-
-/// Formats the kind as the same word that is used in JSON.
-impl fmt::Display for ProblemKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
 }
 
 impl MemberProblem {

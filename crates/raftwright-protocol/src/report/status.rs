@@ -289,8 +289,11 @@ impl NodeStatus {
 }
 
 /// The role of a server, as shown in reports.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Display,
+)]
 #[serde(rename_all = "kebab-case")]
+#[display(rename_all = "kebab-case")]
 pub enum ServerRole {
     /// The server does not belong to a cluster yet.
     #[default]
@@ -326,13 +329,6 @@ impl From<RoleKind> for ServerRole {
             RoleKind::Candidate => Self::Candidate,
             RoleKind::Leader => Self::Leader,
         }
-    }
-}
-
-/// Formats the role as the same word that is used in JSON.
-impl fmt::Display for ServerRole {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
     }
 }
 

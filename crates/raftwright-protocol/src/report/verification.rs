@@ -57,8 +57,9 @@ pub struct StateHash {
 }
 
 /// The result of a [`Verification`] for one member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "snake_case")]
+#[display(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Verdict {
     /// The member's hash matches that of a majority of the voters, or matches all hashes that it
@@ -129,12 +130,5 @@ impl fmt::Display for Verification {
             write!(f, ", {} {}", member.id, member.verdict)?;
         }
         Ok(())
-    }
-}
-
-/// Formats the verdict as the same word that is used in JSON.
-impl fmt::Display for Verdict {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
     }
 }

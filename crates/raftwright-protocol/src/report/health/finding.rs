@@ -24,8 +24,9 @@ pub struct Finding {
 }
 
 /// How serious a [`Finding`] is, in ascending order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, derive_more::Display)]
 #[serde(rename_all = "snake_case")]
+#[display(rename_all = "snake_case")]
 pub enum Severity {
     /// The information that is needed for a verdict is missing or stale.
     Unknown,
@@ -129,13 +130,6 @@ impl fmt::Display for Finding {
             Some(member) => write!(f, "{member}: {}", self.cause),
             None => f.write_str(&self.cause),
         }
-    }
-}
-
-/// Formats the severity as the same word that is used in JSON.
-impl fmt::Display for Severity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
     }
 }
 
