@@ -55,20 +55,11 @@ pub const CORRUPT_WARNING: &str = "etcd's CORRUPT alarm is active: its members h
 /// one. [`Import::run`] reports why such a file cannot be read.
 #[must_use]
 pub fn has_etcd_data(dir: &Path) -> bool {
-    !matches!(open_database(dir), Ok(None))
-}
-
-/// Opens etcd's database in a data directory. Returns `None` if there is none.
-fn open_database(dir: &Path) -> io::Result<Option<File>> {
     let path = Files(dir).database();
-    if !files::is_present(&path)? {
-        return Ok(None);
-    }
-    match File::open(path).and_then(|file| Ok(is_database(&file)?.then_some(file))) {
-        // In a member's own directory, this is the guard file, which nobody needs to read.
-        Err(_) if is_data_dir(dir) => Ok(None),
-        opened => opened,
-    }
+    let Ok(is_present) = files::is_present(&path) else { return true };
+    let read = || is_database(File::open(&path)?);
+    // In a member's own directory, an unreadable file is the guard, which nobody needs to read.
+    is_present && read().unwrap_or_else(|_| !is_data_dir(dir))
 }
 
 /// The settings for importing etcd's data when a server starts. Progress is logged as `tracing`
