@@ -308,13 +308,12 @@ impl Import<'_> {
     /// Starts serving this member's status, and collects the addresses at which to look for the
     /// other members.
     fn start_discovery(&self, own: &Importer) -> Result<PeerDiscovery, ImportError> {
-        let open = || {
-            PeerDiscovery::open((self.builder_in)(self.dir), &own.status, &own.database, &own.tail)
-        };
         let mut is_logged = false;
         let mut peers = loop {
             self.check_cancelled()?;
-            if let Some(peers) = open()? {
+            let builder = (self.builder_in)(self.dir);
+            let opened = PeerDiscovery::open(builder, &own.status, &own.database, &own.tail)?;
+            if let Some(peers) = opened {
                 break peers;
             }
             if !is_logged {
