@@ -105,10 +105,8 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
     let http = if listeners.is_empty() {
         None
     } else {
-        Some(
-            serve_http(listeners, &config, &loaded, own, routes, &mut running)
-                .map_err(Error::Http)?,
-        )
+        let served = serve_http(listeners, &config, &loaded, own, routes, &mut running);
+        Some(served.map_err(Error::Http)?)
     };
 
     // Start the supervisor last, because it reports to systemd and to the log that the server is
