@@ -83,10 +83,12 @@ fn welcome(incarnation: u128) -> Frame {
     })
 }
 
-/// Connects member 2 to `server`, and answers the dial that verifies its address, if there is one.
+/// Connects the second member to `server`, and answers the dial that verifies its address, if any.
 fn connect_second_member(server: &mut Server, now: Time, connection: ConnectionId) {
+    let members = &server.member().expect("a member").replica().raft().membership().members;
+    let id = members.keys().nth(1).copied();
     let Frame::Welcome(mut answer) = welcome(2) else { panic!("a welcome") };
-    answer.from = PeerIdentity { cluster: Some(77), id: Some(NodeId(2)), epoch: 1, ..answer.from };
+    answer.from = PeerIdentity { cluster: Some(77), id, epoch: 1, ..answer.from };
     server.handle_inbound_connection(now, connection, NO_KEY);
     server.handle_frames(now, connection, vec![hello(Role::Peer, answer.from.clone())], 0);
     if let [dial] = dials(&take(server))[..] {

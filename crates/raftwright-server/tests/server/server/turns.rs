@@ -4,16 +4,17 @@
 use std::io::{self, Read};
 
 use bytes::Bytes;
-use raftwright_core::{NodeId, Time, WriteId};
+use raftwright_core::{NodeId, RequestId, Time, WriteId};
 use raftwright_log::MemberIdentity;
 use raftwright_protocol::client_core::{Op, OpId};
 use raftwright_protocol::hello::{PeerIdentity, Role};
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{ClientId, Consistency, Request, UserId};
+use raftwright_protocol::{ClientId, Consistency, MemberChange, Request, UserId};
 use raftwright_server::replica::{ClientLimits, Limits, Origin, Replica, URGENT};
 use raftwright_server::server::ConnectionId;
 use raftwright_server::server::{
-    Action, End, LocalClients, NoHooks, Operation, ReplicaHooks, Server, UNIT_BYTES, WriteStatus,
+    Action, End, LOCAL, LocalClients, NoHooks, Operation, ReplicaHooks, Server, UNIT_BYTES,
+    WriteStatus,
 };
 use raftwright_server::{Admission, Entry, Extensions, Hosted, Queries, Snapshot, StateMachine};
 
@@ -277,6 +278,13 @@ fn a_heavy_client_waits_while_entries_pile_up_before_the_disk_of_the_leader() {
 }
 
 fn connect_follower(leader: &mut Leader, id: u64) -> ConnectionId {
+    // A learner leaves the leader a quorum by itself. Repeating the request has no effect.
+    let change = MemberChange::Invite { address: ":2".into(), is_learner: true };
+    let origin = Origin { connection: LOCAL, ..Origin::default() };
+    leader.server.handle_request(origin, Request::Change { request: RequestId(1), change });
+    leader.step();
+    leader.persist();
+    leader.step();
     let follower = ConnectionId(id);
     connect_second_member(&mut leader.server, leader.now, follower);
     follower
