@@ -342,7 +342,8 @@ fn check_rollback(known: &HandshakeState<'_>, welcome: &Welcome) -> Result<(), H
 
 /// Returns whether the history `earlier` contains `start`. Returns `None` if the history has no
 /// startup with that epoch, which happens if its file was corrupted.
-fn contains_start(earlier: &[Boot], start: Boot) -> Option<bool> {
+#[must_use]
+pub fn contains_start(earlier: &[Boot], start: Boot) -> Option<bool> {
     earlier.iter().any(|other| other.epoch == start.epoch).then(|| earlier.contains(&start))
 }
 

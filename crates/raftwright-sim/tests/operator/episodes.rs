@@ -15,6 +15,7 @@ pub(super) const ALL: &[(&str, Episode)] = &[
     ("clone machines", Operator::clone_machines),
     ("revert a minority", Operator::revert_minority),
     ("revert a majority", Operator::revert_majority),
+    ("revert to before a promotion", Operator::revert_promotions),
     ("unmount volumes", Operator::unmount),
     ("replace a member", Operator::replace_any),
     ("replace a majority", Operator::replace_majority),
@@ -141,13 +142,28 @@ impl Operator {
         Ok(())
     }
 
-    /// Reverts the first member to `snapshot`, in which it is the only one. Exception: the copy serves
-    /// until a peer has dialed it.
+    fn revert_promotions(&mut self) -> Checked {
+        let (members, addresses) = (self.members.clone(), self.addresses());
+        for address in &addresses[1..] {
+            self.change(&MemberChange::Demote(MemberName::Address(address.clone())), &members)?;
+        }
+        let (snapshot, _) = self.copy(members[0]);
+        for address in &addresses[1..] {
+            self.change(&MemberChange::Add(address.clone()), &members)?;
+        }
+        self.site.start(members[0]);
+        self.site.run(2 * T)?;
+        self.await_production(RECOVERY)?;
+        self.revert_first_member(snapshot)
+    }
+
+    /// Reverts the first member to `snapshot`, in which it is the only voter.
+    /// Exception: the copy serves until a peer has dialed it.
     pub(super) fn revert_first_member(&mut self, snapshot: SimulatedDisk) -> Checked {
         let first = self.members[0];
         self.ledger().excused = Some(self.cluster());
         self.swap_disk(first, snapshot);
-        self.site.run(5 * T)?;
+        self.site.run(7 * T)?;
         self.ledger().excused = None;
         self.site.run(2 * T)?;
         self.replace(first)

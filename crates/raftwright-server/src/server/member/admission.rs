@@ -177,7 +177,12 @@ impl Member {
         }
 
         if let HelloReason::RolledBack { .. } = refused.reason {
-            self.disputes.insert(peer, Dispute::RolledBack);
+            // The word of a copy does not count. A peer that has only restarted is verified when it dials.
+            if self.is_verified(&refused.refuser) {
+                self.disputes.insert(peer, Dispute::RolledBack);
+            } else {
+                self.standing.unanswered.insert(peer);
+            }
         } else if let HelloReason::NotAtAddress(found) = &refused.reason {
             self.disputes.insert(peer, Dispute::NotAtAddress(found.clone()));
         }
@@ -191,7 +196,7 @@ impl Member {
             let is_lost = |former| peer <= former || self.members().is_voter(peer);
             if server.former_id.is_some_and(is_lost) {
                 self.replica.begin_repair(now, peer);
-                return self.handle_peer_refusal(refused);
+                return self.handle_peer_refusal(now, peer, refused);
             }
             if let Some(old) = server.id {
                 self.replica.cancel_repair(now, old, peer);
@@ -208,7 +213,7 @@ impl Member {
         {
             self.dials.dial(now, DialPurpose::Admit(peer, Box::new(admit)), &mut self.actions);
         } else {
-            self.handle_peer_refusal(refused);
+            self.handle_peer_refusal(now, peer, refused);
         }
     }
 

@@ -118,7 +118,7 @@ impl Member {
                 self.unverified
                     .insert(id, UnverifiedHello { credential, hello: hello.clone(), question });
             }
-            (Role::Peer, Some(peer)) if self.is_outgrown(peer) => {
+            (Role::Peer, Some(peer)) if self.is_outgrown(peer, hello) => {
                 self.end_with(End::Superseded(self.me.cluster));
             }
             (Role::Peer, Some(peer)) => {
@@ -151,7 +151,7 @@ impl Member {
     }
 
     /// Returns `true` if `server` is the process that last answered at its member's recorded address.
-    fn is_verified(&self, server: &PeerIdentity) -> bool {
+    pub(super) fn is_verified(&self, server: &PeerIdentity) -> bool {
         server.id.is_some_and(|id| self.peers.get(&id) == Some(&server.boot(id)))
     }
 

@@ -2,7 +2,7 @@
 //! lets a member detect that it was removed, and notifies removed peers.
 //!
 //! Any server that can reach a member's port can claim that the member was removed. The member
-//! therefore trusts only a member of its own cluster that answers at a peer's address. As in etcd, one
+//! therefore trusts only a peer that it knows, and that answers at its own address. As in etcd, one
 //! such answer is enough, because it reports a committed configuration. Waiting for a majority would
 //! let old copies of two removed members elect a leader.
 
@@ -43,9 +43,23 @@ impl RemovedPeers {
 impl Member {
     /// Handles a rejection from a peer that this member dialed. The rejection may report that this
     /// member was removed.
-    pub(super) fn handle_peer_refusal(&mut self, refused: Box<HelloRefused>) {
+    pub(super) fn handle_peer_refusal(
+        &mut self,
+        now: Time,
+        peer: NodeId,
+        refused: Box<HelloRefused>,
+    ) {
         if let Some(at) = refused.removal_index_of(&self.dials.own) {
-            self.end_with(End::Removed(at));
+            let known = self.members().members.get(&peer);
+            if known.is_some_and(|it| it.incarnation == refused.refuser.incarnation) {
+                return self.end_with(End::Removed(at));
+            }
+            // The peer was replaced, or a copy of this cluster has reused its address.
+            let why = format!(
+                "this member elects no leader, because {refused}; if that is wrong, stop that \
+                 server"
+            );
+            self.postpone_elections(now, why);
         } else if !refused.waits_for_a_cluster() {
             self.actions.push(Action::LogRefusal(refused));
         }

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_core::{Message, NodeId, Time};
-use raftwright_log::NodeState;
-use raftwright_protocol::hello::{Hello, HelloReason, PeerIdentity, Service};
+use raftwright_log::{Boot, NodeState};
+use raftwright_protocol::hello::{Hello, HelloReason, PeerIdentity, Service, contains_start};
 use raftwright_protocol::report::signals::Dispute;
 
 use super::admission::is_dialled;
@@ -125,12 +125,28 @@ impl Member {
             .any(|(id, it)| *it == Dispute::RolledBack && self.members().members.contains_key(id))
     }
 
-    /// Returns `true` if this member is the only voter, but its verified peer `peer` proves that the
-    /// directory is an older copy. Rejections cannot stop such a member, because it needs nobody.
-    pub(super) fn is_outgrown(&self, peer: NodeId) -> bool {
+    /// Returns `true` if the hello of the verified `peer` proves that this member leads on an older copy of
+    /// its directory. Rejections cannot stop such a member, because its old configuration needs no votes
+    /// from the peers that know better.
+    pub(super) fn is_outgrown(&self, peer: NodeId, hello: &Hello) -> bool {
         // A server is admitted only after its addition is committed, so the only voter must know of it.
-        let is_added_later = self.members().added_at(peer) > self.dials.own.recorded_at;
-        self.members().is_quorum(|id| id == self.me.id) && is_added_later
+        if self.members().is_quorum(|id| id == self.me.id)
+            && self.members().added_at(peer) > self.dials.own.recorded_at
+        {
+            return true;
+        }
+        let own = &self.dials.own;
+        let is_forgotten = |seen: Boot| {
+            if seen.epoch < own.epoch {
+                contains_start(&self.starts, seen) == Some(false)
+            } else {
+                (seen.epoch, seen.nonce) != (own.epoch, own.nonce)
+            }
+        };
+        // The peer is dialing, so its quorum does not include this member.
+        self.replica.raft().is_leader()
+            && hello.from.service.is_some_and(|service| service.has_quorum)
+            && hello.to.start.is_some_and(is_forgotten)
     }
 
     /// Says why elections are postponed, if a related cluster is the reason.
@@ -154,7 +170,7 @@ impl Member {
     }
 
     /// Postpones elections for long enough that the other cluster's next dial extends the time.
-    fn postpone_elections(&mut self, now: Time, why: String) {
+    pub(super) fn postpone_elections(&mut self, now: Time, why: String) {
         let old = self.standing.postponed.take();
         if old.is_none_or(|(_, old)| old != why) && self.dials.own.service.is_none() {
             self.actions.push(Action::WarnProtocolError(why.clone()));

@@ -336,6 +336,22 @@ fn one_peer_is_enough_to_report_a_removal() {
 }
 
 #[test]
+fn another_server_at_the_address_of_a_peer_cannot_remove_a_member() {
+    let mut server = member(&settings(":1", &[]), identity(&LIST), Time(0));
+    let dial = dials(&take(&mut server))[0];
+    server.handle_dial_result(Time(0), dial, Ok((GUEST, NO_KEY)));
+    server.handle_frames(
+        Time(0),
+        GUEST,
+        vec![refusal(8, HelloReason::Removed { at: Index(9) })],
+        0,
+    );
+    server.step(Time(0), &mut NoHooks);
+    take(&mut server);
+    assert_eq!(server.take_end(), None);
+}
+
+#[test]
 fn incoming_connections_cannot_remove_a_member() {
     let mut server = member(&settings(":1", &[]), identity(&LIST), Time(0));
     for (id, role) in [(2, Role::Admission), (3, Role::InitialMember)] {

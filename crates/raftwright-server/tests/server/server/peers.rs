@@ -160,6 +160,26 @@ fn a_rolled_back_member_is_rejected_until_its_newest_directory_returns() {
 }
 
 #[test]
+fn a_copy_from_a_drill_cannot_keep_intact_members_from_voting() {
+    let mut cluster = Cluster::new();
+    let real = [(":1", "real1"), (":2", "real2"), (":3", "real3")];
+    real.iter().for_each(|(address, copy)| cluster.copy(address, copy));
+    LIST.iter().for_each(|address| cluster.start(address));
+    LIST.iter().for_each(|address| cluster.net.kill(address));
+    cluster.copy(":3", "drill");
+    for (address, copy) in real {
+        cluster.copy(copy, address);
+        cluster.start(address);
+    }
+    cluster.net.kill(":3");
+    cluster.copy("drill", ":3");
+    for restarted in [":3", ":1", ":2"] {
+        cluster.start(restarted);
+    }
+    assert!(serves(&mut cluster.net, ":2"));
+}
+
+#[test]
 fn a_member_at_a_new_address_waits_until_the_configuration_has_it() {
     let mut cluster = Cluster::new();
     cluster.net.kill(":3");

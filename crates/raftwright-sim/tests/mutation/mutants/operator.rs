@@ -69,8 +69,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "operator loss",
         edits: &[Edit {
             file: "raftwright-server/src/server/member/bind.rs",
-            find: "if self.is_outgrown(peer)",
-            replace: "if self.is_outgrown(peer) && !MUTATED",
+            find: "if self.is_outgrown(peer, hello)",
+            replace: "if self.is_outgrown(peer, hello) && !MUTATED",
         }],
     },
     Mutant {
