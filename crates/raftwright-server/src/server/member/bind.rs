@@ -97,6 +97,13 @@ impl Member {
                 {
                     refused.reason = reason;
                 }
+                // An older copy that has changed its members since takes the forgotten ones for removed.
+                if let (HelloReason::Removed { .. }, Some(peer)) = (&refused.reason, hello.from.id)
+                    && hello.to.matches(&self.dials.own)
+                    && self.is_outgrown(peer, hello)
+                {
+                    self.end_with(End::Superseded(self.me.cluster));
+                }
                 return self.refuse(now, id, hello.from.clone(), refused.reason);
             }
         };

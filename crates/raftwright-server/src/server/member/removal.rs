@@ -50,9 +50,16 @@ impl Member {
         refused: Box<HelloRefused>,
     ) {
         if let Some(at) = refused.removal_index_of(&self.dials.own) {
-            let known = self.members().members.get(&peer);
-            if known.is_some_and(|it| it.incarnation == refused.refuser.incarnation) {
-                return self.end_with(End::Removed(at));
+            if let Some(known) = self.members().members.get(&peer)
+                && known.incarnation == refused.refuser.incarnation
+            {
+                if self.is_verified(&refused.refuser) || !self.peers.contains_key(&peer) {
+                    return self.end_with(End::Removed(at));
+                }
+                // A rolled-back peer may never have known this member. Check that before the next dial.
+                let to = self.expected_identity(peer, known);
+                self.standing.unanswered.insert(peer);
+                return self.dials.verify(now, to, &mut self.actions);
             }
             // The peer was replaced, or a copy of this cluster has reused its address.
             let why = format!(

@@ -13,9 +13,12 @@ use raftwright_protocol::report::signals::Dispute;
 
 use super::admission::is_dialled;
 use super::{Action, End, Member};
+use crate::notice::Notice;
 use crate::replica::OutgoingMessage;
 use crate::server::LISTENING_TIMEOUTS;
 use crate::server::succession::{Verdict, is_predecessor, judge};
+
+const LISTENING: &str = "listening for members of the old cluster before the first election";
 
 /// What a member knows about its cluster's right to serve.
 #[derive(Debug, Default)]
@@ -43,8 +46,8 @@ impl Member {
             peers.filter(|id| *id != self.me.id && is_dialled(*id, members)).collect();
         self.standing.answers_due = now + LISTENING_TIMEOUTS * self.settings.election_timeout;
         if self.me.lineage.awaits_service() {
-            let why = "listening for members of the old cluster before the first election".into();
-            self.standing.postponed = Some((now + self.settings.listening_time(), why));
+            self.standing.postponed =
+                Some((now + self.settings.listening_time(), LISTENING.into()));
         }
     }
 
@@ -125,7 +128,7 @@ impl Member {
             .any(|(id, it)| *it == Dispute::RolledBack && self.members().members.contains_key(id))
     }
 
-    /// Returns `true` if the hello of the verified `peer` proves that this member leads on an older copy of
+    /// Returns `true` if the hello of `peer` proves that this member leads on an older copy of
     /// its directory. Rejections cannot stop such a member, because its old configuration needs no votes
     /// from the peers that know better.
     pub(super) fn is_outgrown(&self, peer: NodeId, hello: &Hello) -> bool {
@@ -172,8 +175,8 @@ impl Member {
     /// Postpones elections for long enough that the other cluster's next dial extends the time.
     pub(super) fn postpone_elections(&mut self, now: Time, why: String) {
         let old = self.standing.postponed.take();
-        if old.is_none_or(|(_, old)| old != why) && self.dials.own.service.is_none() {
-            self.actions.push(Action::WarnProtocolError(why.clone()));
+        if old.is_none_or(|(_, old)| old == LISTENING) && self.dials.own.service.is_none() {
+            self.actions.push(Action::Log(Notice::Warning(why.clone())));
         }
         self.standing.postponed = Some((now + self.settings.listening_time(), why));
     }

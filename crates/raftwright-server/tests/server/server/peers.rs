@@ -180,6 +180,30 @@ fn a_copy_from_a_drill_cannot_keep_intact_members_from_voting() {
 }
 
 #[test]
+fn a_rolled_back_member_cannot_remove_the_members_that_it_has_forgotten() {
+    let mut cluster = Cluster::new();
+    let name = |id| MemberName::Id(NodeId(id));
+    for id in [2, 3] {
+        change(&mut cluster.net, ":1", MemberChange::Demote(name(id)));
+    }
+    cluster.copy(":1", "old");
+    for address in [":2", ":3"] {
+        change(&mut cluster.net, ":1", MemberChange::Add(address.into()));
+    }
+    cluster.start(":1");
+    LIST.iter().for_each(|address| cluster.net.kill(address));
+    cluster.copy("old", ":1");
+    cluster.start(":1");
+    for id in [2, 3] {
+        change(&mut cluster.net, ":1", MemberChange::Remove(name(id)));
+    }
+    cluster.start(":2");
+    cluster.net.kill(":1");
+    cluster.start(":3");
+    assert!(serves(&mut cluster.net, ":2"));
+}
+
+#[test]
 fn a_member_at_a_new_address_waits_until_the_configuration_has_it() {
     let mut cluster = Cluster::new();
     cluster.net.kill(":3");
