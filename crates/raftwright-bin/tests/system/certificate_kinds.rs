@@ -231,8 +231,9 @@ fn a_member_dials_with_version_1_and_an_allowed_common_name() {
     second.wait_err("is the leader in term");
     drop(second);
     // A version 1 certificate contains no host name, so the other member can no longer connect to
-    // this one. All traffic uses the connections that this member opens.
-    start(1, "root").wait_err("is the leader in term");
+    // this one. It accepts the certificate of this member's own dial, and says what is wrong.
+    let rejection = start(1, "root").wait_err("does not answer at its recorded address");
+    assert!(rejection.contains("version 1 certificate"), "{rejection}");
 }
 
 /// A directory with a CA, an ordinary server certificate, and the certificate under test, which is
