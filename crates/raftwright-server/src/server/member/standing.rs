@@ -133,8 +133,10 @@ impl Member {
     /// from the peers that know better.
     pub(super) fn is_outgrown(&self, peer: NodeId, hello: &Hello) -> bool {
         // A server is admitted only after its addition is committed, so the only voter must know of it.
+        // But a server that has yet to receive the log dials the initial address, even if a clone added it.
         if self.members().is_quorum(|id| id == self.me.id)
             && self.members().added_at(peer) > self.dials.own.recorded_at
+            && hello.from.recorded_at > self.dials.own.recorded_at
         {
             return true;
         }

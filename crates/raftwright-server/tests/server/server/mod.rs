@@ -19,7 +19,7 @@ use std::io::ErrorKind;
 use raftwright_core::{Index, NodeId, Time};
 use raftwright_log::{InitialMember, MemberIdentity, NodeState, PeerBoot, Space};
 use raftwright_protocol::hello::{
-    ExpectedIdentity, Hello, HelloReason, HelloRefused, PeerIdentity, Protocols, Role,
+    ExpectedIdentity, Hello, HelloReason, HelloRefused, PeerIdentity, Protocols, Role, Welcome,
 };
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{Answer, MembershipState, Outcome, Reason, Request};
@@ -74,7 +74,7 @@ fn hello(role: Role, from: PeerIdentity) -> Frame {
 
 fn welcome(incarnation: u128) -> Frame {
     let from = PeerIdentity { incarnation, address: ":2".into(), ..PeerIdentity::default() };
-    Frame::Welcome(raftwright_protocol::hello::Welcome {
+    Frame::Welcome(Welcome {
         protocol: Protocols::OURS.max,
         from,
         membership_state: MembershipState::New,
@@ -89,6 +89,10 @@ fn connect_second_member(server: &mut Server, now: Time, connection: ConnectionI
     let id = members.keys().nth(1).copied();
     let Frame::Welcome(mut answer) = welcome(2) else { panic!("a welcome") };
     answer.from = PeerIdentity { cluster: Some(77), id, epoch: 1, ..answer.from };
+    connect_peer(server, now, connection, answer);
+}
+
+fn connect_peer(server: &mut Server, now: Time, connection: ConnectionId, answer: Welcome) {
     server.handle_inbound_connection(now, connection, NO_KEY);
     server.handle_frames(now, connection, vec![hello(Role::Peer, answer.from.clone())], 0);
     if let [dial] = dials(&take(server))[..] {
@@ -349,6 +353,19 @@ fn another_server_at_the_address_of_a_peer_cannot_remove_a_member() {
     server.step(Time(0), &mut NoHooks);
     take(&mut server);
     assert_eq!(server.take_end(), None);
+}
+
+#[test]
+fn the_only_voter_yields_only_to_an_unknown_member_that_has_the_log() {
+    for (recorded_at, yields) in [(Index(0), false), (Index(8), true)] {
+        let mut server = member(&settings(":1", &[]), identity(&[":1"]), Time(0));
+        let Frame::Welcome(mut answer) = welcome(2) else { panic!("a welcome") };
+        let (cluster, id) = (Some(77), Some(NodeId(9)));
+        answer.from = PeerIdentity { cluster, id, epoch: 1, recorded_at, ..answer.from };
+        connect_peer(&mut server, Time(0), GUEST, answer);
+        take(&mut server);
+        assert_eq!(server.take_end(), yields.then_some(End::Superseded(77)));
+    }
 }
 
 #[test]
