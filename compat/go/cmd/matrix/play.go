@@ -131,15 +131,19 @@ func (p *player) ask(ctx context.Context, line string) (string, error) {
 	return response, nil
 }
 
-// repeat retries a call until its response or error contains TEXT. The line has the form
-// `TEXT: CALL`.
+// repeat retries a call until its response or error matches a regular expression. The line has the
+// form `PATTERN: CALL`.
 func (p *player) repeat(ctx context.Context, line string) error {
 	text, line, _ := strings.Cut(line, ": ")
+	pattern, err := regexp.Compile(text)
+	if err != nil {
+		return err
+	}
 	count := 0
 	return waitFor(text, func() error {
 		count++
 		answer, err := p.ask(ctx, strings.ReplaceAll(line, "{count}", strconv.Itoa(count)))
-		if answer = fmt.Sprint(answer, err); !strings.Contains(answer, text) {
+		if answer = fmt.Sprint(answer, err); !pattern.MatchString(answer) {
 			return fmt.Errorf("the answer is %.300s", answer)
 		}
 		return nil
