@@ -42,8 +42,6 @@ pub struct Welcome {
     pub from: ::core::option::Option<PeerIdentity>,
     #[prost(message, optional, tag = "3")]
     pub membership_state: ::core::option::Option<MembershipState>,
-    #[prost(uint32, tag = "4")]
-    pub frame_bytes_max: u32,
     #[prost(bool, optional, tag = "5")]
     pub has_start: ::core::option::Option<bool>,
 }

@@ -62,8 +62,6 @@ pub struct HandshakeState<'a> {
     pub peers: &'a BTreeMap<NodeId, PeerBoot>,
     /// The earlier startups of this server's data directory.
     pub starts: &'a [Boot],
-    /// Size in bytes of the largest frame that this server accepts.
-    pub frame_bytes_max: u32,
     /// The format versions that a peer may use, from the cluster's current version to the newest
     /// version that this server supports.
     pub formats: Protocols,
@@ -108,8 +106,6 @@ pub struct Welcome {
     pub from: PeerIdentity,
     /// Whether the acceptor belongs to a cluster, as stored in its data directory.
     pub membership_state: MembershipState,
-    /// Size in bytes of the largest frame that the acceptor accepts.
-    pub frame_bytes_max: u32,
     /// Whether the acceptor's earlier startups include [`ExpectedIdentity::start`], or `None` if
     /// this is unknown.
     pub has_start: Option<bool>,
@@ -195,7 +191,6 @@ pub fn check_hello(
             protocol,
             from: known.own.clone(),
             membership_state: known.membership_state,
-            frame_bytes_max: known.frame_bytes_max,
             has_start: hello.to.start.and_then(|start| contains_start(known.starts, start)),
         }),
         Err(reason) => Err(create_refusal(known, reason, &hello.from)),

@@ -56,7 +56,6 @@ impl From<&Welcome> for pb::Welcome {
             protocol: welcome.protocol,
             from: Some((&welcome.from).into()),
             membership_state: Some(welcome.membership_state.into()),
-            frame_bytes_max: welcome.frame_bytes_max,
             has_start: welcome.has_start,
         }
     }
@@ -68,7 +67,6 @@ pub(super) fn decode_welcome(fields: Fields, body: Bytes) -> Decoded<Welcome> {
         protocol: body.protocol,
         from: decode_peer_identity(fields, body.from)?,
         membership_state: decode_membership_state(fields, body.membership_state)?,
-        frame_bytes_max: body.frame_bytes_max,
         has_start: body.has_start,
     })
 }

@@ -95,7 +95,6 @@ impl Server {
             committed: self.committed.as_ref().map(|(at, membership)| (*at, membership)),
             peers: &self.peers,
             starts: &self.starts,
-            frame_bytes_max: 1 << 24,
             formats: self.formats,
         }
     }
@@ -122,7 +121,6 @@ fn a_member_is_accepted() {
         protocol: FORMAT_NEWEST,
         from: party(2),
         membership_state: MembershipState::Member,
-        frame_bytes_max: 1 << 24,
         has_start: None,
     };
     assert_eq!(welcome, expected);
@@ -331,7 +329,6 @@ fn the_dialling_server_checks_the_welcome() {
             protocol: FORMAT_NEWEST,
             from,
             membership_state: MembershipState::Member,
-            frame_bytes_max: 1,
             has_start: None,
         };
         check_welcome(&server.knowledge(), &hello, &welcome).map_err(|refused| refused.reason)
@@ -344,7 +341,6 @@ fn the_dialling_server_checks_the_welcome() {
         protocol: 9,
         from: party(1),
         membership_state: MembershipState::Member,
-        frame_bytes_max: 1,
         has_start: None,
     };
     let refused =

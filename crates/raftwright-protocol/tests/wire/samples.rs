@@ -141,7 +141,6 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
         protocol: 1,
         from: party(2),
         membership_state: MembershipState::Member,
-        frame_bytes_max: FRAME_BYTES_MAX as u32,
         has_start: None,
     };
     let client = Hello { role: Role::Client, from: PeerIdentity::default(), ..hello.clone() };

@@ -25,7 +25,7 @@ use raftwright_protocol::hello::{
     self, ExpectedIdentity, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity,
     Protocols, Role,
 };
-use raftwright_protocol::wire::{Admit, FRAME_BYTES_MAX, Frame};
+use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{
     Address, AddressClaim, Answer, InitObstacle, KnownMember, MembershipState, NodeStatus, Reason,
     Refusal, Reply, Request, Sections, ServerReport, ServerRole, UserId, fill,
@@ -308,7 +308,6 @@ impl Joining {
             committed: None,
             peers: &BTreeMap::new(),
             starts: &[],
-            frame_bytes_max: u32::try_from(FRAME_BYTES_MAX).unwrap_or(u32::MAX),
             formats: self.dials.formats,
         };
         let (party, frame) = match hello::check_hello(&known, credential, hello) {

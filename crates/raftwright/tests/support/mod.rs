@@ -213,7 +213,6 @@ pub fn welcome(from: PeerIdentity) -> Frame {
         protocol: Protocols::OURS.max,
         from,
         membership_state: MembershipState::Member,
-        frame_bytes_max: 1 << 20,
         has_start: None,
     })
 }

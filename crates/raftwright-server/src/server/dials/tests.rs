@@ -11,8 +11,7 @@ const CONNECTION: ConnectionId = ConnectionId(1);
 fn welcome(incarnation: u128, membership_state: MembershipState) -> Frame {
     let from = PeerIdentity { incarnation, ..PeerIdentity::default() };
     let protocol = Protocols::OURS.max;
-    let frame_bytes_max = 1 << 20;
-    Frame::Welcome(Welcome { protocol, from, membership_state, frame_bytes_max, has_start: None })
+    Frame::Welcome(Welcome { protocol, from, membership_state, has_start: None })
 }
 
 /// Returns a dialer whose connection to [`PEER`] was established at time zero.

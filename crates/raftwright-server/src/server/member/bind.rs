@@ -26,7 +26,7 @@ use raftwright_protocol::hello::{
     ExpectedIdentity, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role, Welcome,
 };
 use raftwright_protocol::report::signals::Dispute;
-use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
+use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{ClientId, MembershipState, hello};
 
 use super::{Action, ConnectionKind, End, Member};
@@ -70,7 +70,6 @@ impl Member {
             committed: Some((at, committed)),
             peers: &self.peers,
             starts: &self.starts,
-            frame_bytes_max: u32::try_from(FRAME_BYTES_MAX).unwrap_or(u32::MAX),
             formats: self.dials.formats,
         })
     }

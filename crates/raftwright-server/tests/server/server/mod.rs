@@ -78,7 +78,6 @@ fn welcome(incarnation: u128) -> Frame {
         protocol: Protocols::OURS.max,
         from,
         membership_state: MembershipState::New,
-        frame_bytes_max: 1 << 20,
         has_start: None,
     })
 }
