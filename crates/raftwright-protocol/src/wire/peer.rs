@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raftwright_core::Index;
-use raftwright_log::{Lineage, is_state_machine_name};
+use raftwright_log::{Boot, Lineage, is_state_machine_name};
 
 use super::Admit;
 use super::body::{Decoded, Fields, encode_u128, unknown};
@@ -146,20 +146,8 @@ impl From<&ExpectedIdentity> for pb::ExpectedIdentity {
             id: believed.id.map(|id| id.0),
             incarnation: believed.incarnation.map(encode_u128),
             address: believed.address.clone(),
-            start: believed.start.map(Into::into),
+            start: believed.start.map(|Boot { epoch, nonce }| pb::Start { epoch, nonce }),
         }
-    }
-}
-
-impl From<raftwright_log::Boot> for pb::Start {
-    fn from(start: raftwright_log::Boot) -> Self {
-        Self { epoch: start.epoch, nonce: start.nonce }
-    }
-}
-
-impl From<pb::Start> for raftwright_log::Boot {
-    fn from(body: pb::Start) -> Self {
-        Self { epoch: body.epoch, nonce: body.nonce }
     }
 }
 
@@ -171,7 +159,7 @@ pub(super) fn decode_expected_identity(
         id: body.id.map(|id| fields.node_id(id)).transpose()?,
         incarnation: body.incarnation.map(|bytes| fields.decode_u128(&bytes)).transpose()?,
         address: body.address,
-        start: body.start.map(Into::into),
+        start: body.start.map(|pb::Start { epoch, nonce }| Boot { epoch, nonce }),
     })
 }
 
