@@ -122,6 +122,11 @@ impl Connections {
         let mut connection = self.all.remove(&id)?;
         connection.drop_requests(&mut self.fair_queue);
         self.unread -= connection.unread_answer_bytes();
+        match connection.kind {
+            ConnectionKind::Inbound(peer) => self.inbound.remove(&peer),
+            ConnectionKind::Outbound(peer) => self.outbound.remove(&peer),
+            _ => None,
+        };
         Some(connection.kind)
     }
 
@@ -160,29 +165,12 @@ impl Connections {
         self.inbound.contains_key(&peer) || self.outbound.contains_key(&peer)
     }
 
-    /// Makes `id` the active connection to `peer` in this direction.
+    /// Makes `id` the connection to `peer` in this direction. The previous one must have been removed.
     pub(super) fn link(&mut self, id: ConnectionId, peer: NodeId, direction: Direction) {
         match direction {
             Direction::Inbound => self.inbound.insert(peer, id),
             Direction::Outbound => self.outbound.insert(peer, id),
         };
-    }
-
-    /// Deactivates a peer's connection and drops its queued requests. Returns `true` if it was the
-    /// active connection to that peer in this direction.
-    pub(super) fn unlink(&mut self, id: ConnectionId, peer: NodeId, direction: Direction) -> bool {
-        if let Some(connection) = self.all.get_mut(&id) {
-            connection.drop_requests(&mut self.fair_queue);
-        }
-        let links = match direction {
-            Direction::Inbound => &mut self.inbound,
-            Direction::Outbound => &mut self.outbound,
-        };
-        if links.get(&peer) != Some(&id) {
-            return false;
-        }
-        links.remove(&peer);
-        true
     }
 
     /// Sets a deadline at which the connection is closed, unless it belongs to a client or a member

@@ -285,7 +285,8 @@ impl Member {
     /// is redialed.
     pub(super) fn drop_connection(&mut self, now: Time, id: ConnectionId) {
         if let Some(peer) = self.end_connection(now, id) {
-            self.redial(now, peer);
+            self.dials.handle_lost_connection(now, peer.0, Redial::Immediately, &mut self.actions);
+            self.cancel_dials_to_non_members();
         }
     }
 
@@ -297,47 +298,31 @@ impl Member {
         }
     }
 
-    /// Redials a peer after its connection was closed, if the peer is still a member.
-    pub(super) fn redial(&mut self, now: Time, peer: NodeId) {
-        self.dials.handle_lost_connection(now, peer.0, Redial::Immediately, &mut self.actions);
-        self.cancel_dials_to_non_members();
-    }
-
     /// Closes a connection and cancels everything that depends on it. For an outbound peer
     /// connection, returns the peer, which the caller must redial.
     pub(super) fn end_connection(&mut self, now: Time, id: ConnectionId) -> Option<NodeId> {
         let kind = self.connections.remove(id)?;
         // Frames that were already pushed, such as a rejection, are still written.
         self.actions.push(Action::Close(id));
-        self.deactivate_connection(now, id, kind);
         self.unverified.remove(&id);
-        let ConnectionKind::Outbound(peer) = kind else { return None };
-        self.drop_transfer(now, peer);
-        Some(peer)
-    }
-
-    /// Deactivates a connection and cancels everything that depends on it, such as open requests
-    /// and snapshot transfers.
-    fn deactivate_connection(&mut self, now: Time, id: ConnectionId, kind: ConnectionKind) {
         match kind {
             ConnectionKind::Inbound(peer) => {
-                if self.connections.unlink(id, peer, Direction::Inbound) {
-                    self.replica.handle_link(now, peer, Direction::Inbound, false);
-                }
+                self.replica.handle_link(now, peer, Direction::Inbound, false);
                 self.drop_requests_of_connection(now, id);
             }
             ConnectionKind::Outbound(peer) => {
-                if self.connections.unlink(id, peer, Direction::Outbound) {
-                    let text = format!("lost the connection to {}", self.address_or_id(peer));
-                    self.actions.push(Action::RecordEvent("link", text));
-                    self.replica.handle_link(now, peer, Direction::Outbound, false);
-                }
+                let text = format!("lost the connection to {}", self.address_or_id(peer));
+                self.actions.push(Action::RecordEvent("link", text));
+                self.replica.handle_link(now, peer, Direction::Outbound, false);
+                self.drop_transfer(now, peer);
+                return Some(peer);
             }
             ConnectionKind::Client(..) => self.drop_requests_of_connection(now, id),
             ConnectionKind::SnapshotTo(peer) => self.handle_sending_ended(now, id, peer),
             ConnectionKind::SnapshotFrom(_) => self.handle_receiving_ended(id),
             ConnectionKind::UnknownPeer(_) | ConnectionKind::OneShot | ConnectionKind::Closing => {}
         }
+        None
     }
 
     /// Drops all requests that arrived on a closed connection, because their replies can no longer
