@@ -306,29 +306,18 @@ impl Dials {
         };
         match result {
             Ok((connection, credential)) => {
-                self.send_hello(now, purpose, connection, credential, out);
+                let hello = Box::new(self.create_hello(&purpose));
+                out.push(Action::push(connection, &Frame::Hello(Hello::clone(&hello))));
+                // Allow 1.5 election timeouts: up to one for the round trip, and another half because the
+                // remote end may first verify this server's address.
+                let deadline = now + self.election_timeout * 3 / 2;
+                let handshake =
+                    DialHandshake { purpose, credential, hello, admitted: false, deadline };
+                self.handshakes.insert(connection, handshake);
                 None
             }
             Err(why) => self.handle_failed_dial(now, purpose, why, out),
         }
-    }
-
-    /// Sends the hello on a new connection and starts the handshake timeout.
-    fn send_hello(
-        &mut self,
-        now: Time,
-        purpose: DialPurpose,
-        connection: ConnectionId,
-        credential: Credential,
-        out: &mut Vec<Action>,
-    ) {
-        let hello = Box::new(self.create_hello(&purpose));
-        out.push(Action::push(connection, &Frame::Hello(Hello::clone(&hello))));
-        // Allow 1.5 election timeouts: up to one for the round trip, and another half because the
-        // remote end may first verify this server's address.
-        let deadline = now + self.election_timeout * 3 / 2;
-        let handshake = DialHandshake { purpose, credential, hello, admitted: false, deadline };
-        self.handshakes.insert(connection, handshake);
     }
 
     /// Creates the hello for a new connection to another server.
