@@ -57,13 +57,10 @@ impl Member {
         Report { address: self.dials.own.address.clone(), incarnation, view }
     }
 
-    /// Calls `check` with the state that is needed to validate a hello or a welcome.
-    pub(super) fn with_handshake_context<T>(
-        &self,
-        check: impl FnOnce(&HandshakeState<'_>) -> T,
-    ) -> T {
+    /// Returns the state that is needed to validate a hello or a welcome.
+    pub(super) fn handshake_state(&self) -> HandshakeState<'_> {
         let (at, committed) = self.replica.final_membership();
-        check(&HandshakeState {
+        HandshakeState {
             own: &self.dials.own,
             membership_state: MembershipState::Member,
             membership: Some(self.members()),
@@ -71,7 +68,7 @@ impl Member {
             peers: &self.peers,
             starts: &self.starts,
             formats: self.dials.formats,
-        })
+        }
     }
 
     /// Handles the hello on an inbound connection.
@@ -86,8 +83,7 @@ impl Member {
             // A second hello on one connection violates the protocol.
             return self.drop_connection(now, id);
         }
-        let checked =
-            self.with_handshake_context(|known| hello::check_hello(known, credential, hello));
+        let checked = hello::check_hello(&self.handshake_state(), credential, hello);
         let welcome = match checked {
             Ok(welcome) => welcome,
             Err(mut refused) => {
@@ -199,9 +195,7 @@ impl Member {
                 "the server there is not a member".into()
             }
             Ok(welcome) => {
-                match self
-                    .with_handshake_context(|known| hello::check_welcome(known, hello, &welcome))
-                {
+                match hello::check_welcome(&self.handshake_state(), hello, &welcome) {
                     Ok(()) if is_current => self.adopt_process(now, peer, &welcome.from),
                     checked => refused = checked.err(),
                 }
@@ -283,7 +277,7 @@ impl Member {
         welcome: &Welcome,
     ) {
         if self.is_verified(&welcome.from) || self.is_current_question(peer, hello) {
-            match self.with_handshake_context(|known| hello::check_welcome(known, hello, welcome)) {
+            match hello::check_welcome(&self.handshake_state(), hello, welcome) {
                 Ok(()) => return self.accept_outbound(now, id, peer, welcome),
                 Err(refused) => {
                     if let HelloReason::RolledBack { .. } = refused.reason {

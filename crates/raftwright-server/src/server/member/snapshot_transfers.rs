@@ -212,8 +212,7 @@ impl Member {
         hello: &Hello,
         welcome: &Welcome,
     ) {
-        let is_expected_peer =
-            self.with_handshake_context(|known| check_welcome(known, hello, welcome)).is_ok();
+        let is_expected_peer = check_welcome(&self.handshake_state(), hello, welcome).is_ok();
         let mut offer = None;
         if is_expected_peer && let Some(outgoing) = self.transfers.to.get_mut(&peer) {
             outgoing.connection = Some(id);
