@@ -180,12 +180,6 @@ impl Settings {
         (self.election_timeout * TEMPORARY_TIMEOUTS).max(TEMPORARY_TIMEOUT_MIN)
     }
 
-    /// Returns `true` if `address` is the address of this server.
-    #[must_use]
-    pub fn is_own_address(&self, address: &str) -> bool {
-        address.parse::<Address>().is_ok_and(|address| address.is_same_address(&self.address))
-    }
-
     /// Returns the notices to log when a member starts: its identity, and a warning if the initial
     /// members in these settings differ from those of its cluster.
     pub fn member_start_notices(&self, me: &MemberIdentity) -> impl Iterator<Item = Notice> {

@@ -44,9 +44,10 @@ impl Member {
         let expected = &self.members().members.get(&self.me.id)?.address;
         // A bind address may have any name, and without peers nobody tries the recorded one.
         let is_untested = self.settings.bind.is_some() && self.members().members.len() == 1;
+        let own = self.settings.address.to_string();
         let is_right = is_untested
-            || self.settings.is_own_address(expected)
+            || is_same_address(&own, expected)
             || self.reached_at.as_ref().is_some_and(|it| is_same_address(it, expected));
-        (!is_right).then(|| self.settings.address.to_string())
+        (!is_right).then_some(own)
     }
 }
