@@ -166,10 +166,7 @@ impl Replica {
     /// Handles a client's request for a membership change.
     pub(super) fn change_members(&mut self, now: Time, requested: ChangeRequest) {
         match self.next_step(&requested) {
-            Ok(ChangeStep::Core(core)) => {
-                self.cancel_obsolete_repair(now, &core);
-                self.propose_change(now, requested, core);
-            }
+            Ok(ChangeStep::Core(core)) => self.propose_change(now, requested, core),
             Ok(ChangeStep::RequestIdentity(_))
                 if self.members.awaiting_identity.len() >= IDENTITY_REQUESTS_MAX =>
             {
@@ -333,10 +330,7 @@ impl Replica {
             Err(Reason::NotLeader { leader: None })
         };
         match core {
-            Ok(core) => {
-                self.cancel_obsolete_repair(now, &core);
-                self.propose_change(now, requested, core);
-            }
+            Ok(core) => self.propose_change(now, requested, core),
             Err(reason) => self.ready.refuse(origin, Outcome::NotApplied, reason),
         }
         self.note_refusals(now, Asked::Change);
@@ -375,6 +369,7 @@ impl Replica {
 
     /// Proposes a membership change to the Raft core.
     fn propose_change(&mut self, now: Time, requested: ChangeRequest, change: Change) {
+        self.cancel_obsolete_repair(now, &change);
         let ChangeRequest { origin, request, change: requested } = requested;
         let record = (!self.is_known_change(request)).then(|| requested.to_string());
         let (_, origins) =
