@@ -41,8 +41,8 @@ impl Member {
             self.standing.unanswered.remove(&NodeId(number));
         }
         if let DialOutcome::Rejected { number, .. } | DialOutcome::Failed { number, .. } = outcome
-// The peer's silence does not undo a rollback.
-&& self.disputes.get(&NodeId(number)) != Some(&Dispute::RolledBack)
+            // The peer's silence does not undo a rollback.
+            && self.disputes.get(&NodeId(number)) != Some(&Dispute::RolledBack)
         {
             self.disputes.remove(&NodeId(number));
         }
