@@ -59,6 +59,13 @@ func play(site *site, kind kind, run run) ([]string, error) {
 func (p *player) do(ctx context.Context, step step, answer *string) error {
 	word, rest, _ := strings.Cut(step.line, " ")
 	switch {
+	case step.while != "":
+		return waitFor("another answer", func() error {
+			if err := p.call(ctx, step, answer); err != nil || !strings.Contains(*answer, step.while) {
+				return err
+			}
+			return fmt.Errorf("the answer is %.300s", *answer)
+		})
 	case strings.Contains(word, "/"):
 		return p.call(ctx, step, answer)
 	case step.line == "more" && p.stream != nil:

@@ -40,6 +40,8 @@ type step struct {
 	responses int
 	// The responses may arrive in any order.
 	unordered bool
+	// The call is repeated while its response contains this text.
+	while string
 	// The reason for an expected difference, and a text that Raftwright's response must contain.
 	differs, raft string
 }
@@ -118,6 +120,8 @@ func (s *step) set(setting string) bool {
 		s.differs = value
 	case "raft":
 		s.raft = value
+	case "while":
+		s.while = value
 	case "mask":
 		s.masked = append(s.masked, strings.Fields(value)...)
 	case "header":
