@@ -45,6 +45,8 @@ type cluster struct {
 	firstPort int
 	data      string
 	members   []*exec.Cmd
+	// Whether the script fills the store up to its quota.
+	fillsStore bool
 	// The member that was elected leader at startup.
 	leader int
 	// Replaces {leader} and {follower} in a script with member IDs, and {peer} with the leader's
@@ -56,6 +58,7 @@ type cluster struct {
 // stop the cluster even if an error is returned.
 func startCluster(site *site, kind kind, run run) (c *cluster, err error) {
 	c = &cluster{site: site, kind: kind, access: run.access, firstPort: 10000 + 20*run.number}
+	c.fillsStore = strings.Contains(run.name, "/full/")
 	if kind == raft {
 		c.firstPort += 10
 	}
@@ -100,6 +103,11 @@ func (c *cluster) server(member int) namespaces.Server {
 	}
 	if server.IsEtcd {
 		server.Program = c.site.etcd
+	}
+	if server.IsEtcd && c.fillsStore {
+		// etcd's size normally grows up to 100 ms after a write. If that happens between the leader's
+		// quota check and the apply, several members raise an alarm. So commit before each response.
+		server.Flags = append(server.Flags, "--backend-batch-limit", "1")
 	}
 	for other := range size {
 		server.InitialCluster = append(server.InitialCluster, fmt.Sprintf("n%d=http://%s", other, c.peer(other)))
