@@ -194,7 +194,7 @@ fn members_that_differ_in_their_bump_refuse_each_other() {
     disaster.start(0);
     disaster.start(1).wait_err("two clusters (");
     // The log recommends `raft why`, so that must work at a client URL too.
-    let why = format!("why --timeout 3s --endpoints http://127.0.0.1:{}", disaster.http[1]);
+    let why = format!("why --endpoints http://127.0.0.1:{}", disaster.http[1]);
     wait_until("raft why names the cause", || {
         disaster.run(&why).out.contains("both have a member at")
     });
