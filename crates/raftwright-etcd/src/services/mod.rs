@@ -419,8 +419,12 @@ impl Etcd {
         };
         let all = KeySet::of([&Keys::ALL]);
         let limits = shared_limits(self.node.budget().bytes_max());
-        let previous = self.feed().previous_keys();
-        let batch = read(ChangeReader::scanning(all.clone(), previous, after), limits).await?;
+        let mut reader = ChangeReader::scanning(all.clone(), KeySet::default(), after);
+        let mut batch = read(reader.clone(), limits).await?;
+        let previous = self.feed().previous_keys(&batch.changes);
+        if batch.is_whole() && !previous.is_empty() {
+            batch = read(ChangeReader::scanning(all, KeySet::of(&previous), after), limits).await?;
+        }
         if batch.is_whole() {
             return Ok(NewChanges::Whole((batch.changes, batch.rest.after())));
         }
@@ -428,7 +432,6 @@ impl Etcd {
 
         let limits =
             ChangeLimits { last_revision: after + 1, ..ChangeLimits::of_bytes(limits.bytes_max) };
-        let mut reader = ChangeReader::scanning(all, KeySet::default(), after);
         // No key is empty, so an empty `first` means that there was no key yet.
         let (mut first, mut last) = (Vec::new(), Vec::new());
         while reader.after() == after {

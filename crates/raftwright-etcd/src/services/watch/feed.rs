@@ -17,12 +17,12 @@
 //!
 //! Watcher 2 is never woken up.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use raftwright_store::watcher::{ChangeLimits, EventBatch, KeySet, RecentChanges, Selection};
+use raftwright_store::watcher::{ChangeLimits, EventBatch, RecentChanges, Selection};
 use raftwright_store::{KeyChange, Keys};
 use tokio::sync::Notify;
 
@@ -67,11 +67,7 @@ pub(crate) struct Feed {
     /// Watchers of a range, by start key and end key. The end is `None` for an unbounded range.
     ranges: BTreeMap<(Bytes, Option<Bytes>), Watchers>,
     /// The watchers that want previous records.
-    with_previous: BTreeMap<WatcherId, Keys>,
-    /// The union of their keys, or `None` if it has to be computed again.
-    previous_keys: Option<KeySet>,
-    /// Number of such watchers that have left, and whose keys may still be in `previous_keys`.
-    removed_previous: usize,
+    with_previous: BTreeSet<WatcherId>,
     /// The feed's revision at each of the last calls of [`Self::release`], oldest first.
     announced: VecDeque<u64>,
     /// The oldest large revision of which a watcher has read a piece since the last such call.
@@ -201,9 +197,7 @@ impl Feed {
             watchers: 0,
             single: HashMap::new(),
             ranges: BTreeMap::new(),
-            with_previous: BTreeMap::new(),
-            previous_keys: None,
-            removed_previous: 0,
+            with_previous: BTreeSet::new(),
             announced: VecDeque::from([0]),
             streamed: None,
         }
@@ -273,28 +267,27 @@ impl Feed {
         self.watchers += 1;
         self.watchers_mut(&selection.keys).insert(watcher, Arc::clone(marks));
         if selection.has_previous {
-            self.with_previous.insert(watcher, selection.keys.clone());
-            self.previous_keys.take_if(|keys| !keys.covers(&selection.keys));
+            self.with_previous.insert(watcher);
         }
     }
 
-    /// Returns the keys whose previous records some watcher wants. The feed reads those records
-    /// once, for all watchers.
-    pub(crate) fn previous_keys(&mut self) -> KeySet {
-        self.previous_keys.get_or_insert_with(|| KeySet::of(self.with_previous.values())).clone()
+    /// Returns the keys of the watchers that want previous records for some of `changes`. The feed
+    /// reads those records once for all watchers, and no others, because they may be on disk.
+    pub(crate) fn previous_keys(&self, changes: &[KeyChange]) -> Vec<Keys> {
+        let mut wanted = Vec::new();
+        if !self.with_previous.is_empty() && changes.iter().any(KeyChange::lacks_before) {
+            self.visit_affected(changes, |keys, watchers, _| {
+                if watchers.keys().any(|id| self.with_previous.contains(id)) {
+                    wanted.push(keys);
+                }
+            });
+        }
+        wanted
     }
 
     pub(crate) fn remove(&mut self, keys: &Keys, watcher: WatcherId) {
         self.watchers -= 1;
-        if self.with_previous.remove(&watcher).is_some() {
-            self.removed_previous += 1;
-            // Surplus keys only cause needless reads, so many watchers need not pay for each one
-            // that leaves.
-            if self.removed_previous > self.with_previous.len() / 16 {
-                self.removed_previous = 0;
-                self.previous_keys = None;
-            }
-        }
+        self.with_previous.remove(&watcher);
         let watchers = self.watchers_mut(keys);
         watchers.remove(&watcher);
         if watchers.is_empty() {
@@ -313,20 +306,26 @@ impl Feed {
     /// decide how long to pause.
     pub(crate) fn push(&mut self, changes: Vec<KeyChange>, through: u64) -> usize {
         let mut marked = self.ranges.len() / RANGES_PER_WATCHER;
-        let mut mark = |watchers: &Watchers, after| {
+        self.visit_affected(&changes, |_, watchers, after| {
             for (watcher, marks) in watchers {
                 marks.mark(watcher.watch_id, after);
             }
             marked += watchers.len();
-        };
+        });
+        self.recent.push(changes, through);
+        marked
+    }
 
-        // Mark the watchers of a key only once, for the key's first change.
+    /// Calls `visit` with each watched key or range that the next `changes` affect, its watchers,
+    /// and a revision before its first change.
+    fn visit_affected(&self, changes: &[KeyChange], mut visit: impl FnMut(Keys, &Watchers, u64)) {
+        // Visit the watchers of a key only once, for the key's first change.
         let mut seen = HashSet::new();
-        for KeyChange { record, .. } in &changes {
-            if let Some(watchers) = self.single.get(record.key())
+        for KeyChange { record, .. } in changes {
+            if let Some((key, watchers)) = self.single.get_key_value(record.key())
                 && seen.insert(record.key())
             {
-                mark(watchers, record.mod_revision() - 1);
+                visit(Keys::One(key.clone()), watchers, record.mod_revision() - 1);
             }
         }
 
@@ -335,13 +334,13 @@ impl Feed {
         keys.sort_unstable();
         for ((from, end), watchers) in &self.ranges {
             let Some(key) = keys.get(keys.partition_point(|key| **key < **from)) else { break };
-            if end.as_ref().is_none_or(|end| **key < **end) {
-                mark(watchers, self.recent.through());
-            }
+            let range = match end {
+                Some(end) if **end <= **key => continue,
+                Some(end) => Keys::Between(from.clone(), end.clone()),
+                None => Keys::From(from.clone()),
+            };
+            visit(range, watchers, self.through());
         }
-
-        self.recent.push(changes, through);
-        marked
     }
 
     /// Skips the next revision, which is too large to buffer. Marks the watchers of the keys from

@@ -516,3 +516,22 @@ fn a_large_revision_delays_the_release_only_while_it_makes_progress_and_not_for_
     feed.note_piece(25);
     assert_eq!([feed.release(), feed.release()], [24, 30]);
 }
+
+#[tokio::test]
+async fn the_feed_reads_previous_records_only_for_the_affected_watchers() {
+    let (_dir, etcd) = start().await;
+    let mut client = Client::new(&etcd);
+    for (key, prev_kv) in [("a", false), ("b", true), ("idle", true)] {
+        client.create(WatchCreateRequest { key: key.into(), prev_kv, ..Default::default() }).await;
+    }
+    client.create(pods(0)).await;
+    let mut changes = Vec::new();
+    for key in ["a", "b", "pod"].repeat(2) {
+        let revision = put_all(&etcd, [key.to_owned()].into_iter()).await.cast_unsigned();
+        etcd.wait_for_feed(revision).await;
+        let selection = Selection { has_previous: key != "a", ..Selection::of(Keys::ALL) };
+        let (events, _) = etcd.feed().read(&selection, revision - 1).expect("the feed has them");
+        changes.extend(events.into_iter().map(|event| KeyChange { before: None, ..event }));
+    }
+    assert_eq!(etcd.feed().previous_keys(&changes), [Keys::One("b".into()), Keys::prefix("pod")]);
+}
