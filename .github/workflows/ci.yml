@@ -27,7 +27,8 @@ jobs:
     # The system tests need Debian 12's packages, and root for loop devices and namespaces.
     container:
       image: rust:bookworm
-      options: --privileged
+      # The greedy check creates memory cgroups, which a container's own cgroup namespace does not allow.
+      options: --privileged --cgroupns=host
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5

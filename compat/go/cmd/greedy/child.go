@@ -1,131 +1,152 @@
+// This file runs a load in a child process, so that the load can be frozen, and so that its
+// goroutines do not delay those of the healthy client.
+
 package main
 
 import (
+	"cmp"
 	"context"
-	"errors"
+	"encoding/json"
 	"fmt"
 	"io"
-	"math"
 	"os"
 	"os/exec"
 	"slices"
-	"sync/atomic"
-
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/mem"
-	"google.golang.org/protobuf/proto"
+	"sync"
+	"syscall"
+	"time"
 
 	"raft/compat/internal/cluster"
 )
 
-// childMark is an environment variable that makes this program run as the greedy client.
-const childMark = "RAFT_COMPAT_GREEDY"
+// jobVariable is the environment variable that passes a job to the child.
+const jobVariable = "RAFT_COMPAT_GREEDY"
 
-// A child is the process of a greedy client. It prints one line when it starts, and its counters
-// when its standard input is closed.
+type job struct {
+	Scenario, Address, Token string
+	HasTLS                   bool
+}
+
+// A child prints its work once, and keeps its connections and goroutines until it is killed.
 type child struct {
 	command *exec.Cmd
-	input   io.Closer
 	output  io.Reader
 }
 
-// work counts the operations that a greedy client completed or failed.
-type work struct {
-	done, failed int
-	firstError   string
-}
-
-func startChild(s scenario, m *cluster.Member) (*child, error) {
-	self, err := os.Executable()
+func (t *trial) startChild(ctx context.Context) (c child, err error) {
+	config := t.cluster.Config()
+	j := job{Scenario: t.name, Address: t.leader.ClientAddress(), HasTLS: config.TLS != nil}
+	if t.kind == user {
+		login, err := t.leader.Probe().Authenticate(ctx, config.Username, config.Password)
+		if err != nil {
+			return c, err
+		}
+		j.Token = login.Token
+	}
+	encoded, err := json.Marshal(j)
 	if err != nil {
-		return nil, err
+		return c, err
 	}
-	command := exec.Command("chrt", "--idle", "0", self, s.name, m.ClientAddress())
-	command.Env, command.Stderr = append(os.Environ(), childMark+"=1"), os.Stderr
-	input, inputError := command.StdinPipe()
-	output, outputError := command.StdoutPipe()
-	if err := errors.Join(inputError, outputError, command.Start()); err != nil {
-		return nil, err
+	c.command = exec.CommandContext(ctx, "/proc/self/exe", os.Args[1:]...)
+	c.command.Env, c.command.Stderr = append(os.Environ(), jobVariable+"="+string(encoded)), os.Stderr
+	if c.output, err = c.command.StdoutPipe(); err != nil {
+		return c, err
 	}
-	if _, err := fmt.Fscanln(output, new(string)); err != nil {
-		return nil, errors.Join(errors.New("the greedy client did not start"), command.Wait())
-	}
-	return &child{command, input, output}, nil
+	return c, c.command.Start()
 }
 
-func (c *child) stop() (work work, err error) {
-	c.input.Close()
-	_, err = fmt.Fscanf(c.output, "%d %d %q\n", &work.done, &work.failed, &work.firstError)
-	return work, errors.Join(err, c.command.Wait())
+func (c child) wait() (w work, err error) {
+	if err := json.NewDecoder(c.output).Decode(&w); err != nil {
+		return w, fmt.Errorf("the load did not finish: %w", err)
+	}
+	return w, nil
 }
 
-func runChild() (err error) {
-	at := slices.IndexFunc(scenarios, func(s scenario) bool { return s.name == os.Args[1] })
-	g := &greedy{address: os.Args[2]}
-	g.connection, err = grpc.NewClient(g.address, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithDefaultCallOptions(grpc.WaitForReady(true), grpc.MaxCallRecvMsgSize(math.MaxInt32), grpc.ForceCodecV2(cheapCodec{})))
-	if err != nil {
+func (c child) freeze() error {
+	return c.command.Process.Signal(syscall.SIGSTOP)
+}
+
+func (c child) kill() {
+	c.command.Process.Kill()
+	c.command.Wait()
+}
+
+func runChild(encoded string) error {
+	ctx, cancel := context.WithTimeout(context.Background(), 45*time.Second)
+	defer cancel()
+	g := &greedy{ctx: ctx}
+	if err := json.Unmarshal([]byte(encoded), &g.job); err != nil {
 		return err
 	}
-	fmt.Println("begin")
-	scenarios[at].start(g)
-	_, err = io.Copy(io.Discard, os.Stdin)
-	firstError, _ := g.firstError.Load().(string)
-	fmt.Printf("%d %d %q\n", g.done.Load(), g.failed.Load(), firstError)
-	return err
+	all := scenarios()
+	s := all[slices.IndexFunc(all, func(s scenario) bool { return s.name == g.Scenario })]
+	s.load(g)
+	if s.isHostile() {
+		time.Sleep(2 * leaseTTL * time.Second)
+	}
+	if err := json.NewEncoder(os.Stdout).Encode(g.total()); err != nil {
+		return err
+	}
+	time.Sleep(cluster.Timeout)
+	return nil
 }
 
-// greedy is a client with one gRPC connection. It keeps sending requests until its process exits.
-type greedy struct {
-	address      string
-	connection   *grpc.ClientConn
-	done, failed atomic.Int64
-	firstError   atomic.Value
+// work counts the operations that a client completed or failed.
+type work struct {
+	Done, Failed int
+	FirstError   string
 }
 
-// repeat starts `parallel` goroutines that each call work in an endless loop.
-func (g *greedy) repeat(parallel int, work func() error) {
+func (w work) err(client string) error {
+	if w.Failed == 0 {
+		return nil
+	}
+	return fmt.Errorf("%s had %d errors, first: %s", client, w.Failed, w.FirstError)
+}
+
+// A counter adds up the work of many goroutines.
+type counter struct {
+	lock sync.Mutex
+	work work
+}
+
+func (c *counter) count(err error) {
+	c.lock.Lock()
+	defer c.lock.Unlock()
+	if err == nil {
+		c.work.Done++
+	} else {
+		c.work.Failed++
+		c.work.FirstError = cmp.Or(c.work.FirstError, err.Error())
+	}
+}
+
+func (c *counter) total() work {
+	c.lock.Lock()
+	defer c.lock.Unlock()
+	return c.work
+}
+
+// each runs `count` operations, `parallel` at a time, and waits for them.
+func (c *counter) each(count, parallel int, operation func(n int) error) {
+	var group sync.WaitGroup
+	for first := range parallel {
+		group.Go(func() {
+			for n := first; n < count; n += parallel {
+				c.count(operation(n))
+			}
+		})
+	}
+	group.Wait()
+}
+
+// repeat starts `parallel` goroutines that each repeat the operation forever.
+func (c *counter) repeat(parallel int, operation func() error) {
 	for range parallel {
 		go func() {
 			for {
-				g.count(work())
+				c.count(operation())
 			}
 		}()
 	}
-}
-
-func (g *greedy) count(err error) {
-	if err == nil {
-		g.done.Add(1)
-	} else if g.failed.Add(1) == 1 {
-		g.firstError.Store(err.Error())
-	}
-}
-
-// open starts a call, and sends its first request.
-func (g *greedy) open(ctx context.Context, method string, isStream bool, request []byte) (grpc.ClientStream, error) {
-	stream, err := g.connection.NewStream(ctx, &grpc.StreamDesc{ClientStreams: isStream, ServerStreams: isStream}, method)
-	if err != nil {
-		return nil, err
-	}
-	return stream, stream.SendMsg(request)
-}
-
-// cheapCodec sends pre-encoded requests and does not decode responses. This lets the client create
-// a heavy load on the server with the little CPU time that it gets.
-type cheapCodec struct{}
-
-func (cheapCodec) Name() string                         { return "proto" }
-func (cheapCodec) Unmarshal(mem.BufferSlice, any) error { return nil }
-func (cheapCodec) Marshal(request any) (mem.BufferSlice, error) {
-	return mem.BufferSlice{mem.SliceBuffer(request.([]byte))}, nil
-}
-
-func encode(request proto.Message) []byte {
-	bytes, err := proto.Marshal(request)
-	if err != nil {
-		panic(err)
-	}
-	return bytes
 }

@@ -1,4 +1,4 @@
-// This file measures latency, health checks, memory and leases while a greedy client runs.
+// This file runs one scenario on one cluster.
 
 package main
 
@@ -6,219 +6,220 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
 	"slices"
 	"sync"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"raft/compat/internal/cluster"
 )
 
-const (
-	// answerTimeout is the timeout for the polite client's requests and for health checks.
-	answerTimeout = 10 * time.Second
-	// growthMax is the memory growth, in bytes, at which a scenario is aborted. It protects the
-	// machine from a server that does not limit its memory.
-	growthMax = 2 << 30
-	leaseTTL  = 3 * time.Second
-)
-
+// A result is one row of the table.
 type result struct {
-	beside              service
-	work                // of the greedy client
-	livez               time.Duration
-	growth, storeGrowth float64 // bytes
-	budget              float64 // the client memory limit in bytes; 0 if the servers report none
-	deadLease           time.Duration
-	faults              []error
+	work                   // of the load
+	p99      time.Duration // of the healthy client
+	peak     string        // the highest resident memory of any member, and the limit
+	measured string
+	faults   error
 }
 
-// service is the throughput and latency that the polite client observed.
-type service struct {
-	rate float64
-	p99  time.Duration
+func (r *result) fail(err error) {
+	r.faults = errors.Join(r.faults, err)
 }
 
-func measure(c *cluster.Cluster, s scenario, duration time.Duration) (r result, err error) {
-	ctx, cancel := context.WithTimeout(context.Background(), cluster.Timeout+3*duration)
+func (r *result) atMost(value, limit float64, unit string) {
+	r.measured = fmt.Sprintf("%.2f %s", value, unit)
+	if value > limit {
+		r.fail(fmt.Errorf("the target is at most %v %s", limit, unit))
+	}
+}
+
+// A trial is a scenario in progress.
+type trial struct {
+	scenario
+	result
+	cluster *cluster.Cluster
+	leader  *cluster.Member
+}
+
+// measure runs a scenario on a new cluster. It returns an error only if the setup or cleanup fails.
+func measure(options cluster.Options, s scenario) (_ result, err error) {
+	options.Access, options.Memory = cluster.Plain, 1<<30
+	if s.isHostile() {
+		options.Access = cluster.Password
+	}
+	if s.isSmall {
+		options.Memory = 256 << 20
+	}
+	if err := os.RemoveAll(options.Dir); err != nil {
+		return result{}, err
+	}
+	c, err := cluster.Start(options)
+	if err != nil {
+		return result{}, err
+	}
+	defer func() {
+		err = errors.Join(err, c.Close())
+		for _, m := range c.Members {
+			err = errors.Join(err, os.RemoveAll(m.DataDir()))
+		}
+	}()
+	t := trial{scenario: s, cluster: c}
+	if t.leader, err = c.Leader(); err != nil {
+		return result{}, err
+	}
+	t.fail(t.run())
+	peak := 0
+	for _, m := range c.Members {
+		bytes, err := m.PeakMemory()
+		t.fail(err)
+		peak = max(peak, int(bytes))
+	}
+	t.peak = fmt.Sprintf("%d/%d", peak>>20, options.Memory>>20)
+	if err := c.CheckAlive(); err != nil {
+		// An OOM kill explains all other faults.
+		t.peak, t.faults = "-", err
+	}
+	return t.result, nil
+}
+
+func (t *trial) run() error {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	var monitor sync.WaitGroup
+	defer monitor.Wait()
 	defer cancel()
-	leader, err := c.Leader()
-	if err != nil {
-		return r, err
-	}
-	if s.prepare != nil {
-		if err := errors.Join(s.prepare(ctx, leader.Probe()), c.WaitHealthy()); err != nil {
-			return r, err
+	monitor.Go(func() {
+		for ctx.Err() == nil && t.cluster.CheckAlive() == nil {
+			time.Sleep(50 * time.Millisecond)
 		}
+		cancel()
+	})
+	admin := t.leader.Probe()
+	if err := fill(ctx, admin, t.keys); err != nil {
+		return fmt.Errorf("writing the keys: %w", err)
 	}
-	if r.budget, _, err = leader.Metric(ctx, cluster.ClientMemoryLimit); err != nil {
-		return r, err
-	}
-	before, err := leader.Probe().Status(ctx, leader.URL())
+	before, err := admin.Put(ctx, "term", "")
 	if err != nil {
-		return r, err
+		return err
 	}
-	if err := r.measureBeside(c, leader, s, duration); err != nil {
-		return r, err
+	if t.kind == cost {
+		t.fail(t.measure(t, ctx))
+	} else {
+		t.fail(t.runLoad(ctx))
 	}
-	after, err := leader.Probe().Status(ctx, leader.URL())
-	if err == nil {
-		r.storeGrowth = float64(max(0, after.DbSizeInUse-before.DbSizeInUse))
+	reading, stop := context.WithTimeout(ctx, callTimeout)
+	defer stop()
+	after, err := admin.Get(reading, "term")
+	if err != nil {
+		return fmt.Errorf("a read after the load: %w", err)
 	}
-	return r, err
+	if after.Header.RaftTerm != before.Header.RaftTerm {
+		return fmt.Errorf("an election raised the term from %d to %d", before.Header.RaftTerm, after.Header.RaftTerm)
+	}
+	return nil
 }
 
-// measureBeside runs the greedy client, and concurrently runs the polite client and all other
-// probes.
-func (r *result) measureBeside(c *cluster.Cluster, leader *cluster.Member, s scenario, duration time.Duration) error {
-	growth, err := trackMemory(c)
+// runLoad runs the scenario's load beside a healthy client.
+func (t *trial) runLoad(ctx context.Context) error {
+	h, err := t.newHealthy(ctx)
 	if err != nil {
 		return err
 	}
-	holder, err := c.Client(leader)
+	load, err := t.startChild(ctx)
 	if err != nil {
 		return err
 	}
-	defer holder.Close()
-	greedy, err := startChild(s, leader)
-	if err != nil {
-		return err
-	}
-	if s.hasLeases {
-		duration = max(duration, 3*leaseTTL)
-	}
-	running, stop := context.WithTimeout(context.Background(), duration)
-	defer stop()
-	var group sync.WaitGroup
-	r.faults = make([]error, 6)
-	group.Go(func() { r.beside, r.faults[0] = bePolite(running, leader.Probe()) })
-	group.Go(func() { r.livez, r.faults[1] = askRepeatedly(running, leader, "/livez", 100*time.Millisecond) })
-	group.Go(func() { _, r.faults[2] = askRepeatedly(running, leader, "/readyz", time.Second) })
-	group.Go(func() { _, r.faults[3] = askRepeatedly(running, leader, "/metrics", time.Second) })
-	if s.hasLeases {
-		group.Go(func() { r.deadLease, r.faults[4] = checkLeases(running, holder) })
-	}
-	for ; running.Err() == nil; time.Sleep(20 * time.Millisecond) {
-		if r.growth, err = growth(); err != nil || r.growth > max(growthMax, 2*r.budget) {
-			r.faults[5] = errors.Join(errors.New("stopped early, because a server has ended or took too much memory"), err)
-			stop()
+	defer load.kill()
+	wait := func() { t.work, err = load.wait() }
+	if t.kind == frozen {
+		wait()
+		t.fail(load.freeze())
+		// Frozen watchers need events. These puts must not precede the measurement, because a
+		// stall could then pass while they wait.
+		wait = func() {
+			end := time.After(5 * time.Second)
+			for range 2 {
+				_, err := h.client.Put(ctx, watchedKey, noise[:500_000])
+				t.fail(err)
+			}
+			<-end
 		}
 	}
-	r.work, err = greedy.stop()
-	group.Wait()
+	h.runDuring(ctx, wait)
+	if !t.isHostile() {
+		t.fail(t.work.err("the load"))
+	}
 	return err
 }
 
-// trackMemory returns a function that reports the largest growth of any member's resident memory
-// since trackMemory was called.
-func trackMemory(c *cluster.Cluster) (func() (float64, error), error) {
-	var before [cluster.Size]float64
-	for at, m := range c.Members {
-		err := m.ResetPeakMemory()
-		if err == nil {
-			before[at], err = m.PeakMemory()
-		}
-		if err != nil {
-			return nil, err
-		}
+// distantPuts measures the median duration of a put of 1 MB, including its commit, in round trips.
+func (t *trial) distantPuts(ctx context.Context) error {
+	const roundTrip, address = 80 * time.Millisecond, "127.0.0.1:3000"
+	self, err := os.Executable()
+	if err != nil {
+		return err
 	}
-	return func() (growth float64, err error) {
-		for at, m := range c.Members {
-			peak, err := m.PeakMemory()
-			if err != nil {
-				return growth, err
-			}
-			growth = max(growth, peak-before[at])
-		}
-		return growth, nil
-	}, nil
-}
-
-// timed makes a call, and returns how long it took.
-func timed(call func(context.Context) error) (time.Duration, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), answerTimeout)
-	defer cancel()
-	start := time.Now()
-	err := call(ctx)
-	return time.Since(start), err
-}
-
-// bePolite sends one request at a time, alternating between puts and gets.
-func bePolite(running context.Context, client *clientv3.Client) (service, error) {
-	operations := []clientv3.Op{clientv3.OpPut("polite", "please"), clientv3.OpGet("polite")}
-	start, failed := time.Now(), 0
-	var times []time.Duration
-	var last error
-	for len(times) == 0 || running.Err() == nil {
-		took, err := timed(func(ctx context.Context) error {
-			_, err := client.Do(ctx, operations[len(times)%2])
+	link := exec.Command(filepath.Join(self, "../slow"), "link", (roundTrip / 2).String(), address, t.leader.ClientAddress())
+	if err := link.Start(); err != nil {
+		return err
+	}
+	defer child{command: link}.kill()
+	config := t.cluster.Config()
+	config.Endpoints = []string{address}
+	client, err := clientv3.New(config)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	var trips []float64
+	for ; t.Done < 7; t.Done++ {
+		start := time.Now()
+		if _, err := client.Put(ctx, "distant", noise[:1_000_000]); err != nil {
 			return err
-		})
-		if times = append(times, took); err != nil {
-			failed++
-			last = fmt.Errorf("%d calls of the polite client failed, the last with: %w", failed, err)
 		}
+		trips = append(trips, time.Since(start).Seconds()/roundTrip.Seconds())
 	}
-	rate := float64(len(times)-failed) / time.Since(start).Seconds()
-	slices.Sort(times)
-	return service{rate, times[len(times)*99/100]}, last
+	slices.Sort(trips)
+	t.atMost(trips[len(trips)/2], 3, "round trips")
+	return nil
 }
 
-func askRepeatedly(running context.Context, m *cluster.Member, path string, pause time.Duration) (slowest time.Duration, err error) {
-	for ; err == nil && running.Err() == nil; time.Sleep(pause) {
-		var took time.Duration
-		took, err = timed(func(ctx context.Context) error {
-			_, err := m.Get(ctx, path)
+// renewals sends 100 renewals/s through all members, and measures what a member writes on average.
+func (t *trial) renewals(ctx context.Context) error {
+	const leases, count = 100, 500
+	members := t.cluster.Members
+	for id := range int64(leases) {
+		grant := &pb.LeaseGrantRequest{ID: id + 1, TTL: 100}
+		if _, err := clientv3.RetryLeaseClient(t.leader.Probe()).LeaseGrant(ctx, grant); err != nil {
 			return err
-		})
-		slowest = max(slowest, took)
-	}
-	return slowest, err
-}
-
-// checkLeases checks that a lease survives if it is renewed, and expires if it is not. It returns
-// how long the unrenewed lease lasted.
-func checkLeases(running context.Context, client *clientv3.Client) (lasted time.Duration, err error) {
-	// Wait until the overload has reached a steady state.
-	time.Sleep(leaseTTL / 3)
-	live, err := client.Grant(running, int64(leaseTTL.Seconds()))
-	if err != nil {
-		return 0, fmt.Errorf("granting a lease: %w", err)
-	}
-	renewals, err := client.KeepAlive(client.Ctx(), live.ID)
-	if err != nil {
-		return 0, err
-	}
-	lasted, err = outlive(running, client)
-	for running.Err() == nil {
-		select {
-		case renewal := <-renewals:
-			if renewal == nil {
-				return lasted, errors.Join(err, errors.New("a live holder has lost its lease"))
-			}
-		case <-running.Done():
 		}
 	}
-	return lasted, err
-}
-
-// outlive grants a lease and lets it expire. It returns the time from the grant until a watcher
-// sees the deletion of the lease's key.
-func outlive(running context.Context, client *clientv3.Client) (time.Duration, error) {
-	lease, err := client.Grant(running, int64(leaseTTL.Seconds()))
-	if err != nil {
-		return 0, fmt.Errorf("granting a lease: %w", err)
+	written := func() (mean float64) {
+		for _, m := range members {
+			bytes, err := m.WrittenBytes()
+			t.fail(err)
+			mean += bytes / cluster.Size
+		}
+		return mean
 	}
-	start := time.Now()
-	put, err := client.Put(running, "dead", "holder", clientv3.WithLease(lease.ID))
-	if err != nil {
-		return 0, fmt.Errorf("a put with a new lease: %w", err)
+	// Do not count the grants, which etcd writes to its database in the background.
+	time.Sleep(time.Second)
+	before, start := written(), time.Now()
+	if before == 0 {
+		return errors.New("the kernel counts no disk writes; move the target directory to a disk")
 	}
-	ctx, cancel := context.WithDeadline(running, start.Add(2*leaseTTL))
-	defer cancel()
-	if response := <-client.Watch(ctx, "dead", clientv3.WithRev(put.Header.Revision+1)); len(response.Events) == 0 {
-		return 0, fmt.Errorf("the lease of a dead holder, with a TTL of %v, has not ended in %.1f s", leaseTTL, time.Since(start).Seconds())
-	}
-	return time.Since(start), nil
+	var calls counter
+	calls.each(count, count, func(n int) error {
+		time.Sleep(time.Duration(n) * 10 * time.Millisecond)
+		_, err := members[n%cluster.Size].Probe().KeepAliveOnce(ctx, clientv3.LeaseID(n%leases+1))
+		return err
+	})
+	t.atMost((written()-before)/1e9/time.Since(start).Hours()*24, 3, "GB/day")
+	t.work = calls.total()
+	return t.work.err("the load")
 }

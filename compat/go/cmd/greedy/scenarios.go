@@ -1,128 +1,252 @@
 package main
 
 import (
-	"cmp"
 	"context"
-	"crypto/tls"
-	"errors"
+	"crypto/rand"
 	"fmt"
 	"io"
 	"net"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/protobuf/proto"
 )
 
-// A scenario describes one kind of greedy client, and the data that it needs.
-type scenario struct {
-	name       string
-	prepare    func(context.Context, *clientv3.Client) error
-	start      func(*greedy) // runs in the greedy client's process, and must not block
-	isStranger bool          // authentication is enabled, and the greedy client has no credentials
-	hasLeases  bool          // lease renewal and expiry are also checked
-}
+// A kind decides how a scenario runs, and which targets apply.
+type kind string
 
 const (
-	methodPut   = pb.KV_Put_FullMethodName
-	methodRange = pb.KV_Range_FullMethodName
-	methodTxn   = pb.KV_Txn_FullMethodName
-	floodLease  = 7
+	heavy     kind = "heavy"     // a legitimate load, which must finish without errors
+	frozen    kind = "frozen"    // a load whose process is stopped once it has connected
+	cost      kind = "cost"      // a measurement on an otherwise idle cluster
+	user      kind = "user"      // a hostile load with credentials
+	anonymous kind = "anonymous" // a hostile load without credentials
 )
 
-var (
-	// The range of all prepared keys.
-	first, end = []byte("data/"), []byte("data0")
-	list       = &pb.RangeRequest{Key: first, RangeEnd: end}
-
-	smallPuts = calls(1000, methodPut, putOf(100))
-	largePuts = calls(64, methodPut, putOf(1_000_000))
-
-	fortyMegabytes = fill(40, 100, 10_000)
-	manyKeys       = fill(200, 100, 10)
-)
-
-var scenarios = []scenario{
-	{name: "puts", start: smallPuts},
-	{name: "large-puts", start: largePuts},
-	{name: "gets", prepare: fill(1, 1, 1000), start: calls(1000, methodRange, &pb.RangeRequest{Key: []byte("data/0/0")})},
-	{name: "lists", prepare: fortyMegabytes, start: calls(30, methodRange, list)},
-	{name: "unread-lists", prepare: fortyMegabytes, start: leaveListsUnread},
-	{name: "watchers", prepare: fill(20_000, 1, 200), start: watchHistory},
-	{name: "reading-compares", prepare: manyKeys, start: calls(16, methodTxn, compares())},
-	{name: "writing-compares", prepare: manyKeys, start: calls(16, methodTxn, compares(putOf(100)))},
-	{name: "keep-alives", prepare: grantFloodLease, start: floodKeepAlives},
-	{name: "cancelled", prepare: manyKeys, start: cancelAtOnce},
-	{name: "stranger", start: holdConnections, isStranger: true},
-	{name: "leases-puts", start: smallPuts, hasLeases: true},
-	{name: "leases-large-puts", start: largePuts, hasLeases: true},
+type scenario struct {
+	kind    kind
+	name    string
+	keys    int           // the number of keys of 2 KB that exist at the start
+	load    func(*greedy) // runs in the child process; a hostile load only starts goroutines
+	measure func(*trial, context.Context) error
+	isSmall bool // each server has 256 MiB instead of 1 GiB
 }
 
-func putOf(size int) *pb.PutRequest {
-	return &pb.PutRequest{Key: []byte("greedy"), Value: make([]byte, size)}
+func (s scenario) isHostile() bool {
+	return s.kind == user || s.kind == anonymous
+}
+
+func scenarios() []scenario {
+	all := slices.Concat([]scenario{
+		{kind: heavy, name: "lists", keys: 150, load: listsBesideStreams},
+		{kind: heavy, name: "puts", load: burstOfPuts},
+		{kind: heavy, name: "streams", load: callsBesideStreams},
+		{kind: heavy, name: "connections", load: manyConnections},
+		{kind: frozen, name: "watchers", keys: 50, load: func(g *greedy) { g.watch(250, g.connect) }},
+		{kind: frozen, name: "uploads", keys: 50, load: beginUploads},
+		{kind: frozen, name: "idle", keys: 50, load: idleConnections},
+		{kind: cost, name: "distant-put", measure: (*trial).distantPuts},
+		{kind: cost, name: "renewals", measure: (*trial).renewals},
+	}, hostile(user, []scenario{
+		{name: "puts", load: together(flood(1000, smallPut), flood(200, largePut))},
+		{name: "reads", keys: 20_000, load: together(flood(1000, get), flood(30, list))},
+		{name: "unread-lists", keys: 20_000, load: leaveListsUnread},
+		{name: "watchers", keys: 20_000, load: floodStreams(30, 100, watchHistory)},
+		{name: "compares", keys: 20_000, load: together(flood(16, compares()), flood(16, compares(putOperation)))},
+		{name: "renewals", load: together(grantLease, floodStreams(100, 1<<30, renew))},
+		{name: "cancelled", keys: 20_000, load: cancelAtOnce},
+		{name: "uploads", load: almostFinishUploads},
+	}), hostile(anonymous, []scenario{
+		{name: "calls", load: together(flood(200, wrongLogin), flood(200, largePut), floodStreams(1000, 100, watchKey))},
+		{name: "uploads", load: almostFinishUploads},
+		{name: "connections", load: holdConnections},
+	}))
+	for at, s := range all {
+		all[at].name = string(s.kind) + "/" + s.name
+	}
+	return all
+}
+
+// hostile runs each load alone at 256 MiB, and then all of them at once at 1 GiB.
+func hostile(k kind, parts []scenario) []scenario {
+	all := scenario{kind: k, name: "all", load: together()}
+	for at, part := range parts {
+		parts[at].kind, parts[at].isSmall = k, true
+		all.keys, all.load = max(all.keys, part.keys), together(all.load, part.load)
+	}
+	return append(parts, all)
+}
+
+const dataPrefix, watchedKey = "data/", "config"
+
+var (
+	// noise provides values that do not compress.
+	noise      = string(must(io.ReadAll(io.LimitReader(rand.Reader, 1_400_000))))
+	first, end = []byte(dataPrefix), []byte(clientv3.GetPrefixRangeEnd(dataPrefix))
+
+	smallPut     = put("greedy", 100)
+	largePut     = put("greedy", len(noise))
+	putOperation = &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("greedy")}}}
+	get          = encode(pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte(dataPrefix + "0")})
+	list         = encode(pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: first, RangeEnd: end})
+	grant        = encode(pb.Lease_LeaseGrant_FullMethodName, &pb.LeaseGrantRequest{ID: 7, TTL: 3600})
+	renew        = encode(pb.Lease_LeaseKeepAlive_FullMethodName, &pb.LeaseKeepAliveRequest{ID: 7})
+	wrongLogin   = encode(pb.Auth_Authenticate_FullMethodName, &pb.AuthenticateRequest{Name: "root", Password: "wrong"})
+	watchKey     = watch(&pb.WatchCreateRequest{Key: []byte(watchedKey)})
+	watchHistory = watch(&pb.WatchCreateRequest{Key: first, RangeEnd: end, StartRevision: 2})
+	progress     = encode(pb.Watch_Watch_FullMethodName, &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{}})
+)
+
+func put(key string, size int) request {
+	return encode(pb.KV_Put_FullMethodName, &pb.PutRequest{Key: []byte(key), Value: []byte(noise[:size])})
+}
+
+func watch(create *pb.WatchCreateRequest) request {
+	return encode(pb.Watch_Watch_FullMethodName, &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}})
 }
 
 // compares returns a transaction with the maximum number of comparisons that etcd allows. Each
 // comparison covers all keys, and succeeds.
-func compares(puts ...*pb.PutRequest) *pb.TxnRequest {
+func compares(success ...*pb.RequestOp) request {
 	exists := &pb.Compare{Key: first, RangeEnd: end, Result: pb.Compare_GREATER, TargetUnion: &pb.Compare_Version{}}
-	txn := &pb.TxnRequest{Compare: slices.Repeat([]*pb.Compare{exists}, 128)}
-	for _, put := range puts {
-		txn.Success = append(txn.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
-	}
-	return txn
+	return encode(pb.KV_Txn_FullMethodName, &pb.TxnRequest{Compare: slices.Repeat([]*pb.Compare{exists}, 128), Success: success})
 }
 
-// fill returns a function that writes `revisions` transactions, each with `keys` new keys whose
-// values have `size` bytes.
-func fill(revisions, keys, size int) func(context.Context, *clientv3.Client) error {
-	return func(ctx context.Context, client *clientv3.Client) error {
-		// Limit the concurrency of large writes. They would leave freed memory in the servers,
-		// which would hide later growth.
-		errs, value := make([]error, max(1, 32/keys)), strings.Repeat("v", size)
-		var group sync.WaitGroup
-		for writer := range errs {
-			group.Go(func() {
-				for revision := writer; revision < revisions && errs[writer] == nil; revision += len(errs) {
-					puts := make([]clientv3.Op, keys)
-					for key := range puts {
-						puts[key] = clientv3.OpPut(fmt.Sprintf("data/%d/%d", revision, key), value)
-					}
-					_, errs[writer] = client.Txn(ctx).Then(puts...).Commit()
-				}
-			})
+func fill(ctx context.Context, client *clientv3.Client, keys int) error {
+	puts := make([]clientv3.Op, keys)
+	for n := range puts {
+		puts[n] = clientv3.OpPut(fmt.Sprint(dataPrefix, n), noise[n*2000%len(noise):][:2000])
+	}
+	for batch := range slices.Chunk(puts, 128) {
+		if _, err := client.Txn(ctx).Then(batch...).Commit(); err != nil {
+			return err
 		}
-		group.Wait()
-		return errors.Join(errs...)
+	}
+	return nil
+}
+
+func grantLease(g *greedy) {
+	g.count(g.connect().call(grant))
+}
+
+// listsBesideStreams starts 1,500 lists at once, on a connection that keeps using a watch stream
+// and a renewal stream. Both streams must still respond after the last list.
+func listsBesideStreams(g *greedy) {
+	grantLease(g)
+	c := g.connect()
+	listing, finish := context.WithCancel(g.ctx)
+	start := make(chan struct{})
+	go func() {
+		defer finish()
+		_, _ = <-start, <-start
+		g.each(1500, 1500, func(int) error { return c.call(list) })
+	}()
+	openings, repeated := []request{watchKey, renew}, []request{progress, renew}
+	g.each(2, 2, func(n int) error {
+		stream, err := c.open(openings[n])
+		if err == nil {
+			err = stream.RecvMsg(nil)
+		}
+		start <- struct{}{}
+		for isLast := false; err == nil && !isLast; time.Sleep(100 * time.Millisecond) {
+			isLast = listing.Err() != nil
+			// If the stream has ended, RecvMsg returns the reason.
+			stream.SendMsg(repeated[n])
+			err = stream.RecvMsg(nil)
+		}
+		return err
+	})
+	<-listing.Done()
+}
+
+func burstOfPuts(g *greedy) {
+	c := g.connect()
+	g.each(1600, 1600, func(n int) error { return c.call(put(fmt.Sprint("import/", n), 100_000)) })
+}
+
+// callsBesideStreams fails if long-lived streams use up the stream limit of a connection.
+func callsBesideStreams(g *greedy) {
+	c := g.connect()
+	streams := g.watch(5000, func() connection { return c })
+	g.each(1000, 100, func(n int) error { return c.call([]request{smallPut, get}[n%2]) })
+	g.notify(c, streams)
+}
+
+func manyConnections(g *greedy) {
+	g.notify(g.connect(), g.watch(*connections, g.connect))
+}
+
+func beginUploads(g *greedy) {
+	g.each(12, 12, func(int) error { return g.stall(1000) })
+}
+
+func idleConnections(g *greedy) {
+	g.each(4000, 1, func(int) error {
+		socket, err := net.Dial("tcp", g.Address)
+		if err == nil {
+			// Keep a reference, or the garbage collector would close the socket.
+			context.AfterFunc(g.ctx, func() { socket.Close() })
+		}
+		return err
+	})
+}
+
+func together(loads ...func(*greedy)) func(*greedy) {
+	return func(g *greedy) {
+		for _, load := range loads {
+			go load(g)
+		}
 	}
 }
 
-func calls(parallel int, method string, request proto.Message) func(*greedy) {
+// flood keeps `parallel` calls in progress on one connection.
+func flood(parallel int, r request) func(*greedy) {
 	return func(g *greedy) {
-		encoded := encode(request)
-		g.repeat(parallel, func() error { return g.connection.Invoke(context.Background(), method, encoded, nil) })
+		c := g.connect()
+		g.repeat(parallel, func() error { return c.call(r) })
+	}
+}
+
+// floodStreams keeps `parallel` streams open, and sends the request `times` times on each.
+func floodStreams(parallel, times int, r request) func(*greedy) {
+	return func(g *greedy) {
+		c := g.connect()
+		g.repeat(parallel, func() error {
+			stream, err := c.open(r)
+			if err != nil {
+				return err
+			}
+			go func() {
+				for sent := 1; sent < times && stream.SendMsg(r) == nil; sent++ {
+				}
+			}()
+			for ; err == nil; err = stream.RecvMsg(nil) {
+				g.count(nil)
+			}
+			return err
+		})
 	}
 }
 
 func leaveListsUnread(g *greedy) {
-	for range 100 {
-		go func() {
-			_, err := g.open(context.Background(), methodRange, false, encode(list))
-			g.count(err)
-		}()
+	for range 20 {
+		c := g.connect()
+		go g.each(100, 1, func(int) error {
+			_, err := c.open(list)
+			return err
+		})
 	}
 }
 
 func cancelAtOnce(g *greedy) {
-	for method, request := range map[string][]byte{methodPut: encode(putOf(1000)), methodRange: encode(list)} {
+	c := g.connect()
+	for _, r := range []request{smallPut, list} {
 		g.repeat(50, func() error {
-			ctx, cancel := context.WithCancel(context.Background())
+			ctx, cancel := context.WithCancel(c.ctx)
 			defer cancel()
-			_, err := g.open(ctx, method, false, request)
+			_, err := connection{c.ClientConn, ctx}.open(r)
 			// Wait before canceling, or gRPC would drop the request before it is sent.
 			time.Sleep(time.Millisecond)
 			return err
@@ -130,42 +254,9 @@ func cancelAtOnce(g *greedy) {
 	}
 }
 
-// streams keeps `parallel` streams open, sends the request `times` times on each, and counts the
-// responses.
-func (g *greedy) streams(parallel int, method string, request []byte, times int) {
-	g.repeat(parallel, func() error {
-		ctx, cancel := context.WithCancel(context.Background())
-		defer cancel()
-		stream, err := g.open(ctx, method, true, request)
-		if err != nil {
-			return err
-		}
-		go func() {
-			for sent := 1; sent < times && stream.SendMsg(request) == nil; sent++ {
-			}
-		}()
-		for err == nil {
-			if err = stream.RecvMsg(nil); err == nil {
-				g.done.Add(1)
-			}
-		}
-		return err
-	})
-}
-
-func watchHistory(g *greedy) {
-	create := &pb.WatchCreateRequest{Key: first, RangeEnd: end, StartRevision: 2}
-	request := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}
-	g.streams(30, pb.Watch_Watch_FullMethodName, encode(request), 100)
-}
-
-func grantFloodLease(ctx context.Context, client *clientv3.Client) error {
-	_, err := pb.NewLeaseClient(client.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: floodLease, TTL: 3600})
-	return err
-}
-
-func floodKeepAlives(g *greedy) {
-	g.streams(100, pb.Lease_LeaseKeepAlive_FullMethodName, encode(&pb.LeaseKeepAliveRequest{ID: floodLease}), 1<<30)
+// almostFinishUploads offers 1.1 GB of requests that each lack their last byte.
+func almostFinishUploads(g *greedy) {
+	go g.each(800, 800, func(int) error { return g.stall(len(largePut.body) - 1) })
 }
 
 // holdConnections keeps connections open without ever completing a request. It replaces any
@@ -181,24 +272,4 @@ func holdConnections(g *greedy) {
 	g.repeat(300, func() error { return g.hold("http/1.1", "POST /v3/kv/put HTTP/1.1\r\nX: "+padding) })
 	g.repeat(300, func() error { return g.hold("h2", http2Start+http2Headers+padding) })
 	g.repeat(3000, func() error { return g.hold("", "") })
-}
-
-// hold opens a connection, sends text over TLS, and waits until the server closes the connection.
-// If protocol is empty, it sends nothing, not even a TLS handshake.
-func (g *greedy) hold(protocol, text string) error {
-	defer time.Sleep(100 * time.Millisecond)
-	connection, err := net.Dial("tcp", g.address)
-	if err != nil {
-		return err
-	}
-	defer connection.Close()
-	g.done.Add(1)
-	if protocol != "" {
-		connection = tls.Client(connection, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{protocol}})
-		if _, err := io.WriteString(connection, text); err != nil {
-			return err
-		}
-	}
-	_, err = io.Copy(io.Discard, connection)
-	return cmp.Or(err, io.EOF)
 }

@@ -1,5 +1,5 @@
 // Slow simulates a slow disk or a high-latency network link for any server. It is used by
-// bench/etcd.
+// bench/etcd and by the greedy check.
 package main
 
 import (

@@ -58,6 +58,7 @@ type Options struct {
 	Dir     string   // new directory for data, certificates and logs
 	Flags   []string // additional flags for each server
 	Access  Access
+	Memory  int // if not 0, the memory limit of each server in bytes
 	// Environment variables for Raftwright settings that have no etcd flag, such as
 	// RAFT_SNAPSHOT_ENTRIES=300. etcd ignores them.
 	Variables []string
@@ -101,12 +102,15 @@ func With(options Options, check func(*Cluster) error) (err error) {
 	return os.RemoveAll(options.Dir)
 }
 
-// Close kills the servers and removes their network. It keeps their files.
+// Close kills the servers and removes their network and cgroups. It keeps their files.
 func (c *Cluster) Close() error {
 	c.stop()
 	var errs []error
 	for _, m := range c.Members {
 		errs = append(errs, m.removeNetwork())
+		if m.cgroup != "" {
+			errs = append(errs, os.Remove(m.cgroup))
+		}
 	}
 	return errors.Join(errs...)
 }
@@ -195,6 +199,11 @@ func (c *Cluster) start() (err error) {
 			return err
 		}
 		c.Members = append(c.Members, m)
+		if c.options.Memory > 0 {
+			if err := m.createCgroup(c.options.Memory); err != nil {
+				return fmt.Errorf("cannot limit the servers' memory: %w; run as root, and give a container --privileged --cgroupns=host", err)
+			}
+		}
 	}
 	if c.options.Access != Plain {
 		if c.tls, err = c.createCertificates(); err != nil {

@@ -24,6 +24,7 @@ type Member struct {
 	server  *process // nil while the server is meant to be down
 	tracer  *process // nil unless the disk is stalled
 	cuts    []string // addresses to which this member's packets are dropped
+	cgroup  string   // the directory of the cgroup that limits the memory, if any
 	joins   bool     // whether the server joins the existing cluster if it has no data
 }
 
@@ -40,7 +41,7 @@ func (m *Member) ClientAddress() string {
 // Start starts the server, unless it is already running. Its output is appended to NAME.log.
 func (m *Member) Start() (err error) {
 	if m.server == nil {
-		m.server, err = startProcess(m.logPath(), m.inNetwork(m.cluster.command(m)...)...)
+		m.server, err = startProcess(m.logPath(), m.inCgroup(m.inNetwork(m.cluster.command(m)...))...)
 	}
 	return err
 }

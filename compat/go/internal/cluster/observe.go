@@ -10,15 +10,13 @@ import (
 	"os"
 	"regexp"
 	"strconv"
+	"strings"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// The names of the metrics for client memory usage and its limit, in bytes.
-const (
-	ClientMemory      = "raft_client_memory_bytes"
-	ClientMemoryLimit = "raft_client_memory_limit_bytes"
-)
+// ClientMemory is the name of the metric for client memory usage, in bytes.
+const ClientMemory = "raft_client_memory_bytes"
 
 // Probe returns a client that connects only to this member. It is closed with the cluster.
 func (m *Member) Probe() *clientv3.Client {
@@ -69,8 +67,7 @@ func (m *Member) Metric(ctx context.Context, name string) (value float64, found 
 	return value, true, err
 }
 
-// PeakMemory returns the peak resident memory of the running server, in bytes, since it started or
-// since [Member.ResetPeakMemory].
+// PeakMemory returns the peak resident memory of the running server, in bytes.
 func (m *Member) PeakMemory() (float64, error) {
 	return m.memory("VmHWM")
 }
@@ -101,9 +98,15 @@ func (m *Member) memory(field string) (float64, error) {
 	return kibibytes * 1024, err
 }
 
-// ResetPeakMemory resets the peak to the running server's current resident memory.
-func (m *Member) ResetPeakMemory() error {
-	return os.WriteFile(m.procPath("clear_refs"), []byte("5"), 0)
+// WrittenBytes returns how much the running server has written to disk.
+func (m *Member) WrittenBytes() (bytes float64, err error) {
+	counters, err := os.ReadFile(m.procPath("io"))
+	if err != nil {
+		return 0, err
+	}
+	_, rest, _ := strings.Cut(string(counters), "\nwrite_bytes:")
+	_, err = fmt.Sscan(rest, &bytes)
+	return bytes, err
 }
 
 // CheckNoPanic returns an error if the server has logged a panic, even if it kept running.
