@@ -118,7 +118,6 @@ impl ElectionService<'_> {
         let mut sent_revision = 0;
         let mut send = async |revision, leader: &Record| {
             if leader.mod_revision() != mem::replace(&mut sent_revision, leader.mod_revision()) {
-                self.etcd.check_access(Access::Read, &keys)?;
                 let header = self.etcd.header(revision).await?;
                 let response = LeaderResponse { header, kv: Some(key_value(leader)) };
                 // If the client has disconnected, `observe` drops this future.
@@ -127,7 +126,10 @@ impl ElectionService<'_> {
             Ok::<_, Status>(())
         };
         'find: loop {
-            let (mut after, leader) = self.find_leader(request).await?;
+            // As in etcd, each search for the leader is a new request.
+            let etcd = &self.etcd.authenticate(Method::Observe).await?;
+            let may_read = || etcd.check_access(Access::Read, &keys).is_ok();
+            let (mut after, leader) = ElectionService { etcd }.find_leader(request).await?;
             if let Some(leader) = &leader {
                 send(after, leader).await?;
             }
@@ -135,7 +137,7 @@ impl ElectionService<'_> {
                 for KeyChange { record, .. } in changes {
                     match &leader {
                         Some(leader) if leader.key() != record.key() => {}
-                        Some(_) if !record.is_deleted() => {
+                        Some(_) if !record.is_deleted() && may_read() => {
                             send(record.mod_revision(), &record).await?;
                         }
                         _ => continue 'find,

@@ -35,6 +35,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use axum::http::HeaderMap;
 use bytes::Bytes;
 use raftwright::Node;
 use raftwright::budget::Account;
@@ -61,6 +62,7 @@ use crate::password::PasswordHashes;
 use crate::refusal_log::RefusalLog;
 use crate::services::admin::AdminService;
 use crate::services::auth::AuthService;
+use crate::services::auth::login::{self, Credentials};
 use crate::services::auth::tokens::LocalTokens;
 use crate::services::cluster::ClusterService;
 use crate::services::console::ConsoleService;
@@ -117,6 +119,8 @@ pub struct Etcd {
     pub(crate) node: Node<Store>,
     /// The user, with the stamp of the token if the client has sent one. See [`Self::writer`].
     pub(crate) login: UserId,
+    /// The credentials that identified the user. See [`Self::authenticate`].
+    pub(crate) credentials: Arc<Credentials>,
     /// The connection's memory accounts and CPU meters.
     pub(crate) caller: Arc<Caller>,
     /// The client's name in `raft top`.
@@ -281,8 +285,10 @@ impl Etcd {
         let recorder = shared.collector.add_recorder();
         let counters = shared.call_counts.add_thread();
         let caller = Arc::new(Caller::new(node.budget().account(), Ipv4Addr::LOCALHOST.into()));
+        let credentials = Arc::new(Credentials::new(&HeaderMap::new(), &login::Client::Trusted));
+        let login = node.user();
         let service =
-            Arc::new(Self { login: node.user(), node, caller, client, counters, recorder, shared });
+            Arc::new(Self { node, login, credentials, caller, client, counters, recorder, shared });
 
         tokio::spawn(Arc::clone(&service).follow_health());
         tokio::spawn(Arc::clone(&service).follow_changes());
@@ -613,7 +619,13 @@ impl Etcd {
         recording: &mut Recording<'_>,
     ) -> Result<Message, Status> {
         recording.set_request(method, &request);
-        let response = self.dispatch(method, request).await?;
+        // The request may have arrived long after its headers.
+        let etcd = self.authenticate(method).await?;
+        let response = etcd.dispatch(method, request).await?;
+        // A member that was behind may have applied a change of the password during the read.
+        if method.row().service == Service::Kv && response.kind == Kind::Read {
+            etcd.authorize(etcd.login, method)?;
+        }
         recording.set_response(&response);
         Ok(response)
     }
@@ -646,7 +658,6 @@ impl Etcd {
         method: Method,
         request: Bytes,
     ) -> Result<Message, Status> {
-        self.authorize_again(method)?;
         let etcd = self;
         let mut message = match method.row().service {
             Service::Lease => LeaseService { etcd }.call(method, request).await?,
@@ -668,12 +679,6 @@ impl Etcd {
             message.kind = Kind::Read;
         }
         Ok(message)
-    }
-
-    /// Repeats the authorization check, because the user may have been removed while the request
-    /// body was being received.
-    fn authorize_again(&self, method: Method) -> Result<(), Status> {
-        self.authorize(self.node.user(), method)
     }
 }
 

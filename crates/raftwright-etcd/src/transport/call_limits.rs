@@ -9,9 +9,8 @@ use futures_util::{Stream, StreamExt, stream};
 use tokio::time::timeout;
 
 use crate::services::Etcd;
-use crate::services::auth::login::Login;
 use crate::services::health::Phase;
-use crate::status::{Code, Status};
+use crate::status::Status;
 use crate::transport::streams::Responses;
 
 /// How long a call that requires a leader waits for one. This is long enough for a leadership
@@ -66,20 +65,12 @@ pub(super) async fn check_leader(etcd: &Etcd) -> Result<(), Status> {
 ///
 /// The wrapper also produces an error of its own when this server shuts down or is removed from the
 /// cluster. If `needs_leader` is set, it does the same when the server has been unable to serve for
-/// [`LEADER_TIMEOUT`]. If `login` has been revoked, an error replaces the next response.
+/// [`LEADER_TIMEOUT`].
 pub(super) fn limit_stream(
     etcd: Arc<Etcd>,
     needs_leader: bool,
-    login: Option<Login>,
     responses: impl Stream<Item = Responses> + Send + 'static,
 ) -> impl Stream<Item = Responses> + Send {
-    let checker = Arc::clone(&etcd);
-    let responses = responses.map(move |next| {
-        if checker.is_revoked(login.as_ref()) {
-            return Err(Status::new(Code::Unauthenticated, "invalid auth token"));
-        }
-        next
-    });
     let end = async move {
         tokio::select! {
             () = etcd.wait_for_phase(|phase| phase != Phase::Open) => Status::stopped(),

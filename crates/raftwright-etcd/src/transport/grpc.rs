@@ -19,7 +19,7 @@ use crate::method::{Method, Shape};
 use crate::services::auth::login::needs_leader;
 use crate::services::health::HealthService;
 use crate::services::long_responses::{chunks, read_chunks};
-use crate::services::watch::{Entrance, WatchService};
+use crate::services::watch::WatchService;
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status, header_value};
 use crate::top::Recording;
@@ -98,7 +98,6 @@ async fn answer_within_limits(
         etcd.call(call, request, recording).await
     };
     let message = within_time_limit(headers, answer).await?;
-    etcd.confirm_token(call, headers, &message).await?;
     // Release the request's memory. Otherwise the responses of a connection could wait for each other.
     drop(reader);
 
@@ -132,12 +131,10 @@ async fn answer_stream(
     mut reader: BodyReader,
 ) -> Result<Response, Status> {
     let needs_leader = needs_leader(headers);
-    let mut login = etcd.login_of(headers);
     let mut charge = etcd.charge(STREAM_BYTES)?;
     let responses = match call {
         Method::Watch => {
-            let entrance = Entrance { copies: 1, login: login.take() };
-            WatchService { etcd: &etcd }.watch(requests(&etcd, call, reader), entrance).boxed()
+            WatchService { etcd: &etcd }.watch(requests(&etcd, call, reader), 1).boxed()
         }
         Method::LeaseKeepAlive => {
             keep_leases_alive(Arc::clone(&etcd), requests(&etcd, call, reader)).boxed()
@@ -149,12 +146,12 @@ async fn answer_stream(
             match call {
                 Method::HealthWatch => watch_health(Arc::clone(&etcd), decode(request)?).boxed(),
                 Method::Observe => observe(Arc::clone(&etcd), request)?.boxed(),
-                _ => snapshot(Arc::clone(&etcd), needs_leader, request)?.boxed(),
+                _ => snapshot(etcd.authenticate(call).await?, needs_leader, request)?.boxed(),
             }
         }
     };
 
-    let responses = limit_stream(Arc::clone(&etcd), needs_leader, login, responses);
+    let responses = limit_stream(Arc::clone(&etcd), needs_leader, responses);
     // An error is sent as trailers. The response body finishes at its first trailers, so the
     // success trailers appended below are then never sent.
     let frames = responses.flat_map(move |responses| {

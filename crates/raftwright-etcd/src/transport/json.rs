@@ -27,7 +27,7 @@ use crate::method::Method;
 use crate::services::auth::login::needs_leader;
 use crate::services::long_responses::read_chunks;
 use crate::services::maintenance::ETCD_VERSION;
-use crate::services::watch::{Entrance, WatchService};
+use crate::services::watch::WatchService;
 use crate::services::{Etcd, decode};
 use crate::status::{Code, Status};
 use crate::top::Recording;
@@ -147,7 +147,6 @@ pub(super) async fn answer(
         reader.end_turn()?;
     }
     let message = within_time_limit(&head.headers, etcd.call(method, request, recording)).await?;
-    etcd.confirm_token(method, &head.headers, &message).await?;
     // The response may have to wait for the memory that the requests hold.
     drop(reader);
 
@@ -177,12 +176,10 @@ async fn answer_stream(
 ) -> Result<Response, Status> {
     let (request, kind) = types_of(method)?;
     let needs_leader = needs_leader(&head.headers);
-    let mut login = etcd.login_of(&head.headers);
     let mut charge = etcd.charge(STREAM_BYTES)?;
     let responses = match method {
         Method::Watch => {
-            let entrance = Entrance { copies: COPIES, login: login.take() };
-            WatchService { etcd: &etcd }.watch(requests(&etcd, reader, request), entrance).boxed()
+            WatchService { etcd: &etcd }.watch(requests(&etcd, reader, request), COPIES).boxed()
         }
         Method::LeaseKeepAlive => {
             keep_leases_alive(Arc::clone(&etcd), requests(&etcd, reader, request)).boxed()
@@ -193,11 +190,11 @@ async fn answer_stream(
             charge.grow(request.len())?;
             match method {
                 Method::Observe => observe(Arc::clone(&etcd), request)?.boxed(),
-                _ => snapshot(Arc::clone(&etcd), needs_leader, request)?.boxed(),
+                _ => snapshot(etcd.authenticate(method).await?, needs_leader, request)?.boxed(),
             }
         }
     };
-    let responses = limit_stream(Arc::clone(&etcd), needs_leader, login, responses);
+    let responses = limit_stream(Arc::clone(&etcd), needs_leader, responses);
     let messages = responses.map_ok(|all| stream::iter(all).map(Ok)).try_flatten().fuse().boxed();
     let mut lines = Lines { etcd, messages, kind, unfinished: None, _charge: charge };
 

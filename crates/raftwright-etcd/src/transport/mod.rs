@@ -30,13 +30,10 @@ use raftwright_protocol::UserId;
 use crate::locked;
 use crate::message::Chunk;
 use crate::method::Method;
-use crate::services::auth::login::Client;
-use crate::services::{Etcd, lock};
+use crate::services::Etcd;
+use crate::services::auth::login::{Client, Credentials};
 use crate::status::{Code, Status};
 use crate::top::{ClientName, NAME_BYTES};
-
-/// A request header that only etcd's Go client sends.
-const GO_CLIENT: &str = "client-api-version";
 
 /// The body of a response. The body finishes at its first trailers frame. If it yields an error,
 /// the HTTP server must reset the stream or the connection.
@@ -76,12 +73,13 @@ pub enum Protocol {
 }
 
 /// A request that has been routed, and whose user is allowed to call its method.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Call {
     /// `None` for `/version` and for unknown paths of the JSON gateway.
     method: Option<Method>,
     protocol: Protocol,
     user: UserId,
+    credentials: Credentials,
     /// Whether the client has authenticated as a user. Some methods can be called without
     /// authentication.
     pub is_authenticated: bool,
@@ -160,17 +158,22 @@ impl Api {
 
     /// Returns a service handle with the permissions of `user`.
     ///
-    /// `raft top` attributes the request to `shown`. If `shown` is `None`, the request is
-    /// attributed to the same user as the connection's last call.
-    fn service(&self, user: UserId, shown: Option<UserId>, head: &Parts) -> Arc<Etcd> {
+    /// The handle has the credentials of `call`, and `raft top` attributes the request to its user.
+    /// If `call` is `None`, both are those of the connection's last call.
+    fn service(&self, user: UserId, call: Option<&Call>, head: &Parts) -> Arc<Etcd> {
         let agent = head.headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
         let agent = &agent[..agent.len().min(NAME_BYTES)];
         let LastCall { etcd, client } = &mut *locked(&self.last);
         let last = client.as_ref().map(|(user, agent)| (*user, &agent[..]));
+        let (shown, credentials) = call.map(|call| (call.user, &call.credentials)).unzip();
+        let new_credentials = credentials.filter(|new| **new != *etcd.credentials);
         let shown = shown.or(last.map(|(user, _)| user)).unwrap_or(UserId::ANONYMOUS);
 
-        if user != etcd.login || last != Some((shown, agent)) {
+        if user != etcd.login || last != Some((shown, agent)) || new_credentials.is_some() {
             let mut service = etcd.as_user(user);
+            if let Some(credentials) = new_credentials {
+                service.credentials = Arc::new(credentials.clone());
+            }
             let users = etcd.node.users();
             let name = match self.certificate.get() {
                 Some(name) if shown == UserId::ANONYMOUS => name,
@@ -203,15 +206,13 @@ impl Api {
             Protocol::Json | Protocol::Other => json::call_of(head.uri.path()),
         };
 
+        let credentials = Credentials::new(&head.headers, client);
         let (user, is_authenticated) = match method {
             // `/version` and health checks need no authentication.
             None | Some(Method::Check | Method::HealthWatch) => (UserId::ANONYMOUS, false),
-            Some(call) => {
-                let found = self.any_service().find_user(call, &head.headers, client).await;
-                found.map_err(|status| lock::login_error(call, status))?
-            }
+            Some(call) => self.any_service().find_user(call, &head.headers, &credentials).await?,
         };
-        Ok(Call { method, protocol, user, is_authenticated })
+        Ok(Call { method, protocol, user, credentials, is_authenticated })
     }
 
     /// Authenticates a request that is not for etcd's API, such as a console request. The user is
@@ -220,7 +221,7 @@ impl Api {
     /// # Errors
     /// Fails if the client has not authenticated.
     pub async fn find_login(&self, head: &Parts, client: &Client) -> Result<UserId, Status> {
-        self.any_service().find_login(&head.headers, client).await
+        self.any_service().find_login(&Credentials::new(&head.headers, client)).await
     }
 
     /// Records a call that was rejected before it reached [`Self::answer`], in the metrics and for
@@ -244,7 +245,7 @@ impl Api {
     pub async fn answer(&self, call: Call, head: &Parts, body: Body) -> Response {
         let runs_as_root = call.method.is_some_and(Method::runs_as_root);
         let user = if runs_as_root { UserId::ROOT } else { call.user };
-        let etcd = self.service(user, Some(call.user), head);
+        let etcd = self.service(user, Some(&call), head);
 
         let recording = &mut match call.method {
             Some(method) => etcd.begin_recording(method),
@@ -281,7 +282,7 @@ impl Api {
                 call.method == Some(Method::Authenticate) && status.is_stopped();
             // Keep etcd's Go client from retrying a non-idempotent write whose outcome is unknown.
             let is_repeated = call.method.is_some_and(Method::is_repeated_by_go_client)
-                && head.headers.contains_key(GO_CLIENT);
+                && call.credentials.is_go_client;
             error_response(head, if is_repeated { status.without_retry() } else { status })
         })
     }

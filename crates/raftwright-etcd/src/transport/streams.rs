@@ -4,12 +4,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 
 use crate::caller::RENEWALS_MAX;
 use crate::message::Message;
 use crate::messages::{LeaseKeepAliveRequest, SnapshotRequest};
+use crate::method::Method;
 use crate::services::election::ElectionService;
 use crate::services::lease::LeaseService;
 use crate::services::lease::renewals::REQUEST_IDS_MAX;
@@ -44,6 +45,7 @@ pub(super) fn keep_leases_alive(
             let _charge =
                 etcd.caller.renewal_account.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES)?;
             let requests = requests.into_iter().collect::<Result<Vec<_>, _>>()?;
+            let etcd = etcd.authenticate(Method::LeaseKeepAlive).await?;
             let responses = LeaseService { etcd: &etcd }.renew_leases(&requests).await?;
             let traffic = Traffic {
                 requests: requests.len(),
@@ -74,7 +76,7 @@ pub(super) fn snapshot(
     tokio::spawn(async move {
         MaintenanceService { etcd: &in_task }.snapshot(needs_leader, sender).await
     });
-    Ok(encoded(etcd, "Snapshot", receiver))
+    Ok(encoded(etcd, Method::Snapshot, receiver))
 }
 
 pub(super) fn observe(
@@ -85,19 +87,24 @@ pub(super) fn observe(
     let request = decode(request)?;
     let in_task = Arc::clone(&etcd);
     tokio::spawn(async move { ElectionService { etcd: &in_task }.observe(request, sender).await });
-    Ok(encoded(etcd, "Observe", receiver))
+    Ok(encoded(etcd, Method::Observe, receiver))
 }
 
 /// Encodes the responses from a handler's channel and records them for `raft top`.
 fn encoded<M: prost::Message>(
     etcd: Arc<Etcd>,
-    call: &'static str,
+    call: Method,
     mut receiver: mpsc::Receiver<Result<M, Status>>,
 ) -> impl Stream<Item = Responses> {
-    stream::poll_fn(move |context| {
-        receiver.poll_recv(context).map_ok(|message| {
-            etcd.record_stream_response(call, b"", message.encoded_len());
-            vec![encode(&message)]
-        })
+    stream::poll_fn(move |context| receiver.poll_recv(context)).and_then(move |message| {
+        let etcd = Arc::clone(&etcd);
+        async move {
+            // Responses outlast the expiry of a token, but not its revocation.
+            if etcd.authorize(etcd.login, call).is_err() {
+                etcd.authenticate(call).await?;
+            }
+            etcd.record_stream_response(call.row().name, b"", message.encoded_len());
+            Ok(vec![encode(&message)])
+        }
     })
 }

@@ -21,6 +21,7 @@ use raftwright_etcd::{
 use raftwright_store::{COMMANDS_VERSION, Store};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::sync::mpsc;
 
 struct Server {
     node: Node<Store>,
@@ -110,6 +111,31 @@ impl Server {
         let (head, body) = head.body(Body::from(request.to_string())).expect("valid").into_parts();
         let call = self.api.find_call(&head, &Client::Trusted).await.expect("a valid token");
         async move { next(&mut self.api.answer(call, &head, body).await.into_body()).await }
+    }
+
+    /// Opens a watch stream with a watcher of the key `a`. Returns a function that creates another.
+    async fn watch(
+        &self,
+        client: &Client,
+        is_go_client: bool,
+    ) -> (impl Fn() + use<>, ResponseBody) {
+        let (sender, mut requests) = mpsc::unbounded_channel::<std::io::Result<String>>();
+        let request = json!({ "create_request": { "key": bytes("a") } });
+        let create = move || sender.send(Ok(request.to_string())).expect("an open stream");
+        create();
+        let mut head = Request::post("/v3/watch");
+        if !self.token.is_empty() {
+            head = head.header("authorization", &self.token);
+        }
+        if is_go_client {
+            head = head.header("client-api-version", "3.7");
+        }
+        let body = futures_util::stream::poll_fn(move |context| requests.poll_recv(context));
+        let (head, body) = head.body(Body::from_stream(body)).expect("valid").into_parts();
+        let call = self.api.find_call(&head, client).await.expect("valid credentials");
+        let mut responses = self.api.answer(call, &head, body).await.into_body();
+        assert_eq!(next(&mut responses).await["result"]["created"], true);
+        (create, responses)
     }
 
     /// Puts the keys `k00000`, `k00001` and so on, 100 in each revision. The values decrease as the
@@ -486,6 +512,83 @@ async fn each_watch_of_the_health_reports_a_change() {
     for stream in &mut streams {
         assert_eq!(status(stream).await, not_serving);
     }
+}
+
+#[tokio::test]
+async fn a_request_that_arrives_after_its_jwt_has_expired_is_refused() {
+    let mut server = start_with_jwt().await;
+    let expiry = jsonwebtoken::get_current_timestamp() + 2;
+    let claims = json!({ "username": "alice", "revision": 1000, "exp": expiry });
+    server.token = sign(Algorithm::HS256, SECRET, &claims);
+    let (create, mut watch) = server.watch(&Client::Trusted, false).await;
+    let request = json!({ "key": bytes("a"), "name": bytes("a"), "ID": 1 });
+    let mut late_calls = Vec::new();
+    for path in ["kv/put", "lease/keepalive", "election/observe", "maintenance/snapshot"] {
+        late_calls.push(server.begin(path, &server.token, request.clone()).await);
+    }
+    let mut polls = tokio::time::interval(Duration::from_millis(50));
+    while jsonwebtoken::get_current_timestamp() <= expiry {
+        polls.tick().await;
+    }
+
+    for call in late_calls {
+        let response = call.await;
+        assert!(response["error"].to_string().contains("invalid auth token"), "{response}");
+    }
+    create();
+    let reason = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
+    assert_eq!(next(&mut watch).await["result"]["cancel_reason"], reason);
+    server.token = server.log_in("root").await;
+    server.call("kv/put", request).await;
+    assert!(next(&mut watch).await["result"]["events"].is_array(), "the old watcher continues");
+}
+
+#[tokio::test]
+async fn open_watch_streams_follow_the_enabling_and_disabling_of_authentication() {
+    let mut server =
+        Server::start_with(ApiOptions { bcrypt_cost: 4, ..ApiOptions::default() }).await;
+    for name in ["root", "alice"] {
+        server.administer(&add_administrator(name)).await;
+    }
+    let (create, mut certified) = server.watch(&Client::TrustedAs("alice".into()), false).await;
+    let (_, mut anonymous) = server.watch(&Client::Trusted, false).await;
+    let (_, mut go) = server.watch(&Client::Trusted, true).await;
+    server.administer(&[("enable", json!({}))]).await;
+    server.token = server.log_in("root").await;
+    server.call("kv/put", json!({ "key": bytes("a") })).await;
+    assert!(next(&mut certified).await["result"]["events"].is_array());
+    assert_eq!(next(&mut anonymous).await["result"]["canceled"], true);
+    assert_eq!(next(&mut go).await["error"]["code"], 14, "Unavailable");
+
+    server.administer(&[("user/delete", json!({ "name": "alice" }))]).await;
+    create();
+    assert_eq!(next(&mut certified).await["result"]["canceled"], true);
+    let (create_remote, mut remote) = server.watch(&Client::Untrusted(String::new()), false).await;
+    server.administer(&[("disable", json!({}))]).await;
+    create();
+    assert_eq!(next(&mut certified).await["result"]["watch_id"], "1");
+    create_remote();
+    assert_eq!(next(&mut remote).await["result"]["canceled"], true);
+}
+
+#[tokio::test]
+async fn the_go_client_is_told_to_resume_after_the_compaction_and_before_its_unread_events() {
+    let server = start_with_jwt().await;
+    let (create, mut go) = server.watch(&Client::Trusted, true).await;
+    let (_, mut other) = server.watch(&Client::Trusted, false).await;
+    let put = |key| server.call("kv/put", json!({ "key": bytes(key) }));
+    put("a").await;
+    next(&mut go).await;
+    next(&mut other).await;
+    for key in ["b", "b", "a"] {
+        put(key).await;
+    }
+    next(&mut other).await;
+    server.call("kv/compaction", json!({ "revision": 4 })).await;
+    server.administer(&[("user/changepw", json!({ "name": "root", "password": "pw" }))]).await;
+    create();
+    assert_eq!(next(&mut go).await["result"]["header"]["revision"], "4");
+    assert_eq!(next(&mut go).await["error"]["code"], 14, "Unavailable");
 }
 
 /// A call that was authenticated before the change is in the same position as a call on a member that

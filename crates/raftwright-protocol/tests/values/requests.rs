@@ -4,7 +4,7 @@ use raftwright_protocol::{Index, InitObstacle, Reason, Refusal, RequestName, Req
 
 /// Returns a sample of each rejection reason, with its code. The codes must never change, because
 /// programs read them from the JSON output.
-fn reasons() -> [(Reason, &'static str); 34] {
+fn reasons() -> [(Reason, &'static str); 35] {
     let text = || String::from(":9990");
     [
         (Reason::NoLeader, "no_leader"),

@@ -84,8 +84,9 @@ impl Endpoint {
         }
         let response = match self.admit(connection, &head).await {
             Ok(Admitted::Call(api, call)) => {
+                let is_login = call.is_login();
                 let response = api.answer(call, &head, body).await;
-                if call.is_login() && response.extensions().get::<Status>().is_none() {
+                if is_login && response.extensions().get::<Status>().is_none() {
                     // If the connection limit has been reached, the next call reports that.
                     let _authenticated = connection.permit.authenticate();
                 }

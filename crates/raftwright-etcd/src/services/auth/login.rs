@@ -2,6 +2,10 @@
 //!
 //! A client exchanges its user name and password for [a token](super::tokens). A server that is
 //! configured with keys for [JSON Web Tokens](super::jwt) issues and accepts those instead.
+//!
+//! A call keeps its [`Credentials`], because the result of checking them does not last: a token
+//! expires, a password changes, or authentication is enabled. They are checked when the headers
+//! arrive, and [again](Etcd::authenticate) for each request in the body.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,14 +13,13 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use raftwright::users::{Access, ROOT_ROLE, Users};
+use raftwright_protocol::UserId;
 use raftwright_protocol::health::NoAnswer;
-use raftwright_protocol::{Index, UserId};
 use raftwright_store::Keys;
 use tokio::task::spawn_blocking;
 
-use crate::message::{Kind, Message};
-use crate::method::{Callers, Method, Service};
-use crate::services::{Etcd, REQUEST_TIMEOUT};
+use crate::method::{Callers, Method};
+use crate::services::{Etcd, REQUEST_TIMEOUT, lock};
 use crate::status::{Code, Status};
 
 /// How long a call waits after startup for this member to load the users.
@@ -38,20 +41,27 @@ pub enum Client {
     Untrusted(String),
 }
 
-/// The password with which the client of a stream got its token. Changing the password is how an
-/// operator revokes a token, so a stream checks it again for later requests.
-#[derive(Clone, Debug)]
-pub(crate) struct Login {
-    name: String,
-    password_hash: String,
-    auth_enabled_at: Option<Index>,
+/// What the headers and the connection of a call say about its client.
+#[derive(Clone, derive_more::Debug, PartialEq, Eq)]
+#[debug("Credentials({client:?})")]
+pub(crate) struct Credentials {
+    token: Option<String>,
+    client: Client,
+    pub(crate) is_go_client: bool,
 }
 
-/// Extracts the token from a request's headers.
-fn token_of(headers: &HeaderMap) -> Option<&str> {
-    let names = ["token", "authorization", "grpc-metadata-token", "grpc-metadata-authorization"];
-    let token = names.into_iter().find_map(|name| headers.get(name))?.to_str().ok()?;
-    Some(token.strip_prefix("Bearer ").unwrap_or(token))
+impl Credentials {
+    pub(crate) fn new(headers: &HeaderMap, client: &Client) -> Self {
+        let names =
+            ["token", "authorization", "grpc-metadata-token", "grpc-metadata-authorization"];
+        let token = names.into_iter().find_map(|name| headers.get(name)?.to_str().ok());
+        Self {
+            token: token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token).into()),
+            client: client.clone(),
+            // Only etcd's Go client sends this header.
+            is_go_client: headers.contains_key("client-api-version"),
+        }
+    }
 }
 
 /// Returns `true` if the client wants the call to fail when this member has no leader (etcd's
@@ -125,7 +135,7 @@ impl Etcd {
         &self,
         call: Method,
         headers: &HeaderMap,
-        client: &Client,
+        credentials: &Credentials,
     ) -> Result<(UserId, bool), Status> {
         let knows_users = match call {
             // An operator uses these calls to find out why there is no leader.
@@ -146,7 +156,7 @@ impl Etcd {
         if !knows_users {
             // An operator needs `Status` and `MemberList` while there is no leader, and they reveal
             // no keys.
-            if call.is_report() && !matches!(client, Client::Untrusted(_)) {
+            if call.is_report() && !matches!(credentials.client, Client::Untrusted(_)) {
                 return Ok((UserId::ANONYMOUS, false));
             }
             if !matches!(call, Method::Connect)
@@ -164,16 +174,32 @@ impl Etcd {
             return Err(error);
         }
 
-        let user = match (self.requires_logins(), token_of(headers)) {
-            (true, token) if call.row().callers == Callers::Everybody => {
-                let user = token.and_then(|token| self.use_token(token));
-                return Ok((user.unwrap_or(UserId::ANONYMOUS), user.is_some()));
-            }
-            (true, Some(token)) => self.log_in_with_token(token).await?,
-            _ => self.user_of(client)?,
-        };
+        if call.row().callers == Callers::Everybody && self.requires_logins() {
+            let user = credentials.token.as_ref().and_then(|token| self.use_token(token));
+            return Ok((user.unwrap_or(UserId::ANONYMOUS), user.is_some()));
+        }
+        Ok((self.authorized_user(call, credentials).await?, true))
+    }
+
+    /// Authenticates a request of an open call like a new call. Returns a handle for its user, who
+    /// is a different one if, for example, authentication has been enabled or disabled meanwhile.
+    pub(crate) async fn authenticate(self: &Arc<Self>, call: Method) -> Result<Arc<Self>, Status> {
+        if call.runs_as_root() {
+            return Ok(Arc::clone(self));
+        }
+        let user = self.authorized_user(call, &self.credentials).await?;
+        Ok(if user == self.login { Arc::clone(self) } else { Arc::new(self.as_user(user)) })
+    }
+
+    async fn authorized_user(
+        &self,
+        call: Method,
+        credentials: &Credentials,
+    ) -> Result<UserId, Status> {
+        let user =
+            self.find_login(credentials).await.map_err(|why| lock::login_error(call, why))?;
         self.authorize(user, call)?;
-        Ok((user, true))
+        Ok(user)
     }
 
     /// Returns the error for a call if this member cannot catch up, because it needs data from a
@@ -194,15 +220,25 @@ impl Etcd {
         })
     }
 
-    /// Authenticates an HTTP request that is not part of the etcd API, and returns its user.
-    pub(crate) async fn find_login(
-        &self,
-        headers: &HeaderMap,
-        client: &Client,
-    ) -> Result<UserId, Status> {
-        match token_of(headers).filter(|_| self.requires_logins()) {
-            Some(token) => self.log_in_with_token(token).await,
-            None => self.user_of(client),
+    /// Returns the user that the credentials currently identify.
+    pub(crate) async fn find_login(&self, credentials: &Credentials) -> Result<UserId, Status> {
+        match self.identify(credentials) {
+            // This member may not have applied the token or its user yet. Catch up and try again.
+            Err(status) if status.code == Code::Unauthenticated => {
+                Box::pin(self.node.as_user(UserId::ROOT).ready()).await?;
+                self.identify(credentials)
+            }
+            found => found,
+        }
+    }
+
+    /// Like [`Self::find_login`], but relies on this member's copy of the users.
+    fn identify(&self, credentials: &Credentials) -> Result<UserId, Status> {
+        match &credentials.token {
+            Some(token) if self.requires_logins() => {
+                self.use_token(token).ok_or_else(Status::invalid_token)
+            }
+            _ => self.user_of(&credentials.client),
         }
     }
 
@@ -210,32 +246,8 @@ impl Etcd {
     /// long-running request uses this to check that it is still authorized.
     #[must_use]
     pub fn is_administrator(&self, headers: &HeaderMap, client: &Client) -> bool {
-        let user = match token_of(headers).filter(|_| self.requires_logins()) {
-            Some(token) => self.use_token(token),
-            // A client that cannot be identified is not an administrator.
-            None => self.user_of(client).ok(),
-        };
-        user.is_some_and(|user| self.check_administrator(user).is_ok())
-    }
-
-    /// Returns the login of a call, or `None` if it is not authenticated by a token.
-    pub(crate) fn login_of(&self, headers: &HeaderMap) -> Option<Login> {
-        token_of(headers).filter(|_| self.requires_logins())?;
-        let name = self.name_of(self.node.user())?;
-        let users = self.node.users();
-        let users = users.whole_view();
-        let password_hash = users.users.get(&name)?.password_hash.clone();
-        Some(Login { name, password_hash, auth_enabled_at: users.auth_enabled_at })
-    }
-
-    /// Returns `true` if the user's password has changed since the login, or if authentication was
-    /// disabled in between.
-    pub(crate) fn is_revoked(&self, login: Option<&Login>) -> bool {
-        let Some(login) = login.filter(|_| self.requires_logins()) else { return false };
-        let users = self.node.users();
-        let user = users.whole_view().users.get(&login.name);
-        user.is_some_and(|user| user.password_hash != login.password_hash)
-            || users.whole_view().auth_enabled_at != login.auth_enabled_at
+        let user = self.identify(&Credentials::new(headers, client));
+        user.is_ok_and(|user| self.check_administrator(user).is_ok())
     }
 
     /// Returns a user's name, or `None` if the user is anonymous or unknown.
@@ -301,34 +313,6 @@ impl Etcd {
             None => self.accept_own_token(users.whole_view(), token)?,
         };
         Some(users.stamp(user))
-    }
-
-    /// Verifies a token and returns its user, or fails with etcd's `invalid auth token`.
-    async fn log_in_with_token(&self, token: &str) -> Result<UserId, Status> {
-        let find = || self.use_token(token);
-        if let Some(user) = find() {
-            return Ok(user);
-        }
-        // This member may not have applied the token or its user yet. Catch up and try again.
-        self.node.as_user(UserId::ROOT).ready().await?;
-        find().ok_or_else(Status::invalid_token)
-    }
-
-    /// Verifies the token of a read of keys again before its response is sent. The member may have
-    /// been behind when the call arrived, and have applied a change of the password since.
-    pub(crate) async fn confirm_token(
-        &self,
-        call: Method,
-        headers: &HeaderMap,
-        response: &Message,
-    ) -> Result<(), Status> {
-        if call.row().service == Service::Kv
-            && response.kind == Kind::Read
-            && let Some(token) = token_of(headers).filter(|_| self.requires_logins())
-        {
-            Box::pin(self.log_in_with_token(token)).await?;
-        }
-        Ok(())
     }
 
     /// Checks that `user` exists and may call this method.

@@ -57,10 +57,7 @@ impl KvService<'_> {
             // cheap to move.
             Method::RangeStream => Box::pin(self.range_stream(decode(request)?)).await,
             Method::DeleteRange => Box::pin(self.delete_range(decode(request)?)).await,
-            Method::Compact => {
-                self.etcd.authorize_again(method)?;
-                Ok(encode(&Box::pin(self.compact(decode(request)?)).await?))
-            }
+            Method::Compact => Ok(encode(&Box::pin(self.compact(decode(request)?)).await?)),
             _ => Err(Status::unknown_method()),
         }
     }

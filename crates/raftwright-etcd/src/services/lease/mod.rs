@@ -105,7 +105,7 @@ impl LeaseService<'_> {
         self.etcd.caller.renewal_work.throttle(REQUEST_WORK + requests.len() * LEASE_WORK).await;
 
         let ids = requests.iter().map(|request| request.id.cast_unsigned()).collect();
-        let (revision, ttls_ms) = self.etcd.renewals.renew(self.etcd.node.user(), ids).await?;
+        let (revision, ttls_ms) = self.etcd.renewals.renew(self.etcd.login, ids).await?;
         let header = self.etcd.header(revision).await?;
         let response = |(request, ttl_ms): (&LeaseKeepAliveRequest, u64)| LeaseKeepAliveResponse {
             header,

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 
 use raftwright::budget::Charge;
 use raftwright::frontend::Frontend;
-use raftwright_protocol::Consistency;
+use raftwright_protocol::{Consistency, UserId};
 use raftwright_store::watcher::{
     ChangeBatch, ChangeLimits, ChangeReader, EventBatch, Selection, compacted_revision,
 };
@@ -33,7 +33,7 @@ pub(super) struct Backlog {
     #[debug(skip)]
     etcd: Arc<Etcd>,
     id: WatcherId,
-    /// See [`Entrance::copies`](super::Entrance::copies).
+    /// The transport needs this many bytes of memory for each byte of events.
     copies: usize,
     reader: ChangeReader,
     plan_charge: Charge,
@@ -62,16 +62,12 @@ pub(super) enum Stop {
 }
 
 impl Backlog {
-    pub(super) fn new(
-        etcd: &Arc<Etcd>,
-        id: WatcherId,
-        selection: &Selection,
-        copies: usize,
-    ) -> Self {
+    pub(super) fn new(etcd: &Etcd, id: WatcherId, selection: &Selection, copies: usize) -> Self {
         let may_share = !matches!(selection.keys, Keys::One(_));
         etcd.shared_pass.candidates.fetch_add(may_share.into(), Ordering::Relaxed);
         Self {
-            etcd: Arc::clone(etcd),
+            // The stream checks the permissions, and its user may change.
+            etcd: Arc::new(etcd.as_user(UserId::ROOT)),
             id,
             copies,
             reader: ChangeReader::new(selection, 0),

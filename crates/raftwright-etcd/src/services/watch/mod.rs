@@ -34,7 +34,7 @@ use prost::Message as _;
 use raftwright::budget::Charge;
 use raftwright::users::Access;
 use raftwright_protocol::Consistency;
-use raftwright_store::watcher::{Cursor, Selection, allows_progress};
+use raftwright_store::watcher::{Cursor, Selection, allows_progress, compacted_revision};
 use raftwright_store::{KeyChange, Keys};
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
@@ -42,8 +42,8 @@ use crate::message::{Message, Piece, events_len};
 use crate::messages::watch_create_request::FilterType;
 use crate::messages::watch_request::RequestUnion;
 use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::method::Method;
 use crate::services::Etcd;
-use crate::services::auth::login::Login;
 use crate::services::view::HistoryBounds;
 use crate::services::watch::backlog::{Backlog, Next, Stop};
 use crate::services::watch::feed::{EVENT_BYTES, Marks, WatcherId, watcher_bytes};
@@ -86,26 +86,18 @@ pub(crate) struct WatchService<'a> {
     pub(crate) etcd: &'a Arc<Etcd>,
 }
 
-/// How a watch stream was opened.
-#[derive(Debug)]
-pub(crate) struct Entrance {
-    /// The transport needs this many bytes of memory for each byte of events.
-    pub(crate) copies: usize,
-    pub(crate) login: Option<Login>,
-}
-
 impl WatchService<'_> {
     /// Returns the stream of responses to one client's watch requests. The stream continues until
     /// the client closes it, or until it has yielded an error.
     pub(crate) fn watch<R>(
         &self,
         requests: R,
-        entrance: Entrance,
+        copies: usize,
     ) -> impl Stream<Item = Result<Vec<Message>, Status>> + Send + use<R>
     where
         R: Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
     {
-        let stream = WatchStream::new(Arc::clone(self.etcd), requests, entrance);
+        let stream = WatchStream::new(Arc::clone(self.etcd), requests, copies);
         stream::unfold(Some(stream), async |stream| {
             let mut stream = stream?;
             match stream.next().await {
@@ -143,7 +135,10 @@ struct LargeRevision {
 struct WatchStream {
     etcd: Arc<Etcd>,
     requests: Pin<Box<dyn Stream<Item = Result<WatchRequest, Status>> + Send>>,
-    entrance: Entrance,
+    /// The transport needs this many bytes of memory for each byte of events.
+    copies: usize,
+    /// The error that ends the stream once `responses` have been sent.
+    end: Option<Status>,
     /// Identifies this stream in the feed.
     number: u64,
     watchers: BTreeMap<i64, Watcher>,
@@ -178,14 +173,15 @@ impl WatchStream {
     fn new(
         etcd: Arc<Etcd>,
         requests: impl Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
-        entrance: Entrance,
+        copies: usize,
     ) -> Self {
         let mut progress = interval(etcd.options.progress_interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         progress.reset();
         let number = etcd.feed().allocate_stream_number();
         Self {
-            entrance,
+            copies,
+            end: None,
             charge: etcd.caller.watcher_account.empty_charge(),
             marks: Arc::new(Marks::new(Arc::clone(&etcd.client))),
             _counted: Arc::clone(&etcd.watch_streams),
@@ -214,6 +210,9 @@ impl WatchStream {
         let marks = Arc::clone(&self.marks);
         let etcd = Arc::clone(&self.etcd);
         while self.responses.is_empty() {
+            if let Some(status) = self.end.take() {
+                return Err(status);
+            }
             if self.work >= SLICE_WORK {
                 self.etcd.throttle(mem::take(&mut self.work)).await;
             }
@@ -228,7 +227,7 @@ impl WatchStream {
                 self.work += self.watchers.len() * REVISION_WORK;
             }
 
-            let (wanted_from_feed, copies) = (self.wanted_from_feed, self.entrance.copies);
+            let (wanted_from_feed, copies) = (self.wanted_from_feed, self.copies);
             let has_changes = async {
                 marks.wait().await;
                 if wanted_from_feed > 0 {
@@ -308,6 +307,18 @@ impl WatchStream {
         // started.
         let started = timeout(START_TIMEOUT, self.etcd.wait_for_feed(1)).await;
         started.map_err(|_| Status::starting())?;
+        match self.etcd.authenticate(Method::Watch).await {
+            Ok(etcd) => self.etcd = etcd,
+            Err(status) if should_resume(&self.etcd, &status) => {
+                return self.ask_to_resume(status).await;
+            }
+            Err(Status { code, text, .. }) => {
+                let revision = self.etcd.feed().through().max(self.newest);
+                return self
+                    .reject(revision, format!("rpc error: code = {code:?} desc = {text}"))
+                    .await;
+            }
+        }
         self.etcd.wait_for_own_writes().await?;
         let HistoryBounds { newest: revision, oldest, compacted } =
             self.etcd.history_bounds(Consistency::Local).await?;
@@ -319,14 +330,7 @@ impl WatchStream {
         };
         let selection = Selection { compacted: compacted.min(revision), ..(&request).into() };
         if let Err(reason) = self.add(watch_id, &request, selection, cursor) {
-            let response = WatchResponse {
-                watch_id: NO_WATCHER,
-                created: true,
-                canceled: true,
-                cancel_reason: reason.into(),
-                ..Default::default()
-            };
-            return self.queue_response(revision, response, Vec::new()).await;
+            return self.reject(revision, reason.into()).await;
         }
         if request.watch_id == 0 {
             self.next_id = watch_id + 1;
@@ -347,6 +351,36 @@ impl WatchStream {
         Ok(())
     }
 
+    /// Tells the client that its watcher was not created.
+    async fn reject(&mut self, revision: u64, cancel_reason: String) -> Result<(), Status> {
+        let failure = WatchResponse { created: true, canceled: true, ..Default::default() };
+        let response = WatchResponse { watch_id: NO_WATCHER, cancel_reason, ..failure };
+        self.queue_response(revision, response, Vec::new()).await
+    }
+
+    /// Ends the stream with `Unavailable`, after which clients resume their watchers on a new one.
+    ///
+    /// A watcher resumes after the last revision that it was sent. If a compaction may have passed
+    /// that revision, the watcher first gets a progress notification.
+    async fn ask_to_resume(&mut self, error: Status) -> Result<(), Status> {
+        self.end = Some(Status { code: Code::Unavailable, reason: None, ..error });
+        let compacted = self.etcd.read_own(compacted_revision).await?;
+        // Read this before the marks, which then cover all unread changes up to it.
+        let through = self.etcd.feed().through();
+        let mut positions = Vec::new();
+        for (id, Watcher { selection, cursor, .. }) in &self.watchers {
+            let revision = self.marks.get(*id).unwrap_or(through).min(through).max(cursor.after());
+            if selection.compacted < compacted && revision <= through {
+                positions.push((*id, revision));
+            }
+        }
+        for (watch_id, revision) in positions {
+            let response = WatchResponse { watch_id, ..Default::default() };
+            self.queue_response(revision, response, Vec::new()).await?;
+        }
+        Ok(())
+    }
+
     /// Validates and registers a watcher. On failure, returns the cancel reason for the client.
     fn add(
         &mut self,
@@ -363,9 +397,6 @@ impl WatchStream {
         }
         if matches!(&selection.keys, Keys::Between(from, end) if end <= from) {
             return Err("mvcc: watcher range is empty");
-        }
-        if self.etcd.is_revoked(self.entrance.login.as_ref()) {
-            return Err("rpc error: code = Unauthenticated desc = etcdserver: invalid auth token");
         }
         if let Err(status) = self.etcd.check_access(Access::Read, &selection.keys) {
             self.etcd.refusals.log("a watch", status.reason().unwrap_or_default());
@@ -432,6 +463,7 @@ impl WatchStream {
         while bytes < EVENT_BYTES
             && self.work < 2 * SLICE_WORK
             && self.large.is_none()
+            && self.end.is_none()
             && let Some((watch_id, mark)) = self.marks.take_next(self.last_served)
         {
             self.last_served = watch_id;
@@ -454,13 +486,29 @@ impl WatchStream {
         } else {
             let Watcher { selection, backlog, .. } = watcher;
             let id = WatcherId { stream: self.number, watch_id };
-            let new = || Box::new(Backlog::new(&self.etcd, id, selection, self.entrance.copies));
+            let new = || Box::new(Backlog::new(&self.etcd, id, selection, self.copies));
             Box::pin(backlog.get_or_insert_with(new).next(selection, after, &self.marks)).await
         };
         self.work += RESPONSE_WORK;
 
-        // The permission may have been revoked since the last batch.
-        let is_denied = self.etcd.check_access(Access::Read, &watcher.selection.keys).is_err();
+        // The permission may have been revoked since the last batch. The credentials may also
+        // identify another user by now, for example because authentication has been enabled.
+        let keys = &watcher.selection.keys;
+        let mut is_denied = self.etcd.check_access(Access::Read, keys).is_err();
+        if is_denied {
+            match self.etcd.authenticate(Method::Watch).await {
+                Ok(etcd) => {
+                    is_denied = etcd.check_access(Access::Read, keys).is_err();
+                    self.etcd = etcd;
+                }
+                Err(status) if should_resume(&self.etcd, &status) => {
+                    self.marks.mark(watch_id, after);
+                    return self.ask_to_resume(status).await.map(|()| 0);
+                }
+                // The watcher is canceled below.
+                Err(_) => {}
+            }
+        }
         match next {
             Err(stop) => self.stop(watch_id, stop).await?,
             Ok(_) if is_denied => self.cancel(watch_id, DENIED.into()).await?,
@@ -540,7 +588,9 @@ impl WatchStream {
             }
             Err(stop) => return self.stop(watch_id, stop).await,
         };
-        self.etcd.check_access(Access::Read, &watcher.selection.keys)?;
+        if self.etcd.check_access(Access::Read, &watcher.selection.keys).is_err() {
+            return abort("were interrupted by a change of permissions");
+        }
         let later_len = unsent_len.checked_sub(events_len(&events, &[]));
         let Some(later_len) = later_len.filter(|_| !events.is_empty()) else {
             return abort("do not match their lengths in the index");
@@ -640,6 +690,12 @@ impl From<&WatchCreateRequest> for Selection {
         let has_deletions = !has_filter(FilterType::Nodelete);
         Self { keys, has_puts, has_deletions, has_previous: request.prev_kv, compacted: 0 }
     }
+}
+
+/// Returns `true` if a new stream may get past this authentication error. etcd's Go client gives
+/// up a canceled watcher whatever the reason, but logs in for each stream that it opens.
+fn should_resume(etcd: &Etcd, error: &Status) -> bool {
+    etcd.credentials.is_go_client || error.code == Code::Unavailable
 }
 
 /// Splits a large batch of events into fragments of up to [`FRAGMENT_BYTES`], if the client accepts

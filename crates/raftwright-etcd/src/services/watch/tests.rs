@@ -38,8 +38,7 @@ impl Client {
         let (requests, receiver) = mpsc::unbounded_channel();
         let receiver =
             stream::unfold(receiver, async |mut receiver| Some((receiver.recv().await?, receiver)));
-        let responses =
-            WatchService { etcd }.watch(receiver, Entrance { copies: 1, login: None }).boxed();
+        let responses = WatchService { etcd }.watch(receiver, 1).boxed();
         Self { requests, responses, ready: Vec::new().into_iter(), prepared_max: 0 }
     }
 
@@ -312,7 +311,7 @@ async fn ids_and_future_revisions() {
 #[tokio::test]
 async fn an_idle_watcher_gets_progress_after_the_first_interval() {
     let (_dir, etcd) = start().await;
-    let mut stream = WatchStream::new(etcd, stream::empty(), Entrance { copies: 1, login: None });
+    let mut stream = WatchStream::new(etcd, stream::empty(), 1);
     for progress_notify in [false, true] {
         let request = WatchCreateRequest { progress_notify, ..all_keys(0) };
         stream.handle_create(request).await.expect("the watcher is created");

@@ -390,7 +390,7 @@ fn a_server_is_added_only_to_the_cluster_that_it_was_started_with() {
         waiting.handle_dial_result(Time(0), dial, Ok((ConnectionId(5), NO_KEY)));
         let from = PeerIdentity { cluster: Some(77), incarnation: 2, ..PeerIdentity::default() };
         let Frame::Welcome(welcome) = welcome(2) else { panic!("a welcome") };
-        let welcome = raftwright_protocol::hello::Welcome { from, ..welcome };
+        let welcome = Welcome { from, ..welcome };
         waiting.handle_frames(Time(0), ConnectionId(5), vec![Frame::Welcome(welcome)], 0);
         waiting.handle_inbound_connection(Time(0), GUEST, NO_KEY);
         let Frame::Admit(admission) = admit(9) else { panic!("an admission") };
