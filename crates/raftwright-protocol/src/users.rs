@@ -186,7 +186,7 @@ pub enum AdminCommand {
     AddUser {
         /// Name of the user.
         name: String,
-        /// Salted hash of the password, or empty for a user without a password.
+        /// See [`User::password_hash`].
         hash: String,
     },
     /// Grants and revokes some of a user's roles. Fails if the user lacks a role to revoke.
@@ -311,8 +311,8 @@ pub struct User {
     pub number: u64,
     /// Names of the roles.
     pub roles: BTreeSet<String>,
-    /// Salted hash of the password, or empty if the user has no password. It is never sent to
-    /// clients.
+    /// Salted hash of the password, [`Self::NO_PASSWORD`], or empty if the user has no password
+    /// yet. It is never sent to clients.
     pub password_hash: String,
 }
 
@@ -336,6 +336,10 @@ pub struct UsersView {
 }
 
 impl User {
+    /// The password hash of a user who was created with `--no-password`. It matches no password,
+    /// and cannot be replaced.
+    pub const NO_PASSWORD: &str = "!no-password";
+
     /// Returns the ID of this user, given the user's name.
     #[must_use]
     pub fn id(&self, name: &str) -> UserId {

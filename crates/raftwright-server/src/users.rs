@@ -320,8 +320,18 @@ impl Users {
             AdminCommand::SetPassword { name, hash } => {
                 let user = self.view.users.get_mut(name);
                 let user = user.ok_or_else(|| format!("there is no user {name}"))?;
+                if user.password_hash == User::NO_PASSWORD && *hash != User::NO_PASSWORD {
+                    return Err(format!(
+                        "the user {name} was created with --no-password; delete it and add it again"
+                    ));
+                }
+                let is_creation = user.password_hash.is_empty() && *hash == User::NO_PASSWORD;
                 // Move the hash out of the command so that it does not end up in the audit record.
                 user.password_hash = mem::take(hash);
+                // An audit record would claim that the new user has a password.
+                if is_creation {
+                    return Ok(());
+                }
             }
             AdminCommand::SetAuthEnabled(true) => {
                 self.view.auth_enabled_at.get_or_insert(at);
@@ -560,6 +570,20 @@ mod tests {
         assert_eq!(after(vec![set_password("second")]), revoked);
         assert_eq!(after(vec![AdminCommand::SetAuthEnabled(false)]), Ok(()));
         assert_eq!(after([false, true].map(AdminCommand::SetAuthEnabled).into()), revoked);
+    }
+
+    /// In the logs of 0.5.0, `--no-password` is an empty hash, and a password may follow.
+    #[test]
+    fn an_empty_hash_can_be_replaced_but_no_password_is_permanent() {
+        for (first, last) in [("", "new"), (User::NO_PASSWORD, User::NO_PASSWORD)] {
+            let mut users = Users::default();
+            let add = AdminCommand::AddUser { name: "a".into(), hash: first.into() };
+            users.apply(Index(1), 0, UserId::ROOT, add).unwrap();
+            assert_eq!(users.view.audit_records.len(), 1);
+            let set = AdminCommand::SetPassword { name: "a".into(), hash: "new".into() };
+            assert_eq!(users.apply(Index(2), 0, UserId::ROOT, set).is_ok(), first.is_empty());
+            assert_eq!(users.view.users["a"].password_hash, last);
+        }
     }
 
     #[test]

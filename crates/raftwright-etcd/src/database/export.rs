@@ -6,12 +6,13 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use prost::Message;
-use raftwright::users::Users;
+use raftwright::users::{User, Users};
 use raftwright_store::{MapView, Record};
 
 use super::bolt::{Bucket, Layout};
 use super::{AUTH_ENABLED, CLUSTER_ID, COMPACTIONS, DELETION};
 use crate::convert::{key_value, message_of};
+use crate::messages::auth_user_add_request::Options;
 use crate::messages::{KeyValue, StoredLease, StoredRole, StoredUser};
 
 /// A view of the state to export.
@@ -110,11 +111,13 @@ impl<'a> Export<'a> {
             (name.clone().into(), StoredRole { name: name.clone(), permissions }.encode_to_vec())
         });
         let users = view.users.iter().map(|(name, user)| {
+            let no_password = user.password_hash == User::NO_PASSWORD;
+            let hash = if no_password { String::new() } else { user.password_hash.clone() };
             let stored = StoredUser {
                 name: name.clone(),
-                password_hash: Bytes::from(user.password_hash.clone()),
+                password_hash: Bytes::from(hash),
                 roles: user.roles.iter().cloned().collect(),
-                options: Some(Default::default()),
+                options: Some(Options { no_password }),
             };
             (name.clone().into(), stored.encode_to_vec())
         });

@@ -1,7 +1,7 @@
 //! Imports a database file or snapshot of etcd 3.4 to 3.7: its keys and leases become a [`Store`],
 //! and its users and roles become [`Users`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Seek};
 use std::sync::Arc;
 
@@ -299,7 +299,6 @@ fn read_auth(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io::
     let mut users = BTreeMap::new();
     let mut auth_enabled_at = None;
     let mut revision = 1;
-    let mut without_password = BTreeSet::new();
     reader.visit("auth", |key, mut value| {
         if key == "authRevision" {
             revision = value.try_get_u64().map_err(|_| damaged("authRevision is too short"))?;
@@ -327,10 +326,9 @@ fn read_auth(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io::
         let StoredUser { name, password_hash, roles: names, options } = StoredUser::decode(user)?;
         let exists = |role: &String| role == ROOT_ROLE || roles.contains_key(role);
         let roles = names.into_iter().filter(exists).collect();
-        if options.unwrap_or_default().no_password {
-            without_password.insert(name.clone());
-        }
-        let password_hash = if without_password.contains(&name) || password_hash.is_empty() {
+        let password_hash = if options.unwrap_or_default().no_password {
+            User::NO_PASSWORD.into()
+        } else if password_hash.is_empty() {
             String::new()
         } else {
             checked_hash(&password_hash)
@@ -341,5 +339,5 @@ fn read_auth(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io::
         Ok(())
     })?;
     let users = Users::checked(fill!(UsersView { users, roles, auth_enabled_at }));
-    Ok(Auth { users: users.map_err(above_limit)?, revision, without_password, is_bypassed: false })
+    Ok(Auth { users: users.map_err(above_limit)?, revision, is_bypassed: false })
 }

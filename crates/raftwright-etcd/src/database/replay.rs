@@ -32,8 +32,8 @@ use crate::messages::alarm_request::AlarmAction;
 use crate::messages::compare::{CompareResult, CompareTarget};
 use crate::messages::request_op::Request as Operation;
 use crate::messages::{
-    AlarmRequest, AlarmType, AuthUserAddRequest, LeaseGrantRequest, RangeRequest, RequestOp,
-    TxnRequest, WalEntries, WalEntry, WalRequestHeader,
+    AlarmRequest, AlarmType, LeaseGrantRequest, RangeRequest, RequestOp, TxnRequest, WalEntries,
+    WalEntry, WalRequestHeader,
 };
 use crate::method::Method;
 use crate::password::{BCRYPT_COST, checked_hash};
@@ -113,8 +113,6 @@ pub(super) struct Auth {
     pub(super) users: Users,
     /// The number of changes to users and roles. A token with an older revision is rejected.
     pub(super) revision: u64,
-    /// The users who were created without a password. etcd never gives them one.
-    pub(super) without_password: BTreeSet<String>,
     /// Whether all requests are permitted. Before 3.6, etcd stops checking permissions when it applies
     /// a `NOSPACE` alarm, until the alarm is cleared.
     pub(super) is_bypassed: bool,
@@ -318,26 +316,14 @@ impl Replay {
             }
         };
 
-        let Auth { users, revision, without_password, .. } = &mut self.auth;
+        let Auth { users, revision, .. } = &mut self.auth;
         // A request that etcd rejects, for example because the role does not exist, has no effect.
-        let Ok(Some(command)) = plan(method, body.clone(), hash, users.whole_view()) else {
+        let Ok(Some(command)) = plan(method, body, hash, users.whole_view()) else {
             return Ok(());
         };
         let is_counted = !matches!(command, AdminCommand::SetAuthEnabled(true));
         *revision += u64::from(is_counted);
-
-        if method == Method::UserAdd {
-            let AuthUserAddRequest { name, options, .. } = Message::decode(body)?;
-            if options.unwrap_or_default().no_password {
-                without_password.insert(name);
-            } else {
-                without_password.remove(&name);
-            }
-        }
-        match &command {
-            AdminCommand::SetPassword { name, .. } if without_password.contains(name) => Ok(()),
-            _ => users.apply_imported(self.origin, command).map_err(above_limit),
-        }
+        users.apply_imported(self.origin, command).map_err(above_limit)
     }
 }
 

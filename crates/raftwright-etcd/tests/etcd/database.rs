@@ -4,7 +4,7 @@
 use std::io::{self, Cursor, ErrorKind};
 
 use raftwright::StateMachine;
-use raftwright::users::{Access, Scope};
+use raftwright::users::{Access, Scope, User};
 use raftwright_etcd::{Database, Imported, is_database};
 use raftwright_store::watcher::{ChangeLimits, ChangeReader, Selection};
 use raftwright_store::{Keys, ReadMode, Storage, StorageOptions};
@@ -72,7 +72,8 @@ fn keys_history_leases_and_users_are_read() {
         assert_eq!((lease.ttl_ms, lease.ends_at, lease.keys.len()), (1_000_000, 1_000_000, 1));
 
         let all = users.whole_view();
-        assert!(all.auth_enabled_at.is_some() && all.users["robot"].password_hash.is_empty());
+        assert!(all.auth_enabled_at.is_some());
+        assert_eq!(all.users["robot"].password_hash, User::NO_PASSWORD);
         assert!(bcrypt::verify("pw", &all.users["alice"].password_hash).unwrap());
         let may = |name: &str, access, key: &[u8]| {
             let user = all.users[name].id(name);

@@ -14,9 +14,10 @@ use bytes::Buf;
 use http_body_util::BodyExt;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use raftwright::frontend::Frontend;
+use raftwright::users::User;
 use raftwright::{Address, Node};
 use raftwright_etcd::{
-    Api, ApiOptions, Client, Etcd, JwtKeys, RequestLimits, ResponseBody, error_response,
+    Api, ApiOptions, Client, Database, Etcd, JwtKeys, RequestLimits, ResponseBody, error_response,
 };
 use raftwright_store::{COMMANDS_VERSION, Store};
 use serde_json::{Value, json};
@@ -589,6 +590,26 @@ async fn the_go_client_is_told_to_resume_after_the_compaction_and_before_its_unr
     create();
     assert_eq!(next(&mut go).await["result"]["header"]["revision"], "4");
     assert_eq!(next(&mut go).await["error"]["code"], 14, "Unavailable");
+}
+
+#[tokio::test]
+async fn no_password_outlasts_a_new_password_and_a_snapshot() {
+    let server = start_with_jwt().await;
+    let app = json!({ "name": "app", "password": "pw", "options": { "no_password": true } });
+    server.administer(&["user/add", "user/changepw"].map(|path| (path, app.clone()))).await;
+    assert_eq!(server.call("auth/authenticate", app).await["code"], 3, "InvalidArgument");
+
+    let lines = server.open("maintenance/snapshot", json!({})).await.collect().await.unwrap();
+    let mut file = Vec::new();
+    for line in serde_json::Deserializer::from_slice(&lines.to_bytes()).into_iter::<Value>() {
+        let line = line.unwrap();
+        let blob = line["result"]["blob"].as_str().unwrap_or_default();
+        BASE64_STANDARD.decode_vec(blob, &mut file).unwrap();
+    }
+    let progress = &mut |_, _| ();
+    let database = Database::open(std::io::Cursor::new(file), progress).unwrap();
+    let users = database.import(true, u64::MAX).unwrap().users;
+    assert_eq!(users.whole_view().users["app"].password_hash, User::NO_PASSWORD);
 }
 
 /// A call that was authenticated before the change is in the same position as a call on a member that

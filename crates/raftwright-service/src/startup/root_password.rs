@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use raftwright::users::{AdminCommand, ROOT_ROLE, Users};
+use raftwright::users::{AdminCommand, ROOT_ROLE, User, Users};
 use raftwright::{Leadership, Node};
 use raftwright_etcd::{hash_password, is_hash_of};
 use raftwright_store::Store;
@@ -85,7 +85,12 @@ fn needed_changes(
     let view = users.whole_view();
     let mut root = view.users.get(ROOT_ROLE).cloned().unwrap_or_default();
     let mut commands = Vec::new();
-    if root.roles.insert(ROOT_ROLE.into()) {
+    // The only way to give such a user a password is to add it again.
+    let must_replace = root.password_hash == User::NO_PASSWORD;
+    if must_replace {
+        commands.push(AdminCommand::RemoveUser { name: ROOT_ROLE.into() });
+    }
+    if root.roles.insert(ROOT_ROLE.into()) || must_replace {
         commands.push(AdminCommand::SetUser { name: ROOT_ROLE.into(), roles: root.roles });
     }
     let current = (password.to_owned(), root.password_hash);
@@ -99,4 +104,20 @@ fn needed_changes(
         commands.push(AdminCommand::SetAuthEnabled(true));
     }
     Ok(commands)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_root_that_can_have_no_password_is_replaced() {
+        let mut users = Users::default();
+        let add = AdminCommand::AddUser { name: ROOT_ROLE.into(), hash: User::NO_PASSWORD.into() };
+        users.apply_imported(0, add).unwrap();
+        for command in needed_changes(&users, "pw", &mut None).unwrap() {
+            users.apply_imported(0, command).unwrap();
+        }
+        assert_eq!(needed_changes(&users, "pw", &mut None), Ok(Vec::new()));
+    }
 }

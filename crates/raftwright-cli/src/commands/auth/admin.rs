@@ -7,7 +7,7 @@
 use std::io::{self, BufRead as _};
 
 use clap::Args;
-use raftwright::users::{AdminCommand, ROOT_ROLE};
+use raftwright::users::{AdminCommand, ROOT_ROLE, User};
 use raftwright_etcd::hash_password;
 use serde_json::json;
 
@@ -22,8 +22,8 @@ pub(crate) struct SetAdminArgs {
     /// Name of the user, such as root; for a client that authenticates with a certificate, `cert:`
     /// followed by the name in the certificate
     name: String,
-    /// Do not set a password, for example because the user has a certificate. An existing password
-    /// stays valid
+    /// Do not set a password, for example because the user has a certificate. A new user can
+    /// never get one. An existing password stays valid
     #[arg(long)]
     no_password: bool,
     #[command(flatten)]
@@ -35,7 +35,8 @@ impl SetAdminArgs {
         let config = &self.client.load(context)?;
         let output = &context.output;
         let name = self.name;
-        let hash = if self.no_password { String::new() } else { read_and_hash_password()? };
+        let hash =
+            if self.no_password { User::NO_PASSWORD.into() } else { read_and_hash_password()? };
         let view = config.wait(config.client(output)?.list_users(0), READ)?;
         let user = view.users.get(&name);
 

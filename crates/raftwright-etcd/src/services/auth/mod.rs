@@ -248,7 +248,9 @@ pub(crate) fn plan(method: Method, request: Bytes, hash: String, users: &UsersVi
         }
         Method::UserChangePassword => {
             let AuthPasswordRequest { name, .. } = decode(request)?;
-            find_user(users, &name)?;
+            // As in etcd, the call succeeds even if the user can have no password.
+            let old = &find_user(users, &name)?.password_hash;
+            let hash = if old == User::NO_PASSWORD { old.clone() } else { hash };
             Ok(Some(AdminCommand::SetPassword { name, hash }))
         }
         Method::UserGrantRole => {
@@ -347,6 +349,7 @@ fn add_user(request: AuthUserAddRequest, hash: String, users: &UsersView) -> Pla
     if users.users.contains_key(&name) {
         return Err(refused("user name already exists"));
     }
-    let hash = if options.unwrap_or_default().no_password { String::new() } else { hash };
+    let hash =
+        if options.unwrap_or_default().no_password { User::NO_PASSWORD.into() } else { hash };
     Ok(Some(AdminCommand::AddUser { name, hash }))
 }
