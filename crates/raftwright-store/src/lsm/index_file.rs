@@ -31,6 +31,9 @@ const QUANTILES: usize = 8;
 /// Maximum number of entries that a count may visit in [`ReadMode::Fast`].
 const FAST_ENTRIES_MAX: usize = 4096;
 
+/// A count visits this many versions of one key, and then seeks past the others.
+const VERSIONS_BEFORE_SEEK: usize = 8;
+
 #[derive(Debug)]
 pub(super) struct IndexFile {
     pub(super) table: Arc<SsTable>,
@@ -175,15 +178,29 @@ impl IndexFile {
         let later = Summary::of_revisions(revision + 1, u64::MAX);
         let start = newest_at(keys.first(), u64::MAX);
         let mut cursor = Cursor::searching(&self.table, start, later, mode)?;
+        let (mut key, mut versions) = (Vec::new(), 0);
         while let Some(entry) = cursor.entry().filter(|entry| !keys.is_before(entry.key.bytes)) {
-            if revision_of(entry) > revision {
-                sum = sum.wrapping_sub(entry.weight);
-            }
             *visited += 1;
             if *visited == FAST_ENTRIES_MAX {
                 mode.allow_waiting()?;
             }
-            cursor.advance()?;
+            if entry.key.bytes != key {
+                entry.key.bytes.clone_into(&mut key);
+                versions = 0;
+            }
+            versions += 1;
+            let is_later = revision_of(entry) > revision;
+            if versions == VERSIONS_BEFORE_SEEK {
+                if is_later {
+                    let end = self.table.weight_before(newest_at(&key, revision), mode)?;
+                    let start = self.table.weight_before(entry.key, mode)?;
+                    sum = sum.wrapping_sub(end.wrapping_sub(start));
+                }
+                cursor.seek(beyond(&key))?;
+            } else {
+                sum = sum.wrapping_sub(if is_later { entry.weight } else { 0 });
+                cursor.advance()?;
+            }
         }
         Ok(sum)
     }

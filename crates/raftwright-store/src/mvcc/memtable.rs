@@ -78,7 +78,8 @@ impl Memtable {
 
     /// Returns the state of `key` at `revision`.
     pub(super) fn get(&self, key: &[u8], revision: u64) -> Lookup<'_> {
-        let Some(newest) = self.newest(key) else { return Lookup::Below };
+        let newest = self.newest(key).filter(|_| revision >= self.start.main);
+        let Some(newest) = newest else { return Lookup::Below };
         self.history.record_before(self.history.first_after(revision), newest)
     }
 
@@ -124,13 +125,16 @@ impl Memtable {
         has_layers_below: bool,
     ) -> MemtableScan<'_> {
         let since = self.history.first_after(revision);
-        let deleted = if has_layers_below || since < self.history.next_id() {
-            self.history.deleted.select(keys)
-        } else {
-            Iter::default().take(0)
-        };
-        let present = self.current.select(keys).peekable();
-        MemtableScan { present, deleted: deleted.peekable(), history: &self.history, since }
+        let (mut present, mut deleted) = (Iter::default().take(0), Iter::default().take(0));
+        // At a revision before this memtable, all its changes would only have to be undone.
+        if revision >= self.start.main {
+            present = self.current.select(keys);
+            if has_layers_below || since < self.history.next_id() {
+                deleted = self.history.deleted.select(keys);
+            }
+        }
+        let (present, deleted) = (present.peekable(), deleted.peekable());
+        MemtableScan { present, deleted, history: &self.history, since }
     }
 
     /// Returns the net number of keys in `keys` that this memtable's changes up to `revision` have
@@ -146,7 +150,13 @@ impl Memtable {
         }
         let mut scan = self.scan(keys, revision, true);
         let mut count = 0;
-        while let Some((newest, lookup)) = scan.next_with_newest() {
+        while let Some(newest) = scan.next_newest() {
+            // A key has existed since its creation, so its updates need not be undone.
+            let lookup = if newest.version > 0 && newest.created <= revision {
+                Lookup::Found(&newest.record)
+            } else {
+                self.history.record_before(scan.since, newest)
+            };
             if !matches!(lookup, Lookup::Below) {
                 let is_shadowed =
                     self.shadowed.len() > 0 && self.shadowed.get(newest.record.key()).is_some();
@@ -240,11 +250,9 @@ impl<'a> MemtableScan<'a> {
         next.copied().map(|newest| newest.record.key())
     }
 
-    /// Consumes the next key. Returns its newest record and its state at the revision of the scan.
-    fn next_with_newest(&mut self) -> Option<(&'a LeafRecord, Lookup<'a>)> {
-        let newest =
-            if self.is_deleted_next() { self.deleted.next() } else { self.present.next() }?;
-        Some((newest, self.history.record_before(self.since, newest)))
+    /// Consumes the next key, and returns its newest record.
+    fn next_newest(&mut self) -> Option<&'a LeafRecord> {
+        if self.is_deleted_next() { self.deleted.next() } else { self.present.next() }
     }
 }
 
@@ -252,6 +260,6 @@ impl<'a> Iterator for MemtableScan<'a> {
     type Item = Lookup<'a>;
 
     fn next(&mut self) -> Option<Lookup<'a>> {
-        self.next_with_newest().map(|(_, lookup)| lookup)
+        self.next_newest().map(|newest| self.history.record_before(self.since, newest))
     }
 }

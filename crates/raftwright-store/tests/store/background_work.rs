@@ -252,6 +252,28 @@ fn a_transaction_loads_no_large_records_for_reads_that_omit_them() {
 }
 
 #[test]
+fn a_count_at_an_old_revision_does_not_visit_all_later_versions() {
+    let mut member = new_member(1, StorageOptions { memtable_bytes: 1 << 30, ..OPTIONS });
+    let mut counts = Vec::new();
+    for round in 0..300 {
+        member.apply(&put_jobs(0..20, 1));
+        counts.push((member.store.revision(), 20));
+        member.apply(&txn([Op::Delete(Keys::From(job(15 + round % 5)))]));
+        counts.push((member.store.revision(), 15 + round % 5));
+        if round == 280 {
+            member.checkpoint();
+        }
+    }
+    let view = member.store.changes_view(1).unwrap();
+    for (revision, count) in counts.into_iter().step_by(7) {
+        // The first count fills the cache. A fast one fails if it visits 4,096 index entries.
+        for mode in [ReadMode::Blocking, ReadMode::Fast] {
+            assert_eq!(view.count(&Keys::ALL, revision, mode).unwrap(), count, "at {revision}");
+        }
+    }
+}
+
+#[test]
 fn a_deletion_of_long_keys_is_flushed_in_parts() {
     let mut member = new_member(1, OPTIONS);
     for number in 0..200 {
