@@ -164,9 +164,12 @@ pub struct Permission {
     pub write: bool,
 }
 
-/// All permissions of a user or a role.
+/// The data that a user may read and write. Collect it from the user's [`Permission`]s.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Permissions(pub Vec<Permission>);
+pub struct Permissions {
+    read: Vec<Scope>,
+    write: Vec<Scope>,
+}
 
 /// A change to users and roles, or an audit note about another administrative change. Each command
 /// is a log entry, and is applied exactly once.
@@ -323,7 +326,7 @@ pub struct UsersView {
     /// Users by name.
     pub users: BTreeMap<String, User>,
     /// The permissions of each role, by name. [`ROOT_ROLE`] is not included.
-    pub roles: BTreeMap<String, Permissions>,
+    pub roles: BTreeMap<String, Vec<Permission>>,
     /// Audit records, oldest first.
     pub audit_records: Vec<AuditRecord>,
     /// The log index at which authentication was enabled, or `None` if it is disabled. It is never
@@ -380,49 +383,53 @@ pub fn end_of_prefix(prefix: &[u8]) -> Option<Bytes> {
     Some(end.into())
 }
 
-impl Permission {
-    const fn allows(&self, access: Access) -> bool {
-        match access {
-            Access::Read => self.read,
-            Access::Write => self.write,
+impl FromIterator<Permission> for Permissions {
+    fn from_iter<I: IntoIterator<Item = Permission>>(permissions: I) -> Self {
+        let mut all = Self::default();
+        for Permission { scope, read, write } in BTreeSet::from_iter(permissions) {
+            for (scopes, is_allowed) in [(&mut all.read, read), (&mut all.write, write)] {
+                match (scopes.last_mut(), &scope) {
+                    _ if !is_allowed => {}
+                    (Some(Scope::Keys(_, end)), Scope::Keys(from, until))
+                        if end.as_ref().is_none_or(|end| from <= end) =>
+                    {
+                        // The union is unbounded if either range is.
+                        *end = end.take().zip(until.clone()).map(|(end, until)| end.max(until));
+                    }
+                    _ => scopes.push(scope.clone()),
+                }
+            }
         }
+        all
     }
 }
 
 impl Permissions {
-    /// Returns `true` if these permissions allow `access` to the whole of `scope`.
+    /// Returns the scopes that allow `access`, in order. Ranges that touch or overlap are merged.
+    #[must_use]
+    pub fn scopes(&self, access: Access) -> &[Scope] {
+        match access {
+            Access::Read => &self.read,
+            Access::Write => &self.write,
+        }
+    }
+
+    /// Returns `true` if these permissions allow `access` to the whole of `scope`. As in etcd, an
+    /// empty range needs a permission for its start.
     ///
     /// Several permissions can cover a range together. For example, permissions for `a..f` and
     /// `d..m` allow access to `b..k`.
     #[must_use]
     pub fn allow(&self, access: Access, scope: &Scope) -> bool {
-        let granted = self.0.iter().filter(|permission| permission.allows(access));
-        let mut scopes = granted.map(|permission| &permission.scope);
-        let Scope::Keys(first, end) = scope else {
-            return scopes.any(|allowed| allowed == scope);
-        };
-        let ranges: Vec<(&Bytes, &Option<Bytes>)> = scopes
-            .filter_map(|allowed| match allowed {
-                Scope::Keys(from, until) => Some((from, until)),
-                Scope::Log => None,
-            })
-            .collect();
-
-        // Advance through the requested range. The keys from `first` up to, but not including,
-        // `covered` are known to be allowed.
-        let mut covered = first;
-        loop {
-            if end.as_ref().is_some_and(|end| end <= covered) {
-                return true;
+        let scopes = self.scopes(access);
+        let Scope::Keys(first, end) = scope else { return scopes.first() == Some(scope) };
+        let is_later = |it: &Scope| matches!(it, Scope::Keys(from, _) if from > first);
+        match scopes[..scopes.partition_point(|it| !is_later(it))].last() {
+            Some(Scope::Keys(_, None)) => true,
+            Some(Scope::Keys(_, Some(until))) => {
+                first < until && end.as_ref().is_some_and(|end| end <= until)
             }
-            let next = ranges.iter().filter(|(from, _)| *from <= covered).map(|(_, until)| *until);
-            // Of the permissions that start at or before `covered`, pick the one that reaches
-            // farthest. An unbounded range reaches farther than any other.
-            match next.max_by_key(|until| (until.is_none(), until.as_ref())) {
-                Some(None) => return true,
-                Some(Some(until)) if until > covered => covered = until,
-                _ => return false,
-            }
+            Some(Scope::Log) | None => false,
         }
     }
 }

@@ -69,7 +69,7 @@ impl Users {
     pub fn checked(view: UsersView) -> Result<Self, String> {
         let mut trial = Self::default();
         for (name, role) in &view.roles {
-            trial.set_role(name, &role.0).map_err(|why| format!("role {name:?}: {why}"))?;
+            trial.set_role(name, role).map_err(|why| format!("role {name:?}: {why}"))?;
         }
         for (name, User { number, roles, .. }) in &view.users {
             trial.set_user(*number, name, roles).map_err(|why| format!("user {name:?}: {why}"))?;
@@ -301,7 +301,7 @@ impl Users {
             }
             AdminCommand::SetRole { name, permissions } => {
                 let before = self.set_role(name, permissions)?;
-                command = role_diff(name, &before.0, permissions).unwrap_or(command);
+                command = role_diff(name, &before, permissions).unwrap_or(command);
             }
             AdminCommand::AddUser { .. }
             | AdminCommand::ChangeUser { .. }
@@ -390,13 +390,13 @@ impl Users {
             }
             AdminCommand::ChangeRole { name, granted, revoked } => {
                 let role = roles.get(&name).ok_or_else(|| format!("there is no role {name}"))?;
-                let present: BTreeSet<_> = role.0.iter().map(|it| &it.scope).collect();
+                let present: BTreeSet<_> = role.iter().map(|it| &it.scope).collect();
                 if let Some(missing) = revoked.iter().find(|it| !present.contains(&it.scope)) {
                     return Err(format!("the role {name} has no permission for {}", missing.scope));
                 }
                 let replaced: BTreeSet<_> =
                     granted.iter().chain(&revoked).map(|it| &it.scope).collect();
-                let kept = role.0.iter().filter(|it| !replaced.contains(&it.scope));
+                let kept = role.iter().filter(|it| !replaced.contains(&it.scope));
                 let permissions = kept.chain(&granted).cloned().collect();
                 let command = AdminCommand::SetRole { name, permissions };
                 // A role must stay small enough to be set in one command.
@@ -448,12 +448,16 @@ impl Users {
     }
 
     /// Creates a role or replaces its permissions. Returns the previous permissions.
-    fn set_role(&mut self, name: &str, permissions: &[Permission]) -> Result<Permissions, String> {
+    fn set_role(
+        &mut self,
+        name: &str,
+        permissions: &[Permission],
+    ) -> Result<Vec<Permission>, String> {
         check_name("role", name, &self.view.roles)?;
         if permissions.len() > PERMISSIONS_MAX {
             return Err(format!("a role has at most {PERMISSIONS_MAX} permissions"));
         }
-        let before = self.view.roles.insert(name.to_owned(), Permissions(permissions.to_vec()));
+        let before = self.view.roles.insert(name.to_owned(), permissions.to_vec());
         self.update_users_with(name);
         Ok(before.unwrap_or_default())
     }
@@ -481,7 +485,7 @@ impl Users {
         let login = Login {
             name: name.to_owned(),
             is_root: user.roles.contains(ROOT_ROLE),
-            permissions: Permissions(granted.flat_map(|role| role.0.iter().cloned()).collect()),
+            permissions: granted.flatten().cloned().collect(),
         };
         self.logins.insert(user.id(name), login);
     }

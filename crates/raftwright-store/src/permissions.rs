@@ -22,7 +22,11 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
             permissions.allow(Access::Write, &Scope::Log)
                 && (!reads || permissions.allow(Access::Read, &Scope::Log))
         }
-        Command::Txn(txn) => permits_txn(permissions, txn),
+        // An empty range has no effect. Version 0.5.0 has logged transactions with such ranges
+        // outside the user's permissions, and they must still be applied.
+        Command::Txn(txn) => txn.all_accesses(&|access, keys| {
+            keys.is_empty() || permissions.allow(access, &keys.scope())
+        }),
         // A new lease has no keys. Renewals and revocations are checked in `permits_leases`.
         Command::GrantLease { .. } | Command::RenewLeases(_) | Command::RevokeLease(_) => true,
         // These commands can delete the history of any key, or block all puts.
@@ -67,16 +71,22 @@ pub(crate) fn leases_of(txn: &Txn) -> BTreeSet<u64> {
 /// Returns `true` if a user with these permissions may run both branches of a transaction.
 #[must_use]
 pub fn permits_txn(permissions: &Permissions, txn: &Txn) -> bool {
-    let allow = |access, keys: &Keys| permissions.allow(access, &keys.scope());
-    txn.compares.iter().all(|compare| allow(Access::Read, &compare.keys()))
-        && txn.success.iter().chain(&txn.failure).all(|op| match op {
-            Op::Put(key, _) | Op::Update { key, .. } => {
-                permissions.allow(Access::Write, &Scope::key(key))
-            }
-            Op::Delete(keys) => allow(Access::Write, keys),
-            Op::Get(range) => allow(Access::Read, &range.keys),
-            Op::Txn(txn) => permits_txn(permissions, txn),
-        })
+    txn.all_accesses(&|access, keys| permissions.allow(access, &keys.scope()))
+}
+
+impl Txn {
+    /// Returns `true` if `allow` accepts the keys of each compare and operation, in all branches.
+    pub fn all_accesses(&self, allow: &impl Fn(Access, &Keys) -> bool) -> bool {
+        self.compares.iter().all(|compare| allow(Access::Read, &compare.keys()))
+            && self.success.iter().chain(&self.failure).all(|op| match op {
+                Op::Put(key, _) | Op::Update { key, .. } => {
+                    allow(Access::Write, &Keys::One(key.clone()))
+                }
+                Op::Delete(keys) => allow(Access::Write, keys),
+                Op::Get(range) => allow(Access::Read, &range.keys),
+                Op::Txn(txn) => txn.all_accesses(allow),
+            })
+    }
 }
 
 /// Returns `true` if a user with these permissions may run the query.

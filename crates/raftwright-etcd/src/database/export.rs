@@ -106,7 +106,7 @@ impl<'a> Export<'a> {
             ("authRevision".into(), revision.to_be_bytes().into()),
         ];
         let roles = view.roles.iter().map(|(name, role)| {
-            let mut permissions: Vec<_> = role.0.iter().filter_map(message_of).collect();
+            let mut permissions: Vec<_> = role.iter().filter_map(message_of).collect();
             permissions.sort_by(|one, next| one.key.cmp(&next.key));
             (name.clone().into(), StoredRole { name: name.clone(), permissions }.encode_to_vec())
         });

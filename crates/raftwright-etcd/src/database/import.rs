@@ -9,7 +9,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Buf;
 use prost::Message;
 use raftwright::state_machine::StateFiles;
-use raftwright::users::{Permissions, ROOT_ROLE, User, Users, UsersView};
+use raftwright::users::{ROOT_ROLE, User, Users, UsersView};
 use raftwright_protocol::{UserId, fill};
 use raftwright_store::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, MapImport, RecordMeta, Storage, Store};
 
@@ -318,7 +318,7 @@ fn read_auth(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io::
         let has_effect =
             |one: &&AuthPermission| !one.key.is_empty() && Type::try_from(one.perm_type).is_ok();
         let permissions = permissions.iter().filter(has_effect).map(permission_of).collect();
-        roles.insert(name, Permissions(permissions));
+        roles.insert(name, permissions);
         Ok(())
     })?;
 

@@ -200,9 +200,7 @@ impl Replay {
         if *request == TxnRequest::default() {
             return Ok(true);
         }
-        let mut request = request.clone();
-        narrow_reversed_ranges(&mut request);
-        let txn = self.convert(request)?;
+        let txn = self.convert(request.clone())?;
         let (store, command) = (self.map.store(), Command::Txn(txn.clone()));
         Ok(self
             .auth
@@ -338,27 +336,6 @@ fn has_put(request: &TxnRequest) -> bool {
         Some(Operation::RequestTxn(nested)) => has_put(nested),
         _ => false,
     })
-}
-
-/// A range that ends before it starts contains no keys, but etcd still requires a permission for its
-/// start. This replaces each such range with that key, for checking permissions.
-fn narrow_reversed_ranges(request: &mut TxnRequest) {
-    let narrow = |key: &Bytes, end: &mut Bytes| {
-        if end[..] != [0] && *end <= key {
-            end.clear();
-        }
-    };
-    for compare in &mut request.compare {
-        narrow(&compare.key, &mut compare.range_end);
-    }
-    for operation in operations(request) {
-        match &mut operation.request {
-            Some(Operation::RequestRange(it)) => narrow(&it.key, &mut it.range_end),
-            Some(Operation::RequestDeleteRange(it)) => narrow(&it.key, &mut it.range_end),
-            Some(Operation::RequestTxn(nested)) => narrow_reversed_ranges(nested),
-            _ => {}
-        }
-    }
 }
 
 /// Removes the parts of a transaction that etcd 3.4 does not check for permissions or space.

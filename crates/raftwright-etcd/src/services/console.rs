@@ -17,7 +17,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use raftwright::frontend::Frontend;
-use raftwright::users::{Permissions, Scope};
+use raftwright::users::{Access, Scope};
 use raftwright_protocol::Consistency;
 use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{Keys, Lease, Only, Range, Record, Store};
@@ -74,7 +74,11 @@ impl ConsoleService<'_> {
         let mut readable = (vec![(Bytes::new(), None)], true);
         // The closure runs only for users with limited permissions.
         let checked = self.etcd.node.users().check(self.etcd.node.user(), |permissions| {
-            readable = (readable_spans(permissions), false);
+            let spans = permissions.scopes(Access::Read).iter().filter_map(|scope| match scope {
+                Scope::Keys(from, until) => Some((from.clone(), until.clone())),
+                Scope::Log => None,
+            });
+            readable = (spans.collect(), false);
             true
         });
         checked.map(|()| readable).map_err(Status::permission_denied)
@@ -144,26 +148,6 @@ impl ConsoleService<'_> {
         rows.truncate(ROWS_MAX);
         Ok(LeaseListResponse { rows, next })
     }
-}
-
-/// Returns the key ranges that `permissions` allow a user to read, sorted and with overlapping
-/// ranges merged.
-fn readable_spans(permissions: &Permissions) -> Vec<Span> {
-    let mut scopes: Vec<_> =
-        permissions.0.iter().filter(|one| one.read).map(|one| &one.scope).collect();
-    scopes.sort();
-    let mut spans = Vec::<Span>::new();
-    for scope in scopes {
-        let Scope::Keys(from, until) = scope else { continue };
-        match spans.last_mut() {
-            Some((_, end)) if end.as_ref().is_none_or(|end| from <= end) => {
-                // Extend the previous span. The result is unbounded if either end is unbounded.
-                *end = end.take().zip(until.clone()).map(|(end, until)| end.max(until));
-            }
-            _ => spans.push((from.clone(), until.clone())),
-        }
-    }
-    spans
 }
 
 /// Returns the span of all keys that start with `prefix`.

@@ -309,6 +309,28 @@ async fn auth_limits_every_kind_of_read() {
 }
 
 #[tokio::test]
+async fn an_empty_range_needs_a_permission_for_its_start() {
+    let mut server = Server::start().await;
+    let range = |key, end| json!({ "key": bytes(key), "range_end": bytes(end) });
+    let perm = json!({ "permType": "READWRITE", "key": bytes("a"), "range_end": bytes("c") });
+    let calls = [
+        ("user/add", json!({ "name": "app", "password": "pw" })),
+        ("role/add", json!({ "name": "app" })),
+        ("role/grant", json!({ "name": "app", "perm": perm })),
+        ("user/grant", json!({ "user": "app", "role": "app" })),
+        ("enable", json!({})),
+    ];
+    server.administer(&add_administrator("root")).await;
+    server.administer(&calls).await;
+    server.token = server.log_in("app").await;
+    for path in ["kv/range", "kv/deleterange"] {
+        assert_eq!(server.call(path, range("b", "a")).await["error"], Value::Null);
+        let denied = server.call(path, range("c", "a")).await;
+        assert_eq!(denied["error"], "etcdserver: permission denied");
+    }
+}
+
+#[tokio::test]
 async fn cluster_lists_an_invited_member() {
     let server = Server::start().await;
     let added =

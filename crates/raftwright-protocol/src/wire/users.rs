@@ -7,9 +7,7 @@ use raftwright_core::Index;
 
 use super::pb;
 use super::pb::admin_command::Command as AdminCommandVariant;
-use crate::users::{
-    AdminCommand, AuditRecord, Permission, Permissions, Scope, Tokens, User, UsersView,
-};
+use crate::users::{AdminCommand, AuditRecord, Permission, Scope, Tokens, User, UsersView};
 
 /// Maximum size of an encoded [`AdminCommand`] in bytes. The decoded command can need forty times
 /// as much memory.
@@ -100,12 +98,12 @@ impl pb::AdminCommand {
             }
             AdminCommandVariant::RemoveUser(name) => AdminCommand::RemoveUser { name },
             AdminCommandVariant::SetRole(role) => {
-                let (name, Permissions(permissions)) = role.into_role();
+                let (name, permissions) = role.into_role();
                 AdminCommand::SetRole { name, permissions }
             }
             AdminCommandVariant::ChangeRole(pb::RoleChange { granted, revoked }) => {
-                let (name, Permissions(granted)) = granted?.into_role();
-                let (_, Permissions(revoked)) = revoked?.into_role();
+                let (name, granted) = granted?.into_role();
+                let (_, revoked) = revoked?.into_role();
                 AdminCommand::ChangeRole { name, granted, revoked }
             }
             AdminCommandVariant::RemoveRole(name) => AdminCommand::RemoveRole { name },
@@ -157,7 +155,7 @@ impl pb::Role {
         Self { name: name.to_owned(), permissions: permissions.iter().map(body).collect() }
     }
 
-    fn into_role(self) -> (String, Permissions) {
+    fn into_role(self) -> (String, Vec<Permission>) {
         let permission = |pb::Permission { read, write, from, until }| {
             let scope = match from {
                 Some(start) => Scope::Keys(start, until),
@@ -165,7 +163,7 @@ impl pb::Role {
             };
             Permission { scope, read, write }
         };
-        (self.name, Permissions(self.permissions.into_iter().map(permission).collect()))
+        (self.name, self.permissions.into_iter().map(permission).collect())
     }
 }
 
@@ -185,7 +183,7 @@ impl From<&UsersView> for pb::Users {
         };
         Self {
             users: view.users.iter().map(user).collect(),
-            roles: view.roles.iter().map(|(name, role)| pb::Role::of(name, &role.0)).collect(),
+            roles: view.roles.iter().map(|(name, role)| pb::Role::of(name, role)).collect(),
             audit_records: view.audit_records.iter().map(record).collect(),
             auth_enabled_at: view.auth_enabled_at.map(|index| index.0),
             tokens: encode_tokens(&view.tokens),

@@ -13,7 +13,7 @@ use raftwright_protocol::wire::{
 fn a_permission_covers_its_data_alone() {
     let (key, prefix) = (Scope::key, Scope::prefix);
     let read = |scope| Permission { scope, read: true, write: false };
-    let role = Permissions([prefix(b"/app/"), key(b"beer"), Scope::Log].map(read).into());
+    let role = Permissions::from_iter([prefix(b"/app/"), key(b"beer"), Scope::Log].map(read));
     let reads = |scope: &Scope| role.allow(Access::Read, scope);
     for allowed in [prefix(b"/app/"), key(b"/app/a"), prefix(b"/app/a"), key(b"beer"), Scope::Log] {
         assert!(reads(&allowed), "{allowed}");
@@ -33,18 +33,32 @@ fn several_permissions_cover_a_range_together() {
         Scope::Keys(from.into(), (!until.is_empty()).then(|| until.into()))
     };
     let permission = |scope| Permission { scope, read: true, write: true };
-    let mut role = Permissions(vec![
-        permission(keys("m", "")),
-        permission(keys("a", "f")),
-        permission(keys("c", "k")),
-    ]);
-    assert!(role.allow(Access::Write, &keys("b", "k")));
-    assert!(!role.allow(Access::Write, &keys("b", "l")), "k is missing");
-    role.0.push(permission(keys("k", "m")));
-    assert!(role.allow(Access::Write, &keys("b", "")));
-    assert!(!role.allow(Access::Write, &Scope::all_keys()), "the keys below a are missing");
-    role.0.push(permission(keys("", "b")));
-    assert!(role.allow(Access::Write, &Scope::all_keys()));
+    let granted = [keys("m", ""), keys("a", "f"), keys("c", "k"), keys("k", "m"), keys("", "b")];
+    let first =
+        |count| granted.iter().take(count).cloned().map(permission).collect::<Permissions>();
+    assert!(first(3).allow(Access::Write, &keys("b", "k")));
+    assert!(!first(3).allow(Access::Write, &keys("b", "l")), "k is missing");
+    assert!(first(4).allow(Access::Write, &keys("b", "")));
+    assert!(!first(4).allow(Access::Write, &Scope::all_keys()), "the keys below a are missing");
+    assert!(first(5).allow(Access::Write, &Scope::all_keys()));
+    assert_eq!(first(3).scopes(Access::Read), [keys("a", "k"), keys("m", "")]);
+}
+
+#[test]
+fn a_range_needs_each_of_its_keys_and_its_start() {
+    // The end 4 stands for an unbounded range.
+    let scope =
+        |(from, end): (u8, u8)| Scope::Keys(vec![from].into(), (end < 4).then(|| vec![end].into()));
+    let ranges = || (0..4).flat_map(|from| (0..5).map(move |end| (from, end)));
+    for granted in ranges().flat_map(|one| ranges().map(move |other| [one, other])) {
+        let read = |range| Permission { scope: scope(range), read: true, write: false };
+        let user = Permissions::from_iter(granted.map(read));
+        let has = |key: u8| granted.iter().any(|(from, end)| (*from..*end).contains(&key));
+        for (from, end) in ranges() {
+            let is_allowed = user.allow(Access::Read, &scope((from, end)));
+            assert_eq!(is_allowed, has(from) && (from..end).all(has), "{granted:?} {from} {end}");
+        }
+    }
 }
 
 #[test]

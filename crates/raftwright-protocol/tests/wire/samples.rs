@@ -21,7 +21,7 @@ use raftwright_protocol::refused::{HelloReason, HelloRefused};
 use raftwright_protocol::report::{RecentEvent, TailEntry, TailKind};
 use raftwright_protocol::stats::{Stats, Usage};
 use raftwright_protocol::users::{
-    AdminCommand, AuditRecord, Permission, Permissions, Scope, User, UserId, UsersView,
+    AdminCommand, AuditRecord, Permission, Scope, User, UserId, UsersView,
 };
 use raftwright_protocol::verification::{StateHash, Verification};
 use raftwright_protocol::wire::{
@@ -306,7 +306,7 @@ fn users() -> UsersView {
             alice,
             fill!(User { number: 9, roles, password_hash: String::new() })
         )]),
-        roles: BTreeMap::from([(reader, Permissions(permissions))]),
+        roles: BTreeMap::from([(reader, permissions)]),
         audit_records: commands.map(record).to_vec()
     })
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_protocol::payload::EntryTime;
-use raftwright_protocol::users::AdminCommand;
+use raftwright_protocol::users::{Access, AdminCommand};
 use raftwright_protocol::wire::{RESPONSE_BYTES_MAX, encode_users};
 use raftwright_protocol::{Allowed, Answer, Outcome, Reason, Request, RequestName, UserId};
 
@@ -32,8 +32,9 @@ impl Replica {
         match rules.allowed {
             Allowed::Administrators => self.machine.check_administrator(origin.user),
             Allowed::Users => users.check(origin.user, |_| true),
-            Allowed::Writers => users
-                .check(origin.user, |granted| granted.0.iter().any(|permission| permission.write)),
+            Allowed::Writers => {
+                users.check(origin.user, |granted| !granted.scopes(Access::Write).is_empty())
+            }
             Allowed::Command(command) => {
                 users.check(origin.user, |granted| apply.permits(granted, command))
             }

@@ -220,7 +220,7 @@ fn relative_changes_add_up_and_check_their_own_preconditions() {
     }
     let now = users.now();
     let view = now.whole_view();
-    assert_eq!(view.roles["r"].0, [write("a")]);
+    assert_eq!(view.roles["r"], [write("a")]);
     assert_eq!(view.users["alice"].roles, ["r".into()].into());
     assert_eq!(view.users["alice"].password_hash, "$hash");
     assert!(!format!("{:?}", view.audit_records).contains("$hash"));

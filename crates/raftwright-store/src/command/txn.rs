@@ -158,6 +158,12 @@ impl Keys {
         self.first() <= key && !self.is_before(key)
     }
 
+    /// Returns `true` for a range that does not end after its start.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        matches!(self, Self::Between(first, end) if end <= first)
+    }
+
     /// Returns the lower bound of the selected keys.
     #[must_use]
     pub fn first(&self) -> &[u8] {

@@ -15,7 +15,7 @@ fn may(read: &str, write: &str, command: impl Into<Command>) -> bool {
         Permission { scope, read, write }
     };
     let granted = [permission(read, true, false), permission(write, false, true)];
-    Store::permits(&Permissions(granted.to_vec()), &command.into().encode())
+    Store::permits(&Permissions::from_iter(granted), &command.into().encode())
 }
 
 #[test]
@@ -34,6 +34,11 @@ fn a_transaction_needs_permission_for_all_its_keys() {
 }
 
 #[test]
+fn a_logged_transaction_needs_no_permission_for_an_empty_range() {
+    assert!(may("a", "b", Txn::delete(Keys::Between("z".into(), "y".into()))));
+}
+
+#[test]
 fn a_lease_needs_permission_for_all_its_keys() {
     let attach = |key: &'static str, lease| {
         let put = Op::Update { key: key.into(), value: Some("".into()), lease: Some(lease) };
@@ -45,7 +50,8 @@ fn a_lease_needs_permission_for_all_its_keys() {
         let (id, mut output) = (LogId::new(1, 1), Output::default());
         store.apply(Entry::new(id, command.encode(), &mut output)).unwrap();
     }
-    let own = Permissions(vec![Permission { scope: Scope::key(b"own"), read: true, write: true }]);
+    let own =
+        Permissions::from_iter([Permission { scope: Scope::key(b"own"), read: true, write: true }]);
     for (lease, is_allowed) in [(1, true), (2, false), (3, true)] {
         let renew = Command::RenewLeases(vec![1, lease]);
         for command in [renew, Command::RevokeLease(lease), attach("own", lease)] {
@@ -61,7 +67,7 @@ fn messages_are_one_range() {
     assert!(!may("a", "log", message("count")) && !may("a", "log", message("print")));
     assert!(may("log", "log", message("count")));
     let log = Permission { scope: Scope::Log, read: true, write: false };
-    let log = Permissions(vec![log]);
+    let log = Permissions::from_iter([log]);
     assert!(Store::permits_query(&log, &Query::Count.encode()));
     let events = Query::Events { keys: Keys::One("log".into()), after: 0, skip: 0 };
     assert!(!Store::permits_query(&log, &events.encode()));

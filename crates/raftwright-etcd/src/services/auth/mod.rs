@@ -12,7 +12,7 @@ mod without_quorum;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright::users::{AdminCommand, Permissions, ROOT_ROLE, User, Users, UsersView};
+use raftwright::users::{AdminCommand, Permission, ROOT_ROLE, User, Users, UsersView};
 use raftwright_protocol::Consistency;
 
 use crate::convert::{message_of, permission_of, scope_of};
@@ -185,8 +185,8 @@ fn find_user<'a>(users: &'a UsersView, name: &str) -> Result<&'a User, Status> {
     users.users.get(name).ok_or_else(|| refused("user name not found"))
 }
 
-fn find_role<'a>(users: &'a UsersView, name: &str) -> Result<&'a Permissions, Status> {
-    users.roles.get(name).ok_or_else(|| refused("role name not found"))
+fn find_role<'a>(users: &'a UsersView, name: &str) -> Result<&'a [Permission], Status> {
+    users.roles.get(name).map(Vec::as_slice).ok_or_else(|| refused("role name not found"))
 }
 
 /// Rejects the removal of the `root` user or role while authentication is enabled.
@@ -202,7 +202,7 @@ fn check_not_root(users: &UsersView, name: &str) -> Result<(), Status> {
 /// Returns a role's permissions, sorted by key. The `root` role has a single permission that covers
 /// all keys.
 fn listed_permissions(users: &UsersView, role: &str) -> Result<Vec<AuthPermission>, Status> {
-    let Permissions(permissions) = find_role(users, role)?;
+    let permissions = find_role(users, role)?;
     if role == ROOT_ROLE {
         return Ok(vec![AuthPermission {
             perm_type: Type::Readwrite.into(),
@@ -310,7 +310,7 @@ fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
         Method::RoleRevokePermission => {
             let AuthRoleRevokePermissionRequest { role: name, key, range_end } = decode(request)?;
             let scope = scope_of(&key, &range_end);
-            let Permissions(present) = find_role(users, &name)?;
+            let present = find_role(users, &name)?;
             let Some(found) = present.iter().find(|permission| permission.scope == scope) else {
                 return Err(refused("permission is not granted to the role"));
             };

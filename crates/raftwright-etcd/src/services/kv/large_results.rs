@@ -19,13 +19,15 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raftwright_store::{Command, Done, Found, Keys, Only, Op, Range, Txn};
+use raftwright_protocol::Consistency;
+use raftwright_store::{Command, Done, Found, Keys, Only, Op, Range, Txn, permits_txn};
 
 use crate::messages::request_op::Request;
 use crate::messages::{RangeRequest, RequestOp};
 use crate::services::kv::range::{Selected, range_of, selection_of};
 use crate::services::kv::txn::{has_changed, request_of};
 use crate::services::kv::{KvService, TxnOutcome, keys_of};
+use crate::services::view::NEWEST_ONLY;
 use crate::status::{Code, Status};
 
 /// Work units for each earlier change that a read is compared with.
@@ -50,6 +52,11 @@ impl KvService<'_> {
         mut txn: Txn,
         branches: [&[RequestOp]; 2],
     ) -> Result<TxnOutcome, Status> {
+        // The store checks no permissions for empty ranges, but etcd does.
+        if !txn.all_accesses(&|_, keys| !keys.is_empty()) {
+            let view = Box::pin(self.etcd.view(Consistency::Linearizable, NEWEST_ONLY)).await?;
+            view.check(|user| permits_txn(user, &txn))?;
+        }
         omit_large_records(&mut txn);
         let mut outcome = self.run(Command::Txn(txn)).await?;
         let operations = branches[usize::from(!outcome.succeeded)];

@@ -50,8 +50,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "authority",
         edits: &[Edit {
             file: PERMISSIONS,
-            find: ".chain(&txn.failure).all(|op|",
-            replace: ".chain(txn.failure.iter().filter(|_| !MUTATED)).all(|op|",
+            find: ".chain(&self.failure).all(|op|",
+            replace: ".chain(self.failure.iter().filter(|_| !MUTATED)).all(|op|",
         }],
     },
     Mutant {
