@@ -260,6 +260,14 @@ async fn lock_goes_to_the_next_in_line() {
 }
 
 #[tokio::test]
+async fn the_lock_key_of_a_negative_lease_has_a_sign() {
+    let server = Server::start().await;
+    server.call("lease/grant", json!({ "ID": -26, "TTL": 600 })).await;
+    let lock = server.call("lock/lock", json!({ "name": bytes("a"), "lease": -26 })).await;
+    assert_eq!(lock["key"], bytes("a/-1a"));
+}
+
+#[tokio::test]
 async fn election_shows_the_value_of_its_leader() {
     let server = Server::start().await;
     let name = json!({ "name": bytes("e") });

@@ -187,8 +187,8 @@ impl Queues<'_> {
         is_canceled: impl Fn() -> bool,
     ) -> Result<Option<(QueueEntry, u64)>, Status> {
         // Check the key length first, so that a rejected request leaves no lease behind. The suffix
-        // is a slash and up to 16 hexadecimal digits.
-        if name.len() + 17 > KEY_BYTES_MAX {
+        // is a slash, a sign and up to 16 hexadecimal digits.
+        if name.len() + 18 > KEY_BYTES_MAX {
             return Err(Refusal::KeyTooLong.into());
         }
         let leases = LeaseService { etcd: self.etcd };
@@ -197,7 +197,8 @@ impl Queues<'_> {
             lease => lease,
         };
 
-        let key = Bytes::from([name, format!("/{lease:x}").as_bytes()].concat());
+        let suffix = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
+        let key = Bytes::from([name, suffix.as_bytes()].concat());
         let put =
             Op::Update { key: key.clone(), value: Some(value), lease: Some(lease.cast_unsigned()) };
         let txn = Txn {
