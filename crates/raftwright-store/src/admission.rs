@@ -35,6 +35,7 @@ use bytes::Bytes;
 use raftwright_server::{Admission, NotAdmitted, Usage};
 
 use crate::alarms::ALARMS_MAX;
+use crate::command::OVERLAPPING_TXN_FORMAT;
 use crate::mvcc::cost::{scanning_txn, txn_in};
 use crate::permissions::leases_of;
 use crate::{
@@ -71,7 +72,7 @@ impl Area {
     fn of(command: &Bytes) -> Result<Self, NotAdmitted> {
         match command.first().copied() {
             Some(MESSAGE_FORMAT) => Ok(Self::TextLog),
-            Some(TXN_FORMAT | LEASE_FORMAT) => Ok(Self::Map),
+            Some(TXN_FORMAT | OVERLAPPING_TXN_FORMAT | LEASE_FORMAT) => Ok(Self::Map),
             first => Err(invalid(Refusal::UnknownFormat { format: first.unwrap_or_default() })),
         }
     }

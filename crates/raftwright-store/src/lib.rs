@@ -68,7 +68,7 @@ use raftwright_server::{
 use admission::{adds_data, clears_refused_bytes};
 use alarms::Alarms;
 use command::answer::encode_txn;
-use command::parse_single_put;
+use command::{OVERLAPPING_TXN_FORMAT, parse_single_put};
 use message_files::MessageFiles;
 use mvcc::MvccMap;
 use retention::RevisionTimes;
@@ -466,6 +466,11 @@ impl StateMachine for Store {
 
         let answer = match command {
             Ok(Command::Message(text)) => return Ok(self.append_message(&text, entry.output)),
+            Ok(Command::Txn(txn))
+                if entry.command[0] == OVERLAPPING_TXN_FORMAT && self.map.has_conflict(&txn)? =>
+            {
+                Answer::Refused(Refusal::DuplicateKey)
+            }
             Ok(Command::Txn(txn)) => self.map.apply(&txn)?,
             Ok(Command::GrantLease { id, ttl_ms }) => {
                 self.map.grant_lease(id, ttl_ms, entry.time_ms)

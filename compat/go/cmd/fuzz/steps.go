@@ -21,6 +21,7 @@ type step struct {
 
 var steps = []step{
 	{"put a small value", 40, (*pair).putPod},
+	{"create or delete a key", 10, (*pair).togglePod},
 	{"put a huge value", 4, (*pair).putBlob},
 	{"append a few jobs", 10, func(p *pair) error { return p.enqueue(1 + p.IntN(50)) }},
 	{"append many jobs", 3, func(p *pair) error { return p.enqueue(1000 + p.IntN(3000)) }},
@@ -87,6 +88,16 @@ func (p *pair) between() int64 {
 func (p *pair) putPod() error {
 	value := p.value(pick(p.generator, 0, 1, 100, 5000))
 	return p.write(clientv3.OpPut(p.pod(), value, p.sometimes(clientv3.WithPrevKV(), clientv3.WithLease(p.lease))...))
+}
+
+// togglePod puts and deletes the same key in nested transactions that exclude each other.
+func (p *pair) togglePod() error {
+	key := p.pod()
+	ifVersion := func(operator string, op clientv3.Op) clientv3.Op {
+		return clientv3.OpTxn([]clientv3.Cmp{clientv3.Compare(clientv3.Version(key), operator, 0)}, []clientv3.Op{op}, nil)
+	}
+	remove := clientv3.OpDelete(key, p.sometimes(clientv3.WithPrevKV(), clientv3.WithPrefix())...)
+	return p.write(ifVersion("=", clientv3.OpPut(key, p.value(100))), clientv3.OpGet(key), ifVersion(">", remove))
 }
 
 // putBlob writes a value of up to almost the request limit, next to a tiny one.

@@ -217,6 +217,13 @@ impl MapModel {
     fn apply_transaction(&mut self, at: Index, txn: &Txn) -> Answer {
         let succeeded = txn.compares.iter().all(|compare| self.condition_holds(compare));
         let ops = if succeeded { &txn.success } else { &txn.failure };
+        for (position, op) in ops.iter().enumerate() {
+            let (Op::Put(key, _) | Op::Update { key, .. }) = op else { continue };
+            let deletes_it = |later: &Op| matches!(later, Op::Delete(keys) if keys.contains(key));
+            if ops[position..].iter().any(deletes_it) {
+                return Answer::Refused(Refusal::DuplicateKey);
+            }
+        }
         let has_lease = |op: &Op| match op {
             Op::Update { lease: Some(lease), .. } => self.leases.contains_key(lease),
             _ => true,

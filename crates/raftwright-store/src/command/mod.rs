@@ -20,6 +20,10 @@ use crate::mvcc::RECORD_BYTES;
 pub const MESSAGE_FORMAT: u8 = 1;
 /// First byte of a transaction.
 pub const TXN_FORMAT: u8 = 2;
+/// First byte of a transaction whose puts and deletions overlap in a way that etcd accepts. It is
+/// rejected only if the operations that run conflict. With [`TXN_FORMAT`], it is always rejected,
+/// and the logs of version 0.5.0 depend on that.
+pub(crate) const OVERLAPPING_TXN_FORMAT: u8 = 5;
 
 /// First byte of a command that concerns leases, history compaction or alarms.
 pub const LEASE_FORMAT: u8 = 3;
@@ -96,7 +100,8 @@ impl Command {
             Self::Message(text) => message(text),
             Self::Txn(txn) => {
                 let mut bytes = Vec::with_capacity(txn.max_added_bytes() as usize + OTHER_BYTES);
-                bytes.push(TXN_FORMAT);
+                // An invalid transaction is rejected when it is decoded.
+                bytes.push(txn.check_keys().unwrap_or(TXN_FORMAT));
                 txn.encode(&mut bytes);
                 bytes.into()
             }
@@ -119,8 +124,10 @@ impl Command {
             Some(&MESSAGE_FORMAT) => Ok(Self::Message(bytes.slice(1..))),
             Some(&LEASE_FORMAT) => Self::decode_numbers(bytes),
             _ => {
-                let mut reader = Reader::of_format(bytes, TXN_FORMAT)?;
-                let txn = Txn::decode(&mut reader)?;
+                let format = bytes.first().copied().filter(|it| *it == OVERLAPPING_TXN_FORMAT);
+                let format = format.unwrap_or(TXN_FORMAT);
+                let mut reader = Reader::of_format(bytes, format)?;
+                let txn = Txn::decode(&mut reader, format)?;
                 reader.end()?;
                 Ok(Self::Txn(txn))
             }

@@ -26,6 +26,7 @@ use crate::command::answer::Found;
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::compare::{Compare, CompareOp, Test};
 use crate::command::refusal::Refusal;
+use crate::command::{OVERLAPPING_TXN_FORMAT, TXN_FORMAT};
 use crate::mvcc::RECORD_BYTES;
 
 /// Maximum number of compares in a client's transaction, and also of operations in each branch.
@@ -324,17 +325,26 @@ impl Txn {
         success.max(failure)
     }
 
-    /// Validates the keys of a transaction, without limiting the number of operations.
+    /// Validates the keys of a transaction, without limiting the number of operations. Returns the
+    /// format of its command.
     ///
     /// # Errors
-    /// Returns a [`Refusal`] if a key is empty or too long, or if a branch changes the same key
-    /// twice.
-    pub fn check_keys(&self) -> Result<(), Refusal> {
+    /// Returns a [`Refusal`] if a key is empty or too long, or if etcd would report a duplicate key.
+    pub fn check_keys(&self) -> Result<u8, Refusal> {
+        match self.check(Overlap::Storable) {
+            Err(Refusal::DuplicateKey) => {
+                self.check(Overlap::AsInEtcd).map(|()| OVERLAPPING_TXN_FORMAT)
+            }
+            checked => checked.map(|()| TXN_FORMAT),
+        }
+    }
+
+    fn check(&self, overlap: Overlap) -> Result<(), Refusal> {
         for compare in &self.compares {
             check_key(&compare.key)?;
         }
-        check_branch(&self.success)?;
-        check_branch(&self.failure)
+        check_branch(&self.success, overlap)?;
+        check_branch(&self.failure, overlap)
     }
 
     /// Returns `true` if the transaction exceeds [`COMMAND_OPS_MAX`] or [`NESTED_OPS_MAX`].
@@ -364,12 +374,16 @@ impl Txn {
         put_list(to, &self.failure, Op::encode);
     }
 
-    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
+    pub(crate) fn decode(from: &mut Reader, format: u8) -> Result<Self, Refusal> {
         // Limit the total number of items. A limit on the encoded size is not enough, because the
         // memory for the items and the time to validate them grow faster than that size.
         from.limit_items(LARGE_OPS_MAX);
         let txn = Self::decode_parts(from, NESTING_MAX)?;
-        txn.check_keys()?;
+        if format == TXN_FORMAT {
+            txn.check(Overlap::Storable)?;
+        } else if txn.check_keys()? != format {
+            return Err(Refusal::Malformed);
+        }
         Ok(txn)
     }
 
@@ -384,24 +398,31 @@ impl Txn {
     }
 }
 
-/// Validates one branch of a transaction: all keys must be valid, and no key may be put twice, or
-/// both put and deleted.
-///
-/// As in etcd, there is one exception. A put may follow the deletion of a range without an end, so
-/// that one transaction can replace all keys.
-fn check_branch(ops: &[Op]) -> Result<(), Refusal> {
+/// Says when one branch may both put and delete a key. It may never put a key twice.
+#[derive(Clone, Copy)]
+pub(crate) enum Overlap {
+    /// Only what the history can hold, whichever nested branches run: a put may follow the deletion
+    /// of a range without an end, so that one transaction can replace all keys.
+    Storable,
+    /// What etcd's `checkIntervals` accepts. It ignores ranges without an end, and lets a nested
+    /// transaction delete what an earlier nested transaction puts.
+    AsInEtcd,
+}
+
+/// Validates one branch of a transaction: all keys must be valid, and no changes may conflict.
+pub(crate) fn check_branch(ops: &[Op], overlap: Overlap) -> Result<(), Refusal> {
     for op in ops {
         match op {
             Op::Put(key, _) | Op::Update { key, .. } => check_key(key)?,
             Op::Delete(keys) => keys.check()?,
             Op::Get(range) => range.keys.check()?,
-            Op::Txn(txn) => txn.check_keys()?,
+            Op::Txn(txn) => txn.check(overlap)?,
         }
     }
 
     // The common case of a single operation cannot conflict, so skip building the set of keys.
     if ops.len() > 1 {
-        ChangedKeys::of(ops)?;
+        ChangedKeys::of(ops, overlap)?;
     }
     Ok(())
 }
@@ -416,9 +437,9 @@ struct ChangedKeys<'a> {
 }
 
 impl<'a> ChangedKeys<'a> {
-    /// Collects the keys that `ops` change. Fails if they conflict (see [`check_branch`]).
-    fn of(ops: &'a [Op]) -> Result<Self, Refusal> {
-        let each = ops.iter().map(Self::of_op).collect::<Result<Vec<_>, _>>()?;
+    /// Collects the keys that `ops` change. Fails if they conflict (see [`Overlap`]).
+    fn of(ops: &'a [Op], overlap: Overlap) -> Result<Self, Refusal> {
+        let each = ops.iter().map(|op| Self::of_op(op, overlap)).collect::<Result<Vec<_>, _>>()?;
 
         // Comparing every put with every delete would take quadratic time. Instead, look up each
         // delete in a sorted set of puts. This first pass checks against the puts that follow the
@@ -440,8 +461,17 @@ impl<'a> ChangedKeys<'a> {
 
         // The second pass checks each put and each delete against the puts that precede it.
         let mut all = Self::default();
-        for more in each {
-            let deletes_a_put = more.deleted.iter().any(|keys| contains_any(&all.put, keys));
+        let mut direct_puts = BTreeSet::<&[u8]>::new();
+        for (op, more) in ops.iter().zip(each) {
+            let earlier = match (op, overlap) {
+                (Op::Txn(_), Overlap::AsInEtcd) => &direct_puts,
+                (_, Overlap::AsInEtcd) => {
+                    direct_puts.extend(&more.put);
+                    &all.put
+                }
+                (_, Overlap::Storable) => &all.put,
+            };
+            let deletes_a_put = more.deleted.iter().any(|keys| contains_any(earlier, keys));
             if deletes_a_put || !all.put.is_disjoint(&more.put) {
                 return Err(Refusal::DuplicateKey);
             }
@@ -450,7 +480,7 @@ impl<'a> ChangedKeys<'a> {
         Ok(all)
     }
 
-    fn of_op(op: &'a Op) -> Result<Self, Refusal> {
+    fn of_op(op: &'a Op, overlap: Overlap) -> Result<Self, Refusal> {
         let mut changed = Self::default();
         match op {
             Op::Put(key, _) | Op::Update { key, value: Some(_), lease: Some(_) } => {
@@ -460,13 +490,14 @@ impl<'a> ChangedKeys<'a> {
                 changed.put.insert(key);
                 changed.updated.insert(key);
             }
+            Op::Delete(Keys::From(_)) if matches!(overlap, Overlap::AsInEtcd) => {}
             Op::Delete(keys) => changed.deleted.push(keys),
             Op::Get(_) => {}
             // Only one branch of a nested transaction runs, so both branches may change the same
             // key.
             Op::Txn(txn) => {
-                changed.add(Self::of(&txn.success)?);
-                changed.add(Self::of(&txn.failure)?);
+                changed.add(Self::of(&txn.success, overlap)?);
+                changed.add(Self::of(&txn.failure, overlap)?);
             }
         }
         Ok(changed)

@@ -18,7 +18,7 @@ use raftwright_server::server::UNIT_BYTES;
 
 use crate::command::compare::{Compare, Test};
 use crate::command::txn::{Keys, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn};
-use crate::command::{Command, TXN_FORMAT, parse_single_put};
+use crate::command::{Command, OVERLAPPING_TXN_FORMAT, TXN_FORMAT, parse_single_put};
 
 use crate::lsm::ReadMode;
 
@@ -81,7 +81,9 @@ impl Add for Scans {
 /// Decodes the transaction in a command. Returns `None` for a single put and for other kinds of
 /// commands.
 pub(crate) fn txn_in(command: &Bytes) -> Option<Txn> {
-    if command.first() != Some(&TXN_FORMAT) || parse_single_put(command).is_some() {
+    if !matches!(command.first(), Some(&(TXN_FORMAT | OVERLAPPING_TXN_FORMAT)))
+        || parse_single_put(command).is_some()
+    {
         return None;
     }
     let Ok(Command::Txn(txn)) = Command::decode(command) else { return None };

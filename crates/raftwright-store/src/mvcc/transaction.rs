@@ -20,7 +20,7 @@ use bytes::Bytes;
 use crate::command::answer::{Answer, Done};
 use crate::command::compare::{Compare, Test};
 use crate::command::refusal::Refusal;
-use crate::command::txn::{CHANGE_BYTES_MAX, Keys, Op, Txn};
+use crate::command::txn::{CHANGE_BYTES_MAX, Keys, Op, Overlap, Txn, check_branch};
 
 use crate::lsm::ReadMode;
 
@@ -47,7 +47,24 @@ struct TxnPlan<'a> {
     inner: Vec<Self>,
 }
 
+impl TxnPlan<'_> {
+    /// Returns the operations that will run, including those of nested transactions, in order.
+    fn flatten(&self) -> Vec<Op> {
+        let mut inner = self.inner.iter();
+        let expand = |op: &Op| match op {
+            Op::Txn(_) => inner.next().expect("each nested transaction has a plan").flatten(),
+            _ => vec![op.clone()],
+        };
+        self.ops.iter().flat_map(expand).collect()
+    }
+}
+
 impl MvccMap {
+    /// Returns `true` if the history could not hold the changes that `txn` would make now.
+    pub(crate) fn has_conflict(&self, txn: &Txn) -> io::Result<bool> {
+        Ok(check_branch(&self.plan(txn)?.flatten(), Overlap::Storable).is_err())
+    }
+
     /// Applies a transaction that has already been validated against the command limits. If a file
     /// operation fails, the transaction may be partly applied.
     pub(crate) fn apply(&mut self, txn: &Txn) -> io::Result<Answer> {

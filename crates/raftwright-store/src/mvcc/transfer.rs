@@ -9,6 +9,7 @@ use std::sync::Arc;
 use raftwright_server::StateFiles;
 
 use crate::Store;
+use crate::command::TXN_FORMAT;
 use crate::command::answer::Answer;
 use crate::command::refusal::Refusal;
 use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Txn};
@@ -149,7 +150,7 @@ impl MapImport {
     pub fn apply(&mut self, txn: &Txn) -> io::Result<()> {
         let too_large = |why: Refusal| io::Error::new(ErrorKind::InvalidInput, why.to_string());
         let may_change_twice = match txn.check_keys() {
-            Ok(()) => false,
+            Ok(format) => format != TXN_FORMAT,
             Err(Refusal::DuplicateKey) => true,
             Err(why) => return Err(too_large(why)),
         };

@@ -323,7 +323,6 @@ fn transactions_that_exceed_a_limit_change_nothing() {
     put(&mut store, "a", "1");
     let long = Bytes::from(vec![b'k'; KEY_BYTES_MAX + 1]);
     let twice = |keys| vec![Op::Put("a".into(), "2".into()), Op::Delete(keys)];
-    let keep_value = Op::Update { key: "a".into(), value: None, lease: Some(0) };
     let many = |count| (0..count).map(|n: usize| Op::Put(n.to_string().into(), Bytes::new()));
     let cases = [
         (many(LARGE_OPS_MAX + 1).collect(), Refusal::TooManyOps),
@@ -331,9 +330,7 @@ fn transactions_that_exceed_a_limit_change_nothing() {
         (vec![Op::Delete(Keys::One(long.clone()))], Refusal::KeyTooLong),
         (vec![Op::Put(long, Bytes::new())], Refusal::KeyTooLong),
         (twice(one("a")), Refusal::DuplicateKey),
-        (twice(Keys::prefix("")), Refusal::DuplicateKey),
         (twice(Keys::prefix("a")).into_iter().rev().collect(), Refusal::DuplicateKey),
-        (vec![Op::Delete(Keys::prefix("")), keep_value], Refusal::DuplicateKey),
         ([many(1), many(1)].into_iter().flatten().collect(), Refusal::DuplicateKey),
     ];
     for (ops, refusal) in cases {
@@ -346,6 +343,43 @@ fn transactions_that_exceed_a_limit_change_nothing() {
     assert_eq!((store.revision(), get(&store, "b")), (2, None));
     let full = Txn { success: many(COMMAND_OPS_MAX).collect(), ..Txn::default() };
     assert_eq!(outcome(run(&mut store, full)).0, 3);
+}
+
+#[test]
+fn overlaps_that_etcd_accepts_are_rejected_only_if_they_run() {
+    let when = |exists, success| {
+        let compares = vec![Compare { key: "a".into(), test: Test::Exists(exists) }];
+        Op::Txn(Box::new(Txn { compares, success, failure: Vec::new() }))
+    };
+    let (taken, skipped) = (|op| when(true, vec![op]), |op| when(false, vec![op]));
+    let (set, delete) = (|| Op::Put("a".into(), "2".into()), || Op::Delete(one("a")));
+    let keep_value = || Op::Update { key: "a".into(), value: None, lease: Some(0) };
+    let clear = || Op::Delete(Keys::ALL);
+    for (success, is_applied) in [
+        (vec![taken(set()), skipped(delete())], true),
+        (vec![skipped(set()), taken(taken(delete()))], true),
+        (vec![set(), skipped(clear())], true),
+        (vec![skipped(clear()), keep_value()], true),
+        // etcd rejects these.
+        (vec![skipped(delete()), taken(set())], false),
+        (vec![set(), skipped(delete())], false),
+        (vec![skipped(set()), delete()], false),
+        (vec![skipped(set()), taken(set())], false),
+        // The history cannot hold these.
+        (vec![taken(set()), taken(taken(delete()))], false),
+        (vec![set(), clear()], false),
+        (vec![clear(), keep_value()], false),
+    ] {
+        let mut store = Store::default();
+        put(&mut store, "a", "1");
+        let txn = Txn { success, ..Txn::default() };
+        let duplicate = Answer::Refused(Refusal::DuplicateKey);
+        // Version 0.5.0 has logged all of these with format 2, and has rejected them.
+        let logged = [&[2][..], &Command::Txn(txn.clone()).encode()[1..]].concat();
+        assert_eq!(apply(&mut store, &logged.into()), duplicate.encode());
+        assert_eq!(run(&mut store, txn.clone()) != duplicate, is_applied, "{txn:?}");
+        assert_eq!(store.revision(), 2 + u64::from(is_applied));
+    }
 }
 
 #[test]

@@ -63,7 +63,6 @@ impl KvService<'_> {
         request: &TxnRequest,
         txn: &Txn,
     ) -> Result<Message, Status> {
-        txn.check_keys()?;
         let mut ranges = Vec::new();
         add_ranges(request, &mut ranges);
         let is_serializable = !ranges.is_empty() && ranges.iter().all(|range| range.serializable);

@@ -275,6 +275,7 @@ impl Results {
 impl KvService<'_> {
     pub(crate) async fn txn(&self, request: TxnRequest) -> Result<Message, Status> {
         let txn = txn_of(&request)?;
+        txn.check_keys()?;
         if is_read_only(&request) {
             return Box::pin(self.read_only_txn(&request, &txn)).await;
         }

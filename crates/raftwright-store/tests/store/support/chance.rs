@@ -147,7 +147,7 @@ impl Chance {
             let success = (0..length).map(|_| self.op()).collect();
             let failure = (0..self.below(3)).map(|_| self.op()).collect();
             let txn = Txn { compares, success, failure };
-            if txn.check_keys().is_ok() {
+            if txn.check_keys() == Ok(raftwright_store::TXN_FORMAT) {
                 return txn;
             }
         }
