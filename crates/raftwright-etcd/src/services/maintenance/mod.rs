@@ -129,11 +129,7 @@ impl MaintenanceService<'_> {
     pub(crate) async fn known_alarms(&self, asks_leader: bool) -> Result<BTreeSet<Alarm>, Status> {
         let mut alarms = BTreeSet::new();
         if asks_leader && self.etcd.is_serving() {
-            // Also catch up with the leader, because a client may just have set or cleared an alarm
-            // through another member.
-            let node = self.etcd.own.with_timeout(LEADER_TIMEOUT);
-            let (_caught_up, full) =
-                tokio::join!(node.ready(), self.members_out_of_space(LEADER_TIMEOUT));
+            let full = self.members_out_of_space(LEADER_TIMEOUT).await;
             // Without a response from the leader, only the stored alarms are known.
             alarms.extend(full.unwrap_or_default());
         }
