@@ -175,7 +175,11 @@ func (c jsonClient) send(ctx context.Context, call call) stream {
 		return failed(err)
 	}
 	for at := 0; at < len(call.headers); at += 2 {
-		request.Header.Set(call.headers[at], call.headers[at+1])
+		if name, value := call.headers[at], call.headers[at+1]; name == ":method" {
+			request.Method = value
+		} else {
+			request.Header.Set(name, value)
+		}
 	}
 	if call.token != "" {
 		request.Header.Set("Authorization", call.token)

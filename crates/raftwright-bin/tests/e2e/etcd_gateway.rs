@@ -267,6 +267,27 @@ fn a_url_for_http_serves_no_grpc() {
 }
 
 #[test]
+fn options_succeeds_on_every_path_of_a_client_url() {
+    let (test_dir, [peer, port, metrics]) = (TestDir::new(), free_ports());
+    let flags = format!(
+        "{} --listen-metrics-urls=http://127.0.0.1:{metrics} --host-whitelist=store \
+         --enable-grpc-gateway=false",
+        urls(peer, port)
+    );
+    let _server = as_etcd::start(&test_dir, &flags);
+    let status = |port, path: &str, host: &str| {
+        http::send(port, &format!("OPTIONS {path} HTTP/1.1\r\nhost: {host}\r\n"), "").status
+    };
+    for path in ["*", "/", "/health", "/version", "/v3/kv/put", "/unknown"] {
+        assert_eq!(status(port, path, "store"), 200, "{path}");
+    }
+    assert_eq!(status(port, "/health", "other"), 403);
+    for (path, expected) in [("*", 200), ("/", 404), ("/health", 405), ("/metrics", 200)] {
+        assert_eq!(status(metrics, path, "localhost"), expected, "{path}");
+    }
+}
+
+#[test]
 fn only_the_sites_named_in_cors_may_use_a_browser() {
     let (test_dir, [peer, port]) = (TestDir::new(), free_ports());
     let flags = format!("{} --cors=https://app.example,*", urls(peer, port));
@@ -276,7 +297,8 @@ fn only_the_sites_named_in_cors_may_use_a_browser() {
         for method in ["OPTIONS", "POST"] {
             let head = format!("{method} /v3/kv/range HTTP/1.1\r\nhost: localhost\r\n{origin}");
             let answer = http::send(port, &head, r#"{"key":"YQ=="}"#);
-            assert_eq!(answer.status, if is_allowed { 200 } else { 403 }, "{method} {site}");
+            let status = if is_allowed || method == "OPTIONS" { 200 } else { 403 };
+            assert_eq!(answer.status, status, "{method} {site}");
             assert_eq!(answer.head.contains(&format!("allow-origin: {site}")), is_allowed);
         }
         assert_eq!(Call::websocket(port, "watch", &origin).1.contains(" 101 "), is_allowed);

@@ -78,8 +78,13 @@ impl Endpoint {
         body: Body,
     ) -> Response {
         add_host(connection, &mut head);
-        // A browser sends its CORS preflight request without credentials.
-        if head.method == Method::OPTIONS && self.filter.allowed_origin(&head).is_some() {
+        // As in etcd, this succeeds for any path and without credentials. Browsers send it as their
+        // CORS preflight request, and HAProxy as its default health check.
+        if head.method == Method::OPTIONS
+            && (self.etcd.is_some() || head.uri.path() == "*")
+            && self.policy.client(&connection.proof).is_ok()
+            && self.filter.check_host(&head, connection.proof.tls.is_some()).is_ok()
+        {
             return finish(connection, &head, Response::default());
         }
         let response = match self.admit(connection, &head).await {

@@ -69,6 +69,10 @@ impl RequestFilter {
                         name the site in --cors";
             return Err(Status::refusal(Code::PermissionDenied, text));
         }
+        self.check_host(head, has_tls)
+    }
+
+    pub(crate) fn check_host(&self, head: &Parts, has_tls: bool) -> Result<(), Status> {
         if has_tls || self.hosts.is_empty() {
             return Ok(());
         }

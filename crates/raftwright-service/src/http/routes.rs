@@ -72,7 +72,7 @@ pub(crate) fn router(app: Arc<App>, content: Content) -> Router {
     let mut router = Router::new();
     if let Some(etcd) = &app.etcd {
         router = router
-            .route("/metrics", get(get_metrics))
+            .route("/metrics", get(get_metrics).options(get_metrics))
             .route("/livez", get(get_probe))
             .route("/livez/{check}", get(get_probe))
             .route("/readyz", get(get_probe))
