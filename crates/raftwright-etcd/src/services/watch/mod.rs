@@ -392,15 +392,15 @@ impl WatchStream {
         if request.start_revision < 0 {
             return Err("etcdserver: mvcc: required revision has been compacted");
         }
-        if self.watchers.contains_key(&watch_id) {
-            return Err("mvcc: duplicate watch ID provided on the WatchStream");
-        }
-        if matches!(&selection.keys, Keys::Between(from, end) if end <= from) {
-            return Err("mvcc: watcher range is empty");
-        }
         if let Err(status) = self.etcd.check_access(Access::Read, &selection.keys) {
             self.etcd.refusals.log("a watch", status.reason().unwrap_or_default());
             return Err(DENIED);
+        }
+        if selection.keys.is_empty() {
+            return Err("mvcc: watcher range is empty");
+        }
+        if self.watchers.contains_key(&watch_id) {
+            return Err("mvcc: duplicate watch ID provided on the WatchStream");
         }
         if let Err(error) = self.charge.grow(watcher_bytes(&selection.keys)) {
             let why = format!("{error}; raise --client-memory, or watch fewer keys");
