@@ -162,7 +162,7 @@ fn share_barriers(calls: impl Iterator<Item = Call>) -> Vec<Call> {
 /// Returns `true` if both operations are the same read, from the same client and user, with the
 /// same timeout. Relayed reads and reads that wait for a change are never merged.
 fn may_share(first: &Operation, next: &Operation) -> bool {
-    let sharing_key = |operation: &Operation| (operation.client, operation.user, operation.timeout);
+    let sharing_key = |it: &Operation| (it.client, it.user, it.timeout, it.applies_locally);
     matches!(first.op, Op::Send(Request::Read { wait: None, .. }))
         && first.relayed_for.is_none()
         && next.relayed_for.is_none()
@@ -187,6 +187,7 @@ mod tests {
             user: UserId::ROOT,
             timeout: 5000,
             wants_token: true,
+            applies_locally: false,
             sharers: 0,
             relayed_for: None,
         };

@@ -89,6 +89,12 @@ pub trait Frontend<M: StateMachine>: Sized {
     #[must_use]
     fn without_request_tokens(&self) -> Self;
 
+    /// Returns a handle whose writes complete only after this node has applied them, so that later
+    /// local reads see them. While the node cannot apply entries, for example because its disk is
+    /// full, the handle's operations fail with [`Reason::CannotApply`].
+    #[must_use]
+    fn applying_locally(self) -> Self;
+
     /// Like [`Node::write`], but returns the command's log position and the response in encoded
     /// form.
     ///
@@ -219,6 +225,11 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
 
     fn without_request_tokens(&self) -> Self {
         self.with(|admin| admin.wants_token = false)
+    }
+
+    fn applying_locally(mut self) -> Self {
+        self.admin.applies_locally = true;
+        self
     }
 
     fn append(&self, command: M::Command) -> Pending<Written> {

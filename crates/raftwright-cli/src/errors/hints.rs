@@ -127,7 +127,9 @@ pub(super) fn hint_after_refusal(
             "this command works only with the built-in store; check --endpoints, or use a client \
              for that state machine"
         }
-        Reason::Diverged { .. } | Reason::FilesLost => "send the request to another member",
+        Reason::Diverged { .. } | Reason::FilesLost | Reason::CannotApply { .. } => {
+            "send the request to another member"
+        }
         Reason::ChangeInProgress => {
             return format!("wait for that change to finish; to check: {list}");
         }

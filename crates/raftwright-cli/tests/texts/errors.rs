@@ -44,6 +44,7 @@ fn reasons() -> Vec<Reason> {
         Reason::OtherClient { session: 7 },
         Reason::Diverged { at: Index(7) },
         Reason::FilesLost,
+        Reason::CannotApply { what: "its disk is full".into() },
         Reason::OtherStateMachine { name: "counter".into() },
         Reason::ChangeInProgress,
         Reason::LeaderNotReady,
@@ -87,6 +88,7 @@ const fn has_example(reason: &Reason) {
         | Reason::OtherClient { .. }
         | Reason::Diverged { .. }
         | Reason::FilesLost
+        | Reason::CannotApply { .. }
         | Reason::OtherStateMachine { .. }
         | Reason::ChangeInProgress
         | Reason::LeaderNotReady

@@ -521,6 +521,13 @@ pub enum Reason {
     /// Files of the contacted server's data directory were deleted or replaced while it was running.
     #[error("this server has lost files of its data directory and has stopped serving")]
     FilesLost,
+    /// The client wants its write to be applied on the contacted server, which cannot apply entries
+    /// at the moment.
+    #[error("this server cannot apply writes: {what}")]
+    CannotApply {
+        /// Human-readable cause.
+        what: String,
+    },
     /// The contacted server runs a different state machine than the client expects.
     #[error("the server runs the state machine {name:?}, but this client expects a different one")]
     OtherStateMachine {

@@ -80,6 +80,7 @@ impl From<&Reason> for ReasonBody {
             Reason::CannotInit(InitObstacle::Joining) => Self::Joining(Empty {}),
             Reason::CannotInit(InitObstacle::Claimed { by }) => Self::Claimed(by.clone()),
             Reason::Invalid(what) => Self::Invalid(what.clone()),
+            Reason::CannotApply { what } => Self::CannotApply(what.clone()),
             Reason::FilesLost => Self::FilesLost(Empty {}),
             Reason::ShuttingDown => Self::ShuttingDown(Empty {}),
         }
@@ -130,6 +131,7 @@ impl ReasonBody {
             Self::Joining(Empty {}) => Reason::CannotInit(InitObstacle::Joining),
             Self::Claimed(by) => Reason::CannotInit(InitObstacle::Claimed { by }),
             Self::Invalid(what) => Reason::Invalid(what),
+            Self::CannotApply(what) => Reason::CannotApply { what },
             Self::FilesLost(Empty {}) => Reason::FilesLost,
             Self::ShuttingDown(Empty {}) => Reason::ShuttingDown,
         })

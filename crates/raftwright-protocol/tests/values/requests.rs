@@ -41,6 +41,7 @@ fn reasons() -> [(Reason, &'static str); 35] {
         (Reason::Invalid("no sequence".into()), "invalid"),
         (Reason::ShuttingDown, "shutting_down"),
         (Reason::FilesLost, "files_lost"),
+        (Reason::CannotApply { what: String::new() }, "cannot_apply"),
     ]
 }
 

@@ -435,6 +435,7 @@ fn reasons() -> Vec<Reason> {
         Reason::ShuttingDown,
         Reason::Full { what: text() },
         Reason::FilesLost,
+        Reason::CannotApply { what: text() },
     ]
 }
 

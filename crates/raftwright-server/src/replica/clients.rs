@@ -14,7 +14,7 @@
 //!    The client gets its response when the entry is applied.
 
 use bytes::Bytes;
-use raftwright_core::{Input, NodeId, Time};
+use raftwright_core::{Input, NodeId, Room, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::users::AdminCommand;
@@ -29,6 +29,10 @@ use super::postponed::PostponedRequest;
 use super::proposals::{EntryHeader, QueuedRequest, SessionChange, SessionPosition};
 use super::queries::QueryRequest;
 use super::{Origin, Replica};
+
+/// A follower counts as unable to apply entries once it has lacked a committed entry for this many
+/// milliseconds. A write through it would probably time out, with an unknown outcome.
+const APPLY_LAG_MAX: u64 = 5000;
 
 impl Replica {
     /// Handles a request from a client, or one that another member forwarded. The reply appears in
@@ -87,6 +91,37 @@ impl Replica {
             return Some(cost);
         }
         if self.machine.apply.may_be_costly(command) { None } else { Some(0) }
+    }
+
+    /// Returns why this member could not apply the entry of `request`, or the entries before it, if
+    /// the cluster committed them. A leader has its own checks for that.
+    #[must_use]
+    pub fn apply_obstacle(&self, now: Time, request: &Request) -> Option<String> {
+        let is_full = |id| self.raft.room_of(id) < Room::Deletions;
+        let bytes = match request {
+            // The rejection of a full leader is more useful, because it speaks for the cluster.
+            _ if self.raft.leader().is_some_and(is_full) => 0,
+            Request::Write { command, .. } => self.limits.entry_room_min.max(command.len() as u64),
+            Request::Administer { .. } => self.limits.entry_room_min,
+            // Reads and membership changes must work on nearly full disks.
+            _ => 0,
+        };
+        let (committed, since) = self.leader_commit;
+        let lags = self.machine.applied() < committed;
+        let missing = if lags { self.space.dropped_bytes } else { 0 };
+        if let Some(reason) = self.stop_reason() {
+            Some(reason.to_string())
+        } else if self.raft.is_leader() {
+            None
+        } else if self.machine.is_blocked() {
+            Some(self.reason_of_block().to_string())
+        } else if !self.space.has_space_for_entries(missing + bytes) {
+            Some("its disk is full".into())
+        } else if lags && now - since >= APPLY_LAG_MAX {
+            Some(format!("it is more than {APPLY_LAG_MAX} ms behind the leader"))
+        } else {
+            None
+        }
     }
 
     /// Routes a request: rejects it, forwards it to the leader, postpones it, or serves it here.

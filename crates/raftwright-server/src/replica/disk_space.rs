@@ -36,6 +36,8 @@ pub(super) struct DiskSpace {
     /// Sizes of the log writes that were submitted but are not durable yet. The disk still reports
     /// their space as free.
     unwritten: VecDeque<(WriteId, u64)>,
+    /// Size of the leader's latest entries if they were dropped, and 0 if they were accepted.
+    pub(super) dropped_bytes: u64,
     /// Voter that should become the leader because it has disk space and this member does not.
     pub(super) successor: Option<NodeId>,
 }
@@ -47,6 +49,7 @@ impl DiskSpace {
             own_free: u64::MAX,
             free: BTreeMap::new(),
             unwritten: VecDeque::new(),
+            dropped_bytes: 0,
             successor: None,
         }
     }

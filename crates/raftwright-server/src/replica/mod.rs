@@ -195,6 +195,8 @@ pub struct Replica {
     needs_step: bool,
     /// Deadline of the core's timer, as of the last step or job.
     core_due: Option<Time>,
+    /// A commit index of the leader and when it arrived, kept until this member has applied it.
+    leader_commit: (Index, Time),
     /// The leader's digest, kept until this member has applied the log up to its index.
     leader_digest: Option<LogDigest>,
     /// Index at which this member stopped serving, if it has. See [`Self::stop_serving`].
@@ -266,6 +268,7 @@ impl Replica {
             ready: Ready::default(),
             replies_checked: 0,
             needs_step: false,
+            leader_commit: (Index(0), now),
             leader_digest: None,
             diverged_at: None,
             lost_files: None,
@@ -493,6 +496,12 @@ impl Replica {
         self.begin_call(now);
         self.space.free.insert(from, free_log_bytes);
         self.update_room(now, from, free_log_bytes, is_full);
+        if let Message::AppendEntries(append) = &message
+            && !(self.machine.applied().next()..=append.commit_index)
+                .contains(&self.leader_commit.0)
+        {
+            self.leader_commit = (append.commit_index, now);
+        }
         if self.diverged_at.is_some() || !self.admit_entries(now, from, &chunk) {
             return;
         }

@@ -63,7 +63,7 @@ pub struct Joining {
     bootstrap: Option<Bootstrap>,
     /// `None` unless the server is new and has a backup target.
     gate: Option<BackupGate>,
-    damage: Option<Damage>,
+    pub(super) damage: Option<Damage>,
     connections: BTreeMap<ConnectionId, OpenConnection>,
     /// Dials to the other initial members. They are keyed by position in the list, because they
     /// have no node IDs yet.

@@ -22,12 +22,12 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use raftwright_core::{Random, Time};
+use raftwright_core::{Index, Random, Time};
 use raftwright_protocol::client_core::{
     ClientCore, ClientError, Op, OpId, Output, Settings, Success,
 };
 use raftwright_protocol::wire::COMMAND_BYTES_MAX;
-use raftwright_protocol::{ClientId, Outcome, Reply, Request, UserId};
+use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Refusal, Reply, Request, UserId};
 
 use super::{LOCAL, Server};
 use crate::replica::{Origin, URGENT};
@@ -45,6 +45,9 @@ const FIRST_WRITE_LANE: usize = 2;
 /// Bit that is set in the request number of a relayed request. The remaining bits hold the
 /// operation's ID.
 const RELAYED: u64 = 1 << 63;
+
+/// Bit that is set in the request numbers of an operation with [`Operation::applies_locally`].
+const APPLIES_LOCALLY: u64 = 1 << 62;
 
 /// Default timeout of a lane, in milliseconds. It only determines the ping interval, because each
 /// operation has its own timeout.
@@ -66,6 +69,9 @@ pub struct Operation {
     /// `true` if the client may later look up the result of a write whose outcome is unknown. If
     /// `false`, the error for such a write carries no lookup token.
     pub wants_token: bool,
+    /// If `true`, a write completes only once this member has applied it too, and the operation is
+    /// rejected if this member [could not do that](Server::apply_obstacle).
+    pub applies_locally: bool,
     /// Number of additional reads by the same client that share the result of this read.
     pub sharers: u32,
     /// Set if this is an [`Op::Send`] on behalf of a client in another process. That client handles
@@ -87,6 +93,11 @@ pub struct LocalClients<T> {
     writers: BTreeMap<u64, (usize, usize)>,
     open: BTreeMap<OpId, Open<T>>,
     relayed: BTreeMap<OpId, (T, Origin)>,
+    /// The replies that wait for this member to apply an index, by request number. Their lanes have
+    /// not seen them yet, so the operations can still time out or be canceled.
+    held: BTreeMap<u64, (Index, Reply)>,
+    /// The applied index at the last call of [`Self::release_applied`].
+    applied: Index,
     outputs: Vec<Output>,
     /// Requests to pass to the server. `None` cancels the earlier request with the same origin.
     requests: Vec<(Origin, Option<Request>)>,
@@ -98,6 +109,7 @@ pub struct LocalClients<T> {
 struct Open<T> {
     token: T,
     lane: usize,
+    applies_locally: bool,
     /// Origin of the operation's latest request. The request number is 0 until the first request is
     /// sent.
     origin: Origin,
@@ -117,6 +129,8 @@ impl<T> LocalClients<T> {
             writers: BTreeMap::new(),
             open: BTreeMap::new(),
             relayed: BTreeMap::new(),
+            held: BTreeMap::new(),
+            applied: Index(0),
             outputs: Vec::new(),
             requests: Vec::new(),
             done: Vec::new(),
@@ -129,7 +143,7 @@ impl<T> LocalClients<T> {
 
     /// Starts an operation. [`Self::take_results`] later returns its result together with `token`.
     pub fn submit(&mut self, now: Time, operation: Operation, token: T) {
-        let Operation { id, op, client, user, timeout, wants_token, sharers, relayed_for } =
+        let Operation { id, op, client, user, timeout, wants_token, sharers, relayed_for, .. } =
             operation;
         if let Some(owner) = relayed_for
             && let Op::Send(request) = op
@@ -147,7 +161,8 @@ impl<T> LocalClients<T> {
             READ_LANE
         };
         let origin = Origin { client, user, sharers, ..self.origin() };
-        self.open.insert(id, Open { token, lane, origin });
+        let applies_locally = operation.applies_locally;
+        self.open.insert(id, Open { token, lane, applies_locally, origin });
         self.in_lane(now, lane, |core, out| core.submit_within(now, timeout, id, op, out));
         if !wants_token {
             self.lanes[lane].waive_token(id);
@@ -172,9 +187,31 @@ impl<T> LocalClients<T> {
             let success = Success { answer, contacted: self.address.clone(), forwarded_to };
             return self.done.push((token, Ok(success)));
         }
-        let number = request / LANES_MAX as u64;
+        if let Answer::Written { at, .. } = reply.answer
+            && request & APPLIES_LOCALLY != 0
+            && at.index > self.applied
+        {
+            self.held.insert(request, (at.index, reply));
+            return;
+        }
+        let number = (request & !APPLIES_LOCALLY) / LANES_MAX as u64;
         let lane = request as usize % LANES_MAX;
         self.in_lane(now, lane, |core, out| core.reply(now, number, reply, out));
+    }
+
+    /// Completes the writes that this member has applied by now. Call this before
+    /// [`Self::take_results`].
+    pub fn release_applied(&mut self, now: Time, server: &Server) {
+        let Some(member) = server.member() else { return };
+        // A member that has left will never apply them, but no later request can miss them either.
+        let applied =
+            if member.has_left() { Index(u64::MAX) } else { member.replica().applied_index() };
+        if mem::replace(&mut self.applied, applied) < applied {
+            let due: Vec<_> = self.held.extract_if(.., |_, (at, _)| *at <= applied).collect();
+            for (request, (_, reply)) in due {
+                self.handle_reply(now, request, reply);
+            }
+        }
     }
 
     /// Resends the open requests after the runtime has replaced the [`Server`], because the new
@@ -182,6 +219,8 @@ impl<T> LocalClients<T> {
     /// outcome.
     pub fn handle_new_server(&mut self, now: Time) {
         self.requests.clear();
+        self.held.clear();
+        self.applied = Index(0);
         for (token, _) in mem::take(&mut self.relayed).into_values() {
             let error =
                 ClientError::new(Outcome::Unknown, None, "the server restarted before it replied");
@@ -208,10 +247,10 @@ impl<T> LocalClients<T> {
         !self.requests.is_empty()
     }
 
-    /// Returns the origins of the requests that have not been passed to the server yet. The
+    /// Returns the requests that have not been passed to the server yet. The
     /// simulator uses this for its checks.
-    pub fn unsent_requests(&self) -> impl Iterator<Item = &Origin> {
-        self.requests.iter().filter(|(_, request)| request.is_some()).map(|(origin, _)| origin)
+    pub fn unsent_requests(&self) -> impl Iterator<Item = (&Origin, &Request)> {
+        self.requests.iter().filter_map(|(origin, request)| Some((origin, request.as_ref()?)))
     }
 
     /// Handles expired timers, then passes all queued requests to the server. `since_us` is their
@@ -222,10 +261,18 @@ impl<T> LocalClients<T> {
                 core.timer(now, out);
             }
         });
-        for (origin, request) in self.requests.drain(..) {
-            match request {
-                Some(request) => server.handle_request(Origin { since_us, ..origin }, request),
-                None => server.withdraw_request(origin),
+        for (origin, request) in mem::take(&mut self.requests) {
+            let Some(request) = request else {
+                server.withdraw_request(origin);
+                continue;
+            };
+            if origin.request & APPLIES_LOCALLY != 0
+                && let Some(what) = server.apply_obstacle(now, &request)
+            {
+                let answer = Refusal::not_applied(Reason::CannotApply { what }).into();
+                self.handle_reply(now, origin.request, Reply { answer, forwarded_to: None });
+            } else {
+                server.handle_request(Origin { since_us, ..origin }, request);
             }
         }
     }
@@ -313,11 +360,15 @@ impl<T> LocalClients<T> {
         // A request that belongs to no operation, such as a session registration, is sent on behalf
         // of this process, which owns all sessions.
         let mut origin = Origin { request, ..self.origin() };
+        let is_in_lane = |open: &&Open<T>| open.lane == request as usize % LANES_MAX;
         if let Some(op) = op
             && let Some(open) = self.open.get_mut(&op)
         {
-            open.origin.request = request;
+            open.origin.request = request | if open.applies_locally { APPLIES_LOCALLY } else { 0 };
             origin = open.origin;
+        } else if self.open.values().filter(is_in_lane).all(|open| open.applies_locally) {
+            // Otherwise these writes would time out while they wait for their session.
+            origin.request |= APPLIES_LOCALLY;
         }
         self.requests.push((origin, Some(body)));
     }
@@ -325,7 +376,7 @@ impl<T> LocalClients<T> {
     /// Completes an operation, and releases its lane if this was the client's last write in
     /// progress.
     fn finish(&mut self, id: OpId, result: Result<Success, ClientError>) {
-        let Some(Open { token, lane, origin }) = self.open.remove(&id) else { return };
+        let Some(Open { token, lane, origin, .. }) = self.open.remove(&id) else { return };
         if lane >= FIRST_WRITE_LANE
             && let Some((_, writes)) = self.writers.get_mut(&origin.client)
         {
@@ -336,6 +387,7 @@ impl<T> LocalClients<T> {
         }
         // The failed operation's request may still be in the fair queue, so cancel it.
         if result.is_err() && origin.request != 0 {
+            self.held.remove(&origin.request);
             self.requests.push((origin, None));
         }
         self.done.push((token, result));
@@ -345,7 +397,6 @@ impl<T> LocalClients<T> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use raftwright_protocol::{Answer, Reason, Refusal};
 
     use super::*;
 
@@ -369,6 +420,7 @@ mod tests {
                 user,
                 timeout: 5000,
                 wants_token,
+                applies_locally: true,
                 sharers: 0,
                 relayed_for: None,
             };
@@ -419,6 +471,20 @@ mod tests {
     }
 
     #[test]
+    fn a_write_that_this_member_has_not_applied_ends_with_an_unknown_outcome() {
+        let mut clients = Clients::new();
+        let id = clients.write(1);
+        clients.answer(Answer::Registered { session: 2 });
+        let at = raftwright_core::LogId::new(3, 1);
+        clients.answer(Answer::Written { at, response: Bytes::new() });
+        assert_eq!(clients.0.take_results().count(), 0);
+        clients.0.cancel(Time(0), id);
+        let ((), result) = clients.0.take_results().next().expect("a result");
+        assert_eq!(result.expect_err("canceled").outcome, Outcome::Unknown);
+        assert!(clients.0.held.is_empty());
+    }
+
+    #[test]
     fn a_relayed_request_is_sent_once_and_owns_no_session_of_the_process() {
         let mut clients = Clients::new();
         let owner = ClientId::of_secret(8);
@@ -430,6 +496,7 @@ mod tests {
             user: UserId::ANONYMOUS,
             timeout: 1,
             wants_token: false,
+            applies_locally: false,
             sharers: 0,
             relayed_for: Some(owner),
         };

@@ -326,6 +326,15 @@ impl Server {
         }
     }
 
+    /// Returns why this server could not apply the entry of `request`, if the cluster committed it.
+    #[must_use]
+    pub fn apply_obstacle(&self, now: Time, request: &Request) -> Option<String> {
+        match self {
+            Self::Joining(joining) => joining.damage.as_ref().map(|_| "it awaits a repair".into()),
+            Self::Member(member) => member.replica().apply_obstacle(now, request),
+        }
+    }
+
     /// Cancels a request if it is still waiting in the fair queue. A canceled request gets no
     /// reply.
     pub fn withdraw_request(&mut self, origin: Origin) {

@@ -159,6 +159,15 @@ impl Checkers {
         self.record_result("acknowledged is applied", checked);
     }
 
+    /// Checks that a member has applied the write that it acknowledges to an in-process client, so
+    /// that later requests to this member see the write.
+    pub(crate) fn check_applied_locally(&mut self, at: LogId, applied: Index) {
+        if applied < at.index {
+            let what = format!("a member acknowledged {at}, but has applied only {applied}");
+            self.fail("read your writes", what);
+        }
+    }
+
     /// Checks a write that was not acknowledged. Unless its outcome is unknown, the write must
     /// never be applied.
     pub(crate) fn check_failed_write(&mut self, write: StartedWrite, now: Time, outcome: Outcome) {

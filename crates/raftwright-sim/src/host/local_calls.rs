@@ -56,6 +56,8 @@ struct OpenCall {
     /// For a read, the query. The server only confirms that the read may proceed, and the client
     /// then runs the query on the state machine itself.
     query: Option<Bytes>,
+    /// Whether the server must have applied this write when it responds, as for an etcd client.
+    applies_locally: bool,
 }
 
 impl LocalCalls {
@@ -86,10 +88,12 @@ impl Process {
         }
         local.last_id += 1;
         let key = OpId(local.last_id);
-        local.open.insert(key, OpenCall { caller, id, query });
+        let applies_locally = op.is_write() && !number.is_multiple_of(3);
+        local.open.insert(key, OpenCall { caller, id, query, applies_locally });
         let (client, wants_token) = (number, number.is_multiple_of(2));
         let operation = Operation {
             id: key,
+            applies_locally,
             op,
             client,
             user,
@@ -116,8 +120,9 @@ impl Process {
     pub(super) fn send_local_requests(&mut self, world: &mut World) {
         let LocalCalls { clients, failures, .. } = &mut self.local;
         let is_polite = |number| failures.get(&number).is_some_and(|count| *count <= FAILURES_MAX);
-        for origin in clients.unsent_requests().filter(|origin| is_polite(origin.client)) {
-            if self.server.member().is_some() {
+        for (origin, request) in clients.unsent_requests().filter(|(it, _)| is_polite(it.client)) {
+            let may_be_rejected = self.server.apply_obstacle(world.now(), request).is_some();
+            if self.server.member().is_some() && !may_be_rejected {
                 world.checkers.local_request_received(origin);
             }
         }
@@ -126,12 +131,21 @@ impl Process {
 
     /// Collects the results of finished operations for the in-process clients.
     pub(super) fn finish_local_calls(&mut self, world: &mut World) {
+        self.local.clients.release_applied(world.now(), &self.server);
         for (key, result) in self.local.clients.take_results().collect::<Vec<_>>() {
-            let Some(OpenCall { caller, id, query }) = self.local.open.remove(&key) else {
+            let Some(OpenCall { caller, id, query, applies_locally }) =
+                self.local.open.remove(&key)
+            else {
                 return world
                     .checkers
                     .fail("conversation", format!("local {key:?} finished twice"));
             };
+            if let Ok(Success { answer: Answer::Written { at, .. }, .. }) = &result
+                && applies_locally
+                && let Some(member) = self.server.member().filter(|member| !member.has_left())
+            {
+                world.checkers.check_applied_locally(*at, member.replica().applied_index());
+            }
             let result = match (result, query) {
                 (Ok(success), Some(query)) => self.read_state(caller.user, &query, success),
                 (result, _) => result,

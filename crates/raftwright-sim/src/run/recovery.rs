@@ -619,5 +619,8 @@ impl Cluster {
 /// client opens a new one. After a full disk, the server soon notices that space is available
 /// again.
 fn can_succeed_later(error: &ClientError) -> bool {
-    matches!(error.reason, Some(Reason::SessionExpired { .. } | Reason::DiskFull))
+    matches!(
+        error.reason,
+        Some(Reason::SessionExpired { .. } | Reason::DiskFull | Reason::CannotApply { .. })
+    )
 }

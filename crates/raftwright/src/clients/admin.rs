@@ -53,6 +53,8 @@ pub struct Admin {
     pub(crate) client: u64,
     /// Whether an error with an unknown outcome should carry a token for [`Self::result`].
     pub(crate) wants_token: bool,
+    /// See [`Operation::applies_locally`].
+    pub(crate) applies_locally: bool,
     /// The remote client, if this handle relays requests from a tunnel.
     pub(crate) relayed_for: Option<ClientId>,
 }
@@ -317,6 +319,7 @@ impl Admin {
             user: UserId::ROOT,
             client: PROGRAM,
             wants_token: true,
+            applies_locally: false,
             relayed_for: None,
         }
     }
@@ -340,11 +343,20 @@ impl Admin {
         // must continue even if its caller stops waiting.
         let may_cancel = self.relayed_for.is_some()
             || matches!(op, Op::Write(_) | Op::KeyedWrite(..) | Op::Send(Request::Read { .. }));
-        let Self { client, user, wants_token, relayed_for, .. } = *self;
+        let Self { client, user, wants_token, applies_locally, relayed_for, .. } = *self;
         let timeout = timeout_ms(self.timeout);
         let (done, result) = oneshot::channel();
-        let operation =
-            Operation { id, op, client, user, timeout, wants_token, sharers: 0, relayed_for };
+        let operation = Operation {
+            id,
+            op,
+            client,
+            user,
+            timeout,
+            wants_token,
+            applies_locally,
+            sharers: 0,
+            relayed_for,
+        };
         let submission = Submission { operation, done };
 
         let Some(batches) = &self.batches else {

@@ -356,6 +356,8 @@ impl<'a> Reactor<'a> {
             jobs.send(job).expect("the thread runs until its queue is dropped");
         }
 
+        let now = self.context.now();
+        self.context.clients.release_applied(now, &self.server);
         deliver(self.context.clients.take_results());
         if let Some(monitor) = self.context.monitor.as_deref() {
             self.calls.record(monitor);

@@ -514,6 +514,16 @@ impl Member {
         self.stop_by.is_some()
     }
 
+    /// Returns `true` if this member has shut down or was removed, and so serves no more requests.
+    #[must_use]
+    pub fn has_left(&self) -> bool {
+        match self.end {
+            Some(End::Stopped) => true,
+            Some(End::Removed(_)) => !self.replica.is_behind(),
+            _ => false,
+        }
+    }
+
     /// Advances a graceful shutdown. Once the member has drained or the deadline has passed, a
     /// disk-based state machine gets a new deadline for its final commit. The member stops after
     /// that commit or at the new deadline.

@@ -1,12 +1,14 @@
 //! Tests how a replica responds to requests when the leader changes, fails, or is another member.
 
 use bytes::Bytes;
-use raftwright_core::{AppendEntriesResponse, AppendResult, Index, LogId, Message, NodeId, Term};
+use raftwright_core::{
+    AppendEntriesResponse, AppendResult, Index, LogId, Message, NodeId, Term, Time,
+};
 use raftwright_log::Kind;
 use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Reply, Request};
 use raftwright_server::replica::{Chunk, Origin};
 
-use super::fixture::{Fixture, N2, N3, asked_by, call, link, timer, write};
+use super::fixture::{Fixture, N2, N3, asked_by, call, link, space, timer, write};
 
 #[test]
 fn writes_appended_by_a_failed_leader_are_unknown() {
@@ -55,6 +57,38 @@ fn the_reply_to_a_forwarded_write_commits_what_the_follower_has_of_that_term() {
     assert_eq!(hear_written(&mut fixture, N2, LogId::new(2, 2)), Index(1));
     fixture.follow(LogId::new(1, 2), &[(Kind::NOOP, b""), (Kind::NOOP, b"")], 0);
     assert_eq!(fixture.replica.raft().commit_index(), Index(2));
+}
+
+fn can_apply(fixture: &Fixture, request: &Request) -> bool {
+    fixture.replica.apply_obstacle(Time(fixture.now), request).is_none()
+}
+
+#[test]
+fn a_follower_cannot_apply_while_its_disk_is_full() {
+    let (mut fixture, put) = (Fixture::new(), write(1, 1, b"a"));
+    fixture.follow(LogId::default(), &[], 0);
+    fixture.step(vec![space(100_000)]);
+    assert!(!can_apply(&fixture, &put) && can_apply(&fixture, &Request::Members));
+    fixture.follow(LogId::default(), &[(Kind::COMMAND, &vec![0; 100_000])], 1);
+    assert!(!can_apply(&fixture, &Request::Members), "it has dropped an entry");
+    // The leader admits deletions with this much space, so a follower must forward them.
+    let limits = fixture.replica.limits();
+    let free = limits.entry_room_min + limits.reserved_log_bytes;
+    fixture.step(vec![space(free)]);
+    assert!(can_apply(&fixture, &put));
+}
+
+#[test]
+fn a_follower_cannot_apply_while_its_disk_hangs() {
+    let (mut fixture, put) = (Fixture::new(), write(1, 1, b"a"));
+    fixture.follow(LogId::default(), &[(Kind::NOOP, b"")], 1);
+    for now in [4999, 5000] {
+        fixture.now = now;
+        fixture.follow(LogId::new(1, 2), &[], 1);
+        assert_eq!(can_apply(&fixture, &put), now < 5000);
+    }
+    fixture.persisted();
+    assert!(can_apply(&fixture, &put));
 }
 
 #[test]

@@ -474,6 +474,7 @@ impl Inside {
             user,
             timeout: 60_000,
             wants_token: true,
+            applies_locally: false,
             sharers: 0,
             relayed_for: None,
         };

@@ -183,6 +183,17 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "answered-before-local-apply",
+        what: "a follower acknowledges an etcd client's write before it has applied the write",
+        escaped: "synthetic",
+        caught_by: "read your writes",
+        edits: &[Edit {
+            file: "raftwright-server/src/server/local_clients.rs",
+            find: "            && at.index > self.applied",
+            replace: "            && at.index > self.applied && !MUTATED",
+        }],
+    },
+    Mutant {
         name: "retry-under-a-new-number",
         what: "a client retries a request with a new sequence number",
         escaped: "similar to Redpanda 3039",
