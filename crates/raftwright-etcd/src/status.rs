@@ -14,6 +14,7 @@
 //! | `invalid auth token`, `user name is empty` | every call, after authenticating again | only before a call has started |
 //! | `no leader` | reads, but it closes watches permanently | only if the client requires a leader |
 //! | `Unavailable` | reads, watches, lease grants and lease revocations | for an unknown outcome; see [`Status::without_retry`] |
+//! | `Unavailable` with [`TRY_ANOTHER_ENDPOINT`] | every call, on its next endpoint | for a write that this member could not apply, and has not proposed |
 //! | any other | nothing | |
 
 use std::fmt::Display;
@@ -26,6 +27,10 @@ use raftwright_store::{ReadError, Refusal};
 
 /// etcd's error text for a transaction that exceeds the limit on operations.
 const TOO_MANY_OPS: &str = "too many operations in txn request";
+
+/// The text with which etcd's Go client retries even a write (`isSafeRetryMutableRPC`). A refused
+/// HTTP/2 stream would be resent only once, possibly to this member again.
+pub(crate) const TRY_ANOTHER_ENDPOINT: &str = "there is no connection available";
 
 /// A gRPC error status.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -307,6 +312,9 @@ impl From<ClientError> for Status {
             Some(Reason::Busy { .. }) => Self::too_many_requests(&error),
             Some(Reason::Full { .. } | Reason::DiskFull) => {
                 explained(Self::new(Code::ResourceExhausted, "mvcc: database space exceeded"))
+            }
+            Some(Reason::CannotApply { .. }) => {
+                explained(Self::with_text(Code::Unavailable, TRY_ANOTHER_ENDPOINT.into()))
             }
             Some(Reason::TooLarge { .. }) => Self::too_large(&error),
             Some(Reason::Invalid(_)) => Self::refusal(Code::FailedPrecondition, &error),

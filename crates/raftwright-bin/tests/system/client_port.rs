@@ -5,6 +5,7 @@ use std::fs;
 use raftwright_testkit::e2e::etcd::{ask, etcdctl, start_raft};
 use raftwright_testkit::e2e::health::{Watched, get};
 use raftwright_testkit::e2e::http2::{Http2, field};
+use raftwright_testkit::e2e::leases::start;
 use raftwright_testkit::e2e::{
     Cluster, Process, Signal, TestDir, Tracer, append, clean, free_ports, require, run,
 };
@@ -44,6 +45,25 @@ fn calls_share_socket_writes_and_wake_ups() {
         eprintln!("{call}: {writes} socket writes and {wake_ups} wake-ups for {all} calls");
         assert!(writes >= 8 * ROUNDS && 4 * writes <= all && wake_ups > 0 && 10 * wake_ups <= all);
     }
+}
+
+#[test]
+fn a_slow_follower_has_applied_the_writes_that_it_acknowledges() {
+    require(&["strace", "etcdctl"]);
+    let mut cluster = Cluster::new(3);
+    let (ports, slow) = (start(&mut cluster), cluster.follower());
+    let call = |path, request| ask(ports[slow], path, request);
+    for args in ["user add root:pw", "role add root", "user grant-role root root"] {
+        run(&cluster.test_dir, etcdctl(&ports, args)).exits(0);
+    }
+    let tracer =
+        Tracer::attach(&cluster.test_dir, &cluster.servers[slow], "fdatasync:delay_enter=100ms");
+    let read = || call("kv/range", r#"{"key":"k","serializable":true}"#);
+    call("kv/put", r#"{"key":"k"}"#);
+    assert_eq!(read()["count"], "1");
+    call("auth/enable", "{}");
+    assert_eq!(read()["error"], "etcdserver: user name is empty");
+    tracer.detach();
 }
 
 #[test]

@@ -5,9 +5,10 @@ use std::time::Instant;
 
 use serde_json::Value;
 
+use raftwright_testkit::e2e::etcd::{ask, etcdctl};
 use raftwright_testkit::e2e::{
     Cluster, Ended, Load, Report, TIMEOUT, TestDir, address_list, agree, append, may_poll_again,
-    raft, remove, run,
+    raft, remove, require, run,
 };
 
 /// Exit code of a command whose outcome is unknown.
@@ -15,7 +16,10 @@ const UNKNOWN: i32 = 5;
 
 /// Starts three servers with separate disks.
 fn cluster() -> Cluster {
-    let mut cluster = Cluster::on_images(TestDir::new(), 3);
+    start(Cluster::on_images(TestDir::new(), 3))
+}
+
+fn start(mut cluster: Cluster) -> Cluster {
     cluster.start_all();
     cluster.leader();
     (0..3).for_each(|at| wait_for_spare(&cluster, at));
@@ -24,17 +28,20 @@ fn cluster() -> Cluster {
 
 #[test]
 fn a_full_disk_of_the_leader_does_not_stop_the_cluster() {
-    let cluster = cluster();
-    stops_nobody(&cluster, cluster.leader());
+    stops_nobody(Cluster::leader);
 }
 
 #[test]
 fn a_full_disk_of_a_follower_does_not_stop_the_cluster() {
-    let cluster = cluster();
-    stops_nobody(&cluster, cluster.follower());
+    stops_nobody(Cluster::follower);
 }
 
-fn stops_nobody(cluster: &Cluster, full: usize) {
+fn stops_nobody(choose: fn(&Cluster) -> usize) {
+    require(&["etcdctl"]);
+    let mut cluster = Cluster::on_images(TestDir::new(), 3);
+    let ports = cluster.add_http_addresses();
+    let cluster = &start(cluster);
+    let full = choose(cluster);
     cluster.images[full].fill();
     // The cluster is idle, so that member lacks no entry and still has its preallocated segments.
     spares_no_healthy_member(cluster, full);
@@ -46,10 +53,29 @@ fn stops_nobody(cluster: &Cluster, full: usize) {
     // Stop the load before freeing space, because more messages would only make catching up slower.
     let report = load.finish();
     assert!(report.refused.is_empty() && report.unknown.is_empty(), "some messages were refused");
+    turns_etcd_writes_away(cluster, ports[full], ports[(full + 1) % 3]);
     spares_no_healthy_member(cluster, full);
     cluster.images[full].make_room();
     wait_until_well(cluster);
     agree(cluster, &report);
+}
+
+/// Checks that etcd writes have no effect at the port `full`, and that the Go client retries them.
+fn turns_etcd_writes_away(cluster: &Cluster, full: u16, healthy: u16) {
+    ask(healthy, "kv/put", r#"{"key":"job","value":"old"}"#);
+    for (path, request) in [
+        ("kv/deleterange", r#"{"key":"job","prev_kv":true}"#),
+        ("kv/compaction", r#"{"revision":2}"#),
+        ("lease/grant", r#"{"TTL":60}"#),
+        ("auth/role/add", r#"{"name":"app"}"#),
+        ("lock/lock", r#"{"name":"lock"}"#),
+    ] {
+        let response = ask(full, path, request);
+        assert_eq!(response["error"], "there is no connection available", "{path}");
+        assert_eq!(response["code"], 14, "{path}");
+    }
+    let deleted = run(&cluster.test_dir, etcdctl(&[full, healthy], "del job --prev-kv"));
+    assert!(deleted.out.contains("old"), "{}", deleted.out);
 }
 
 /// Checks that no command approves of losing a healthy member while the disk of `full` is full.

@@ -95,7 +95,11 @@ impl ClusterService<'_> {
             // The response has no field for advice to the operator, so log it.
             tracing::warn!(target: "raft", "{}", new_secret_advice(&member.address));
         }
-        Ok(MemberRemoveResponse { header: self.etcd.header(0).await?, members })
+        let header = self.etcd.header(0).await?;
+        if header.is_some_and(|header| header.member_id != request.id) {
+            members = self.changed_members().await?;
+        }
+        Ok(MemberRemoveResponse { header, members })
     }
 
     async fn update_member(
@@ -189,7 +193,7 @@ impl ClusterService<'_> {
 
     /// Looks up a member by ID, after catching up with the leader.
     async fn find_member(&self, id: u64) -> Result<KnownMember, Status> {
-        self.etcd.node.ready().await?;
+        self.etcd.writer().ready().await?;
         let mut members = self.etcd.node.status().await?.members.into_iter();
         members.find(|member| member.id.is_some_and(|known| known.0 == id)).ok_or_else(not_found)
     }
@@ -200,7 +204,7 @@ impl ClusterService<'_> {
         address: &Address,
         owner: Option<&KnownMember>,
     ) -> Result<(), Status> {
-        self.etcd.node.ready().await?;
+        self.etcd.writer().ready().await?;
         let members = self.etcd.node.status().await?.members;
         let others =
             members.iter().filter(|member| owner.is_none_or(|owner| owner.id != member.id));

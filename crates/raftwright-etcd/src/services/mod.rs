@@ -6,7 +6,7 @@
 //!
 //! 1. It checks the encoded request against the size limits (see [`request_limits`]).
 //! 2. [`KvService`] decodes the request and converts it to a command for the store.
-//! 3. [`Etcd::write`] sends the command to the leader and waits for the result.
+//! 3. [`Etcd::write`] sends the command to the leader, and waits until this member has applied it.
 //! 4. The handler builds the response, which the transport sends as gRPC or JSON.
 //!
 //! [`Etcd::start`] also spawns three background tasks. The first tracks this member's health. The
@@ -42,7 +42,7 @@ use raftwright::budget::Account;
 use raftwright::client::Client;
 use raftwright::frontend::Frontend;
 use raftwright_protocol::client_core::ClientError;
-use raftwright_protocol::{Address, Consistency, UserId};
+use raftwright_protocol::{Address, Consistency, Reason, UserId};
 use raftwright_store::watcher::{
     ChangeLimits, ChangeReader, EventBatch, KeySet, compacted_revision,
 };
@@ -147,8 +147,6 @@ pub struct Shared {
     member_id: AtomicU64,
     /// Term of the last known leader, for response headers.
     term: AtomicU64,
-    /// The highest revision that this member has returned in response to a write.
-    written_revision: AtomicU64,
     /// `true` while this member has a leader and nothing else prevents it from serving.
     pub(crate) is_serving: Sender<bool>,
     /// Connections and streams watch the phase, and close when the server stops or is removed.
@@ -254,7 +252,6 @@ impl Etcd {
             cluster_id: OnceCell::new(),
             member_id: AtomicU64::new(0),
             term: AtomicU64::new(0),
-            written_revision: AtomicU64::new(0),
             is_serving: Sender::new(false),
             phase: Sender::new(Phase::Open),
             feed: Mutex::new(Feed::new(node.budget().bytes_max())),
@@ -320,7 +317,7 @@ impl Etcd {
     /// Returns the node handle for requests that change something. The leader rejects them if the
     /// client's token has been revoked, even if this member does not know that yet.
     pub(crate) fn writer(&self) -> Node<Store> {
-        self.node.as_user(self.login)
+        self.node.as_user(self.login).applying_locally()
     }
 
     /// Copies every change from the store into the feed, so that each change is read only once for
@@ -566,48 +563,30 @@ impl Etcd {
         Ok(Some(ResponseHeader { cluster_id, member_id, revision, raft_term }))
     }
 
-    /// Sends a command to the leader and waits for its result. If the store rejects the command,
-    /// the rejection is returned as an error.
+    /// Sends a command to the leader, and waits until this member has applied it. If the store
+    /// rejects the command, the rejection is returned as an error.
     pub(crate) async fn write(&self, command: Command) -> Result<Answer, Status> {
+        self.write_through(&self.writer(), command).await
+    }
+
+    async fn write_through(&self, node: &Node<Store>, command: Command) -> Result<Answer, Status> {
         let counted = self.counters.begin_write();
-        let pending = self.writer().write(command.encode());
+        let pending = node.write(command.encode());
         // Drop the command before waiting, because it may hold the last reference to the request's
         // buffer.
         drop(command);
-        let response = pending.await.map_err(Status::of_write);
+        let response = pending.await;
+        if let Err(ClientError { reason: Some(Reason::Denied { .. }), .. }) = response {
+            // A denial has no log entry to wait for, but later requests must see its cause. It
+            // stands even if this member fails to catch up.
+            let _caught_up = Box::pin(node.ready()).await;
+        }
+        let response = response.map_err(Status::of_write);
         counted.end(response.as_ref().is_err_and(|status| status.code == Code::Unavailable));
         match Answer::decode(&response?) {
             Ok(Answer::Refused(refusal)) | Err(refusal) => Err(refusal.into()),
-            Ok(answer) => {
-                if let Answer::Txn { revision, .. } | Answer::Changed { revision } = answer {
-                    self.written_revision.fetch_max(revision, Ordering::Relaxed);
-                }
-                Ok(answer)
-            }
+            Ok(answer) => Ok(answer),
         }
-    }
-
-    /// Waits until this member has applied every write that it has acknowledged.
-    ///
-    /// A follower forwards the leader's response before it has applied the write itself. etcd
-    /// clients nevertheless expect a serializable read or a new watch on the same member to see
-    /// their earlier writes.
-    pub(crate) async fn wait_for_own_writes(&self) -> Result<(), Status> {
-        let written_revision = self.written_revision.load(Ordering::Relaxed);
-        let revision = self.read_own(Store::revision).await?;
-        // A newly added member is empty until its snapshot arrives. Wait for the snapshot, or
-        // clients would think that all keys have been deleted.
-        if revision == 1 && !self.is_current.load(Ordering::Relaxed) {
-            self.node.ready().await?;
-        } else if revision < written_revision {
-            // Wait for whichever finishes first. The feed works without a quorum but pauses if
-            // there are many watchers, whereas `ready` requires a quorum.
-            tokio::select! {
-                () = Box::pin(self.wait_for_feed(written_revision)) => {}
-                ready = self.node.ready() => ready?,
-            }
-        }
-        Ok(())
     }
 
     /// Handles a call that has a single request and a single response, and records it for

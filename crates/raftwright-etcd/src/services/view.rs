@@ -19,6 +19,7 @@
 //! sent](crate::unread).
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -130,9 +131,8 @@ impl Etcd {
         self.view_from(consistency, |store| Ok(store.read_view(oldest_wanted))).await
     }
 
-    /// Returns a view that has all writes whose results this member has received, and can read
-    /// every revision from `oldest` on. A large write may cause a compaction at once, so this also
-    /// uses the compacted history that this member holds for its watchers.
+    /// Returns a local view that can read every revision from `oldest` on. A large write may cause a
+    /// compaction at once, so this also uses the compacted history that is held for watchers.
     pub(crate) async fn view_of_own_write(&self, oldest: u64) -> Result<View<'_>, Status> {
         self.view_from(Consistency::Local, |store| store.changes_view(oldest)).await
     }
@@ -142,8 +142,10 @@ impl Etcd {
         consistency: Consistency,
         take: impl FnOnce(&Store) -> Result<ReadView, Refusal>,
     ) -> Result<View<'_>, Status> {
-        if consistency == Consistency::Local {
-            self.wait_for_own_writes().await?;
+        // A newly added member is empty until its snapshot arrives. Wait for the snapshot, or
+        // clients would think that all keys have been deleted.
+        if !self.is_current.load(Ordering::Relaxed) && self.read_own(Store::revision).await? == 1 {
+            self.node.ready().await?;
         }
         let read = |store: &Store| take(store).map(|view| (view.compacted(), Source::new(view)));
         // No permission is needed yet, because each read from the view checks its own keys.
@@ -197,17 +199,14 @@ impl Etcd {
         Box::pin(from_disk).await.map_err(|error| ReadError::Failed(error.to_string()))?
     }
 
-    /// Returns the range of revisions in the history. This requires no permission for any key.
-    pub(crate) async fn history_bounds(
-        &self,
-        consistency: Consistency,
-    ) -> Result<HistoryBounds, Status> {
+    /// Returns the range of revisions in this member's history. This requires no permission.
+    pub(crate) async fn history_bounds(&self) -> Result<HistoryBounds, Status> {
         let read = |store: &Store| HistoryBounds {
             newest: store.revision(),
             oldest: store.oldest_revision(),
             compacted: compacted_revision(store),
         };
-        Ok(self.node.read_inline_for_any_user(consistency, read).await?)
+        Ok(self.node.read_inline_for_any_user(Consistency::Local, read).await?)
     }
 }
 

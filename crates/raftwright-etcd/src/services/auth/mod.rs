@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright::users::{AdminCommand, Permission, ROOT_ROLE, User, Users, UsersView};
-use raftwright_protocol::Consistency;
 
 use crate::convert::{message_of, permission_of, scope_of};
 use crate::message::Message;
@@ -53,7 +52,8 @@ impl AuthService<'_> {
 
     /// Reads the users linearizably, and returns them with a response header.
     async fn newest_users(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
-        let revision = self.etcd.history_bounds(Consistency::Linearizable).await?.newest;
+        self.etcd.writer().ready().await?;
+        let revision = self.etcd.history_bounds().await?.newest;
         Ok((self.etcd.node.users(), self.etcd.header(revision).await?))
     }
 

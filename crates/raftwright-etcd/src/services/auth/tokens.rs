@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use raftwright::frontend::Frontend;
 use raftwright::users::{AdminCommand, Tokens, UsersView};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Reason, UserId};
@@ -184,7 +185,11 @@ impl Etcd {
         };
         match timeout(REQUEST_TIMEOUT, replicate).await.map_err(|_| Status::timed_out())? {
             // With full disks, clients must still be able to read, at least from this member.
-            Ok(()) | Err(ClientError { reason: Some(Reason::DiskFull), .. }) => Ok(Some(text)),
+            Ok(())
+            | Err(ClientError {
+                reason: Some(Reason::DiskFull | Reason::CannotApply { .. }),
+                ..
+            }) => Ok(Some(text)),
             Err(error) => Err(error.into()),
         }
     }
@@ -219,10 +224,10 @@ impl Etcd {
         if tokens.is_empty() || !self.requires_logins() {
             return Ok(());
         }
+        let own = self.own.clone().applying_locally();
         // Applying this command never fails.
-        let (_applied, _) = self.own.administer(AdminCommand::AddTokens(tokens)).await?;
-        // Apply it here too, or the next login would replicate the same tokens again.
-        self.own.ready().await
+        let (_applied, _) = own.administer(AdminCommand::AddTokens(tokens)).await?;
+        Ok(())
     }
 }
 

@@ -3,8 +3,7 @@
 //! The result of a command is built in memory on every member, again at each replay, and is stored
 //! in the client's session. So the command returns records only [while they are
 //! small](raftwright_store::Range::omits_large). If that truncates a read, the member that received
-//! the request streams the records from its history, like those of any large range. It does the
-//! same if the connection has no memory for the result, because that way the response can wait.
+//! the request streams the records from its history, like those of any large range.
 //!
 //! The history has no state for the middle of a transaction. But a transaction changes each key at
 //! most once, so a read has seen each key either as it was before the transaction, or as it is
@@ -61,35 +60,14 @@ impl KvService<'_> {
         let mut outcome = self.run(Command::Txn(txn)).await?;
         let operations = branches[usize::from(!outcome.succeeded)];
 
-        let (mut bytes, mut has_more) = (0, false);
-        visit_results(outcome.results.0.as_mut_slice(), &mut |found| {
-            bytes += found.records.iter().map(|record| record.as_bytes().len()).sum::<usize>();
-            has_more |= found.more;
-        });
-        // A read also has more records if it has reached the limit that the client asked for.
-        let is_partial = |step: &Step| matches!(step, Step::PartialRead(_));
-        let is_truncated = has_more && steps_of(operations, &outcome)?.iter().any(is_partial);
-        if !is_truncated && self.etcd.has_room_for_result(bytes) {
+        if !outcome.results.0.as_slice().iter().any(has_more) {
             return Ok(outcome);
         }
-        Box::pin(self.read_again(outcome, operations)).await
-    }
-
-    /// Replaces the records in the result of `operations` with those from the history.
-    async fn read_again(
-        &self,
-        mut outcome: TxnOutcome,
-        operations: &[RequestOp],
-    ) -> Result<TxnOutcome, Status> {
-        // These records are not charged, so the response must not keep them while it waits.
-        visit_results(outcome.results.0.as_mut_slice(), &mut |found| {
-            found.more |= !found.records.is_empty();
-            found.records = Vec::new();
-        });
-        let steps = steps_of(operations, &outcome)?;
         let done = outcome.results.0.as_slice();
+        let mut steps = Vec::new();
+        add_steps(operations, done, &mut steps)?;
         let before = outcome.revision - u64::from(done.iter().any(has_changed));
-        let read = self.read_history(steps, before, outcome.revision).await;
+        let read = Box::pin(self.read_history(steps, before, outcome.revision)).await;
         outcome.results.1 = read.map_err(|status| {
             let text = format!(
                 "applied, but the keys to return could not be read ({}); do not send the request \
@@ -159,22 +137,13 @@ fn omit_large_records(txn: &mut Txn) {
     }
 }
 
-/// Calls `visit` for the result of each read.
-fn visit_results(results: &mut [Done], visit: &mut impl FnMut(&mut Found)) {
-    for done in results {
-        match done {
-            Done::Got(found) => visit(found),
-            Done::Txn { done, .. } => visit_results(done, visit),
-            Done::Put | Done::Deleted(_) => {}
-        }
+/// Returns `true` if a read was truncated, or has reached the limit that the client asked for.
+fn has_more(done: &Done) -> bool {
+    match done {
+        Done::Got(found) => found.more,
+        Done::Txn { done, .. } => done.iter().any(has_more),
+        Done::Put | Done::Deleted(_) => false,
     }
-}
-
-/// Returns the steps of `operations`, which are the branch that led to `outcome`.
-fn steps_of(operations: &[RequestOp], outcome: &TxnOutcome) -> Result<Vec<Step>, Status> {
-    let mut steps = Vec::new();
-    add_steps(operations, outcome.results.0.as_slice(), &mut steps)?;
-    Ok(steps)
 }
 
 /// Appends the steps of the operations that ran. `done` are their results from the store.

@@ -12,7 +12,6 @@ pub(crate) mod txn;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raftwright_protocol::Consistency;
 use raftwright_store::{Answer, Command, Keys, Refusal, Store, Txn};
 
 use crate::message::Message;
@@ -115,8 +114,8 @@ impl KvService<'_> {
         request: CompactionRequest,
     ) -> Result<CompactionResponse, Status> {
         let revision = request.revision.max(0).cast_unsigned();
-        let HistoryBounds { newest, compacted, .. } =
-            self.etcd.history_bounds(Consistency::Linearizable).await?;
+        self.etcd.writer().ready().await?;
+        let HistoryBounds { newest, compacted, .. } = self.etcd.history_bounds().await?;
         if revision > newest {
             return Err(Refusal::Future { revision: newest }.into());
         }
@@ -132,9 +131,6 @@ impl KvService<'_> {
             Command::MarkCompacted(revision)
         };
         self.etcd.write(command).await?;
-        // Wait until this member has applied the compaction, so that the client's next watch sees
-        // it.
-        self.etcd.node.ready().await.map_err(|_| Status::timed_out())?;
         if request.physical {
             self.etcd.read_own(Store::finish_compaction).await?;
             self.etcd.wait_for_defragmentation().await?;

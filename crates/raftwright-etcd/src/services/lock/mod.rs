@@ -14,7 +14,7 @@ use crate::method::{Method, Service};
 use crate::services::kv::{KvService, keys_of};
 use crate::services::lock::queue::Queues;
 use crate::services::{Etcd, decode, encode};
-use crate::status::{Code, Status};
+use crate::status::{Code, Status, TRY_ANOTHER_ENDPOINT};
 
 /// Acquires and releases locks on behalf of one caller.
 pub(crate) struct LockService<'a> {
@@ -47,7 +47,7 @@ impl LockService<'_> {
 /// Replaces an error's status code with `Unknown`. etcd returns all errors of the Lock and Election
 /// services with that code.
 pub(super) fn without_code(status: Status) -> Status {
-    if status.is_stopped() {
+    if status.is_stopped() || status.text == TRY_ANOTHER_ENDPOINT {
         return status;
     }
     Status { code: Code::Unknown, ..status }

@@ -160,9 +160,10 @@ impl Queues<'_> {
             txn = Txn { compares: vec![Compare { key, test }], success: Vec::new(), failure };
         }
         // The client may keep its lease alive forever, so the key must go even if the cluster is
-        // unavailable at the moment, or if the user has lost the permission to delete it.
+        // unavailable at the moment, if this member cannot apply the deletion, or if the user has
+        // lost the permission for it.
         let etcd = self.etcd.as_user(UserId::ROOT);
-        while let Err(status) = etcd.write(Command::Txn(txn.clone())).await {
+        while let Err(status) = etcd.write_through(&etcd.node, Command::Txn(txn.clone())).await {
             let is_temporary = matches!(status.code, Code::Unavailable | Code::ResourceExhausted);
             let gives_up = !is_temporary || etcd.phase() != Phase::Open || etcd.node.has_ended();
             let next =

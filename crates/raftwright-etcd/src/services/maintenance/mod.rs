@@ -93,9 +93,10 @@ impl MaintenanceService<'_> {
         if request.action() != AlarmAction::Get {
             self.etcd.check_administrator(self.etcd.node.user())?;
         }
+        self.etcd.writer().ready().await?;
         let read = |store: &Store| (store.revision(), stored_alarms(store));
         let (revision, mut alarms) =
-            self.etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await?;
+            self.etcd.node.read_inline_for_any_user(Consistency::Local, read).await?;
         alarms.extend(self.members_out_of_space(REQUEST_TIMEOUT).await?);
 
         let kind = request.alarm();

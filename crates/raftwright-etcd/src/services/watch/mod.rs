@@ -33,9 +33,8 @@ use futures_util::{Stream, StreamExt, stream};
 use prost::Message as _;
 use raftwright::budget::Charge;
 use raftwright::users::Access;
-use raftwright_protocol::Consistency;
 use raftwright_store::watcher::{Cursor, Selection, allows_progress, compacted_revision};
-use raftwright_store::{KeyChange, Keys};
+use raftwright_store::{KeyChange, Keys, Store};
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
 use crate::message::{Message, Piece, events_len};
@@ -152,7 +151,7 @@ struct WatchStream {
     marks: Arc<Marks>,
     /// The watcher that was served most recently, for round-robin scheduling.
     last_served: i64,
-    /// The highest revision that has been sent in a response header.
+    /// The highest revision that the client may know of, such as from a response header.
     newest: u64,
     /// Events are held back until the feed has reached this revision. The first response to a
     /// watcher that starts in the past then contains all past changes, as in etcd.
@@ -292,6 +291,10 @@ impl WatchStream {
                 self.queue_response(revision, response, Vec::new()).await
             }
             Some(RequestUnion::ProgressRequest(_)) => {
+                // The feed may not have read the writes that this member has acknowledged yet.
+                let revision = self.etcd.read_own(Store::revision).await;
+                let revision = revision.map_err(|why| Status::refusal(Code::Unavailable, why))?;
+                self.newest = self.newest.max(revision);
                 self.wants_progress = true;
                 Ok(())
             }
@@ -319,9 +322,8 @@ impl WatchStream {
                     .await;
             }
         }
-        self.etcd.wait_for_own_writes().await?;
         let HistoryBounds { newest: revision, oldest, compacted } =
-            self.etcd.history_bounds(Consistency::Local).await?;
+            self.etcd.history_bounds().await?;
 
         let cursor = Cursor::new(request.start_revision.max(0).cast_unsigned(), revision);
         let watch_id = match request.watch_id {

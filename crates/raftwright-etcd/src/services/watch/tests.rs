@@ -325,6 +325,19 @@ async fn an_idle_watcher_gets_progress_after_the_first_interval() {
     assert_eq!(progress.collect::<Vec<_>>(), [(1, 1)]);
 }
 
+#[tokio::test]
+async fn progress_is_not_older_than_a_write_that_the_feed_has_yet_to_read() {
+    let (_dir, etcd) = start().await;
+    let put = etcd.own.write(Command::from(Txn::put("k", "v")).encode());
+    // This blocks the feed's thread.
+    let written = std::thread::spawn(|| raftwright::block_on(put)).join().expect("no panic");
+    written.expect("the write succeeds");
+    let mut stream = WatchStream::new(etcd, stream::empty(), 1);
+    let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
+    stream.handle_request(WatchRequest { request_union: Some(progress) }).await.expect("accepted");
+    assert_eq!(stream.newest_known(), 2);
+}
+
 /// A watcher still receives changes that are compacted before the feed has read them. The test
 /// forces this order by blocking the feed's thread during the writes and the compaction.
 #[tokio::test]
@@ -356,7 +369,6 @@ async fn put_all(etcd: &Etcd, keys: impl Iterator<Item = String>) -> i64 {
 }
 
 async fn store_revision(etcd: &Etcd) -> i64 {
-    etcd.wait_for_own_writes().await.expect("the node runs");
     etcd.read_own(Store::revision).await.expect("the node runs").cast_signed()
 }
 
