@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use raftwright::budget::{Account, Budget};
+use raftwright::budget::Account;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::yield_now;
 
@@ -18,26 +18,17 @@ pub(crate) const RENEWALS_MAX: usize = 64;
 /// for one. All connections share the same 32 reader threads.
 pub(crate) const DISK_READS_MAX: usize = 8;
 
-/// The memory accounts, work meters and concurrency limits of one connection.
+/// The memory account, work meters and concurrency limits of one connection.
 #[derive(Debug)]
 pub(crate) struct Caller {
     /// The IP address of the client.
     pub(crate) address: IpAddr,
-    /// Pays for the memory of requests and responses.
     pub(crate) account: Arc<Account>,
-    /// Pays for the memory of watchers. Watchers are long-lived, so they have a separate account
-    /// and cannot use up the memory that is needed to send their events.
-    pub(crate) watcher_account: Arc<Account>,
-    /// Pays for the memory of lease renewals, which must proceed even if `account` is exhausted.
-    pub(crate) renewal_account: Arc<Account>,
     pub(crate) work: Meter,
     /// A separate meter, so that lease renewals do not wait behind the connection's other work.
     pub(crate) renewal_work: Meter,
     pub(crate) renewals: Semaphore,
     pub(crate) disk_reads: Arc<Semaphore>,
-    /// Has one permit for each KiB that the connection's large requests may take together.
-    pub(crate) large_requests: Arc<Semaphore>,
-    pub(crate) next_large_request: Mutex<()>,
 }
 
 /// Accumulates the work of a connection and yields to other tasks after every [`WORK_PER_YIELD`]
@@ -45,26 +36,13 @@ pub(crate) struct Caller {
 #[derive(Debug)]
 pub(crate) struct Meter(Mutex<usize>);
 
-/// Returns how many KiB all large requests may take together. One connection may take half of that.
-/// Most of the budget remains for the beginnings of the requests that wait.
-pub(crate) fn large_request_kib(budget: &Budget) -> u32 {
-    (budget.bytes_max() / 8 / 1024).clamp(2, 1 << 20) as u32
-}
-
 impl Caller {
     pub(crate) fn new(account: Arc<Account>, address: IpAddr) -> Self {
         let meter = || Meter(Mutex::new(0));
         let renewals = Semaphore::new(RENEWALS_MAX);
-        let watcher_account = account.budget().account();
-        let renewal_account = account.budget().account();
-        let own_kib = large_request_kib(account.budget()) / 2;
         Self {
             address,
-            large_requests: Arc::new(Semaphore::new(own_kib as usize)),
-            next_large_request: Mutex::default(),
             account,
-            watcher_account,
-            renewal_account,
             work: meter(),
             renewal_work: meter(),
             renewals,

@@ -58,12 +58,12 @@ pub use refusal_log::RefusalLog;
 pub use services::auth::jwt::JwtKeys;
 pub use services::auth::login::Client;
 pub use services::health::{Phase, READY_CHECKS, ROLLOUT_CHECK};
-pub use services::long_responses::STALL_MAX;
 pub use services::maintenance::ETCD_VERSION;
 pub use services::request_limits::RequestLimits;
 pub use services::{Counts, Etcd};
 pub use status::{Code, Status};
 pub use store_problem::store_problem;
+pub use transport::request_body::request_window;
 pub use transport::websocket::{accept_websocket, is_websocket};
 pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, refuse};
 

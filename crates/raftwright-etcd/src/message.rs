@@ -77,17 +77,15 @@ pub(crate) struct Piece {
     pub(crate) later_len: usize,
 }
 
-/// The kind of call that a response belongs to. It determines what happens if the response does not
-/// fit into the connection's memory budget.
+/// The kind of call that a response belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// The call may have changed something. A large response is dropped, and the error tells the
-    /// client that the call was applied.
+    /// The call may have changed something.
     #[default]
     Write,
-    /// The call changed nothing, so it is rejected.
+    /// The call changed nothing.
     Read,
-    /// The response is part of a stream, which has already waited for memory to become available.
+    /// The response is part of a stream.
     Stream,
 }
 
@@ -183,6 +181,11 @@ fn len_with_value(record: &Record, fields: Fields, value: usize) -> usize {
     field_len(record.key().len())
         + numbers.sum::<usize>()
         + if value > 0 { field_len(value) } else { 0 }
+}
+
+/// Returns the new and the previous records of `events`.
+pub(crate) fn records_of(events: &[KeyChange]) -> impl Iterator<Item = &Record> {
+    events.iter().flat_map(|event| std::iter::once(&event.record).chain(&event.before))
 }
 
 fn event_len(event: &KeyChange) -> usize {
@@ -294,6 +297,27 @@ impl Message {
     /// records and events are never split.
     pub(crate) const fn chunk_bytes_max(&self) -> usize {
         CHUNK_BYTES + self.largest
+    }
+
+    /// Visits the values of at least `bytes_min` that this message refers to and will send.
+    pub(crate) fn for_each_value(&self, bytes_min: usize, mut visit: impl FnMut(&[u8])) {
+        if self.largest < bytes_min {
+            return;
+        }
+        let mut visit = |record: &Record| {
+            if record.value().len() >= bytes_min {
+                visit(record.value());
+            }
+        };
+        for part in &self.parts {
+            match part {
+                Part::Records { fields: Fields::All, records, .. } => {
+                    records.as_slice().iter().for_each(&mut visit);
+                }
+                Part::Events(events) => records_of(events.as_slice()).for_each(&mut visit),
+                _ => {}
+            }
+        }
     }
 
     fn count(&mut self, len: usize, items: usize, largest: usize) {
@@ -506,6 +530,16 @@ impl ChunkWriter {
     }
 }
 
+impl Chunk {
+    /// Attaches the memory of a chunk that is about to be sent. The server waits for the client from
+    /// now on, until the chunk is dropped.
+    #[must_use]
+    pub fn with_charge(self, mut charge: Charge) -> Self {
+        charge.await_client(true);
+        Self { charge: Some(charge), ..self }
+    }
+}
+
 impl From<Bytes> for Chunk {
     fn from(bytes: Bytes) -> Self {
         Self { remaining: bytes.len(), bytes, ..Self::default() }
@@ -531,6 +565,9 @@ impl Buf for Chunk {
 
     fn advance(&mut self, mut count: usize) {
         self.remaining -= count;
+        if let Some(charge) = &self.charge {
+            charge.count_transferred(count);
+        }
         while let Some(value) = self.values.front_mut() {
             let of_gap = count.min(value.gap);
             let of_value = (count - of_gap).min(value.left);

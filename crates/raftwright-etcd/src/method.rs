@@ -233,24 +233,6 @@ impl Method {
                     | Self::MemberStatus
             )
     }
-
-    /// Returns `true` for a read-only method outside the KV service whose response may be large.
-    pub(crate) const fn is_long_read(self) -> bool {
-        matches!(
-            self,
-            Self::LeaseTimeToLive
-                | Self::LeaseLeases
-                | Self::MemberList
-                | Self::UserGet
-                | Self::UserList
-                | Self::RoleGet
-                | Self::RoleList
-                | Self::Leader
-                | Self::KeyList
-                | Self::LeaseList
-                | Self::MemberStatus
-        )
-    }
 }
 
 /// Formats the method as `Service/Method`, for example `KV/Put`.

@@ -243,15 +243,14 @@ impl From<OverBudget> for Status {
     fn from(error: OverBudget) -> Self {
         // etcd's Go client authenticates for each stream that it opens, and retries the
         // authentication only if the code is `Unavailable`.
-        if error.is_unauthenticated() {
-            return Self::refusal(
-                Code::Unavailable,
-                format_args!("not applied: {error}; log in first"),
-            );
+        if !error.is_authenticated {
+            return Self::refusal(Code::Unavailable, format!("not applied: {error}; log in first"));
         }
-        let why = format!("not applied: {error}; raise --client-memory (RAFT_CLIENT_MEMORY)");
-        let or = if error.can_never_fit() { "" } else { ", or send fewer requests at once" };
-        Self::new(Code::ResourceExhausted, "too many requests").because(format_args!("{why}{or}"))
+        let why = format!(
+            "not applied: {error}; send fewer requests at once, or raise --client-memory \
+             (RAFT_CLIENT_MEMORY)"
+        );
+        Self::new(Code::ResourceExhausted, "too many requests").because(why)
     }
 }
 

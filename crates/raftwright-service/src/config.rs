@@ -100,8 +100,8 @@ pub struct Config {
     /// cores, up to 8.
     pub http_threads: Option<NonZero<usize>>,
     /// The memory budget in bytes for the connections, requests and watchers of all clients
-    /// (`--client-memory`). The minimum is 16 MiB. The default is one eighth of the memory
-    /// available to the process, but at least 32 MiB and at most 1 GiB.
+    /// (`--client-memory`). The minimum is 16 MiB. The default is half of the memory that is
+    /// available to the process beyond 128 MiB, and at least 32 MiB.
     pub client_memory: Option<usize>,
     /// Settings for etcd's API: request limits, tokens and password hashing.
     pub api: ApiOptions,

@@ -21,3 +21,16 @@ pub(crate) fn unix_address(name: &OsStr) -> io::Result<SocketAddr> {
 pub(crate) fn unix_address(name: &OsStr) -> io::Result<SocketAddr> {
     SocketAddr::from_pathname(name)
 }
+
+/// Limits the data that waits in the kernel for a client to read. By default, each frozen client could
+/// hold megabytes there, and a slow client's progress would show only after it has read them.
+#[cfg(target_os = "linux")]
+pub(crate) fn limit_unsent(socket: &socket2::Socket) -> io::Result<()> {
+    socket.set_tcp_notsent_lowat(128 * 1024)
+}
+
+/// Send buffers are small on macOS.
+#[cfg(target_os = "macos")]
+pub(crate) fn limit_unsent(_: &socket2::Socket) -> io::Result<()> {
+    Ok(())
+}

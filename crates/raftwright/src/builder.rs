@@ -467,10 +467,10 @@ impl Builder {
 
     fn limits(&self, budget: &Budget) -> Limits {
         // The limit must leave room for at least one response of the maximum size.
-        let unread_bytes_max = (budget.bytes_max() / 4).max(FRAME_BYTES_MAX);
+        let unread_bytes_max = (budget.bytes_max() / 8).max(FRAME_BYTES_MAX);
         let defaults = Limits::default();
         // The log buffer holds up to three times this much.
-        let uncommitted_bytes_max = (budget.bytes_max() as u64 / 2)
+        let uncommitted_bytes_max = (budget.bytes_max() as u64 / 8)
             .clamp(defaults.command_bytes_max, defaults.uncommitted_bytes_max);
         Limits {
             uncommitted_bytes_max,

@@ -169,6 +169,8 @@ fn add_budget_metrics(budget: &Budget, page: &mut MetricsPage) {
         "Limit on the memory used for clients.",
         budget.bytes_max(),
     );
+    let help = "Number of connections that were closed for lack of client memory.";
+    page.counter("client_evictions_total", help, budget.evictions());
     page.gauge("authenticated_connections", "Number of authenticated connections.", clients);
     page.gauge(
         "unauthenticated_connections",

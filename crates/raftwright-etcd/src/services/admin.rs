@@ -11,7 +11,7 @@ use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, Reason, Refusal, Reply, Request, Sections, UserId};
 use raftwright_store::Command;
 
-use crate::message::{Kind, Message};
+use crate::message::Message;
 use crate::messages::{ConnectResponse, MemberStatusRequest, SendRequest, SendResponse};
 use crate::method::Method;
 use crate::services::{Etcd, decode, encode};
@@ -54,7 +54,6 @@ impl AdminService<'_> {
         if needs_administrator(&request) {
             self.etcd.check_administrator(self.etcd.node.user())?;
         }
-        let kind = if request.rules().needs_sessions { Kind::Write } else { Kind::Read };
         // A new leader rejects every user except root until it has committed an entry. That may be
         // the very problem that the operator is investigating, so run diagnostic requests as root.
         let node = if is_diagnosis(&request) {
@@ -63,9 +62,7 @@ impl AdminService<'_> {
             self.etcd.writer()
         };
         let frame = node.relay(u128::from_be_bytes(secret), &sent.frame)?.await?;
-        let mut response = encode(&SendResponse { frame });
-        response.kind = kind;
-        Ok(response)
+        Ok(encode(&SendResponse { frame }))
     }
 
     /// Returns `true` if this member's copy of the users is recent enough to authorize `request`.

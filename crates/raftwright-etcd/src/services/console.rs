@@ -101,12 +101,12 @@ impl ConsoleService<'_> {
 
         let mut from = request.from.clone();
         let mut work = 0;
-        let mut memory = self.etcd.charge(0)?;
+        let mut memory = self.etcd.charge(0);
         'spans: for span in &spans {
             while let Some(keys) = intersect(span, &within, &from) {
                 let found = find_match(&mut view, &keys, &request.search, &mut work).await?;
                 let Some(record) = found else { break };
-                memory.grow(record.key().len())?;
+                memory.grow(record.key().len());
                 if response.rows.len() == ROWS_MAX || work > WORK_MAX {
                     response.next = Bytes::copy_from_slice(record.key());
                     break 'spans;
@@ -128,7 +128,8 @@ impl ConsoleService<'_> {
         request: LeaseListRequest,
     ) -> Result<LeaseListResponse, Status> {
         let count = self.etcd.read_own(Store::lease_count).await?;
-        let _list = self.etcd.begin_list(count).await?;
+        self.etcd.throttle(count * LISTED_BYTES).await;
+        let _list = self.etcd.admit(count * LISTED_BYTES).await;
         let now_ms = self.etcd.cluster_time().await?;
 
         let read = |store: &Store| {

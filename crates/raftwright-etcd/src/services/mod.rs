@@ -38,7 +38,7 @@ use std::time::{Duration, Instant};
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use raftwright::Node;
-use raftwright::budget::Account;
+use raftwright::budget::{Account, SMALL_CALL_BYTES};
 use raftwright::client::Client;
 use raftwright::frontend::Frontend;
 use raftwright_protocol::client_core::ClientError;
@@ -52,7 +52,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use crate::call_counts::{CallCounters, CallCounts};
-use crate::caller::{Caller, large_request_kib};
+use crate::caller::Caller;
 use crate::locked;
 use crate::message::{Kind, Message};
 use crate::messages::ResponseHeader;
@@ -72,7 +72,6 @@ use crate::services::kv::KvService;
 use crate::services::lease::LeaseService;
 use crate::services::lease::renewals::Renewals;
 use crate::services::lock::{LockService, without_code};
-use crate::services::long_responses::LongResponses;
 use crate::services::maintenance::MaintenanceService;
 use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
 use crate::services::request_limits::OPERATION_BYTES;
@@ -121,7 +120,7 @@ pub struct Etcd {
     pub(crate) login: UserId,
     /// The credentials that identified the user. See [`Self::authenticate`].
     pub(crate) credentials: Arc<Credentials>,
-    /// The connection's memory accounts and CPU meters.
+    /// The connection's memory account and CPU meters.
     pub(crate) caller: Arc<Caller>,
     /// The client's name in `raft top`.
     pub(crate) client: Arc<ClientName>,
@@ -167,8 +166,6 @@ pub struct Shared {
     pub(crate) passwords: PasswordHashes,
     /// The auth tokens that this member has issued or seen in use.
     tokens: LocalTokens,
-    /// Has one permit for each KiB that all large requests may take together.
-    large_requests: Arc<Semaphore>,
     /// Each watch stream holds a clone, so the reference count tells their number.
     watch_streams: Arc<()>,
     /// The same for the watchers that read from the store instead of the feed.
@@ -186,8 +183,6 @@ pub struct Shared {
     pub(crate) snapshots: Arc<Semaphore>,
     /// Limits the number of reads that wait for the disk. See [`view::disk_reads_max`].
     disk_reads: Arc<Semaphore>,
-    /// Large responses in progress, which expire if their clients stop reading.
-    pub(crate) long_responses: LongResponses,
     /// The views of the store that long reads use.
     pub(crate) sources: Sources,
     /// Call statistics for this server.
@@ -261,7 +256,6 @@ impl Etcd {
             passwords: PasswordHashes::new(options.bcrypt_cost),
             refusals: Arc::default(),
             tokens: LocalTokens::new(options.token_ttl),
-            large_requests: Arc::new(Semaphore::new(large_request_kib(node.budget()) as usize)),
             watch_streams: Arc::default(),
             slow_watchers: Arc::default(),
             is_current: AtomicBool::new(false),
@@ -270,7 +264,6 @@ impl Etcd {
             learner_cache: None.into(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             disk_reads: Arc::new(Semaphore::new(disk_reads)),
-            long_responses: LongResponses::default(),
             sources: Sources::default(),
             call_counts: CallCounts::default(),
             collector,
@@ -522,7 +515,7 @@ impl Etcd {
     }
 
     /// Lets the store free compacted changes up to the revision `through`. Also makes long reads
-    /// release old memtables and files, and expires the responses that have stalled.
+    /// release old memtables and files.
     async fn release_history(&self, through: u64) {
         let release = |store: &Store| {
             let replaced = self.sources.renew(store);
@@ -532,8 +525,7 @@ impl Etcd {
         // If the state cannot be read, the next interval tries again.
         let _replaced = self.read_own(release).await;
         let now = tokio::time::Instant::now();
-        self.sources.expire(now, self.node.budget().bytes_max() as u64 / 2);
-        self.long_responses.expire(now);
+        self.sources.expire(now, self.node.budget().bytes_max() as u64 / 4);
     }
 
     /// Returns the cluster ID. Once this has succeeded, it never fails again, and the member ID is
@@ -613,7 +605,10 @@ impl Etcd {
     async fn dispatch(self: &Arc<Self>, method: Method, request: Bytes) -> Result<Message, Status> {
         let operation_bytes =
             self.options.limits.check_request(method, &request)? * OPERATION_BYTES;
-        let _decoded = self.charge(operation_bytes)?;
+        if operation_bytes > SMALL_CALL_BYTES {
+            self.caller.account.check_room(operation_bytes)?;
+        }
+        let _decoded = self.charge(operation_bytes);
         self.throttle(operation_bytes).await;
 
         if method == Method::Check {
@@ -638,7 +633,7 @@ impl Etcd {
         request: Bytes,
     ) -> Result<Message, Status> {
         let etcd = self;
-        let mut message = match method.row().service {
+        let message = match method.row().service {
             Service::Lease => LeaseService { etcd }.call(method, request).await?,
             Service::Cluster => ClusterService { etcd }.call(method, request).await?,
             Service::Maintenance => MaintenanceService { etcd }.call(method, request).await?,
@@ -654,9 +649,6 @@ impl Etcd {
             // `dispatch` handles KV and Health, and Watch has only a streaming method.
             Service::Kv | Service::Health | Service::Watch => return Err(Status::unknown_method()),
         };
-        if method.is_long_read() {
-            message.kind = Kind::Read;
-        }
         Ok(message)
     }
 }

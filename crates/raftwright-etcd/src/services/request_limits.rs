@@ -14,10 +14,6 @@ use crate::status::{Code, Status};
 /// response.
 pub(crate) const OPERATION_BYTES: usize = 768;
 
-/// Maximum number of copies of a request that are in memory at once: the received bytes and the
-/// encoded command.
-pub(crate) const COPIES: usize = 2;
-
 /// Number of bytes by which a gRPC message may exceed the size limit for writes, as in etcd.
 const OVERHEAD_BYTES: usize = 512 * 1024;
 
@@ -61,8 +57,8 @@ impl RequestLimits {
     /// at these limits.
     #[must_use]
     pub fn client_memory(self) -> usize {
-        // A single connection may use only half of the budget.
-        2 * (COPIES * self.message_bytes() + OPERATION_BYTES * self.txn_ops)
+        // The request must fit beside other calls, which may use half of the budget.
+        3 * (self.json_bytes() + OPERATION_BYTES * self.txn_ops)
     }
 
     /// Returns the maximum size of any gRPC message in bytes.
@@ -128,11 +124,11 @@ impl RequestLimits {
         Ok(count)
     }
 
-    /// Checks the number of values in a JSON request body, and returns an estimate of that number.
+    /// Checks the number of values in a JSON request body.
     ///
-    /// The estimate counts the bytes `{`, `[` and `,`. Every value except the first follows one of
+    /// The check counts the bytes `{`, `[` and `,`. Every value except the first follows one of
     /// these bytes, and none of them occurs in base64 data.
-    pub(crate) fn check_json(self, body: &[u8]) -> Result<usize, Status> {
+    pub(crate) fn check_json(self, body: &[u8]) -> Result<(), Status> {
         let max = JSON_VALUES_PER_OP * self.nested_ops();
         let separators = body.iter().filter(|byte| matches!(byte, b'{' | b'[' | b','));
         let count = separators.take(max + 1).count();
@@ -141,7 +137,7 @@ impl RequestLimits {
                 "JSON requests are limited to {max} values by --max-txn-ops"
             )));
         }
-        Ok(count)
+        Ok(())
     }
 
     /// Adds the number of compares and operations in an encoded transaction to `count`, including

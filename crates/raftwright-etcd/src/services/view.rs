@@ -61,7 +61,7 @@ const KEPT_BYTES_MIN: usize = 4096;
 const SORT_BYTES_PER_KEY: usize = 512;
 
 /// One sort may use this part of the client budget.
-const SORT_SHARE: usize = 8;
+const SORT_SHARE: usize = 16;
 
 /// A read with more work units than this stops filling the cache, because it would evict more
 /// useful data.
@@ -113,7 +113,7 @@ pub(crate) const fn mode_for(work: usize) -> ReadMode {
 /// Each of them briefly holds a page and a copy of a record in it. Both may be as large as a
 /// request, even if the read returns little, as for a compare or a sort by value.
 pub(super) fn disk_reads_max(budget: usize, limits: RequestLimits) -> usize {
-    (budget / (2 * limits.message_bytes())).max(DISK_READS_MAX)
+    (budget / (4 * limits.message_bytes())).max(DISK_READS_MAX)
 }
 
 /// Returns the work units that it took to read `batch`.
@@ -155,7 +155,7 @@ impl Etcd {
             source,
             compacted,
             users: self.node.users(),
-            kept: self.caller.account.empty_charge(),
+            kept: self.charge(0),
             recent_work: 0,
             work: 0,
             is_long: false,
@@ -319,7 +319,7 @@ impl View<'_> {
             self.count_work(work).await;
             if batch.is_full {
                 let cursor = Cursor::new(rest.clone(), filter, None);
-                let pending = self.pending(cursor.clone())?;
+                let pending = self.pending(cursor.clone());
                 let measure = self.measure(cursor, limit - found, &pending, &mut visit);
                 let (measured, has_more) = Box::pin(measure).await?;
                 let left = if has_more { self.count_all(&rest).await? } else { measured as u64 };
@@ -345,10 +345,10 @@ impl View<'_> {
         let bytes = keys.saturating_add(8).saturating_mul(SORT_BYTES_PER_KEY).min(bytes_max);
         let sort = order.map(|order| Sort::new(order, wanted, bytes));
 
-        let pending = self.pending(Cursor::new(parts.clone(), filter, sort.clone()))?;
+        let pending = self.pending(Cursor::new(parts.clone(), filter, sort.clone()));
         // The order changes the length of the response only if the limit leaves records out.
         let sort = sort.filter(|_| (limit as u64) < count);
-        let _sorting = self.etcd.reserve(if sort.is_some() { bytes } else { 0 }).await?;
+        let _sorting = self.etcd.admit(if sort.is_some() { bytes } else { 0 }).await;
         let cursor = Cursor::new(parts, filter, sort);
         let (_, more) = self.measure(cursor, limit, &pending, &mut visit).await?;
         Ok(Totals { count, more })
@@ -371,8 +371,8 @@ impl View<'_> {
     async fn read_to_keep(&mut self, range: Range) -> Result<Batch, Status> {
         let (kept, spare) = (self.kept.bytes(), self.spare_bytes());
         // A small result takes no more memory than the buffer for reading it later.
-        let is_short = spare < CHUNK_BYTES && self.etcd.try_reserve(CHUNK_BYTES).is_err();
-        let small = if is_short { KEPT_BYTES_MIN } else { CHUNK_BYTES };
+        let small =
+            if self.etcd.budget().has_room(CHUNK_BYTES) { CHUNK_BYTES } else { KEPT_BYTES_MIN };
         let room = spare.max(small.saturating_sub(kept)) as u64;
         // Records that are in memory already can be charged afterward.
         let cached = self.source.view()?.read_within(&range, room, ReadMode::Fast);
@@ -397,10 +397,10 @@ impl View<'_> {
     }
 
     /// Prepares to read the records of `cursor` while the response is sent.
-    fn pending(&mut self, cursor: Cursor) -> Result<Arc<Pending>, Status> {
+    fn pending(&mut self, cursor: Cursor) -> Arc<Pending> {
         self.make_long();
-        let charge = Mutex::new(self.etcd.charge(cursor.part_bytes())?);
-        Ok(Arc::new(Pending { source: Arc::clone(&self.source), cursor: cursor.into(), charge }))
+        let charge = Mutex::new(self.etcd.charge(cursor.part_bytes()));
+        Arc::new(Pending { source: Arc::clone(&self.source), cursor: cursor.into(), charge })
     }
 
     /// Passes up to `limit` records of `cursor` to `visit` as unread. Returns their number, and
@@ -464,7 +464,6 @@ impl View<'_> {
         let work = std::mem::take(&mut self.recent_work);
         self.work += work;
         self.make_long();
-        self.etcd.long_responses.note_progress();
         self.etcd.throttle(work).await;
     }
 }

@@ -206,6 +206,16 @@ impl Calls {
 }
 
 impl ClientName {
+    /// Returns the name for use in a sentence, such as `alice at 10.0.0.1 (grpc-go/1.70.0)`.
+    pub(crate) fn describe(&self) -> String {
+        let Self { user, address, agent } = self;
+        if agent.is_empty() {
+            format!("{user} at {address}")
+        } else {
+            format!("{user} at {address} ({agent})")
+        }
+    }
+
     /// Creates a client name. `user` and `agent` come from the client, so they are escaped and
     /// truncated.
     #[must_use]

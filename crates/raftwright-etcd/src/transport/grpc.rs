@@ -4,6 +4,7 @@
 //! The status of the call follows the last message, as HTTP/2 trailers.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -92,14 +93,9 @@ async fn answer_within_limits(
     let answer = async {
         let request = reader.only_message().await?;
         etcd.counters.count_received(call, request.len());
-        if call.waits() {
-            reader.end_turn()?;
-        }
-        etcd.call(call, request, recording).await
+        reader.run(pin!(etcd.call(call, request, recording))).await
     };
     let message = within_time_limit(headers, answer).await?;
-    // Release the request's memory. Otherwise the responses of a connection could wait for each other.
-    drop(reader);
 
     let is_framed = call.row().shape == Shape::Pieces;
     if !is_framed && message.len() > i32::MAX as usize {
@@ -117,9 +113,8 @@ async fn answer_within_limits(
         let data = Box::pin(read_chunks(Arc::clone(etcd), message)).await?.map_ok(Frame::data);
         return Ok(response(data.chain(stream::iter([end]))));
     }
-    let charge = etcd.charge_response(&message, message.len())?;
-    let mut chunk = message.next_chunk();
-    chunk.charge = Some(charge);
+    let charge = etcd.charge_response(&message);
+    let chunk = message.next_chunk().with_charge(charge);
     Ok(response(stream::iter([Ok(Frame::data(chunk)), end])))
 }
 
@@ -131,7 +126,7 @@ async fn answer_stream(
     mut reader: BodyReader,
 ) -> Result<Response, Status> {
     let needs_leader = needs_leader(headers);
-    let mut charge = etcd.charge(STREAM_BYTES)?;
+    let mut charge = etcd.charge(STREAM_BYTES);
     let responses = match call {
         Method::Watch => {
             WatchService { etcd: &etcd }.watch(requests(&etcd, call, reader), 1).boxed()
@@ -142,7 +137,7 @@ async fn answer_stream(
         _ => {
             let request = reader.only_message().await?;
             etcd.counters.count_received(call, request.len());
-            charge.grow(request.len())?;
+            charge.grow(request.len());
             match call {
                 Method::HealthWatch => watch_health(Arc::clone(&etcd), decode(request)?).boxed(),
                 Method::Observe => observe(Arc::clone(&etcd), request)?.boxed(),
@@ -174,7 +169,7 @@ fn frames_of(etcd: &Arc<Etcd>, call: Method, responses: Responses) -> Result<Fra
         etcd.counters.count_sent(call, message.len());
         all.append(message.into_frame());
     }
-    Ok(chunks(Arc::clone(etcd), all)?.map_ok(Frame::data).boxed())
+    Ok(chunks(Arc::clone(etcd), all).map_ok(Frame::data).boxed())
 }
 
 /// Returns the decoded requests of a client stream. The stream finishes after its first error.

@@ -8,6 +8,7 @@
 
 use std::future::ready;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -46,9 +47,6 @@ const BYTE_WORK: usize = 8;
 
 /// The work metered for each request on a stream, in addition to its bytes.
 const REQUEST_WORK: usize = 2048;
-
-/// The memory charged for each JSON value in a request while the request is converted to protobuf.
-const VALUE_BYTES: usize = 64;
 
 /// The memory for converting a message of a stream, as a multiple of the message's size.
 const COPIES: usize = 3;
@@ -143,12 +141,8 @@ pub(super) async fn answer(
     }
     let (request, response) = types_of(method)?;
     let request = only_request(&etcd, head, &mut reader, request).await?;
-    if method.waits() {
-        reader.end_turn()?;
-    }
-    let message = within_time_limit(&head.headers, etcd.call(method, request, recording)).await?;
-    // The response may have to wait for the memory that the requests hold.
-    drop(reader);
+    let call = within_time_limit(&head.headers, etcd.call(method, request, recording));
+    let message = reader.run(pin!(call)).await?;
 
     let transcoder = Transcoder::new(response, message.len());
     let input = read_chunks(Arc::clone(&etcd), message).await?.boxed();
@@ -176,7 +170,7 @@ async fn answer_stream(
 ) -> Result<Response, Status> {
     let (request, kind) = types_of(method)?;
     let needs_leader = needs_leader(&head.headers);
-    let mut charge = etcd.charge(STREAM_BYTES)?;
+    let mut charge = etcd.charge(STREAM_BYTES);
     let responses = match method {
         Method::Watch => {
             WatchService { etcd: &etcd }.watch(requests(&etcd, reader, request), COPIES).boxed()
@@ -187,7 +181,7 @@ async fn answer_stream(
         _ => {
             let request = only_request(&etcd, head, &mut reader, request).await?;
             drop(reader);
-            charge.grow(request.len())?;
+            charge.grow(request.len());
             match method {
                 Method::Observe => observe(Arc::clone(&etcd), request)?.boxed(),
                 _ => snapshot(etcd.authenticate(method).await?, needs_leader, request)?.boxed(),
@@ -237,7 +231,7 @@ async fn only_request(
 
 fn convert_request(etcd: &Etcd, json: &[u8], kind: MessageDescriptor) -> Result<Bytes, Status> {
     let limits = etcd.options.limits;
-    let _values = etcd.charge(VALUE_BYTES * limits.check_json(json)?)?;
+    limits.check_json(json)?;
     from_json(json, kind, limits)
 }
 
@@ -255,14 +249,10 @@ fn requests<M: prost::Message + Default>(
     })
 }
 
-/// Wraps JSON as a chunk. Its memory is charged without a check, because the response that it
-/// comes from has already been admitted.
+/// Wraps JSON as a chunk, and charges its memory.
 fn charged(etcd: &Etcd, json: Vec<u8>) -> Chunk {
-    let mut charge = etcd.caller.account.empty_charge();
-    charge.set(CHUNK_OVERHEAD_BYTES + json.capacity());
-    let mut chunk = Chunk::from(Bytes::from(json));
-    chunk.charge = Some(charge);
-    chunk
+    let charge = etcd.caller.account.charge_buffer(CHUNK_OVERHEAD_BYTES + json.capacity());
+    Chunk::from(Bytes::from(json)).with_charge(charge)
 }
 
 impl Chunks {
@@ -273,6 +263,9 @@ impl Chunks {
             if !self.transcoder.step(&mut json).map_err(|status| io::Error::other(status.text))? {
                 let mut chunk = self.input.next().await.ok_or(io::ErrorKind::UnexpectedEof)??;
                 self.input_charge = chunk.charge.take();
+                if let Some(charge) = &mut self.input_charge {
+                    charge.await_client(false);
+                }
                 self.transcoder.push(chunk);
             }
         }
@@ -294,8 +287,7 @@ impl Lines {
     }
 
     async fn convert(&mut self, mut message: Message) -> Result<Chunk, Status> {
-        let mut converting = self.etcd.caller.account.empty_charge();
-        converting.set(COPIES * message.len());
+        let _converting = self.etcd.caller.account.charge_buffer(COPIES * message.len());
         let mut json = Vec::new();
         let mut transcoder = self.unfinished.take().unwrap_or_else(|| {
             json.extend(b"{\"result\":");

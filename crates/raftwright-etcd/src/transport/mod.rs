@@ -7,7 +7,7 @@
 mod call_limits;
 mod grpc;
 mod json;
-mod request_body;
+pub(crate) mod request_body;
 mod streams;
 mod transcoder;
 pub(crate) mod websocket;
@@ -29,7 +29,7 @@ use raftwright_protocol::UserId;
 
 use crate::locked;
 use crate::message::Chunk;
-use crate::method::Method;
+use crate::method::{Method, Service};
 use crate::services::Etcd;
 use crate::services::auth::login::{Client, Credentials};
 use crate::status::{Code, Status};
@@ -86,6 +86,12 @@ pub struct Call {
 }
 
 impl Call {
+    /// Returns `true` for a call of the `raft` command, which is served even at the connection limit.
+    #[must_use]
+    pub fn is_for_operators(&self) -> bool {
+        self.method.is_some_and(|method| method.row().service == Service::Admin)
+    }
+
     /// Returns `true` for an `Authenticate` call, whose success proves the client's identity.
     #[must_use]
     pub fn is_login(&self) -> bool {
@@ -181,6 +187,7 @@ impl Api {
                 _ => users.name(shown),
             };
             service.client = ClientName::new(name, self.peer, agent).into();
+            service.caller.account.set_client(service.client.describe());
             *etcd = Arc::new(service);
             *client = Some((shown, agent.into()));
         }

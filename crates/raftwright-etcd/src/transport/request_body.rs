@@ -1,9 +1,9 @@
 //! Reads request bodies and splits them into gRPC messages or JSON objects. All bytes that are read
 //! are charged to the connection's memory budget.
 
-use std::error::Error;
+use std::future::poll_fn;
 use std::io::Read;
-use std::iter::successors;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,18 +12,12 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flate2::bufread::GzDecoder;
 use futures_util::{StreamExt, TryStreamExt};
 use http_body_util::{BodyExt, Limited};
-use raftwright::budget::{Charge, OverBudget};
+use raftwright::budget::{Budget, Charge, SMALL_CALL_BYTES};
 use tokio::time::timeout;
 
-use crate::services::charges::Reservation;
-use crate::services::long_responses::STALL_MAX;
-use crate::services::request_limits::{COPIES, RequestLimits};
+use crate::services::request_limits::RequestLimits;
 use crate::services::{Etcd, REQUEST_TIMEOUT};
 use crate::status::{Code, Status};
-
-/// A request above this many bytes waits for its turn before it is received. The client meanwhile
-/// sends only as much of it as flow control allows.
-const SMALL_BYTES_MAX: usize = 64 * 1024;
 
 /// Size of the header that precedes each gRPC message: a compression flag (1 byte) and the length
 /// (4 bytes).
@@ -43,7 +37,8 @@ pub(super) struct BodyReader {
     rest: Bytes,
     /// The memory charged for the most recently returned bytes.
     charge: Charge,
-    reservation: Option<Reservation>,
+    /// `true` if the request has waited for its turn, and `charge` covers all of it.
+    is_admitted: bool,
     etcd: Arc<Etcd>,
 }
 
@@ -53,6 +48,15 @@ struct JsonScanner {
     depth: usize,
     is_in_string: bool,
     is_escaped: bool,
+}
+
+/// Returns the HTTP/2 flow-control window of a request, in bytes.
+///
+/// A waiting request holds up to one window, so the budget has room for several hundred. On a member
+/// with 1 GiB, the window is about 700 KiB, and a request of 1 MiB takes two round trips.
+#[must_use]
+pub fn request_window(budget: &Budget) -> usize {
+    (budget.bytes_max() / 640).clamp(64 * 1024, 2 << 20)
 }
 
 /// Reads and discards the body of a request that is about to be rejected, up to a size limit and a
@@ -90,39 +94,50 @@ impl BodyReader {
         Self {
             body: body.into_data_stream(),
             rest: Bytes::new(),
-            charge: etcd.caller.account.empty_charge(),
-            reservation: None,
+            charge: etcd.charge(0),
+            is_admitted: false,
             etcd: Arc::clone(etcd),
         }
     }
 
-    /// Waits until there is memory for a request of `length` bytes. If there is still none after
-    /// [`STALL_MAX`], receiving the request fails.
-    async fn wait_for_memory(&mut self, length: usize) -> Result<(), OverBudget> {
-        if COPIES * length > self.etcd.caller.account.budget().bytes_max() / 2 {
-            // This fails, with an error that names the setting.
-            return self.charge.resize(COPIES * length);
-        }
-        let fits = length <= SMALL_BYTES_MAX && self.charge.resize(COPIES * length).is_ok();
-        if !fits && self.etcd.caller.account.is_authenticated() {
-            let reserve = timeout(STALL_MAX, self.etcd.reserve_request(COPIES * length));
-            // Without a reservation, `charge_for` reports the lack of memory.
-            self.reservation = Box::pin(reserve).await.ok();
-        }
+    /// Waits until there is memory for a request of `length` bytes. The client meanwhile fills its
+    /// window, and the request is rejected if there is no memory even for that.
+    async fn wait_for_turn(&mut self, length: usize) -> Result<(), Status> {
+        self.charge.await_client(false);
+        let account = &self.etcd.caller.account;
+        let mut admit = Box::pin(account.admit(length));
+        // Each piece that arrives wakes this call.
+        let admitted = poll_fn(|context| {
+            account.check_room(0)?;
+            admit.as_mut().poll(context).map(Ok::<_, Status>)
+        });
+        self.charge = admitted.await?;
+        self.charge.await_client(true);
+        self.is_admitted = true;
         Ok(())
     }
 
-    /// Lets the next large request in, and moves this one to the connection's own share. A call that
-    /// may wait indefinitely must do this.
-    pub(super) fn end_turn(&mut self) -> Result<(), OverBudget> {
-        let reserved = self.reservation.take().map_or(0, |it| it.charge.bytes());
-        self.charge.grow(reserved / COPIES)
+    /// Runs the `call` for the request that has been read, and then releases the request's memory.
+    ///
+    /// Other large requests wait for an admitted one, unless it takes as long as a lock may.
+    pub(super) async fn run<F: Future>(mut self, mut call: Pin<&mut F>) -> F::Output {
+        if self.is_admitted {
+            if let Ok(result) = Box::pin(timeout(REQUEST_TIMEOUT, call.as_mut())).await {
+                return result;
+            }
+            self.charge = self.etcd.charge(self.charge.bytes());
+        }
+        call.await
     }
 
-    /// Charges the memory for `length` bytes of a request, unless it has been reserved.
-    fn charge_for(&mut self, length: usize) -> Result<(), OverBudget> {
-        let reserved = self.reservation.as_ref().map_or(0, |it| it.charge.bytes());
-        self.charge.resize((COPIES * length).saturating_sub(reserved))
+    /// Raises the charge to `bytes`. A small request is never rejected, so open streams keep working.
+    fn charge_for(&mut self, bytes: usize) -> Result<(), Status> {
+        let more = bytes.saturating_sub(self.charge.bytes());
+        if more > 0 && bytes > SMALL_CALL_BYTES {
+            self.etcd.caller.account.check_room(more)?;
+        }
+        self.charge.grow(more);
+        Ok(())
     }
 
     /// Waits until `rest` is not empty. Returns `false` at the end of the body.
@@ -132,83 +147,84 @@ impl BodyReader {
             // waiting.
             self.rest = Bytes::new();
             let Some(next) = self.body.next().await else { return Ok(false) };
-            self.rest = next.map_err(|error| {
-                // Each layer of the body wraps the error once more.
-                let mut causes = successors(error.source(), |&cause| cause.source());
-                let over = causes.find_map(|cause| cause.downcast_ref::<OverBudget>());
-                over.map_or_else(Status::incomplete, |over| Status::from(*over))
-            })?;
+            self.rest = next.map_err(|_disconnected| Status::incomplete())?;
+            self.charge.count_transferred(self.rest.len());
         }
         Ok(true)
     }
 
     /// Reads `count` bytes, or fewer if the body finishes first. The bytes are copied only if they
-    /// arrive in several pieces.
-    async fn take(&mut self, count: usize) -> Result<Bytes, Status> {
+    /// arrive in several pieces. `may_wait` is `false` on a stream, which has been admitted already.
+    async fn take(&mut self, count: usize, may_wait: bool) -> Result<Bytes, Status> {
         if count == 0 || self.fill().await? && self.rest.len() >= count {
             self.charge_for(count)?;
             return Ok(self.rest.split_to(count));
         }
-
-        let mut bytes = BytesMut::new();
+        // Waiting saves no memory for a request that fits into its window. And a client must send a
+        // part of its request first, or announcing requests would be enough to make others wait.
+        let window = request_window(self.etcd.budget());
+        let may_wait = may_wait && count > window && self.etcd.caller.account.is_authenticated();
+        let mut bytes = Vec::new();
+        self.charge.await_client(true);
         while bytes.len() < count && self.fill().await? {
+            if may_wait
+                && !self.is_admitted
+                && bytes.len() > window / 8
+                && self.etcd.caller.account.may_wait(count)
+            {
+                self.wait_for_turn(count).await?;
+            }
             let piece = self.rest.split_to(self.rest.len().min(count - bytes.len()));
-            // The buffer grows by doubling, so its capacity is at most twice its length, which this
-            // charge covers.
-            self.charge_for(bytes.len() + piece.len())?;
+            if bytes.len() + piece.len() > bytes.capacity() {
+                let capacity = count.min(2 * bytes.len() + piece.len());
+                self.charge_for(capacity)?;
+                bytes.reserve_exact(capacity - bytes.len());
+            }
             bytes.put(piece);
         }
-        Ok(bytes.freeze())
+        self.charge.await_client(false);
+        Ok(bytes.into())
     }
 
     /// Reads and decompresses the message of a gRPC call that has a single request.
     pub(super) async fn only_message(&mut self) -> Result<Bytes, Status> {
-        let (is_compressed, length) =
-            in_time(self.next_head()).await?.ok_or_else(Status::incomplete)?;
-        self.wait_for_memory(length).await?;
-        in_time(self.message(is_compressed, length)).await
+        self.message(true).await?.ok_or_else(Status::incomplete)
     }
 
     /// Reads and decompresses the next message of a gRPC stream. Returns `None` at its end.
     pub(super) async fn next_in_stream(&mut self) -> Result<Option<Bytes>, Status> {
         self.charge.set(0);
-        let Some((is_compressed, length)) = self.next_head().await? else { return Ok(None) };
-        self.message(is_compressed, length).await.map(Some)
+        self.message(false).await
     }
 
-    /// Reads whether the next message is compressed, and its length. Returns `None` at the end of
-    /// the body.
-    async fn next_head(&mut self) -> Result<Option<(bool, usize)>, Status> {
-        let mut head = self.take(HEAD_BYTES).await?;
+    async fn message(&mut self, may_wait: bool) -> Result<Option<Bytes>, Status> {
+        let mut head = self.take(HEAD_BYTES, false).await?;
         if head.len() < HEAD_BYTES {
             return Ok(None);
         }
         let (is_compressed, length) = (head.get_u8() != 0, head.get_u32() as usize);
         self.etcd.options.limits.check_message(length)?;
-        Ok(Some((is_compressed, length)))
-    }
-
-    async fn message(&mut self, is_compressed: bool, length: usize) -> Result<Bytes, Status> {
-        let message = self.take(length).await?;
+        let message = self.take(length, may_wait).await?;
         if message.len() < length {
             return Err(Status::incomplete());
         }
         if !is_compressed {
-            return Ok(message);
+            return Ok(Some(message));
         }
         // Check and charge the decompressed size before anything is decompressed.
         let plain_length = gzip_length(&message)?;
         self.etcd.options.limits.check_message(plain_length)?;
-        self.charge.grow(COPIES * plain_length)?;
+        self.charge_for(length + plain_length)?;
         self.etcd.throttle(GZIP_WORK * plain_length).await;
-        decompress(&message, plain_length)
+        decompress(&message, plain_length).map(Some)
     }
 
     /// Reads the whole body of a JSON request. `length` is its declared length, if it has one.
     pub(super) async fn whole_json(&mut self, length: Option<usize>) -> Result<Bytes, Status> {
         let limits = self.etcd.options.limits;
-        self.wait_for_memory(length.unwrap_or(0).min(limits.json_bytes())).await?;
-        let json = in_time(self.take(limits.json_bytes() + 1)).await?;
+        // Asking for one more byte finds the end of the body.
+        let count = length.unwrap_or(usize::MAX).min(limits.json_bytes()) + 1;
+        let json = self.take(count, true).await?;
         limits.check_json_length(json.len())?;
         Ok(json)
     }
@@ -226,19 +242,15 @@ impl BodyReader {
             let end = scanner.find_end(&self.rest);
             let piece = self.rest.split_to(end.unwrap_or(self.rest.len()));
             self.etcd.options.limits.check_json_length(json.len() + piece.len())?;
-            self.charge_for(json.len() + piece.len())?;
             json.put(piece);
+            self.charge_for(json.capacity())?;
+            self.charge.await_client(end.is_none() && !json.is_empty());
             if end.is_some() {
                 break;
             }
         }
         Ok((!json.is_empty()).then(|| json.freeze()))
     }
-}
-
-/// Limits the time that a client may take to send a part of its request.
-async fn in_time<T>(read: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    timeout(REQUEST_TIMEOUT, read).await.map_err(|_| Status::incomplete())?
 }
 
 /// Returns the decompressed length that a gzip message declares in its last four bytes. Fails if

@@ -123,7 +123,7 @@ impl Api {
         answer: impl FnOnce(Parts, Body) -> F,
     ) {
         let etcd = self.any_service();
-        let charge = Mutex::new(etcd.caller.account.empty_charge());
+        let charge = Mutex::new(etcd.charge(0));
         let (stream, output) = tokio::io::split(stream);
         let input = ChargedInput { stream, charge: &charge };
         let (mut input, output) = after_handshake_split(input, output, Role::Server);
@@ -141,8 +141,8 @@ impl Api {
         });
 
         let mut receive = pin!(async {
-            // The connection gets its memory share only after it has authenticated, so wait until
-            // the handler reads or drops the body.
+            // Read no message before the client has been authenticated, which is when the handler
+            // reads or drops the body.
             let _closed = wanted.await;
             receive(&mut input, &output, &charge, requests, has_many_requests).await
         });
@@ -192,6 +192,7 @@ async fn receive<W: AsyncWrite + Unpin>(
         // The read buffer keeps the size of the largest frame.
         largest = payload.len().max(largest);
         locked(charge).set(largest);
+        locked(charge).await_client(false);
         match (opcode, &requests) {
             (OpCode::Close, _) => return Ok(()),
             (OpCode::Ping, _) => output.send(Frame::pong(Payload::Borrowed(&payload))).await?,
@@ -241,10 +242,10 @@ impl<R: AsyncRead + Unpin> AsyncRead for ChargedInput<'_, R> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        let charged = locked(self.charge).grow(buffer.filled().len() - before);
-        if charged.is_err() {
-            buffer.set_filled(before);
-        }
-        Poll::Ready(charged.map_err(io::Error::other))
+        let (mut charge, bytes) = (locked(self.charge), buffer.filled().len() - before);
+        charge.grow(bytes);
+        charge.await_client(true);
+        charge.count_transferred(bytes);
+        Poll::Ready(Ok(()))
     }
 }

@@ -4,6 +4,8 @@
 //! The runtime measures, and this module decides what counts as a problem. A single slow moment is
 //! normal on a busy machine, so a delay is a problem only if it persists through [`WINDOW_MS`].
 
+use std::fmt;
+
 use raftwright_core::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -12,8 +14,8 @@ use super::problem::{MemberProblem, ProblemKind};
 /// The measurements cover this many milliseconds before the report.
 pub const WINDOW_MS: u64 = 10_000;
 
-/// The words with which a server rejects a client at its connection limit.
-pub(super) const TOO_MANY_CONNECTIONS: &str = "too many connections";
+/// An eviction is reported for this many milliseconds, because it is over at once.
+pub const EVICTION_WINDOW_MS: u64 = 60_000;
 
 /// Wall clocks agree if they differ by at most this many milliseconds.
 const SKEW_MS_MAX: u64 = 2_000;
@@ -50,6 +52,21 @@ pub struct Host {
     pub connections: Option<Resource>,
     /// Whether a connection was rejected in the window for lack of descriptors or memory.
     pub rejects_connections: bool,
+    /// The resource that limits the connections, such as `1024 open files (ulimit -n)`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub connection_limit: String,
+    /// The IP address with the most client connections, and their number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub most_connections: Option<(String, u64)>,
+    /// Set if a call has waited for memory for at least a second in the window.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_waits: Option<ClientMemory>,
+    /// Set if a call or a watcher was rejected in the window for lack of memory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_rejections: Option<ClientMemory>,
+    /// Set if connections were closed for lack of memory in the last [`EVICTION_WINDOW_MS`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub evictions: Option<ClientMemory>,
     /// Total length of the event loop's [slow](slow_ms) pauses in the window.
     pub paused_ms: u64,
     /// For how long in the window the state machine was in a job that was already
@@ -68,6 +85,34 @@ impl Host {
     #[must_use]
     pub fn hanging_read_ms(&self) -> Option<u64> {
         self.read_wait_ms.filter(|ms| *ms > super::status::HUNG_DISK_MS)
+    }
+}
+
+/// The client that held the most memory at a moment when memory was short.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientMemory {
+    /// The client's IP address, with its user and its user agent if they are known.
+    pub client: String,
+    /// The number of its connections.
+    pub connections: u64,
+    /// The bytes that those connections held.
+    pub held: u64,
+    /// The bytes that all clients held.
+    pub used: u64,
+    /// The memory budget for clients, in bytes.
+    pub max: u64,
+}
+
+impl fmt::Display for ClientMemory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { client, connections, .. } = self;
+        let [held, used, max] = [self.held, self.used, self.max].map(|it| it.div_ceil(1 << 20));
+        let plural = if *connections == 1 { "" } else { "s" };
+        write!(
+            f,
+            "{client} held {held} MiB on {connections} connection{plural}, and all clients held \
+             {used} of {max} MiB (--client-memory)"
+        )
     }
 }
 
@@ -122,13 +167,29 @@ pub(super) fn find_problems(host: &Host) -> Vec<MemberProblem> {
     }
     // Clients are turned away well before the descriptors run out, because many are reserved.
     if let Some(clients @ Resource { used, max }) = host.connections {
-        let details = format!("{used} of at most {max} client connections are open");
+        let (client, count) = host.most_connections.clone().unwrap_or_default();
+        let details = format!(
+            "{used} of at most {max} client connections are open, {count} of them from {client}; \
+             the limit follows from {}",
+            host.connection_limit
+        );
         if host.rejects_connections {
             let details = format!("new clients were rejected in the last {seconds} s; {details}");
-            add(ProblemKind::ConnectionLimit, TOO_MANY_CONNECTIONS, details);
+            add(ProblemKind::ConnectionLimit, "too many connections", details);
         } else if clients.percent() >= 80 {
             add(ProblemKind::ManyConnections, "many connections", details);
         }
+    }
+    if let Some(memory) = &host.memory_rejections {
+        let details = format!("calls were rejected in the last {seconds} s; {memory}");
+        add(ProblemKind::ClientMemory, "client memory full", details);
+    } else if let Some(memory) = &host.memory_waits {
+        let details = format!("large calls had to wait in the last {seconds} s; {memory}");
+        add(ProblemKind::ClientMemory, "clients wait for memory", details);
+    }
+    if let Some(memory) = &host.evictions {
+        let details = format!("connections were closed in the last minute; {memory}");
+        add(ProblemKind::ClientsEvicted, "clients evicted", details);
     }
     if let Some(Resource { used, max }) = host.descriptors.filter(|files| files.percent() >= 80) {
         let details = format!("using {used} of {max} file descriptors");

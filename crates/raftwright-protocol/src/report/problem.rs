@@ -182,6 +182,10 @@ pub enum ProblemKind {
     ManyConnections,
     /// The server rejects new clients, because it has reached the limit on connections.
     ConnectionLimit,
+    /// Calls wait or are rejected, because clients hold much of their memory budget.
+    ClientMemory,
+    /// The server has closed client connections to release their memory.
+    ClientsEvicted,
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,

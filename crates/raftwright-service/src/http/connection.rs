@@ -9,7 +9,6 @@ mod http2;
 mod server_name;
 mod socket;
 mod stream;
-mod throttle;
 mod tls;
 
 use std::convert::Infallible;
@@ -27,7 +26,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use raftwright::budget::ConnectionPermit;
+use raftwright::budget::{Charge, ConnectionPermit};
 use raftwright_etcd::{Api, Etcd, Phase, is_websocket};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpStream, UnixStream};
@@ -43,14 +42,15 @@ use crate::http::listen::Accepted;
 
 pub use tls::Tls;
 
-/// The memory charged for an idle connection: its buffers, its TLS session and its header tables.
-pub(crate) const CONNECTION_BYTES: usize = 64 * 1024;
+/// The memory of an idle connection's buffers and header tables, and that of its TLS session.
+const CONNECTION_BYTES: usize = 24 * 1024;
+const TLS_BYTES: usize = 12 * 1024;
 
 /// Maximum size of a request's headers, in bytes.
 const HEADER_BYTES_MAX: usize = 24 * 1024;
 
-/// Size of the read buffer. Smaller reads by the HTTP layer are served from this buffer.
-const READ_BYTES: usize = 16 * 1024;
+/// The number of bytes that reveal a connection's protocol. Later reads bypass a buffer of this size.
+const PEEKED_BYTES: usize = 2;
 
 /// How long a new connection may take to send its first request or the HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -82,12 +82,15 @@ pub(crate) async fn serve(
 ) {
     let peer = socket.peer();
     let etcd = etcd.as_deref();
+    let mut charge = permit.account().charge(0);
     let begin = async {
         let is_open =
             etcd.is_none_or(|etcd| matches!(etcd.phase(), Phase::Open | Phase::Superseded));
         // A client that disconnects or stays silent has made no request that could fail.
         let (stream, proof) =
-            timeout(HANDSHAKE_TIMEOUT, open(socket, &endpoint, is_open)).await.ok()??;
+            timeout(HANDSHAKE_TIMEOUT, open(socket, &endpoint, is_open, &mut charge))
+                .await
+                .ok()??;
         let is_http2 = stream.buffer().starts_with(b"PR");
         if is_http2 && let Some(etcd) = etcd {
             // If the server is stopping or was removed, drop the connection before sending
@@ -102,7 +105,7 @@ pub(crate) async fn serve(
     };
     let begun = tokio::select! {
         begun = Box::pin(begin) => begun,
-        () = permit.displaced() => None,
+        () = permit.evicted() => None,
         () = wait_for_phase(etcd, |phase| phase == Phase::Stopping) => None,
     };
     let Some((stream, proof, is_http2)) = begun else { return };
@@ -185,6 +188,7 @@ async fn open(
     socket: Accepted,
     endpoint: &Endpoint,
     offers_http2: bool,
+    charge: &mut Charge,
 ) -> Option<(BufReader<Box<dyn Stream>>, Proof)> {
     let peer = socket.peer();
     let users = match &endpoint.policy {
@@ -209,15 +213,17 @@ async fn open(
         }
     };
 
-    let mut stream = BufReader::with_capacity(READ_BYTES, stream);
+    let mut stream = BufReader::with_capacity(PEEKED_BYTES, stream);
     let mut proof = Proof::default();
     // A read error means that the client has disconnected.
-    if *stream.fill_buf().await.ok()?.first()? == tls::TLS_START {
+    let is_tls = *stream.fill_buf().await.ok()?.first()? == tls::TLS_START;
+    charge.set(CONNECTION_BYTES);
+    if is_tls {
+        charge.grow(TLS_BYTES);
         let (encrypted, proved) =
             tls::accept(endpoint.tls.as_ref(), &endpoint.refusals, stream, peer, offers_http2)
                 .await?;
-        // The TLS session has its own buffer. This one is only for peeking at the first two bytes.
-        stream = BufReader::with_capacity(2, encrypted);
+        stream = BufReader::with_capacity(PEEKED_BYTES, encrypted);
         proof = proved;
         // A read error means that the client has disconnected.
         stream.fill_buf().await.ok()?.first()?;
@@ -264,7 +270,7 @@ async fn serve_http1(
     let mut closing = pin!(closing);
     tokio::select! {
         _ = &mut served => {}
-        () = connection.permit.displaced() => return,
+        () = connection.permit.evicted() => return,
         () = &mut closing => {
             served.as_mut().graceful_shutdown();
             // The connection is closed whether or not the last response was delivered.
@@ -280,7 +286,7 @@ async fn serve_http1(
     let answer = |head, body| endpoint.answer(connection, head, body);
     tokio::select! {
         () = Box::pin(api.serve_websocket(TokioIo::new(stream), head, answer)) => {}
-        () = connection.permit.displaced() => {}
+        () = connection.permit.evicted() => {}
         // A stream ends by itself when the server stops, unless its client does not read.
         () = async { closing.await; sleep(http2::CLOSE_TIMEOUT).await } => {}
     }

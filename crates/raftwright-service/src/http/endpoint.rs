@@ -30,10 +30,8 @@ use crate::http::listen::{Content, HttpListeners};
 use crate::http::page::is_page_path;
 use crate::http::routes::{self, App, is_health_path};
 
-/// How much free budget a connection needs in order to send a piece of a non-API response,
-/// regardless of the piece's size. Requiring the full size would not work, because the metrics page
-/// can exceed the memory share of an unauthenticated client.
-const ROOM_BYTES: usize = 1024;
+/// The memory of a piece of a response in bytes, apart from its content.
+const PIECE_BYTES: usize = 1024;
 
 /// The access rules and handlers of one HTTP address.
 pub(crate) struct Endpoint {
@@ -170,11 +168,12 @@ impl Endpoint {
                 let call = api.find_call(head, &client).await?;
                 if call.is_authenticated
                     && let Err(limit) = connection.permit.authenticate()
+                    && !call.is_for_operators()
                 {
                     connection.close_soon();
                     return Err(Status::refusal(
                         Code::Unavailable,
-                        format_args!("not applied: {limit} (--client-memory)"),
+                        format_args!("not applied: {limit}"),
                     ));
                 }
                 Ok(Admitted::Call(api, call))
@@ -237,19 +236,13 @@ impl Endpoint {
         }
 
         let account = Arc::clone(connection.permit.account());
-        let version = head.version;
         // The console's static files are shared by all connections, so their bytes are not charged.
         let is_shared = is_page_path(head.uri.path());
         let charged = move |piece: Result<Bytes, axum::Error>| {
             let piece = piece.map_err(io::Error::other)?;
-            // HTTP/1 sends one response at a time, so it needs no limit. HTTP/2 can have many, so a
-            // response is aborted if its connection is over budget.
-            let wanted = if version == Version::HTTP_2 { ROOM_BYTES } else { 0 };
-            let mut charge = account.charge(wanted).map_err(io::Error::other)?;
-            charge.set(ROOM_BYTES + if is_shared { 0 } else { piece.len() });
-            let mut chunk = Chunk::from(piece);
-            chunk.charge = Some(charge);
-            Ok(Frame::data(chunk))
+            let charge =
+                account.charge_buffer(PIECE_BYTES + if is_shared { 0 } else { piece.len() });
+            Ok(Frame::data(Chunk::from(piece).with_charge(charge)))
         };
         response.map(|body| StreamBody::new(body.into_data_stream().map(charged)).boxed_unsync())
     }

@@ -319,6 +319,7 @@ impl Listener {
                 // These calls fail only if the connection is already closed, which the first read
                 // will detect.
                 let _ = socket.set_tcp_nodelay(true);
+                let _ = crate::system::limit_unsent(&socket);
                 let _ = socket.set_tcp_keepalive(&probes);
                 let _ = set_user_timeout(&stream, DEAD_AFTER);
                 Ok(Accepted::Tcp(stream.into_std()?, peer))

@@ -23,7 +23,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::http::connection::{self, CONNECTION_BYTES};
+use crate::http::connection;
 use crate::http::endpoint::Endpoint;
 use crate::http::listen::{Content, HttpListeners, Listener};
 use crate::http::routes::App;
@@ -231,8 +231,7 @@ impl Acceptor {
                     continue;
                 }
             };
-            let Some(permit) = self.budget.admit(&socket, socket.peer(), CONNECTION_BYTES).await
-            else {
+            let Some(permit) = self.budget.admit(&socket, socket.peer()).await else {
                 self.endpoint.refusals.log(
                     "a connection",
                     "this process has too few free file descriptors; raise ulimit -n",

@@ -13,9 +13,10 @@ use crate::system;
 /// between members. Without them, a flood of clients could isolate a member from its cluster.
 pub const KEPT_FOR_MEMBERS: usize = 64;
 
-/// Returns the default memory budget for clients, in bytes.
+/// Returns the default memory budget for clients, in bytes. The rest is for the cache, the
+/// memtables, the log buffer and the binary.
 pub(super) fn client_memory() -> usize {
-    (available_memory() / 8).clamp(32 << 20, 1 << 30) as usize
+    (available_memory().saturating_sub(128 << 20) / 2).max(32 << 20) as usize
 }
 
 /// Returns the process's soft limit on open files.

@@ -1,55 +1,66 @@
-//! Per-connection memory accounting.
+//! Counts the memory that clients hold, and admits their calls.
 //!
-//! A fixed share per connection would be too small for a single busy client, or too large for
-//! thousands of clients. Instead, a charge succeeds only if the connection then holds no more than
-//! the memory that remains free. This is the dynamic threshold scheme of Choudhury and Hahne. For
-//! example, if two greedy clients arrive one after another at a budget of 120 MiB:
+//! A [`Charge`] never fails, so a call that has been admitted always finishes. The counter decides
+//! only what happens to new work:
 //!
 //! ```text
-//! client  can hold  still free
-//! A       60 MiB    60 MiB
-//! B       24 MiB    36 MiB
+//! in use   effect
+//! 1/4      calls no longer use extra memory to be faster
+//! 1/2      large calls wait for their turn; connections that have stalled are closed for them
+//! 7/8      connections that hold more than an equal share get no new calls or watchers
+//! all      the connections that hold the most without progress are closed at once
 //! ```
-//!
-//! As greedy clients release memory and ask again, their shares even out.
-//!
-//! If each client could take half of the free memory, twenty clients that never release theirs would
-//! exhaust the budget. The last fifth is therefore kept for connections that hold little, which is why
-//! B gets 24 MiB instead of 30. The less a connection holds, the more of that fifth it may use.
 
-use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::collections::hash_map::Entry;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::SetOnce;
+use tokio::time::{Instant, sleep};
 
 use super::Budget;
+use crate::threads::lock;
 
-/// Maximum bytes that an unauthenticated connection may hold. This is enough for a few login
-/// requests.
-const UNAUTHENTICATED_BYTES_MAX: usize = 64 * 1024;
+/// A call that needs at most this many bytes never waits, because a waiting call takes as much.
+pub const SMALL_CALL_BYTES: usize = 8 * 1024;
 
-/// A connection that holds this many bytes or more must leave 1/[`KEPT_SHARE`] of the budget free.
-const HEAVY_BYTES: usize = 256 * 1024;
-const KEPT_SHARE: usize = 5;
+/// A connection that holds at most this many bytes is never rejected, so that health checks,
+/// diagnoses and lease renewals always get through.
+const LIGHT_CONNECTION_BYTES: usize = 128 * 1024;
 
-/// A connection may hold this many bytes even if the budget is exhausted, which is enough for a
-/// watch stream, a stream of lease renewals and a few small calls. An account without a connection
-/// is guaranteed one eighth of this.
-pub(super) const GUARANTEED_BYTES: usize = 48 * 1024;
+/// A client has made progress when it has transferred this many bytes.
+const PROGRESS_BYTES: usize = 16 * 1024;
 
-/// Extra bytes that a connection may hold beyond its share, in small charges only. A connection
-/// whose new calls are being rejected can then still send messages on its existing calls, such as
-/// lease renewals.
-const RESERVE_BYTES: usize = 128 * 1024;
-/// The largest request, in bytes, that may use the reserve.
-const SMALL_BYTES_MAX: usize = 512;
+/// How often the first waiting call checks the counter. Polling keeps the release of memory free of
+/// locks and wake-ups.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Tracks the memory that one connection holds.
+/// The memory that one connection holds, and the progress of its client.
 #[derive(Debug)]
 pub struct Account {
     pub(super) budget: Arc<Budget>,
-    bytes: AtomicUsize,
-    guaranteed_bytes: usize,
+    /// Shared values count in full here, although the budget counts them once.
+    pub(super) usage: Usage,
+    pub(super) client: Mutex<String>,
     pub(super) is_authenticated: AtomicBool,
+    pub(super) evicted: SetOnce<()>,
+    /// The number of transfers that wait for the client to read or to send.
+    transfers: AtomicUsize,
+    /// When the client last made progress or began to be waited for, by [`Budget::now_ms`].
+    progress_ms: AtomicU64,
+    /// Bytes transferred since the last progress.
+    transferred: AtomicUsize,
+    /// A connection has one place in the server's queue, so that connections take turns.
+    turn: tokio::sync::Mutex<()>,
+}
+
+/// A number of bytes in use.
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    pub(super) bytes: AtomicUsize,
+    /// The part that is in [buffers](Account::charge_buffer).
+    buffer_bytes: AtomicUsize,
 }
 
 /// An amount of memory that counts against the budget until this value is dropped.
@@ -58,38 +69,77 @@ pub struct Account {
 pub struct Charge {
     account: Arc<Account>,
     bytes: usize,
+    is_buffer: bool,
+    awaits_client: bool,
+    shared: Vec<SharedValue>,
 }
 
-/// The error returned when a connection requests more than its share of the memory budget.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
+/// Identifies a value by its address and its length.
+pub(super) type SharedValue = (usize, usize);
+
+/// The error for new work on a connection that holds much of an exhausted budget.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "clients hold {} of their {} MiB of memory, and this connection holds {} KiB",
+    .used >> 20, .max >> 20, .held >> 10
+)]
 pub struct OverBudget {
-    held_bytes: usize,
-    requested_bytes: usize,
-    /// Size of the whole budget in bytes, or `None` if the limit for unauthenticated connections
-    /// was exceeded.
-    budget: Option<usize>,
+    /// Whether the client has proved its identity.
+    pub is_authenticated: bool,
+    used: usize,
+    max: usize,
+    held: usize,
+}
+
+impl Usage {
+    fn change(&self, from: usize, to: usize, is_buffer: bool) {
+        // A negative difference wraps around, and so does the addition.
+        let difference = to.wrapping_sub(from);
+        self.bytes.fetch_add(difference, Relaxed);
+        if is_buffer {
+            self.buffer_bytes.fetch_add(difference, Relaxed);
+        }
+    }
 }
 
 impl Budget {
-    /// Creates an account that is not tied to a connection. It counts as authenticated.
+    /// Creates an account that is not tied to a connection, and is therefore never evicted.
     #[must_use]
     pub fn account(self: &Arc<Self>) -> Arc<Account> {
-        Account::new(self, true, GUARANTEED_BYTES / 8)
+        Account::new(self, String::new(), true)
+    }
+
+    /// Returns how many more bytes calls may use only to be faster.
+    #[must_use]
+    pub fn spare_bytes(&self) -> usize {
+        (self.bytes_max / 4).saturating_sub(self.bytes())
+    }
+
+    /// Returns `true` if `bytes` more do not put the server under pressure.
+    #[must_use]
+    pub fn has_room(&self, bytes: usize) -> bool {
+        self.bytes().saturating_add(bytes) <= self.bytes_max / 2
+    }
+
+    /// Returns `true` if the buffers in `usage` are worth waiting for. Connections, watchers and
+    /// waiting calls may never release their memory, so some calls must proceed beside them.
+    fn has_many_buffers(&self, usage: &Usage) -> bool {
+        usage.buffer_bytes.load(Relaxed) > self.bytes_max / 16
     }
 }
 
 impl Account {
-    pub(super) fn new(
-        budget: &Arc<Budget>,
-        is_authenticated: bool,
-        guaranteed: usize,
-    ) -> Arc<Self> {
+    pub(super) fn new(budget: &Arc<Budget>, client: String, is_authenticated: bool) -> Arc<Self> {
         Arc::new(Self {
             budget: Arc::clone(budget),
-            bytes: AtomicUsize::new(0),
-            guaranteed_bytes: guaranteed.min(budget.bytes_max / 256),
+            usage: Usage::default(),
+            client: client.into(),
             is_authenticated: is_authenticated.into(),
+            evicted: SetOnce::new(),
+            transfers: 0.into(),
+            progress_ms: budget.now_ms().into(),
+            transferred: 0.into(),
+            turn: tokio::sync::Mutex::default(),
         })
     }
 
@@ -99,97 +149,183 @@ impl Account {
         &self.budget
     }
 
+    /// Returns the number of bytes that this account holds.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.usage.bytes.load(Relaxed)
+    }
+
+    /// Sets the client's name in findings and log messages. The default is its IP address.
+    pub fn set_client(&self, name: String) {
+        *lock(&self.client) = name;
+    }
+
     /// Returns `true` once the connection's client has proved its identity.
     #[must_use]
     pub fn is_authenticated(&self) -> bool {
-        self.is_authenticated.load(Ordering::Relaxed)
+        self.is_authenticated.load(Relaxed)
+    }
+
+    /// Returns `true` if the connection must be closed.
+    #[must_use]
+    pub fn is_evicted(&self) -> bool {
+        self.evicted.initialized()
     }
 
     /// Charges `bytes` to this account until the returned value is dropped.
+    pub fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
+        Charge::new(self, bytes, false)
+    }
+
+    /// Charges a buffer, which is memory that is released as soon as its call proceeds. Other calls
+    /// wait for buffers, so a call that holds one must not [wait](Self::admit) itself.
+    pub fn charge_buffer(self: &Arc<Self>, bytes: usize) -> Charge {
+        Charge::new(self, bytes, true)
+    }
+
+    /// Returns `false` if [`Self::admit`] is certain not to wait.
+    #[must_use]
+    pub fn may_wait(&self, bytes: usize) -> bool {
+        bytes > SMALL_CALL_BYTES && bytes > self.budget.spare_bytes()
+    }
+
+    /// Waits until a call may have a [buffer](Self::charge_buffer) of `bytes`, and charges it.
+    ///
+    /// The future holds a place in a queue, so poll it until it completes, or drop it.
+    pub async fn admit(self: &Arc<Self>, bytes: usize) -> Charge {
+        if self.may_wait(bytes) {
+            Box::pin(self.wait_for_turn(bytes)).await;
+        }
+        self.charge_buffer(bytes)
+    }
+
+    async fn wait_for_turn(&self, bytes: usize) {
+        let (budget, arrived) = (&self.budget, Instant::now());
+        let _own_turn = self.turn.lock().await;
+        // More buffers would not make this connection faster, but would make others wait.
+        while budget.has_many_buffers(&self.usage) && budget.spare_bytes() == 0 {
+            sleep(POLL_INTERVAL).await;
+            budget.note_wait(arrived);
+        }
+
+        let _turn = budget.turn.lock().await;
+        while budget.has_many_buffers(&budget.usage) && !budget.has_room(bytes) {
+            budget.evict_stalled();
+            sleep(POLL_INTERVAL).await;
+            budget.note_wait(arrived);
+        }
+    }
+
+    /// Checks that the connection may start work that takes `bytes` whether it waits or not, such as
+    /// a request or a watcher.
     ///
     /// # Errors
-    /// Fails if the account would exceed its share of the budget.
-    pub fn charge(self: &Arc<Self>, bytes: usize) -> Result<Charge, OverBudget> {
-        let mut charge = self.empty_charge();
-        charge.resize(bytes)?;
-        Ok(charge)
-    }
-
-    /// Returns a charge of zero bytes, which can be resized later.
-    pub fn empty_charge(self: &Arc<Self>) -> Charge {
-        Charge { account: Arc::clone(self), bytes: 0 }
-    }
-
-    /// Checks that the account may hold `requested_bytes` more.
-    ///
-    /// The check and the charge are not atomic, so concurrent requests may all pass. The overshoot
-    /// is bounded, because each request gets at most half of the free memory.
-    fn check(&self, requested_bytes: usize) -> Result<(), OverBudget> {
-        let held_bytes = self.bytes.load(Ordering::Relaxed);
-        let free = self.budget.bytes_max.saturating_sub(self.budget.bytes());
-        let total = held_bytes.saturating_add(requested_bytes);
-        if !self.is_authenticated() && total > UNAUTHENTICATED_BYTES_MAX {
-            return Err(OverBudget { held_bytes, requested_bytes, budget: None });
-        }
-
-        if total <= self.guaranteed_bytes {
+    /// Fails if the budget is nearly exhausted, and the connection would hold more than an equal
+    /// share. A client that has not authenticated gets only [spare](Budget::spare_bytes) memory.
+    pub fn check_room(&self, bytes: usize) -> Result<(), OverBudget> {
+        let budget = &self.budget;
+        let (used, max, held) = (budget.bytes(), budget.bytes_max, self.bytes());
+        let limit = if self.is_authenticated() { max - max / 8 } else { max / 4 };
+        if used + bytes <= limit || held + bytes <= LIGHT_CONNECTION_BYTES {
             return Ok(());
         }
-
-        let has_reserve = requested_bytes <= SMALL_BYTES_MAX && free > 2 * RESERVE_BYTES;
-        let reserve = if has_reserve { RESERVE_BYTES } else { 0 };
-        let share = free.saturating_sub(requested_bytes);
-        let kept_bytes = (self.budget.bytes_max / KEPT_SHARE) as u64;
-        let kept = (kept_bytes * total.min(HEAVY_BYTES) as u64 / HEAVY_BYTES as u64) as usize;
-        // Adding half of the total still favors the smaller of two heavy connections.
-        if total > share + reserve || !has_reserve && kept + total / 2 > share {
-            return Err(OverBudget {
-                held_bytes,
-                requested_bytes,
-                budget: Some(self.budget.bytes_max),
-            });
+        if self.is_authenticated() {
+            budget.evict_stalled();
+            if held + bytes <= limit / budget.connection_counts().0.max(1) {
+                return Ok(());
+            }
         }
-        Ok(())
+        budget.note_rejection();
+        Err(OverBudget { is_authenticated: self.is_authenticated(), used, max, held })
+    }
+
+    pub(super) fn awaits_client(&self) -> bool {
+        self.transfers.load(Relaxed) > 0
+    }
+
+    /// Returns for how many milliseconds the server has been waiting for the client to read, to
+    /// send or to authenticate.
+    pub(super) fn stalled_ms(&self, now_ms: u64) -> u64 {
+        if !self.awaits_client() && self.is_authenticated() {
+            return 0;
+        }
+        now_ms.saturating_sub(self.progress_ms.load(Relaxed))
+    }
+
+    fn note_progress(&self) {
+        self.transferred.store(0, Relaxed);
+        self.progress_ms.store(self.budget.now_ms(), Relaxed);
     }
 }
 
 impl Charge {
-    /// Returns the size of the charge in bytes.
+    fn new(account: &Arc<Account>, bytes: usize, is_buffer: bool) -> Self {
+        let account = Arc::clone(account);
+        let mut charge =
+            Self { account, bytes: 0, is_buffer, awaits_client: false, shared: Vec::new() };
+        charge.set(bytes);
+        charge
+    }
+
+    /// Returns the size of the charge in bytes, without its shared values.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Changes the size of the charge to `bytes`. Shrinking always succeeds.
-    ///
-    /// # Errors
-    /// Fails if the account would exceed its share of the budget. The charge is then unchanged.
-    pub fn resize(&mut self, bytes: usize) -> Result<(), OverBudget> {
-        if bytes > self.bytes {
-            self.account.check(bytes - self.bytes)?;
-        }
-        self.set(bytes);
-        Ok(())
-    }
-
     /// Increases the charge by `bytes`.
-    ///
-    /// # Errors
-    /// Fails if the account would exceed its share of the budget. The charge is then unchanged.
-    pub fn grow(&mut self, bytes: usize) -> Result<(), OverBudget> {
-        self.resize(self.bytes.saturating_add(bytes))
+    pub fn grow(&mut self, bytes: usize) {
+        self.set(self.bytes + bytes);
     }
 
-    /// Changes the size of the charge without checking the limit. Use this for memory that is
-    /// already allocated and is bounded by some other limit.
+    /// Changes the size of the charge to `bytes`.
     pub fn set(&mut self, bytes: usize) {
-        // If the charge shrinks, the difference wraps around, and the wrapping addition below
-        // subtracts it.
-        let more = bytes.wrapping_sub(self.bytes);
-        self.bytes = bytes;
-        if more != 0 {
-            self.account.bytes.fetch_add(more, Ordering::Relaxed);
-            self.account.budget.bytes.fetch_add(more, Ordering::Relaxed);
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if before == bytes {
+            return;
+        }
+        let budget = &self.account.budget;
+        self.account.usage.change(before, bytes, self.is_buffer);
+        budget.usage.change(before, bytes, self.is_buffer);
+        if bytes > before && budget.bytes() > budget.bytes_max {
+            budget.evict_largest();
+        }
+    }
+
+    /// Adds a value that other charges may refer to as well. The budget counts it once.
+    pub fn share(&mut self, value: &[u8]) {
+        let budget = &self.account.budget;
+        let key = (value.as_ptr().addr(), value.len());
+        self.shared.push(key);
+        self.account.usage.change(0, value.len(), true);
+        *lock(&budget.shared).entry(key).or_insert_with(|| {
+            budget.usage.change(0, value.len(), true);
+            0
+        }) += 1;
+    }
+
+    /// Sets whether this memory waits for the client to read or to send. Only then can its
+    /// connection count as stalled.
+    pub fn await_client(&mut self, awaits_client: bool) {
+        if std::mem::replace(&mut self.awaits_client, awaits_client) == awaits_client {
+            return;
+        }
+        let transfers = &self.account.transfers;
+        if !awaits_client {
+            transfers.fetch_sub(1, Relaxed);
+            return;
+        }
+        // Start the clock first, so that an eviction on another thread never sees an old time.
+        if transfers.load(Relaxed) == 0 {
+            self.account.note_progress();
+        }
+        transfers.fetch_add(1, Relaxed);
+    }
+
+    /// Records that the client has read or sent `bytes`.
+    pub fn count_transferred(&self, bytes: usize) {
+        if self.account.transferred.fetch_add(bytes, Relaxed) + bytes >= PROGRESS_BYTES {
+            self.account.note_progress();
         }
     }
 }
@@ -197,42 +333,19 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         self.set(0);
-    }
-}
-
-impl OverBudget {
-    /// Returns `true` if the charge exceeded the lower limit that applies to unauthenticated
-    /// connections.
-    #[must_use]
-    pub const fn is_unauthenticated(&self) -> bool {
-        self.budget.is_none()
-    }
-
-    /// Returns `true` if the charge would fail even on an idle server.
-    #[must_use]
-    pub fn can_never_fit(&self) -> bool {
-        self.budget.is_some_and(|bytes| self.requested_bytes > bytes / 2)
-    }
-}
-
-impl fmt::Display for OverBudget {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let held_kib = self.held_bytes >> 10;
-        let requested_kib = self.requested_bytes.div_ceil(1024);
-        write!(f, "this connection holds {held_kib} KiB and needs {requested_kib} KiB more, ")?;
-        match self.budget {
-            Some(bytes) => {
-                write!(f, "which exceeds its share of the {} MiB for clients", bytes >> 20)
-            }
-            None => {
-                write!(
-                    f,
-                    "but is limited to {} KiB until it authenticates",
-                    UNAUTHENTICATED_BYTES_MAX >> 10
-                )
+        self.await_client(false);
+        let budget = &self.account.budget;
+        for key @ (_, bytes) in self.shared.drain(..) {
+            self.account.usage.change(bytes, 0, true);
+            let mut shared = lock(&budget.shared);
+            let Entry::Occupied(mut count) = shared.entry(key) else {
+                unreachable!("`share` has counted the value");
+            };
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+                budget.usage.change(bytes, 0, true);
             }
         }
     }
 }
-
-impl std::error::Error for OverBudget {}

@@ -5,32 +5,43 @@
 //! limited pool of permits. When the pool is empty, a new connection displaces an old one.
 //!
 //! Each connection also has an [`Account`]. Any memory that the server holds on behalf of the
-//! connection is a [`Charge`] to that account.
+//! connection is a [`Charge`] to that account, and to one counter for the whole server. While memory
+//! is short, large calls [wait](Account::admit) before they start, and the connections that hold the
+//! most without progress are [closed](ConnectionPermit::evicted).
 
 mod limits;
 mod memory;
 mod permits;
+mod pressure;
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 pub use limits::{KEPT_FOR_MEMBERS, available_memory, raise_open_files_limit};
 pub(crate) use limits::{descriptor_usage, memory_usage};
-pub use memory::{Account, Charge, OverBudget};
+pub use memory::{Account, Charge, OverBudget, SMALL_CALL_BYTES};
 pub use permits::{ConnectionLimit, ConnectionPermit};
 
 /// The limits on memory and connections that all clients of a node share.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
+#[debug("Budget {{ bytes_max: {bytes_max}, files: {files}, .. }}")]
 pub struct Budget {
     bytes_max: usize,
-    /// Bytes in use: the sum of all charges, plus the fixed overhead of each connection.
-    bytes: AtomicUsize,
+    /// The sum of all charges.
+    usage: memory::Usage,
+    /// How many charges refer to each shared value.
+    shared: Mutex<HashMap<memory::SharedValue, usize>>,
+    /// The queue of the calls that wait for memory. The first one holds the lock.
+    turn: tokio::sync::Mutex<()>,
+    /// Locked before `connections`.
+    pressure: Mutex<pressure::Pressure>,
+    created: Instant,
     /// The process's limit on open file descriptors.
     files: usize,
-    /// Size of the pool of permits for unauthenticated connections.
-    unauthenticated_max: usize,
     /// Held by the listener whose new connection is admitted next, so that listeners take turns.
     admission: tokio::sync::Mutex<()>,
     /// Notified when a connection has closed or authenticated.
@@ -41,8 +52,8 @@ pub struct Budget {
 impl Budget {
     /// Creates a budget from this process's resource limits.
     ///
-    /// `bytes_max` is the memory for clients in bytes. It defaults to one eighth of the memory
-    /// available to the process, clamped to between 32 MiB and 1 GiB.
+    /// `bytes_max` is the memory for clients in bytes. It defaults to half of the memory that is
+    /// available to the process beyond 128 MiB, and to at least 32 MiB.
     #[must_use]
     pub fn of_process(bytes_max: Option<usize>) -> Arc<Self> {
         Self::new(bytes_max.unwrap_or_else(limits::client_memory), limits::open_files())
@@ -52,12 +63,14 @@ impl Budget {
     /// `files` open files.
     #[must_use]
     pub fn new(bytes_max: usize, files: usize) -> Arc<Self> {
-        let unauthenticated_max = permits::unauthenticated_max(bytes_max, files);
         Arc::new(Self {
             bytes_max,
-            bytes: AtomicUsize::new(0),
+            usage: memory::Usage::default(),
+            shared: Mutex::default(),
+            turn: tokio::sync::Mutex::default(),
+            pressure: Mutex::default(),
+            created: Instant::now(),
             files,
-            unauthenticated_max,
             admission: tokio::sync::Mutex::default(),
             has_more_room: Notify::new(),
             connections: Mutex::default(),
@@ -67,12 +80,17 @@ impl Budget {
     /// Returns the number of bytes that clients are currently using.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::Relaxed)
+        self.usage.bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the maximum number of bytes that clients may use.
     #[must_use]
     pub const fn bytes_max(&self) -> usize {
         self.bytes_max
+    }
+
+    /// Returns the milliseconds since this budget was created.
+    fn now_ms(&self) -> u64 {
+        self.created.elapsed().as_millis() as u64
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Clients must not use up the file descriptors that the log and the other members need, and idle
 //! connections that never authenticate must not lock out real clients. For example, with a limit of
-//! 1,024 open files and 128 MiB of client memory, the descriptors are divided as follows:
+//! 1,024 open files, the descriptors are divided as follows:
 //!
 //! ```text
 //! 128  reserved for the log, snapshots and the state machine's files
@@ -12,7 +12,7 @@
 //! ```
 //!
 //! A new connection starts out unauthenticated. A crowd of clients may take a while to log in, so
-//! unauthenticated connections may also borrow half of the permits that authenticated clients leave
+//! unauthenticated connections may also borrow the descriptors that authenticated clients leave
 //! free. If there is still no room, a new connection displaces the oldest unauthenticated connection
 //! of the IP address that has the most, once its grace period is over. After authenticating, a
 //! connection is never displaced.
@@ -26,16 +26,17 @@ use std::time::Duration;
 
 use raftwright_log::reserved_descriptors;
 use raftwright_protocol::report::host::{Host, Resource, WINDOW_MS};
-use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::memory::GUARANTEED_BYTES;
-use super::{Account, Budget, KEPT_FOR_MEMBERS};
+use super::{Account, Budget, Charge, KEPT_FOR_MEMBERS};
 use crate::threads::lock;
 
-/// Memory assumed for each unauthenticated connection, in bytes, including its buffers, its TLS
-/// handshake and its charges.
-const UNAUTHENTICATED_BYTES: usize = 128 * 1024;
+/// The memory of a socket and its task, in bytes. A listener charges its buffers separately.
+const SOCKET_BYTES: usize = 4 * 1024;
+
+/// The budget allows one client connection for each this many bytes, which is the memory of a
+/// connection with an open stream.
+const CLIENT_BYTES: usize = 48 * 1024;
 
 /// An unauthenticated connection cannot be displaced during a grace period, which is this duration
 /// times the number of unauthenticated connections.
@@ -64,34 +65,32 @@ pub struct ConnectionPermit {
     account: Arc<Account>,
     peer: IpAddr,
     number: u64,
-    /// Fixed memory overhead of the connection, in bytes.
-    bytes: usize,
-    is_displaced: watch::Receiver<bool>,
+    _socket: Charge,
 }
 
 /// The error returned when no permit is available for another client connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "too many connections: {clients} are open, and this process is limited to {files} open files; \
-     let clients share connections, or raise the file limit (ulimit -n) and the memory for clients"
+    "too many connections: {clients} are open, and this process is limited to {limit}; let \
+     clients share connections, or raise that limit"
 )]
 pub struct ConnectionLimit {
     clients: usize,
-    files: usize,
+    limit: String,
 }
 
 /// The open connections, grouped by the client's IP address.
 #[derive(Debug, Default)]
 pub(super) struct Connections {
     last_number: u64,
+    /// All connections, by their sequence numbers.
+    accounts: BTreeMap<u64, Arc<Account>>,
     /// Unauthenticated connections, keyed by a sequence number so that the oldest comes first.
     unauthenticated: BTreeMap<IpAddr, BTreeMap<u64, Unauthenticated>>,
     unauthenticated_count: usize,
     /// Number of authenticated connections from each IP address.
     clients: BTreeMap<IpAddr, usize>,
     client_count: usize,
-    client_bytes: usize,
     /// When a connection was last rejected for lack of descriptors or memory.
     rejected_at: Option<Instant>,
 }
@@ -99,17 +98,11 @@ pub(super) struct Connections {
 #[derive(Debug)]
 struct Unauthenticated {
     since: Instant,
-    is_displaced: watch::Sender<bool>,
-}
-
-/// Returns the size of the pool of permits for unauthenticated connections.
-pub(super) fn unauthenticated_max(bytes_max: usize, files: usize) -> usize {
-    (bytes_max / 8 / UNAUTHENTICATED_BYTES).min(files / 8).clamp(8, 1024)
+    account: Arc<Account>,
 }
 
 impl Budget {
-    /// Returns a permit for a newly accepted connection from `peer`. `bytes` is the fixed memory
-    /// overhead of the connection.
+    /// Returns a permit for a newly accepted connection from `peer`.
     ///
     /// If all permits for unauthenticated connections are taken, this displaces an older connection
     /// and waits for it to close. Returns `None` if the process is so short of file descriptors
@@ -118,7 +111,6 @@ impl Budget {
         self: &Arc<Self>,
         socket: &impl AsRawFd,
         peer: IpAddr,
-        bytes: usize,
     ) -> Option<ConnectionPermit> {
         // The OS assigns the lowest free descriptor, so all lower descriptors are in use.
         if socket.as_raw_fd() as usize + reserved_descriptors(self.files) >= self.files {
@@ -128,22 +120,23 @@ impl Budget {
         let _guard = self.admission.lock().await;
         self.wait_for_room().await;
 
-        let (sender, is_displaced) = watch::channel(false);
+        let peer = peer.to_canonical();
+        let account = Account::new(self, peer.to_string(), false);
+        // A charge may evict connections, which needs the lock below.
+        let charge = account.charge(SOCKET_BYTES);
         let mut connections = lock(&self.connections);
         connections.last_number += 1;
         let number = connections.last_number;
-        let peer = peer.to_canonical();
-        let unauthenticated = Unauthenticated { since: Instant::now(), is_displaced: sender };
+        let unauthenticated =
+            Unauthenticated { since: Instant::now(), account: Arc::clone(&account) };
         connections.unauthenticated_count += 1;
         connections.unauthenticated.entry(peer).or_default().insert(number, unauthenticated);
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Some(ConnectionPermit {
-            account: Account::new(self, false, GUARANTEED_BYTES),
-            peer,
-            number,
-            bytes,
-            is_displaced,
-        })
+        connections.accounts.insert(number, Arc::clone(&account));
+        Some(ConnectionPermit { account, peer, number, _socket: charge })
+    }
+
+    pub(super) fn accounts(&self) -> Vec<Arc<Account>> {
+        lock(&self.connections).accounts.values().cloned().collect()
     }
 
     /// Returns the number of open connections as `(authenticated, unauthenticated)`.
@@ -153,27 +146,43 @@ impl Budget {
         (connections.client_count, connections.unauthenticated_count)
     }
 
-    /// Records in `host` how close the clients are to the connection limit.
+    /// Records in `host` how close the clients are to their limits.
     pub fn describe(&self, host: &mut Host) {
-        let Connections { client_count, client_bytes, rejected_at, .. } = *lock(&self.connections);
-        let average_bytes = client_bytes.checked_div(client_count).unwrap_or(0);
-        let max = self.client_files().min(self.bytes_max / 2 / average_bytes.max(1));
-        host.connections = Some(Resource { used: client_count as u64, max: max as u64 });
-        host.rejects_connections =
-            rejected_at.is_some_and(|at| at.elapsed() < Duration::from_millis(WINDOW_MS));
+        lock(&self.pressure).describe(host);
+        let connections = lock(&self.connections);
+        let (used, max) = (connections.client_count as u64, self.clients_max() as u64);
+        host.connections = Some(Resource { used, max });
+        host.connection_limit = self.connection_limit();
+        let busiest = connections.clients.iter().max_by_key(|(_, count)| **count);
+        host.most_connections = busiest.map(|(peer, count)| (peer.to_string(), *count as u64));
+        host.rejects_connections = connections
+            .rejected_at
+            .is_some_and(|at| at.elapsed() < Duration::from_millis(WINDOW_MS));
+    }
+
+    fn clients_max(&self) -> usize {
+        self.client_files().min(self.bytes_max / CLIENT_BYTES)
+    }
+
+    /// Names the resource that limits the number of connections, and its setting.
+    pub(crate) fn connection_limit(&self) -> String {
+        if self.clients_max() == self.client_files() {
+            format!("{} open files (ulimit -n)", self.files)
+        } else {
+            format!("{} MiB of client memory (--client-memory)", self.bytes_max >> 20)
+        }
+    }
+
+    /// Returns the number of descriptors that are kept for unauthenticated connections.
+    fn unauthenticated_files(&self) -> usize {
+        (self.files / 8).clamp(8, 1024)
     }
 
     /// Returns the number of descriptors that authenticated clients may use.
     fn client_files(&self) -> usize {
         let unavailable =
-            reserved_descriptors(self.files) + KEPT_FOR_MEMBERS + self.unauthenticated_max;
+            reserved_descriptors(self.files) + KEPT_FOR_MEMBERS + self.unauthenticated_files();
         self.files.saturating_sub(unavailable)
-    }
-
-    /// Returns the limit on open files that this budget is based on.
-    #[must_use]
-    pub const fn files(&self) -> usize {
-        self.files
     }
 
     /// Displaces connections until there is room for another unauthenticated one.
@@ -202,21 +211,18 @@ impl Connections {
         let grace = GRACE_PER_PERMIT * self.unauthenticated_count as u32;
         let grace = grace.max(if is_crowd { CROWD_GRACE_MIN } else { GRACE_MIN });
         let mut by_age = busiest.into_iter().flat_map(|(_, of_machine)| of_machine.values());
-        if let Some(oldest) = by_age.find(|connection| !*connection.is_displaced.borrow()) {
+        if let Some(oldest) = by_age.find(|connection| !connection.account.is_evicted()) {
             if now < oldest.since + grace {
                 return oldest.since + grace;
             }
-            oldest.is_displaced.send_replace(true);
+            oldest.account.evict();
         }
         now + grace
     }
 
     /// Returns `true` if another unauthenticated connection may be opened.
     fn has_unauthenticated_room(&self, budget: &Budget) -> bool {
-        let free_bytes = (budget.bytes_max / 2).saturating_sub(self.client_bytes);
-        let free_files = budget.client_files().saturating_sub(self.client_count);
-        let borrowed = (free_bytes / UNAUTHENTICATED_BYTES).min(free_files / 2);
-        self.unauthenticated_count < budget.unauthenticated_max + borrowed
+        self.accounts.len() < budget.unauthenticated_files() + budget.client_files()
     }
 
     fn remove_unauthenticated(&mut self, permit: &ConnectionPermit) {
@@ -232,7 +238,6 @@ impl Connections {
     fn remove_client(&mut self, permit: &ConnectionPermit) {
         self.client_count -= 1;
         permit.account.budget.has_more_room.notify_waiters();
-        self.client_bytes -= permit.bytes;
         if let Some(count) = self.clients.get_mut(&permit.peer) {
             *count -= 1;
             if *count == 0 {
@@ -241,13 +246,9 @@ impl Connections {
         }
     }
 
-    /// Returns `true` if this connection can be upgraded to a client permit. This depends on the
-    /// free file descriptors, on the share of its IP address, and on memory: the fixed overhead of
-    /// all client connections may use at most half of the budget.
+    /// Returns `true` if this connection can be upgraded to a client permit.
     fn has_room(&self, permit: &ConnectionPermit, budget: &Budget) -> bool {
-        let by_memory =
-            (budget.bytes_max / 2).saturating_sub(self.client_bytes) / permit.bytes.max(1);
-        let free = budget.client_files().saturating_sub(self.client_count).min(by_memory);
+        let free = budget.clients_max().saturating_sub(self.client_count);
         self.clients.get(&permit.peer).copied().unwrap_or(0) < free.saturating_mul(MACHINE_SHARE)
     }
 }
@@ -275,38 +276,37 @@ impl ConnectionPermit {
         if !has_room {
             connections.rejected_at = Some(Instant::now());
         }
-        if *self.is_displaced.borrow() || !has_room {
-            return Err(ConnectionLimit { clients: connections.client_count, files: budget.files });
+        if self.account.is_evicted() || !has_room {
+            return Err(ConnectionLimit {
+                clients: connections.client_count,
+                limit: budget.connection_limit(),
+            });
         }
         // Another thread may have authenticated the connection while this thread waited for the
         // lock.
         if !self.account.is_authenticated.swap(true, Ordering::Relaxed) {
             connections.remove_unauthenticated(self);
             connections.client_count += 1;
-            connections.client_bytes += self.bytes;
             *connections.clients.entry(self.peer).or_default() += 1;
         }
         Ok(())
     }
 
-    /// Completes when a newer connection has displaced this one. The caller must then close the
-    /// connection immediately, because the newer connection is waiting for its permit.
-    pub async fn displaced(&self) {
-        if self.is_displaced.clone().wait_for(|is_displaced| *is_displaced).await.is_err() {
-            // The sender was dropped on authentication, so this connection is never displaced.
-            std::future::pending().await
-        }
+    /// Completes when a newer connection has displaced this one, or when its memory is needed. The
+    /// caller must then close the connection immediately, because others are waiting.
+    pub async fn evicted(&self) {
+        self.account.evicted.wait().await;
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let budget = &self.account.budget;
-        budget.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        let mut connections = lock(&self.account.budget.connections);
+        connections.accounts.remove(&self.number);
         if self.account.is_authenticated() {
-            lock(&budget.connections).remove_client(self);
+            connections.remove_client(self);
         } else {
-            lock(&budget.connections).remove_unauthenticated(self);
+            connections.remove_unauthenticated(self);
         }
     }
 }
@@ -317,13 +317,18 @@ mod tests {
 
     #[tokio::test]
     async fn either_limit_is_reported_before_a_client_is_rejected() {
-        for (files, bytes) in [(256, 1), (1024, 1), (1024, 1 << 24)] {
-            let budget = Budget::new(1 << 30, files);
+        for (files, bytes, setting) in [
+            (256, 1 << 30, "ulimit"),
+            (1024, 1 << 30, "ulimit"),
+            (1024, 1 << 24, "--client-memory"),
+        ] {
+            let budget = Budget::new(bytes, files);
             let (mut clients, mut host) = (Vec::new(), Host::default());
             loop {
                 budget.describe(&mut host);
-                let permit = budget.admit(&0, [10, 0, 0, 1].into(), bytes).await.unwrap();
-                if permit.authenticate().is_err() {
+                let permit = budget.admit(&0, [10, 0, 0, 1].into()).await.unwrap();
+                if let Err(limit) = permit.authenticate() {
+                    assert!(limit.to_string().contains(setting), "{limit}");
                     break;
                 }
                 clients.push(permit);

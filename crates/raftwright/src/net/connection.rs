@@ -33,7 +33,7 @@ use raftwright_server::server::ConnectionId;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 
-use crate::budget::{Account, Charge, ConnectionLimit, ConnectionPermit};
+use crate::budget::{Account, Charge, ConnectionPermit};
 use crate::event::ReactorEvent;
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::reader::{TransferSpeed, UNREAD_BYTES_ALLOWED, read};
@@ -44,6 +44,9 @@ use crate::threads::lock;
 /// Slices smaller than this many bytes are copied into a shared buffer, so that a vectored write
 /// gets a few large slices instead of many tiny ones.
 const SMALL_SLICE_BYTES: usize = 2048;
+
+/// Approximate memory use of an idle connection, in bytes.
+pub(super) const CONNECTION_BYTES: usize = 16 * 1024;
 
 /// The buffer for small slices is reused in the next cycle only if its capacity is at most this
 /// many bytes.
@@ -107,8 +110,7 @@ struct Outbox {
     small: BytesMut,
     /// Number of bytes that are queued but not yet written.
     waiting: usize,
-    /// Charges the queued bytes to the client's memory account. `None` for other connections. The
-    /// charge is never rejected, because the server already limits how much it queues.
+    /// Charges the queued bytes to the client's memory account. `None` for other connections.
     charge: Option<Charge>,
     /// Total bytes written to the socket since the connection was opened.
     written: u64,
@@ -203,11 +205,8 @@ impl Connection {
         let flusher = tokio::spawn(flush(Arc::clone(&connection), incoming.clone()));
         let mut tasks = vec![reader.abort_handle(), flusher.abort_handle()];
         if let Some(permit) = permit {
-            let keeper = tokio::spawn(hold_permit_until_displaced(
-                Arc::clone(&connection),
-                permit,
-                incoming,
-            ));
+            let keeper =
+                tokio::spawn(hold_permit_until_evicted(Arc::clone(&connection), permit, incoming));
             tasks.push(keeper.abort_handle());
         }
         *lock(&connection.tasks) = tasks;
@@ -215,14 +214,15 @@ impl Connection {
     }
 
     /// Marks the remote end as a client. For an inbound connection, this also upgrades the permit
-    /// to a client permit and returns the connection's memory account. Fails if the limit on client
-    /// connections has been reached.
-    pub(crate) fn become_client(&self) -> Result<Option<Arc<Account>>, ConnectionLimit> {
+    /// to a client permit and returns the connection's memory account.
+    pub(crate) fn become_client(&self) -> Option<Arc<Account>> {
         self.is_client.set(true);
-        let Some(permit) = self.permit.upgrade() else { return Ok(None) };
-        permit.authenticate()?;
-        lock(&self.outbox).charge = Some(permit.account().empty_charge());
-        Ok(Some(Arc::clone(permit.account())))
+        let permit = self.permit.upgrade()?;
+        // At the connection limit, the client is served until a newer connection displaces it, so that
+        // an operator can still ask for the diagnosis, which reports the limit.
+        let _upgraded = permit.authenticate();
+        lock(&self.outbox).charge = Some(permit.account().charge_buffer(0));
+        Some(Arc::clone(permit.account()))
     }
 
     /// Adds `bytes` to `counter` if the remote end is known to be a server.
@@ -261,10 +261,13 @@ impl Connection {
     /// Writes as many queued bytes as the socket accepts without blocking.
     pub(crate) fn flush(&self) -> FlushResult {
         let mut outbox = lock(&self.outbox);
+        let before = outbox.waiting;
         let result = self.write_waiting(&mut outbox);
         let waiting = outbox.waiting;
         if let Some(charge) = &mut outbox.charge {
             charge.set(waiting);
+            charge.await_client(waiting > 0);
+            charge.count_transferred(before - waiting);
         }
         result
     }
@@ -360,23 +363,26 @@ pub(crate) async fn let_readers_deliver() {
     }
 }
 
-/// Runs as a task that holds the permit of an inbound connection. If a newer connection displaces
-/// this one, the task asks the reactor to close it.
+/// Runs as a task that holds the permit of an inbound connection. If the connection is evicted,
+/// the task asks the reactor to close it.
 ///
 /// The permit is released early if the remote end is a server, because the budget reserves separate
 /// file descriptors for members.
-async fn hold_permit_until_displaced(
+async fn hold_permit_until_evicted(
     connection: Arc<Connection>,
     permit: Arc<ConnectionPermit>,
     incoming: mpsc::UnboundedSender<ReactorEvent>,
 ) {
+    let _charge = permit.account().charge(CONNECTION_BYTES);
     tokio::select! {
         biased;
         () = connection.found_member.notified() => {}
-        () = permit.displaced() => {
+        () = permit.evicted() => {
             // The reactor outlives its connections.
-            let _sent = incoming.send(ReactorEvent::ConnectionLimit);
             let _sent = incoming.send(ReactorEvent::Cut(connection.id));
+            if !permit.account().is_authenticated() {
+                let _sent = incoming.send(ReactorEvent::ConnectionLimit);
+            }
         }
     }
 }
@@ -441,7 +447,7 @@ mod tests {
         let (stream, peer) = listener.accept().await.unwrap();
         let (sender, incoming) = mpsc::unbounded_channel();
         let permit = match budget {
-            Some(budget) => budget.admit(&stream, peer.ip(), 1000).await,
+            Some(budget) => budget.admit(&stream, peer.ip()).await,
             None => None,
         };
         let socket =
@@ -519,17 +525,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn members_can_connect_when_the_client_limit_is_reached() {
-        let budget = Budget::new(1000, usize::MAX);
+    async fn members_and_operators_can_connect_when_the_client_limit_is_reached() {
+        let budget = Budget::new(40_000, usize::MAX);
         for role in [Role::Peer, Role::Snapshot] {
             let (_pair, event) = greeted(role, &budget).await;
             assert!(matches!(event, ReactorEvent::Frames { .. }), "{event:?}");
             let_readers_deliver().await;
             assert_eq!(budget.connection_counts(), (0, 0));
         }
-        let ((_, _other, mut incoming), event) = greeted(Role::Client, &budget).await;
-        assert!(matches!(event, ReactorEvent::ConnectionLimit), "{event:?}");
-        assert!(matches!(incoming.recv().await, Some(ReactorEvent::Closed { .. })));
+        let (_pair, event) = greeted(Role::Client, &budget).await;
+        assert!(matches!(event, ReactorEvent::Frames { .. }), "{event:?}");
+        assert_eq!(budget.connection_counts(), (0, 1));
     }
 
     #[tokio::test]

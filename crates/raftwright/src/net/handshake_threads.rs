@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::budget::{Budget, ConnectionPermit};
 use crate::event::ReactorEvent;
+use crate::net::connection::CONNECTION_BYTES;
 use crate::net::dial;
 use crate::net::transport::NewConnection;
 use crate::notice;
@@ -44,9 +45,6 @@ const HANDSHAKES_MAX: usize = 32;
 
 /// When this many IP addresses are tracked, those with no handshake in progress are forgotten.
 const MACHINES_MAX: usize = 1024;
-
-/// Approximate memory use of an idle connection, in bytes.
-const CONNECTION_BYTES: usize = 16 * 1024;
 
 /// Delay before retrying a failed `accept`. It fails if the process is out of file descriptors, or
 /// if the remote end has already disconnected.
@@ -208,7 +206,7 @@ impl Acceptor {
                     continue;
                 }
             };
-            match self.budget.admit(&stream, peer.ip(), CONNECTION_BYTES).await {
+            match self.budget.admit(&stream, peer.ip()).await {
                 Some(permit) => {
                     tokio::spawn(Arc::clone(&self).accept(stream, permit));
                 }
@@ -221,9 +219,10 @@ impl Acceptor {
     /// Runs the handshake of an inbound connection. Then passes the connection to the reactor, or
     /// reports why it was rejected.
     async fn accept(self: Arc<Self>, stream: TcpStream, permit: ConnectionPermit) {
+        let _charge = permit.account().charge(CONNECTION_BYTES);
         let Ok(from) = stream.peer_addr().map(|peer| peer.ip().to_canonical()) else { return };
         let done = tokio::select! {
-            () = permit.displaced() => None,
+            () = permit.evicted() => None,
             done = self.run_handshake(stream, from) => Some(done),
         };
         let event = match done {

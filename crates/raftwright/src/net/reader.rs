@@ -5,7 +5,7 @@
 //! finishing them. For example, when a client begins to send a 1 MiB frame:
 //!
 //! 1. The reader learns the size from the frame's header and charges 1 MiB to the client's
-//!    [`Account`]. While the account is over its share of the budget, the reader stops reading.
+//!    [`Account`]. If memory is short, the reader first waits for its turn.
 //! 2. The client must then send at least 64 KiB every 10 s, or its connection is closed.
 //! 3. The charge is released when the reactor has processed the frame.
 //!
@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 use raftwright_protocol::hello::Role;
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame, FrameDecoder};
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::timeout_at;
 
-use crate::budget::{Account, Charge, ConnectionLimit};
+use crate::budget::{Account, Charge};
 use crate::event::ReactorEvent;
 use crate::net::connection::Connection;
 use crate::net::handshake_socket::{READ_BYTES_MIN, decode_next_frame, invalid_data_error};
@@ -41,9 +41,6 @@ const ARRIVING_EVERY: Duration = Duration::from_millis(10);
 /// Bytes of responses that a client may leave unread indefinitely. With a larger backlog, it must
 /// read at the minimum speed.
 pub(crate) const UNREAD_BYTES_ALLOWED: usize = 256 * 1024;
-
-/// Delay before retrying a charge for a client that is over its share of the memory budget.
-const BUDGET_RETRY: Duration = Duration::from_millis(10);
 
 /// The minimum speed: a client must transfer this many bytes per [`PACE_TIME`] while it is sending
 /// a frame or has a large backlog of responses. A slower client is disconnected, because it ties up
@@ -66,9 +63,7 @@ struct PartialFrameLimits {
     frame: Charge,
     /// Charge for the read buffer.
     buffer: Charge,
-    /// The largest charge that a frame has to wait for, in bytes. Once this much has been granted,
-    /// the rest of a larger frame is charged without a check.
-    awaited_max: usize,
+    account: Arc<Account>,
     pace: TransferSpeed,
 }
 
@@ -109,38 +104,35 @@ impl TransferSpeed {
 
 impl PartialFrameLimits {
     fn new(account: &Arc<Account>) -> Self {
-        let frame = account.empty_charge();
-        let buffer = account.empty_charge();
-        // Without this cap, a maximum-size frame could wait forever on a small budget.
-        let awaited_max = account.budget().bytes_max() / 8;
-        Self { frame, buffer, awaited_max, pace: TransferSpeed::default() }
+        let (frame, buffer) = (account.charge(0), account.charge(0));
+        Self { frame, buffer, account: Arc::clone(account), pace: TransferSpeed::default() }
     }
 
     /// Waits until the client's socket is readable. `begun_bytes` is the total size of the
     /// incomplete frame, or zero if there is none.
     ///
-    /// If the frame would put the client over its share of the budget, this first waits for memory
-    /// to become available.
+    /// If memory is short, this first waits until the frame is admitted.
     async fn readable(&mut self, stream: &Transport, begun_bytes: usize) -> io::Result<()> {
         if begun_bytes == 0 {
             return stream.readable().await;
         }
         if begun_bytes > self.frame.bytes().max(READ_BYTES_MIN) {
-            while self.frame.resize(begun_bytes.min(self.awaited_max)).is_err() {
-                sleep(BUDGET_RETRY).await;
-            }
-            self.frame.set(begun_bytes);
-            self.pace = TransferSpeed::default();
+            self.release_budget();
+            self.frame = self.account.admit(begun_bytes).await;
         }
-        self.pace.wait_at_minimum_speed(stream.readable(), "sends a request").await
+        self.frame.await_client(true);
+        let readable = self.pace.wait_at_minimum_speed(stream.readable(), "sends a request").await;
+        self.frame.await_client(false);
+        readable
     }
 
     /// Records a read and returns the buffer size for the next one. That size is `room` if the
     /// budget allows it, and the previous size otherwise.
     fn count_read(&mut self, bytes_read: usize, room: usize) -> usize {
         self.pace.count_moved_bytes(bytes_read);
-        // If the budget has no room, the buffer keeps its size.
-        let _resized = self.buffer.resize(room);
+        if room < self.buffer.bytes() || room <= self.account.budget().spare_bytes() {
+            self.buffer.set(room);
+        }
         self.buffer.bytes().max(READ_BYTES_MIN)
     }
 
@@ -165,10 +157,7 @@ fn next_buffer_size(room: usize, bytes_read: usize) -> usize {
 
 /// If `frames` contains a hello, marks the connection as a client or server connection accordingly.
 /// Returns the memory account of an inbound client connection.
-fn apply_hello_role(
-    connection: &Connection,
-    frames: &[Frame],
-) -> Result<Option<Arc<Account>>, ConnectionLimit> {
+fn apply_hello_role(connection: &Connection, frames: &[Frame]) -> Option<Arc<Account>> {
     let role = |frame: &Frame| match frame {
         Frame::Hello(hello) => Some(hello.role),
         _ => None,
@@ -178,7 +167,7 @@ fn apply_hello_role(
         Some(_) => connection.found_member.notify_one(),
         None => {}
     }
-    Ok(None)
+    None
 }
 
 /// Appends complete frames to `frames`, up to [`FRAMES_MAX`]. If a frame is invalid, the frames
@@ -213,13 +202,7 @@ pub(crate) async fn read(
         let mut frames = Vec::with_capacity(expected_frames);
         let protocol_error = decode_frames(&mut decoder, &mut frames).err();
         if !connection.trusted.get() && !connection.is_client.get() {
-            match apply_hello_role(&connection, &frames) {
-                Ok(account) => limits = account.as_ref().map(PartialFrameLimits::new),
-                Err(limit) => {
-                    let _sent = incoming.send(ReactorEvent::ConnectionLimit);
-                    break io::Error::other(limit);
-                }
-            }
+            limits = apply_hello_role(&connection, &frames).as_ref().map(PartialFrameLimits::new);
         }
 
         // Deliver the batch. If there is none, report that a large frame is still arriving, so that

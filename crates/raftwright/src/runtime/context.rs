@@ -206,11 +206,10 @@ impl NodeContext {
 
     /// Logs, once, that a connection was closed because the connection limit was reached.
     pub(crate) fn log_connection_limit(&mut self) {
-        let files = self.budget.files();
-        let mebibytes = self.budget.bytes_max() >> 20;
+        let limit = self.budget.connection_limit();
         self.warn_protocol_error(format!(
-            "too many connections: this process is limited to {files} open files and {mebibytes} \
-             MiB of client memory; let clients share connections, or raise these limits (ulimit -n)"
+            "too many connections: this process is limited to {limit}; let clients share \
+             connections, or raise that limit"
         ));
     }
 

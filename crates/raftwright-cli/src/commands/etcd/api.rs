@@ -71,7 +71,7 @@ fn limits(settings: &mut Settings, client_memory: Option<usize>) -> Result<Reque
     let memory = Budget::of_process(client_memory).bytes_max();
     if limits != RequestLimits::DEFAULT && limits.client_memory() > memory {
         settings.warn(format!(
-            "the largest allowed requests will be rejected because only {} MiB of memory is \
+            "the largest allowed requests may be rejected because only {} MiB of memory is \
              available for clients; set RAFT_CLIENT_MEMORY to at least {}MiB",
             memory >> 20,
             limits.client_memory().div_ceil(1 << 20)

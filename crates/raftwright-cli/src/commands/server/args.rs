@@ -117,8 +117,8 @@ pub(crate) struct ServerOptions {
     /// Number of threads that serve --http connections [default: half of the CPU cores, at most 8]
     #[arg(long, env = "RAFT_HTTP_THREADS", value_name = "N", value_parser = thread_count)]
     pub(crate) http_threads: Option<NonZero<usize>>,
-    /// Memory budget for all client connections, requests, responses and watchers [default: 1/8 of
-    /// the memory, between 32MiB and 1GiB]
+    /// Memory budget for all client connections, requests, responses and watchers [default: half
+    /// of the memory beyond 128MiB, at least 32MiB]
     #[arg(long, env = "RAFT_CLIENT_MEMORY", value_name = "BYTES", value_parser = client_memory)]
     pub(crate) client_memory: Option<usize>,
     /// Allow etcd clients on other machines to send passwords over plain HTTP. Anyone who can

@@ -34,13 +34,12 @@ const OUT_OF_SERVICE: &str = "add the client URL of a healthy member to --endpoi
 
 /// The advice for these kinds comes first, because they cause other findings, such as a partition or
 /// a missing leader.
-const CAUSES: [ProblemKind; 6] = [
+const CAUSES: [ProblemKind; 5] = [
     ProblemKind::Postponed,
     ProblemKind::RolledBack,
     ProblemKind::WrongAddress,
     ProblemKind::CertificateExpired,
     ProblemKind::CertificateUnusable,
-    ProblemKind::ConnectionLimit,
 ];
 
 /// The diagnosis of a cluster, with what is needed to present it.
@@ -207,10 +206,8 @@ impl StatusReport {
             return Some(problem);
         }
 
-        let is_full = self.has(ProblemKind::ConnectionLimit);
         let what = match cluster {
             None if self.is_answered() => "there is no cluster yet",
-            None if is_full => "no server accepts another connection",
             None => self.diagnosis.describe_silence(),
             Some(_) => return None,
         };
@@ -231,7 +228,7 @@ impl StatusReport {
             Some(self.word_remedy(&finding.remedy))
         } else if is_running {
             Some(OUT_OF_SERVICE.into())
-        } else if self.route.uses_client_urls() && !self.is_answered() && !is_full {
+        } else if self.route.uses_client_urls() && !self.is_answered() {
             Some(NO_ANSWER_AT_URLS.into())
         } else {
             self.first_step()

@@ -156,7 +156,7 @@ impl KvService<'_> {
         let Some(mut unread) = records.unread.take() else {
             return Ok((revision, records.into_list()));
         };
-        let _charge = self.etcd.reserve(unread.len).await?;
+        let _charge = self.etcd.admit(unread.len).await;
         let batches = Batches::for_all(&unread);
         let mut list = records.into_list();
         while unread.count > 0 {

@@ -123,7 +123,7 @@ impl LeaseService<'_> {
             keys.map(|key| LISTED_KEY_BYTES + key.len()).sum()
         };
         let bytes = if request.keys { self.etcd.read_own(list_bytes).await? } else { 0 };
-        let _list = self.etcd.reserve(bytes).await?;
+        let _list = self.etcd.admit(bytes).await;
         self.etcd.throttle(bytes).await;
 
         let now_ms = self.etcd.cluster_time().await?;
@@ -151,7 +151,7 @@ impl LeaseService<'_> {
         // As in etcd, the user needs read permission for the keys of every lease.
         let user = self.etcd.node.user();
         let count = self.etcd.read_own(Store::lease_count).await?;
-        let _list = self.etcd.reserve(count * LISTED_LEASE_BYTES).await?;
+        let _list = self.etcd.admit(count * LISTED_LEASE_BYTES).await;
         self.etcd.throttle(count * LISTED_BYTES).await;
 
         let read = |store: &Store| {

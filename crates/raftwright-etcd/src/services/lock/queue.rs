@@ -96,7 +96,7 @@ impl Queues<'_> {
         let (caller, result) = oneshot::channel();
         let etcd = Arc::clone(self.etcd);
         // Wait in a separate task, which can still delete the key if the call is canceled.
-        let charge = self.etcd.charge(TASK_BYTES + name.len() + value.len())?;
+        let charge = self.etcd.charge(TASK_BYTES + name.len() + value.len());
         tokio::spawn(async move {
             let _charge = charge;
             Queues { etcd: &etcd }.wait_for_caller(&name, lease, value, caller).await;

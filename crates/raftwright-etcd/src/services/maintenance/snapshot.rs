@@ -24,7 +24,6 @@ use tokio::task::spawn_blocking;
 
 use crate::database::export::Export;
 use crate::messages::{ResponseHeader, SnapshotResponse};
-use crate::services::long_responses::STALL_MAX;
 use crate::services::maintenance::{ETCD_VERSION, MaintenanceService};
 use crate::status::{Code, Status};
 
@@ -38,6 +37,9 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of snapshots that are sent concurrently. Each snapshot occupies a thread and pins
 /// an old state in memory.
 pub(crate) const SNAPSHOTS_MAX: usize = 2;
+
+/// A snapshot is aborted if its client reads nothing for this long, because others wait for it.
+const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// A snapshot pins old files, so its client must keep reading. It may make the server wait for
 /// [`STALL_MAX`] in total, plus one second for each this many bytes that it has received.

@@ -71,7 +71,7 @@ impl Backlog {
             id,
             copies,
             reader: ChangeReader::new(selection, 0),
-            plan_charge: etcd.shared_pass.account.empty_charge(),
+            plan_charge: etcd.shared_pass.account.charge(0),
             may_share,
             has_waited: false,
             _counted: Arc::clone(&etcd.slow_watchers),
@@ -133,12 +133,8 @@ impl Backlog {
         }
     }
 
-    fn budget_bytes(&self) -> usize {
-        self.etcd.caller.account.budget().bytes_max()
-    }
-
     fn piece_bytes(&self) -> usize {
-        piece_bytes(self.budget_bytes())
+        piece_bytes(self.etcd.budget().bytes_max())
     }
 
     fn piece_limits(&self, revision: u64) -> ChangeLimits {
@@ -151,11 +147,7 @@ impl Backlog {
         limits.first_bytes_max = 0;
         limits.sharers = if self.may_share { etcd.shared_pass.sharers() } else { 1 };
         loop {
-            // One event can be larger than the connection's share, and must still be delivered.
-            let bytes = self.copies * limits.bytes_max;
-            etcd.wait_for_room(bytes.min(self.budget_bytes() / 8)).await;
-            let mut charge = etcd.caller.account.empty_charge();
-            charge.set(bytes);
+            let mut charge = etcd.admit(self.copies * limits.bytes_max).await;
             limits.plan_bytes_max = self.charge_new_plan();
 
             let batch = self.read_store(limits).await?;
@@ -170,13 +162,13 @@ impl Backlog {
         }
     }
 
-    /// Reserves as much memory for a new plan as is available, and returns that amount. A smaller
-    /// plan only means more searches.
+    /// Reserves memory for a new plan, and returns that amount. The plans and the shared pass together
+    /// get an eighth of the budget. A smaller plan only means more searches.
     fn charge_new_plan(&mut self) -> usize {
-        let mut bytes = self.piece_bytes();
-        while bytes > PLAN_BYTES_MIN && self.plan_charge.grow(bytes).is_err() {
-            bytes /= 2;
-        }
+        let used = self.etcd.shared_pass.account.bytes();
+        let free = (self.etcd.budget().bytes_max() / 8).saturating_sub(used);
+        let bytes = (free / 2).min(self.piece_bytes()).max(PLAN_BYTES_MIN);
+        self.plan_charge.grow(bytes);
         bytes
     }
 

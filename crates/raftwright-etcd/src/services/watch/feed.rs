@@ -368,7 +368,12 @@ impl Feed {
 
     /// Returns the first batch of matching events after the revision `after`. Returns `None` if the
     /// buffer does not reach back that far.
-    pub(crate) fn read(&self, selection: &Selection, after: u64) -> Option<EventBatch> {
-        self.recent.read(selection, after, EVENT_BYTES)
+    pub(crate) fn read(
+        &self,
+        selection: &Selection,
+        after: u64,
+        bytes: usize,
+    ) -> Option<EventBatch> {
+        self.recent.read(selection, after, bytes)
     }
 }

@@ -31,18 +31,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use prost::Message as _;
-use raftwright::budget::Charge;
+use raftwright::budget::{Charge, SMALL_CALL_BYTES};
 use raftwright::users::Access;
 use raftwright_store::watcher::{Cursor, Selection, allows_progress, compacted_revision};
 use raftwright_store::{KeyChange, Keys, Store};
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
-use crate::message::{Message, Piece, events_len};
+use crate::message::{Message, Piece, events_len, records_of};
 use crate::messages::watch_create_request::FilterType;
 use crate::messages::watch_request::RequestUnion;
 use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::method::Method;
 use crate::services::Etcd;
+use crate::services::charges::SHARED_VALUE_BYTES;
 use crate::services::view::HistoryBounds;
 use crate::services::watch::backlog::{Backlog, Next, Stop};
 use crate::services::watch::feed::{EVENT_BYTES, Marks, WatcherId, watcher_bytes};
@@ -164,6 +165,8 @@ struct WatchStream {
     responses: Vec<Message>,
     /// The memory of the events in `responses` that were read from the store.
     response_charges: Vec<Charge>,
+    /// `true` if the stream has just waited for the memory of its next batch.
+    has_turn: bool,
     large: Option<LargeRevision>,
     _counted: Arc<()>,
 }
@@ -181,7 +184,7 @@ impl WatchStream {
         Self {
             copies,
             end: None,
-            charge: etcd.caller.watcher_account.empty_charge(),
+            charge: etcd.charge(0),
             marks: Arc::new(Marks::new(Arc::clone(&etcd.client))),
             _counted: Arc::clone(&etcd.watch_streams),
             etcd,
@@ -199,6 +202,7 @@ impl WatchStream {
             progress,
             responses: Vec::new(),
             response_charges: Vec::new(),
+            has_turn: false,
             large: None,
         }
     }
@@ -226,13 +230,12 @@ impl WatchStream {
                 self.work += self.watchers.len() * REVISION_WORK;
             }
 
-            let (wanted_from_feed, copies) = (self.wanted_from_feed, self.copies);
+            let wanted_from_feed = self.wanted_from_feed;
             let has_changes = async {
                 marks.wait().await;
                 if wanted_from_feed > 0 {
                     etcd.wait_for_feed(wanted_from_feed).await;
                 }
-                etcd.wait_for_room(2 * copies * EVENT_BYTES).await;
             };
             tokio::select! {
                 biased;
@@ -404,12 +407,13 @@ impl WatchStream {
         if self.watchers.contains_key(&watch_id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream");
         }
-        if let Err(error) = self.charge.grow(watcher_bytes(&selection.keys)) {
+        if let Err(error) = self.etcd.caller.account.check_room(watcher_bytes(&selection.keys)) {
             let why = format!("{error}; raise --client-memory, or watch fewer keys");
             self.etcd.refusals.log("a watch", &why);
             return Err("etcdserver: too many requests");
         }
 
+        self.charge.grow(watcher_bytes(&selection.keys));
         self.etcd.feed().add(&selection, WatcherId { stream: self.number, watch_id }, &self.marks);
         let watcher = Watcher {
             selection,
@@ -462,7 +466,8 @@ impl WatchStream {
     async fn send_changes(&mut self) -> Result<(), Status> {
         self.wanted_from_feed = 0;
         let mut bytes = 0;
-        while bytes < EVENT_BYTES
+        while bytes < self.batch_bytes()
+            && self.response_charges.is_empty()
             && self.work < 2 * SLICE_WORK
             && self.large.is_none()
             && self.end.is_none()
@@ -477,10 +482,11 @@ impl WatchStream {
     /// Queues the next batch of events for one watcher, whose unread changes all come after the
     /// revision `mark`. Returns the size of the events in bytes.
     async fn send_changes_of(&mut self, watch_id: i64, mark: u64) -> Result<usize, Status> {
+        let (batch_bytes, has_turn) = (self.batch_bytes(), mem::take(&mut self.has_turn));
         let Some(watcher) = self.watchers.get_mut(&watch_id) else { return Ok(0) };
         watcher.cursor.advance(mark);
         let after = watcher.cursor.after();
-        let recent = self.etcd.feed().read(&watcher.selection, after);
+        let recent = self.etcd.feed().read(&watcher.selection, after, batch_bytes);
         let next = if let Some(batch) = recent {
             self.work += batch.1.saturating_sub(after) as usize * REVISION_WORK;
             watcher.backlog = None;
@@ -529,6 +535,16 @@ impl WatchStream {
                     Some(LargeRevision { watch_id, revision, unsent_len, has_begun: false });
             }
             Ok(Next::Events((events, through), charge)) => {
+                let needed = self.own_bytes(&events);
+                if charge.is_none() && !has_turn && self.etcd.caller.account.may_wait(needed) {
+                    // Hold no events while waiting, and serve the same watcher next.
+                    drop(events);
+                    self.marks.mark(watch_id, after);
+                    self.last_served = watch_id.wrapping_sub(1);
+                    drop(self.etcd.admit(needed).await);
+                    self.has_turn = true;
+                    return Ok(0);
+                }
                 let bytes = events.iter().map(KeyChange::bytes).sum();
                 self.response_charges.extend(charge.filter(|_| bytes > 0));
                 self.advance(watch_id, through);
@@ -537,6 +553,26 @@ impl WatchStream {
             }
         }
         Ok(0)
+    }
+
+    /// Returns the target size of a batch. Without spare memory, batches are so small that they never
+    /// wait, and that a frozen client holds little.
+    fn batch_bytes(&self) -> usize {
+        if self.etcd.budget().spare_bytes() >= self.copies * EVENT_BYTES {
+            EVENT_BYTES
+        } else {
+            SMALL_CALL_BYTES / 2 / self.copies
+        }
+    }
+
+    /// Returns the memory that sending `events` takes, apart from values that watchers share.
+    fn own_bytes(&self, events: &[KeyChange]) -> usize {
+        let mut bytes = 0;
+        for record in records_of(events) {
+            let is_shared = self.copies == 1 && record.value().len() >= SHARED_VALUE_BYTES;
+            bytes += record.as_bytes().len() - if is_shared { record.value().len() } else { 0 };
+        }
+        self.copies * bytes
     }
 
     /// Records that a watcher has read all changes up to the revision `through`, and marks it again

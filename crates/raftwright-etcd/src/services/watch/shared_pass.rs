@@ -45,8 +45,7 @@ pub(crate) struct SharedPass {
     changed: Notify,
     /// Number of lagging watchers of ranges, including those that use the index so far.
     pub(super) candidates: AtomicUsize,
-    /// Pays for the blocks, and for the plans of all lagging watchers. A connection's own account
-    /// would not do, because its plans could take the memory that it needs to send their events.
+    /// Pays for the blocks, and for the plans of all lagging watchers.
     pub(super) account: Arc<Account>,
 }
 
@@ -85,7 +84,7 @@ impl SharedPass {
         let state = State {
             members: BTreeMap::new(),
             blocks: PastChanges::new(buffer_bytes(account.budget().bytes_max())),
-            charge: account.empty_charge(),
+            charge: account.charge(0),
             patience: PATIENCE,
             last_turn: Instant::now(),
         };
@@ -220,8 +219,7 @@ impl Etcd {
         let account = &self.shared_pass.account;
         let limits = shared_limits(account.budget().bytes_max());
         // Only one block is read at a time, so it need not wait for room.
-        let mut charge = account.empty_charge();
-        charge.set(limits.first_bytes_max);
+        let _charge = account.charge(limits.first_bytes_max);
 
         let open = |store: &Store| store.changes_view(reader.after());
         let Ok(Ok(view)) = self.read_own(open).await else { return None };

@@ -6,7 +6,7 @@ use raftwright_store::watcher::Selection;
 use raftwright_store::{KeyChange, Keys};
 
 use crate::services::Etcd;
-use crate::services::watch::feed::{Marks, WatcherId};
+use crate::services::watch::feed::{EVENT_BYTES, Marks, WatcherId};
 
 /// Watchers in the [feed](super::feed) that belong to a handler instead of a watch stream. They are
 /// removed when this value is dropped.
@@ -49,7 +49,7 @@ impl<'a> Subscription<'a> {
     pub(crate) async fn next_changes(&self, after: &mut u64) -> Option<Vec<KeyChange>> {
         self.changed().await;
         let feed = self.etcd.feed();
-        let (changes, through) = feed.read(self.selections.first()?, *after)?;
+        let (changes, through) = feed.read(self.selections.first()?, *after, EVENT_BYTES)?;
         *after = through.max(*after);
         if through < feed.through() {
             self.marks.mark(0, through);

@@ -541,7 +541,8 @@ async fn the_feed_reads_previous_records_only_for_the_affected_watchers() {
         let revision = put_all(&etcd, [key.to_owned()].into_iter()).await.cast_unsigned();
         etcd.wait_for_feed(revision).await;
         let selection = Selection { has_previous: key != "a", ..Selection::of(Keys::ALL) };
-        let (events, _) = etcd.feed().read(&selection, revision - 1).expect("the feed has them");
+        let (events, _) =
+            etcd.feed().read(&selection, revision - 1, EVENT_BYTES).expect("the feed has them");
         changes.extend(events.into_iter().map(|event| KeyChange { before: None, ..event }));
     }
     assert_eq!(etcd.feed().previous_keys(&changes), [Keys::One("b".into()), Keys::prefix("pod")]);

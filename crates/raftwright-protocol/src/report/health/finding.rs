@@ -208,8 +208,11 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
             "write less, or give the member more CPU time, a faster disk or more free disk space"
         }
         Kind::ManyConnections | Kind::ConnectionLimit => {
-            "let clients share connections, or restart the server with a higher limit on open \
-             files (ulimit -n) and more client memory"
+            "let clients share connections, or restart the server with a higher limit"
+        }
+        Kind::ClientMemory | Kind::ClientsEvicted => {
+            "check that the client reads its responses, and look at its requests with raft top; if \
+             the load is intended, give the server more memory or raise --client-memory"
         }
         Kind::Certificate | Kind::CertificateExpired => {
             "overwrite the certificate file with a new certificate"

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use super::servers::listed_by;
 use super::{Absence, Diagnosis, Finding, NoAnswer, Remedy, Server, Severity};
-use crate::report::host::TOO_MANY_CONNECTIONS;
 use crate::report::problem::rolled_back;
 use crate::report::signals::Dispute;
 use crate::{MemberProblem, MembershipState, NodeStatus, ProblemKind, ServerRole};
@@ -89,9 +88,6 @@ impl Diagnosis {
         let finding = |kind, summary| Finding::new(kind, summary, format!("{summary} ({error})"));
         let silent = finding(ProblemKind::NoResponse, "no response");
         match error.absence {
-            Absence::Silent if error.what.contains(TOO_MANY_CONNECTIONS) => {
-                Finding::new(ProblemKind::ConnectionLimit, TOO_MANY_CONNECTIONS, &error.what)
-            }
             Absence::Silent if error.what.contains("closed") && self.is_connected(server) => {
                 silent.with_remedy(CLOSES)
             }

@@ -10,35 +10,34 @@
 //! For example, if 100 puts arrive together, one round starts all 100 calls. When their entries
 //! have been applied, a later round sends all the responses that are ready with a single write.
 //!
-//! The memory of every call and every piece of a body is charged to the connection's account. Two
-//! kinds of backpressure make a burst wait before that account is exhausted. A request's bytes return
-//! to its flow-control window only when its handler reads them. And a connection with many calls in
-//! progress is not read while it is short of memory.
+//! The memory of every call and every piece of a body is charged to the connection's account. A
+//! request's bytes return to its flow-control window only when its handler reads them. As in etcd, the
+//! number of streams is not limited, because watches would use up a limit and block short calls.
 
+use std::convert::Infallible;
 use std::future::{pending, poll_fn};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
+use axum::http::Request;
 use axum::http::request::Parts;
-use axum::http::{Request, StatusCode};
 use bytes::Buf;
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{FutureExt, StreamExt};
 use h2::server::{Builder, SendResponse};
 use h2::{Reason, RecvStream, SendStream};
 use http_body_util::BodyExt;
-use raftwright::budget::{Account, Budget, Charge, OverBudget};
-use raftwright_etcd::{Chunk, Response, STALL_MAX, Status};
+use raftwright::budget::{Account, Charge};
+use raftwright_etcd::{Chunk, Response, Status, request_window};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, Sleep, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::socket::Socket;
 use super::stream::Stream;
-use super::throttle::{self, Throttle};
 use super::{Connection, Endpoint, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX};
 
 /// The memory charged for a call, in addition to its headers and messages.
@@ -51,23 +50,8 @@ const PIECE_BYTES: usize = 256;
 /// slice would keep a whole read buffer alive.
 const COPIED_BYTES_MAX: usize = 4096;
 
-/// The flow-control window of a request is this part of the client budget, so that many large
-/// requests can wait at once. It is at least HTTP/2's default.
-const STREAM_WINDOW_SHARE: usize = 4096;
-const STREAM_WINDOW_MIN: usize = 64 * 1024;
-const STREAM_WINDOW_MAX: usize = 2 << 20;
-
 /// The window of the connection is never reached, so that waiting requests cannot block the others.
 const CONNECTION_WINDOW: u32 = 1 << 30;
-
-/// A connection with at least this many calls accepts another one only if it could still get
-/// 1/[`SPARE_SHARE`] of the client budget, which its calls need in order to finish.
-const MANY_CALLS: usize = 64;
-const SPARE_SHARE: usize = 8;
-
-/// If no call finishes for this long, the connection is read again, because its calls may be waiting
-/// for the client. New calls are then rejected once the account is exhausted.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How many bytes of a response `h2` may buffer. The next chunk is added only when there is room.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
@@ -90,9 +74,6 @@ pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a client without calls in progress has to acknowledge a GOAWAY and close its side.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The gRPC status code of a call that was rejected for lack of resources.
-const RESOURCE_EXHAUSTED: &str = "8";
-
 /// An HTTP/2 connection and its calls in progress. `begin` creates the future for a new call.
 struct Session<'a, B, F> {
     connection: &'a Connection,
@@ -100,9 +81,6 @@ struct Session<'a, B, F> {
     socket: Socket,
     begin: B,
     calls: FuturesUnordered<F>,
-    throttle: Throttle,
-    /// Set while the connection is short of memory. It is not read until this timer expires.
-    shortage: Option<Pin<Box<Sleep>>>,
 }
 
 /// Serves a connection until it is closed. When `closing` completes, the connection is shut down
@@ -113,10 +91,10 @@ pub(super) async fn serve(
     closing: impl Future<Output = ()>,
 ) {
     let socket = Socket::new(stream, connection.permit.account());
-    let window = connection.permit.account().budget().bytes_max() / STREAM_WINDOW_SHARE;
+    let window = request_window(connection.permit.account().budget());
     let mut builder = Builder::new();
     builder
-        .initial_window_size(window.clamp(STREAM_WINDOW_MIN, STREAM_WINDOW_MAX) as u32)
+        .initial_window_size(window as u32)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_header_list_size(HEADER_BYTES_MAX as u32)
         .max_send_buffer_size(SEND_BUFFER_BYTES)
@@ -128,26 +106,25 @@ pub(super) async fn serve(
         .max_local_error_reset_streams(None);
     let handshake = tokio::select! {
         handshake = timeout(HANDSHAKE_TIMEOUT, builder.handshake(socket.clone())) => handshake,
-        () = connection.permit.displaced() => return,
+        () = connection.permit.evicted() => return,
     };
     let Ok(Ok(h2)) = handshake else { return };
 
     let begin = |head, body, respond, charge| run_call(connection, head, body, respond, charge);
     let calls = FuturesUnordered::new();
-    let throttle = Throttle::default();
-    let mut session = Session { connection, h2, socket, begin, calls, throttle, shortage: None };
-    let is_displaced = tokio::select! {
+    let mut session = Session { connection, h2, socket, begin, calls };
+    let is_evicted = tokio::select! {
         biased;
+        () = connection.permit.evicted() => true,
         () = session.serve(closing) => false,
-        () = connection.permit.displaced() => true,
     };
-    session.close(is_displaced).await;
+    session.close(is_evicted).await;
 }
 
 impl<B, F> Session<'_, B, F>
 where
     B: Fn(Parts, RecvStream, SendResponse<Chunk>, Charge) -> F,
-    F: Future<Output = Duration>,
+    F: Future<Output = ()>,
 {
     /// Runs rounds until the connection is closed. If `closing` completes first, or the connection
     /// becomes unwanted, sends a GOAWAY and lets the calls in progress finish.
@@ -200,17 +177,8 @@ where
     fn poll_round(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut has_run = false;
         loop {
-            let waits = self.waits_for_memory(context);
-            if waits || self.throttle.is_paused(context) {
-                self.socket.skip_reading();
-            }
-            // Both of these also write the calls' pending frames to the socket.
-            let accepted = if waits {
-                self.h2.poll_closed(context).map(|_| None)
-            } else {
-                self.h2.poll_accept(context)
-            };
-            match accepted {
+            // This also writes the calls' pending frames to the socket.
+            match self.h2.poll_accept(context) {
                 Poll::Ready(Some(Ok((request, respond)))) => self.accept(request, respond),
                 Poll::Ready(_) => return Poll::Ready(()),
                 Poll::Pending if has_run => break,
@@ -218,12 +186,7 @@ where
             }
             // Poll the calls after each accepted request, because the first call may authenticate
             // the connection, which raises the memory budget for the following ones.
-            while let Poll::Ready(Some(pause)) = self.calls.poll_next_unpin(context) {
-                self.throttle.add(pause);
-                if let Some(timer) = self.shortage.as_mut().filter(|timer| !timer.is_elapsed()) {
-                    timer.as_mut().reset(Instant::now() + PROGRESS_TIMEOUT);
-                }
-            }
+            while self.calls.poll_next_unpin(context) == Poll::Ready(Some(())) {}
         }
         match ready!(self.socket.end_round(context)) {
             Ok(()) => Poll::Pending,
@@ -231,51 +194,34 @@ where
         }
     }
 
-    /// Returns `true` if new requests must wait until some calls have finished.
-    fn waits_for_memory(&mut self, context: &mut Context<'_>) -> bool {
-        let account = self.connection.permit.account();
-        let spare_bytes = account.budget().bytes_max() / SPARE_SHARE;
-        if self.calls.len() < MANY_CALLS || account.charge(spare_bytes).is_ok() {
-            if self.shortage.take().is_some() {
-                // This round may have skipped reading, so schedule another.
-                context.waker().wake_by_ref();
-            }
-            return false;
-        }
-        let timer = self.shortage.get_or_insert_with(|| Box::pin(sleep(PROGRESS_TIMEOUT)));
-        timer.as_mut().poll(context).is_pending()
-    }
-
-    /// Starts a call for a new request, or rejects the request if the connection is out of memory.
+    /// Starts a call for a new request, or rejects the request if there is no memory left to queue it.
     fn accept(&mut self, request: Request<RecvStream>, mut respond: SendResponse<Chunk>) {
         let (head, body) = request.into_parts();
         let headers =
             head.headers.iter().map(|(name, value)| 128 + name.as_str().len() + value.len());
         let bytes = CALL_BYTES + head.uri.path().len() + headers.sum::<usize>();
-        match self.connection.permit.account().charge(bytes) {
-            Ok(charge) => self.calls.push((self.begin)(head, body, respond, charge)),
+        let account = self.connection.permit.account();
+        match account.check_room(bytes) {
+            Ok(()) => self.calls.push((self.begin)(head, body, respond, account.charge(bytes))),
             Err(error) => {
                 // Send only headers. A response body could stay buffered indefinitely and would
                 // itself need memory.
                 let refusal = Endpoint::refuse_at_once(self.connection, &head, error.into());
                 // The client may have reset the stream.
                 let _sent = respond.send_response(refusal.map(drop), true);
-                self.throttle.add(throttle::REFUSED);
             }
         }
     }
 }
 
 /// Handles one call. If the client resets the stream, all work for the call is dropped.
-///
-/// Returns how long the connection should be throttled because of this call.
 async fn run_call(
     connection: &Connection,
     head: Parts,
     mut stream: RecvStream,
     mut respond: SendResponse<Chunk>,
     _charge: Charge,
-) -> Duration {
+) {
     let account = connection.permit.account();
     // Usually the whole request has already arrived, and no channel is needed for its body. Its bytes
     // return to the connection's window when the stream is dropped.
@@ -283,7 +229,7 @@ async fn run_call(
     let (body, rest) = match first {
         Poll::Ready(None) => (Body::empty(), None),
         Poll::Ready(Some(Ok(whole))) if stream.is_end_stream() => (Body::from(whole), None),
-        Poll::Ready(Some(Err(_))) => return throttle::CANCELLED,
+        Poll::Ready(Some(Err(_))) => return,
         Poll::Ready(Some(Ok(first))) => receive(stream, first, account),
         Poll::Pending => receive(stream, Bytes::new(), account),
     };
@@ -292,7 +238,7 @@ async fn run_call(
         let response = tokio::select! {
             biased;
             response = connection.endpoint.answer(connection, head, body) => response,
-            _ = poll_fn(|context| respond.poll_reset(context)) => return throttle::CANCELLED,
+            _ = poll_fn(|context| respond.poll_reset(context)) => return,
         };
         if response.extensions().get().is_some_and(Status::is_for_another_member) {
             // Go's gRPC client then resends the call by itself (RFC 9113, section 8.7), whereas it
@@ -301,20 +247,18 @@ async fn run_call(
             connection.close_soon();
             connection.has_sent_goaway.wait().await;
             respond.send_reset(Reason::REFUSED_STREAM);
-            return Duration::ZERO;
+            return;
         }
-        let is_refused = response.status() == StatusCode::TOO_MANY_REQUESTS
-            || response.headers().get("grpc-status").is_some_and(|code| code == RESOURCE_EXHAUSTED);
-        match send_response(response, &mut respond, account).await {
-            Err(_) => throttle::CANCELLED,
-            Ok(()) if is_refused => throttle::REFUSED,
-            Ok(()) => Duration::ZERO,
+        // An evicted connection is closed after this round, and must not grow until then.
+        if !account.is_evicted() {
+            // This fails only if the client has reset the stream or disconnected.
+            let _sent = send_response(response, &mut respond, account).await;
         }
     };
     tokio::select! {
         biased;
-        pause = answer => pause,
-        Some(()) = futures_util::future::OptionFuture::from(rest) => Duration::ZERO,
+        () = answer => {}
+        Some(()) = futures_util::future::OptionFuture::from(rest) => {}
     }
 }
 
@@ -327,18 +271,16 @@ fn receive(
     first: Bytes,
     account: &Arc<Account>,
 ) -> (Body, Option<futures_util::future::BoxFuture<'_, ()>>) {
-    let (pieces, mut received) = mpsc::unbounded_channel::<Result<(Bytes, Charge), OverBudget>>();
+    let (pieces, mut received) = mpsc::unbounded_channel::<(Bytes, Charge)>();
     let mut window = stream.flow_control().clone();
     let fill = async move {
         let mut piece = first;
         let is_reset = loop {
-            let charged =
-                account.charge(PIECE_BYTES + piece.len()).map(|charge| match piece.len() {
-                    ..COPIED_BYTES_MAX => (Bytes::copy_from_slice(&piece), charge),
-                    _ => (piece, charge),
-                });
-            let is_refused = charged.is_err();
-            if pieces.send(charged).is_err() || is_refused {
+            let charge = account.charge(PIECE_BYTES + piece.len());
+            if piece.len() < COPIED_BYTES_MAX {
+                piece = Bytes::copy_from_slice(&piece);
+            }
+            if pieces.send((piece, charge)).is_err() {
                 break false;
             }
             match stream.data().await {
@@ -353,11 +295,12 @@ fn receive(
         pending().await
     };
     let body = stream::poll_fn(move |context| {
-        received.poll_recv(context).map_ok(|(piece, _)| {
-            // This fails only if the stream is closed, and then needs no window.
-            let _released = window.release_capacity(piece.len());
-            piece
-        })
+        let Some((piece, _)) = ready!(received.poll_recv(context)) else {
+            return Poll::Ready(None);
+        };
+        // This fails only if the stream is closed, and then needs no window.
+        let _released = window.release_capacity(piece.len());
+        Poll::Ready(Some(Ok::<_, Infallible>(piece)))
     });
     (Body::from_stream(body), Some(Box::pin(fill)))
 }
@@ -398,29 +341,13 @@ async fn send_response(
         };
         if chunk.charge.is_none() {
             let bytes = PIECE_BYTES + chunk.remaining();
-            chunk.charge.insert(account.empty_charge()).set(bytes);
+            chunk = chunk.with_charge(account.charge_buffer(bytes));
         }
         if !is_first {
-            tokio::select! {
-                biased;
-                ready = wait_for_capacity(&mut stream) => ready?,
-                () = wait_for_shortage(account.budget()) => {
-                    // etcd's clients resume a watch after this error.
-                    stream.send_reset(Reason::INTERNAL_ERROR);
-                    return Ok(());
-                }
-            }
+            wait_for_capacity(&mut stream).await?;
         }
         is_first = false;
         stream.send_data(chunk, false)?;
-    }
-}
-
-/// Waits for [`STALL_MAX`], and then until more than two thirds of the budget are in use.
-async fn wait_for_shortage(budget: &Budget) {
-    sleep(STALL_MAX).await;
-    while budget.bytes() <= budget.bytes_max() / 3 * 2 {
-        sleep(STALL_MAX).await;
     }
 }
 

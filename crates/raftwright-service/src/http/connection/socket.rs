@@ -5,7 +5,7 @@
 //! finishes.
 //!
 //! It also applies backpressure. Each round reads a limited number of bytes, and nothing is read
-//! while the connection is throttled or the client is not reading its responses.
+//! while the client is not reading its responses.
 
 use std::cell::Cell;
 use std::io;
@@ -26,10 +26,10 @@ const ROUND_BYTES: usize = 128 * 1024;
 /// connections wait while they are rejected.
 const UNAUTHENTICATED_ROUND_BYTES: usize = 2 * 1024;
 
-/// The size of the output buffer, and the smaller size that is used if the connection's memory
-/// budget has no room for the full buffer.
+/// The size of the output buffer, and the smaller size that is used if there is no spare
+/// memory.
 const OUTPUT_BYTES: usize = 256 * 1024;
-const SMALL_OUTPUT_BYTES: usize = 4 * 1024;
+const SMALL_OUTPUT_BYTES: usize = 16 * 1024;
 
 thread_local! {
     /// A reusable output buffer, which is lent to the connection whose round is running. Idle
@@ -46,7 +46,6 @@ struct State {
     names: NameCorrection,
     /// How many more bytes this round may read.
     quota: usize,
-    may_read: bool,
     output: Vec<u8>,
     /// How many bytes of `output` have been written to the stream.
     written: usize,
@@ -68,11 +67,10 @@ impl Socket {
             stream,
             names,
             quota: round_bytes(account),
-            may_read: true,
             output,
             written: 0,
             is_blocked: false,
-            charge: account.empty_charge(),
+            charge: account.charge(0),
             account: Arc::clone(account),
         };
         Self(Arc::new(Mutex::new(state)))
@@ -82,17 +80,11 @@ impl Socket {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Prevents the current round from reading.
-    pub(super) fn skip_reading(&self) {
-        self.state().may_read = false;
-    }
-
     /// Writes the output of the current round and starts the next round.
     pub(super) fn end_round(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.state();
         let was_held_back = state.quota == 0 || state.is_blocked;
         state.quota = round_bytes(&state.account);
-        state.may_read = true;
         ready!(state.poll_send(context))?;
         if was_held_back {
             // Reading stopped early, so more input may be waiting. Schedule another round.
@@ -108,10 +100,14 @@ impl State {
             return Poll::Ready(Ok(()));
         }
         self.is_blocked = true;
+        self.charge.await_client(true);
         while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
             match ready!(Pin::new(&mut self.stream).poll_write(context, rest))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count => self.written += count,
+                count => {
+                    self.written += count;
+                    self.charge.count_transferred(count);
+                }
             }
         }
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
@@ -122,17 +118,19 @@ impl State {
         }
         self.written = 0;
         self.is_blocked = false;
+        self.charge.await_client(false);
         self.charge.set(0);
         Poll::Ready(Ok(()))
     }
 
     fn take_buffer(&mut self) {
-        if self.charge.resize(OUTPUT_BYTES).is_ok() {
+        if self.account.budget().spare_bytes() >= OUTPUT_BYTES {
             self.output = SPARE.take();
             self.output.reserve_exact(OUTPUT_BYTES);
         } else {
             self.output.reserve_exact(SMALL_OUTPUT_BYTES);
         }
+        self.charge.set(self.output.capacity());
     }
 }
 
@@ -143,9 +141,6 @@ impl AsyncRead for Socket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let state = &mut *self.state();
-        if !state.may_read {
-            return Poll::Pending;
-        }
         // No waker needs to be registered, because `end_round` wakes the task in both cases.
         if state.quota == 0 || state.is_blocked {
             state.quota = 0;

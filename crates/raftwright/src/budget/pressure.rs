@@ -1,0 +1,160 @@
+//! Closes connections when the memory for clients runs out, and reports who is responsible.
+//!
+//! Connections are ranked by the bytes that they hold, times how long the server has been waiting for
+//! their client. For example, a client that has left 1 MiB unread for 3 s is closed before one that
+//! holds 100 MiB and keeps reading.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftwright_protocol::report::host::{ClientMemory, EVICTION_WINDOW_MS, Host, WINDOW_MS};
+use raftwright_server::notice::Notice;
+use tokio::time::Instant;
+
+use super::memory::POLL_INTERVAL;
+use super::{Account, Budget};
+use crate::notice;
+use crate::threads::lock;
+
+/// A client has stalled if it makes no progress for this many milliseconds.
+const STALLED_MS: u64 = 3000;
+
+/// A shorter wait is not reported, and a report is not renewed more often.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the server has recently done for lack of memory.
+#[derive(Debug, Default)]
+pub(super) struct Pressure {
+    /// When the connections were last ranked, for each of the two reasons to evict them.
+    ranked_stalled: Option<Instant>,
+    ranked_all: Option<Instant>,
+    wait: Report,
+    rejection: Report,
+    eviction: Report,
+    evictions: u64,
+}
+
+/// The time of an event, and the client that held the most memory then.
+#[derive(Debug, Default)]
+struct Report(Option<(Instant, ClientMemory)>);
+
+impl Report {
+    fn is_due(&self) -> bool {
+        self.0.as_ref().is_none_or(|(at, _)| at.elapsed() >= REPORT_INTERVAL)
+    }
+
+    fn within(&self, ms: u64) -> Option<ClientMemory> {
+        let (at, memory) = self.0.as_ref()?;
+        (at.elapsed() < Duration::from_millis(ms)).then(|| memory.clone())
+    }
+}
+
+impl Pressure {
+    pub(super) fn describe(&self, host: &mut Host) {
+        host.memory_waits = self.wait.within(WINDOW_MS);
+        host.memory_rejections = self.rejection.within(WINDOW_MS);
+        host.evictions = self.eviction.within(EVICTION_WINDOW_MS);
+    }
+}
+
+impl Budget {
+    /// Returns how many connections have been closed for lack of memory.
+    #[must_use]
+    pub fn evictions(&self) -> u64 {
+        lock(&self.pressure).evictions
+    }
+
+    /// Closes some of the connections whose clients have stalled.
+    pub(super) fn evict_stalled(&self) {
+        self.evict(true);
+    }
+
+    /// Closes the connections that hold the most without progress, even if none has stalled yet.
+    pub(super) fn evict_largest(&self) {
+        self.evict(false);
+    }
+
+    /// Closes connections until a sixteenth of the budget is about to be released.
+    fn evict(&self, only_stalled: bool) {
+        let pressure = &mut *lock(&self.pressure);
+        let ranked =
+            if only_stalled { &mut pressure.ranked_stalled } else { &mut pressure.ranked_all };
+        if ranked.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
+            return;
+        }
+
+        let now = self.now_ms();
+        let (closing, mut open): (Vec<_>, Vec<_>) =
+            self.accounts().into_iter().partition(|account| account.is_evicted());
+        if only_stalled {
+            // An idle health check or a queued login holds too little to be worth closing.
+            open.retain(|it| it.awaits_client() && it.stalled_ms(now) >= STALLED_MS);
+        }
+        let stalled_ms = |account: &Account| account.stalled_ms(now).clamp(10, STALLED_MS);
+        open.sort_by_cached_key(|it| Reverse(it.bytes() as u64 * stalled_ms(it)));
+
+        let wanted = self.bytes_max / 16 + self.bytes().saturating_sub(self.bytes_max);
+        let mut released: usize = closing.iter().map(|account| account.bytes()).sum();
+        let mut victims = Vec::new();
+        for account in open {
+            if released >= wanted {
+                break;
+            }
+            released += account.bytes();
+            victims.push(account);
+        }
+        *ranked = Some(Instant::now());
+
+        if !victims.is_empty() && pressure.eviction.is_due() {
+            let memory = self.largest_client(&victims);
+            let text = format!("closing connections for lack of client memory: {memory}");
+            notice::emit(&Notice::Warning(text));
+            pressure.eviction.0 = Some((Instant::now(), memory));
+        }
+        pressure.evictions += victims.len() as u64;
+        for account in victims {
+            account.evict();
+        }
+    }
+
+    /// Notes that a call has been waiting since it `arrived`.
+    pub(super) fn note_wait(&self, arrived: Instant) {
+        if arrived.elapsed() >= REPORT_INTERVAL {
+            self.renew(&mut lock(&self.pressure).wait);
+        }
+    }
+
+    pub(super) fn note_rejection(&self) {
+        self.renew(&mut lock(&self.pressure).rejection);
+    }
+
+    fn renew(&self, report: &mut Report) {
+        if report.is_due() {
+            report.0 = Some((Instant::now(), self.largest_client(&self.accounts())));
+        }
+    }
+
+    /// Returns the client whose connections among `accounts` hold the most.
+    fn largest_client(&self, accounts: &[Arc<Account>]) -> ClientMemory {
+        let mut clients = BTreeMap::<String, (u64, u64)>::new();
+        for account in accounts {
+            let (bytes, connections) = clients.entry(lock(&account.client).clone()).or_default();
+            *bytes += account.bytes() as u64;
+            *connections += 1;
+        }
+        let (client, (held, connections)) =
+            clients.into_iter().max_by_key(|(_, usage)| *usage).unwrap_or_default();
+        let (used, max) = (self.bytes() as u64, self.bytes_max as u64);
+        // The connections may share values.
+        ClientMemory { client, connections, held: held.min(used), used, max }
+    }
+}
+
+impl Account {
+    pub(super) fn evict(&self) {
+        // The connection may have been evicted for another reason already.
+        let _is_first = self.evicted.set(());
+    }
+}
