@@ -18,7 +18,7 @@ storage:
 
 resources:
   requests: {cpu: 500m, memory: 1Gi}
-  # The cache uses a fifth of the memory limit.
+  # The cache uses a fifth of the memory limit, and clients up to half. 1Gi allows about 9,500 connections.
   limits: {memory: 1Gi}
 
 # Name of an existing Secret that contains the cluster secret under the key `secret`. If empty, one is generated.

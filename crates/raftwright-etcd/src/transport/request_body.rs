@@ -1,5 +1,5 @@
 //! Reads request bodies and splits them into gRPC messages or JSON objects. All bytes that are read
-//! are charged to the connection's memory budget.
+//! are charged to the connection's account.
 
 use std::future::poll_fn;
 use std::io::Read;

@@ -2,7 +2,7 @@
 //! works without internet access.
 //!
 //! All stylesheets are bundled into one file and all scripts into another, because an
-//! unauthenticated connection has enough memory budget for only a few concurrent requests.
+//! unauthenticated connection gets only a few concurrent requests while memory is short.
 
 mod cluster_state;
 mod monitor;

@@ -1,8 +1,8 @@
 //! Limits the memory and the connections that clients can use, across all listeners of a node.
 //!
 //! A listener obtains a [`ConnectionPermit`] for each connection that it accepts. The connection is
-//! *unauthenticated* until its client has proved its identity. Unauthenticated connections share a
-//! limited pool of permits. When the pool is empty, a new connection displaces an old one.
+//! *unauthenticated* until its client has proved its identity. When the file descriptors run out, a
+//! new connection displaces an old unauthenticated one.
 //!
 //! Each connection also has an [`Account`]. Any memory that the server holds on behalf of the
 //! connection is a [`Charge`] to that account, and to one counter for the whole server. While memory

@@ -194,7 +194,7 @@ pub const OTHERS: &[Row] = &[
     row(Ignored, "feature-gates",
         "the gated features either do not exist in this server or are always enabled"),
     row(Ignored, "max-concurrent-streams grpc-keepalive-min-time",
-        "each connection is limited by its share of memory and CPU time instead"),
+        "clients are limited by the memory and CPU time that they use instead"),
     row(Ignored, "grpc-keepalive-interval grpc-keepalive-timeout raft-read-timeout \
          raft-write-timeout experimental-wait-cluster-ready-timeout",
         "connection timeouts are not configurable"),

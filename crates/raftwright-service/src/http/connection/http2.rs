@@ -185,7 +185,7 @@ where
                 Poll::Pending => has_run = true,
             }
             // Poll the calls after each accepted request, because the first call may authenticate
-            // the connection, which raises the memory budget for the following ones.
+            // the connection, which lets the following ones use more memory.
             while self.calls.poll_next_unpin(context) == Poll::Ready(Some(())) {}
         }
         match ready!(self.socket.end_round(context)) {
