@@ -213,6 +213,13 @@ impl Users {
         Err(Reason::Denied { what })
     }
 
+    /// Returns the permissions of a user who has passed [`Self::check`], or `None` if that user may
+    /// do everything.
+    pub(crate) fn limited_permissions(&self, user: UserId) -> Option<&Permissions> {
+        let login = self.logins.get(&user.without_stamp())?;
+        if login.is_root { None } else { Some(&login.permissions) }
+    }
+
     /// Returns the ID of a user with the [stamp](UserId::with_stamp) of the current password.
     #[must_use]
     pub fn stamp(&self, user: UserId) -> UserId {

@@ -344,6 +344,7 @@ probes! {
         "a lease existed while entries had waited one second for a quorum",
     LeaseWithStalledApply "lease while apply stalls"
         "a lease existed while entries had waited one second for the leader's state machine",
+    RenewedInMemory "renewed in memory" "a lease was renewed without a log entry",
     RenewalWaits "renewal waits" "a lease renewal reached a leader whose state machine was busy",
     // State machine.
     MachineBusy "state machine busy"

@@ -39,8 +39,8 @@ use crate::command::OVERLAPPING_TXN_FORMAT;
 use crate::mvcc::cost::{scanning_txn, txn_in};
 use crate::permissions::leases_of;
 use crate::{
-    Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Refusal, Store, TXN_FORMAT,
-    status,
+    Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Refusal, Store,
+    TIMER_FORMAT, TXN_FORMAT, status,
 };
 
 /// Upper bound on the size of the stored records, as a multiple of the encoded size of their
@@ -72,7 +72,9 @@ impl Area {
     fn of(command: &Bytes) -> Result<Self, NotAdmitted> {
         match command.first().copied() {
             Some(MESSAGE_FORMAT) => Ok(Self::TextLog),
-            Some(TXN_FORMAT | OVERLAPPING_TXN_FORMAT | LEASE_FORMAT) => Ok(Self::Map),
+            Some(TXN_FORMAT | OVERLAPPING_TXN_FORMAT | LEASE_FORMAT | TIMER_FORMAT) => {
+                Ok(Self::Map)
+            }
             first => Err(invalid(Refusal::UnknownFormat { format: first.unwrap_or_default() })),
         }
     }
@@ -202,7 +204,9 @@ impl Store {
         let Some(memory) = self.memory_quota() else { return Ok(()) };
         let needs_memory = |command| match command {
             Command::Txn(txn) => leases_of(&txn).iter().any(|id| *id != 0),
-            command => matches!(command, Command::GrantLease { .. }),
+            command => {
+                matches!(command, Command::GrantLease { .. } | Command::GrantFixedLease { .. })
+            }
         };
         if memory.room() == 0 && Command::decode(command).is_ok_and(needs_memory) {
             let why = format!("the {} is full: {}", memory.label(), memory.describe());
@@ -332,7 +336,7 @@ fn invalid(refusal: Refusal) -> NotAdmitted {
 fn added_map_bytes(command: &Command) -> u64 {
     match command {
         Command::Txn(txn) => txn.max_added_bytes(),
-        Command::GrantLease { .. } => LEASE_BYTES,
+        Command::GrantLease { .. } | Command::GrantFixedLease { .. } => LEASE_BYTES,
         _ => 0,
     }
 }

@@ -62,7 +62,7 @@ use bytes::Bytes;
 use raftwright_server::{
     Answering, Authorization, Entry, Extensions, FileNeeds, FileStorage, Index, ListedFile,
     Maintenance, Output, Permissions, Queries, Show, Snapshot, StateFiles, StateMachine,
-    StoredCheckpoint,
+    StoredCheckpoint, Term,
 };
 
 use admission::{adds_data, clears_refused_bytes};
@@ -71,6 +71,7 @@ use command::answer::encode_txn;
 use command::{OVERLAPPING_TXN_FORMAT, parse_single_put};
 use message_files::MessageFiles;
 use mvcc::MvccMap;
+use permissions::clearly_permits_renewal;
 use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
 
@@ -83,7 +84,8 @@ pub use command::txn::{
     NESTING_MAX, OPS_MAX, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn,
 };
 pub use command::{
-    COMMANDS_VERSION, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX, TXN_FORMAT, message,
+    COMMANDS_VERSION, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX, TIMER_FORMAT, TXN_FORMAT,
+    message,
 };
 pub use lsm::{ReadMode, Storage, StorageOptions};
 pub use message_files::has_messages;
@@ -133,8 +135,8 @@ pub struct Store {
     promotion_record: Bytes,
     /// Log index of the last applied command.
     index: Index,
-    /// Cluster time of the last applied command.
-    time_ms: u64,
+    /// Whether leases have expired by a command since the last history compaction.
+    has_expired_leases: bool,
     /// If this member rejected the last command that would have grown the key-value store, the
     /// number of bytes that the command needed. Otherwise 0.
     refused_bytes: AtomicU64,
@@ -272,16 +274,6 @@ impl Store {
         self.map.read_view(oldest_wanted)
     }
 
-    /// Returns the cluster time of the last applied command in milliseconds, or 0 if no command has
-    /// been applied since startup.
-    ///
-    /// Cluster time is the clock that leaders record in log entries, so all members see the same
-    /// time at the same entry.
-    #[must_use]
-    pub const fn time_ms(&self) -> u64 {
-        self.time_ms
-    }
-
     /// Returns the revision up to which the history has been compacted. All later changes are
     /// available.
     #[must_use]
@@ -372,7 +364,9 @@ impl Store {
                 Ok(command)
             }
             // As in etcd, a fenced store still renews leases.
-            Command::RenewLeases(_) => Ok(command),
+            Command::RenewLeases(_) | Command::RenewFixedLeases(_) | Command::TimeToLive(_) => {
+                Ok(command)
+            }
             _ if self.is_fenced() => Err(Refusal::Fenced),
             _ => Ok(command),
         }
@@ -394,7 +388,13 @@ impl Store {
     /// Compacts the history up to a revision, and clears the pending request for a compaction.
     fn compact(&mut self, revision: u64) -> io::Result<Answer> {
         *self.awaited_bytes.get_mut() = 0;
+        self.has_expired_leases = false;
         self.map.compact(revision)
+    }
+
+    fn time_to_live(&self, ids: &[u64], term: Term, now: u64, reads_timer: bool) -> Answer {
+        let remaining = |id: &u64| self.map.leases.remaining(*id, term, now, reads_timer);
+        Answer::Renewed { revision: self.revision(), ttls_ms: ids.iter().map(remaining).collect() }
     }
 
     /// Returns a self-contained snapshot, which includes all messages and the whole key-value
@@ -408,6 +408,7 @@ impl Store {
             alarms: self.alarms.clone(),
             fences: self.fences.clone(),
             promotion_record: self.promotion_record.clone(),
+            timed_leases: self.map.leases.timed(),
         }
     }
 
@@ -446,7 +447,6 @@ impl StateMachine for Store {
     /// error from the store's files.
     fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
         self.index = entry.id.index;
-        self.time_ms = entry.time_ms;
 
         // Fast path: most commands are a single put, which is parsed without copying.
         if let Some((key, value)) = parse_single_put(&entry.command)
@@ -464,6 +464,10 @@ impl StateMachine for Store {
             *self.refused_bytes.get_mut() = 0;
         }
 
+        let (term, now) = (entry.id.term, entry.time_ms);
+        if command.is_ok() && entry.command.first() == Some(&TIMER_FORMAT) {
+            self.map.leases.take_over(term, now);
+        }
         let answer = match command {
             Ok(Command::Message(text)) => return Ok(self.append_message(&text, entry.output)),
             Ok(Command::Txn(txn))
@@ -473,9 +477,27 @@ impl StateMachine for Store {
             }
             Ok(Command::Txn(txn)) => self.map.apply(&txn)?,
             Ok(Command::GrantLease { id, ttl_ms }) => {
-                self.map.grant_lease(id, ttl_ms, entry.time_ms)
+                let answer = self.map.grant_lease(id, ttl_ms, now);
+                if matches!(answer, Answer::Changed { .. }) {
+                    self.map.leases.start_timer(id);
+                }
+                answer
             }
-            Ok(Command::RenewLeases(ids)) => self.map.renew_leases(&ids, entry.time_ms),
+            Ok(Command::RenewLeases(ids)) => {
+                let answer = self.map.renew_leases(&ids, now);
+                for id in ids {
+                    self.map.leases.start_timer(id);
+                }
+                answer
+            }
+            Ok(Command::TimeToLive(ids)) => self.time_to_live(&ids, term, now, false),
+            Ok(Command::ExpireLeases(ids)) => {
+                self.has_expired_leases = true;
+                self.map.end_leases(self.map.leases.unrenewed(ids, now))?;
+                Answer::Changed { revision: self.revision() }
+            }
+            Ok(Command::GrantFixedLease { id, ttl_ms }) => self.map.grant_lease(id, ttl_ms, now),
+            Ok(Command::RenewFixedLeases(ids)) => self.map.renew_leases(&ids, now),
             Ok(Command::RevokeLease(id)) => self.map.revoke_lease(id)?,
             Ok(Command::Compact(revision)) => self.compact(revision)?,
             Ok(Command::MarkCompacted(revision)) => {
@@ -510,7 +532,7 @@ impl StateMachine for Store {
 
     /// Removes the expired leases and deletes their keys.
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
-        self.map.end_leases(entry.time_ms)?;
+        self.map.end_leases(self.map.leases.ended(entry.time_ms))?;
         self.record_time(entry.time_ms);
         Ok(())
     }
@@ -650,20 +672,47 @@ impl Queries for Store {
 }
 
 impl Maintenance for Store {
-    /// Returns a history compaction if one is due.
-    fn leader_proposal(&self, time_ms: u64) -> Option<Bytes> {
-        // A fenced store would reject the compaction.
+    /// Returns the expiry of leases or a history compaction. If both are due, they take turns.
+    fn leader_proposal(&self, term: Term, time_ms: u64) -> Option<Bytes> {
+        // A fenced store would reject both.
         if self.is_fenced() {
             return None;
         }
-        Some(Command::Compact(self.due_compaction(time_ms)?).encode())
+        let expiry = self.map.leases.due(term, time_ms).map(Command::ExpireLeases);
+        let compaction = self.due_compaction(time_ms).map(Command::Compact);
+        let next =
+            if self.has_expired_leases { compaction.or(expiry) } else { expiry.or(compaction) };
+        Some(next?.encode())
+    }
+
+    fn leader_response(
+        &self,
+        command: &Bytes,
+        permissions: Option<&Permissions>,
+        term: Term,
+        time_ms: u64,
+    ) -> Option<Bytes> {
+        let answer = match Command::decode(command) {
+            Ok(Command::RenewLeases(ids)) => {
+                if permissions.is_some_and(|user| !clearly_permits_renewal(self, user, &ids)) {
+                    return None;
+                }
+                let ttls_ms = self.map.leases.renew_in_memory(&ids, term, time_ms)?;
+                Answer::Renewed { revision: self.revision(), ttls_ms }
+            }
+            Ok(Command::TimeToLive(ids)) => self.time_to_live(&ids, term, time_ms, true),
+            _ => return None,
+        };
+        Some(answer.encode())
     }
 
     fn reclaim(&mut self) -> bool {
         self.map.free_slice(self.storage.held_after.0.load(Ordering::Relaxed))
     }
 
+    /// Recognizes [`Command::RenewFixedLeases`]. The state hashes in the logs and backups of
+    /// 0.5.0 depend on it.
     fn is_keep_alive(command: &Bytes) -> bool {
-        Command::is_keep_alive(command)
+        command.starts_with(&[LEASE_FORMAT, 1])
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use raftwright_server::{Access, Permissions, Scope};
 
 use crate::command::Command;
@@ -28,12 +29,17 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
             keys.is_empty() || permissions.allow(access, &keys.scope())
         }),
         // A new lease has no keys. Renewals and revocations are checked in `permits_leases`.
-        Command::GrantLease { .. } | Command::RenewLeases(_) | Command::RevokeLease(_) => true,
+        Command::GrantLease { .. }
+        | Command::RenewLeases(_)
+        | Command::RevokeLease(_)
+        | Command::TimeToLive(_)
+        | Command::GrantFixedLease { .. }
+        | Command::RenewFixedLeases(_) => true,
         // These commands can delete the history of any key, or block all puts.
         Command::Compact(_) | Command::MarkCompacted(_) | Command::SetAlarm { .. } => {
             permissions.allow(Access::Write, &Scope::all_keys())
         }
-        Command::SetFence { .. } => false,
+        Command::SetFence { .. } | Command::ExpireLeases(_) => false,
     }
 }
 
@@ -44,13 +50,28 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
 #[must_use]
 pub fn permits_leases(store: &Store, permissions: &Permissions, command: &Command) -> bool {
     let ids = match command {
-        Command::RenewLeases(ids) => ids.iter().copied().collect(),
+        Command::RenewLeases(ids) | Command::RenewFixedLeases(ids) => ids.iter().copied().collect(),
         Command::RevokeLease(id) => BTreeSet::from([*id]),
         Command::Txn(txn) => leases_of(txn),
         _ => BTreeSet::new(),
     };
     let mut keys = ids.into_iter().filter_map(|id| store.lease(id)).flat_map(|lease| &lease.keys);
     keys.all(|key| permissions.allow(Access::Write, &Scope::key(key)))
+}
+
+/// Like [`permits_leases`] for a renewal, but fast enough for the leader's event loop. Returns
+/// `false` if too many keys would have to be checked one by one.
+pub(crate) fn clearly_permits_renewal(store: &Store, user: &Permissions, ids: &[u64]) -> bool {
+    const CHECKED_KEYS_MAX: usize = 256;
+    let allows = |key: &Bytes| user.allow(Access::Write, &Scope::key(key));
+    let allows_span = |keys: &BTreeSet<Bytes>| {
+        let Some((first, last)) = keys.first().zip(keys.last()) else { return true };
+        let before_last = Scope::Keys(first.clone(), Some(last.clone()));
+        allows(last) && (first == last || user.allow(Access::Write, &before_last))
+    };
+    let sets = ids.iter().filter_map(|id| Some(&store.lease(*id)?.keys));
+    let mut keys = sets.filter(|keys| !allows_span(keys)).flatten();
+    keys.by_ref().take(CHECKED_KEYS_MAX).all(allows) && keys.next().is_none()
 }
 
 /// Returns the IDs of the leases to which a transaction may attach keys, in either branch.

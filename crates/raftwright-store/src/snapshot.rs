@@ -16,14 +16,15 @@
 //! ...      NOSPACE alarms (see alarms.rs)
 //! ...      fences, which are CORRUPT alarms
 //! piece    the promotion record, which is usually empty (see former_standby.rs)
-//! u64      reserved, always 0
+//! u64      number of leases that the leader times (see mvcc/leases.rs)
+//! u64s     if there are any: the term of that leader, and their IDs
 //! ```
 
 use std::io::{self, BufReader, Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_server::{ListedFile, Snapshot, StateFiles};
+use raftwright_server::{ListedFile, Snapshot, StateFiles, Term};
 
 use crate::alarms::Alarms;
 use crate::lsm::Storage;
@@ -53,6 +54,7 @@ pub(crate) struct StoreSnapshot {
     pub(crate) alarms: Alarms,
     pub(crate) fences: Alarms,
     pub(crate) promotion_record: Bytes,
+    pub(crate) timed_leases: (Term, Vec<u64>),
 }
 
 impl Snapshot for StoreSnapshot {
@@ -99,7 +101,12 @@ impl StoreSnapshot {
         self.alarms.write(to)?;
         self.fences.write(to)?;
         write_piece(to, &self.promotion_record)?;
-        to.write_all(&0_u64.to_le_bytes())
+        let (term, ids) = &self.timed_leases;
+        to.write_all(&(ids.len() as u64).to_le_bytes())?;
+        if !ids.is_empty() {
+            to.write_all(&term.0.to_le_bytes())?;
+        }
+        ids.iter().try_for_each(|id| to.write_all(&id.to_le_bytes()))
     }
 }
 
@@ -156,8 +163,14 @@ pub(crate) fn read_after_messages(
     let fences = Alarms::read(from)?;
     let promotion_record = Bytes::copy_from_slice(from.piece()?);
     former_standby::check_record(&promotion_record)?;
-    if from.u64()? != 0 {
-        return Err(damage_error("the reserved field is not 0"));
+    let timed_count = from.u64()?;
+    if timed_count > 0 {
+        map.leases.take_over(Term(from.u64()?), 0);
+    }
+    for _ in 0..timed_count {
+        if !map.leases.start_timer(from.u64()?) {
+            return Err(damage_error("a timer has no lease of its own"));
+        }
     }
     from.end()?;
     Ok(Store {

@@ -15,14 +15,15 @@ use raftwright_log::{RealDisk, StateFiles};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::users::Permissions;
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{ClientId, Consistency, Reason, Reply};
-use raftwright_server::StateMachine;
+use raftwright_protocol::{ClientId, Consistency, Reason, Reply, Request};
 use raftwright_server::replica::URGENT;
+use raftwright_server::{Codec, StateMachine};
 use tokio::sync::mpsc;
 
 use crate::backup::Restore;
 use crate::batch;
 use crate::budget::Budget;
+use crate::clients::encoding::{invalid_request, take_response};
 use crate::clients::remote_client::{Written, written_from};
 pub use crate::clients::tunnel::{Tunnel, TunnelConnection, TunnelFuture};
 use crate::event::NodeRequest;
@@ -72,12 +73,8 @@ pub trait Frontend<M: StateMachine>: Sized {
     /// request runs even if all of its reads are dropped.
     fn batched(&self) -> (Self, impl Future<Output = ()> + Send + 'static + use<Self, M>);
 
-    /// Returns a handle for high-priority writes that other clients must not delay, such as lease
-    /// renewals. Use it only for infrequent or small writes.
-    ///
-    /// These writes bypass both this node's other queued writes and the leader's fair queue. The
-    /// leader also accepts them when [`admits`](crate::state_machine::Admission::admits) cannot
-    /// decide yet.
+    /// Returns a handle for requests that other clients must not delay, such as health checks. They
+    /// bypass the fair queue, so use it only for infrequent or small requests.
     #[must_use]
     fn urgent(&self) -> Self;
 
@@ -101,6 +98,11 @@ pub trait Frontend<M: StateMachine>: Sized {
     /// # Errors
     /// [`ClientError::outcome`] tells you whether the command may have been applied.
     fn append(&self, command: M::Command) -> Pending<Written>;
+
+    /// Like [`Node::write`], for a command of up to 16 KiB that is harmless to repeat, such as a
+    /// lease renewal. It does not queue behind this client's other requests, and the leader may
+    /// [answer it from memory](crate::state_machine::Maintenance::leader_response).
+    fn write_without_session(&self, command: M::Command) -> Pending<M::Response>;
 
     /// Like [`Node::read`], but runs `read` on the calling thread, which saves two thread switches.
     ///
@@ -221,6 +223,19 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
 
     fn urgent(&self) -> Self {
         self.with(|admin| admin.client = URGENT)
+    }
+
+    fn write_without_session(&self, command: M::Command) -> Pending<M::Response> {
+        let node = self.with(|admin| {
+            // The fair queue takes this number for another client.
+            admin.client |= 1 << 62;
+            // A renewal must succeed even if this member's own disk hangs.
+            admin.applies_locally = false;
+        });
+        match command.encode() {
+            Ok(bytes) => node.send(Request::without_session(bytes), take_response),
+            Err(error) => Pending::failed(invalid_request(error)),
+        }
     }
 
     fn without_request_tokens(&self) -> Self {

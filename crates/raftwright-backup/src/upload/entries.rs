@@ -22,7 +22,7 @@ use crate::objects::LogHeader;
 /// not uploaded concurrently.
 const CHUNKS_PER_OBJECT: u64 = 4;
 
-/// Entries that change nothing, such as lease keep-alives, are uploaded once there are this many.
+/// Entries that change nothing, such as timestamps, are uploaded once there are this many.
 /// Otherwise the log would outgrow what the member retains, and the next change would follow a gap.
 const IDLE_ENTRIES_MAX: u64 = 50_000;
 
@@ -107,7 +107,7 @@ impl<M: Member> Upload<'_, M> {
         self.member.set_needs(BackupNeeds::default());
     }
 
-    /// Entries that do not change the state, such as lease keep-alives, are uploaded only with the
+    /// Entries that do not change the state, such as timestamps, are uploaded only with the
     /// next real change. An idle cluster therefore uploads nothing between elections.
     fn has_entries_to_upload(&self, view: &BackupView) -> bool {
         let uploaded = self.uploaded.get();

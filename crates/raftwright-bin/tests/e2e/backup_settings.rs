@@ -171,20 +171,15 @@ fn the_backup_lists_the_current_members() {
 
 #[test]
 fn keep_alives_are_no_changes_but_an_expiry_is() {
-    let mut members = Members::start(&["--backup shop"]);
+    let members = Members::start(&["--backup shop"]);
     let port = members.http[0];
     ask(port, "lease/grant", r#"{"ID":7,"TTL":600}"#);
-    members.back_up("granted");
-    // Without an uploader, any change would stay unverified.
-    members.restart(0, "");
-    members.wait_for_finding("it was started without --backup");
+    let granted = members.back_up("granted")["verified"]["revision"].as_u64().expect("a revision");
     for _ in 0..3 {
         assert_eq!(ask(port, "lease/keepalive", r#"{"ID":7}"#)["result"]["TTL"], "600");
         assert_eq!(status(&members.cluster)["age_ms"], 0);
     }
 
-    members.restart(0, "--backup shop");
-    let granted = members.back_up("again")["verified"]["revision"].as_u64().expect("a revision");
     ask(port, "lease/grant", r#"{"ID":8,"TTL":3}"#);
     let put = ask(port, "kv/put", r#"{"key":"lock","lease":8}"#);
     // On an overloaded machine, the lease can expire before it has a key.

@@ -10,7 +10,43 @@ use raftwright_testkit::e2e::etcd::ask;
 use raftwright_testkit::e2e::leases::{
     NO_SPACE, TTL, expect_alarm, health, hold_leases_through, put, start, wait_until,
 };
-use raftwright_testkit::e2e::{Cluster, Server};
+use raftwright_testkit::e2e::{Cluster, Server, raft, run};
+
+#[test]
+fn renewals_are_not_logged_and_a_new_leader_restarts_the_ttl() {
+    let mut cluster = Cluster::new(3);
+    for server in &mut cluster.servers {
+        // Avoid elections, because they append entries.
+        server.set_election_timeout("5s");
+    }
+    let ports = start(&mut cluster);
+    let number = |value: &Value| value.as_str().and_then(|text| text.parse::<u64>().ok());
+    let lease = r#"{"ID":7,"TTL":600}"#;
+    let left = |port| number(&ask(port, "lease/timetolive", lease)["TTL"]);
+    let index =
+        || number(&ask(ports[0], "maintenance/status", "{}")["raftIndex"]).expect("an index");
+    // The lease must have had its full TTL at `since`, or later.
+    let expect_restart = |port, since: Instant| {
+        assert!(left(port) >= Some(599 - since.elapsed().as_secs()));
+    };
+
+    ask(ports[0], "lease/grant", lease);
+    wait_until("the lease ages", || left(ports[0]).is_some_and(|ttl| ttl < 599));
+    let before = index();
+    for &port in ports.iter().cycle().take(30) {
+        let sent = Instant::now();
+        assert_eq!(ask(port, "lease/keepalive", lease)["result"]["TTL"], "600");
+        expect_restart(port, sent);
+    }
+    assert!(index() < before + 5, "only the members' own entries may be appended");
+
+    wait_until("the lease ages", || left(ports[0]).is_some_and(|ttl| ttl < 599));
+    let next = (cluster.leader() + 1) % 3;
+    let (to, moved) = (cluster.servers[next].address(), Instant::now());
+    let command = raft(["member", "move-leader", &to, "--endpoints", &to]);
+    run(&cluster.test_dir, command).exits(0);
+    expect_restart(ports[next], moved);
+}
 
 #[test]
 fn leases_are_renewed_while_a_client_has_set_the_alarm() {

@@ -20,7 +20,7 @@ use raftwright::frontend::Frontend;
 use raftwright::users::{Access, Scope};
 use raftwright_protocol::Consistency;
 use raftwright_protocol::users::end_of_prefix;
-use raftwright_store::{Keys, Lease, Only, Range, Record, Store};
+use raftwright_store::{Command, Keys, Lease, Only, Range, Record, Store};
 
 use crate::message::Message;
 use crate::messages::{
@@ -28,7 +28,6 @@ use crate::messages::{
 };
 use crate::method::Method;
 use crate::services::charges::LISTED_BYTES;
-use crate::services::lease::remaining_ms;
 use crate::services::view::{NEWEST_ONLY, View};
 use crate::services::{Etcd, decode, encode};
 use crate::status::Status;
@@ -130,23 +129,27 @@ impl ConsoleService<'_> {
         let count = self.etcd.read_own(Store::lease_count).await?;
         self.etcd.throttle(count * LISTED_BYTES).await;
         let _list = self.etcd.admit(count * LISTED_BYTES).await;
-        let now_ms = self.etcd.cluster_time().await?;
 
         let read = |store: &Store| {
             let (spans, is_administrator) = self.readable()?;
             let ids = store.lease_ids().into_iter().filter(|id| *id >= request.from);
-            let rows =
-                ids.filter_map(|id| Some(lease_row(store, id, store.lease(id)?, now_ms, &spans)));
+            let rows = ids.filter_map(|id| Some(lease_row(id, store.lease(id)?, &spans)));
             let rows = rows.filter(|row| is_administrator || row.count > 0);
             Ok::<Vec<_>, Status>(rows.take(ROWS_MAX + 1).collect())
         };
-        let mut rows = self.etcd.node.read_inline_for_any_user(Consistency::Local, read).await??;
+        let mut rows =
+            self.etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await??;
         let work = rows.iter().map(|row| LISTED_BYTES + KEY_WORK * row.count as usize).sum();
         self.etcd.throttle(work).await;
 
         // The extra row was read only to find where the next page starts.
         let next = rows.get(ROWS_MAX).map_or(0, |row| row.id);
         rows.truncate(ROWS_MAX);
+        let question = Command::TimeToLive(rows.iter().map(|row| row.id).collect());
+        let (_, times) = self.etcd.remaining_ms(question).await?;
+        for (row, remaining_ms) in rows.iter_mut().zip(times) {
+            row.remaining_ms = remaining_ms;
+        }
         Ok(LeaseListResponse { rows, next })
     }
 }
@@ -238,16 +241,15 @@ async fn key_row(
 }
 
 /// Builds the row for a lease. Only the lease's keys within `spans` are counted and listed.
-fn lease_row(store: &Store, id: u64, lease: &Lease, now_ms: u64, spans: &[Span]) -> LeaseRow {
+fn lease_row(id: u64, lease: &Lease, spans: &[Span]) -> LeaseRow {
     let keys = spans.iter().flat_map(|(start, end)| {
         let keys = lease.keys.range::<Bytes, _>((Bound::Included(start), Bound::Unbounded));
         keys.take_while(move |key| end.as_ref().is_none_or(|end| *key < end))
     });
     let first = keys.clone().take(LEASE_KEYS_MAX).filter(|key| key.len() <= LEASE_KEY_BYTES_MAX);
-    let remaining_ms = remaining_ms(store, lease, now_ms);
     let count = match spans {
         [(start, None)] if start.is_empty() => lease.keys.len(),
         _ => keys.count(),
     } as u64;
-    LeaseRow { id, ttl_ms: lease.ttl_ms, remaining_ms, count, keys: first.cloned().collect() }
+    LeaseRow { id, ttl_ms: lease.ttl_ms, remaining_ms: 0, count, keys: first.cloned().collect() }
 }

@@ -70,7 +70,6 @@ use crate::services::election::ElectionService;
 use crate::services::health::{HealthService, Phase};
 use crate::services::kv::KvService;
 use crate::services::lease::LeaseService;
-use crate::services::lease::renewals::Renewals;
 use crate::services::lock::{LockService, without_code};
 use crate::services::maintenance::MaintenanceService;
 use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
@@ -158,8 +157,7 @@ pub struct Shared {
     feed_revision: Sender<u64>,
     /// Reads the history once for all watchers of wide ranges that are behind the feed.
     shared_pass: SharedPass,
-    /// Batches the lease renewals of all clients.
-    pub(crate) renewals: Renewals,
+    leases_renewed: AtomicU64,
     /// A rate-limited log of rejected calls and connections.
     pub refusals: Arc<RefusalLog>,
     /// Hashes and verifies passwords.
@@ -211,6 +209,8 @@ pub struct Counts {
     pub keys: u64,
     /// Number of active leases.
     pub leases: usize,
+    /// Number of renewals that this server has acknowledged to its clients.
+    pub leases_renewed: u64,
     /// Number of watchers on this server.
     pub watchers: usize,
     /// Number of those watchers that are too far behind for the buffer of recent changes.
@@ -252,7 +252,7 @@ impl Etcd {
             feed: Mutex::new(Feed::new(node.budget().bytes_max())),
             feed_revision: Sender::new(0),
             shared_pass: SharedPass::new(node.budget().account()),
-            renewals: Renewals::start(node.clone()),
+            leases_renewed: AtomicU64::new(0),
             passwords: PasswordHashes::new(options.bcrypt_cost),
             refusals: Arc::default(),
             tokens: LocalTokens::new(options.token_ttl),
@@ -470,6 +470,7 @@ impl Etcd {
         let read = |store: &Store| Counts {
             keys: store.key_count(),
             leases: store.lease_count(),
+            leases_renewed: self.leases_renewed.load(Ordering::Relaxed),
             revision: store.revision(),
             compacted: compacted_revision(store),
             activity: store.activity(),

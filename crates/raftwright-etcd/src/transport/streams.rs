@@ -7,13 +7,11 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 
-use crate::caller::RENEWALS_MAX;
 use crate::message::Message;
 use crate::messages::{LeaseKeepAliveRequest, SnapshotRequest};
 use crate::method::Method;
 use crate::services::election::ElectionService;
 use crate::services::lease::LeaseService;
-use crate::services::lease::renewals::REQUEST_IDS_MAX;
 use crate::services::maintenance::MaintenanceService;
 use crate::services::{Etcd, decode, encode};
 use crate::status::Status;
@@ -28,6 +26,11 @@ pub(super) const STREAM_BYTES: usize = 8 * 1024;
 /// The memory charged for a batch of lease renewals: a fixed part, and a part per lease.
 const RENEWAL_BYTES: usize = 1024;
 const LEASE_BYTES: usize = 128;
+
+/// The leases in a batch of renewals, and the batches that a stream has in progress. Together they
+/// fit into a client's reserve in the fair queue, so they never wait there.
+const REQUEST_IDS_MAX: usize = 1000;
+const BATCHES_MAX: usize = 8;
 
 /// A group of responses that are ready to be sent together, or the error that terminates the
 /// stream.
@@ -57,7 +60,7 @@ pub(super) fn keep_leases_alive(
     };
     // Run batches concurrently, because a lease could expire while its renewal waits for the
     // responses to earlier ones.
-    groups.map(renew).buffered(RENEWALS_MAX)
+    groups.map(renew).buffered(BATCHES_MAX)
 }
 
 fn encoded_bytes(messages: &[impl prost::Message]) -> usize {

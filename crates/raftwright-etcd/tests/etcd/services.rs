@@ -665,9 +665,8 @@ async fn a_changed_password_stops_calls_that_were_already_authenticated() {
     assert_eq!(server.call("kv/range", key).await["count"], Value::Null);
 }
 
-/// Renewals of one user share a command, which the store rejects as a whole.
 #[tokio::test]
-async fn a_forbidden_renewal_does_not_fail_the_others_in_its_batch() {
+async fn a_forbidden_renewal_does_not_fail_concurrent_ones() {
     let mut server =
         Server::start_with(ApiOptions { bcrypt_cost: 4, ..ApiOptions::default() }).await;
     for id in [1, 2] {

@@ -31,7 +31,7 @@ pub enum Request {
     },
     /// Proposes a command for the state machine.
     Write {
-        /// The client's session.
+        /// The client's session, or 0 for a [write without one](Self::without_session).
         session: u64,
         /// Sequence number of the request within the session, starting at 1. Retries use the same
         /// number.
@@ -180,6 +180,21 @@ pub enum Repeat {
 impl Request {
     /// A request for only the status of the contacted server.
     pub const STATUS: Self = Self::Report(Sections::STATUS);
+
+    /// Creates a write that each retry may apply again, such as a lease renewal. The leader answers
+    /// it without a log entry if the state machine can. The command must not exceed 16 KiB.
+    #[must_use]
+    pub const fn without_session(command: Bytes) -> Self {
+        Self::Write { session: 0, sequence: 0, lowest_unacknowledged: 0, key: None, command }
+    }
+
+    /// Returns `true` for a valid [write without a session](Self::without_session). It is so small
+    /// that queues accept it even when large writes have filled them.
+    #[must_use]
+    pub const fn is_without_session(&self) -> bool {
+        matches!(self, Self::Write { session: 0, sequence: 0, key: None, command, .. }
+            if command.len() <= 16 * 1024)
+    }
 
     /// Returns the rules for this request.
     ///

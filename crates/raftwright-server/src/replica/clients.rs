@@ -14,7 +14,7 @@
 //!    The client gets its response when the entry is applied.
 
 use bytes::Bytes;
-use raftwright_core::{Input, NodeId, Room, Time};
+use raftwright_core::{Index, Input, LogId, NodeId, Room, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::users::AdminCommand;
@@ -28,7 +28,7 @@ use super::members::ChangeRequest;
 use super::postponed::PostponedRequest;
 use super::proposals::{EntryHeader, QueuedRequest, SessionChange, SessionPosition};
 use super::queries::QueryRequest;
-use super::{Origin, Replica};
+use super::{Machine, Origin, Replica};
 
 /// A follower counts as unable to apply entries once it has lacked a committed entry for this many
 /// milliseconds. A write through it would probably time out, with an unknown outcome.
@@ -170,6 +170,7 @@ impl Replica {
 
     /// Executes a request that this member can serve now.
     fn serve_request(&mut self, now: Time, origin: Origin, request: Request) {
+        let is_without_session = request.is_without_session();
         match request {
             // Already handled by `dispatch_request`.
             Request::Report(_) | Request::Init | Request::Snapshot => {}
@@ -187,6 +188,9 @@ impl Replica {
                     return self.ready.refuse(origin, Outcome::NotApplied, reason);
                 }
                 self.queue_session_change(origin, SessionChange::End, &[session]);
+            }
+            Request::Write { command, .. } if is_without_session => {
+                self.serve_without_session(origin, command, self.raft.commit_index());
             }
             Request::Write { session, sequence, lowest_unacknowledged, key, command } => {
                 let position = SessionPosition { session, sequence, lowest_unacknowledged };
@@ -216,6 +220,41 @@ impl Replica {
             Request::Fetch { checkpoint, request } => self.serve_fetch(origin, checkpoint, request),
             Request::Resync { member } => self.begin_resync(now, origin, member),
         }
+    }
+
+    /// Serves a write without a session. Its response must reflect the entries up to `committed`,
+    /// which a client may have seen on a follower. If they are not applied yet, the first attempt
+    /// only keeps the lease from expiring in the meantime.
+    fn serve_without_session(&mut self, origin: Origin, command: Bytes, committed: Index) {
+        match self.answer_from_memory(origin, &command) {
+            None => self.queue_command(origin, SessionPosition::NONE, command),
+            Some(_) if self.machine.applied() < committed => {
+                self.queries.early_writes.push_back((committed, origin, command));
+            }
+            Some(answer) => self.queries.reply_when_confirmed(origin, answer),
+        }
+    }
+
+    /// Repeats those first attempts whose entries have been applied.
+    pub(super) fn continue_early_writes(&mut self) {
+        let Some(applied) = self.idle_machine().map(Machine::applied) else { return };
+        while let Some((committed, origin, command)) =
+            self.queries.early_writes.pop_front_if(|(committed, ..)| *committed <= applied)
+        {
+            self.serve_without_session(origin, command, committed);
+        }
+    }
+
+    /// Lets the state machine answer a write without a session. Returns `None` if the write must be
+    /// logged.
+    fn answer_from_memory(&self, origin: Origin, command: &Bytes) -> Option<Answer> {
+        if !self.is_current() || self.machine.users.check(origin.user, |_| true).is_err() {
+            return None;
+        }
+        let permissions = self.machine.users.limited_permissions(origin.user);
+        let (term, time_ms) = (self.raft.term(), self.arrival_time());
+        let response = self.machine.apply.leader_response(command, permissions, term, time_ms)?;
+        Some(Answer::Written { at: LogId { term, index: self.machine.applied() }, response })
     }
 
     /// Forwards a client's request to the leader. Rejects the request if no leader is connected, or
@@ -368,13 +407,16 @@ impl Replica {
         self.queue_request(QueuedRequest { origin, kind: Kind::ADMIN, header, command });
     }
 
+    /// Returns the cluster time, capped at the arrival of the oldest postponed request. A command
+    /// with a later time could expire a lease whose renewal is still postponed.
+    fn arrival_time(&self) -> u64 {
+        self.postponed.first_arrival().unwrap_or(self.clock.cluster_time())
+    }
+
     /// Encodes the header of a command entry: session position, cluster time and wall-clock time.
-    ///
-    /// The cluster time is capped at the arrival time of the oldest postponed request. Otherwise,
-    /// applying the command could expire a lease whose renewal is still postponed.
     pub(super) fn command_header(&self, position: SessionPosition) -> EntryHeader {
         let SessionPosition { session, sequence, lowest_unacknowledged } = position;
-        let time = self.postponed.first_arrival().unwrap_or(self.clock.cluster_time());
+        let time = self.arrival_time();
         EntryHeader::new(
             None,
             &[session, sequence, lowest_unacknowledged, time, self.clock.date_ms],
@@ -392,7 +434,7 @@ impl Replica {
         if !is_ready || !self.accepts_entries() {
             return;
         }
-        let command = match machine.leader_proposal(self.clock.cluster_time()) {
+        let command = match machine.leader_proposal(self.raft.term(), self.arrival_time()) {
             Ok(Some(command)) => command,
             Ok(None) => return,
             Err(error) => {
@@ -434,13 +476,7 @@ impl Replica {
         let mut copied_bytes = 0;
         if queued.has_command() {
             let cannot_repair = self.file_repair.keeps_failing();
-            match self.machine.admit(&queued.command, self.proposals.bytes(), cannot_repair) {
-                Ok(()) => {}
-                // Admit an urgent request anyway, because a lease could expire before the client
-                // retries its renewal.
-                Err(Reason::Busy { .. }) if queued.origin.is_urgent() => {}
-                Err(reason) => return Err(reason),
-            }
+            self.machine.admit(&queued.command, self.proposals.bytes(), cannot_repair)?;
             copied_bytes = self.machine.apply.copied_bytes(&queued.command);
         }
 
@@ -533,6 +569,7 @@ impl Replica {
     /// or stops serving.
     pub(super) fn fail_pending_requests(&mut self) {
         self.proposals.fail_pending_requests(&mut self.ready);
+        self.queries.fail_unconfirmed_replies(&mut self.ready);
         self.members.fail_unproposed_changes(&mut self.ready);
         self.fail_verification();
     }

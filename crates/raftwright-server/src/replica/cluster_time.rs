@@ -12,7 +12,8 @@
 //! 1. At cluster time 5000, leader A grants a lease with a TTL of 10 s. It expires at 15000.
 //! 2. A sends a heartbeat with cluster time 8000, and crashes.
 //! 3. The election takes 2 s. No client can renew a lease, and the cluster time stays at 8000.
-//! 4. The new leader B continues from 8000, so the lease still has 7 s left.
+//! 4. The new leader B continues from 8000, so the lease still has 7 s left, unless the state
+//!    machine extends it.
 //!
 //! # When the clock pauses
 //!
@@ -23,7 +24,7 @@
 //!   it has applied the first entry of its term.
 //! - The leader rejects all entries, for example because the disks are full.
 //! - Entries are waiting, but the commit index or the applied index has not advanced for
-//!   [`STALL_TIMEOUT_MS`].
+//!   [`STALL_TIMEOUT_MS`]. Likewise if a renewal from memory waits that long for a quorum.
 //!
 //! A request that has to wait at the leader is stamped with the cluster time of its arrival, and no
 //! later time reaches the log or the followers ahead of it. A lease therefore cannot expire while
@@ -97,6 +98,7 @@ pub(super) struct ClusterClock {
     local_tick: Option<Time>,
     commit: ProgressWatch,
     apply: ProgressWatch,
+    confirmation: ProgressWatch,
     /// Wall-clock time at `local_now` in milliseconds since the Unix epoch, for display.
     pub(super) date_ms: u64,
     /// Cluster time of the last wake-up entry that this leader appended.
@@ -169,6 +171,7 @@ impl ClusterClock {
         self.cluster_time = self.settled_cluster_time;
         self.commit = ProgressWatch::default();
         self.apply = ProgressWatch::default();
+        self.confirmation = ProgressWatch::default();
         self.run_until(self.local_now);
     }
 
@@ -203,21 +206,26 @@ impl ClusterClock {
     /// step.
     ///
     /// `serves` is `true` if the leader accepts writes. `has_postponed` is `true` if requests are
-    /// waiting for the state machine.
+    /// waiting for the state machine. `unconfirmed` is the number of the oldest response from
+    /// memory that waits for a quorum.
     pub(super) fn pace(
         &mut self,
         raft: &Raft,
         applied_index: Index,
         serves: bool,
         has_postponed: bool,
+        unconfirmed: Option<u64>,
     ) {
         let now = self.local_now;
         let commit_index = raft.commit_index();
         let has_uncommitted = raft.last_log_id().index > commit_index;
+        // Both a confirmation and an applied entry show that a quorum responds.
+        let responses = Index(applied_index.0 + unconfirmed.unwrap_or(0));
         let limits = [
             (!serves).then_some(now),
             self.commit.stalls_at(now, commit_index, has_uncommitted),
             self.apply.stalls_at(now, applied_index, commit_index > applied_index || has_postponed),
+            self.confirmation.stalls_at(now, responses, unconfirmed.is_some()),
         ];
         self.run_until(limits.into_iter().flatten().min().unwrap_or(Time(u64::MAX)));
         if !has_uncommitted && !has_postponed {

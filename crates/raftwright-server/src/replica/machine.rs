@@ -18,7 +18,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_core::{ChangeOutcome, Index, LogId, Membership, RequestId, Snapshot};
+use raftwright_core::{ChangeOutcome, Index, LogId, Membership, RequestId, Snapshot, Term};
 use raftwright_log::{Entry, ListedFile, SnapshotReader, StateFiles};
 use raftwright_protocol::backup::BackupState;
 use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version};
@@ -351,8 +351,12 @@ impl Machine {
         })
     }
 
-    pub(super) fn leader_proposal(&self, time_ms: u64) -> Result<Option<Bytes>, CodecError> {
-        self.apply.leader_proposal(time_ms, commands_version(self.format))
+    pub(super) fn leader_proposal(
+        &self,
+        term: Term,
+        time_ms: u64,
+    ) -> Result<Option<Bytes>, CodecError> {
+        self.apply.leader_proposal(term, time_ms, commands_version(self.format))
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -705,9 +709,11 @@ impl Machine {
                 };
                 let key = key.map(|key| (user, key));
                 match session {
-                    // Session 0 marks a command that the leader proposed itself. No client waits
-                    // for it or retries it.
-                    0 => apply(self).map(|_| None)?,
+                    // The leader has proposed the command itself, or it is harmless to repeat.
+                    0 => Some(match apply(self)? {
+                        Ok(response) => Answer::Written { at, response },
+                        Err(reason) => Refusal::not_applied(reason).into(),
+                    }),
                     _ => Some(self.apply_once(at, request, lowest_unacknowledged, key, apply)?),
                 }
             }

@@ -296,6 +296,7 @@ impl Replica {
 
         // These calls may queue entries, so they run before the batch is proposed.
         self.continue_postponed_requests(now);
+        self.continue_early_writes();
         self.wake_state_machine();
         self.continue_verification(now);
         self.continue_repair(now);
@@ -339,7 +340,8 @@ impl Replica {
         }
         if self.raft.is_leader() {
             let serves = self.is_current() && self.accepts_entries();
-            self.clock.pace(&self.raft, self.machine.applied(), serves, !self.postponed.is_empty());
+            let (applied, unconfirmed) = (self.machine.applied(), self.queries.oldest_reply());
+            self.clock.pace(&self.raft, applied, serves, !self.postponed.is_empty(), unconfirmed);
         }
 
         // Cache the deadline. It is read several times between steps, and a leader has to count
@@ -631,7 +633,9 @@ impl Replica {
                 };
                 self.proposals.refuse_batch(&reason, &mut self.ready);
             }
-            Output::ReadReady { request, index } => self.queries.mark_confirmed(request, index),
+            Output::ReadReady { request, index } => {
+                self.queries.mark_confirmed(request, index, &mut self.ready);
+            }
             Output::ReadRefused { request, why } => {
                 let reason = match why {
                     ReadRefused::NotLeader { leader: None } => Reason::NoLeader,

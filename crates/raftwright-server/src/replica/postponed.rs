@@ -46,9 +46,12 @@ impl PostponedRequests {
     }
 
     /// Queues a request that arrived at the cluster time `arrival`. Returns `false`, without
-    /// queuing it, if the queue would exceed `max` bytes. An urgent request is always queued.
+    /// queuing it, if the queue would exceed `max` bytes. Urgent requests and writes without a
+    /// session are always queued.
     pub(super) fn add(&mut self, origin: Origin, request: Request, arrival: u64, max: u64) -> bool {
-        let has_room = self.bytes + bytes(&request) <= max || origin.is_urgent();
+        let has_room = self.bytes + bytes(&request) <= max
+            || origin.is_urgent()
+            || request.is_without_session();
         if has_room {
             self.bytes += bytes(&request);
             self.requests.push(PostponedRequest { origin, request, arrival });

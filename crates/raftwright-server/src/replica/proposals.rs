@@ -49,8 +49,7 @@ pub(super) struct SessionPosition {
 }
 
 impl SessionPosition {
-    /// Position for commands that the leader proposes itself. They need no session, because no
-    /// client waits for them or retries them.
+    /// Position for commands that the leader proposes itself, and for writes without a session.
     pub(super) const NONE: Self = Self { session: 0, sequence: 0, lowest_unacknowledged: 0 };
 }
 

@@ -14,10 +14,10 @@
 //! 4. If the client asked to wait for changes and there are none, the read is parked. It runs again
 //!    when the data changes or its timeout expires.
 //!
-//! **Invariant:** a read never modifies the state, so every rejection here has the definite outcome
+//! **Invariant:** a read never modifies the state, so its rejection has the definite outcome
 //! "not applied".
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;
 use std::ops::{Bound, RangeInclusive};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -77,6 +77,10 @@ pub(super) struct Queries {
     batch: Vec<ReadNumber>,
     /// Reads that the core has not confirmed yet.
     unconfirmed: BTreeMap<ReadNumber, PendingRead>,
+    /// Responses from this leader's memory, which the core confirms like reads.
+    unconfirmed_replies: BTreeMap<ReadNumber, (Origin, Answer)>,
+    /// Writes without a session, each with the index that must be applied before it is answered.
+    pub(super) early_writes: VecDeque<(Index, Origin, Bytes)>,
     /// Confirmed reads, keyed by the index that must be applied before they run, and then by
     /// number.
     confirmed: BTreeMap<(Index, ReadNumber), PendingRead>,
@@ -293,6 +297,28 @@ impl Queries {
         }
     }
 
+    /// Sends `answer` once a quorum has confirmed that this member is still the leader.
+    pub(super) fn reply_when_confirmed(&mut self, origin: Origin, answer: Answer) {
+        self.last_number += 1;
+        self.unconfirmed_replies.insert(self.last_number, (origin, answer));
+        self.batch.push(self.last_number);
+    }
+
+    /// Returns the number of the oldest such reply.
+    pub(super) fn oldest_reply(&self) -> Option<ReadNumber> {
+        self.unconfirmed_replies.keys().next().copied()
+    }
+
+    /// Fails those replies when this member loses leadership. The core would otherwise have the
+    /// next leader confirm the current batch.
+    pub(super) fn fail_unconfirmed_replies(&mut self, ready: &mut Ready) {
+        let replies = std::mem::take(&mut self.unconfirmed_replies).into_values();
+        let early = self.early_writes.drain(..).map(|(_, origin, _)| origin);
+        for origin in replies.map(|(origin, _)| origin).chain(early) {
+            ready.refuse(origin, Outcome::Unknown, Reason::LeaderLost);
+        }
+    }
+
     /// Checks a new read against the size and memory limits.
     fn check_limits(&self, read: &PendingRead, limits: &Limits) -> Result<(), Reason> {
         let size = read.request.query.len() as u64;
@@ -439,7 +465,10 @@ impl Queries {
 
     /// Records that the Raft core confirmed a client's read: it may be answered once `index` is
     /// applied.
-    pub(super) fn mark_confirmed(&mut self, number: ReadNumber, index: Index) {
+    pub(super) fn mark_confirmed(&mut self, number: ReadNumber, index: Index, ready: &mut Ready) {
+        if let Some((origin, answer)) = self.unconfirmed_replies.remove(&number) {
+            return ready.reply(origin, answer);
+        }
         let Some(read) = self.unconfirmed.remove(&number) else { return };
         if read.is_abandoned {
             self.subtract_read_bytes(&read);
@@ -450,6 +479,9 @@ impl Queries {
 
     /// Rejects a read that the Raft core could not confirm.
     pub(super) fn handle_refusal(&mut self, number: ReadNumber, reason: Reason, ready: &mut Ready) {
+        if let Some((origin, _)) = self.unconfirmed_replies.remove(&number) {
+            return ready.refuse(origin, Outcome::Unknown, reason);
+        }
         if let Some(read) = self.unconfirmed.remove(&number) {
             self.subtract_read_bytes(&read);
             ready.refuse(read.origin, Outcome::NotApplied, reason);
@@ -556,6 +588,7 @@ impl Queries {
     pub(super) fn has_backlog(&self, machine: &Machine) -> bool {
         let applied = machine.applied();
         !self.waiting.is_empty() && machine.version != self.version
+            || self.early_writes.front().is_some_and(|(index, ..)| *index <= applied)
             || !self.deferred.is_empty() && self.slow.len() < SLOW_QUERIES_MAX
             || self.confirmed.first_key_value().is_some_and(|((index, _), _)| *index <= applied)
     }
@@ -564,6 +597,8 @@ impl Queries {
     /// changes or paused.
     pub(super) fn has_unanswered_requests(&self) -> bool {
         !self.unconfirmed.is_empty()
+            || !self.unconfirmed_replies.is_empty()
+            || !self.early_writes.is_empty()
             || !self.confirmed.is_empty()
             || !self.deferred.is_empty()
             || self.slow.values().any(Option::is_some)

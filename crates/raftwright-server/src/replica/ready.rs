@@ -19,7 +19,7 @@ use super::snapshots::Compaction;
 use crate::state_machine::Show;
 
 /// Value of [`Origin::client`] for urgent requests from the application that embeds a member, such
-/// as lease renewals.
+/// as health checks.
 ///
 /// Urgent requests bypass fair queuing. Their number is limited only by how many requests the
 /// client's session may have in progress.

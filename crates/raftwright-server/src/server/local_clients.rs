@@ -60,7 +60,7 @@ pub struct Operation {
     pub id: OpId,
     /// The operation to perform.
     pub op: Op,
-    /// Number of the client in the fair queue: from 1 to 2^62, or [`URGENT`].
+    /// Number of the client in the fair queue: from 1 to 2^63 - 2, or [`URGENT`].
     pub client: u64,
     /// User whose permissions apply.
     pub user: UserId,

@@ -7,7 +7,7 @@
 use std::io::{self, Read};
 
 use bytes::Bytes;
-use raftwright_core::Index;
+use raftwright_core::{Index, Term};
 use raftwright_log::{ListedFile, StateFiles};
 use raftwright_protocol::report::files::FileStats;
 use raftwright_protocol::stats::Usage;
@@ -190,13 +190,32 @@ impl<A: 'static> Answering<A> {
 /// [`Extensions::with_maintenance`].
 pub trait Maintenance: StateMachine {
     /// Returns a command that the leader should propose on its own initiative, such as a history
-    /// compaction. `time_ms` is the current [cluster time](super::Entry::time_ms). Must be fast.
+    /// compaction. `term` is the leader's term, and `time_ms` is the current
+    /// [cluster time](super::Entry::time_ms). Must be fast.
     ///
     /// Only the leader calls this method, so the decision may depend on the local settings of that
     /// member. If it returns a command, the next call happens after that command has been applied.
     /// Otherwise the leader calls it again in every step of its event loop.
-    fn leader_proposal(&self, time_ms: u64) -> Option<Self::Command> {
-        let _ = time_ms;
+    fn leader_proposal(&self, term: Term, time_ms: u64) -> Option<Self::Command> {
+        let _ = (term, time_ms);
+        None
+    }
+
+    /// Answers a write without a session from the leader's memory, or returns `None` to have it
+    /// logged. Must be fast, and must not change the replicated state.
+    ///
+    /// The response is sent once a quorum has confirmed the leader, as for a read. `time_ms`
+    /// is the cluster time at which the write arrived, and is never earlier than that of the last
+    /// [`Self::leader_proposal`]. If the user has limited `permissions`, this method must check
+    /// whatever [`Authorization::permits_now`] would. It may be called twice for one write.
+    fn leader_response(
+        &self,
+        command: &Self::Command,
+        permissions: Option<&Permissions>,
+        term: Term,
+        time_ms: u64,
+    ) -> Option<Self::Response> {
+        let _ = (command, permissions, term, time_ms);
         None
     }
 
@@ -239,7 +258,8 @@ pub struct Extensions<M: StateMachine> {
     pub(super) query: fn(&M, &Bytes) -> Option<Answering<Bytes>>,
     pub(super) version: fn(&M, Index) -> u64,
     pub(super) has_changes: fn(&M, &Bytes, u64) -> bool,
-    pub(super) leader_proposal: fn(&M, u64) -> Option<M::Command>,
+    pub(super) leader_proposal: fn(&M, Term, u64) -> Option<M::Command>,
+    pub(super) leader_response: LeaderResponse<M>,
     pub(super) reclaim: fn(&mut M) -> bool,
     pub(super) is_keep_alive: fn(&Bytes) -> bool,
     pub(super) use_files: fn(&mut M, StateFiles),
@@ -256,6 +276,7 @@ pub struct Extensions<M: StateMachine> {
     pub(super) copied_bytes: fn(&M, &Bytes) -> u64,
 }
 
+type LeaderResponse<M> = fn(&M, &Bytes, Option<&Permissions>, Term, u64) -> Option<Bytes>;
 type Checkpoint<M> = fn(&mut M) -> io::Result<Box<dyn Snapshot>>;
 type OpenCheckpoint<M> =
     fn(&M, &mut dyn Read, Vec<ListedFile>) -> io::Result<Box<dyn StoredCheckpoint>>;
@@ -279,7 +300,8 @@ impl<M: StateMachine> Extensions<M> {
         },
         version: |_, applied| applied.0,
         has_changes: |_, _, _| true,
-        leader_proposal: |_, _| None,
+        leader_proposal: |_, _, _| None,
+        leader_response: |_, _, _, _, _| None,
         reclaim: |_| false,
         is_keep_alive: |_| false,
         use_files: |_, _| {},
@@ -370,6 +392,11 @@ impl<M: StateMachine> Extensions<M> {
     {
         Self {
             leader_proposal: M::leader_proposal,
+            leader_response: |state, command, permissions, term, time_ms| {
+                let Ok(command) = M::Command::decode(command) else { return None };
+                let response = state.leader_response(&command, permissions, term, time_ms)?;
+                Some(encode_response(&response))
+            },
             reclaim: M::reclaim,
             is_keep_alive: M::is_keep_alive,
             ..self

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use raftwright_core::Index;
+use raftwright_core::{Index, Term};
 use raftwright_log::{ListedFile, StateFiles};
 use raftwright_protocol::report::files::FileStats;
 use raftwright_protocol::stats::Usage;
@@ -76,7 +76,21 @@ pub trait DynStateMachine: Send {
     ///
     /// # Errors
     /// Fails if the command cannot be encoded, or if its encoding cannot be decoded again.
-    fn leader_proposal(&self, time_ms: u64, version: u32) -> Result<Option<Bytes>, CodecError>;
+    fn leader_proposal(
+        &self,
+        term: Term,
+        time_ms: u64,
+        version: u32,
+    ) -> Result<Option<Bytes>, CodecError>;
+
+    /// See [`Maintenance::leader_response`](super::Maintenance::leader_response).
+    fn leader_response(
+        &self,
+        command: &Bytes,
+        permissions: Option<&Permissions>,
+        term: Term,
+        time_ms: u64,
+    ) -> Option<Bytes>;
 
     /// Runs [`Maintenance::reclaim`](super::Maintenance::reclaim) once. Returns `true` if more work
     /// remains.
@@ -409,9 +423,14 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         Ok(encode_response(&response.map_err(NotApplied::Failed)?))
     }
 
-    fn leader_proposal(&self, time_ms: u64, version: u32) -> Result<Option<Bytes>, CodecError> {
+    fn leader_proposal(
+        &self,
+        term: Term,
+        time_ms: u64,
+        version: u32,
+    ) -> Result<Option<Bytes>, CodecError> {
         let Some(state) = self.state.try_read() else { return Ok(None) };
-        match (M::EXTENSIONS.leader_proposal)(&state, time_ms) {
+        match (M::EXTENSIONS.leader_proposal)(&state, term, time_ms) {
             Some(command) if M::needed_version(&command) <= version => {
                 // A command that cannot be decoded would stop every member. `admits` catches that
                 // for client commands, but this command bypasses `admits`, so check it here.
@@ -421,6 +440,16 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
             }
             _ => Ok(None),
         }
+    }
+
+    fn leader_response(
+        &self,
+        command: &Bytes,
+        permissions: Option<&Permissions>,
+        term: Term,
+        time_ms: u64,
+    ) -> Option<Bytes> {
+        (M::EXTENSIONS.leader_response)(&self.state.read(), command, permissions, term, time_ms)
     }
 
     fn reclaim(&mut self) -> bool {

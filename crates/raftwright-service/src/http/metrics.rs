@@ -103,7 +103,7 @@ fn add_store_metrics(counts: &Counts, page: &mut MetricsPage) {
         ("etcd_mvcc_delete_total", "Deletes applied.", applied.deletes),
         ("etcd_mvcc_txn_total", "Writing requests applied.", applied.transactions),
         ("etcd_debugging_lease_granted_total", "Leases granted.", applied.leases_granted),
-        ("etcd_debugging_lease_renewed_total", "Leases renewed.", applied.leases_renewed),
+        ("etcd_debugging_lease_renewed_total", "Leases renewed.", counts.leases_renewed),
         (
             "etcd_debugging_lease_revoked_total",
             "Leases revoked or expired.",

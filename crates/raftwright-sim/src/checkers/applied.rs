@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
-use raftwright_store::{COUNT, LEASE_FORMAT, PRINT, TXN_FORMAT};
+use raftwright_store::{COUNT, Command, PRINT, TIMER_FORMAT, TXN_FORMAT};
 
 use super::map::MapModel;
 use super::{CheckResult, NamedCheckResult};
@@ -38,14 +38,17 @@ pub(super) struct AppliedCommandChecker {
 ///
 /// The exceptions are `count` and `print`, which clients send many times, and `LEASES_ENDED`, a
 /// placeholder that the simulator records when leases expire at an entry without a command.
+/// Renewals and expiries have no session, so they may be applied repeatedly.
 pub(super) fn is_sent_once(command: &Bytes) -> bool {
-    command != COUNT && command != PRINT && *command != LEASES_ENDED
+    let has_no_session = command.first() == Some(&TIMER_FORMAT)
+        && !matches!(Command::decode(command), Ok(Command::GrantLease { .. }));
+    !has_no_session && command != COUNT && command != PRINT && *command != LEASES_ENDED
 }
 
 /// Returns `true` if the command appends to the message log. All other commands start with a format
 /// byte.
 pub(super) fn is_text_message(command: &Bytes) -> bool {
-    !command.first().is_some_and(|format| (TXN_FORMAT..=LEASE_FORMAT).contains(format))
+    !command.first().is_some_and(|format| (TXN_FORMAT..=TIMER_FORMAT).contains(format))
 }
 
 impl AppliedCommandChecker {

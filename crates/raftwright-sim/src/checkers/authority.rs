@@ -68,6 +68,14 @@ impl AuthorityChecker {
         Ok(())
     }
 
+    /// Checks that the user was allowed to renew a lease in the state at this log index.
+    pub(super) fn check_renewal(&self, at: Index, id: u64, map: &MapModel) -> CheckResult {
+        if !self.rights_at(at)?.allow_lease(id, &|id| map.keys_of_lease_at(id, at)) {
+            return Err(format!("lease {id} was renewed at entry {at} without permission"));
+        }
+        Ok(())
+    }
+
     /// Checks that the user was allowed to append a message at this log index.
     pub(super) fn check_message(&self, at: Index, text: &Bytes) -> CheckResult {
         let rights = self.rights_at(at)?;
@@ -144,8 +152,10 @@ impl Rights {
     fn allow_command(&self, command: &Command, keys_of: KeysOfLease<'_>) -> bool {
         match command {
             Command::Txn(txn) => self.allow_txn(txn, keys_of),
-            Command::GrantLease { .. } => true,
-            Command::RenewLeases(ids) => ids.iter().all(|id| self.allow_lease(*id, keys_of)),
+            Command::GrantLease { .. } | Command::GrantFixedLease { .. } => true,
+            Command::RenewLeases(ids) | Command::RenewFixedLeases(ids) => {
+                ids.iter().all(|id| self.allow_lease(*id, keys_of))
+            }
             Command::RevokeLease(id) => self.allow_lease(*id, keys_of),
             _ => self.allow_keys(Access::Write, &Keys::prefix("")),
         }

@@ -12,7 +12,8 @@
 //! - `renewal in time`: a renewal that reached the leader within the TTL succeeds, no matter how
 //!   long it was queued there.
 //! - `lease overdue`: once a leader has served for the whole TTL without a renewal, the lease no
-//!   longer exists for any command that arrives afterward.
+//!   longer exists for any command that arrives afterward. If the leader times the lease, it gets a
+//!   few round trips to propose the expiry.
 //!
 //! For example, a client sends a grant with a TTL of 5 s at time 0, and there is no leader from 2 s
 //! to 6 s. Expiry at 4 s violates `lease lasts`. Expiry at 7 s violates `lease kept`, because the
@@ -28,10 +29,11 @@ use bytes::Bytes;
 use raftwright_core::{LogId, Term, Time};
 use raftwright_protocol::Request;
 use raftwright_server::replica::{Origin, Ready, Replica};
-use raftwright_store::{Command, LEASE_FORMAT};
+use raftwright_store::{Answer, Command, LEASE_FORMAT, TIMER_FORMAT};
 
 use super::Checkers;
 use super::applied::is_sent_once;
+use super::map::GRACE;
 use super::service_time::ServiceTime;
 use crate::host::observed_store::{AppliedCommand, message_text};
 use crate::probes::Probe;
@@ -39,6 +41,10 @@ use crate::probes::Probe;
 /// Tolerance for early expiry, in milliseconds. It is needed because each clock rounds to whole
 /// milliseconds.
 const ROUNDING: u64 = 5;
+
+/// How many consecutive commands may still find a lease whose timer has run out. The leader has
+/// only one proposal of its own in progress, so an expiry may have to wait for others.
+const ROUNDS_MAX: u32 = 6;
 
 /// Times at which leases were granted and renewed.
 #[derive(Debug, Default)]
@@ -53,8 +59,10 @@ pub(super) struct LeaseChecker {
     /// When each command arrived at the leader of a term.
     arrivals: BTreeMap<(Term, Bytes), Arrival>,
     leases: BTreeMap<u64, Lease>,
-    /// For each expired lease, the time on the fastest clock until which it was guaranteed to last.
-    expired: BTreeMap<u64, u64>,
+    /// The renewals that the leader of a term has not answered yet.
+    open_renewals: Vec<(Term, Origin, Vec<u64>)>,
+    /// The expired leases, and when they expired.
+    expired: BTreeMap<u64, (Lease, Moment)>,
     /// The largest lag of the cluster time behind the fastest clock at any lease command, in
     /// milliseconds.
     lag: u64,
@@ -89,6 +97,24 @@ struct Lease {
     /// The term of the grant or renewal, and how long that term's leader had certainly been serving
     /// when the command was applied.
     applied: (Term, u64),
+    /// Whether the leader times the lease.
+    is_timed: bool,
+    /// What a new leader has added to the TTL.
+    grace: u64,
+    /// How many consecutive commands have found the lease overdue, and `applied` for the last one.
+    overdue: (u32, (Term, u64)),
+}
+
+impl Lease {
+    /// Starts the time after which the lease is overdue again.
+    const fn restart(&mut self, applied: (Term, u64)) {
+        (self.applied, self.overdue) = (applied, (0, applied));
+    }
+
+    fn renew(&mut self, sent: Moment) {
+        self.sent.fastest = self.sent.fastest.max(sent.fastest);
+        self.sent.served = self.sent.served.max(sent.served);
+    }
 }
 
 impl LeaseChecker {
@@ -106,7 +132,7 @@ impl LeaseChecker {
 
     /// Records when a client sends a command, if it is a lease command.
     pub(super) fn command_sent(&mut self, command: &Bytes, now: Time) {
-        if command.first() == Some(&LEASE_FORMAT) {
+        if matches!(command.first(), Some(&(LEASE_FORMAT | TIMER_FORMAT))) {
             let moment = self.moment(now);
             self.sent.insert(command.clone(), moment);
         }
@@ -116,13 +142,38 @@ impl LeaseChecker {
         Moment { fastest: self.fastest_clock(now), served: self.service.possible }
     }
 
+    /// Notes the timers that a leader may have restarted in this step: those with a renewal in
+    /// progress, or all of them if it reloads its store to repair a file.
+    fn restart_timers(&mut self, leader: &Replica, ready: &Ready) {
+        let (term, open) = (leader.raft().term(), &mut self.open_renewals);
+        for (id, lease) in &mut self.leases {
+            let is_renewed = open.iter().any(|(at, _, ids)| *at == term && ids.contains(id));
+            if lease.is_timed
+                && lease.applied.0 == term
+                && (is_renewed || leader.machine().damage().is_some())
+            {
+                lease.restart((term, self.service.certain(term)));
+            }
+        }
+        let is_answered = |origin: &Origin| ready.replies.iter().any(|(to, _)| to == origin);
+        open.retain(|(at, origin, _)| *at != term || !is_answered(origin));
+    }
+
     /// Looks for a lease that should have expired before this command arrived. Returns a
     /// description of the violation if there is one.
-    fn find_overdue(&self, seen: &AppliedCommand, arrival: Arrival) -> Option<String> {
-        for (id, Lease { ttl, applied: (term, before), .. }) in &self.leases {
-            let before = if *term == seen.at.term { *before } else { 0 };
+    fn find_overdue(&mut self, seen: &AppliedCommand, arrival: Arrival) -> Option<String> {
+        let now = (seen.at.term, self.service.certain(seen.at.term));
+        for (id, lease) in &mut self.leases {
+            let Lease { ttl, applied: (term, before), overdue: (rounds, last), .. } = *lease;
+            let before = if term == seen.at.term { before } else { 0 };
             let served = arrival.first_served.saturating_sub(before);
-            if served >= *ttl {
+            if served < ttl + lease.grace {
+                continue;
+            }
+            if (seen.at.term, arrival.first_served) > last {
+                lease.overdue = (rounds + 1, now);
+            }
+            if !lease.is_timed || rounds > ROUNDS_MAX {
                 return Some(format!(
                     "lease {id} with a TTL of {ttl} ms still exists at {}, after the leader \
                      served for {served} ms",
@@ -168,7 +219,10 @@ impl Checkers {
         let last = checker.fastest_clock(self.observer.now);
         let arrival = checker.arrivals.entry((raft.term(), message_text(command)));
         arrival.or_insert(Arrival { first_served, last }).last = last;
-        if matches!(Command::decode(command), Ok(Command::RenewLeases(_))) {
+        if let Ok(Command::RenewLeases(ids) | Command::RenewFixedLeases(ids)) =
+            Command::decode(command)
+        {
+            checker.open_renewals.push((raft.term(), *origin, ids));
             checker.service.renewal_arrived(host, *origin);
             self.probe_if(replica.is_machine_busy(), Probe::RenewalWaits);
         }
@@ -189,6 +243,9 @@ impl Checkers {
         {
             self.probe(probe);
         }
+        if replica.raft().is_leader() {
+            self.leases.restart_timers(replica, ready);
+        }
         // Only a member that has all committed entries can be elected.
         let LogId { index, term } = self.leases.lag_entry;
         if replica.raft().term_at(index) == Ok(term) {
@@ -201,34 +258,75 @@ impl Checkers {
         }
     }
 
+    /// Records that a client sends a renewal without a session.
+    pub(crate) fn renewal_started(&mut self, command: &Bytes, now: Time) {
+        self.leases.command_sent(command, now);
+    }
+
+    /// Checks the response to such a renewal, which may have no log entry.
+    pub(crate) fn check_renewal(&mut self, command: &Bytes, at: LogId, response: &Bytes) {
+        let (Ok(Command::RenewLeases(ids)), Ok(Answer::Renewed { ttls_ms, .. })) =
+            (Command::decode(command), Answer::decode(response))
+        else {
+            return self.fail("conversation", format!("{command:?} returned {response:?}"));
+        };
+        let Some(&sent) = self.leases.sent.get(command) else { return };
+        let is_logged = self.applied.check_acknowledged_command(command, at, response).is_ok();
+        for (id, _) in ids.into_iter().zip(ttls_ms).filter(|(_, ttl)| *ttl > 0) {
+            self.probe_if(!is_logged, Probe::RenewedInMemory);
+            if self.authority.commands.contains(command) {
+                let checked = self.authority.check_renewal(at.index, id, &self.applied.map);
+                self.record_result("authority", checked);
+            }
+            if let Some(lease) = self.leases.leases.get_mut(&id) {
+                lease.renew(sent);
+            } else if let Some((lease, _)) = self.leases.expired.get_mut(&id) {
+                lease.renew(sent);
+                self.check_lease_lasted(id);
+            }
+        }
+    }
+
     /// Checks all leases after the model has applied a new command.
     pub(super) fn check_leases(&mut self, seen: &AppliedCommand) {
-        let sent = self.leases.sent.remove(&seen.command);
+        let sent = self.leases.sent.get(&seen.command).copied();
         let command = sent.and_then(|_| Command::decode(&seen.command).ok());
         if let Some(Command::RevokeLease(id)) = command
             && self.leases.leases.remove(&id).is_some()
         {
             self.probe(Probe::LeaseRevoked);
         }
-        self.check_expired_leases(seen);
+        self.check_expired_leases();
         self.check_time_does_not_catch_up(seen, sent);
         let arrival = self.leases.arrivals.remove(&(seen.at.term, seen.command.clone()));
+        let applied = (seen.at.term, self.leases.service.certain(seen.at.term));
+        for (id, lease) in &mut self.leases.leases {
+            let is_timed = self.applied.map.timed.contains_key(id);
+            if is_timed != lease.is_timed {
+                (lease.is_timed, lease.grace) = (is_timed, if is_timed { 0 } else { GRACE });
+                lease.restart(applied);
+            }
+        }
         // The arrival time is ambiguous for commands that clients send many times.
-        let arrival = arrival.filter(|_| is_sent_once(&seen.command));
-        if let Some(what) = arrival.and_then(|arrival| self.leases.find_overdue(seen, arrival)) {
+        if let Some(arrival) = arrival.filter(|_| is_sent_once(&seen.command))
+            && let Some(what) = self.leases.find_overdue(seen, arrival)
+        {
             self.fail("lease overdue", what);
         }
-        let applied = (seen.at.term, self.leases.service.certain(seen.at.term));
         match sent.zip(command) {
-            Some((sent, Command::GrantLease { id, ttl_ms })) => {
-                self.leases.leases.insert(id, Lease { ttl: ttl_ms, sent, applied });
+            Some((
+                sent,
+                Command::GrantLease { id, ttl_ms } | Command::GrantFixedLease { id, ttl_ms },
+            )) => {
+                let (is_timed, overdue) = (self.applied.map.timed.contains_key(&id), (0, applied));
+                let lease = Lease { ttl: ttl_ms, sent, applied, is_timed, grace: 0, overdue };
+                self.leases.leases.insert(id, lease);
             }
-            Some((sent, Command::RenewLeases(ids))) => {
+            Some((sent, Command::RenewLeases(ids) | Command::RenewFixedLeases(ids))) => {
                 for id in ids {
                     if let Some(lease) = self.leases.leases.get_mut(&id) {
-                        lease.sent.fastest = lease.sent.fastest.max(sent.fastest);
-                        lease.sent.served = lease.sent.served.max(sent.served);
-                        lease.applied = applied;
+                        lease.renew(sent);
+                        lease.restart(applied);
                     } else if let Some(arrival) = arrival {
                         self.check_renewal_was_late(id, seen, arrival);
                     }
@@ -255,28 +353,36 @@ impl Checkers {
     }
 
     /// Checks that the leases that expired before this command lasted for their full TTL.
-    fn check_expired_leases(&mut self, seen: &AppliedCommand) {
+    fn check_expired_leases(&mut self) {
         let now = self.leases.moment(self.observer.now);
         let ended = self.leases.leases.extract_if(.., |id, _| !self.applied.map.has_lease(*id));
-        for (id, Lease { ttl, sent, .. }) in ended.collect::<Vec<_>>() {
+        for (id, lease) in ended.collect::<Vec<_>>() {
             self.probe(Probe::LeaseExpired);
-            self.leases.expired.insert(id, sent.fastest + ttl);
-            let (lasted, served) = (now.fastest - sent.fastest, now.served - sent.served);
-            let what = format!(
-                "lease {id} with a TTL of {ttl} ms expired at {} after {lasted} ms",
-                seen.at
-            );
-            if lasted + ROUNDING < ttl {
-                self.fail("lease lasts", what);
-            } else if served < ttl {
-                self.fail("lease kept", format!("{what}, but was renewable for only {served} ms"));
-            }
+            self.leases.expired.insert(id, (lease, now));
+            self.check_lease_lasted(id);
+        }
+    }
+
+    fn check_lease_lasted(&mut self, id: u64) {
+        let (Lease { ttl, sent, .. }, end) = self.leases.expired[&id];
+        let lasted = end.fastest.saturating_sub(sent.fastest);
+        let served = end.served.saturating_sub(sent.served);
+        let what = format!("lease {id} with a TTL of {ttl} ms expired after {lasted} ms");
+        if lasted + ROUNDING < ttl {
+            self.fail("lease lasts", what);
+        } else if served < ttl {
+            self.fail("lease kept", format!("{what}, but was renewable for only {served} ms"));
         }
     }
 
     /// Checks that a renewal that did not find its lease really reached the leader too late.
     fn check_renewal_was_late(&mut self, id: u64, seen: &AppliedCommand, arrival: Arrival) {
-        let left = self.leases.expired.get(&id).map_or(0, |end| end.saturating_sub(arrival.last));
+        let Some((lease, end)) = self.leases.expired.get(&id) else { return };
+        // The renewal has taken effect in memory, but has then waited for a whole TTL.
+        if lease.is_timed && end.fastest + ROUNDING >= arrival.last + lease.ttl {
+            return;
+        }
+        let left = (lease.sent.fastest + lease.ttl).saturating_sub(arrival.last);
         if left > ROUNDING {
             let what = format!(
                 "the renewal at {} reached the leader {left} ms before lease {id} was due to \

@@ -10,17 +10,19 @@
 //!   leader has compacted the revision.
 //! - A leader never compacts a revision that its retention policy keeps, and never compacts the
 //!   same revision twice.
-//! - A lease expires, and its keys are deleted, at the first entry whose cluster time has reached
+//! - A lease that the leader times expires only by a command. The next leader extends it once, and
+//!   later leaders do not, so a dead client's lease expires even if leaders keep changing.
+//! - Any other lease expires, with its keys, at the first entry whose cluster time has reached
 //!   the lease's expiry time. Cluster time is the clock that the leader records in log entries.
 //! - A client that requests changes receives each change once and in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raftwright_core::Index;
+use raftwright_core::{Index, Term};
 use raftwright_store::{
     Answer, Command, Compare, CompareOp, Done, Found, Keys, Only, Op, Query, Range, Record,
-    RecordMeta, Refusal, Retention, Test, Txn,
+    RecordMeta, Refusal, Retention, TIMER_FORMAT, Test, Txn,
 };
 
 use super::CheckResult;
@@ -29,6 +31,9 @@ use crate::host::observed_store::{AppliedCommand, LEASES_ENDED};
 
 /// The revision of an empty store.
 const EMPTY: u64 = 1;
+
+/// What a new leader adds to the TTL of a lease, in milliseconds.
+pub(super) const GRACE: u64 = 2000;
 
 /// Reference model of the key-value store. It keeps every revision, even after a compaction.
 #[derive(Debug, Default)]
@@ -43,6 +48,8 @@ pub(super) struct MapModel {
     changes: Vec<Record>,
     /// The TTL and expiry time of each lease, in milliseconds of cluster time.
     leases: BTreeMap<u64, (u64, u64)>,
+    /// The leases that a leader times, with the term of that leader.
+    pub(super) timed: BTreeMap<u64, Term>,
     /// Revisions that deleted the keys of a lease.
     lease_revisions: BTreeSet<u64>,
     /// The revision of each history compaction, by log index.
@@ -85,17 +92,23 @@ impl MapModel {
     /// Returns the keys attached to a lease. The list is empty if the lease has expired by cluster
     /// time `now`.
     pub(super) fn keys_of_lease(&self, id: u64, now: u64) -> Vec<Bytes> {
-        let exists = self.leases.get(&id).is_some_and(|(_, end)| *end > now);
-        let records = self.records_at(&Keys::prefix(""), self.revision());
-        let attached = records.iter().filter(|record| exists && record.lease() == id);
+        let exists =
+            self.timed.contains_key(&id) || self.leases.get(&id).is_some_and(|(_, end)| *end > now);
+        if exists { self.keys_of_lease_at(id, Index(u64::MAX)) } else { Vec::new() }
+    }
+
+    /// Returns the keys attached to a lease as of a log index.
+    pub(super) fn keys_of_lease_at(&self, id: u64, applied: Index) -> Vec<Bytes> {
+        let records = self.records_at(&Keys::prefix(""), self.revision_at(applied));
+        let attached = records.iter().filter(|record| record.lease() == id);
         attached.map(|record| Bytes::copy_from_slice(record.key())).collect()
     }
 
     /// Returns the ID of the lease that expires next, and the milliseconds of cluster time from the
-    /// last command until it expires.
+    /// last command until it expires. If the leader times the lease, that is an upper bound.
     pub(super) fn next_lease_end(&self) -> Option<(u64, u64)> {
-        let left = self.leases.iter().map(|(id, (_, end))| (*id, end - self.time_ms));
-        left.min_by_key(|(_, left)| *left)
+        let (id, (ttl, end)) = self.leases.iter().min_by_key(|(_, (_, end))| *end)?;
+        Some((*id, if self.timed.contains_key(id) { ttl + GRACE } else { end - self.time_ms }))
     }
 
     /// Returns the record that `change` replaced, if its key existed. One revision may delete a key
@@ -115,18 +128,32 @@ impl MapModel {
         if is_text_message(&seen.command) || seen.command == LEASES_ENDED {
             return Ok(());
         }
+        if seen.command.first() == Some(&TIMER_FORMAT) {
+            for (id, _) in self.timed.extract_if(.., |_, term| *term != seen.at.term) {
+                self.leases.entry(id).and_modify(|(ttl, end)| *end = now + *ttl + GRACE);
+            }
+        }
         let expected = match Command::decode(&seen.command) {
             Ok(Command::Txn(txn)) => self.apply_transaction(at, &txn),
-            Ok(Command::Message(_) | Command::SetFence { .. }) => {
+            Ok(Command::Message(_) | Command::SetFence { .. } | Command::TimeToLive(_)) => {
                 return Ok(());
             }
-            Ok(Command::GrantLease { id, ttl_ms }) => {
+            Ok(Command::GrantLease { id, ttl_ms } | Command::GrantFixedLease { id, ttl_ms }) => {
                 self.leases.insert(id, (ttl_ms, now + ttl_ms));
                 Answer::Changed { revision: self.revision() }
             }
-            Ok(Command::RenewLeases(ids)) => {
+            Ok(Command::RenewLeases(ids) | Command::RenewFixedLeases(ids)) => {
                 let ttls_ms = ids.iter().map(|id| self.renew_lease(*id, now)).collect();
                 Answer::Renewed { revision: self.revision(), ttls_ms }
+            }
+            Ok(Command::ExpireLeases(ids)) => {
+                for id in ids {
+                    if self.leases.get(&id).is_some_and(|(_, end)| *end <= now) {
+                        self.leases.remove(&id);
+                        self.delete_leased_keys(at, id);
+                    }
+                }
+                Answer::Changed { revision: self.revision() }
             }
             Ok(Command::RevokeLease(id)) => match self.leases.remove(&id) {
                 Some(_) => {
@@ -147,6 +174,14 @@ impl MapModel {
             }
             Err(refusal) => Answer::Refused(refusal),
         };
+        match Command::decode(&seen.command) {
+            Ok(Command::GrantLease { id, .. }) => self.timed.extend([(id, seen.at.term)]),
+            Ok(Command::RenewLeases(ids)) => {
+                self.timed.extend(ids.iter().map(|id| (*id, seen.at.term)))
+            }
+            _ => {}
+        }
+        self.timed.retain(|id, _| self.leases.contains_key(id));
         match Answer::decode(&seen.response) {
             Ok(answer) if answer == expected => Ok(()),
             answer => Err(format!("{seen:?} returned {answer:?}, expected {expected:?}")),
@@ -188,7 +223,8 @@ impl MapModel {
 
     /// Removes all expired leases and deletes their keys, in order of expiry.
     fn end_leases(&mut self, at: Index, now: u64) {
-        let ended = self.leases.extract_if(.., |_, (_, end)| *end <= now);
+        let ended =
+            self.leases.extract_if(.., |id, (_, end)| *end <= now && !self.timed.contains_key(id));
         for (_, id) in BTreeSet::from_iter(ended.map(|(id, (_, end))| (end, id))) {
             self.delete_leased_keys(at, id);
         }

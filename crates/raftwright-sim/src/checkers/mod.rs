@@ -505,7 +505,7 @@ impl Checkers {
         }
         self.authority.learn_audit_records(replica);
         for seen in activity.seen {
-            if !self.applied.places.contains_key(&seen.command) {
+            if self.applied.commands.last().is_none_or(|last| last.at.index < seen.at.index) {
                 let checked = self.authority.check_applied_command(&seen, &self.applied.map);
                 self.record_result("authority", checked);
             }

@@ -153,6 +153,12 @@ impl VirtualClient {
             }
             _ => None,
         };
+        if let Op::Send(Request::Write { command, .. }) = &op {
+            if world.is_limited(client) {
+                world.checkers.limited_command_sent(command.clone());
+            }
+            world.checkers.renewal_started(command, world.now());
+        }
         let keyed = match &op {
             Op::KeyedWrite(key, command) => {
                 let (now, is_limited, text) =
@@ -397,6 +403,11 @@ impl VirtualClient {
         }
         if world.is_limited(self.index) {
             world.checkers.check_limited_answer(read.as_ref(), write.as_ref(), answer);
+        }
+        if let Op::Send(Request::Write { command, .. }) = &op
+            && let Ok(Answer::Written { at, response }) = answer
+        {
+            world.checkers.check_renewal(command, *at, response);
         }
         if let Some(call) = keyed {
             world.checkers.check_keyed_call(call, world.now(), answer);

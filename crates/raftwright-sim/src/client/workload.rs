@@ -240,7 +240,10 @@ impl Cluster {
             && let Some(command) =
                 self.random_compaction(index).or_else(|| self.random_lease_command(index))
         {
-            Op::Write(command.encode())
+            match command {
+                Command::RenewLeases(_) => Op::Send(Request::without_session(command.encode())),
+                _ => Op::Write(command.encode()),
+            }
         } else if pending <= 4
             && let Some(op) = self.random_keyed_write(index)
         {
@@ -317,6 +320,12 @@ impl Cluster {
         // `unique` makes each command distinct, so that the checkers can tell commands apart.
         self.messages += 1;
         let unique = (1 << 40) + self.messages;
+        // A third of the leases use the commands in the logs of version 0.5.0.
+        let is_fixed = |id: u64| id.is_multiple_of(3);
+        let renew = |id| {
+            let ids = vec![id, unique];
+            if is_fixed(id) { Command::RenewFixedLeases(ids) } else { Command::RenewLeases(ids) }
+        };
         let leader = self.current_leader().and_then(|host| self.hosts[host].member());
         if leader.is_some_and(|leader| leader.replica().is_machine_busy())
             && let Some((ends_next, _)) = self.world.checkers.next_lease_end()
@@ -324,14 +333,20 @@ impl Cluster {
         {
             // Provoke a race: the lease may expire while this renewal waits for the busy state
             // machine.
-            return Some(Command::RenewLeases(vec![ends_next, unique]));
+            return Some(renew(ends_next));
         }
         Some(match random.below(16) {
             0 | 6 => {
                 self.leases += 1;
-                Command::GrantLease { id: self.leases, ttl_ms: t / 2 + random.below(3 * t) }
+                let (id, ttl_ms) = (self.leases, t / 2 + random.below(3 * t));
+                if is_fixed(id) {
+                    Command::GrantFixedLease { id, ttl_ms }
+                } else {
+                    Command::GrantLease { id, ttl_ms }
+                }
             }
-            1 | 2 if newest > 0 => Command::RenewLeases(vec![lease, unique]),
+            1 | 2 if newest > 0 => renew(lease),
+            7 => renew(self.world.checkers.next_lease_end()?.0),
             3 if newest > 0 && random.below(4) == 0 => {
                 // Skip an ID, so that the same lease is never revoked twice.
                 self.leases += 1;

@@ -17,7 +17,7 @@ use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use raftwright_core::LogId;
+use raftwright_core::{LogId, Term};
 use raftwright_log::Disk;
 use raftwright_protocol::stats::Usage;
 use raftwright_server::{
@@ -27,6 +27,7 @@ use raftwright_server::{
 };
 use raftwright_store::{
     Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Refusal, Retention, Storage, Store,
+    TIMER_FORMAT,
 };
 
 use super::database::Database;
@@ -405,7 +406,11 @@ impl StateMachine for ObservedStore {
     }
 
     fn needed_version(command: &Bytes) -> u32 {
-        if command.first() == Some(&LEASE_FORMAT) { COMMANDS_VERSION } else { 0 }
+        if matches!(command.first(), Some(&(LEASE_FORMAT | TIMER_FORMAT))) {
+            COMMANDS_VERSION
+        } else {
+            0
+        }
     }
 
     fn revision(&self) -> u64 {
@@ -555,8 +560,18 @@ impl Queries for ObservedStore {
 
 #[deny(clippy::missing_trait_methods, reason = "as above")]
 impl Maintenance for ObservedStore {
-    fn leader_proposal(&self, time_ms: u64) -> Option<Bytes> {
-        lock(&self.state).store.leader_proposal(time_ms)
+    fn leader_proposal(&self, term: Term, time_ms: u64) -> Option<Bytes> {
+        lock(&self.state).store.leader_proposal(term, time_ms)
+    }
+
+    fn leader_response(
+        &self,
+        command: &Bytes,
+        permissions: Option<&Permissions>,
+        term: Term,
+        time_ms: u64,
+    ) -> Option<Bytes> {
+        lock(&self.state).store.leader_response(command, permissions, term, time_ms)
     }
 
     fn reclaim(&mut self) -> bool {

@@ -116,7 +116,7 @@ impl Observer {
     fn count_request(&mut self, request: &Request) {
         match request {
             Request::Write { session, sequence, .. }
-                if !self.writes.insert((*session, *sequence)) =>
+                if *session > 0 && !self.writes.insert((*session, *sequence)) =>
             {
                 self.probe(Probe::WriteRepeated);
             }

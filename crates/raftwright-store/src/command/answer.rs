@@ -80,11 +80,11 @@ pub enum Answer {
         /// The current revision.
         revision: u64,
     },
-    /// Leases were renewed.
+    /// Leases were renewed, or their remaining time was read.
     Renewed {
         /// The current revision.
         revision: u64,
-        /// The TTL of each lease in milliseconds, or 0 if the lease does not exist.
+        /// The remaining TTL of each lease in milliseconds, or 0 if the lease does not exist.
         ttls_ms: Vec<u64>,
     },
     /// Some of the changes of a revision that is too large for one response. The client sends

@@ -8,14 +8,19 @@ use crate::command::txn::{Keys, Op, Txn};
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let hex = |ids: &[u64]| Vec::from_iter(ids.iter().map(|id| format!("{id:x}"))).join(", ");
         match self {
             Self::Message(text) => f.write_str(&String::from_utf8_lossy(text)),
             Self::Txn(txn) => txn.fmt(f),
-            Self::GrantLease { id, ttl_ms } => write!(f, "grant lease {id:x} for {ttl_ms} ms"),
-            Self::RenewLeases(ids) => {
-                let ids: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
-                write!(f, "renew leases {}", ids.join(", "))
+            Self::GrantLease { id, ttl_ms } | Self::GrantFixedLease { id, ttl_ms } => {
+                write!(f, "grant lease {id:x} for {ttl_ms} ms")
             }
+            Self::RenewLeases(ids) | Self::RenewFixedLeases(ids) => {
+                write!(f, "renew leases {}", hex(ids))
+            }
+            Self::TimeToLive(ids) => write!(f, "read the TTL of leases {}", hex(ids)),
+            Self::ExpireLeases(ids) if ids.is_empty() => f.write_str("take over the leases"),
+            Self::ExpireLeases(ids) => write!(f, "expire leases {}", hex(ids)),
             Self::RevokeLease(id) => write!(f, "revoke lease {id:x}"),
             Self::Compact(revision) => write!(f, "compact up to revision {revision}"),
             Self::MarkCompacted(revision) => write!(f, "mark revision {revision} as compacted"),

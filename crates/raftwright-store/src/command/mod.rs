@@ -28,6 +28,10 @@ pub(crate) const OVERLAPPING_TXN_FORMAT: u8 = 5;
 /// First byte of a command that concerns leases, history compaction or alarms.
 pub const LEASE_FORMAT: u8 = 3;
 
+/// First byte of a command for leases that the leader times. Version 0.5.0 stops at an unknown
+/// format, but would skip an unknown command of [`LEASE_FORMAT`].
+pub const TIMER_FORMAT: u8 = 6;
+
 /// Version of the store's command set.
 ///
 /// A release that adds a command must increase this version, and return it for the new command from
@@ -58,8 +62,23 @@ pub enum Command {
         /// time.
         ttl_ms: u64,
     },
-    /// Resets the remaining time of these leases to their full TTL.
+    /// Resets the remaining time of these leases to their full TTL. Without a session,
+    /// it usually needs no log entry.
     RenewLeases(Vec<u64>),
+    /// Asks for the remaining time of these leases. Send it without a session, because only the
+    /// leader's memory has the latest renewals.
+    TimeToLive(Vec<u64>),
+    /// The leader's decision that these leases have expired.
+    ExpireLeases(Vec<u64>),
+    /// The grant of version 0.5.0, which fixes the expiry time in the log.
+    GrantFixedLease {
+        /// ID of the lease.
+        id: u64,
+        /// Time to live in milliseconds.
+        ttl_ms: u64,
+    },
+    /// The renewal of version 0.5.0.
+    RenewFixedLeases(Vec<u64>),
     /// Revokes a lease immediately.
     RevokeLease(u64),
     /// Compacts the history up to and including this revision. Afterward, a read at this revision
@@ -105,13 +124,17 @@ impl Command {
                 txn.encode(&mut bytes);
                 bytes.into()
             }
-            Self::GrantLease { id, ttl_ms } => encode_numbers(0, &[*id, *ttl_ms]),
-            Self::RenewLeases(ids) => encode_numbers(1, ids),
+            Self::GrantFixedLease { id, ttl_ms } => encode_numbers(0, &[*id, *ttl_ms]),
+            Self::RenewFixedLeases(ids) => encode_numbers(1, ids),
             Self::RevokeLease(id) => encode_numbers(2, &[*id]),
             Self::Compact(revision) => encode_numbers(3, &[*revision]),
             Self::MarkCompacted(revision) => encode_numbers(4, &[*revision]),
             Self::SetAlarm { member, is_on } => encode_numbers(5, &[*member, u64::from(*is_on)]),
             Self::SetFence { id, is_on } => encode_numbers(6, &[*id, u64::from(*is_on)]),
+            Self::GrantLease { id, ttl_ms } => encode_numbers(7, &[*id, *ttl_ms]),
+            Self::RenewLeases(ids) => encode_numbers(8, ids),
+            Self::TimeToLive(ids) => encode_numbers(9, ids),
+            Self::ExpireLeases(ids) => encode_numbers(10, ids),
         }
     }
 
@@ -122,7 +145,7 @@ impl Command {
     pub fn decode(bytes: &Bytes) -> Result<Self, Refusal> {
         match bytes.first() {
             Some(&MESSAGE_FORMAT) => Ok(Self::Message(bytes.slice(1..))),
-            Some(&LEASE_FORMAT) => Self::decode_numbers(bytes),
+            Some(format @ &(LEASE_FORMAT | TIMER_FORMAT)) => Self::decode_numbers(bytes, *format),
             _ => {
                 let format = bytes.first().copied().filter(|it| *it == OVERLAPPING_TXN_FORMAT);
                 let format = format.unwrap_or(TXN_FORMAT);
@@ -134,33 +157,37 @@ impl Command {
         }
     }
 
-    /// Returns `true` if `bytes` encodes [`Self::RenewLeases`]. Does not decode the whole command.
-    pub(crate) fn is_keep_alive(bytes: &[u8]) -> bool {
-        matches!(bytes, [LEASE_FORMAT, 1, ..])
-    }
-
     /// Decodes a command that [`encode_numbers`] has encoded.
-    fn decode_numbers(bytes: &Bytes) -> Result<Self, Refusal> {
-        let mut reader = Reader::of_format(bytes, LEASE_FORMAT)?;
+    fn decode_numbers(bytes: &Bytes, format: u8) -> Result<Self, Refusal> {
+        let mut reader = Reader::of_format(bytes, format)?;
         let kind = reader.u8()?;
         let numbers = reader.list(RENEWED_MAX, Reader::u64)?;
         reader.end()?;
         Ok(match (kind, &*numbers) {
-            (0, &[id, ttl_ms]) if id > 0 => Self::GrantLease { id, ttl_ms },
-            (1, _) => Self::RenewLeases(numbers),
+            _ if format != format_of(kind) => return Err(Refusal::Malformed),
+            (0, &[id, ttl_ms]) if id > 0 => Self::GrantFixedLease { id, ttl_ms },
+            (1, _) => Self::RenewFixedLeases(numbers),
             (2, &[id]) => Self::RevokeLease(id),
             (3, &[revision]) => Self::Compact(revision),
             (4, &[revision @ 1..=2]) => Self::MarkCompacted(revision),
             (5, &[member, is_on @ 0..=1]) => Self::SetAlarm { member, is_on: is_on == 1 },
             (6, &[id, is_on @ 0..=1]) => Self::SetFence { id, is_on: is_on == 1 },
+            (7, &[id, ttl_ms]) if id > 0 => Self::GrantLease { id, ttl_ms },
+            (8, _) => Self::RenewLeases(numbers),
+            (9, _) => Self::TimeToLive(numbers),
+            (10, _) => Self::ExpireLeases(numbers),
             _ => return Err(Refusal::Malformed),
         })
     }
 }
 
-/// Encodes a command whose arguments are all integers, as `LEASE_FORMAT | kind u8 | list of u64`.
+const fn format_of(kind: u8) -> u8 {
+    if kind < 7 { LEASE_FORMAT } else { TIMER_FORMAT }
+}
+
+/// Encodes a command whose arguments are all integers, as `format u8 | kind u8 | list of u64`.
 fn encode_numbers(kind: u8, numbers: &[u64]) -> Bytes {
-    let mut bytes = vec![LEASE_FORMAT, kind];
+    let mut bytes = vec![format_of(kind), kind];
     put_list(&mut bytes, numbers, |number, to| to.put_u64_le(*number));
     bytes.into()
 }

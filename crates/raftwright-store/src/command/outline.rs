@@ -9,7 +9,9 @@ use crate::command::codec::Reader;
 use crate::command::compare::{Compare, CompareOp, Test};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{COMMAND_OPS_MAX, Op};
-use crate::command::{Command, LEASE_FORMAT, MESSAGE_FORMAT, TXN_FORMAT, parse_single_put};
+use crate::command::{
+    Command, LEASE_FORMAT, MESSAGE_FORMAT, TIMER_FORMAT, TXN_FORMAT, parse_single_put,
+};
 
 /// Returns a short description of a command. `start` may be truncated at any position.
 ///
@@ -20,7 +22,7 @@ use crate::command::{Command, LEASE_FORMAT, MESSAGE_FORMAT, TXN_FORMAT, parse_si
 pub fn outline(start: &Bytes) -> String {
     match start.split_first() {
         Some((&MESSAGE_FORMAT, message)) => decode_text(message),
-        Some((&LEASE_FORMAT, _)) => match Command::decode(start) {
+        Some((&(LEASE_FORMAT | TIMER_FORMAT), _)) => match Command::decode(start) {
             Ok(command) => command.to_string(),
             Err(_) => "leases".into(),
         },

@@ -1,23 +1,61 @@
 //! Leases, as in etcd. A lease expires unless its owner renews it within its time to live (TTL).
 //! When it expires, the keys that are attached to it are deleted.
+//!
+//! Renewals are too frequent to log, so a grant leaves the lease *timed by the leader*, which
+//! renews it in memory and proposes its expiry as a command. The next leader cannot know the last
+//! renewal. It *takes over* such a lease by giving it a *fixed* expiry time, a full TTL from then,
+//! which later leaders keep. The next renewal is logged, and hands the lease to the leader again.
+//!
+//! ```text
+//! time   event                      logged   the lease of 10 s
+//!  0 s   grant at leader A          yes      is timed by A
+//!  3 s   renewal                    no       lasts until 13 s, which only A knows
+//!  5 s   B is elected               yes      expires at 17 s, including the grace period
+//!  9 s   C is elected               no       still expires at 17 s
+//! 12 s   renewal                    yes      is timed by C
+//! ```
+//!
+//! A renewal can race with an expiry that is proposed but not applied. Once a timer has run out,
+//! renewals are therefore logged too, and the order of the log decides: an expiry spares a lease
+//! that an earlier entry has renewed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use raftwright_server::Term;
 
+use crate::command::RENEWED_MAX;
 use crate::command::refusal::Refusal;
+
+/// What a takeover adds to the TTL, in milliseconds. etcd needs at least 1 s to replace a leader,
+/// and then adds 1 s. Logs replay differently if this value changes.
+const GRACE_MS: u64 = 2000;
 
 /// All leases of the store.
 ///
 /// Times are in milliseconds of cluster time, a clock that is carried in the log entries and is
 /// therefore the same on all members.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Leases {
     all: BTreeMap<u64, Lease>,
-    /// The expiry time and ID of each lease, earliest first.
+    /// The expiry time and ID of each fixed lease, earliest first.
     ends: BTreeSet<(u64, u64)>,
+    /// The term of the leader that times all other leases.
+    term: Term,
+    timers: Mutex<Timers>,
     /// Memory used by the key sets of all leases, in bytes.
     key_bytes: u64,
+}
+
+/// The leases that the leader times. Only their IDs are replicated state.
+#[derive(Clone, Debug, Default)]
+struct Timers {
+    ends_by_id: BTreeMap<u64, u64>,
+    ends: BTreeSet<(u64, u64)>,
+    /// When a leader first used these timers. Earlier renewals are missing if the leader has
+    /// reloaded its store, for example to repair a file.
+    complete_since: Option<u64>,
 }
 
 /// Memory overhead of each key in a lease's key set, in bytes.
@@ -28,10 +66,32 @@ const KEY_OVERHEAD: u64 = 64;
 pub struct Lease {
     /// Time to live in milliseconds: the time from a renewal to the expiry.
     pub ttl_ms: u64,
-    /// Cluster time at which the lease expires, in milliseconds.
+    /// Cluster time at which the lease expires, in milliseconds, unless the leader has renewed it
+    /// in memory.
     pub ends_at: u64,
     /// The attached keys, which are deleted when the lease expires or is revoked.
     pub keys: BTreeSet<Bytes>,
+}
+
+impl Timers {
+    /// Makes a timer run at least until `end`.
+    fn extend(&mut self, id: u64, end: u64) {
+        let current = self.ends_by_id.entry(id).or_default();
+        self.ends.remove(&(*current, id));
+        *current = end.max(*current);
+        self.ends.insert((*current, id));
+    }
+
+    fn remove(&mut self, id: u64) -> bool {
+        self.ends_by_id.remove(&id).is_some_and(|end| self.ends.remove(&(end, id)))
+    }
+}
+
+impl Clone for Leases {
+    fn clone(&self) -> Self {
+        let timers = Mutex::new(self.timers().clone());
+        Self { all: self.all.clone(), ends: self.ends.clone(), timers, ..*self }
+    }
 }
 
 impl Leases {
@@ -61,17 +121,24 @@ impl Leases {
         self.all.iter().map(|(id, lease)| (*id, lease))
     }
 
-    /// Returns the time at which the next lease expires.
+    /// Returns the time at which the next fixed lease expires. If there are only other leases, it
+    /// returns the end of time, so that the leader knows that its clock must keep running.
     pub(crate) fn next_end(&self) -> Option<u64> {
-        self.ends.first().map(|(end, _)| *end)
+        self.ends.first().map(|(end, _)| *end).or((!self.is_empty()).then_some(u64::MAX))
     }
 
-    /// Returns the ID of the lease that expires first, if it has expired by `now`.
-    pub(crate) fn ended(&self, now: u64) -> Option<u64> {
-        self.ends.first().filter(|(end, _)| *end <= now).map(|(_, id)| *id)
+    /// Returns the IDs of the fixed leases that have expired by `now`, earliest first.
+    pub(crate) fn ended(&self, now: u64) -> Vec<u64> {
+        self.ends.range(..=(now, u64::MAX)).map(|(_, id)| *id).collect()
     }
 
-    /// Creates a lease without keys. Fails if the ID is in use.
+    /// Returns those of `ids` that no log entry keeps alive beyond `now`.
+    pub(crate) fn unrenewed(&self, mut ids: Vec<u64>, now: u64) -> Vec<u64> {
+        ids.retain(|id| self.get(*id).is_some_and(|lease| lease.ends_at <= now));
+        ids
+    }
+
+    /// Creates a fixed lease without keys. Fails if the ID is in use.
     pub(crate) fn grant(&mut self, id: u64, ttl_ms: u64, ends_at: u64) -> Result<(), Refusal> {
         if self.all.contains_key(&id) {
             return Err(Refusal::LeaseExists);
@@ -84,16 +151,99 @@ impl Leases {
     /// Restarts a lease's TTL at `now`. Returns the TTL, or 0 if the lease does not exist.
     pub(crate) fn renew(&mut self, id: u64, now: u64) -> u64 {
         let Some(lease) = self.all.get_mut(&id) else { return 0 };
-        let was_scheduled = self.ends.remove(&(lease.ends_at, id));
-        assert!(was_scheduled, "lease {id} has no scheduled expiry");
+        let is_fixed = self.ends.remove(&(lease.ends_at, id));
         lease.ends_at = now.saturating_add(lease.ttl_ms);
-        self.ends.insert((lease.ends_at, id));
-        lease.ttl_ms
+        let Lease { ttl_ms, ends_at, .. } = *lease;
+        if is_fixed {
+            self.ends.insert((ends_at, id));
+        } else {
+            self.timers().extend(id, ends_at);
+        }
+        ttl_ms
+    }
+
+    /// Gives a fixed expiry time to the leases that the leader of another term has timed.
+    pub(crate) fn take_over(&mut self, term: Term, now: u64) {
+        if term == self.term {
+            return;
+        }
+        for id in self.timed().1 {
+            self.timers().remove(id);
+            let lease = self.all.get_mut(&id).expect("a timer has a lease");
+            lease.ends_at = now.saturating_add(lease.ttl_ms).saturating_add(GRACE_MS);
+            self.ends.insert((lease.ends_at, id));
+        }
+        self.term = term;
+    }
+
+    /// Lets the leader time a fixed lease. Returns `false` if there is no such lease.
+    pub(crate) fn start_timer(&mut self, id: u64) -> bool {
+        let Some(&Lease { ends_at, .. }) = self.get(id) else { return false };
+        self.timers().extend(id, ends_at);
+        self.ends.remove(&(ends_at, id))
+    }
+
+    /// Returns the term of the leader that times leases, and the IDs of those leases.
+    pub(crate) fn timed(&self) -> (Term, Vec<u64>) {
+        (self.term, self.timers().ends_by_id.keys().copied().collect())
+    }
+
+    /// Renews leases in the memory of the leader of `term`, and returns their TTLs like
+    /// [`Self::renew`]. Returns `None` if the renewal must be logged.
+    pub(crate) fn renew_in_memory(&self, ids: &[u64], term: Term, now: u64) -> Option<Vec<u64>> {
+        let mut timers = self.timers();
+        let renew = |id: u64| {
+            let Some(lease) = self.get(id) else { return Some(0) };
+            let end = *timers.ends_by_id.get(&id)?;
+            if term != self.term || end <= now {
+                return None;
+            }
+            timers.extend(id, now.saturating_add(lease.ttl_ms));
+            Some(lease.ttl_ms)
+        };
+        ids.iter().copied().map(renew).collect()
+    }
+
+    /// Returns the remaining time of a lease, from 1 ms to its TTL, or 0 if it does not exist. The
+    /// result is deterministic unless `reads_timer` is set.
+    pub(crate) fn remaining(&self, id: u64, term: Term, now: u64, reads_timer: bool) -> u64 {
+        let Some(lease) = self.get(id) else { return 0 };
+        let timers = self.timers();
+        let end = match timers.ends_by_id.get(&id) {
+            Some(_) if term != self.term => u64::MAX,
+            Some(end) if reads_timer => {
+                timers.complete_since.unwrap_or(now).saturating_add(lease.ttl_ms).max(*end)
+            }
+            _ => lease.ends_at,
+        };
+        end.saturating_sub(now).min(lease.ttl_ms).max(1)
+    }
+
+    /// Returns the leases whose expiry the leader of `term` must propose. The list is empty if the
+    /// command is needed only for the takeover. No earlier expiry may still be unapplied.
+    pub(crate) fn due(&self, term: Term, now: u64) -> Option<Vec<u64>> {
+        let mut timers = self.timers();
+        let since = *timers.complete_since.get_or_insert(now);
+        if term != self.term {
+            return (!timers.ends.is_empty()).then(Vec::new);
+        }
+        let ended = timers.ends.range(..=(now, u64::MAX)).take(RENEWED_MAX);
+        let mut ids: Vec<u64> = ended.map(|(_, id)| *id).collect();
+        ids.retain(|id| {
+            let earliest = since.saturating_add(self.all[id].ttl_ms);
+            timers.extend(*id, earliest);
+            earliest <= now
+        });
+        (!ids.is_empty()).then_some(ids)
+    }
+
+    fn timers(&self) -> MutexGuard<'_, Timers> {
+        self.timers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn remove(&mut self, id: u64) -> Option<Lease> {
         let lease = self.all.remove(&id)?;
-        let was_scheduled = self.ends.remove(&(lease.ends_at, id));
+        let was_scheduled = self.ends.remove(&(lease.ends_at, id)) || self.timers().remove(id);
         assert!(was_scheduled, "lease {id} has no scheduled expiry");
         self.key_bytes -= lease.keys.iter().map(|key| key.len() as u64 + KEY_OVERHEAD).sum::<u64>();
         Some(lease)

@@ -177,8 +177,6 @@ pub struct Activity {
     pub deletes: u64,
     /// Leases that were granted.
     pub leases_granted: u64,
-    /// Renewals of existing leases.
-    pub leases_renewed: u64,
     /// Leases that were revoked or have expired.
     pub leases_revoked: u64,
     /// Leases that have expired.
@@ -276,7 +274,6 @@ impl MvccMap {
     /// lease does not exist.
     pub(crate) fn renew_leases(&mut self, ids: &[u64], now: u64) -> Answer {
         let ttls_ms: Vec<u64> = ids.iter().map(|id| self.leases.renew(*id, now)).collect();
-        self.activity.leases_renewed += ttls_ms.iter().filter(|ttl| **ttl > 0).count() as u64;
         Answer::Renewed { revision: self.revision, ttls_ms }
     }
 
@@ -293,9 +290,9 @@ impl MvccMap {
         Ok(Answer::Changed { revision: self.revision })
     }
 
-    /// Revokes all leases that have expired by the cluster time `now`.
-    pub(crate) fn end_leases(&mut self, now: u64) -> io::Result<()> {
-        while let Some(id) = self.leases.ended(now) {
+    /// Revokes leases that have expired.
+    pub(crate) fn end_leases(&mut self, ids: Vec<u64>) -> io::Result<()> {
+        for id in ids {
             self.activity.leases_expired += 1;
             self.revoke_lease(id)?;
         }

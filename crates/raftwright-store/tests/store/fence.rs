@@ -1,6 +1,6 @@
 //! Tests the fence, which makes a store read-only.
 
-use raftwright_server::{Admission, StateMachine};
+use raftwright_server::{Admission, Maintenance, StateMachine, Term};
 use raftwright_store::{Answer, Command, Keys, Refusal, Store, Txn, message};
 
 use crate::support::{apply, saved};
@@ -24,12 +24,12 @@ fn a_fenced_store_refuses_all_changes() {
     for command in [put, delete, grant(6), Command::RevokeLease(5), Command::Compact(2)] {
         assert_eq!(run(store, &command), Answer::Refused(Refusal::Fenced));
     }
-    assert_eq!(store.next_wake(), None);
+    assert_eq!((store.next_wake(), store.leader_proposal(Term(9), 99)), (None, None));
     assert!(store.admits(&message(b"beer"), 0).is_err());
     let renewed = run(store, &Command::RenewLeases(vec![5]));
     assert_eq!(renewed, Answer::Renewed { revision: 1, ttls_ms: vec![10] });
     run(store, &fence(2, false));
-    assert_eq!(store.next_wake(), Some(10));
+    assert!(store.next_wake().is_some() && store.leader_proposal(Term(9), 99).is_some());
 }
 
 #[test]

@@ -32,7 +32,8 @@ fn command(chance: &mut Chance, store: &Store) -> Bytes {
     let only = |op| Command::Txn(Txn { success: vec![op], ..Txn::default() });
     let command = match chance.below(40) {
         0 | 1 => Command::Compact(oldest + chance.below(newest - oldest + 1)),
-        2 | 3 => Command::GrantLease { id: lease, ttl_ms: 1 + chance.below(100) },
+        2 => Command::GrantFixedLease { id: lease, ttl_ms: 1 + chance.below(100) },
+        3 => Command::GrantLease { id: lease, ttl_ms: 1 + chance.below(100) },
         4..10 => {
             let value = (chance.below(3) > 0).then(|| chance.value());
             only(Op::Update {
@@ -662,7 +663,11 @@ fn what_the_leader_does_before_it_appends_reads_no_file() {
     let store = &member.store;
     for _ in 0..200 {
         let command = command(&mut chance, &oracle);
-        drop((store.admits(&command, 0), store.cost(&command), store.leader_proposal(u64::MAX)));
+        drop((
+            store.admits(&command, 0),
+            store.cost(&command),
+            store.leader_proposal(raftwright_server::Term(1), u64::MAX),
+        ));
         let watch =
             Query::Events { keys: chance.some_keys(), after: store.oldest_revision(), skip: 0 };
         raftwright_server::Queries::has_changes(store, &watch.encode(), 0);

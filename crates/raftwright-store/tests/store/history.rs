@@ -30,9 +30,11 @@ fn put(key: &'static str, bytes: usize) -> Bytes {
 
 /// Applies the compaction that a leader would propose at `time_ms`. Returns `true` if one was due.
 fn lead(store: &mut Store, time_ms: u64) -> bool {
-    let Some(compaction) = store.leader_proposal(time_ms) else { return false };
+    let Some(compaction) = store.leader_proposal(raftwright_server::Term(1), time_ms) else {
+        return false;
+    };
     apply(store, time_ms, compaction);
-    assert_eq!(store.leader_proposal(time_ms), None, "one is enough");
+    assert_eq!(store.leader_proposal(raftwright_server::Term(1), time_ms), None, "one is enough");
     true
 }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_server::{Admission, Entry, Output, StateMachine};
+use raftwright_server::{Admission, Entry, Maintenance, Output, StateMachine, Term};
 use raftwright_store::{
     Answer, Command, Compare, CompareOp, Done, Keys, LARGE_OPS_MAX, Limits, Only, Op, Query, Range,
     Refusal, Store, Test, Txn,
@@ -13,7 +13,11 @@ use crate::support;
 
 /// Applies a command at the given cluster time.
 fn at(store: &mut Store, time_ms: u64, command: Command) -> Answer {
-    let (id, mut output) = (LogId::new(1, 1), Output::default());
+    in_term(store, 1, time_ms, command)
+}
+
+fn in_term(store: &mut Store, term: u64, time_ms: u64, command: Command) -> Answer {
+    let (id, mut output) = (LogId::new(1, term), Output::default());
     let mut entry = Entry::new(id, command.encode(), &mut output);
     entry.time_ms = time_ms;
     Answer::decode(&store.apply(entry).expect("no error")).expect("an answer")
@@ -49,13 +53,13 @@ fn row(key: &str, value: &str, lease: u64) -> (String, String, u64) {
 #[test]
 fn the_keys_of_a_lease_end_with_it() {
     let mut store = Store::default();
-    let granted = at(&mut store, 100, Command::GrantLease { id: 7, ttl_ms: 1000 });
+    let granted = at(&mut store, 100, Command::GrantFixedLease { id: 7, ttl_ms: 1000 });
     assert_eq!(granted, Answer::Changed { revision: 1 });
     assert_eq!(store.next_wake(), Some(1100));
     let leased = ops(vec![update("b", Some("1"), Some(7)), update("a", Some("2"), Some(7))]);
     at(&mut store, 200, leased);
     at(&mut store, 200, Command::from(Txn::put("stays", "3")));
-    let renewed = at(&mut store, 900, Command::RenewLeases(vec![7, 8]));
+    let renewed = at(&mut store, 900, Command::RenewFixedLeases(vec![7, 8]));
     assert_eq!(renewed, Answer::Renewed { revision: 3, ttls_ms: vec![1000, 0] });
     assert_eq!(store.next_wake(), Some(1900));
     // A put without a lease detaches the key from its lease.
@@ -74,6 +78,73 @@ fn the_keys_of_a_lease_end_with_it() {
     assert_eq!(at(&mut store, 2000, unknown), Answer::Refused(Refusal::LeaseNotFound));
     let revoked = at(&mut store, 2000, Command::RevokeLease(7));
     assert_eq!(revoked, Answer::Refused(Refusal::LeaseNotFound));
+}
+
+fn proposal(store: &Store, term: u64, time_ms: u64) -> Option<Command> {
+    Some(Command::decode(&store.leader_proposal(Term(term), time_ms)?).expect("a command"))
+}
+
+/// Returns the remaining time of lease 7, if the leader answers from its memory.
+fn from_memory(store: &Store, term: u64, now: u64, ask: fn(Vec<u64>) -> Command) -> Option<u64> {
+    let response = store.leader_response(&ask(vec![7]).encode(), None, Term(term), now)?;
+    let Ok(Answer::Renewed { ttls_ms, .. }) = Answer::decode(&response) else { panic!("no TTL") };
+    Some(ttls_ms[0])
+}
+
+/// Returns a store in which the leader of term 1 has renewed lease 7 in memory until 1900.
+fn renewed_in_memory() -> Store {
+    let mut store = Store::default();
+    assert_eq!(proposal(&store, 1, 0), None);
+    at(&mut store, 0, Command::GrantLease { id: 7, ttl_ms: 1000 });
+    let saved = support::saved(&store);
+    assert_eq!(from_memory(&store, 1, 900, Command::RenewLeases), Some(1000));
+    assert!(support::saved(&store) == saved);
+    store
+}
+
+#[test]
+fn the_log_decides_between_a_late_renewal_and_an_expiry() {
+    for is_renewal_first in [false, true] {
+        let mut store = renewed_in_memory();
+        wake(&mut store, 1500);
+        assert_eq!(from_memory(&store, 1, 1500, Command::TimeToLive), Some(400));
+        assert_eq!(proposal(&store, 1, 1899), None);
+        let expiry = proposal(&store, 1, 1900).expect("an expiry");
+        assert_eq!(from_memory(&store, 1, 1900, Command::RenewLeases), None);
+        if is_renewal_first {
+            at(&mut store, 1900, Command::RenewLeases(vec![7]));
+        }
+        at(&mut store, 1900, expiry);
+        assert_eq!(store.lease(7).is_some(), is_renewal_first);
+    }
+}
+
+#[test]
+fn new_leaders_extend_a_lease_once_for_each_sign_of_life() {
+    let mut store = renewed_in_memory();
+    assert_eq!(from_memory(&store, 2, 950, Command::RenewLeases), None);
+    let takeover = proposal(&store, 2, 1500).expect("a takeover");
+    in_term(&mut store, 2, 1500, takeover.clone());
+    assert_eq!((store.next_wake(), proposal(&store, 3, 2000)), (Some(4500), None));
+    in_term(&mut store, 3, 2000, takeover.clone());
+    assert_eq!(store.next_wake(), Some(4500));
+
+    assert_eq!(from_memory(&store, 3, 4000, Command::RenewLeases), None);
+    in_term(&mut store, 3, 4000, Command::RenewLeases(vec![7]));
+    assert_eq!(from_memory(&store, 3, 4900, Command::RenewLeases), Some(1000));
+    in_term(&mut store, 4, 5000, takeover);
+    assert_eq!(store.next_wake(), Some(8000));
+    wake(&mut store, 8000);
+    assert_eq!(from_memory(&store, 4, 8000, Command::RenewLeases), Some(0));
+}
+
+#[test]
+fn a_leader_that_reloads_its_store_assumes_that_it_has_forgotten_renewals() {
+    let mut store = Store::default();
+    store.restore(&mut &*support::saved(&renewed_in_memory())).expect("a snapshot");
+    wake(&mut store, 1200);
+    assert_eq!((proposal(&store, 1, 1200), proposal(&store, 1, 2199)), (None, None));
+    assert_eq!(proposal(&store, 1, 2200), Some(Command::ExpireLeases(vec![7])));
 }
 
 #[test]

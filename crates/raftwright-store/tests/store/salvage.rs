@@ -63,6 +63,7 @@ fn random_command(chance: &mut Chance, store: &Store) -> Bytes {
     let (id, revision) = (1 + chance.below(3), store.revision());
     let single = |op| Command::Txn(Txn { success: vec![op], ..Txn::default() });
     let command = match chance.below(32) {
+        0 if id > 1 => Command::GrantFixedLease { id, ttl_ms: 20 + chance.below(300) },
         0 => Command::GrantLease { id, ttl_ms: 20 + chance.below(300) },
         1 if chance.below(3) == 0 => Command::RevokeLease(id),
         1 => Command::Compact(revision - chance.below(revision.min(8))),

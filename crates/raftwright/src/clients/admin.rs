@@ -342,7 +342,12 @@ impl Admin {
         // Dropping the result cancels only writes, reads and relayed requests. A membership change
         // must continue even if its caller stops waiting.
         let may_cancel = self.relayed_for.is_some()
-            || matches!(op, Op::Write(_) | Op::KeyedWrite(..) | Op::Send(Request::Read { .. }));
+            || matches!(
+                op,
+                Op::Write(_)
+                    | Op::KeyedWrite(..)
+                    | Op::Send(Request::Read { .. } | Request::Write { .. })
+            );
         let Self { client, user, wants_token, applies_locally, relayed_for, .. } = *self;
         let timeout = timeout_ms(self.timeout);
         let (done, result) = oneshot::channel();

@@ -39,7 +39,7 @@ impl Admin {
 }
 
 /// Creates the error for a command or query that cannot be encoded.
-pub(super) fn invalid_request(error: CodecError) -> ClientError {
+pub(crate) fn invalid_request(error: CodecError) -> ClientError {
     ClientError::refused(Reason::Invalid(error.to_string())).with_source(error)
 }
 

@@ -257,7 +257,10 @@ impl Member {
     fn forward_request(&mut self, now: Time, forward: Forward) {
         let Forward { to, number: id, client, owner, user, request } = forward;
         let Some(connection) = self.connections.outbound(to) else { return };
-        if self.connections.waiting_bytes(connection) < FORWARD_BYTES_MAX || client == URGENT {
+        if self.connections.waiting_bytes(connection) < FORWARD_BYTES_MAX
+            || client == URGENT
+            || request.is_without_session()
+        {
             return self.push(connection, &Frame::Forward { id, client, owner, user, request });
         }
         let what = "requests arrive faster than they can be forwarded to the leader".into();

@@ -4,7 +4,7 @@
 use raftwright_core::LogId;
 use raftwright_log::decode_entries;
 use raftwright_protocol::payload::Payload;
-use raftwright_protocol::{Reason, Request};
+use raftwright_protocol::{Answer, Reason, Request};
 use raftwright_server::replica::{Origin, URGENT};
 
 use super::fixture::{Fixture, N2, asked_by, link, timer, write};
@@ -144,15 +144,44 @@ fn a_suspended_leader_does_not_count_its_sleep() {
     assert_eq!(leader.time(), 400);
 }
 
+fn renewal() -> Request {
+    Request::without_session("renew".into())
+}
+
 #[test]
-fn an_urgent_write_is_accepted_if_the_state_machine_is_undecided() {
+fn a_response_from_memory_waits_for_a_quorum_and_so_does_the_time() {
+    let mut leader = Leader::new();
+    let client = leader.fixture.ask(renewal());
+    leader.wait(2500);
+    leader.fixture.confirmed(N2, 2, 1);
+    let answer = Answer::Written { at: LogId::new(2, 1), response: "0".into() };
+    assert_eq!((leader.fixture.answer(client), leader.times()), (Some(answer), vec![]));
+    assert_eq!(leader.time(), 1000);
+}
+
+#[test]
+fn a_response_from_memory_reflects_all_committed_entries() {
     let mut leader = Leader::new();
     leader.write();
-    let ordinary = leader.fixture.ask(write(leader.session, 2, b"much"));
-    assert!(matches!(leader.fixture.refusal(ordinary).reason, Reason::Busy { .. }));
-    let urgent = Origin { client: URGENT, ..ordinary };
-    leader.fixture.step(vec![asked_by(urgent, write(leader.session, 3, b"much"))]);
-    assert_eq!(leader.times().len(), 2);
+    leader.write();
+    leader.fixture.is_slow = true;
+    leader.commit();
+    leader.commit();
+    let client = leader.fixture.ask(renewal());
+    leader.fixture.is_slow = false;
+    leader.fixture.finish_job();
+    leader.wait(200);
+    leader.fixture.confirmed(N2, 4, 1);
+    let answer = Answer::Written { at: LogId::new(4, 1), response: "2".into() };
+    assert_eq!(leader.fixture.answer(client), Some(answer));
+}
+
+#[test]
+fn the_next_leader_does_not_confirm_a_response_from_memory() {
+    let mut fixture = Fixture::leading();
+    let (ask, client) = fixture.asked(renewal());
+    fixture.step(vec![ask, fixture.append(LogId::new(1, 1), &[], 1)]);
+    assert_eq!(fixture.refusal(client).reason, Reason::LeaderLost);
 }
 
 #[test]

@@ -17,8 +17,8 @@ use raftwright_server::replica::{
     Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, entry_metadata,
 };
 use raftwright_server::{
-    Admission, Answering, Codec, Entry, Extensions, Hosted, NotAdmitted, Queries, Show, Snapshot,
-    StateMachine,
+    Admission, Answering, Codec, Entry, Extensions, Hosted, Maintenance, NotAdmitted, Permissions,
+    Queries, Show, Snapshot, StateMachine,
 };
 
 pub(crate) const N1: NodeId = NodeId(1);
@@ -32,7 +32,8 @@ struct Counter(u64);
 
 impl StateMachine for Counter {
     const NAME: &str = "counter";
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_admission().with_queries();
+    const EXTENSIONS: Extensions<Self> =
+        Extensions::NONE.with_admission().with_queries().with_maintenance();
     type Command = Bytes;
     type Response = Bytes;
 
@@ -57,6 +58,18 @@ impl StateMachine for Counter {
     fn restore(&mut self, from: &mut dyn io::Read) -> io::Result<()> {
         self.0 = u64::read_from(from)?;
         Ok(())
+    }
+}
+
+impl Maintenance for Counter {
+    fn leader_response(
+        &self,
+        command: &Bytes,
+        _: Option<&Permissions>,
+        _: Term,
+        _: u64,
+    ) -> Option<Bytes> {
+        (command == "renew").then(|| self.0.to_string().into())
     }
 }
 

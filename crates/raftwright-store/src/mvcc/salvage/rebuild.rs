@@ -123,6 +123,11 @@ impl Salvage {
         map.oldest = old.oldest;
         map.released_through = old.oldest;
         map.marked_compacted = old.marked_compacted;
+        let (term, timed) = old.leases.timed();
+        map.leases.take_over(term, 0);
+        for id in timed {
+            map.leases.start_timer(id);
+        }
         self.store.map = map;
         self.log_gaps = log_gaps;
         self.placeholder = has_placeholders.then_some(placeholder);

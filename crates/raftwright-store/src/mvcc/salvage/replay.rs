@@ -37,6 +37,9 @@ impl Salvage {
                 "it is unknown whether a user was permitted to renew or revoke a lease",
             ),
             Ok(Command::RevokeLease(id)) => self.check_end_of_lease(id)?,
+            Ok(Command::ExpireLeases(ids)) => {
+                ids.into_iter().try_for_each(|id| self.check_end_of_lease(id))?
+            }
             _ => {}
         }
         self.store.apply(entry)
@@ -133,7 +136,9 @@ impl Salvage {
             return false;
         }
         let uses_leases = match Command::decode(command) {
-            Ok(Command::RenewLeases(_) | Command::RevokeLease(_)) => true,
+            Ok(
+                Command::RenewLeases(_) | Command::RenewFixedLeases(_) | Command::RevokeLease(_),
+            ) => true,
             Ok(Command::Txn(txn)) => leases_of(&txn).iter().any(|id| *id != NO_LEASE),
             _ => false,
         };
@@ -144,8 +149,7 @@ impl Salvage {
     /// Calls [`Self::check_end_of_lease`] for each lease that has expired by `now`.
     pub(super) fn check_expiries(&mut self, now: u64) -> io::Result<()> {
         if self.has_uncertain_keys() && self.summary.renumbered_after.is_none() {
-            let expired = self.store.map.leases.iter().filter(|(_, lease)| lease.ends_at <= now);
-            for id in Vec::from_iter(expired.map(|(id, _)| id)) {
+            for id in self.store.map.leases.ended(now) {
                 self.check_end_of_lease(id)?;
             }
         }

@@ -1,16 +1,15 @@
 //! The Lease service: grants, renews, revokes and lists leases.
 //!
-//! Leases are part of the replicated state. They expire according to cluster time, a clock that the
-//! leader advances through log entries, so all members agree on when a lease expires.
+//! Only the leader knows the latest renewals, so it answers both renewals and questions about the
+//! remaining time, usually from its memory.
 
-pub(crate) mod renewals;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use raftwright::frontend::Frontend;
 use raftwright::users::{Access, Permissions, Scope};
-use raftwright_protocol::{Consistency, UserId};
-use raftwright_store::{Answer, Command, Lease, Refusal, Store};
-use tokio::time::Instant;
+use raftwright_protocol::Consistency;
+use raftwright_store::{Answer, Command, Refusal, Store};
 
 use crate::message::Message;
 use crate::messages::{
@@ -64,7 +63,6 @@ impl LeaseService<'_> {
 
         let ttl = request.ttl.max(TTL_MIN);
         let ttl_ms = ttl.cast_unsigned() * 1000;
-        let sent = Instant::now();
         loop {
             let id = match request.id {
                 0 => rand::random_range(1..i64::MAX),
@@ -72,7 +70,6 @@ impl LeaseService<'_> {
             };
             match self.etcd.write(Command::GrantLease { id: id.cast_unsigned(), ttl_ms }).await {
                 Ok(Answer::Changed { revision }) => {
-                    self.etcd.renewals.note_grant(id.cast_unsigned(), sent, ttl_ms);
                     let header = self.etcd.header(revision).await?;
                     return Ok(LeaseGrantResponse { header, id, ttl, error: String::new() });
                 }
@@ -105,7 +102,9 @@ impl LeaseService<'_> {
         self.etcd.caller.renewal_work.throttle(REQUEST_WORK + requests.len() * LEASE_WORK).await;
 
         let ids = requests.iter().map(|request| request.id.cast_unsigned()).collect();
-        let (revision, ttls_ms) = self.etcd.renewals.renew(self.etcd.login, ids).await?;
+        let (revision, ttls_ms) = self.etcd.remaining_ms(Command::RenewLeases(ids)).await?;
+        let renewed = ttls_ms.iter().filter(|ttl| **ttl > 0).count();
+        self.etcd.leases_renewed.fetch_add(renewed as u64, Ordering::Relaxed);
         let header = self.etcd.header(revision).await?;
         let response = |(request, ttl_ms): (&LeaseKeepAliveRequest, u64)| LeaseKeepAliveResponse {
             header,
@@ -126,11 +125,9 @@ impl LeaseService<'_> {
         let _list = self.etcd.admit(bytes).await;
         self.etcd.throttle(bytes).await;
 
-        let now_ms = self.etcd.cluster_time().await?;
         let read = |store: &Store| {
             let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
             if let Some(lease) = store.lease(id.cast_unsigned()) {
-                response.ttl = seconds(remaining_ms(store, lease, now_ms));
                 response.granted_ttl = seconds(lease.ttl_ms);
                 if request.keys {
                     response.keys = lease.keys.iter().cloned().collect();
@@ -142,7 +139,14 @@ impl LeaseService<'_> {
             response.keys.iter().all(|key| user.allow(Access::Read, &Scope::key(key)))
         };
         let (revision, mut response) =
-            self.etcd.node.read_inline(Consistency::Local, read, permits).await?;
+            self.etcd.node.read_inline(Consistency::Linearizable, read, permits).await?;
+        if response.granted_ttl > 0 {
+            let question = Command::TimeToLive(vec![id.cast_unsigned()]);
+            match self.etcd.remaining_ms(question).await?.1[..] {
+                [left_ms] if left_ms > 0 => response.ttl = seconds(left_ms),
+                _ => response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() },
+            }
+        }
         response.header = self.etcd.header(revision).await?;
         Ok(encode(&response))
     }
@@ -173,20 +177,15 @@ impl LeaseService<'_> {
 }
 
 impl Etcd {
-    /// Catches up with the leader, and returns the cluster time in milliseconds. A local read that
-    /// follows is linearizable.
-    ///
-    /// The store's own clock advances only with log entries. The node's clock also follows the
-    /// leader's heartbeats, including those that confirm the read.
-    pub(crate) async fn cluster_time(&self) -> Result<u64, Status> {
-        self.node.ready().await?;
-        Ok(self.node.as_user(UserId::ROOT).cluster_time().await?)
+    /// Sends a renewal or a [`Command::TimeToLive`] to the leader. Returns the revision, and the
+    /// remaining time of each lease, which is 0 if the lease does not exist.
+    pub(crate) async fn remaining_ms(&self, command: Command) -> Result<(u64, Vec<u64>), Status> {
+        match Answer::decode(&self.writer().write_without_session(command.encode()).await?)? {
+            Answer::Renewed { revision, ttls_ms } => Ok((revision, ttls_ms)),
+            Answer::Refused(refusal) => Err(refusal.into()),
+            _ => Err(Refusal::Malformed.into()),
+        }
     }
-}
-
-/// Returns the remaining TTL of a lease at the cluster time `now_ms`, in milliseconds.
-pub(crate) fn remaining_ms(store: &Store, lease: &Lease, now_ms: u64) -> u64 {
-    lease.ends_at.saturating_sub(now_ms.max(store.time_ms()))
 }
 
 /// Converts milliseconds to whole seconds.
