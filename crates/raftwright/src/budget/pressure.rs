@@ -92,8 +92,11 @@ impl Budget {
             // An idle health check or a queued login holds too little to be worth closing.
             open.retain(|it| it.awaits_client() && it.stalled_ms(now) >= STALLED_MS);
         }
-        let stalled_ms = |account: &Account| account.stalled_ms(now).clamp(10, STALLED_MS);
-        open.sort_by_cached_key(|it| Reverse(it.bytes() as u64 * stalled_ms(it)));
+        open.sort_by_cached_key(|account| {
+            let ms = account.stalled_ms(now).clamp(10, STALLED_MS);
+            // Stalled connections go first, or many small ones could push out a large, healthy one.
+            Reverse((ms == STALLED_MS, account.bytes() as u64 * ms))
+        });
 
         let wanted = self.bytes_max / 16 + self.bytes().saturating_sub(self.bytes_max);
         let mut released: usize = closing.iter().map(|account| account.bytes()).sum();
