@@ -13,7 +13,7 @@ pub const RST_STREAM: u8 = 3;
 pub const SETTINGS: u8 = 4;
 pub const PING: u8 = 6;
 pub const GOAWAY: u8 = 7;
-const WINDOW_UPDATE: u8 = 8;
+pub const WINDOW_UPDATE: u8 = 8;
 
 /// An HTTP/2 connection. It buffers all output until [`Self::flush`], or until a message exceeds the
 /// flow-control window of its stream.

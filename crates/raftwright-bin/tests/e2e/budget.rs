@@ -4,28 +4,34 @@
 use std::collections::BTreeSet;
 
 use raftwright_testkit::e2e::health::{get, metric, wait_for_metric};
-use raftwright_testkit::e2e::http2::{DATA, Frame, HEADERS, Http2, PING, RST_STREAM, field};
-use raftwright_testkit::e2e::{Cluster, Signal, http};
+use raftwright_testkit::e2e::http2::{
+    DATA, Frame, HEADERS, Http2, PING, RST_STREAM, SETTINGS, WINDOW_UPDATE, field,
+};
+use raftwright_testkit::e2e::leases::wait_until;
+use raftwright_testkit::e2e::{Cluster, Signal, http, raft, run};
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 
 use crate::etcd_logins::require_logins;
 
 const BUDGET: u64 = 16 << 20;
 const MEMORY: &str = "raft_client_memory_bytes";
+const EVICTIONS: &str = "raft_client_evictions_total";
 
 /// An HTTP/2 flow-control window that is too large for any test to fill.
 const WIDE: u32 = 1 << 30;
 
-/// Starts servers with a small client memory budget and several HTTP threads. Returns the cluster
-/// and the leader's HTTP port.
-fn start(size: usize) -> (Cluster, u16) {
-    let mut cluster = Cluster::new(size);
-    let ports = cluster.add_http_addresses();
-    for server in &mut cluster.servers {
-        server.add_arguments(&["--client-memory", "16MiB", "--http-threads", "3"]);
-    }
+/// Starts a server with a small client memory budget and several HTTP threads. Returns the cluster
+/// and the HTTP port.
+fn start() -> (Cluster, u16) {
+    start_with("16MiB")
+}
+
+fn start_with(budget: &str) -> (Cluster, u16) {
+    let mut cluster = Cluster::new(1);
+    let port = cluster.add_http_addresses()[0];
+    cluster.servers[0].add_arguments(&["--client-memory", budget, "--http-threads", "3"]);
     cluster.start_all();
-    let port = ports[cluster.leader()];
+    cluster.leader();
     (cluster, port)
 }
 
@@ -42,9 +48,18 @@ fn fill(port: u16) -> Vec<u8> {
     [field(1, "big/"), field(2, "big0")].concat()
 }
 
+/// Puts `count` values of 1 kB, which responses do not share. Returns a range request for them.
+fn fill_small(port: u16, count: usize) -> Vec<u8> {
+    let mut client = Http2::open(port, WIDE);
+    synchronise(&mut client);
+    (0..count).for_each(|number| _ = client.call("KV/Put", &put(&format!("list/{number}"), 1000)));
+    client.finish(count);
+    [field(1, "list/"), field(2, "list0")].concat()
+}
+
 /// Sends the client's queued frames, and uses a ping to wait until the server has read them.
 /// Returns the frames received in the meantime.
-fn synchronise(client: &mut Http2) -> Vec<Frame> {
+pub(crate) fn synchronise(client: &mut Http2) -> Vec<Frame> {
     client.frame(PING, 0, 0, &[0; 8]);
     std::iter::from_fn(|| client.read()).take_while(|frame| frame.kind != PING).collect()
 }
@@ -58,13 +73,55 @@ fn check_others_are_served(port: u16) {
     assert_eq!(get(port, "/livez").0, 200);
 }
 
+/// Checks that the health endpoints respond, and that `raft why` prints a line with all of `words`,
+/// through both the native port and the client URL.
+fn check_diagnosis(cluster: &Cluster, port: u16, words: &[&str]) {
+    for endpoint in [cluster.servers[0].address(), format!("http://127.0.0.1:{port}")] {
+        wait_until(words[0], || {
+            let why = run(&cluster.test_dir, raft(["why", "--endpoints", &endpoint]));
+            assert!(matches!(why.code, Some(0 | 3)), "{why:?}");
+            why.out.lines().any(|line| words.iter().all(|word| line.contains(word)))
+        });
+    }
+    assert_eq!(["/livez", "/health"].map(|path| get(port, path).0), [200, 200]);
+    assert!(get(port, "/readyz?verbose").1.contains(words[0]));
+}
+
+/// Opens a connection with a watcher of `key` on stream 1.
+fn watch(port: u16, window: u32, key: &str) -> Http2 {
+    let mut client = Http2::open(port, window);
+    let stream = client.begin("Watch/Watch");
+    client.send(stream, &field(1, field(1, key)), false);
+    client.wait_for(DATA);
+    client
+}
+
+/// Begins a call whose request announces 1.5 MB, and sends only `bytes` of it.
+fn stall_upload(client: &mut Http2, call: &str, bytes: usize) {
+    let stream = client.begin(call);
+    client.frame(DATA, 0, stream, &[0, 0, 0x16, 0xe3, 0x60]);
+    vec![0; bytes].chunks(16_000).for_each(|piece| client.frame(DATA, 0, stream, piece));
+}
+
+/// Checks that calls wait while their client reads nothing, and all succeed once it reads again.
+fn check_unread_calls_wait(cluster: &Cluster, port: u16, call: &str, request: &[u8], count: usize) {
+    let mut greedy = Http2::open(port, 0);
+    (0..count).for_each(|_| _ = greedy.call(call, request));
+    greedy.flush();
+    check_diagnosis(cluster, port, &["clients wait for memory", "127.0.0.1", "--client-memory"]);
+    check_others_are_served(port);
+    greedy.frame(SETTINGS, 0, 0, &[&[0, 4][..], &WIDE.to_be_bytes()].concat());
+    assert!(greedy.finish(count).iter().all(|response| response.len() > 500_000));
+    wait_until_all_is_released(port);
+}
+
 fn wait_until_all_is_released(port: u16) {
     wait_for_metric(port, MEMORY, |bytes| bytes < 512 * 1024);
 }
 
 #[test]
 fn calls_of_etcd_clients_are_counted() {
-    let (_cluster, port) = start(1);
+    let (_cluster, port) = start();
     let (mut client, before) =
         (Http2::open(port, WIDE), metric(port, "raft_client_requests_total"));
     let serializable = [field(1, "a"), vec![7 << 3, 1]].concat();
@@ -78,52 +135,174 @@ fn calls_of_etcd_clients_are_counted() {
 
 #[test]
 fn a_range_above_the_budget_is_sent_while_it_is_read() {
-    let (_cluster, port) = start(1);
+    let (_cluster, port) = start();
     let range = field(2, field(1, fill(port)));
     let txn = Http2::open(port, WIDE).ask("KV/Txn", &range.repeat(6));
     assert!(txn.len() > 24_000_000);
 }
 
 #[test]
-fn unread_ranges_take_only_the_share_of_their_connection() {
-    let (_cluster, port) = start(1);
-    let (range, mut greedy) = (fill(port), Http2::open(port, 0));
-    (0..150).for_each(|_| _ = greedy.call("KV/Range", &range));
-    assert!(greedy.finish(50).iter().all(Vec::is_empty), "too many requests");
-    check_others_are_served(port);
-    drop(greedy);
+fn unread_ranges_wait_for_their_client() {
+    let (cluster, port) = start();
+    check_unread_calls_wait(&cluster, port, "KV/Range", &fill_small(port, 600), 40);
+}
+
+#[test]
+fn unread_responses_to_writes_wait_for_their_client() {
+    let (cluster, port) = start();
+    let txn = [field(2, field(2, put("a", 1))), field(2, field(1, fill_small(port, 600)))].concat();
+    check_unread_calls_wait(&cluster, port, "KV/Txn", &txn, 40);
+}
+
+#[test]
+fn frozen_clients_are_evicted_for_a_client_that_reads() {
+    let (cluster, port) = start();
+    let (range, mut healthy) = (fill_small(port, 600), watch(port, WIDE, "idle"));
+    let mut frozen: Vec<_> = (0..12).map(|_| Http2::open(port, 0)).collect();
+    for client in &mut frozen {
+        (0..4).for_each(|_| _ = client.call("KV/Range", &range));
+        synchronise(client);
+    }
+    assert!(healthy.ask("KV/Range", &range).len() > 600_000);
+    check_diagnosis(&cluster, port, &["clients evicted", "127.0.0.1", "16 MiB (--client-memory)"]);
+    assert!(metric(port, EVICTIONS) > 0);
+    healthy.ask("KV/Range", &range);
+    drop(frozen);
     wait_until_all_is_released(port);
 }
 
 #[test]
-fn unread_responses_to_writes_take_only_the_share_of_their_connection() {
-    let (_cluster, port) = start(1);
-    fill(port);
-    let txn = [field(2, field(2, put("small", 1))), field(2, field(1, field(1, "big/0")))].concat();
-    let mut greedy = Http2::open(port, 0);
-    (0..60).for_each(|_| _ = greedy.call("KV/Txn", &txn));
-    assert!(greedy.finish(40).iter().all(Vec::is_empty), "applied, but dropped");
+fn frozen_watchers_of_a_large_value_delay_nobody() {
+    let (_cluster, port) = start();
+    let range = fill_small(port, 100);
+    let mut frozen: Vec<_> = (0..50).map(|_| watch(port, 1000, "config")).collect();
+    let (mut healthy, mut writer) = (watch(port, WIDE, "polite"), Http2::open(port, WIDE));
+    synchronise(&mut writer);
+    (0..2).for_each(|_| drop(writer.ask("KV/Put", &put("config", 500_000))));
+    frozen.iter_mut().for_each(|client| drop(client.wait_for(DATA)));
     check_others_are_served(port);
+    healthy.wait_for(DATA);
+    assert!(healthy.ask("KV/Range", &range).len() > 100_000);
+    assert!(metric(port, MEMORY) < BUDGET / 2);
+    assert_eq!(metric(port, EVICTIONS), 0);
+    drop(frozen);
+    wait_until_all_is_released(port);
 }
 
 #[test]
-fn unread_metrics_take_only_the_share_of_their_connection() {
-    let (_cluster, port) = start(1);
+fn a_burst_of_lists_leaves_the_streams_of_its_connection_working() {
+    const LISTS: usize = 200;
+    let (_cluster, port) = start();
+    let (range, mut client) = (fill_small(port, 100), watch(port, 1000, "idle"));
+    client.ask("Lease/LeaseGrant", &[1 << 3, 120, 2 << 3, 7]);
+    let renewals = client.begin("Lease/LeaseKeepAlive");
+    // The small window keeps all lists in progress.
+    (0..LISTS).for_each(|_| _ = client.call("KV/Range", &range));
+    client.flush();
+    wait_for_metric(port, MEMORY, |bytes| bytes > BUDGET / 4);
+    for (stream, request) in [(1, field(3, "")), (renewals, vec![1 << 3, 7])] {
+        client.send(stream, &request, false);
+        while client.wait_for(DATA).stream != stream {}
+    }
+    client.frame(SETTINGS, 0, 0, &[&[0, 4][..], &WIDE.to_be_bytes()].concat());
+    assert!(client.finish(LISTS).iter().all(|rest| rest.len() > 99_000));
+}
+
+#[test]
+fn connections_are_served_until_memory_is_full_and_operators_even_then() {
+    let (cluster, port) = start();
+    // This corresponds to 8,400 connections on a member with 1 GiB.
+    let mut clients: Vec<_> = (0..300).map(|_| watch(port, WIDE, "a")).collect();
+    Http2::open(port, WIDE).ask("KV/Put", &put("a", 1));
+    clients.iter_mut().for_each(|client| drop(client.wait_for(DATA)));
+    loop {
+        let mut client = Http2::open(port, WIDE);
+        client.call("KV/Range", &field(1, "a"));
+        let mut frames = std::iter::from_fn(|| client.read());
+        if !frames.any(|frame| frame.kind == DATA) {
+            break;
+        }
+        clients.push(client);
+    }
+    check_diagnosis(&cluster, port, &["too many connections", "from 127.0.0.1", "--client-memory"]);
+    clients[0].ask("KV/Put", &put("b", 1));
+    assert_eq!(metric(port, EVICTIONS), 0);
+}
+
+#[test]
+fn idle_strangers_need_not_be_displaced_for_a_new_client() {
+    let (_cluster, port) = start();
+    require_logins(port);
+    let mut idle: Vec<_> = (0..400).map(|_| Http2::open(port, WIDE)).collect();
+    idle.iter_mut().for_each(Http2::flush);
+    Http2::open(port, WIDE).ask("Auth/Authenticate", &[field(1, "alice"), field(2, "pw")].concat());
+    for client in &mut idle {
+        client.frame(PING, 0, 0, &[0; 8]);
+        client.wait_for(PING);
+    }
+}
+
+#[test]
+fn stalled_uploads_hold_only_what_they_have_sent() {
+    let (_cluster, port) = start();
+    let mut stalled: Vec<_> = (0..12).map(|_| Http2::open(port, WIDE)).collect();
+    for client in &mut stalled {
+        stall_upload(client, "KV/Put", 1000);
+        client.ask("KV/Range", &field(1, "a"));
+    }
+    assert!(metric(port, MEMORY) < BUDGET / 8);
+    Http2::open(port, WIDE).ask("KV/Put", &put("a", 1_000_000));
+    assert_eq!(metric(port, EVICTIONS), 0);
+}
+
+#[test]
+fn a_put_of_a_megabyte_takes_two_round_trips() {
+    // This is the default on a member with 1 GiB.
+    let (_cluster, port) = start_with("448MiB");
+    let number = |bytes: &[u8]| u32::from_be_bytes(*bytes.last_chunk().expect("4 bytes")) as usize;
+    let mut client = Http2::open(port, WIDE);
+    let settings = client.wait_for(SETTINGS).payload;
+    let window = number(settings.chunks(6).find(|it| it.starts_with(&[0, 4])).expect("a window"));
+    client.ask("KV/Put", &put("a", 1));
+
+    let request = put("a", 1_000_000);
+    let framed = [&[0][..], &(request.len() as u32).to_be_bytes(), &request].concat();
+    let (first, second) = framed.split_at(window.min(framed.len()));
+    let stream = client.begin("KV/Put");
+    first.chunks(16_384).for_each(|piece| client.frame(DATA, 0, stream, piece));
+    let mut granted = 0;
+    while granted < second.len() {
+        let update = client.wait_for(WINDOW_UPDATE);
+        if update.stream == stream {
+            granted += number(&update.payload);
+        }
+    }
+    second.chunks(16_384).for_each(|piece| client.frame(DATA, 0, stream, piece));
+    client.frame(DATA, 1, stream, &[]);
+    assert!(!client.finish(1)[0].is_empty());
+}
+
+#[test]
+fn unread_metrics_stay_within_the_budget() {
+    let (_cluster, port) = start();
     let mut greedy = Http2::open(port, 0);
     let mut open: BTreeSet<u32> = (1..2000).step_by(2).collect();
     // These are the HPACK bytes for `GET /metrics` over http. The flags are END_HEADERS and
     // END_STREAM.
     open.iter().for_each(|stream| greedy.frame(HEADERS, 5, *stream, b"\x82\x86\x04\x08/metrics"));
-    while !open.is_empty() {
-        open.remove(&greedy.read().expect("an open connection").stream);
+    // The server may evict the connection.
+    while !open.is_empty()
+        && let Some(frame) = greedy.read()
+    {
+        open.remove(&frame.stream);
     }
-    assert!(metric(port, MEMORY) < BUDGET / 2 + (1 << 20));
+    wait_for_metric(port, MEMORY, |bytes| bytes < BUDGET);
     check_others_are_served(port);
 }
 
 #[test]
-fn open_calls_take_only_the_share_of_their_connection() {
-    let (_cluster, port) = start(1);
+fn open_calls_leave_room_for_other_connections() {
+    let (_cluster, port) = start();
     let mut greedy = Http2::open(port, WIDE);
     // A connection may have far more than 200 open calls. Each call uses 14 KiB of the budget.
     (0..400).for_each(|_| _ = greedy.begin("Watch/Watch"));
@@ -136,16 +315,19 @@ fn open_calls_take_only_the_share_of_their_connection() {
 }
 
 #[test]
-fn watchers_take_only_the_share_of_their_connection() {
-    let (_cluster, port) = start(1);
+fn watchers_that_fill_the_budget_are_reported_and_leave_room_for_others() {
+    let (cluster, port) = start();
     let mut greedy = Http2::open(port, WIDE);
     let stream = greedy.begin("Watch/Watch");
     let create = field(1, field(1, [b'k'; 4000]));
-    let refused = (0..4000).position(|_| {
-        greedy.send(stream, &create, false);
+    let refused = (0..4000).position(|count| {
+        if count % 16 == 0 {
+            (0..16).for_each(|_| greedy.send(stream, &create, false));
+        }
         greedy.wait_for(DATA).payload.ends_with(b"etcdserver: too many requests")
     });
     assert!(refused.is_some_and(|count| count > 1000), "{refused:?}");
+    check_diagnosis(&cluster, port, &["client memory full", "127.0.0.1", "--client-memory"]);
     check_others_are_served(port);
     drop(greedy);
     wait_until_all_is_released(port);
@@ -153,14 +335,10 @@ fn watchers_take_only_the_share_of_their_connection() {
 
 #[test]
 fn many_connections_that_release_nothing_leave_room_for_small_requests() {
-    let (_cluster, port) = start(1);
+    let (_cluster, port) = start();
     let mut greedy: Vec<_> = (0..30).map(|_| Http2::open(port, WIDE)).collect();
     for client in &mut greedy {
-        // These puts announce 1.5 MB, and then stall.
-        for _ in 0..5 {
-            let stream = client.begin("KV/Put");
-            client.frame(DATA, 0, stream, &[0, 0, 0x16, 0xe3, 0x60]);
-        }
+        (0..5).for_each(|_| stall_upload(client, "KV/Put", 0));
         (0..50).for_each(|_| _ = client.begin("Watch/Watch"));
         synchronise(client);
     }
@@ -170,17 +348,15 @@ fn many_connections_that_release_nothing_leave_room_for_small_requests() {
 }
 
 #[test]
-fn a_client_without_a_login_gets_very_little() {
-    let (_cluster, port) = start(1);
+fn a_client_without_a_login_gets_only_spare_memory() {
+    let (_cluster, port) = start();
     require_logins(port);
     let mut stranger = Http2::open(port, WIDE);
     synchronise(&mut stranger);
-    for _ in 0..30 {
-        let stream = stranger.begin("Auth/Authenticate");
-        stranger.frame(DATA, 0, stream, &[0, 0, 0x1e, 0x84, 0x80]);
-        (0..4).for_each(|_| stranger.frame(DATA, 0, stream, &[0; 16_000]));
-    }
-    assert!(stranger.finish(30).iter().all(Vec::is_empty));
+    (0..150).for_each(|_| stall_upload(&mut stranger, "Auth/Authenticate", 64_000));
+    assert!(stranger.finish(80).iter().all(Vec::is_empty));
+    assert!(metric(port, MEMORY) < BUDGET / 3);
+    drop(stranger);
     wait_until_all_is_released(port);
     let long =
         format!("GET /livez HTTP/1.1\r\nHost: localhost\r\nX: {}\r\n", "x".repeat(24 * 1024));
@@ -190,7 +366,7 @@ fn a_client_without_a_login_gets_very_little() {
 
 #[test]
 fn a_read_only_transaction_needs_no_log_entry() {
-    let (_cluster, port) = start(1);
+    let (_cluster, port) = start();
     let (range, mut client) = (fill(port), Http2::open(port, WIDE));
     let before = metric(port, "raft_last_index");
     // This comparison checks that all keys under `big/` have a version above 0.
@@ -246,7 +422,7 @@ fn writes_that_wait_for_their_turn_are_dropped_with_their_calls() {
 
 #[test]
 fn a_flood_of_renewals_does_not_end_its_connection() {
-    let (_cluster, port) = start(1);
+    let (_cluster, port) = start();
     let mut client = Http2::open(port, WIDE);
     synchronise(&mut client);
     let stream = client.begin("Lease/LeaseKeepAlive");

@@ -11,6 +11,7 @@ use raftwright_testkit::e2e::http2::{Http2, RST_STREAM, field};
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{Cluster, TestDir};
 
+use crate::budget::synchronise;
 use crate::etcd_logins::require_logins;
 
 const ENTRIES: &str = "raft_last_index";
@@ -18,6 +19,7 @@ const ENTRIES: &str = "raft_last_index";
 /// Sends all calls at once on one connection, and checks that each succeeds.
 fn burst(port: u16, call: &str, requests: impl Iterator<Item = Vec<u8>>) {
     let mut client = Http2::open(port, 1 << 30);
+    synchronise(&mut client);
     let count = requests.map(|request| client.call(call, &request)).count();
     let failed = client.finish(count).iter().filter(|response| response.is_empty()).count();
     assert_eq!(failed, 0, "of {count} calls of {call}");
@@ -47,7 +49,8 @@ fn bursts_that_exceed_the_memory_budget_wait() {
     cluster.start_all();
     cluster.leader();
     let put = |bytes| [field(1, "k"), field(2, vec![b'v'; bytes])].concat();
-    burst(port, "KV/Put", (0..3000).map(|_| put(10)));
+    burst(port, "KV/Put", (0..1500).map(|_| put(10)));
+    burst(port, "KV/Put", (0..150).map(|_| put(60_000)));
     thread::scope(|scope| {
         for _ in 0..30 {
             scope.spawn(|| burst(port, "KV/Put", (0..2).map(|_| put(1_000_000))));

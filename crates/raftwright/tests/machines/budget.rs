@@ -2,59 +2,156 @@
 
 use std::io::stdin;
 use std::iter;
+use std::pin::pin;
 use std::sync::Arc;
 
-use raftwright::budget::{Account, Budget, Charge, ConnectionPermit, KEPT_FOR_MEMBERS};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use raftwright::budget::{
+    Account, Budget, Charge, ConnectionPermit, KEPT_FOR_MEMBERS, SMALL_CALL_BYTES,
+};
+use raftwright_protocol::report::host::Host;
+use tokio::task::unconstrained;
 
+const MIB: usize = 1 << 20;
+
+/// Admits a connection from the IP address `10.0.0.{machine}`.
+async fn admit(budget: &Arc<Budget>, machine: u8) -> ConnectionPermit {
+    budget.admit(&stdin(), [10, 0, 0, machine].into()).await.expect("descriptors")
+}
+
+async fn client(budget: &Arc<Budget>, machine: u8) -> ConnectionPermit {
+    let permit = admit(budget, machine).await;
+    permit.authenticate().expect("room");
+    permit
+}
+
+/// Starts work until the connection is rejected.
 fn take_all(account: &Arc<Account>) -> Vec<Charge> {
-    iter::from_fn(|| account.charge(1000).ok()).collect()
+    iter::from_fn(|| account.check_room(4096).is_ok().then(|| account.charge(4096))).collect()
+}
+
+fn waits(future: impl Future) -> bool {
+    unconstrained(future).now_or_never().is_none()
 }
 
 #[test]
-fn greedy_clients_leave_room_for_others() {
-    let budget = Budget::new(1_000_000, 1024);
+fn a_shared_value_counts_once_until_its_last_charge_is_dropped() {
+    let budget = Budget::new(16 * MIB, 1024);
+    let (value, copy) = (vec![0; 5000], vec![0; 5000]);
     let account = budget.account();
-    let first = take_all(&account);
-    assert_eq!(budget.bytes(), 500_000);
-    assert!(account.charge(512).is_ok(), "a small charge has a reserve");
-    let others: Vec<_> = (0..5).map(|_| take_all(&budget.account())).collect();
-    assert!(budget.bytes() < budget.bytes_max() && budget.account().charge(1000).is_ok());
-    drop((first, others));
+    let [mut first, mut second] = [account.charge(10), budget.account().charge_buffer(1)];
+    first.share(&value);
+    first.share(&copy);
+    second.share(&value);
+    second.share(&value);
+    assert_eq!((budget.bytes(), account.bytes()), (10_011, 10_010));
+    drop(first);
+    assert_eq!((budget.bytes(), account.bytes()), (5001, 0));
+    drop(second);
     assert_eq!(budget.bytes(), 0);
 }
 
 #[tokio::test]
-async fn a_stranger_gets_very_little() {
-    let budget = Budget::new(1 << 30, 1024);
-    assert_eq!(take_all(admit(&budget, 1).await.account()).len(), 64 * 1024 / 1000);
+async fn only_large_calls_wait_and_only_beyond_half_of_the_budget() {
+    let budget = Budget::new(16 * MIB, 1024);
+    let (account, mut held) = (budget.account(), budget.account().charge_buffer(7 * MIB));
+    assert!(!waits(account.admit(MIB)));
+    held.grow(MIB);
+    // This call is canceled while it is first in the queue.
+    assert!(waits(account.admit(SMALL_CALL_BYTES + 1)));
+    let mut large = pin!(account.admit(MIB));
+    assert!(waits(&mut large) && !waits(account.admit(SMALL_CALL_BYTES)));
+    drop(held);
+    assert_eq!(large.await.bytes(), MIB);
+    assert_eq!(budget.bytes(), 0);
 }
 
-#[test]
-fn a_refused_charge_stays_as_it_is() {
-    let budget = Budget::new(1000, 1024);
-    let mut charge = budget.account().charge(100).unwrap();
-    assert!(charge.grow(usize::MAX).is_err() && charge.resize(501).is_err());
-    assert_eq!((charge.bytes(), budget.bytes()), (100, 100));
+#[tokio::test]
+async fn waiting_connections_take_turns() {
+    let budget = Budget::new(16 * MIB, 1024);
+    let mut held = budget.account().charge_buffer(8 * MIB);
+    let accounts = [budget.account(), budget.account()];
+    let call = async |at: usize| (at, accounts[at].admit(MIB).await);
+    let mut calls = [0, 0, 0, 1, 1].map(|at| Box::pin(call(at)));
+    assert!(calls.iter_mut().all(waits));
+    held.set(7 * MIB);
+    let order: Vec<_> = FuturesUnordered::from_iter(calls).map(|(at, _)| at).collect().await;
+    assert_eq!(order, [0, 1, 0, 1, 0]);
 }
 
-/// Admits a connection from the IP address `10.0.0.{machine}`.
-async fn admit(budget: &Arc<Budget>, machine: u8) -> ConnectionPermit {
-    budget.admit(&stdin(), [10, 0, 0, machine].into(), 1000).await.expect("descriptors")
+#[tokio::test]
+async fn a_connection_with_many_buffers_waits_without_delaying_others() {
+    let budget = Budget::new(16 * MIB, 1024);
+    let busy = budget.account();
+    let _held = busy.charge_buffer(4 * MIB);
+    let mut next = pin!(busy.admit(MIB));
+    assert!(waits(&mut next) && !waits(budget.account().admit(MIB)));
+}
+
+#[tokio::test]
+async fn calls_proceed_beside_memory_that_is_never_released() {
+    let budget = Budget::new(16 * MIB, 1024);
+    let (account, other) = (budget.account(), budget.account());
+    let _watchers = account.charge(13 * MIB);
+    let first = account.admit(2 * MIB).now_or_never().expect("nothing to wait for");
+    let mut second = pin!(other.admit(2 * MIB));
+    assert!(waits(&mut second));
+    drop(first);
+    drop(second.await);
+}
+
+#[tokio::test]
+async fn greedy_clients_leave_room_for_others() {
+    let budget = Budget::new(16 * MIB, 1024);
+    let (greedy, polite) = (client(&budget, 1).await, client(&budget, 2).await);
+    let held = take_all(greedy.account());
+    assert_eq!(budget.bytes(), 14 * MIB);
+    assert!(polite.account().check_room(MIB).is_ok());
+    let mut host = Host::default();
+    budget.describe(&mut host);
+    assert_eq!(
+        host.memory_rejections.expect("a report").to_string(),
+        "10.0.0.1 held 14 MiB on 1 connection, and all clients held 14 of 16 MiB (--client-memory)"
+    );
+
+    let more = polite.account().charge(3 * MIB);
+    assert!(!waits(greedy.evicted()) && waits(polite.evicted()));
+    drop((greedy, polite, held, more));
+    assert_eq!((budget.evictions(), budget.bytes()), (1, 0));
+}
+
+#[tokio::test]
+async fn strangers_get_very_little_beyond_spare_memory() {
+    let budget = Budget::new(16 * MIB, 1024);
+    let (first, second) = (admit(&budget, 1).await, admit(&budget, 1).await);
+    let _spare = take_all(first.account());
+    assert_eq!(budget.bytes(), 4 * MIB);
+    let _little = take_all(second.account());
+    assert_eq!(second.account().bytes(), 128 * 1024);
+}
+
+#[tokio::test]
+async fn silent_connections_delay_nobody_while_descriptors_are_free() {
+    let budget = Budget::new(32 * MIB, 8192);
+    let connect = |_| unconstrained(admit(&budget, 1)).now_or_never().expect("no wait");
+    let silent: Vec<_> = (0..4000).map(connect).collect();
+    assert!(!waits(client(&budget, 1)));
+    assert!(silent.iter().all(|permit| !permit.account().is_evicted()));
 }
 
 #[tokio::test]
 async fn a_new_stranger_displaces_the_oldest_of_the_largest_crowd() {
-    // This budget has eight slots for unauthenticated connections, and they may borrow four more.
-    let budget = Budget::new(1 << 20, 1024);
+    let budget = Budget::new(16 * MIB, 256);
     let lone = admit(&budget, 1).await;
     let oldest = admit(&budget, 2).await;
     let mut crowd = Vec::new();
-    while budget.connection_counts().1 < 12 {
-        crowd.push(admit(&budget, 2).await);
+    while let Some(permit) = unconstrained(admit(&budget, 2)).now_or_never() {
+        crowd.push(permit);
     }
-    let leave = async move { oldest.displaced().await };
+    let leave = async move { oldest.evicted().await };
     let (newest, ()) = tokio::join!(admit(&budget, 3), leave);
-    assert!(crowd.iter().chain([&lone, &newest]).all(|place| place.authenticate().is_ok()));
+    assert!(crowd.iter().chain([&lone, &newest]).all(|place| !place.account().is_evicted()));
     drop((lone, crowd, newest));
     assert_eq!((budget.connection_counts(), budget.bytes()), ((0, 0), 0));
 }

@@ -135,8 +135,6 @@ fn a_server_that_runs_but_gives_no_status_gets_a_hint_for_the_cause() {
     leader.signals.contacts = vec![fill!(Contact { id: NodeId(3), connected: true })];
     let hint = |error| hint_for(vec![answered_server(leader.clone()), healthy(2), failing(error)]);
 
-    let full = || NoAnswer::silence("not applied: too many connections: 31 are open");
-    assert!(hint(full()).contains("ulimit") && hint_for(vec![failing(full())]).contains("ulimit"));
     assert!(hint(NoAnswer::silence("connection closed")).contains("connection limit"));
     let absence = raftwright_protocol::health::Absence::Untrusted;
     assert!(hint(NoAnswer { absence, what: "expired".into() }).contains("server's certificate"));

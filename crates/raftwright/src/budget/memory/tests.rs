@@ -1,0 +1,106 @@
+//! Tests of the rules that depend on time. They backdate a client's progress instead of waiting.
+
+use std::pin::pin;
+
+use futures_util::FutureExt;
+use raftwright_protocol::report::host::Host;
+
+use super::*;
+use crate::budget::ConnectionPermit;
+
+const MIB: usize = 1 << 20;
+
+fn old_budget() -> Arc<Budget> {
+    let mut budget = Budget::new(16 * MIB, 1024);
+    Arc::get_mut(&mut budget).unwrap().created -= Duration::from_secs(10);
+    budget
+}
+
+/// Connects a client that has left `bytes` unread for `ms`.
+async fn unread(budget: &Arc<Budget>, bytes: usize, ms: u64) -> (ConnectionPermit, Charge) {
+    let permit = budget.admit(&0, [10, 0, 0, 1].into()).await.unwrap();
+    permit.authenticate().unwrap();
+    let mut charge = permit.account().charge_buffer(bytes);
+    charge.await_client(true);
+    permit.account().progress_ms.fetch_sub(ms, Relaxed);
+    (permit, charge)
+}
+
+fn is_evicted((permit, _): &(ConnectionPermit, Charge)) -> bool {
+    permit.account().is_evicted()
+}
+
+fn describe(budget: &Budget) -> Host {
+    let mut host = Host::default();
+    budget.describe(&mut host);
+    host
+}
+
+#[tokio::test]
+async fn a_waiting_call_evicts_only_the_clients_that_have_stalled() {
+    let budget = old_budget();
+    let frozen = unread(&budget, MIB / 4, 3000).await;
+    let trickling = unread(&budget, MIB / 4, 3000).await;
+    trickling.1.count_transferred(PROGRESS_BYTES - 1);
+    for (permit, _) in [&frozen, &trickling] {
+        permit.account().set_client("alice".into());
+    }
+    let reading = unread(&budget, 3 * MIB, 3000).await;
+    reading.1.count_transferred(PROGRESS_BYTES);
+    let mut idle = unread(&budget, 2 * MIB, 3000).await;
+    idle.1.await_client(false);
+    let mut resumed = unread(&budget, 2 * MIB, 3000).await;
+    resumed.1.await_client(false);
+    resumed.1.await_client(true);
+
+    let account = budget.account();
+    drop(account.admit(MIB / 4).await);
+    assert_eq!(budget.evictions(), 0, "nobody needs the memory");
+    let mut call = pin!(account.admit(MIB / 2));
+    assert!(call.as_mut().now_or_never().is_none());
+    assert!(is_evicted(&frozen) && is_evicted(&trickling));
+    drop((frozen, trickling));
+    drop(call.await);
+    assert_eq!([&reading, &idle, &resumed].map(is_evicted), [false; 3]);
+    assert_eq!(
+        describe(&budget).evictions.unwrap().to_string(),
+        "alice held 1 MiB on 2 connections, and all clients held 8 of 16 MiB (--client-memory)"
+    );
+}
+
+#[tokio::test]
+async fn a_full_budget_evicts_by_size_and_time_without_progress() {
+    let budget = old_budget();
+    let small = unread(&budget, MIB / 16, 500).await;
+    let slow = unread(&budget, 2 * MIB, 1000).await;
+    let mut healthy = unread(&budget, 13 * MIB, 0).await;
+    healthy.1.await_client(false);
+    assert_eq!(budget.evictions(), 0);
+    healthy.1.grow(MIB);
+    assert_eq!([&small, &slow, &healthy].map(is_evicted), [false, true, false]);
+}
+
+#[tokio::test]
+async fn a_crowd_of_idle_strangers_is_evicted_before_a_large_client() {
+    let budget = old_budget();
+    let mut crowd = Vec::new();
+    for _ in 0..320 {
+        let stranger = budget.admit(&0, [10, 0, 0, 2].into()).await.unwrap();
+        stranger.account().progress_ms.fetch_sub(3000, Relaxed);
+        let charge = stranger.account().charge(12 * 1024);
+        crowd.push((stranger, charge));
+    }
+    let healthy = unread(&budget, 11 * MIB, 0).await;
+    assert!(!is_evicted(&healthy) && crowd.iter().any(is_evicted));
+}
+
+#[tokio::test]
+async fn a_long_wait_is_reported_with_the_client_that_holds_the_most() {
+    let budget = old_budget();
+    let (large, _small) = (unread(&budget, 6 * MIB, 0).await, unread(&budget, 2 * MIB, 0).await);
+    large.0.account().set_client("alice".into());
+    budget.note_wait(Instant::now());
+    assert_eq!(describe(&budget).memory_waits, None);
+    budget.note_wait(budget.created);
+    assert_eq!(describe(&budget).memory_waits.unwrap().client, "alice");
+}
