@@ -43,7 +43,7 @@ use crate::http::listen::Accepted;
 pub use tls::Tls;
 
 /// The memory of an idle connection's buffers and header tables, and that of its TLS session.
-const CONNECTION_BYTES: usize = 24 * 1024;
+const CONNECTION_BYTES: usize = 20 * 1024;
 const TLS_BYTES: usize = 12 * 1024;
 
 /// Maximum size of a request's headers, in bytes.

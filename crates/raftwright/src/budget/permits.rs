@@ -36,7 +36,7 @@ const SOCKET_BYTES: usize = 4 * 1024;
 
 /// The budget allows one client connection for each this many bytes, which is the memory of a
 /// connection with an open stream.
-const CLIENT_BYTES: usize = 48 * 1024;
+const CLIENT_BYTES: usize = 42 * 1024;
 
 /// An unauthenticated connection cannot be displaced during a grace period, which is this duration
 /// times the number of unauthenticated connections.

@@ -40,8 +40,10 @@ use super::socket::Socket;
 use super::stream::Stream;
 use super::{Connection, Endpoint, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX};
 
-/// The memory charged for a call, in addition to its headers and messages.
-const CALL_BYTES: usize = 6 * 1024;
+/// The memory charged for a call, in addition to its headers and messages, and the part of it that is
+/// released when its handler returns.
+const CALL_BYTES: usize = 8 * 1024;
+const HANDLER_BYTES: usize = 6 * 1024;
 
 /// The memory charged for each piece of a body, in addition to its bytes.
 const PIECE_BYTES: usize = 256;
@@ -77,7 +79,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// An HTTP/2 connection and its calls in progress. `begin` creates the future for a new call.
 struct Session<'a, B, F> {
     connection: &'a Connection,
-    h2: h2::server::Connection<Socket, Chunk>,
+    h2: Box<h2::server::Connection<Socket, Chunk>>,
     socket: Socket,
     begin: B,
     calls: FuturesUnordered<F>,
@@ -104,11 +106,14 @@ pub(super) async fn serve(
         // Disable this limit, because late frames for finished calls add up over the life of a long
         // connection.
         .max_local_error_reset_streams(None);
-    let handshake = tokio::select! {
-        handshake = timeout(HANDSHAKE_TIMEOUT, builder.handshake(socket.clone())) => handshake,
+    // Boxing the handshake keeps its state out of this future, which every idle connection holds.
+    let h2 = tokio::select! {
+        handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, builder.handshake(socket.clone()))) => {
+            let Ok(Ok(h2)) = handshake else { return };
+            Box::new(h2)
+        }
         () = connection.permit.evicted() => return,
     };
-    let Ok(Ok(h2)) = handshake else { return };
 
     let begin = |head, body, respond, charge| run_call(connection, head, body, respond, charge);
     let calls = FuturesUnordered::new();
@@ -118,7 +123,7 @@ pub(super) async fn serve(
         () = connection.permit.evicted() => true,
         () = session.serve(closing) => false,
     };
-    session.close(is_evicted).await;
+    Box::pin(session.close(is_evicted)).await;
 }
 
 impl<B, F> Session<'_, B, F>
@@ -220,7 +225,7 @@ async fn run_call(
     head: Parts,
     mut stream: RecvStream,
     mut respond: SendResponse<Chunk>,
-    _charge: Charge,
+    mut charge: Charge,
 ) {
     let account = connection.permit.account();
     // Usually the whole request has already arrived, and no channel is needed for its body. Its bytes
@@ -235,11 +240,13 @@ async fn run_call(
     };
 
     let answer = async {
+        // A stream lasts much longer than its handler, whose future is large.
         let response = tokio::select! {
             biased;
-            response = connection.endpoint.answer(connection, head, body) => response,
+            response = Box::pin(connection.endpoint.answer(connection, head, body)) => response,
             _ = poll_fn(|context| respond.poll_reset(context)) => return,
         };
+        charge.set(charge.bytes() - HANDLER_BYTES);
         if response.extensions().get().is_some_and(Status::is_for_another_member) {
             // Go's gRPC client then resends the call by itself (RFC 9113, section 8.7), whereas it
             // would report an error status. It resends only once, so it must first learn to avoid
