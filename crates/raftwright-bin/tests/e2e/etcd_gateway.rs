@@ -113,6 +113,7 @@ impl Call {
         let mut text = Vec::new();
         loop {
             let (first_byte, payload) = self.read_frame();
+            assert!(payload.len() <= 64 * 1024, "a slow client would seem to have stalled");
             text.extend(payload);
             if first_byte & LAST != 0 {
                 return serde_json::from_slice(&text).expect("JSON");

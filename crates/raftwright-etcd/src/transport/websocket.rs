@@ -29,6 +29,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::locked;
+use crate::message::CHUNK_BYTES;
 use crate::method::Shape;
 use crate::status::{Code, Status};
 use crate::transport::{Api, Response, ResponseBody, json};
@@ -219,13 +220,15 @@ impl<W: AsyncWrite + Unpin> Output<W> {
         let mut opcode = OpCode::Text;
         while let Some(frame) = body.frame().await {
             let Ok(mut chunk) = frame?.into_data() else { continue };
-            let _guard = chunk.charge.take();
-            let text = chunk.copy_to_bytes(chunk.remaining());
-            let line = text.strip_suffix(b"\n");
-            let is_last = line.is_some() || body.is_end_stream();
-            let payload = Payload::Borrowed(line.unwrap_or(&text));
-            self.send(Frame::new(is_last, opcode, None, payload)).await?;
-            opcode = if is_last { OpCode::Text } else { OpCode::Continuation };
+            // Send a long line in pieces, so that a slow client's progress is counted.
+            while chunk.has_remaining() {
+                let text = chunk.copy_to_bytes(chunk.remaining().min(CHUNK_BYTES));
+                let line = text.strip_suffix(b"\n");
+                let is_last = line.is_some() || !chunk.has_remaining() && body.is_end_stream();
+                let payload = Payload::Borrowed(line.unwrap_or(&text));
+                self.send(Frame::new(is_last, opcode, None, payload)).await?;
+                opcode = if is_last { OpCode::Text } else { OpCode::Continuation };
+            }
         }
         if opcode == OpCode::Continuation {
             self.send(Frame::new(true, opcode, None, Payload::Borrowed(b""))).await?;
