@@ -126,6 +126,7 @@ async fn answer_stream(
     mut reader: BodyReader,
 ) -> Result<Response, Status> {
     let needs_leader = needs_leader(headers);
+    etcd.caller.account.check_room(STREAM_BYTES)?;
     let mut charge = etcd.charge(STREAM_BYTES);
     let responses = match call {
         Method::Watch => {

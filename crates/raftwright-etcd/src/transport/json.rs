@@ -170,6 +170,7 @@ async fn answer_stream(
 ) -> Result<Response, Status> {
     let (request, kind) = types_of(method)?;
     let needs_leader = needs_leader(&head.headers);
+    etcd.caller.account.check_room(STREAM_BYTES)?;
     let mut charge = etcd.charge(STREAM_BYTES);
     let responses = match method {
         Method::Watch => {
