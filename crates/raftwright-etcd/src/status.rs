@@ -22,6 +22,7 @@ use std::fmt::Display;
 use axum::http::{HeaderMap, HeaderValue};
 use raftwright::budget::OverBudget;
 use raftwright_protocol::client_core::ClientError;
+use raftwright_protocol::users::{LOGIN_REQUIRED, TOKEN_REVOKED};
 use raftwright_protocol::{Outcome, Reason};
 use raftwright_store::{ReadError, Refusal};
 
@@ -137,9 +138,18 @@ impl Status {
             .because("the token has expired, or its user has changed; authenticate again")
     }
 
+    pub(crate) fn no_user(why: &str) -> Self {
+        Self::new(Code::InvalidArgument, "user name is empty").because(why)
+    }
+
     pub(crate) fn permission_denied(what: impl Display) -> Self {
-        // etcd's clients authenticate again after this error.
-        if what.to_string().contains(raftwright_protocol::users::TOKEN_REVOKED) {
+        // The leader may know of a change that this member has not applied yet. etcd's clients
+        // authenticate again after these two errors.
+        let what = what.to_string();
+        if what.contains(LOGIN_REQUIRED) {
+            return Self::no_user(&what);
+        }
+        if what.contains(TOKEN_REVOKED) {
             return Self::invalid_token();
         }
         Self::new(Code::PermissionDenied, "permission denied").because(format_args!(
@@ -348,6 +358,15 @@ mod tests {
 
     fn status(outcome: Outcome, reason: Option<Reason>) -> Status {
         ClientError::new(outcome, reason, "it failed").into()
+    }
+
+    #[test]
+    fn a_client_is_told_to_log_in_if_only_the_leader_knows_that_it_must() {
+        let denied = Reason::Denied { what: LOGIN_REQUIRED.into() };
+        assert_eq!(
+            status(Outcome::NotApplied, Some(denied)).text,
+            "etcdserver: user name is empty"
+        );
     }
 
     #[test]

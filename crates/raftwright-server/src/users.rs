@@ -10,8 +10,8 @@ use std::mem;
 use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_protocol::users::{
-    AdminCommand, AuditRecord, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE, Scope,
-    TOKEN_REVOKED, Tokens, User, UserId, UsersView,
+    AdminCommand, AuditRecord, LOGIN_REQUIRED, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE,
+    Scope, TOKEN_REVOKED, Tokens, User, UserId, UsersView,
 };
 use raftwright_protocol::wire::{ADMIN_COMMAND_BYTES_MAX, encode_admin_command};
 use raftwright_protocol::{Reason, fill};
@@ -207,7 +207,7 @@ impl Users {
             Some(_) if is_revoked() => TOKEN_REVOKED.into(),
             Some(login) if login.is_root || permits(&login.permissions) => return Ok(()),
             Some(login) => format!("user {} has no permission for this request", login.name),
-            None if user == UserId::ANONYMOUS => "authentication is required".into(),
+            None if user == UserId::ANONYMOUS => LOGIN_REQUIRED.into(),
             None => "no such user; the user may have been removed".into(),
         };
         Err(Reason::Denied { what })

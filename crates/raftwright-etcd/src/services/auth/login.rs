@@ -222,9 +222,11 @@ impl Etcd {
 
     /// Returns the user that the credentials currently identify.
     pub(crate) async fn find_login(&self, credentials: &Credentials) -> Result<UserId, Status> {
+        // The Go client drops its token once another member says that authentication is disabled.
+        let may_know_more = || credentials.is_go_client && self.is_serving();
         match self.identify(credentials) {
             // This member may not have applied the token or its user yet. Catch up and try again.
-            Err(status) if status.code == Code::Unauthenticated => {
+            Err(status) if status.code == Code::Unauthenticated || may_know_more() => {
                 Box::pin(self.node.as_user(UserId::ROOT).ready()).await?;
                 self.identify(credentials)
             }
@@ -269,15 +271,13 @@ impl Etcd {
     pub fn user_of(&self, client: &Client) -> Result<UserId, Status> {
         let users = self.node.users();
         let requires_logins = users.is_auth_enabled();
-        let no_user =
-            |why: &str| Status::new(Code::InvalidArgument, "user name is empty").because(why);
         match client {
-            Client::Trusted if requires_logins => {
-                Err(no_user("authentication is enabled; give the client a user name and password"))
-            }
+            Client::Trusted if requires_logins => Err(Status::no_user(
+                "authentication is enabled; give the client a user name and password",
+            )),
             Client::Trusted => Ok(UserId::ANONYMOUS),
             Client::TrustedAs(_) if !requires_logins => Ok(UserId::ANONYMOUS),
-            Client::Untrusted(why) if requires_logins => Err(no_user(why)),
+            Client::Untrusted(why) if requires_logins => Err(Status::no_user(why)),
             Client::Untrusted(why) => Err(Status::refusal(Code::PermissionDenied, why)),
             Client::Certificate(name) | Client::TrustedAs(name) if name == ROOT_ROLE => {
                 Ok(UserId::ROOT)

@@ -33,6 +33,7 @@ use futures_util::{Stream, StreamExt, stream};
 use prost::Message as _;
 use raftwright::budget::{Charge, SMALL_CALL_BYTES};
 use raftwright::users::Access;
+use raftwright_protocol::UserId;
 use raftwright_store::watcher::{Cursor, Selection, allows_progress, compacted_revision};
 use raftwright_store::{KeyChange, Keys, Store};
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
@@ -313,20 +314,18 @@ impl WatchStream {
         // started.
         let started = timeout(START_TIMEOUT, self.etcd.wait_for_feed(1)).await;
         started.map_err(|_| Status::starting())?;
+        let HistoryBounds { newest: revision, oldest, compacted } =
+            self.etcd.as_user(UserId::ROOT).history_bounds().await?;
         match self.etcd.authenticate(Method::Watch).await {
             Ok(etcd) => self.etcd = etcd,
             Err(status) if should_resume(&self.etcd, &status) => {
                 return self.ask_to_resume(status).await;
             }
             Err(Status { code, text, .. }) => {
-                let revision = self.etcd.feed().through().max(self.newest);
-                return self
-                    .reject(revision, format!("rpc error: code = {code:?} desc = {text}"))
-                    .await;
+                let reason = format!("rpc error: code = {code:?} desc = {text}");
+                return self.reject(revision, reason).await;
             }
         }
-        let HistoryBounds { newest: revision, oldest, compacted } =
-            self.etcd.history_bounds().await?;
 
         let cursor = Cursor::new(request.start_revision.max(0).cast_unsigned(), revision);
         let watch_id = match request.watch_id {
