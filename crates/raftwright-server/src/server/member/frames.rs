@@ -166,10 +166,8 @@ impl Member {
     /// Submits a client request to the fair queue. All client requests enter here, whether they
     /// arrive on a socket or come from inside this process.
     pub fn handle_request(&mut self, origin: Origin, request: Request) {
-        // Urgent requests other than writes come from this process itself, so they are not counted
-        // as client requests.
-        let is_own = origin.is_urgent() && !matches!(request, Request::Write { .. });
-        if !is_own {
+        // Urgent requests come from a member itself, so they are not counted as client requests.
+        if !origin.is_urgent() {
             self.counts.requests += 1 + u64::from(origin.sharers);
         }
         // Two kinds of requests bypass the fair queue, because they are limited elsewhere. The
