@@ -5,8 +5,7 @@
 //! client has queued requests. It also stops executing a client's requests while the client is not
 //! reading its responses.
 //!
-//! **Invariants:** `Connections::unread` is the sum of the unsent bytes of all client connections,
-//! and the fair queue counts only the work of open connections.
+//! **Invariant:** the fair queue counts only the work of open connections.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -37,8 +36,7 @@ pub(super) struct Connections {
     /// unless it belongs to a client or a member by then.
     idle_deadlines: VecDeque<(Time, ConnectionId)>,
     fair_queue: FairQueue,
-    /// Total bytes of responses that clients have not read yet.
-    unread: usize,
+    /// See [`ClientLimits::unread_bytes_max`].
     unread_max: usize,
 }
 
@@ -94,7 +92,6 @@ impl Connections {
             outbound: BTreeMap::new(),
             idle_deadlines: VecDeque::new(),
             fair_queue: FairQueue::new(limits),
-            unread: 0,
             unread_max: limits.unread_bytes_max,
         };
         let local = ConnectionKind::Client(ClientId::default(), UserId::default());
@@ -121,7 +118,6 @@ impl Connections {
     pub(super) fn remove(&mut self, id: ConnectionId) -> Option<ConnectionKind> {
         let mut connection = self.all.remove(&id)?;
         connection.drop_requests(&mut self.fair_queue);
-        self.unread -= connection.unread_answer_bytes();
         match connection.kind {
             ConnectionKind::Inbound(peer) => self.inbound.remove(&peer),
             ConnectionKind::Outbound(peer) => self.outbound.remove(&peer),
@@ -137,11 +133,7 @@ impl Connections {
     /// Sets the role of a connection's remote end.
     pub(super) fn set_kind(&mut self, id: ConnectionId, kind: ConnectionKind) {
         if let Some(connection) = self.all.get_mut(&id) {
-            // Only clients count toward `unread`, so a change of role can change that total. The
-            // connection may already have unsent bytes from before its hello, such as a pong.
-            self.unread -= connection.unread_answer_bytes();
             connection.kind = kind;
-            self.unread += connection.unread_answer_bytes();
         }
     }
 
@@ -213,19 +205,15 @@ impl Connections {
     /// Adds to a connection's count of unsent bytes. Returns `false` if the connection is closed.
     pub(super) fn add_waiting_bytes(&mut self, id: ConnectionId, bytes: usize) -> bool {
         let Some(connection) = self.all.get_mut(&id) else { return false };
-        connection.set_waiting(connection.waiting + bytes, &mut self.unread);
+        connection.waiting += bytes;
         true
     }
 
     /// Returns `true` if a response of this size fits within the limit for unread responses.
-    pub(super) const fn has_room_for_answer(&self, bytes: usize) -> bool {
-        self.unread + bytes <= self.unread_max
-    }
-
-    /// Returns `true` if the unread responses of all clients have reached their limit. In that
-    /// state, a client is served only if it has read all of its responses.
-    const fn is_unread_limit_reached(&self) -> bool {
-        self.unread >= self.unread_max
+    /// This visits every connection, so call it only for large responses.
+    pub(super) fn has_room_for_answer(&self, bytes: usize) -> bool {
+        let unread: usize = self.all.values().map(Connection::unread_answer_bytes).sum();
+        unread + bytes <= self.unread_max
     }
 
     /// Submits a client's request to the fair queue. If the request can start immediately, it is
@@ -241,11 +229,10 @@ impl Connections {
         command_cost: Option<u32>,
         started: &mut StartedRequests,
     ) -> bool {
-        let is_unread_limit_reached = self.is_unread_limit_reached();
         let Some(connection) = self.all.get_mut(&ConnectionId(origin.connection)) else {
             return true;
         };
-        let takes_answers = connection.takes_answers(is_unread_limit_reached);
+        let takes_answers = connection.takes_answers();
         let account = connection.client_account(origin.client);
         if origin.connection == LOCAL && account.waiting_count() >= LOCAL_WAITING_MAX {
             return false;
@@ -277,8 +264,8 @@ impl Connections {
         let Some(connection) = self.all.get_mut(&id) else { return false };
         self.fair_queue.handle_answer(connection.client_account(origin.client), origin);
         if let Action::Push { frame, .. } = reply {
-            connection.set_waiting(connection.waiting + frame.byte_count(), &mut self.unread);
-            if !connection.holds_answers && !connection.takes_answers(false) {
+            connection.waiting += frame.byte_count();
+            if !connection.holds_answers && !connection.takes_answers() {
                 connection.holds_answers = true;
                 self.fair_queue.release(&mut connection.own);
                 replica.hold_answers(id.0, true);
@@ -296,8 +283,8 @@ impl Connections {
         replica: &mut Replica,
     ) {
         let Some(connection) = self.all.get_mut(&id) else { return };
-        connection.set_waiting(status.waiting, &mut self.unread);
-        if connection.takes_answers(self.unread >= self.unread_max) {
+        connection.waiting = status.waiting;
+        if connection.takes_answers() {
             if std::mem::take(&mut connection.holds_answers) {
                 replica.hold_answers(id.0, false);
             }
@@ -326,10 +313,9 @@ impl Connections {
     /// as the fair queue has capacity.
     pub(super) fn take_turns(&mut self, started: &mut StartedRequests, out: &mut Vec<Action>) {
         while let Some(client) = self.fair_queue.next() {
-            let is_unread_limit_reached = self.is_unread_limit_reached();
             let (id, number) = client;
             let Some(connection) = self.all.get_mut(&id) else { continue };
-            let takes_answers = connection.takes_answers(is_unread_limit_reached);
+            let takes_answers = connection.takes_answers();
             let account = connection.client_account(number);
             account.is_queued = false;
             if takes_answers {
@@ -360,13 +346,6 @@ impl Connections {
 }
 
 impl Connection {
-    /// Sets the number of unsent bytes, and updates `unread`, the total over all clients.
-    fn set_waiting(&mut self, bytes: usize, unread: &mut usize) {
-        *unread -= self.unread_answer_bytes();
-        self.waiting = bytes;
-        *unread += self.unread_answer_bytes();
-    }
-
     /// Returns `true` if the member may read more from this connection.
     ///
     /// A client is not read while it has queued requests. A peer is read even if it has queued
@@ -383,14 +362,9 @@ impl Connection {
     }
 
     /// Returns `true` if more requests from the remote end may be executed. A client must keep its
-    /// unread responses below [`REPLY_BYTES_MAX`]. If `is_unread_limit_reached` is set, it must
-    /// have read all of them.
-    const fn takes_answers(&self, is_unread_limit_reached: bool) -> bool {
-        match self.kind {
-            ConnectionKind::Client(..) if is_unread_limit_reached => self.waiting == 0,
-            ConnectionKind::Client(..) => self.waiting < REPLY_BYTES_MAX,
-            _ => true,
-        }
+    /// unread responses below [`REPLY_BYTES_MAX`].
+    fn takes_answers(&self) -> bool {
+        self.unread_answer_bytes() < REPLY_BYTES_MAX
     }
 
     /// Returns the bytes of responses that the client has not read yet, or 0 if the remote end is

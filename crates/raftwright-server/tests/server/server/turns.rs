@@ -395,11 +395,11 @@ fn a_ping_before_the_hello_does_not_upset_the_count_of_unread_answers() {
     leader.server.handle_frames(leader.now, id, frames, 0);
     leader.step();
     leader.read();
-    // If the server overestimated the unread bytes, it would hold back this client's request until
-    // the client had read its welcome.
+    // If the server overestimated the unread bytes, it would reject this client's large read.
     leader.connect(11);
     leader.ask(11, 1, &read());
     assert_eq!(leader.step(), [11]);
+    assert!(leader.unread.iter().any(|(_, bytes)| *bytes > ANSWER_BYTES));
 }
 
 #[test]
