@@ -32,11 +32,12 @@ use raftwright_protocol::wire::EncodedFrame;
 use raftwright_server::server::ConnectionId;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
+use tokio::time::timeout;
 
 use crate::budget::{Account, Charge, ConnectionPermit};
 use crate::event::ReactorEvent;
 use crate::net::handshake_socket::HandshakeSocket;
-use crate::net::reader::{TransferSpeed, UNREAD_BYTES_ALLOWED, read};
+use crate::net::reader::read;
 use crate::net::transport::Transport;
 use crate::observe::{AtomicCounters, add, count};
 use crate::threads::lock;
@@ -51,6 +52,13 @@ pub(super) const CONNECTION_BYTES: usize = 16 * 1024;
 /// The buffer for small slices is reused in the next cycle only if its capacity is at most this
 /// many bytes.
 const SMALL_BUFFER_BYTES_MAX: usize = 64 * 1024;
+
+/// Bytes of responses that a client may leave unread until the budget needs the memory.
+const UNREAD_BYTES_ALLOWED: usize = 256 * 1024;
+
+/// A client with a larger backlog is disconnected if its socket stays full for this long. Its
+/// backlog makes the server reject other clients' large reads well before the budget would evict it.
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An open connection of a node or a client: a socket and its queue of outgoing bytes.
 #[derive(Debug)]
@@ -392,20 +400,21 @@ async fn hold_permit_until_evicted(
 async fn flush(connection: Arc<Connection>, incoming: mpsc::UnboundedSender<ReactorEvent>) {
     loop {
         connection.must_flush.notified().await;
-        let mut pace = TransferSpeed::default();
         loop {
-            // A client must read at a minimum speed only while it has a large backlog. It may leave
-            // a small one unread indefinitely.
             let is_bounded =
                 connection.is_client.get() && connection.waiting() > UNREAD_BYTES_ALLOWED;
+            let writable = connection.transport.writable();
             let writable = if is_bounded {
-                pace.wait_at_minimum_speed(connection.transport.writable(), "reads responses").await
+                timeout(UNREAD_TIMEOUT, writable).await.unwrap_or_else(|_| {
+                    let what = "client has stopped reading its responses";
+                    Err(io::Error::new(io::ErrorKind::InvalidData, what))
+                })
             } else {
-                connection.transport.writable().await
+                writable.await
             };
             if let Err(error) = writable {
                 // The reader task reports broken sockets, but only this task can detect a client
-                // that reads too slowly.
+                // that has stopped reading.
                 if is_bounded {
                     let _sent =
                         incoming.send(ReactorEvent::Closed { connection: connection.id, error });
@@ -413,11 +422,9 @@ async fn flush(connection: Arc<Connection>, incoming: mpsc::UnboundedSender<Reac
                 return;
             }
 
-            let before = connection.waiting();
             if connection.flush() != FlushResult::Blocked {
                 break;
             }
-            pace.count_moved_bytes(before.saturating_sub(connection.waiting()));
             // Report partial progress. A large frame takes a long time on a slow link, and the
             // remote end counts as alive as long as it accepts bytes.
             let _sent = incoming.send(ReactorEvent::Wrote { connection: connection.id });
@@ -558,6 +565,28 @@ mod tests {
         drop(connection);
         while budget.bytes() > 0 {
             let_readers_deliver().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_client_that_trickles_a_frame_is_evicted_when_its_memory_is_needed() {
+        let budget = Budget::new(2 << 20, usize::MAX);
+        let ((connection, mut other, _incoming), _) = greeted(Role::Client, &budget).await;
+        connection.allow_large_frames();
+        connection.resume();
+        let long = Frame::SnapshotChunk { offset: 0, bytes: vec![0; 1 << 20].into() };
+        other.write_all(&long.encode().head).unwrap();
+        while budget.bytes() < 1 << 20 {
+            let_readers_deliver().await;
+        }
+
+        let began = Instant::now();
+        let mut pace = tokio::time::interval(Duration::from_millis(100));
+        while budget.evictions() == 0 {
+            assert!(began.elapsed().as_secs() < 30, "single bytes count as progress");
+            pace.tick().await;
+            other.write_all(&[0]).unwrap();
+            budget.account().check_room(1 << 20).unwrap();
         }
     }
 

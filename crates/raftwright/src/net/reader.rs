@@ -6,7 +6,7 @@
 //!
 //! 1. The reader learns the size from the frame's header and charges 1 MiB to the client's
 //!    [`Account`]. If memory is short, the reader first waits for its turn.
-//! 2. The client must then send at least 64 KiB every 10 s, or its connection is closed.
+//! 2. If the client then stalls, the budget closes its connection when the memory is needed.
 //! 3. The charge is released when the reactor has processed the frame.
 //!
 //! These limits do not apply to connections between members.
@@ -18,13 +18,11 @@ use std::time::{Duration, Instant};
 use raftwright_protocol::hello::Role;
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame, FrameDecoder};
 use tokio::sync::mpsc;
-use tokio::time::timeout_at;
 
 use crate::budget::{Account, Charge};
 use crate::event::ReactorEvent;
 use crate::net::connection::Connection;
 use crate::net::handshake_socket::{READ_BYTES_MIN, decode_next_frame, invalid_data_error};
-use crate::net::transport::Transport;
 use crate::observe::count;
 
 /// Maximum buffer space for one read, in bytes. The space starts small and doubles after each read
@@ -38,108 +36,40 @@ const FRAMES_MAX: usize = 1024;
 /// timeout is several times as long.
 const ARRIVING_EVERY: Duration = Duration::from_millis(10);
 
-/// Bytes of responses that a client may leave unread indefinitely. With a larger backlog, it must
-/// read at the minimum speed.
-pub(crate) const UNREAD_BYTES_ALLOWED: usize = 256 * 1024;
-
-/// The minimum speed: a client must transfer this many bytes per [`PACE_TIME`] while it is sending
-/// a frame or has a large backlog of responses. A slower client is disconnected, because it ties up
-/// memory that other clients need.
-const PACE_BYTES: usize = 64 * 1024;
-const PACE_TIME: Duration = Duration::from_secs(10);
-
-/// Measures the speed of a transfer on a socket, to detect clients that are too slow.
-#[derive(Debug, Default)]
-pub(crate) struct TransferSpeed {
-    /// Start of the current measurement interval.
-    since: Option<Instant>,
-    /// Bytes transferred in the current interval.
-    bytes: usize,
-}
-
-/// Enforces the memory and speed limits on a client while one of its frames is incomplete.
+/// The memory that a client's incoming frames hold.
 struct PartialFrameLimits {
     /// Charge for the incomplete frame.
     frame: Charge,
     /// Charge for the read buffer.
     buffer: Charge,
     account: Arc<Account>,
-    pace: TransferSpeed,
-}
-
-impl TransferSpeed {
-    /// Records that `bytes` were sent to or received from the client.
-    pub(crate) const fn count_moved_bytes(&mut self, bytes: usize) {
-        self.bytes += bytes;
-    }
-
-    /// Waits for `ready`, a socket readiness future. Fails if the client falls below the minimum
-    /// speed in the meantime. `doing` describes the transfer in the error message.
-    pub(crate) async fn wait_at_minimum_speed(
-        &mut self,
-        ready: impl Future<Output = io::Result<()>>,
-        doing: &str,
-    ) -> io::Result<()> {
-        let mut ready = std::pin::pin!(ready);
-        loop {
-            let since = *self.since.get_or_insert_with(Instant::now);
-            let outcome = timeout_at((since + PACE_TIME).into(), &mut ready).await;
-            if since.elapsed() >= PACE_TIME {
-                if self.bytes < PACE_BYTES {
-                    let limit = PACE_BYTES >> 10;
-                    let seconds = PACE_TIME.as_secs();
-                    let what = format!(
-                        "client is too slow: it {doing} at less than {limit} KiB per {seconds} s"
-                    );
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, what));
-                }
-                *self = Self::default();
-            }
-            if let Ok(outcome) = outcome {
-                return outcome;
-            }
-        }
-    }
 }
 
 impl PartialFrameLimits {
     fn new(account: &Arc<Account>) -> Self {
         let (frame, buffer) = (account.charge(0), account.charge(0));
-        Self { frame, buffer, account: Arc::clone(account), pace: TransferSpeed::default() }
+        Self { frame, buffer, account: Arc::clone(account) }
     }
 
-    /// Waits until the client's socket is readable. `begun_bytes` is the total size of the
-    /// incomplete frame, or zero if there is none.
-    ///
-    /// If memory is short, this first waits until the frame is admitted.
-    async fn readable(&mut self, stream: &Transport, begun_bytes: usize) -> io::Result<()> {
-        if begun_bytes == 0 {
-            return stream.readable().await;
-        }
+    /// Waits until there is memory for the incomplete frame. `begun_bytes` is its total size, or
+    /// zero if there is none.
+    async fn admit(&mut self, begun_bytes: usize) {
         if begun_bytes > self.frame.bytes().max(READ_BYTES_MIN) {
-            self.release_budget();
+            // While the frame waits, it holds no buffer, and its client has not stalled.
+            self.frame = self.account.charge(0);
             self.frame = self.account.admit(begun_bytes).await;
         }
-        self.frame.await_client(true);
-        let readable = self.pace.wait_at_minimum_speed(stream.readable(), "sends a request").await;
-        self.frame.await_client(false);
-        readable
+        self.frame.await_client(begun_bytes > 0);
     }
 
     /// Records a read and returns the buffer size for the next one. That size is `room` if the
     /// budget allows it, and the previous size otherwise.
     fn count_read(&mut self, bytes_read: usize, room: usize) -> usize {
-        self.pace.count_moved_bytes(bytes_read);
+        self.frame.count_transferred(bytes_read);
         if room < self.buffer.bytes() || room <= self.account.budget().spare_bytes() {
             self.buffer.set(room);
         }
         self.buffer.bytes().max(READ_BYTES_MIN)
-    }
-
-    /// Releases the charge for the frame. Called once all complete frames have been processed.
-    fn release_budget(&mut self) {
-        self.frame.set(0);
-        self.pace = TransferSpeed::default();
     }
 }
 
@@ -210,12 +140,15 @@ pub(crate) async fn read(
         let count_of_frames = frames.len();
         if count_of_frames > 0 {
             expected_frames = count_of_frames;
+            if let Some(limits) = &mut limits {
+                limits.frame.await_client(false);
+            }
             // The reactor outlives its connections.
             let _sent = incoming.send(ReactorEvent::Frames { connection: id, frames });
             // Backpressure: this wait limits the connection to one batch in memory.
             connection.may_read.notified().await;
             if let Some(limits) = &mut limits {
-                limits.release_budget();
+                limits.frame.set(0);
             }
         } else if has_new_bytes && reported_at.elapsed() >= ARRIVING_EVERY {
             reported_at = Instant::now();
@@ -232,13 +165,10 @@ pub(crate) async fn read(
         }
 
         // Read more data.
-        let readable = match &mut limits {
-            Some(limits) => {
-                limits.readable(&connection.transport, decoder.incoming_frame_bytes()).await
-            }
-            None => connection.transport.readable().await,
-        };
-        if let Err(error) = readable {
+        if let Some(limits) = &mut limits {
+            limits.admit(decoder.incoming_frame_bytes()).await;
+        }
+        if let Err(error) = connection.transport.readable().await {
             break error;
         }
         match connection.transport.read_some(&mut decoder, room) {
