@@ -30,229 +30,221 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 /// for the whole call.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Lists and changes the cluster's members on behalf of one caller.
-pub(crate) struct ClusterService<'a> {
-    pub(crate) etcd: &'a Etcd,
+pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+    Ok(match method {
+        Method::MemberAdd => encode(&add_member(etcd, decode(request)?).await?),
+        Method::MemberRemove => encode(&remove_member(etcd, decode(request)?).await?),
+        Method::MemberUpdate => encode(&update_member(etcd, decode(request)?).await?),
+        Method::MemberPromote => encode(&promote_member(etcd, decode(request)?).await?),
+        Method::MemberList => encode(&list_members(etcd, decode(request)?).await?),
+        _ => return Err(Status::unknown_method()),
+    })
 }
 
-impl ClusterService<'_> {
-    pub(super) async fn call(&self, method: Method, request: Bytes) -> Result<Message, Status> {
-        Ok(match method {
-            Method::MemberAdd => encode(&self.add_member(decode(request)?).await?),
-            Method::MemberRemove => encode(&self.remove_member(decode(request)?).await?),
-            Method::MemberUpdate => encode(&self.update_member(decode(request)?).await?),
-            Method::MemberPromote => encode(&self.promote_member(decode(request)?).await?),
-            Method::MemberList => encode(&self.list_members(decode(request)?).await?),
-            _ => return Err(Status::unknown_method()),
-        })
+async fn list_members(
+    etcd: &Etcd,
+    request: MemberListRequest,
+) -> Result<MemberListResponse, Status> {
+    if request.linearizable {
+        etcd.node.ready().await?;
+    }
+    Ok(MemberListResponse { header: etcd.header(0).await?, members: members(etcd).await? })
+}
+
+/// Adds a member.
+///
+/// A server that is already running is added as a voter. A learner, or a server that is not
+/// running yet, is invited instead: it gets a member ID now, and joins when it connects to the
+/// leader.
+async fn add_member(etcd: &Etcd, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
+    let server = peer_address(etcd, &request.peer_ur_ls).await?;
+    let address = server.to_string();
+    check_address_unused(etcd, &server, None).await?;
+
+    let urls = peer_urls(etcd, &address);
+    let is_learner = request.is_learner;
+    if is_learner || !is_running(etcd, &server).await {
+        change_members(etcd, MemberChange::Invite { address, is_learner }).await?;
+    } else {
+        add_voter(etcd, &address).await?;
     }
 
-    async fn list_members(&self, request: MemberListRequest) -> Result<MemberListResponse, Status> {
-        if request.linearizable {
-            self.etcd.node.ready().await?;
-        }
-        Ok(MemberListResponse {
-            header: self.etcd.header(0).await?,
-            members: self.members().await?,
-        })
+    let members = changed_members(etcd).await?;
+    let member = members.iter().find(|member| member.peer_ur_ls == urls);
+    let member = Some(member.ok_or_else(Status::timed_out)?.clone());
+    Ok(MemberAddResponse { header: etcd.header(0).await?, member, members })
+}
+
+async fn remove_member(
+    etcd: &Etcd,
+    request: MemberRemoveRequest,
+) -> Result<MemberRemoveResponse, Status> {
+    let member = find_member(etcd, request.id).await?;
+    // Build the member list before the change, because this member may be the one that is
+    // removed.
+    let mut members = members(etcd).await?;
+    members.retain(|member| member.id != request.id);
+    change_members(etcd, MemberChange::Remove(name_of(&member))).await?;
+    if !member.invited && matches!(etcd.node.peers(), PeerTrust::Secret) {
+        // The response has no field for advice to the operator, so log it.
+        tracing::warn!(target: "raft", "{}", new_secret_advice(&member.address));
+    }
+    let header = etcd.header(0).await?;
+    if header.is_some_and(|header| header.member_id != request.id) {
+        members = changed_members(etcd).await?;
+    }
+    Ok(MemberRemoveResponse { header, members })
+}
+
+async fn update_member(
+    etcd: &Etcd,
+    request: MemberUpdateRequest,
+) -> Result<MemberUpdateResponse, Status> {
+    let member = find_member(etcd, request.id).await?;
+    let server = peer_address(etcd, &request.peer_ur_ls).await?;
+    let address = server.to_string();
+    if address != member.address {
+        check_address_unused(etcd, &server, Some(&member)).await?;
+        change_members(etcd, MemberChange::Update { member: name_of(&member), address }).await?;
+    }
+    let members = changed_members(etcd).await?;
+    Ok(MemberUpdateResponse { header: etcd.header(0).await?, members })
+}
+
+/// Promotes a learner to a voter, provided that it is up.
+async fn promote_member(
+    etcd: &Etcd,
+    request: MemberPromoteRequest,
+) -> Result<MemberPromoteResponse, Status> {
+    let member = find_member(etcd, request.id).await?;
+    if !member.stays_learner {
+        return Err(precondition("can only promote a learner member"));
     }
 
-    /// Adds a member.
-    ///
-    /// A server that is already running is added as a voter. A learner, or a server that is not
-    /// running yet, is invited instead: it gets a member ID now, and joins when it connects to the
-    /// leader.
-    async fn add_member(&self, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
-        let server = self.peer_address(&request.peer_ur_ls).await?;
-        let address = server.to_string();
-        self.check_address_unused(&server, None).await?;
-
-        let urls = self.peer_urls(&address);
-        let is_learner = request.is_learner;
-        if is_learner || !self.is_running(&server).await {
-            self.change_members(MemberChange::Invite { address, is_learner }).await?;
-        } else {
-            self.add_voter(&address).await?;
-        }
-
-        let members = self.changed_members().await?;
-        let member = members.iter().find(|member| member.peer_ur_ls == urls);
-        let member = Some(member.ok_or_else(Status::timed_out)?.clone());
-        Ok(MemberAddResponse { header: self.etcd.header(0).await?, member, members })
+    let view = etcd.node.members().await?;
+    if !view.members.iter().any(|row| row.id.0 == request.id && row.up) {
+        let text = "can only promote a learner member which is in sync with leader";
+        return Err(precondition(text));
     }
 
-    async fn remove_member(
-        &self,
-        request: MemberRemoveRequest,
-    ) -> Result<MemberRemoveResponse, Status> {
-        let member = self.find_member(request.id).await?;
-        // Build the member list before the change, because this member may be the one that is
-        // removed.
-        let mut members = self.members().await?;
-        members.retain(|member| member.id != request.id);
-        self.change_members(MemberChange::Remove(name_of(&member))).await?;
-        if !member.invited && matches!(self.etcd.node.peers(), PeerTrust::Secret) {
-            // The response has no field for advice to the operator, so log it.
-            tracing::warn!(target: "raft", "{}", new_secret_advice(&member.address));
-        }
-        let header = self.etcd.header(0).await?;
-        if header.is_some_and(|header| header.member_id != request.id) {
-            members = self.changed_members().await?;
-        }
-        Ok(MemberRemoveResponse { header, members })
+    if !add_voter(etcd, &member.address).await? {
+        return Err(Status::timed_out());
+    }
+    let members = changed_members(etcd).await?;
+    Ok(MemberPromoteResponse { header: etcd.header(0).await?, members })
+}
+
+/// Converts a member's address to peer URLs. The scheme is `https` if this member requires peer
+/// certificates.
+fn peer_urls(etcd: &Etcd, address: &str) -> Vec<String> {
+    let peers = etcd.node.peers();
+    let is_https = matches!(peers, PeerTrust::Certificates(_)) && !peers.admits_everybody();
+    // An address that is not valid has no URLs.
+    address.parse::<Address>().map(|address| address.urls(is_https)).unwrap_or_default()
+}
+
+/// Returns `true` if a server responds at `address` within [`PROBE_TIMEOUT`].
+async fn is_running(etcd: &Etcd, address: &Address) -> bool {
+    let Ok(client) = (etcd.connect)(address.clone()) else { return false };
+    matches!(timeout(PROBE_TIMEOUT, client.status()).await, Ok(Ok(_)))
+}
+
+/// Converts a member to etcd's `Member` message.
+fn describe(etcd: &Etcd, member: &KnownMember) -> Member {
+    // As in etcd, an empty name means that the member has not started yet. A running member
+    // without a name is therefore listed under its address.
+    let name = match member.data.get(MEMBER_NAME) {
+        Some(name) if !name.is_empty() => name.clone(),
+        _ if member.invited => String::new(),
+        _ => member.address.clone(),
+    };
+    let urls = member.data.get(MEMBER_CLIENT_URLS).into_iter().flat_map(|urls| urls.split(','));
+    Member {
+        id: member.id.map_or(0, |id| id.0),
+        name,
+        peer_ur_ls: peer_urls(etcd, &member.address),
+        client_ur_ls: urls.filter(|url| !url.is_empty()).map(Into::into).collect(),
+        is_learner: member.stays_learner,
+    }
+}
+
+/// Returns this member's local view of the member list.
+async fn members(etcd: &Etcd) -> Result<Vec<Member>, Status> {
+    let status = etcd.node.status().await?;
+    if status.damage.is_some() {
+        // A member with corrupt files may have only an outdated member list, and no users.
+        return Err(Status::starting());
+    }
+    Ok(status.members.iter().map(|member| describe(etcd, member)).collect())
+}
+
+/// Returns the member list after a successful change. Every error is reported as a timeout
+/// (unknown outcome), because it must not suggest that the change was not applied.
+async fn changed_members(etcd: &Etcd) -> Result<Vec<Member>, Status> {
+    etcd.node.ready().await.map_err(|_| Status::timed_out())?;
+    members(etcd).await.map_err(|_| Status::timed_out())
+}
+
+/// Looks up a member by ID, after catching up with the leader.
+async fn find_member(etcd: &Etcd, id: u64) -> Result<KnownMember, Status> {
+    etcd.writer().ready().await?;
+    let mut members = etcd.node.status().await?.members.into_iter();
+    members.find(|member| member.id.is_some_and(|known| known.0 == id)).ok_or_else(not_found)
+}
+
+/// Fails if `address` overlaps with the address of any member other than `owner`.
+async fn check_address_unused(
+    etcd: &Etcd,
+    address: &Address,
+    owner: Option<&KnownMember>,
+) -> Result<(), Status> {
+    etcd.writer().ready().await?;
+    let members = etcd.node.status().await?.members;
+    let others = members.iter().filter(|member| owner.is_none_or(|owner| owner.id != member.id));
+    let mut taken = others.filter_map(|member| member.address.parse::<Address>().ok());
+    if taken.any(|other| other.is_same_address(address)) {
+        return Err(precondition("Peer URLs already exists"));
+    }
+    Ok(())
+}
+
+/// Converts one member's peer URLs to an address in the form that this cluster uses.
+///
+/// A cluster on a single machine may use addresses without a host, such as `:9990`. Such a
+/// cluster accepts only loopback URLs.
+async fn peer_address(etcd: &Etcd, urls: &[String]) -> Result<Address, Status> {
+    let parsed = urls.iter().map(|url| Address::parse_url(url).map(|(address, _)| address));
+    let parsed: Vec<Address> = parsed.collect::<Result<_, _>>().map_err(|_| invalid_urls())?;
+    let address = Address::any_of(parsed).ok_or_else(invalid_urls)?;
+    if address.to_string().len() > ADDRESS_BYTES_MAX {
+        return Err(invalid_urls());
     }
 
-    async fn update_member(
-        &self,
-        request: MemberUpdateRequest,
-    ) -> Result<MemberUpdateResponse, Status> {
-        let member = self.find_member(request.id).await?;
-        let server = self.peer_address(&request.peer_ur_ls).await?;
-        let address = server.to_string();
-        if address != member.address {
-            self.check_address_unused(&server, Some(&member)).await?;
-            self.change_members(MemberChange::Update { member: name_of(&member), address }).await?;
-        }
-        let members = self.changed_members().await?;
-        Ok(MemberUpdateResponse { header: self.etcd.header(0).await?, members })
+    let is_hostless = etcd.node.status().await?.address.starts_with(':');
+    match (is_hostless, address.is_loopback()) {
+        (true, true) if urls.len() == 1 => Ok(Address::local(address.port())),
+        (true, false) => Err(invalid_urls()),
+        _ => Ok(address),
     }
+}
 
-    /// Promotes a learner to a voter, provided that it is up.
-    async fn promote_member(
-        &self,
-        request: MemberPromoteRequest,
-    ) -> Result<MemberPromoteResponse, Status> {
-        let member = self.find_member(request.id).await?;
-        if !member.stays_learner {
-            return Err(precondition("can only promote a learner member"));
-        }
+/// Applies a membership change, waiting at most [`REQUEST_TIMEOUT`].
+async fn change_members(etcd: &Etcd, change: MemberChange) -> Result<(), Status> {
+    let changed = timeout(REQUEST_TIMEOUT, etcd.writer().change_members(change)).await;
+    changed.map_err(|_| Status::timed_out())?.map_err(change_error)?;
+    Ok(())
+}
 
-        let view = self.etcd.node.members().await?;
-        if !view.members.iter().any(|row| row.id.0 == request.id && row.up) {
-            let text = "can only promote a learner member which is in sync with leader";
-            return Err(precondition(text));
-        }
-
-        if !self.add_voter(&member.address).await? {
-            return Err(Status::timed_out());
-        }
-        let members = self.changed_members().await?;
-        Ok(MemberPromoteResponse { header: self.etcd.header(0).await?, members })
-    }
-
-    /// Converts a member's address to peer URLs. The scheme is `https` if this member requires peer
-    /// certificates.
-    fn peer_urls(&self, address: &str) -> Vec<String> {
-        let peers = self.etcd.node.peers();
-        let is_https = matches!(peers, PeerTrust::Certificates(_)) && !peers.admits_everybody();
-        // An address that is not valid has no URLs.
-        address.parse::<Address>().map(|address| address.urls(is_https)).unwrap_or_default()
-    }
-
-    /// Returns `true` if a server responds at `address` within [`PROBE_TIMEOUT`].
-    async fn is_running(&self, address: &Address) -> bool {
-        let Ok(client) = (self.etcd.connect)(address.clone()) else { return false };
-        matches!(timeout(PROBE_TIMEOUT, client.status()).await, Ok(Ok(_)))
-    }
-
-    /// Converts a member to etcd's `Member` message.
-    fn describe(&self, member: &KnownMember) -> Member {
-        // As in etcd, an empty name means that the member has not started yet. A running member
-        // without a name is therefore listed under its address.
-        let name = match member.data.get(MEMBER_NAME) {
-            Some(name) if !name.is_empty() => name.clone(),
-            _ if member.invited => String::new(),
-            _ => member.address.clone(),
-        };
-        let urls = member.data.get(MEMBER_CLIENT_URLS).into_iter().flat_map(|urls| urls.split(','));
-        Member {
-            id: member.id.map_or(0, |id| id.0),
-            name,
-            peer_ur_ls: self.peer_urls(&member.address),
-            client_ur_ls: urls.filter(|url| !url.is_empty()).map(Into::into).collect(),
-            is_learner: member.stays_learner,
-        }
-    }
-
-    /// Returns this member's local view of the member list.
-    async fn members(&self) -> Result<Vec<Member>, Status> {
-        let status = self.etcd.node.status().await?;
-        if status.damage.is_some() {
-            // A member with corrupt files may have only an outdated member list, and no users.
-            return Err(Status::starting());
-        }
-        Ok(status.members.iter().map(|member| self.describe(member)).collect())
-    }
-
-    /// Returns the member list after a successful change. Every error is reported as a timeout
-    /// (unknown outcome), because it must not suggest that the change was not applied.
-    async fn changed_members(&self) -> Result<Vec<Member>, Status> {
-        self.etcd.node.ready().await.map_err(|_| Status::timed_out())?;
-        self.members().await.map_err(|_| Status::timed_out())
-    }
-
-    /// Looks up a member by ID, after catching up with the leader.
-    async fn find_member(&self, id: u64) -> Result<KnownMember, Status> {
-        self.etcd.writer().ready().await?;
-        let mut members = self.etcd.node.status().await?.members.into_iter();
-        members.find(|member| member.id.is_some_and(|known| known.0 == id)).ok_or_else(not_found)
-    }
-
-    /// Fails if `address` overlaps with the address of any member other than `owner`.
-    async fn check_address_unused(
-        &self,
-        address: &Address,
-        owner: Option<&KnownMember>,
-    ) -> Result<(), Status> {
-        self.etcd.writer().ready().await?;
-        let members = self.etcd.node.status().await?.members;
-        let others =
-            members.iter().filter(|member| owner.is_none_or(|owner| owner.id != member.id));
-        let mut taken = others.filter_map(|member| member.address.parse::<Address>().ok());
-        if taken.any(|other| other.is_same_address(address)) {
-            return Err(precondition("Peer URLs already exists"));
-        }
-        Ok(())
-    }
-
-    /// Converts one member's peer URLs to an address in the form that this cluster uses.
-    ///
-    /// A cluster on a single machine may use addresses without a host, such as `:9990`. Such a
-    /// cluster accepts only loopback URLs.
-    async fn peer_address(&self, urls: &[String]) -> Result<Address, Status> {
-        let parsed = urls.iter().map(|url| Address::parse_url(url).map(|(address, _)| address));
-        let parsed: Vec<Address> = parsed.collect::<Result<_, _>>().map_err(|_| invalid_urls())?;
-        let address = Address::any_of(parsed).ok_or_else(invalid_urls)?;
-        if address.to_string().len() > ADDRESS_BYTES_MAX {
-            return Err(invalid_urls());
-        }
-
-        let is_hostless = self.etcd.node.status().await?.address.starts_with(':');
-        match (is_hostless, address.is_loopback()) {
-            (true, true) if urls.len() == 1 => Ok(Address::local(address.port())),
-            (true, false) => Err(invalid_urls()),
-            _ => Ok(address),
-        }
-    }
-
-    /// Applies a membership change, waiting at most [`REQUEST_TIMEOUT`].
-    async fn change_members(&self, change: MemberChange) -> Result<(), Status> {
-        let changed = timeout(REQUEST_TIMEOUT, self.etcd.writer().change_members(change)).await;
-        changed.map_err(|_| Status::timed_out())?.map_err(change_error)?;
-        Ok(())
-    }
-
-    /// Makes a server a voter as soon as it has caught up with the log. Returns `false` if that
-    /// takes longer than [`VOTE_TIMEOUT`], in which case the change continues in the background.
-    async fn add_voter(&self, address: &str) -> Result<bool, Status> {
-        let change = self.etcd.writer().change_members(MemberChange::Add(address.to_owned()));
-        match timeout(VOTE_TIMEOUT, change).await {
-            Ok(Ok((Changed::Undone { .. }, _))) => Err(not_enough_started()),
-            Ok(Ok(_)) => Ok(true),
-            Ok(Err(error)) => Err(change_error(error)),
-            // The time is up, and the change continues.
-            Err(_) => Ok(false),
-        }
+/// Makes a server a voter as soon as it has caught up with the log. Returns `false` if that
+/// takes longer than [`VOTE_TIMEOUT`], in which case the change continues in the background.
+async fn add_voter(etcd: &Etcd, address: &str) -> Result<bool, Status> {
+    let change = etcd.writer().change_members(MemberChange::Add(address.to_owned()));
+    match timeout(VOTE_TIMEOUT, change).await {
+        Ok(Ok((Changed::Undone { .. }, _))) => Err(not_enough_started()),
+        Ok(Ok(_)) => Ok(true),
+        Ok(Err(error)) => Err(change_error(error)),
+        // The time is up, and the change continues.
+        Err(_) => Ok(false),
     }
 }
 

@@ -52,106 +52,98 @@ const LEASE_KEY_BYTES_MAX: usize = 1024;
 /// is unbounded.
 type Span = (Bytes, Option<Bytes>);
 
-/// Lists the keys and leases that one caller may read.
-pub(crate) struct ConsoleService<'a> {
-    pub(crate) etcd: &'a Etcd,
+pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+    Ok(match method {
+        Method::KeyList => encode(&list_keys(etcd, decode(request)?).await?),
+        Method::LeaseList => encode(&list_lease_rows(etcd, decode(request)?).await?),
+        _ => return Err(Status::unknown_method()),
+    })
 }
 
-impl ConsoleService<'_> {
-    pub(super) async fn call(&self, method: Method, request: Bytes) -> Result<Message, Status> {
-        Ok(match method {
-            Method::KeyList => encode(&self.list_keys(decode(request)?).await?),
-            Method::LeaseList => encode(&self.list_lease_rows(decode(request)?).await?),
-            _ => return Err(Status::unknown_method()),
-        })
-    }
-
-    /// Returns the key ranges that the user may read, and whether the user is an administrator.
-    ///
-    /// As with [`Etcd::check_access`], call this after reading.
-    fn readable(&self) -> Result<(Vec<Span>, bool), Status> {
-        let mut readable = (vec![(Bytes::new(), None)], true);
-        // The closure runs only for users with limited permissions.
-        let checked = self.etcd.node.users().check(self.etcd.node.user(), |permissions| {
-            let spans = permissions.scopes(Access::Read).iter().filter_map(|scope| match scope {
-                Scope::Keys(from, until) => Some((from.clone(), until.clone())),
-                Scope::Log => None,
-            });
-            readable = (spans.collect(), false);
-            true
+/// Returns the key ranges that the user may read, and whether the user is an administrator.
+///
+/// As with [`Etcd::check_access`], call this after reading.
+fn readable(etcd: &Etcd) -> Result<(Vec<Span>, bool), Status> {
+    let mut readable = (vec![(Bytes::new(), None)], true);
+    // The closure runs only for users with limited permissions.
+    let checked = etcd.node.users().check(etcd.node.user(), |permissions| {
+        let spans = permissions.scopes(Access::Read).iter().filter_map(|scope| match scope {
+            Scope::Keys(from, until) => Some((from.clone(), until.clone())),
+            Scope::Log => None,
         });
-        checked.map(|()| readable).map_err(Status::permission_denied)
-    }
+        readable = (spans.collect(), false);
+        true
+    });
+    checked.map(|()| readable).map_err(Status::permission_denied)
+}
 
-    /// Lists one page of the keys and folders under a prefix. Each row costs one tree lookup,
-    /// regardless of how many keys a folder contains.
-    async fn list_keys(&self, request: KeyListRequest) -> Result<KeyListResponse, Status> {
-        // The work is quadratic in the number of spans, because each span's read is checked against
-        // all of the user's permissions.
-        let span_count = self.readable()?.0.len();
-        self.etcd.throttle(request.prefix.len() + span_count * span_count * KEY_WORK).await;
+/// Lists one page of the keys and folders under a prefix. Each row costs one tree lookup,
+/// regardless of how many keys a folder contains.
+async fn list_keys(etcd: &Etcd, request: KeyListRequest) -> Result<KeyListResponse, Status> {
+    // The work is quadratic in the number of spans, because each span's read is checked against
+    // all of the user's permissions.
+    let span_count = readable(etcd)?.0.len();
+    etcd.throttle(request.prefix.len() + span_count * span_count * KEY_WORK).await;
 
-        let mut view = self.etcd.view(Consistency::Linearizable, NEWEST_ONLY).await?;
-        let (spans, _) = self.readable()?;
-        let header = self.etcd.header(view.revision()).await?;
-        let within = span_of(&request.prefix);
-        let count = count_keys(&view, &spans, &within).await?;
-        let mut response = KeyListResponse { header, count, ..KeyListResponse::default() };
+    let mut view = etcd.view(Consistency::Linearizable, NEWEST_ONLY).await?;
+    let (spans, _) = readable(etcd)?;
+    let header = etcd.header(view.revision()).await?;
+    let within = span_of(&request.prefix);
+    let count = count_keys(&view, &spans, &within).await?;
+    let mut response = KeyListResponse { header, count, ..KeyListResponse::default() };
 
-        let mut from = request.from.clone();
-        let mut work = 0;
-        let mut memory = self.etcd.charge(0);
-        'spans: for span in &spans {
-            while let Some(keys) = intersect(span, &within, &from) {
-                let found = find_match(&mut view, &keys, &request.search, &mut work).await?;
-                let Some(record) = found else { break };
-                memory.grow(record.key().len());
-                if response.rows.len() == ROWS_MAX || work > WORK_MAX {
-                    response.next = Bytes::copy_from_slice(record.key());
-                    break 'spans;
-                }
-                let (row, after) = key_row(&mut view, &spans, &request, &record).await?;
-                response.rows.push(row);
-                from = after;
-                work += ROW_WORK;
+    let mut from = request.from.clone();
+    let mut work = 0;
+    let mut memory = etcd.charge(0);
+    'spans: for span in &spans {
+        while let Some(keys) = intersect(span, &within, &from) {
+            let found = find_match(&mut view, &keys, &request.search, &mut work).await?;
+            let Some(record) = found else { break };
+            memory.grow(record.key().len());
+            if response.rows.len() == ROWS_MAX || work > WORK_MAX {
+                response.next = Bytes::copy_from_slice(record.key());
+                break 'spans;
             }
+            let (row, after) = key_row(&mut view, &spans, &request, &record).await?;
+            response.rows.push(row);
+            from = after;
+            work += ROW_WORK;
         }
-        self.etcd.throttle(work).await;
-        Ok(response)
     }
+    etcd.throttle(work).await;
+    Ok(response)
+}
 
-    /// Lists one page of leases. Users other than administrators see only the leases that have at
-    /// least one key that they may read.
-    async fn list_lease_rows(
-        &self,
-        request: LeaseListRequest,
-    ) -> Result<LeaseListResponse, Status> {
-        let count = self.etcd.read_own(Store::lease_count).await?;
-        self.etcd.throttle(count * LISTED_BYTES).await;
-        let _list = self.etcd.admit(count * LISTED_BYTES).await;
+/// Lists one page of leases. Users other than administrators see only the leases that have at
+/// least one key that they may read.
+async fn list_lease_rows(
+    etcd: &Etcd,
+    request: LeaseListRequest,
+) -> Result<LeaseListResponse, Status> {
+    let count = etcd.read_own(Store::lease_count).await?;
+    etcd.throttle(count * LISTED_BYTES).await;
+    let _list = etcd.admit(count * LISTED_BYTES).await;
 
-        let read = |store: &Store| {
-            let (spans, is_administrator) = self.readable()?;
-            let ids = store.lease_ids().into_iter().filter(|id| *id >= request.from);
-            let rows = ids.filter_map(|id| Some(lease_row(id, store.lease(id)?, &spans)));
-            let rows = rows.filter(|row| is_administrator || row.count > 0);
-            Ok::<Vec<_>, Status>(rows.take(ROWS_MAX + 1).collect())
-        };
-        let mut rows =
-            self.etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await??;
-        let work = rows.iter().map(|row| LISTED_BYTES + KEY_WORK * row.count as usize).sum();
-        self.etcd.throttle(work).await;
+    let read = |store: &Store| {
+        let (spans, is_administrator) = readable(etcd)?;
+        let ids = store.lease_ids().into_iter().filter(|id| *id >= request.from);
+        let rows = ids.filter_map(|id| Some(lease_row(id, store.lease(id)?, &spans)));
+        let rows = rows.filter(|row| is_administrator || row.count > 0);
+        Ok::<Vec<_>, Status>(rows.take(ROWS_MAX + 1).collect())
+    };
+    let mut rows = etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await??;
+    let work = rows.iter().map(|row| LISTED_BYTES + KEY_WORK * row.count as usize).sum();
+    etcd.throttle(work).await;
 
-        // The extra row was read only to find where the next page starts.
-        let next = rows.get(ROWS_MAX).map_or(0, |row| row.id);
-        rows.truncate(ROWS_MAX);
-        let question = Command::TimeToLive(rows.iter().map(|row| row.id).collect());
-        let (_, times) = self.etcd.remaining_ms(question).await?;
-        for (row, remaining_ms) in rows.iter_mut().zip(times) {
-            row.remaining_ms = remaining_ms;
-        }
-        Ok(LeaseListResponse { rows, next })
+    // The extra row was read only to find where the next page starts.
+    let next = rows.get(ROWS_MAX).map_or(0, |row| row.id);
+    rows.truncate(ROWS_MAX);
+    let question = Command::TimeToLive(rows.iter().map(|row| row.id).collect());
+    let (_, times) = etcd.remaining_ms(question).await?;
+    for (row, remaining_ms) in rows.iter_mut().zip(times) {
+        row.remaining_ms = remaining_ms;
     }
+    Ok(LeaseListResponse { rows, next })
 }
 
 /// Returns the span of all keys that start with `prefix`.

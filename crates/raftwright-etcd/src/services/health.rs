@@ -15,9 +15,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::messages::health_check_response::ServingStatus;
 use crate::messages::{HealthCheckRequest, HealthCheckResponse};
-use crate::services::Etcd;
 use crate::services::cluster::is_learner;
-use crate::services::maintenance::MaintenanceService;
+use crate::services::{Etcd, maintenance};
 use crate::status::{Code, Status, precondition};
 use crate::store_problem;
 
@@ -55,43 +54,37 @@ pub enum Phase {
     Stopping,
 }
 
-/// The standard gRPC Health service, which tells a load balancer whether this member can serve.
-pub(crate) struct HealthService<'a> {
-    pub(crate) etcd: &'a Etcd,
+/// Handles gRPC's standard health check, which tells a load balancer whether this member can serve.
+pub(super) async fn check(
+    etcd: &Etcd,
+    request: &HealthCheckRequest,
+) -> Result<HealthCheckResponse, Status> {
+    if !request.service.is_empty() {
+        return Err(Status::with_text(Code::NotFound, "unknown service".into()));
+    }
+    let ready = async { etcd.readiness(&etcd.own_status().await?).await };
+    let status = match ready.await {
+        Ok(()) => ServingStatus::Serving,
+        Err(_) => ServingStatus::NotServing,
+    };
+    Ok(HealthCheckResponse { status: status.into() })
 }
 
-impl HealthService<'_> {
-    pub(super) async fn check(
-        &self,
-        request: &HealthCheckRequest,
-    ) -> Result<HealthCheckResponse, Status> {
-        if !request.service.is_empty() {
-            return Err(Status::with_text(Code::NotFound, "unknown service".into()));
+/// Waits until the health status differs from `last`, and returns it as the next `Health/Watch`
+/// response.
+pub(crate) async fn next_change(
+    etcd: &Etcd,
+    request: &HealthCheckRequest,
+    last: Option<HealthCheckResponse>,
+) -> HealthCheckResponse {
+    let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
+    loop {
+        // The check fails for an unknown service, which a watch reports as a status.
+        let response = check(etcd, request).await.unwrap_or(unknown);
+        if Some(response) != last {
+            return response;
         }
-        let ready = async { self.etcd.readiness(&self.etcd.own_status().await?).await };
-        let status = match ready.await {
-            Ok(()) => ServingStatus::Serving,
-            Err(_) => ServingStatus::NotServing,
-        };
-        Ok(HealthCheckResponse { status: status.into() })
-    }
-
-    /// Waits until the health status differs from `last`, and returns it as the next `Health/Watch`
-    /// response.
-    pub(crate) async fn next_change(
-        &self,
-        request: &HealthCheckRequest,
-        last: Option<HealthCheckResponse>,
-    ) -> HealthCheckResponse {
-        let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
-        loop {
-            // The check fails for an unknown service, which a watch reports as a status.
-            let response = self.check(request).await.unwrap_or(unknown);
-            if Some(response) != last {
-                return response;
-            }
-            sleep(STATUS_INTERVAL).await;
-        }
+        sleep(STATUS_INTERVAL).await;
     }
 }
 
@@ -361,9 +354,9 @@ impl Etcd {
 
         // A member that yields to a related cluster may have no state, so do not wait for its alarms.
         let asks_leader = !has("exclude=NOSPACE") && status.succession.is_none();
-        let maintenance = MaintenanceService { etcd: self };
-        let alarms =
-            maintenance.known_alarms(asks_leader).await.map_err(|it| unreadable(&it.text))?;
+        let alarms = maintenance::known_alarms(self, asks_leader)
+            .await
+            .map_err(|it| unreadable(&it.text))?;
         let mut kinds = alarms.iter().map(|(kind, _)| kind.as_str_name());
         if let Some(kind) = kinds.find(|kind| !has(&format!("exclude={kind}"))) {
             return Err(format!("ALARM {kind}"));

@@ -34,146 +34,137 @@ const LISTED_KEY_BYTES: usize = size_of::<Bytes>() + 4;
 /// Memory in bytes for each lease in a list: its ID, and its encoding.
 const LISTED_LEASE_BYTES: usize = 8 + 13;
 
-/// Grants, renews, revokes and lists leases on behalf of one caller.
-pub(crate) struct LeaseService<'a> {
-    pub(crate) etcd: &'a Etcd,
+pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+    Ok(match method {
+        Method::LeaseGrant => encode(&grant_lease(etcd, decode(request)?).await?),
+        Method::LeaseRevoke => encode(&revoke_lease(etcd, decode(request)?).await?),
+        Method::LeaseTimeToLive => lease_time(etcd, decode(request)?).await?,
+        Method::LeaseLeases => list_leases(etcd, decode(request)?).await?,
+        _ => return Err(Status::unknown_method()),
+    })
 }
 
-impl LeaseService<'_> {
-    pub(super) async fn call(&self, method: Method, request: Bytes) -> Result<Message, Status> {
-        Ok(match method {
-            Method::LeaseGrant => encode(&self.grant_lease(decode(request)?).await?),
-            Method::LeaseRevoke => encode(&self.revoke_lease(decode(request)?).await?),
-            Method::LeaseTimeToLive => self.lease_time(decode(request)?).await?,
-            Method::LeaseLeases => self.list_leases(decode(request)?).await?,
-            _ => return Err(Status::unknown_method()),
-        })
+/// Grants a lease. A TTL below the minimum is raised to the minimum, and an ID of 0 selects a
+/// random ID.
+pub(crate) async fn grant_lease(
+    etcd: &Etcd,
+    request: LeaseGrantRequest,
+) -> Result<LeaseGrantResponse, Status> {
+    if request.ttl > TTL_MAX {
+        let why = format!("the maximum lease TTL is {TTL_MAX} s; request a shorter TTL");
+        return Err(Status::new(Code::OutOfRange, "too large lease TTL").because(why));
     }
 
-    /// Grants a lease. A TTL below the minimum is raised to the minimum, and an ID of 0 selects a
-    /// random ID.
-    pub(crate) async fn grant_lease(
-        &self,
-        request: LeaseGrantRequest,
-    ) -> Result<LeaseGrantResponse, Status> {
-        if request.ttl > TTL_MAX {
-            let why = format!("the maximum lease TTL is {TTL_MAX} s; request a shorter TTL");
-            return Err(Status::new(Code::OutOfRange, "too large lease TTL").because(why));
-        }
-
-        let ttl = request.ttl.max(TTL_MIN);
-        let ttl_ms = ttl.cast_unsigned() * 1000;
-        loop {
-            let id = match request.id {
-                0 => rand::random_range(1..i64::MAX),
-                id => id,
-            };
-            match self.etcd.write(Command::GrantLease { id: id.cast_unsigned(), ttl_ms }).await {
-                Ok(Answer::Changed { revision }) => {
-                    let header = self.etcd.header(revision).await?;
-                    return Ok(LeaseGrantResponse { header, id, ttl, error: String::new() });
-                }
-                Ok(_) => return Err(Refusal::Malformed.into()),
-                // The random ID is already in use, so try another.
-                Err(error) if request.id == 0 && error == Refusal::LeaseExists.into() => {}
-                Err(error) => return Err(error),
+    let ttl = request.ttl.max(TTL_MIN);
+    let ttl_ms = ttl.cast_unsigned() * 1000;
+    loop {
+        let id = match request.id {
+            0 => rand::random_range(1..i64::MAX),
+            id => id,
+        };
+        match etcd.write(Command::GrantLease { id: id.cast_unsigned(), ttl_ms }).await {
+            Ok(Answer::Changed { revision }) => {
+                let header = etcd.header(revision).await?;
+                return Ok(LeaseGrantResponse { header, id, ttl, error: String::new() });
             }
+            Ok(_) => return Err(Refusal::Malformed.into()),
+            // The random ID is already in use, so try another.
+            Err(error) if request.id == 0 && error == Refusal::LeaseExists.into() => {}
+            Err(error) => return Err(error),
         }
     }
+}
 
-    async fn revoke_lease(
-        &self,
-        request: LeaseRevokeRequest,
-    ) -> Result<LeaseRevokeResponse, Status> {
-        match self.etcd.write(Command::RevokeLease(request.id.cast_unsigned())).await? {
-            Answer::Changed { revision } => {
-                Ok(LeaseRevokeResponse { header: self.etcd.header(revision).await? })
-            }
-            _ => Err(Refusal::Malformed.into()),
+async fn revoke_lease(
+    etcd: &Etcd,
+    request: LeaseRevokeRequest,
+) -> Result<LeaseRevokeResponse, Status> {
+    match etcd.write(Command::RevokeLease(request.id.cast_unsigned())).await? {
+        Answer::Changed { revision } => {
+            Ok(LeaseRevokeResponse { header: etcd.header(revision).await? })
         }
+        _ => Err(Refusal::Malformed.into()),
     }
+}
 
-    /// Renews leases. An unknown lease is not an error, but is reported with a TTL of 0.
-    pub(crate) async fn renew_leases(
-        &self,
-        requests: &[LeaseKeepAliveRequest],
-    ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
-        let _permit = self.etcd.caller.renewals.acquire().await;
-        self.etcd.caller.renewal_work.throttle(REQUEST_WORK + requests.len() * LEASE_WORK).await;
+/// Renews leases. An unknown lease is not an error, but is reported with a TTL of 0.
+pub(crate) async fn renew_leases(
+    etcd: &Etcd,
+    requests: &[LeaseKeepAliveRequest],
+) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
+    let _permit = etcd.caller.renewals.acquire().await;
+    etcd.caller.renewal_work.throttle(REQUEST_WORK + requests.len() * LEASE_WORK).await;
 
-        let ids = requests.iter().map(|request| request.id.cast_unsigned()).collect();
-        let (revision, ttls_ms) = self.etcd.remaining_ms(Command::RenewLeases(ids)).await?;
-        let renewed = ttls_ms.iter().filter(|ttl| **ttl > 0).count();
-        self.etcd.leases_renewed.fetch_add(renewed as u64, Ordering::Relaxed);
-        let header = self.etcd.header(revision).await?;
-        let response = |(request, ttl_ms): (&LeaseKeepAliveRequest, u64)| LeaseKeepAliveResponse {
-            header,
-            id: request.id,
-            ttl: seconds(ttl_ms),
-        };
-        Ok(requests.iter().zip(ttls_ms).map(response).collect())
-    }
+    let ids = requests.iter().map(|request| request.id.cast_unsigned()).collect();
+    let (revision, ttls_ms) = etcd.remaining_ms(Command::RenewLeases(ids)).await?;
+    let renewed = ttls_ms.iter().filter(|ttl| **ttl > 0).count();
+    etcd.leases_renewed.fetch_add(renewed as u64, Ordering::Relaxed);
+    let header = etcd.header(revision).await?;
+    let response = |(request, ttl_ms): (&LeaseKeepAliveRequest, u64)| LeaseKeepAliveResponse {
+        header,
+        id: request.id,
+        ttl: seconds(ttl_ms),
+    };
+    Ok(requests.iter().zip(ttls_ms).map(response).collect())
+}
 
-    /// Handles `LeaseTimeToLive`. An unknown lease is reported with a TTL of -1.
-    async fn lease_time(&self, request: LeaseTimeToLiveRequest) -> Result<Message, Status> {
-        let id = request.id;
-        let list_bytes = |store: &Store| {
-            let keys = store.lease(id.cast_unsigned()).into_iter().flat_map(|lease| &lease.keys);
-            keys.map(|key| LISTED_KEY_BYTES + key.len()).sum()
-        };
-        let bytes = if request.keys { self.etcd.read_own(list_bytes).await? } else { 0 };
-        let _list = self.etcd.admit(bytes).await;
-        self.etcd.throttle(bytes).await;
+/// Handles `LeaseTimeToLive`. An unknown lease is reported with a TTL of -1.
+async fn lease_time(etcd: &Etcd, request: LeaseTimeToLiveRequest) -> Result<Message, Status> {
+    let id = request.id;
+    let list_bytes = |store: &Store| {
+        let keys = store.lease(id.cast_unsigned()).into_iter().flat_map(|lease| &lease.keys);
+        keys.map(|key| LISTED_KEY_BYTES + key.len()).sum()
+    };
+    let bytes = if request.keys { etcd.read_own(list_bytes).await? } else { 0 };
+    let _list = etcd.admit(bytes).await;
+    etcd.throttle(bytes).await;
 
-        let read = |store: &Store| {
-            let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
-            if let Some(lease) = store.lease(id.cast_unsigned()) {
-                response.granted_ttl = seconds(lease.ttl_ms);
-                if request.keys {
-                    response.keys = lease.keys.iter().cloned().collect();
-                }
-            }
-            (store.revision(), response)
-        };
-        let permits = |user: &Permissions, (_, response): &(u64, LeaseTimeToLiveResponse)| {
-            response.keys.iter().all(|key| user.allow(Access::Read, &Scope::key(key)))
-        };
-        let (revision, mut response) =
-            self.etcd.node.read_inline(Consistency::Linearizable, read, permits).await?;
-        if response.granted_ttl > 0 {
-            let question = Command::TimeToLive(vec![id.cast_unsigned()]);
-            match self.etcd.remaining_ms(question).await?.1[..] {
-                [left_ms] if left_ms > 0 => response.ttl = seconds(left_ms),
-                _ => response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() },
+    let read = |store: &Store| {
+        let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
+        if let Some(lease) = store.lease(id.cast_unsigned()) {
+            response.granted_ttl = seconds(lease.ttl_ms);
+            if request.keys {
+                response.keys = lease.keys.iter().cloned().collect();
             }
         }
-        response.header = self.etcd.header(revision).await?;
-        Ok(encode(&response))
+        (store.revision(), response)
+    };
+    let permits = |user: &Permissions, (_, response): &(u64, LeaseTimeToLiveResponse)| {
+        response.keys.iter().all(|key| user.allow(Access::Read, &Scope::key(key)))
+    };
+    let (revision, mut response) =
+        etcd.node.read_inline(Consistency::Linearizable, read, permits).await?;
+    if response.granted_ttl > 0 {
+        let question = Command::TimeToLive(vec![id.cast_unsigned()]);
+        match etcd.remaining_ms(question).await?.1[..] {
+            [left_ms] if left_ms > 0 => response.ttl = seconds(left_ms),
+            _ => response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() },
+        }
     }
+    response.header = etcd.header(revision).await?;
+    Ok(encode(&response))
+}
 
-    async fn list_leases(&self, _: LeaseLeasesRequest) -> Result<Message, Status> {
-        // As in etcd, the user needs read permission for the keys of every lease.
-        let user = self.etcd.node.user();
-        let count = self.etcd.read_own(Store::lease_count).await?;
-        let _list = self.etcd.admit(count * LISTED_LEASE_BYTES).await;
-        self.etcd.throttle(count * LISTED_BYTES).await;
+async fn list_leases(etcd: &Etcd, _: LeaseLeasesRequest) -> Result<Message, Status> {
+    // As in etcd, the user needs read permission for the keys of every lease.
+    let user = etcd.node.user();
+    let count = etcd.read_own(Store::lease_count).await?;
+    let _list = etcd.admit(count * LISTED_LEASE_BYTES).await;
+    etcd.throttle(count * LISTED_BYTES).await;
 
-        let read = |store: &Store| {
-            let ids = store.lease_ids();
-            let mut keys =
-                ids.iter().filter_map(|id| store.lease(*id)).flat_map(|lease| &lease.keys);
-            let checked = self.etcd.node.users().check(user, |permissions| {
-                keys.all(|key| permissions.allow(Access::Read, &Scope::key(key)))
-            });
-            checked.map(|()| (store.revision(), ids))
-        };
-        let listed =
-            self.etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await?;
-        let (revision, ids) = listed.map_err(Status::permission_denied)?;
+    let read = |store: &Store| {
+        let ids = store.lease_ids();
+        let mut keys = ids.iter().filter_map(|id| store.lease(*id)).flat_map(|lease| &lease.keys);
+        let checked = etcd.node.users().check(user, |permissions| {
+            keys.all(|key| permissions.allow(Access::Read, &Scope::key(key)))
+        });
+        checked.map(|()| (store.revision(), ids))
+    };
+    let listed = etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await?;
+    let (revision, ids) = listed.map_err(Status::permission_denied)?;
 
-        let leases = ids.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
-        Ok(encode(&LeaseLeasesResponse { header: self.etcd.header(revision).await?, leases }))
-    }
+    let leases = ids.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
+    Ok(encode(&LeaseLeasesResponse { header: etcd.header(revision).await?, leases }))
 }
 
 impl Etcd {

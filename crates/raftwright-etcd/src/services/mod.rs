@@ -1,11 +1,11 @@
 //! The handlers of the etcd API, with one module per gRPC service.
 //!
 //! [`Etcd`] holds the state that all handlers share, and routes each call to its service. A
-//! service, such as [`KvService`], borrows the [`Etcd`] and routes the call to a handler. For
+//! service's module, such as [`kv`], then routes the call to a handler. For
 //! example, [`Etcd::call`] handles a `KV/Put` like this:
 //!
 //! 1. It checks the encoded request against the size limits (see [`request_limits`]).
-//! 2. [`KvService`] decodes the request and converts it to a command for the store.
+//! 2. [`kv`] decodes the request and converts it to a command for the store.
 //! 3. [`Etcd::write`] sends the command to the leader, and waits until this member has applied it.
 //! 4. The handler builds the response, which the transport sends as gRPC or JSON.
 //!
@@ -60,18 +60,10 @@ use crate::method::{Method, Service};
 use crate::options::ApiOptions;
 use crate::password::PasswordHashes;
 use crate::refusal_log::RefusalLog;
-use crate::services::admin::AdminService;
-use crate::services::auth::AuthService;
 use crate::services::auth::login::{self, Credentials};
 use crate::services::auth::tokens::LocalTokens;
-use crate::services::cluster::ClusterService;
-use crate::services::console::ConsoleService;
-use crate::services::election::ElectionService;
-use crate::services::health::{HealthService, Phase};
-use crate::services::kv::KvService;
-use crate::services::lease::LeaseService;
-use crate::services::lock::{LockService, without_code};
-use crate::services::maintenance::MaintenanceService;
+use crate::services::health::Phase;
+use crate::services::lock::without_code;
 use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
 use crate::services::request_limits::OPERATION_BYTES;
 use crate::services::watch::feed::{Feed, shared_limits};
@@ -613,14 +605,13 @@ impl Etcd {
         self.throttle(operation_bytes).await;
 
         if method == Method::Check {
-            let health = HealthService { etcd: self };
-            return Ok(encode(&Box::pin(health.check(&decode(request)?)).await?));
+            return Ok(encode(&Box::pin(health::check(self, &decode(request)?)).await?));
         }
         // Fetch the IDs for the response header first, so that building the header cannot fail
         // after a write has been applied.
         self.cluster_id().await?;
         match method.row().service {
-            Service::Kv => KvService { etcd: self }.call(method, request).await,
+            Service::Kv => kv::call(self, method, request).await,
             // These futures are large. Boxing them keeps the future of the frequent KV calls small
             // and cheap to move.
             _ => Box::pin(self.dispatch_rare(method, request)).await,
@@ -633,24 +624,18 @@ impl Etcd {
         method: Method,
         request: Bytes,
     ) -> Result<Message, Status> {
-        let etcd = self;
-        let message = match method.row().service {
-            Service::Lease => LeaseService { etcd }.call(method, request).await?,
-            Service::Cluster => ClusterService { etcd }.call(method, request).await?,
-            Service::Maintenance => MaintenanceService { etcd }.call(method, request).await?,
-            Service::Auth => AuthService { etcd }.call(method, request).await?,
-            Service::Console => ConsoleService { etcd }.call(method, request).await?,
-            Service::Admin => AdminService { etcd }.call(method, request).await?,
-            Service::Lock => {
-                LockService { etcd }.call(method, request).await.map_err(without_code)?
-            }
-            Service::Election => {
-                ElectionService { etcd }.call(method, request).await.map_err(without_code)?
-            }
+        match method.row().service {
+            Service::Lease => lease::call(self, method, request).await,
+            Service::Cluster => cluster::call(self, method, request).await,
+            Service::Maintenance => maintenance::call(self, method, request).await,
+            Service::Auth => auth::call(self, method, request).await,
+            Service::Console => console::call(self, method, request).await,
+            Service::Admin => admin::call(self, method, request).await,
+            Service::Lock => lock::call(self, method, request).await.map_err(without_code),
+            Service::Election => election::call(self, method, request).await.map_err(without_code),
             // `dispatch` handles KV and Health, and Watch has only a streaming method.
-            Service::Kv | Service::Health | Service::Watch => return Err(Status::unknown_method()),
-        };
-        Ok(message)
+            Service::Kv | Service::Health | Service::Watch => Err(Status::unknown_method()),
+        }
     }
 }
 

@@ -18,10 +18,8 @@ use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
 use crate::messages::HealthCheckRequest;
 use crate::method::{Method, Shape};
 use crate::services::auth::login::needs_leader;
-use crate::services::health::HealthService;
 use crate::services::long_responses::{chunks, read_chunks};
-use crate::services::watch::WatchService;
-use crate::services::{Etcd, decode, encode};
+use crate::services::{Etcd, decode, encode, health, watch};
 use crate::status::{Code, Status, header_value};
 use crate::top::Recording;
 use crate::transport::call_limits::{check_leader, limit_stream, within_time_limit};
@@ -129,9 +127,7 @@ async fn answer_stream(
     etcd.caller.account.check_room(STREAM_BYTES)?;
     let mut charge = etcd.charge(STREAM_BYTES);
     let responses = match call {
-        Method::Watch => {
-            WatchService { etcd: &etcd }.watch(requests(&etcd, call, reader), 1).boxed()
-        }
+        Method::Watch => watch::watch(&etcd, requests(&etcd, call, reader), 1).boxed(),
         Method::LeaseKeepAlive => {
             keep_leases_alive(Arc::clone(&etcd), requests(&etcd, call, reader)).boxed()
         }
@@ -196,7 +192,7 @@ fn requests<M: prost::Message + Default>(
 
 fn watch_health(etcd: Arc<Etcd>, request: HealthCheckRequest) -> impl Stream<Item = Responses> {
     stream::unfold((etcd, request, None), async |(etcd, request, last)| {
-        let next = HealthService { etcd: &etcd }.next_change(&request, last).await;
+        let next = health::next_change(&etcd, &request, last).await;
         Some((Ok(vec![encode(&next)]), (etcd, request, Some(next))))
     })
 }

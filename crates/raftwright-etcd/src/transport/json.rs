@@ -28,8 +28,7 @@ use crate::method::Method;
 use crate::services::auth::login::needs_leader;
 use crate::services::long_responses::read_chunks;
 use crate::services::maintenance::ETCD_VERSION;
-use crate::services::watch::WatchService;
-use crate::services::{Etcd, decode};
+use crate::services::{Etcd, decode, watch};
 use crate::status::{Code, Status};
 use crate::top::Recording;
 use crate::transport::call_limits::{check_leader, limit_stream, within_time_limit};
@@ -173,9 +172,7 @@ async fn answer_stream(
     etcd.caller.account.check_room(STREAM_BYTES)?;
     let mut charge = etcd.charge(STREAM_BYTES);
     let responses = match method {
-        Method::Watch => {
-            WatchService { etcd: &etcd }.watch(requests(&etcd, reader, request), COPIES).boxed()
-        }
+        Method::Watch => watch::watch(&etcd, requests(&etcd, reader, request), COPIES).boxed(),
         Method::LeaseKeepAlive => {
             keep_leases_alive(Arc::clone(&etcd), requests(&etcd, reader, request)).boxed()
         }

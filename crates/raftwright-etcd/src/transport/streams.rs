@@ -10,10 +10,7 @@ use tokio::sync::mpsc;
 use crate::message::Message;
 use crate::messages::{LeaseKeepAliveRequest, SnapshotRequest};
 use crate::method::Method;
-use crate::services::election::ElectionService;
-use crate::services::lease::LeaseService;
-use crate::services::maintenance::MaintenanceService;
-use crate::services::{Etcd, decode, encode};
+use crate::services::{Etcd, decode, election, encode, lease, maintenance};
 use crate::status::Status;
 use crate::top::Traffic;
 
@@ -48,7 +45,7 @@ pub(super) fn keep_leases_alive(
             let _charge = etcd.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES);
             let requests = requests.into_iter().collect::<Result<Vec<_>, _>>()?;
             let etcd = etcd.authenticate(Method::LeaseKeepAlive).await?;
-            let responses = LeaseService { etcd: &etcd }.renew_leases(&requests).await?;
+            let responses = lease::renew_leases(&etcd, &requests).await?;
             let traffic = Traffic {
                 requests: requests.len(),
                 received_bytes: encoded_bytes(&requests),
@@ -75,9 +72,9 @@ pub(super) fn snapshot(
     let SnapshotRequest {} = decode(request)?;
     let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
     let in_task = Arc::clone(&etcd);
-    tokio::spawn(async move {
-        MaintenanceService { etcd: &in_task }.snapshot(needs_leader, sender).await
-    });
+    tokio::spawn(
+        async move { maintenance::snapshot::snapshot(&in_task, needs_leader, sender).await },
+    );
     Ok(encoded(etcd, Method::Snapshot, receiver))
 }
 
@@ -88,7 +85,7 @@ pub(super) fn observe(
     let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
     let request = decode(request)?;
     let in_task = Arc::clone(&etcd);
-    tokio::spawn(async move { ElectionService { etcd: &in_task }.observe(request, sender).await });
+    tokio::spawn(async move { election::observe(&in_task, request, sender).await });
     Ok(encoded(etcd, Method::Observe, receiver))
 }
 

@@ -32,145 +32,137 @@ use crate::status::{Code, Status};
 /// no command if the request changes nothing.
 type Plan = Result<Option<AdminCommand>, Status>;
 
-/// Verifies passwords, and reads and changes users and roles, on behalf of one caller.
-pub(crate) struct AuthService<'a> {
-    pub(crate) etcd: &'a Etcd,
+pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+    match method {
+        Method::Authenticate => authenticate(etcd, decode(request)?).await,
+        Method::AuthStatus
+        | Method::UserList
+        | Method::UserGet
+        | Method::RoleList
+        | Method::RoleGet => read_users(etcd, method, request).await,
+        _ => change_users(etcd, method, request).await,
+    }
 }
 
-impl AuthService<'_> {
-    pub(super) async fn call(&self, method: Method, request: Bytes) -> Result<Message, Status> {
-        match method {
-            Method::Authenticate => self.authenticate(decode(request)?).await,
-            Method::AuthStatus
-            | Method::UserList
-            | Method::UserGet
-            | Method::RoleList
-            | Method::RoleGet => self.read_users(method, request).await,
-            _ => self.change_users(method, request).await,
+/// Reads the users linearizably, and returns them with a response header.
+async fn newest_users(etcd: &Etcd) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
+    etcd.writer().ready().await?;
+    let revision = etcd.history_bounds().await?.newest;
+    Ok((etcd.node.users(), etcd.header(revision).await?))
+}
+
+/// Verifies a user name and password, and issues a token.
+async fn authenticate(etcd: &Etcd, request: AuthPasswordRequest) -> Result<Message, Status> {
+    if let Some(response) = etcd.log_in_without_quorum(&request).await? {
+        return Ok(encode(&response));
+    }
+    let AuthPasswordRequest { name, password, .. } = request;
+    // Keep the name out of the error, which is logged. It could be a password that was typed
+    // into the wrong field.
+    let wrong = || {
+        invalid("authentication failed, invalid user ID or password").because(
+            "wrong name or password; to set a password: etcdctl user passwd NAME, or for root, \
+             with the cluster secret: raft auth set-admin root",
+        )
+    };
+    let hash_in = |users: &Users| {
+        if !users.is_auth_enabled() {
+            return Err(refused("authentication is not enabled"));
+        }
+        Ok(users.whole_view().users.get(&name).map(|user| user.password_hash.clone()))
+    };
+    loop {
+        let (users, header) = newest_users(etcd).await?;
+        let hash = hash_in(&users)?;
+        // Many logins may be waiting, and each would keep its own version of the users alive.
+        drop(users);
+        let source = etcd.caller.address;
+        if !etcd.passwords.verify(source, &name, hash.as_deref(), &password).await? {
+            return Err(wrong());
+        }
+        let users = etcd.node.users();
+        if hash_in(&users)? != hash {
+            continue;
+        }
+        let token = match etcd.issue_jwt(&users, &name).await? {
+            None => etcd.issue_own_token(users.whole_view(), &name).await?,
+            jwt => jwt,
+        };
+        return Ok(encode(&AuthenticateResponse { header, token: token.ok_or_else(wrong)? }));
+    }
+}
+
+/// Handles all methods that modify users or roles, or that enable or disable authentication.
+async fn change_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+    let hash = match password_of(method, request.clone())? {
+        (password, _) if !password.is_empty() => {
+            // Both requests with a password have the user's name as their first field.
+            let AuthNameRequest { name } = decode(request.clone())?;
+            etcd.passwords.hash(etcd.caller.address, &name, password).await?
+        }
+        (_, hashed) if !hashed.is_empty() => password::decode_hash(&hashed)?,
+        // An empty hash matches no password, so nobody can authenticate with an empty password.
+        _ => String::new(),
+    };
+    let plan_now = async || {
+        let (users, header) = newest_users(etcd).await?;
+        let command = plan(method, request.clone(), hash.clone(), users.whole_view())?;
+        Ok::<_, Status>((command, users.last_change(), header))
+    };
+    let (mut planned, mut since, mut header) = plan_now().await?;
+    while let Some(mut command) = planned {
+        let is_conditional = may_lock_out_root(&command);
+        if is_conditional {
+            command = AdminCommand::IfUnchanged { since, commands: vec![command] };
+        }
+        let (Err(text), _) = etcd.writer().administer(command).await? else { break };
+        // If a concurrent change has made the request invalid, the new plan has etcd's error.
+        let before = since;
+        (planned, since, header) = plan_now().await?;
+        if planned.is_some() && !(is_conditional && since != before) {
+            return Err(Status::refusal(Code::InvalidArgument, text));
         }
     }
+    Ok(encode(&AuthResponse { header }))
+}
 
-    /// Reads the users linearizably, and returns them with a response header.
-    async fn newest_users(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
-        self.etcd.writer().ready().await?;
-        let revision = self.etcd.history_bounds().await?.newest;
-        Ok((self.etcd.node.users(), self.etcd.header(revision).await?))
-    }
-
-    /// Verifies a user name and password, and issues a token.
-    async fn authenticate(&self, request: AuthPasswordRequest) -> Result<Message, Status> {
-        if let Some(response) = self.etcd.log_in_without_quorum(&request).await? {
-            return Ok(encode(&response));
+/// Handles the read-only methods. Users other than administrators may read only their own user
+/// and their own roles.
+async fn read_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+    let (users, header) = newest_users(etcd).await?;
+    let view = users.whole_view();
+    let caller = etcd.node.user();
+    // Authorize again, because the read may have revealed a change to the caller's permissions.
+    etcd.authorize(caller, method)?;
+    let check = |is_own: bool| users.check(caller, |_| is_own).map_err(Status::permission_denied);
+    Ok(match method {
+        Method::AuthStatus => encode(&AuthStatusResponse {
+            header,
+            enabled: users.is_auth_enabled(),
+            auth_revision: users.revision().0,
+        }),
+        Method::UserList => {
+            let users = view.users.keys().cloned().collect();
+            encode(&AuthUserListResponse { header, users })
         }
-        let AuthPasswordRequest { name, password, .. } = request;
-        // Keep the name out of the error, which is logged. It could be a password that was typed
-        // into the wrong field.
-        let wrong = || {
-            invalid("authentication failed, invalid user ID or password").because(
-                "wrong name or password; to set a password: etcdctl user passwd NAME, or for root, \
-                 with the cluster secret: raft auth set-admin root",
-            )
-        };
-        let hash_in = |users: &Users| {
-            if !users.is_auth_enabled() {
-                return Err(refused("authentication is not enabled"));
-            }
-            Ok(users.whole_view().users.get(&name).map(|user| user.password_hash.clone()))
-        };
-        loop {
-            let (users, header) = self.newest_users().await?;
-            let hash = hash_in(&users)?;
-            // Many logins may be waiting, and each would keep its own version of the users alive.
-            drop(users);
-            let source = self.etcd.caller.address;
-            if !self.etcd.passwords.verify(source, &name, hash.as_deref(), &password).await? {
-                return Err(wrong());
-            }
-            let users = self.etcd.node.users();
-            if hash_in(&users)? != hash {
-                continue;
-            }
-            let token = match self.etcd.issue_jwt(&users, &name).await? {
-                None => self.etcd.issue_own_token(users.whole_view(), &name).await?,
-                jwt => jwt,
-            };
-            return Ok(encode(&AuthenticateResponse { header, token: token.ok_or_else(wrong)? }));
+        Method::RoleList => {
+            let roles = view.roles.keys().cloned().collect();
+            encode(&AuthRolesResponse { header, roles })
         }
-    }
-
-    /// Handles all methods that modify users or roles, or that enable or disable authentication.
-    async fn change_users(&self, method: Method, request: Bytes) -> Result<Message, Status> {
-        let hash = match password_of(method, request.clone())? {
-            (password, _) if !password.is_empty() => {
-                // Both requests with a password have the user's name as their first field.
-                let AuthNameRequest { name } = decode(request.clone())?;
-                self.etcd.passwords.hash(self.etcd.caller.address, &name, password).await?
-            }
-            (_, hashed) if !hashed.is_empty() => password::decode_hash(&hashed)?,
-            // An empty hash matches no password, so nobody can authenticate with an empty password.
-            _ => String::new(),
-        };
-        let plan_now = async || {
-            let (users, header) = self.newest_users().await?;
-            let command = plan(method, request.clone(), hash.clone(), users.whole_view())?;
-            Ok::<_, Status>((command, users.last_change(), header))
-        };
-        let (mut planned, mut since, mut header) = plan_now().await?;
-        while let Some(mut command) = planned {
-            let is_conditional = may_lock_out_root(&command);
-            if is_conditional {
-                command = AdminCommand::IfUnchanged { since, commands: vec![command] };
-            }
-            let (Err(text), _) = self.etcd.writer().administer(command).await? else { break };
-            // If a concurrent change has made the request invalid, the new plan has etcd's error.
-            let before = since;
-            (planned, since, header) = plan_now().await?;
-            if planned.is_some() && !(is_conditional && since != before) {
-                return Err(Status::refusal(Code::InvalidArgument, text));
-            }
+        Method::UserGet => {
+            let AuthNameRequest { name } = decode(request)?;
+            check(view.users.get(&name).is_some_and(|user| user.id(&name) == caller))?;
+            let roles = find_user(view, &name)?.roles.iter().cloned().collect();
+            encode(&AuthRolesResponse { header, roles })
         }
-        Ok(encode(&AuthResponse { header }))
-    }
-
-    /// Handles the read-only methods. Users other than administrators may read only their own user
-    /// and their own roles.
-    async fn read_users(&self, method: Method, request: Bytes) -> Result<Message, Status> {
-        let (users, header) = self.newest_users().await?;
-        let view = users.whole_view();
-        let caller = self.etcd.node.user();
-        // Authorize again, because the read may have revealed a change to the caller's permissions.
-        self.etcd.authorize(caller, method)?;
-        let check =
-            |is_own: bool| users.check(caller, |_| is_own).map_err(Status::permission_denied);
-        Ok(match method {
-            Method::AuthStatus => encode(&AuthStatusResponse {
-                header,
-                enabled: users.is_auth_enabled(),
-                auth_revision: users.revision().0,
-            }),
-            Method::UserList => {
-                let users = view.users.keys().cloned().collect();
-                encode(&AuthUserListResponse { header, users })
-            }
-            Method::RoleList => {
-                let roles = view.roles.keys().cloned().collect();
-                encode(&AuthRolesResponse { header, roles })
-            }
-            Method::UserGet => {
-                let AuthNameRequest { name } = decode(request)?;
-                check(view.users.get(&name).is_some_and(|user| user.id(&name) == caller))?;
-                let roles = find_user(view, &name)?.roles.iter().cloned().collect();
-                encode(&AuthRolesResponse { header, roles })
-            }
-            _ => {
-                let AuthRoleRequest { role } = decode(request)?;
-                let own = view.users.iter().find(|(name, user)| user.id(name) == caller);
-                check(own.is_some_and(|(_, user)| user.roles.contains(&role)))?;
-                let perm = listed_permissions(view, &role)?;
-                encode(&AuthRoleGetResponse { header, perm })
-            }
-        })
-    }
+        _ => {
+            let AuthRoleRequest { role } = decode(request)?;
+            let own = view.users.iter().find(|(name, user)| user.id(name) == caller);
+            check(own.is_some_and(|(_, user)| user.roles.contains(&role)))?;
+            let perm = listed_permissions(view, &role)?;
+            encode(&AuthRoleGetResponse { header, perm })
+        }
+    })
 }
 
 fn invalid(text: &str) -> Status {

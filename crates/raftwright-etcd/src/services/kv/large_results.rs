@@ -23,9 +23,10 @@ use raftwright_store::{Command, Done, Found, Keys, Only, Op, Range, Txn, permits
 
 use crate::messages::request_op::Request;
 use crate::messages::{RangeRequest, RequestOp};
+use crate::services::Etcd;
 use crate::services::kv::range::{Selected, range_of, selection_of};
 use crate::services::kv::txn::{has_changed, request_of};
-use crate::services::kv::{KvService, TxnOutcome, keys_of};
+use crate::services::kv::{TxnOutcome, keys_of, run};
 use crate::services::view::NEWEST_ONLY;
 use crate::status::{Code, Status};
 
@@ -43,87 +44,85 @@ enum Step {
     PartialRead(RangeRequest),
 }
 
-impl KvService<'_> {
-    /// Runs `txn`, and gets the complete results of its reads. `branches` are its success and
-    /// failure operations as the client sent them.
-    pub(super) async fn run_and_read(
-        &self,
-        mut txn: Txn,
-        branches: [&[RequestOp]; 2],
-    ) -> Result<TxnOutcome, Status> {
-        // The store checks no permissions for empty ranges, but etcd does.
-        if !txn.all_accesses(&|_, keys| !keys.is_empty()) {
-            let view = Box::pin(self.etcd.view(Consistency::Linearizable, NEWEST_ONLY)).await?;
-            view.check(|user| permits_txn(user, &txn))?;
-        }
-        omit_large_records(&mut txn);
-        let mut outcome = self.run(Command::Txn(txn)).await?;
-        let operations = branches[usize::from(!outcome.succeeded)];
-
-        if !outcome.results.0.as_slice().iter().any(has_more) {
-            return Ok(outcome);
-        }
-        let done = outcome.results.0.as_slice();
-        let mut steps = Vec::new();
-        add_steps(operations, done, &mut steps)?;
-        let before = outcome.revision - u64::from(done.iter().any(has_changed));
-        let read = Box::pin(self.read_history(steps, before, outcome.revision)).await;
-        outcome.results.1 = read.map_err(|status| {
-            let text = format!(
-                "applied, but the keys to return could not be read ({}); do not send the request \
-                 again",
-                status.text
-            );
-            Status::refusal(Code::Internal, text)
-        })?;
-        Ok(outcome)
+/// Runs `txn`, and gets the complete results of its reads. `branches` are its success and
+/// failure operations as the client sent them.
+pub(super) async fn run_and_read(
+    etcd: &Etcd,
+    mut txn: Txn,
+    branches: [&[RequestOp]; 2],
+) -> Result<TxnOutcome, Status> {
+    // The store checks no permissions for empty ranges, but etcd does.
+    if !txn.all_accesses(&|_, keys| !keys.is_empty()) {
+        let view = Box::pin(etcd.view(Consistency::Linearizable, NEWEST_ONLY)).await?;
+        view.check(|user| permits_txn(user, &txn))?;
     }
+    omit_large_records(&mut txn);
+    let mut outcome = run(etcd, Command::Txn(txn)).await?;
+    let operations = branches[usize::from(!outcome.succeeded)];
 
-    /// Returns one item for each read in `steps`, which has a result if that read is partial. The
-    /// transaction took the store from the revision `before` to the revision `after`.
-    async fn read_history(
-        &self,
-        steps: Vec<Step>,
-        before: u64,
-        after: u64,
-    ) -> Result<VecDeque<Option<Selected>>, Status> {
-        let revisions = steps.iter().filter_map(|step| match step {
-            Step::PartialRead(read) if read.revision > 0 => Some(read.revision.cast_unsigned()),
-            Step::PartialRead(_) => Some(before),
-            _ => None,
-        });
-        let mut results = VecDeque::new();
-        let Some(oldest) = revisions.min() else { return Ok(results) };
-        let mut view = self.etcd.view_of_own_write(oldest).await?;
+    if !outcome.results.0.as_slice().iter().any(has_more) {
+        return Ok(outcome);
+    }
+    let done = outcome.results.0.as_slice();
+    let mut steps = Vec::new();
+    add_steps(operations, done, &mut steps)?;
+    let before = outcome.revision - u64::from(done.iter().any(has_changed));
+    let read = Box::pin(read_history(etcd, steps, before, outcome.revision)).await;
+    outcome.results.1 = read.map_err(|status| {
+        let text = format!(
+            "applied, but the keys to return could not be read ({}); do not send the request \
+             again",
+            status.text
+        );
+        Status::refusal(Code::Internal, text)
+    })?;
+    Ok(outcome)
+}
 
-        let mut changed: Vec<Bounds> = Vec::new();
-        let mut later: Vec<Bounds> = Vec::new();
-        for step in &steps {
-            if let Step::Change(keys) = step {
-                later.push(keys.clone());
+/// Returns one item for each read in `steps`, which has a result if that read is partial. The
+/// transaction took the store from the revision `before` to the revision `after`.
+async fn read_history(
+    etcd: &Etcd,
+    steps: Vec<Step>,
+    before: u64,
+    after: u64,
+) -> Result<VecDeque<Option<Selected>>, Status> {
+    let revisions = steps.iter().filter_map(|step| match step {
+        Step::PartialRead(read) if read.revision > 0 => Some(read.revision.cast_unsigned()),
+        Step::PartialRead(_) => Some(before),
+        _ => None,
+    });
+    let mut results = VecDeque::new();
+    let Some(oldest) = revisions.min() else { return Ok(results) };
+    let mut view = etcd.view_of_own_write(oldest).await?;
+
+    let mut changed: Vec<Bounds> = Vec::new();
+    let mut later: Vec<Bounds> = Vec::new();
+    for step in &steps {
+        if let Step::Change(keys) = step {
+            later.push(keys.clone());
+        }
+    }
+    later.sort_unstable();
+    for step in steps {
+        match step {
+            Step::Change(keys) => {
+                later.remove(later.partition_point(|it| *it < keys));
+                changed.insert(changed.partition_point(|it| *it < keys), keys)
+            }
+            Step::WholeRead => results.push_back(None),
+            Step::PartialRead(request) => {
+                let mut selection = selection_of(&request)?;
+                if request.revision <= 0 {
+                    etcd.throttle((changed.len() + later.len()) * CHANGE_WORK).await;
+                    selection.parts = split(&selection.parts[0], &changed, before, after);
+                    omit_recreated(&mut selection.parts, &later, after);
+                }
+                results.push_back(Some(Selected::read(&mut view, &request, selection).await?));
             }
         }
-        later.sort_unstable();
-        for step in steps {
-            match step {
-                Step::Change(keys) => {
-                    later.remove(later.partition_point(|it| *it < keys));
-                    changed.insert(changed.partition_point(|it| *it < keys), keys)
-                }
-                Step::WholeRead => results.push_back(None),
-                Step::PartialRead(request) => {
-                    let mut selection = selection_of(&request)?;
-                    if request.revision <= 0 {
-                        self.etcd.throttle((changed.len() + later.len()) * CHANGE_WORK).await;
-                        selection.parts = split(&selection.parts[0], &changed, before, after);
-                        omit_recreated(&mut selection.parts, &later, after);
-                    }
-                    results.push_back(Some(Selected::read(&mut view, &request, selection).await?));
-                }
-            }
-        }
-        Ok(results)
     }
+    Ok(results)
 }
 
 /// Sets [`Range::omits_large`] for each read in both branches.

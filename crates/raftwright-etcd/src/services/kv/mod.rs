@@ -26,11 +26,6 @@ use crate::services::view::HistoryBounds;
 use crate::services::{Etcd, decode, encode};
 use crate::status::Status;
 
-/// Reads and writes keys on behalf of one caller.
-pub(crate) struct KvService<'a> {
-    pub(crate) etcd: &'a Etcd,
-}
-
 /// The result of an applied transaction.
 pub(crate) struct TxnOutcome {
     /// The store's revision after the transaction.
@@ -40,103 +35,97 @@ pub(crate) struct TxnOutcome {
     pub(crate) results: Results,
 }
 
-impl KvService<'_> {
-    pub(super) async fn call(&self, method: Method, request: Bytes) -> Result<Message, Status> {
-        match method {
-            Method::Range => {
-                let request: RangeRequest = decode(request)?;
-                if !request.serializable {
-                    self.etcd.check_not_learner().await?;
-                }
-                self.range(request).await
+pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+    match method {
+        Method::Range => {
+            let request: RangeRequest = decode(request)?;
+            if !request.serializable {
+                etcd.check_not_learner().await?;
             }
-            Method::Put => self.put(decode(request)?).await,
-            Method::Txn => self.txn(decode(request)?).await,
-            // These futures are large. Boxing them keeps the future of the frequent calls small and
-            // cheap to move.
-            Method::RangeStream => Box::pin(self.range_stream(decode(request)?)).await,
-            Method::DeleteRange => Box::pin(self.delete_range(decode(request)?)).await,
-            Method::Compact => Ok(encode(&Box::pin(self.compact(decode(request)?)).await?)),
-            _ => Err(Status::unknown_method()),
+            range::range(etcd, request).await
         }
+        Method::Put => put(etcd, decode(request)?).await,
+        Method::Txn => txn::txn(etcd, decode(request)?).await,
+        // These futures are large. Boxing them keeps the future of the frequent calls small and
+        // cheap to move.
+        Method::RangeStream => Box::pin(range_stream::range_stream(etcd, decode(request)?)).await,
+        Method::DeleteRange => Box::pin(delete_range(etcd, decode(request)?)).await,
+        Method::Compact => Ok(encode(&Box::pin(compact(etcd, decode(request)?)).await?)),
+        _ => Err(Status::unknown_method()),
+    }
+}
+
+async fn put(etcd: &Etcd, request: PutRequest) -> Result<Message, Status> {
+    let keeps_value_or_lease = request.ignore_value || request.ignore_lease;
+    if request.lease == 0 && !request.prev_kv && !keeps_value_or_lease && !request.key.is_empty() {
+        // Fast path for a plain put, which the store can apply without decoding the command.
+        let put = Txn::put(request.key, request.value);
+        let revision = run(etcd, Command::Txn(put)).await?.revision;
+        return Ok(Message::of(&PutResponse {
+            header: etcd.header(revision).await?,
+            prev_kv: None,
+        }));
+    }
+    let TxnOutcome { revision, mut results, .. } =
+        run_operation(etcd, Request::RequestPut(request.clone())).await?;
+    Ok(results.put(&request, etcd.header(revision).await?))
+}
+
+async fn delete_range(etcd: &Etcd, request: DeleteRangeRequest) -> Result<Message, Status> {
+    let operation = Request::RequestDeleteRange(request.clone());
+    let TxnOutcome { revision, mut results, .. } = run_operation(etcd, operation).await?;
+    let header = etcd.header(revision).await?;
+    Ok(results.delete_range(&request, |_| header))
+}
+
+/// Runs a single operation as a transaction without compares.
+async fn run_operation(etcd: &Etcd, operation: Request) -> Result<TxnOutcome, Status> {
+    let mut txn = Txn::default();
+    add_operation(&operation, &mut txn.success)?;
+    large_results::run_and_read(etcd, txn, [&[RequestOp { request: Some(operation) }], &[]]).await
+}
+
+/// Replicates a transaction through the Raft log, and returns its result.
+pub(crate) async fn run(etcd: &Etcd, command: Command) -> Result<TxnOutcome, Status> {
+    match etcd.write(command).await? {
+        Answer::Txn { revision, succeeded, done } => {
+            let results = Results(done.into_iter(), VecDeque::new());
+            Ok(TxnOutcome { revision, succeeded, results })
+        }
+        _ => Err(Refusal::Malformed.into()),
+    }
+}
+
+/// Discards the history before `request.revision`. The changes made at that revision can still
+/// be watched. A `physical` compaction also waits for the work that it causes in this member's
+/// files.
+pub(crate) async fn compact(
+    etcd: &Etcd,
+    request: CompactionRequest,
+) -> Result<CompactionResponse, Status> {
+    let revision = request.revision.max(0).cast_unsigned();
+    etcd.writer().ready().await?;
+    let HistoryBounds { newest, compacted, .. } = etcd.history_bounds().await?;
+    if revision > newest {
+        return Err(Refusal::Future { revision: newest }.into());
+    }
+    if revision <= compacted {
+        return Err(Refusal::Compacted { oldest: compacted }.into());
     }
 
-    async fn put(&self, request: PutRequest) -> Result<Message, Status> {
-        let keeps_value_or_lease = request.ignore_value || request.ignore_lease;
-        if request.lease == 0
-            && !request.prev_kv
-            && !keeps_value_or_lease
-            && !request.key.is_empty()
-        {
-            // Fast path for a plain put, which the store can apply without decoding the command.
-            let put = Txn::put(request.key, request.value);
-            let revision = self.run(Command::Txn(put)).await?.revision;
-            return Ok(Message::of(&PutResponse {
-                header: self.etcd.header(revision).await?,
-                prev_kv: None,
-            }));
-        }
-        let TxnOutcome { revision, mut results, .. } =
-            self.run_operation(Request::RequestPut(request.clone())).await?;
-        Ok(results.put(&request, self.etcd.header(revision).await?))
+    let command = if revision > 2 {
+        Command::Compact(revision - 1)
+    } else {
+        // Revision 1 is the empty store, so there is no history before revision 2. Only record
+        // the revision number.
+        Command::MarkCompacted(revision)
+    };
+    etcd.write(command).await?;
+    if request.physical {
+        etcd.read_own(Store::finish_compaction).await?;
+        etcd.wait_for_defragmentation().await?;
     }
-
-    async fn delete_range(&self, request: DeleteRangeRequest) -> Result<Message, Status> {
-        let operation = Request::RequestDeleteRange(request.clone());
-        let TxnOutcome { revision, mut results, .. } = self.run_operation(operation).await?;
-        let header = self.etcd.header(revision).await?;
-        Ok(results.delete_range(&request, |_| header))
-    }
-
-    /// Runs a single operation as a transaction without compares.
-    async fn run_operation(&self, operation: Request) -> Result<TxnOutcome, Status> {
-        let mut txn = Txn::default();
-        add_operation(&operation, &mut txn.success)?;
-        self.run_and_read(txn, [&[RequestOp { request: Some(operation) }], &[]]).await
-    }
-
-    /// Replicates a transaction through the Raft log, and returns its result.
-    pub(crate) async fn run(&self, command: Command) -> Result<TxnOutcome, Status> {
-        match self.etcd.write(command).await? {
-            Answer::Txn { revision, succeeded, done } => {
-                let results = Results(done.into_iter(), VecDeque::new());
-                Ok(TxnOutcome { revision, succeeded, results })
-            }
-            _ => Err(Refusal::Malformed.into()),
-        }
-    }
-
-    /// Discards the history before `request.revision`. The changes made at that revision can still
-    /// be watched. A `physical` compaction also waits for the work that it causes in this member's
-    /// files.
-    pub(crate) async fn compact(
-        &self,
-        request: CompactionRequest,
-    ) -> Result<CompactionResponse, Status> {
-        let revision = request.revision.max(0).cast_unsigned();
-        self.etcd.writer().ready().await?;
-        let HistoryBounds { newest, compacted, .. } = self.etcd.history_bounds().await?;
-        if revision > newest {
-            return Err(Refusal::Future { revision: newest }.into());
-        }
-        if revision <= compacted {
-            return Err(Refusal::Compacted { oldest: compacted }.into());
-        }
-
-        let command = if revision > 2 {
-            Command::Compact(revision - 1)
-        } else {
-            // Revision 1 is the empty store, so there is no history before revision 2. Only record
-            // the revision number.
-            Command::MarkCompacted(revision)
-        };
-        self.etcd.write(command).await?;
-        if request.physical {
-            self.etcd.read_own(Store::finish_compaction).await?;
-            self.etcd.wait_for_defragmentation().await?;
-        }
-        Ok(CompactionResponse { header: self.etcd.header(newest).await? })
-    }
+    Ok(CompactionResponse { header: etcd.header(newest).await? })
 }
 
 /// Converts etcd's `key` and `range_end` fields to a set of keys.

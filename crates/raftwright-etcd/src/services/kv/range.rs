@@ -14,7 +14,8 @@ use raftwright_store::{Found, Only, Range, Record};
 use crate::message::{Fields, Kind, Message, Records};
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{RangeRequest, RangeResponse, ResponseHeader};
-use crate::services::kv::{KvService, keys_of};
+use crate::services::Etcd;
+use crate::services::kv::keys_of;
 use crate::services::long_responses::Batches;
 use crate::services::view::{NEWEST_ONLY, Totals, View};
 use crate::sort::Order;
@@ -141,35 +142,36 @@ impl Selected {
     }
 }
 
-impl KvService<'_> {
-    pub(super) async fn range(&self, request: RangeRequest) -> Result<Message, Status> {
-        let (revision, selected) = self.select(&request).await?;
-        let mut message = selected.into_message(self.etcd.header(revision).await?);
-        message.kind = Kind::Read;
-        Ok(message)
-    }
+pub(super) async fn range(etcd: &Etcd, request: RangeRequest) -> Result<Message, Status> {
+    let (revision, selected) = select(etcd, &request).await?;
+    let mut message = selected.into_message(etcd.header(revision).await?);
+    message.kind = Kind::Read;
+    Ok(message)
+}
 
-    /// Runs a range request with a small limit. Returns the store's latest revision and the
-    /// selected records.
-    pub(crate) async fn find(&self, request: &RangeRequest) -> Result<(u64, Vec<Record>), Status> {
-        let (revision, Selected { mut records, .. }) = self.select(request).await?;
-        let Some(mut unread) = records.unread.take() else {
-            return Ok((revision, records.into_list()));
-        };
-        let _charge = self.etcd.admit(unread.len).await;
-        let batches = Batches::for_all(&unread);
-        let mut list = records.into_list();
-        while unread.count > 0 {
-            let batch = batches.read(self.etcd, unread.clone()).await?;
-            unread.count -= batch.len();
-            list.extend(batch);
-        }
-        Ok((revision, list))
+/// Runs a range request with a small limit. Returns the store's latest revision and the
+/// selected records.
+pub(crate) async fn find(
+    etcd: &Etcd,
+    request: &RangeRequest,
+) -> Result<(u64, Vec<Record>), Status> {
+    let (revision, Selected { mut records, .. }) = select(etcd, request).await?;
+    let Some(mut unread) = records.unread.take() else {
+        return Ok((revision, records.into_list()));
+    };
+    let _charge = etcd.admit(unread.len).await;
+    let batches = Batches::for_all(&unread);
+    let mut list = records.into_list();
+    while unread.count > 0 {
+        let batch = batches.read(etcd, unread.clone()).await?;
+        unread.count -= batch.len();
+        list.extend(batch);
     }
+    Ok((revision, list))
+}
 
-    async fn select(&self, request: &RangeRequest) -> Result<(u64, Selected), Status> {
-        let selection = selection_of(request)?;
-        let mut view = self.etcd.view(consistency_of(request), oldest_wanted(request)).await?;
-        Ok((view.revision(), Selected::read(&mut view, request, selection).await?))
-    }
+async fn select(etcd: &Etcd, request: &RangeRequest) -> Result<(u64, Selected), Status> {
+    let selection = selection_of(request)?;
+    let mut view = etcd.view(consistency_of(request), oldest_wanted(request)).await?;
+    Ok((view.revision(), Selected::read(&mut view, request, selection).await?))
 }

@@ -10,9 +10,9 @@ use std::mem;
 use crate::message::{Kind, Message, Records};
 use crate::messages::RangeRequest;
 use crate::messages::range_request::{SortOrder, SortTarget};
-use crate::services::kv::KvService;
+use crate::services::Etcd;
 use crate::services::kv::range::{
-    Selected, consistency_of, fields_of, filter_of, oldest_wanted, range_of, selection_of,
+    Selected, consistency_of, fields_of, filter_of, oldest_wanted, range, range_of, selection_of,
 };
 use crate::services::view::Totals;
 use crate::status::{Code, Status};
@@ -59,46 +59,44 @@ fn next_count(count: usize, bytes: usize) -> usize {
     }
 }
 
-impl KvService<'_> {
-    /// Returns all messages of the stream, already framed for gRPC, as a single [`Message`].
-    pub(super) async fn range_stream(&self, request: RangeRequest) -> Result<Message, Status> {
-        check_options(&request)?;
-        if request.sort_target() != SortTarget::Key {
-            // etcd's validation accepts a request that has a sort target but no sort order, and the
-            // result is still sorted. etcd sorts each message separately, whereas this server sends
-            // the whole sorted result in one message.
-            return Ok(self.range(request).await?.into_field(RANGE_RESPONSE).into_frame());
-        }
-        let selection = selection_of(&request)?;
-        let mut view = self.etcd.view(consistency_of(&request), oldest_wanted(&request)).await?;
-
-        let no_records = || Records::new(Vec::new(), fields_of(&request));
-        let mut all = Message::default();
-        let mut records = no_records();
-        let mut batch_size = FIRST_RECORDS;
-        all.kind = Kind::Read;
-        let mut add_one = |record: Listed<'_>| {
-            if records.count() == batch_size || records.bytes() >= MESSAGE_BYTES_MAX {
-                batch_size = next_count(batch_size, records.bytes());
-                let records = mem::replace(&mut records, no_records());
-                let message = Selected { records, count: 0, more: false }.into_message(None);
-                all.append(message.into_field(RANGE_RESPONSE).into_frame());
-            }
-            records.push(record);
-        };
-        let add = |listed: Listed<'_>| match listed {
-            Listed::Read(list) => {
-                for record in list {
-                    add_one(Listed::Read(vec![record]));
-                }
-            }
-            unread @ Listed::Unread { .. } => add_one(unread),
-        };
-        let Totals { count, more } = view.list(selection, add).await?;
-
-        let header = self.etcd.header(view.revision()).await?;
-        let last = Selected { records, count, more }.into_message(header);
-        all.append(last.into_field(RANGE_RESPONSE).into_frame());
-        Ok(all)
+/// Returns all messages of the stream, already framed for gRPC, as a single [`Message`].
+pub(super) async fn range_stream(etcd: &Etcd, request: RangeRequest) -> Result<Message, Status> {
+    check_options(&request)?;
+    if request.sort_target() != SortTarget::Key {
+        // etcd's validation accepts a request that has a sort target but no sort order, and the
+        // result is still sorted. etcd sorts each message separately, whereas this server sends
+        // the whole sorted result in one message.
+        return Ok(range(etcd, request).await?.into_field(RANGE_RESPONSE).into_frame());
     }
+    let selection = selection_of(&request)?;
+    let mut view = etcd.view(consistency_of(&request), oldest_wanted(&request)).await?;
+
+    let no_records = || Records::new(Vec::new(), fields_of(&request));
+    let mut all = Message::default();
+    let mut records = no_records();
+    let mut batch_size = FIRST_RECORDS;
+    all.kind = Kind::Read;
+    let mut add_one = |record: Listed<'_>| {
+        if records.count() == batch_size || records.bytes() >= MESSAGE_BYTES_MAX {
+            batch_size = next_count(batch_size, records.bytes());
+            let records = mem::replace(&mut records, no_records());
+            let message = Selected { records, count: 0, more: false }.into_message(None);
+            all.append(message.into_field(RANGE_RESPONSE).into_frame());
+        }
+        records.push(record);
+    };
+    let add = |listed: Listed<'_>| match listed {
+        Listed::Read(list) => {
+            for record in list {
+                add_one(Listed::Read(vec![record]));
+            }
+        }
+        unread @ Listed::Unread { .. } => add_one(unread),
+    };
+    let Totals { count, more } = view.list(selection, add).await?;
+
+    let header = etcd.header(view.revision()).await?;
+    let last = Selected { records, count, more }.into_message(header);
+    all.append(last.into_field(RANGE_RESPONSE).into_frame());
+    Ok(all)
 }

@@ -7,7 +7,7 @@ use raftwright_store::{Compare, Only, Range, Record, Test, Txn, permits_txn};
 use crate::message::{Kind, Message};
 use crate::messages::request_op::Request;
 use crate::messages::{RangeRequest, ResponseHeader, TxnRequest};
-use crate::services::kv::KvService;
+use crate::services::Etcd;
 use crate::services::kv::range::{Selected, oldest_wanted, selection_of};
 use crate::services::kv::txn::{add_response, compare_of, inner_header, request_of, txn_response};
 use crate::services::view::{NEWEST_ONLY, View};
@@ -55,57 +55,51 @@ async fn holds(view: &mut View<'_>, compare: &Compare) -> Result<bool, Status> {
     Ok(holds)
 }
 
-impl KvService<'_> {
-    /// Runs a transaction for which [`is_read_only`] is `true`. `txn` is the same request,
-    /// converted to a transaction of the store.
-    pub(super) async fn read_only_txn(
-        &self,
-        request: &TxnRequest,
-        txn: &Txn,
-    ) -> Result<Message, Status> {
-        let mut ranges = Vec::new();
-        add_ranges(request, &mut ranges);
-        let is_serializable = !ranges.is_empty() && ranges.iter().all(|range| range.serializable);
-        let consistency =
-            if is_serializable { Consistency::Local } else { Consistency::Linearizable };
-        let oldest = ranges.into_iter().map(oldest_wanted).min().unwrap_or(NEWEST_ONLY);
-        let mut view = self.etcd.view(consistency, oldest).await?;
-        // The user needs permission for both branches, regardless of which one runs.
-        view.check(|user| permits_txn(user, txn))?;
+/// Runs a transaction for which [`is_read_only`] is `true`. `txn` is the same request,
+/// converted to a transaction of the store.
+pub(super) async fn read_only_txn(
+    etcd: &Etcd,
+    request: &TxnRequest,
+    txn: &Txn,
+) -> Result<Message, Status> {
+    let mut ranges = Vec::new();
+    add_ranges(request, &mut ranges);
+    let is_serializable = !ranges.is_empty() && ranges.iter().all(|range| range.serializable);
+    let consistency = if is_serializable { Consistency::Local } else { Consistency::Linearizable };
+    let oldest = ranges.into_iter().map(oldest_wanted).min().unwrap_or(NEWEST_ONLY);
+    let mut view = etcd.view(consistency, oldest).await?;
+    // The user needs permission for both branches, regardless of which one runs.
+    view.check(|user| permits_txn(user, txn))?;
 
-        let header = self.etcd.header(view.revision()).await?;
-        let mut message = self.run_in_view(&mut view, request, header).await?;
-        message.kind = Kind::Read;
-        Ok(message)
+    let header = etcd.header(view.revision()).await?;
+    let mut message = run_in_view(&mut view, request, header).await?;
+    message.is_read = true;
+    Ok(message)
+}
+
+/// Evaluates the compares against `view`, and then runs the chosen branch.
+async fn run_in_view(
+    view: &mut View<'_>,
+    request: &TxnRequest,
+    header: Option<ResponseHeader>,
+) -> Result<Message, Status> {
+    let mut succeeded = true;
+    for compare in &request.compare {
+        succeeded = succeeded && holds(view, &compare_of(compare)?).await?;
     }
 
-    /// Evaluates the compares against `view`, and then runs the chosen branch.
-    async fn run_in_view(
-        &self,
-        view: &mut View<'_>,
-        request: &TxnRequest,
-        header: Option<ResponseHeader>,
-    ) -> Result<Message, Status> {
-        let mut succeeded = true;
-        for compare in &request.compare {
-            succeeded = succeeded && holds(view, &compare_of(compare)?).await?;
-        }
-
-        let mut message = txn_response(header, succeeded);
-        for operation in if succeeded { &request.success } else { &request.failure } {
-            let operation = request_of(operation)?;
-            let response = match operation {
-                Request::RequestRange(range) => {
-                    let selected = Selected::read(view, range, selection_of(range)?).await?;
-                    selected.into_message(inner_header(view.revision()))
-                }
-                Request::RequestTxn(txn) => {
-                    Box::pin(self.run_in_view(view, txn, inner_header(0))).await?
-                }
-                Request::RequestPut(_) | Request::RequestDeleteRange(_) => continue,
-            };
-            add_response(&mut message, operation, response);
-        }
-        Ok(message)
+    let mut message = txn_response(header, succeeded);
+    for operation in if succeeded { &request.success } else { &request.failure } {
+        let operation = request_of(operation)?;
+        let response = match operation {
+            Request::RequestRange(range) => {
+                let selected = Selected::read(view, range, selection_of(range)?).await?;
+                selected.into_message(inner_header(view.revision()))
+            }
+            Request::RequestTxn(txn) => Box::pin(run_in_view(view, txn, inner_header(0))).await?,
+            Request::RequestPut(_) | Request::RequestDeleteRange(_) => continue,
+        };
+        add_response(&mut message, operation, response);
     }
+    Ok(message)
 }

@@ -23,9 +23,11 @@ use crate::messages::{
     Compare as CompareMessage, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
+use crate::services::Etcd;
+use crate::services::kv::large_results::run_and_read;
 use crate::services::kv::range::{Selected, range_of};
-use crate::services::kv::read_only_txn::is_read_only;
-use crate::services::kv::{KvService, TxnOutcome, keys_of};
+use crate::services::kv::read_only_txn::{is_read_only, read_only_txn};
+use crate::services::kv::{TxnOutcome, keys_of};
 use crate::status::{Code, Status};
 
 /// Protobuf field numbers of `PutResponse.prev_kv` and `DeleteRangeResponse.prev_kvs`.
@@ -272,19 +274,17 @@ impl Results {
     }
 }
 
-impl KvService<'_> {
-    pub(crate) async fn txn(&self, request: TxnRequest) -> Result<Message, Status> {
-        let txn = txn_of(&request)?;
-        txn.check_keys()?;
-        if is_read_only(&request) {
-            return Box::pin(self.read_only_txn(&request, &txn)).await;
-        }
-
-        let TxnOutcome { revision, succeeded, mut results } =
-            self.run_and_read(txn, [&request.success, &request.failure]).await?;
-        // A transaction creates a new revision only if it changes a key.
-        let is_new = results.0.as_slice().iter().any(has_changed);
-        let mut revisions = Revisions { current: revision - u64::from(is_new), last: revision };
-        results.txn(&request, self.etcd.header(revision).await?, succeeded, &mut revisions)
+pub(crate) async fn txn(etcd: &Etcd, request: TxnRequest) -> Result<Message, Status> {
+    let txn = txn_of(&request)?;
+    txn.check_keys()?;
+    if is_read_only(&request) {
+        return Box::pin(read_only_txn(etcd, &request, &txn)).await;
     }
+
+    let TxnOutcome { revision, succeeded, mut results } =
+        run_and_read(etcd, txn, [&request.success, &request.failure]).await?;
+    // A transaction creates a new revision only if it changes a key.
+    let is_new = results.0.as_slice().iter().any(has_changed);
+    let mut revisions = Revisions { current: revision - u64::from(is_new), last: revision };
+    results.txn(&request, etcd.header(revision).await?, succeeded, &mut revisions)
 }

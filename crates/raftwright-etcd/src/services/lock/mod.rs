@@ -11,37 +11,31 @@ use raftwright_store::{Command, Txn};
 use crate::message::Message;
 use crate::messages::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use crate::method::{Method, Service};
-use crate::services::kv::{KvService, keys_of};
-use crate::services::lock::queue::Queues;
+use crate::services::kv::{self, keys_of};
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status, TRY_ANOTHER_ENDPOINT};
 
-/// Acquires and releases locks on behalf of one caller.
-pub(crate) struct LockService<'a> {
-    pub(crate) etcd: &'a Arc<Etcd>,
+pub(super) async fn call(
+    etcd: &Arc<Etcd>,
+    method: Method,
+    request: Bytes,
+) -> Result<Message, Status> {
+    Ok(match method {
+        Method::Lock => encode(&lock(etcd, decode(request)?).await?),
+        Method::Unlock => encode(&unlock(etcd, decode(request)?).await?),
+        _ => return Err(Status::unknown_method()),
+    })
 }
 
-impl LockService<'_> {
-    pub(super) async fn call(&self, method: Method, request: Bytes) -> Result<Message, Status> {
-        Ok(match method {
-            Method::Lock => encode(&self.lock(decode(request)?).await?),
-            Method::Unlock => encode(&self.unlock(decode(request)?).await?),
-            _ => return Err(Status::unknown_method()),
-        })
-    }
+async fn lock(etcd: &Arc<Etcd>, request: LockRequest) -> Result<LockResponse, Status> {
+    let (entry, header) = queue::acquire(etcd, request.name, request.lease, Bytes::new()).await?;
+    Ok(LockResponse { header, key: entry.key })
+}
 
-    async fn lock(&self, request: LockRequest) -> Result<LockResponse, Status> {
-        let queues = Queues { etcd: self.etcd };
-        let (entry, header) = queues.acquire(request.name, request.lease, Bytes::new()).await?;
-        Ok(LockResponse { header, key: entry.key })
-    }
-
-    async fn unlock(&self, request: UnlockRequest) -> Result<UnlockResponse, Status> {
-        let delete = Txn::delete(keys_of(&request.key, &Bytes::new())?);
-        let kv = KvService { etcd: self.etcd };
-        let revision = kv.run(Command::Txn(delete)).await?.revision;
-        Ok(UnlockResponse { header: self.etcd.header(revision).await? })
-    }
+async fn unlock(etcd: &Etcd, request: UnlockRequest) -> Result<UnlockResponse, Status> {
+    let delete = Txn::delete(keys_of(&request.key, &Bytes::new())?);
+    let revision = kv::run(etcd, Command::Txn(delete)).await?.revision;
+    Ok(UnlockResponse { header: etcd.header(revision).await? })
 }
 
 /// Replaces an error's status code with `Unknown`. etcd returns all errors of the Lock and Election

@@ -40,8 +40,8 @@ use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{KeyValue, LeaseGrantRequest, RangeRequest, ResponseHeader};
 use crate::services::Etcd;
 use crate::services::health::Phase;
-use crate::services::kv::{KvService, TxnOutcome};
-use crate::services::lease::LeaseService;
+use crate::services::kv::{self, TxnOutcome};
+use crate::services::lease::grant_lease;
 use crate::services::watch::subscription::Subscription;
 use crate::status::{Code, Status};
 
@@ -79,215 +79,201 @@ pub(crate) fn queue_range(name: &Bytes) -> RangeRequest {
     RangeRequest { key, range_end, sort_target: SortTarget::Create.into(), ..Default::default() }
 }
 
-/// Accesses the lock and election queues with the permissions of one caller.
-pub(crate) struct Queues<'a> {
-    pub(crate) etcd: &'a Arc<Etcd>,
+/// Joins a queue and waits until the caller is first. If this future is dropped, the caller's
+/// key is deleted.
+pub(crate) async fn acquire(
+    etcd: &Arc<Etcd>,
+    name: Bytes,
+    lease: i64,
+    value: Bytes,
+) -> Result<Acquired, Status> {
+    let (caller, result) = oneshot::channel();
+    let etcd = Arc::clone(etcd);
+    // Wait in a separate task, which can still delete the key if the call is canceled.
+    let charge = etcd.charge(TASK_BYTES + name.len() + value.len());
+    tokio::spawn(async move {
+        let _charge = charge;
+        wait_for_caller(&etcd, &name, lease, value, caller).await;
+    });
+    result.await.unwrap_or_else(|_| Err(Status::timed_out()))
 }
 
-impl Queues<'_> {
-    /// Joins a queue and waits until the caller is first. If this future is dropped, the caller's
-    /// key is deleted.
-    pub(crate) async fn acquire(
-        &self,
-        name: Bytes,
-        lease: i64,
-        value: Bytes,
-    ) -> Result<Acquired, Status> {
-        let (caller, result) = oneshot::channel();
-        let etcd = Arc::clone(self.etcd);
-        // Wait in a separate task, which can still delete the key if the call is canceled.
-        let charge = self.etcd.charge(TASK_BYTES + name.len() + value.len());
-        tokio::spawn(async move {
-            let _charge = charge;
-            Queues { etcd: &etcd }.wait_for_caller(&name, lease, value, caller).await;
-        });
-        result.await.unwrap_or_else(|_| Err(Status::timed_out()))
+/// Waits in a queue on behalf of `caller`. Leaves the queue again unless the caller has been
+/// told that it is first.
+async fn wait_for_caller(
+    etcd: &Arc<Etcd>,
+    name: &Bytes,
+    lease: i64,
+    value: Bytes,
+    mut caller: oneshot::Sender<Result<Acquired, Status>>,
+) {
+    let is_canceled = || caller.is_closed();
+    let (entry, written) = match join_queue(etcd, name, lease, value, is_canceled).await {
+        Ok(Some(joined)) => joined,
+        Ok(None) => return,
+        Err(status) => {
+            // The call may have been canceled.
+            let _sent = caller.send(Err(status));
+            return;
+        }
+    };
+
+    let outcome = tokio::select! {
+        outcome = wait_until_first(etcd, name, &entry) => outcome,
+        () = caller.closed() => return leave_queue(etcd, name, &entry, written).await,
+        () = etcd.wait_for_phase(|phase| phase != Phase::Open) => {
+            // Leave before responding, because the server exits once all calls have finished.
+            leave_queue(etcd, name, &entry, written).await;
+            // The call may have been canceled.
+            let _sent = caller.send(Err(Status::stopped()));
+            return;
+        }
+    };
+    let is_first = outcome.is_ok();
+    let sent = caller.send(outcome.map(|header| (entry.clone(), header)));
+    if !is_first || sent.is_err() {
+        leave_queue(etcd, name, &entry, written).await;
     }
+}
 
-    /// Waits in a queue on behalf of `caller`. Leaves the queue again unless the caller has been
-    /// told that it is first.
-    async fn wait_for_caller(
-        &self,
-        name: &Bytes,
-        lease: i64,
-        value: Bytes,
-        mut caller: oneshot::Sender<Result<Acquired, Status>>,
-    ) {
-        let is_canceled = || caller.is_closed();
-        let (entry, written) = match self.join_queue(name, lease, value, is_canceled).await {
-            Ok(Some(joined)) => joined,
-            Ok(None) => return,
-            Err(status) => {
-                // The call may have been canceled.
-                let _sent = caller.send(Err(status));
-                return;
-            }
-        };
-
-        let outcome = tokio::select! {
-            outcome = self.wait_until_first(name, &entry) => outcome,
-            () = caller.closed() => return self.leave_queue(name, &entry, written).await,
-            () = self.etcd.wait_for_phase(|phase| phase != Phase::Open) => {
-                // Leave before responding, because the server exits once all calls have finished.
-                self.leave_queue(name, &entry, written).await;
-                // The call may have been canceled.
-                let _sent = caller.send(Err(Status::stopped()));
-                return;
-            }
-        };
-        let is_first = outcome.is_ok();
-        let sent = caller.send(outcome.map(|header| (entry.clone(), header)));
-        if !is_first || sent.is_err() {
-            self.leave_queue(name, &entry, written).await;
-        }
+/// Deletes the key of a failed call, which wrote it at the revision `written`, unless another
+/// call may hold the lock with it.
+async fn leave_queue(etcd: &Etcd, name: &Bytes, entry: &QueueEntry, written: u64) {
+    let key = entry.key.clone();
+    let mut txn = Txn {
+        success: vec![Op::Delete(Keys::One(key.clone()))],
+        compares: vec![Compare { key, test: Test::Modified(CompareOp::Equal, written) }],
+        failure: Vec::new(),
+    };
+    let created = entry.created.cast_unsigned();
+    if created != written {
+        let RangeRequest { key, range_end, .. } = queue_range(name);
+        let none_is_older = Box::new(Test::Created(CompareOp::Greater, created - 1));
+        let test = Test::Range { end: Some(range_end), test: none_is_older };
+        let failure = vec![Op::Txn(Box::new(txn))];
+        txn = Txn { compares: vec![Compare { key, test }], success: Vec::new(), failure };
     }
-
-    /// Deletes the key of a failed call, which wrote it at the revision `written`, unless another
-    /// call may hold the lock with it.
-    async fn leave_queue(&self, name: &Bytes, entry: &QueueEntry, written: u64) {
-        let key = entry.key.clone();
-        let mut txn = Txn {
-            success: vec![Op::Delete(Keys::One(key.clone()))],
-            compares: vec![Compare { key, test: Test::Modified(CompareOp::Equal, written) }],
-            failure: Vec::new(),
-        };
-        let created = entry.created.cast_unsigned();
-        if created != written {
-            let RangeRequest { key, range_end, .. } = queue_range(name);
-            let none_is_older = Box::new(Test::Created(CompareOp::Greater, created - 1));
-            let test = Test::Range { end: Some(range_end), test: none_is_older };
-            let failure = vec![Op::Txn(Box::new(txn))];
-            txn = Txn { compares: vec![Compare { key, test }], success: Vec::new(), failure };
+    // The client may keep its lease alive forever, so the key must go even if the cluster is
+    // unavailable at the moment, if this member cannot apply the deletion, or if the user has
+    // lost the permission for it.
+    let etcd = etcd.as_user(UserId::ROOT);
+    while let Err(status) = etcd.write_through(&etcd.node, Command::Txn(txn.clone())).await {
+        let is_temporary = matches!(status.code, Code::Unavailable | Code::ResourceExhausted);
+        let gives_up = !is_temporary || etcd.phase() != Phase::Open || etcd.node.has_ended();
+        let next = if gives_up { "the key stays until its lease expires" } else { "trying again" };
+        let why = format!("{}; {next}", status.text);
+        etcd.refusals.log("the release of a lock after a failed call", &why);
+        if gives_up {
+            return;
         }
-        // The client may keep its lease alive forever, so the key must go even if the cluster is
-        // unavailable at the moment, if this member cannot apply the deletion, or if the user has
-        // lost the permission for it.
-        let etcd = self.etcd.as_user(UserId::ROOT);
-        while let Err(status) = etcd.write_through(&etcd.node, Command::Txn(txn.clone())).await {
-            let is_temporary = matches!(status.code, Code::Unavailable | Code::ResourceExhausted);
-            let gives_up = !is_temporary || etcd.phase() != Phase::Open || etcd.node.has_ended();
-            let next =
-                if gives_up { "the key stays until its lease expires" } else { "trying again" };
-            let why = format!("{}; {next}", status.text);
-            etcd.refusals.log("the release of a lock after a failed call", &why);
-            if gives_up {
-                return;
-            }
-            sleep(RELEASE_PAUSE).await;
-        }
+        sleep(RELEASE_PAUSE).await;
     }
+}
 
-    /// Creates the client's key in a queue. If the key already exists, the same client is repeating
-    /// its request, and keeps its position. Also returns the revision at which this call wrote the
-    /// key. Returns `None` if a repeated call was canceled before it wrote anything.
-    async fn join_queue(
-        &self,
-        name: &Bytes,
-        lease: i64,
-        value: Bytes,
-        is_canceled: impl Fn() -> bool,
-    ) -> Result<Option<(QueueEntry, u64)>, Status> {
-        // Check the key length first, so that a rejected request leaves no lease behind. The suffix
-        // is a slash, a sign and up to 16 hexadecimal digits.
-        if name.len() + 18 > KEY_BYTES_MAX {
-            return Err(Refusal::KeyTooLong.into());
+/// Creates the client's key in a queue. If the key already exists, the same client is repeating
+/// its request, and keeps its position. Also returns the revision at which this call wrote the
+/// key. Returns `None` if a repeated call was canceled before it wrote anything.
+async fn join_queue(
+    etcd: &Etcd,
+    name: &Bytes,
+    lease: i64,
+    value: Bytes,
+    is_canceled: impl Fn() -> bool,
+) -> Result<Option<(QueueEntry, u64)>, Status> {
+    // Check the key length first, so that a rejected request leaves no lease behind. The suffix
+    // is a slash, a sign and up to 16 hexadecimal digits.
+    if name.len() + 18 > KEY_BYTES_MAX {
+        return Err(Refusal::KeyTooLong.into());
+    }
+    let lease = match lease {
+        0 => grant_lease(etcd, LeaseGrantRequest { ttl: TTL, id: 0 }).await?.id,
+        lease => lease,
+    };
+
+    let suffix = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
+    let key = Bytes::from([name, suffix.as_bytes()].concat());
+    let put =
+        Op::Update { key: key.clone(), value: Some(value), lease: Some(lease.cast_unsigned()) };
+    let txn = Txn {
+        compares: vec![Compare { key: key.clone(), test: Test::Created(CompareOp::Equal, 0) }],
+        success: vec![put.clone()],
+        failure: vec![Op::Get(Range::of(Keys::One(key.clone())))],
+    };
+    loop {
+        let TxnOutcome { revision, mut results, .. } =
+            kv::run(etcd, Command::Txn(txn.clone())).await?;
+        let mut entry = QueueEntry { key: key.clone(), created: revision.cast_signed(), lease };
+        let Some(Done::Got(old)) = results.0.next() else { return Ok(Some((entry, revision))) };
+        if is_canceled() {
+            return Ok(None);
         }
-        let leases = LeaseService { etcd: self.etcd };
-        let lease = match lease {
-            0 => leases.grant_lease(LeaseGrantRequest { ttl: TTL, id: 0 }).await?.id,
-            lease => lease,
-        };
-
-        let suffix = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
-        let key = Bytes::from([name, suffix.as_bytes()].concat());
-        let put =
-            Op::Update { key: key.clone(), value: Some(value), lease: Some(lease.cast_unsigned()) };
-        let txn = Txn {
-            compares: vec![Compare { key: key.clone(), test: Test::Created(CompareOp::Equal, 0) }],
-            success: vec![put.clone()],
-            failure: vec![Op::Get(Range::of(Keys::One(key.clone())))],
-        };
-        let kv = KvService { etcd: self.etcd };
-        loop {
-            let TxnOutcome { revision, mut results, .. } =
-                kv.run(Command::Txn(txn.clone())).await?;
-            let mut entry = QueueEntry { key: key.clone(), created: revision.cast_signed(), lease };
-            let Some(Done::Got(old)) = results.0.next() else { return Ok(Some((entry, revision))) };
-            if is_canceled() {
-                return Ok(None);
-            }
-            let old = old.records.first().ok_or(Refusal::Malformed)?;
-            entry.created = old.create_revision().cast_signed();
-            // The earlier call may have deleted the key meanwhile.
-            if let (revision, true) = self.run_if_held(&entry, put.clone()).await? {
-                return Ok(Some((entry, revision)));
-            }
+        let old = old.records.first().ok_or(Refusal::Malformed)?;
+        entry.created = old.create_revision().cast_signed();
+        // The earlier call may have deleted the key meanwhile.
+        if let (revision, true) = run_if_held(etcd, &entry, put.clone()).await? {
+            return Ok(Some((entry, revision)));
         }
     }
+}
 
-    /// Runs `op` if the entry's key still exists with the same creation revision. Returns the
-    /// store's revision, and whether `op` ran.
-    pub(crate) async fn run_if_held(
-        &self,
-        entry: &QueueEntry,
-        op: Op,
-    ) -> Result<(u64, bool), Status> {
-        let test = Test::Created(CompareOp::Equal, entry.created.cast_unsigned());
-        let compares = vec![Compare { key: entry.key.clone(), test }];
-        let txn = Txn { compares, success: vec![op], failure: Vec::new() };
-        let kv = KvService { etcd: self.etcd };
-        let TxnOutcome { revision, succeeded: is_held, .. } = kv.run(Command::Txn(txn)).await?;
-        Ok((revision, is_held))
-    }
+/// Runs `op` if the entry's key still exists with the same creation revision. Returns the
+/// store's revision, and whether `op` ran.
+pub(crate) async fn run_if_held(
+    etcd: &Etcd,
+    entry: &QueueEntry,
+    op: Op,
+) -> Result<(u64, bool), Status> {
+    let test = Test::Created(CompareOp::Equal, entry.created.cast_unsigned());
+    let compares = vec![Compare { key: entry.key.clone(), test }];
+    let txn = Txn { compares, success: vec![op], failure: Vec::new() };
+    let TxnOutcome { revision, succeeded: is_held, .. } = kv::run(etcd, Command::Txn(txn)).await?;
+    Ok((revision, is_held))
+}
 
-    /// Waits until the queue has no key that is older than `entry`. Fails if the entry's own key is
-    /// deleted, for example because its lease expired.
-    async fn wait_until_first(
-        &self,
-        name: &Bytes,
-        entry: &QueueEntry,
-    ) -> Result<Option<ResponseHeader>, Status> {
-        let request = RangeRequest {
-            limit: 2,
-            sort_order: SortOrder::Descend.into(),
-            max_create_revision: entry.created,
-            keys_only: true,
-            ..queue_range(name)
-        };
-        loop {
-            let kv = KvService { etcd: self.etcd };
-            let (revision, found) = kv.find(&request).await?;
-            let without_value = |record| KeyValue { value: Bytes::new(), ..key_value(record) };
-            let kvs: Vec<KeyValue> = found.iter().map(without_value).collect();
-            // The result is this client's key, followed by the key just ahead of it, if there is
-            // one.
-            match &kvs[..] {
-                [own] if own.key == entry.key => return self.etcd.header(revision).await,
-                [own, _] if own.key == entry.key => self.wait_for_change(&kvs).await?,
-                _ => return Err(failure("mutex: session is expired")),
-            }
+/// Waits until the queue has no key that is older than `entry`. Fails if the entry's own key is
+/// deleted, for example because its lease expired.
+async fn wait_until_first(
+    etcd: &Arc<Etcd>,
+    name: &Bytes,
+    entry: &QueueEntry,
+) -> Result<Option<ResponseHeader>, Status> {
+    let request = RangeRequest {
+        limit: 2,
+        sort_order: SortOrder::Descend.into(),
+        max_create_revision: entry.created,
+        keys_only: true,
+        ..queue_range(name)
+    };
+    loop {
+        let (revision, found) = kv::range::find(etcd, &request).await?;
+        let without_value = |record| KeyValue { value: Bytes::new(), ..key_value(record) };
+        let kvs: Vec<KeyValue> = found.iter().map(without_value).collect();
+        // The result is this client's key, followed by the key just ahead of it, if there is
+        // one.
+        match &kvs[..] {
+            [own] if own.key == entry.key => return etcd.header(revision).await,
+            [own, _] if own.key == entry.key => wait_for_change(etcd, &kvs).await?,
+            _ => return Err(failure("mutex: session is expired")),
         }
     }
+}
 
-    /// Waits until one of `kvs` is modified or deleted.
-    async fn wait_for_change(&self, kvs: &[KeyValue]) -> Result<(), Status> {
-        let keys = kvs.iter().map(|kv| Keys::One(kv.key.clone()));
-        let subscription = Subscription::new(self.etcd, keys);
-        loop {
-            let view = Arc::new(self.etcd.read_own(Store::newest_view).await?);
-            for kv in kvs {
-                let key = kv.key.clone();
-                let record =
-                    self.etcd.read_view(&view, move |map, mode| map.get(&key, mode)).await?;
-                if record
-                    .is_none_or(|record| record.mod_revision() != kv.mod_revision.cast_unsigned())
-                {
-                    return Ok(());
-                }
+/// Waits until one of `kvs` is modified or deleted.
+async fn wait_for_change(etcd: &Arc<Etcd>, kvs: &[KeyValue]) -> Result<(), Status> {
+    let keys = kvs.iter().map(|kv| Keys::One(kv.key.clone()));
+    let subscription = Subscription::new(etcd, keys);
+    loop {
+        let view = Arc::new(etcd.read_own(Store::newest_view).await?);
+        for kv in kvs {
+            let key = kv.key.clone();
+            let record = etcd.read_view(&view, move |map, mode| map.get(&key, mode)).await?;
+            if record.is_none_or(|record| record.mod_revision() != kv.mod_revision.cast_unsigned())
+            {
+                return Ok(());
             }
-            drop(view);
-            subscription.changed().await;
         }
+        drop(view);
+        subscription.changed().await;
     }
 }
 
@@ -298,26 +284,24 @@ mod tests {
     #[tokio::test]
     async fn a_late_and_canceled_call_leaves_the_holder_its_key() {
         let (_dir, etcd) = crate::services::watch::tests::start().await;
-        let queues = Queues { etcd: &etcd };
         let name = Bytes::from("l");
-        let (held, _) = queues.acquire(name.clone(), 0, Bytes::new()).await.unwrap();
+        let (held, _) = acquire(&etcd, name.clone(), 0, Bytes::new()).await.unwrap();
         let join =
-            |is_canceled| queues.join_queue(&name, held.lease, "old".into(), move || is_canceled);
+            |is_canceled| join_queue(&etcd, &name, held.lease, "old".into(), move || is_canceled);
         assert!(join(true).await.unwrap().is_none());
         let (late, written) = join(false).await.unwrap().unwrap();
         assert_eq!(written, held.created.cast_unsigned() + 1, "the canceled call wrote nothing");
-        queues.leave_queue(&name, &late, written).await;
-        assert!(queues.wait_until_first(&name, &held).await.is_ok());
+        leave_queue(&etcd, &name, &late, written).await;
+        assert!(wait_until_first(&etcd, &name, &held).await.is_ok());
     }
 
     #[tokio::test]
     async fn a_failed_call_releases_the_lock_even_if_its_user_no_longer_exists() {
         let (_dir, etcd) = crate::services::watch::tests::start().await;
         let name = Bytes::from("l");
-        let (held, _) =
-            Queues { etcd: &etcd }.acquire(name.clone(), 0, Bytes::new()).await.unwrap();
+        let (held, _) = acquire(&etcd, name.clone(), 0, Bytes::new()).await.unwrap();
         let removed = Arc::new(etcd.as_user(UserId::of_number(7)));
-        Queues { etcd: &removed }.leave_queue(&name, &held, held.created.cast_unsigned()).await;
-        assert!(Queues { etcd: &etcd }.wait_until_first(&name, &held).await.is_err());
+        leave_queue(&removed, &name, &held, held.created.cast_unsigned()).await;
+        assert!(wait_until_first(&etcd, &name, &held).await.is_err());
     }
 }

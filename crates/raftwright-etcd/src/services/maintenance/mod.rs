@@ -52,11 +52,6 @@ const DEFRAGMENT_POLL: Duration = Duration::from_millis(20);
 /// An alarm's type, and the ID of the member that it applies to.
 type Alarm = (AlarmType, u64);
 
-/// Handles an operator's calls about this member and the cluster's alarms.
-pub(crate) struct MaintenanceService<'a> {
-    pub(crate) etcd: &'a Etcd,
-}
-
 impl Etcd {
     /// Waits for the work that [`Store::defragment`] or [`Store::finish_compaction`] has started.
     pub(crate) async fn wait_for_defragmentation(&self) -> Result<(), Status> {
@@ -74,177 +69,179 @@ impl Etcd {
     }
 }
 
-impl MaintenanceService<'_> {
-    pub(super) async fn call(&self, method: Method, request: Bytes) -> Result<Message, Status> {
-        Ok(match method {
-            Method::Alarm => encode(&self.alarm(decode(request)?).await?),
-            Method::Status => encode(&self.status(decode(request)?).await?),
-            Method::Defragment => encode(&self.defragment(decode(request)?).await?),
-            Method::Hash => encode(&self.hash_newest(decode(request)?).await?),
-            Method::HashKV => encode(&self.hash(decode(request)?).await?),
-            Method::MoveLeader => encode(&self.move_leader(decode(request)?).await?),
-            _ => return Err(Status::unknown_method()),
-        })
-    }
+pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+    Ok(match method {
+        Method::Alarm => encode(&alarm(etcd, decode(request)?).await?),
+        Method::Status => encode(&status(etcd, decode(request)?).await?),
+        Method::Defragment => encode(&defragment(etcd, decode(request)?).await?),
+        Method::Hash => encode(&hash_newest(etcd, decode(request)?).await?),
+        Method::HashKV => encode(&hash(etcd, decode(request)?).await?),
+        Method::MoveLeader => encode(&move_leader(etcd, decode(request)?).await?),
+        _ => return Err(Status::unknown_method()),
+    })
+}
 
-    /// Lists, activates or deactivates alarms. The response to a change contains the affected
-    /// alarm.
-    async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse, Status> {
-        if request.action() != AlarmAction::Get {
-            self.etcd.check_administrator(self.etcd.node.user())?;
+/// Lists, activates or deactivates alarms. The response to a change contains the affected
+/// alarm.
+async fn alarm(etcd: &Etcd, request: AlarmRequest) -> Result<AlarmResponse, Status> {
+    if request.action() != AlarmAction::Get {
+        etcd.check_administrator(etcd.node.user())?;
+    }
+    etcd.writer().ready().await?;
+    let read = |store: &Store| (store.revision(), stored_alarms(store));
+    let (revision, mut alarms) =
+        etcd.node.read_inline_for_any_user(Consistency::Local, read).await?;
+    alarms.extend(members_out_of_space(etcd, REQUEST_TIMEOUT).await?);
+
+    let kind = request.alarm();
+    let member = request.member_id;
+    let requested_alarm = (kind, member);
+    let is_on = request.action() == AlarmAction::Activate;
+    match (request.action(), kind) {
+        (AlarmAction::Get, _) => alarms.retain(|alarm| kind == AlarmType::None || kind == alarm.0),
+        (_, AlarmType::Nospace | AlarmType::Corrupt)
+            if is_on || alarms.contains(&requested_alarm) =>
+        {
+            let command = match kind {
+                AlarmType::Corrupt => Command::SetFence { id: member, is_on },
+                _ => Command::SetAlarm { member, is_on },
+            };
+            etcd.write(command).await?;
+            alarms = BTreeSet::from([requested_alarm]);
         }
-        self.etcd.writer().ready().await?;
-        let read = |store: &Store| (store.revision(), stored_alarms(store));
-        let (revision, mut alarms) =
-            self.etcd.node.read_inline_for_any_user(Consistency::Local, read).await?;
-        alarms.extend(self.members_out_of_space(REQUEST_TIMEOUT).await?);
-
-        let kind = request.alarm();
-        let member = request.member_id;
-        let requested_alarm = (kind, member);
-        let is_on = request.action() == AlarmAction::Activate;
-        match (request.action(), kind) {
-            (AlarmAction::Get, _) => {
-                alarms.retain(|alarm| kind == AlarmType::None || kind == alarm.0)
-            }
-            (_, AlarmType::Nospace | AlarmType::Corrupt)
-                if is_on || alarms.contains(&requested_alarm) =>
-            {
-                let command = match kind {
-                    AlarmType::Corrupt => Command::SetFence { id: member, is_on },
-                    _ => Command::SetAlarm { member, is_on },
-                };
-                self.etcd.write(command).await?;
-                alarms = BTreeSet::from([requested_alarm]);
-            }
-            _ => alarms.clear(),
-        }
-
-        let alarm = |(kind, member_id): Alarm| AlarmMember { member_id, alarm: kind.into() };
-        let alarms = alarms.into_iter().map(alarm).collect();
-        Ok(AlarmResponse { header: self.etcd.header(revision).await?, alarms })
+        _ => alarms.clear(),
     }
 
-    /// Returns the active alarms. If `asks_leader` is `false` or the leader does not respond, the
-    /// result contains only the alarms that clients have set.
-    pub(crate) async fn known_alarms(&self, asks_leader: bool) -> Result<BTreeSet<Alarm>, Status> {
-        let mut alarms = BTreeSet::new();
-        if asks_leader && self.etcd.is_serving() {
-            let full = self.members_out_of_space(LEADER_TIMEOUT).await;
-            // Without a response from the leader, only the stored alarms are known.
-            alarms.extend(full.unwrap_or_default());
-        }
+    let alarm = |(kind, member_id): Alarm| AlarmMember { member_id, alarm: kind.into() };
+    let alarms = alarms.into_iter().map(alarm).collect();
+    Ok(AlarmResponse { header: etcd.header(revision).await?, alarms })
+}
 
-        let time_limit = if asks_leader { REQUEST_TIMEOUT } else { Duration::ZERO };
-        let own = self.etcd.own.with_timeout(time_limit);
-        match own.read_inline_for_any_user(Consistency::Local, stored_alarms).await {
-            Err(error) if asks_leader => return Err(error.into()),
-            // Ignore a failed read. A restored cluster serves no reads until it has elected a
-            // leader, and a health probe must not wait for that.
-            Err(_) => {}
-            Ok(stored) => alarms.extend(stored),
-        }
-        Ok(alarms)
+/// Returns the active alarms. If `asks_leader` is `false` or the leader does not respond, the
+/// result contains only the alarms that clients have set.
+pub(crate) async fn known_alarms(
+    etcd: &Etcd,
+    asks_leader: bool,
+) -> Result<BTreeSet<Alarm>, Status> {
+    let mut alarms = BTreeSet::new();
+    if asks_leader && etcd.is_serving() {
+        let full = members_out_of_space(etcd, LEADER_TIMEOUT).await;
+        // Without a response from the leader, only the stored alarms are known.
+        alarms.extend(full.unwrap_or_default());
     }
 
-    /// Asks the leader which members are out of space and are causing it to reject writes.
-    async fn members_out_of_space(&self, time_limit: Duration) -> Result<Vec<Alarm>, Status> {
-        // Use the service's own handle, because `/health` requires no authentication.
-        let view = self.etcd.own.with_timeout(time_limit).members().await?;
-        Ok(view.out_of_space.iter().map(|id| (AlarmType::Nospace, id.0)).collect())
+    let time_limit = if asks_leader { REQUEST_TIMEOUT } else { Duration::ZERO };
+    let own = etcd.own.with_timeout(time_limit);
+    match own.read_inline_for_any_user(Consistency::Local, stored_alarms).await {
+        Err(error) if asks_leader => return Err(error.into()),
+        // Ignore a failed read. A restored cluster serves no reads until it has elected a
+        // leader, and a health probe must not wait for that.
+        Err(_) => {}
+        Ok(stored) => alarms.extend(stored),
+    }
+    Ok(alarms)
+}
+
+/// Asks the leader which members are out of space and are causing it to reject writes.
+async fn members_out_of_space(etcd: &Etcd, time_limit: Duration) -> Result<Vec<Alarm>, Status> {
+    // Use the service's own handle, because `/health` requires no authentication.
+    let view = etcd.own.with_timeout(time_limit).members().await?;
+    Ok(view.out_of_space.iter().map(|id| (AlarmType::Nospace, id.0)).collect())
+}
+
+async fn status(etcd: &Etcd, _: StatusRequest) -> Result<StatusResponse, Status> {
+    let status = etcd.node.status().await?;
+    let (bytes, quota) = StoreStatus::decode(&status.stats.usage)
+        .map_or((0, 0), |store| (store.map.bytes, store.map.bytes_max));
+    // Both sizes leave out the dead bytes, as the quota does. Otherwise tools would warn about
+    // the quota too early, and keep defragmenting a store that reclaims its space by itself.
+    // etcd's database file is never empty, and clients treat a size of zero as a missing field.
+    let bytes = bytes.max(1);
+    let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
+    let alarms = known_alarms(etcd, true).await?;
+    let alarms = alarms
+        .iter()
+        .map(|(kind, member)| format!("memberID:{member} alarm:{}", kind.as_str_name()));
+    let revision = etcd.read_own(Store::revision).await?;
+    Ok(StatusResponse {
+        header: etcd.header(revision).await?,
+        version: ETCD_VERSION.into(),
+        db_size: bytes.cast_signed(),
+        db_size_in_use: bytes.cast_signed(),
+        leader: status.leader.as_ref().map_or(0, |(id, _)| id.0),
+        raft_index: status.commit_index.0,
+        raft_term: status.term.0,
+        raft_applied_index: status.applied_index.0,
+        errors: no_leader.into_iter().chain(alarms).collect(),
+        is_learner: is_learner(&status),
+        storage_version: ETCD_VERSION.into(),
+        db_size_quota: quota.cast_signed(),
+        downgrade_info: Some(DowngradeInfo {}),
+    })
+}
+
+/// Removes all dead data from this member's files, and returns when their space is free. Reads
+/// and writes continue meanwhile. If the client gives up, the work still finishes.
+async fn defragment(etcd: &Etcd, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
+    etcd.read_own(Store::defragment).await?;
+    etcd.wait_for_defragmentation().await?;
+    // The old files are deleted only after the last checkpoint has been written.
+    etcd.own.snapshot().await?;
+    // etcd's response is also empty.
+    Ok(DefragmentResponse { header: None })
+}
+
+/// Transfers leadership from this member to another voter.
+async fn move_leader(
+    etcd: &Etcd,
+    request: MoveLeaderRequest,
+) -> Result<MoveLeaderResponse, Status> {
+    let status = etcd.node.status().await?;
+    if status.leader.is_none_or(|(leader, _)| Some(leader) != status.id) {
+        return Err(precondition("not leader"));
     }
 
-    async fn status(&self, _: StatusRequest) -> Result<StatusResponse, Status> {
-        let status = self.etcd.node.status().await?;
-        let (bytes, quota) = StoreStatus::decode(&status.stats.usage)
-            .map_or((0, 0), |store| (store.map.bytes, store.map.bytes_max));
-        // Both sizes leave out the dead bytes, as the quota does. Otherwise tools would warn about
-        // the quota too early, and keep defragmenting a store that reclaims its space by itself.
-        // etcd's database file is never empty, and clients treat a size of zero as a missing field.
-        let bytes = bytes.max(1);
-        let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
-        let alarms = self.known_alarms(true).await?;
-        let alarms = alarms
-            .iter()
-            .map(|(kind, member)| format!("memberID:{member} alarm:{}", kind.as_str_name()));
-        let revision = self.etcd.read_own(Store::revision).await?;
-        Ok(StatusResponse {
-            header: self.etcd.header(revision).await?,
-            version: ETCD_VERSION.into(),
-            db_size: bytes.cast_signed(),
-            db_size_in_use: bytes.cast_signed(),
-            leader: status.leader.as_ref().map_or(0, |(id, _)| id.0),
-            raft_index: status.commit_index.0,
-            raft_term: status.term.0,
-            raft_applied_index: status.applied_index.0,
-            errors: no_leader.into_iter().chain(alarms).collect(),
-            is_learner: is_learner(&status),
-            storage_version: ETCD_VERSION.into(),
-            db_size_quota: quota.cast_signed(),
-            downgrade_info: Some(DowngradeInfo {}),
-        })
-    }
+    let mut voters = status.members.iter().filter(|member| member.voter);
+    let target = voters.find(|member| member.id.is_some_and(|id| id.0 == request.target_id));
+    let Some(address) = target.and_then(|member| member.address.parse().ok()) else {
+        return Err(precondition("bad leader transferee"));
+    };
 
-    /// Removes all dead data from this member's files, and returns when their space is free. Reads
-    /// and writes continue meanwhile. If the client gives up, the work still finishes.
-    async fn defragment(&self, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
-        self.etcd.read_own(Store::defragment).await?;
-        self.etcd.wait_for_defragmentation().await?;
-        // The old files are deleted only after the last checkpoint has been written.
-        self.etcd.own.snapshot().await?;
-        // etcd's response is also empty.
-        Ok(DefragmentResponse { header: None })
-    }
+    let moved = timeout(REQUEST_TIMEOUT, etcd.writer().transfer(Some(&address))).await;
+    moved.map_err(|_| Status::timed_out())??;
+    Ok(MoveLeaderResponse { header: None })
+}
 
-    /// Transfers leadership from this member to another voter.
-    async fn move_leader(&self, request: MoveLeaderRequest) -> Result<MoveLeaderResponse, Status> {
-        let status = self.etcd.node.status().await?;
-        if status.leader.is_none_or(|(leader, _)| Some(leader) != status.id) {
-            return Err(precondition("not leader"));
-        }
+/// Handles `Hash`, which returns the hash of all keys and values at the latest revision.
+async fn hash_newest(etcd: &Etcd, _: HashRequest) -> Result<HashResponse, Status> {
+    let HashKvResponse { header, hash, .. } = hash(etcd, HashKvRequest::default()).await?;
+    Ok(HashResponse { header, hash })
+}
 
-        let mut voters = status.members.iter().filter(|member| member.voter);
-        let target = voters.find(|member| member.id.is_some_and(|id| id.0 == request.target_id));
-        let Some(address) = target.and_then(|member| member.address.parse().ok()) else {
-            return Err(precondition("bad leader transferee"));
-        };
+/// Handles `HashKV`, which returns the hash of all keys and values at a revision. Members with
+/// the same data return the same hash.
+async fn hash(etcd: &Etcd, request: HashKvRequest) -> Result<HashKvResponse, Status> {
+    let revision = request.revision.max(0).cast_unsigned();
+    let oldest_revision = if revision == 0 { NEWEST_ONLY } else { revision };
+    let mut view = etcd.view(Consistency::Linearizable, oldest_revision).await?;
 
-        let moved = timeout(REQUEST_TIMEOUT, self.etcd.writer().transfer(Some(&address))).await;
-        moved.map_err(|_| Status::timed_out())??;
-        Ok(MoveLeaderResponse { header: None })
-    }
+    // Start at 1, because JSON would omit a hash of 0, and etcd's hash of an empty store is not
+    // 0.
+    let mut hash = 1;
+    let add = |record: Record| {
+        hash = crc32c::crc32c_append(hash, record.as_bytes());
+        true
+    };
+    view.scan(&Range { revision, ..Range::of(Keys::prefix("")) }, add).await?;
 
-    /// Handles `Hash`, which returns the hash of all keys and values at the latest revision.
-    async fn hash_newest(&self, _: HashRequest) -> Result<HashResponse, Status> {
-        let HashKvResponse { header, hash, .. } = self.hash(HashKvRequest::default()).await?;
-        Ok(HashResponse { header, hash })
-    }
-
-    /// Handles `HashKV`, which returns the hash of all keys and values at a revision. Members with
-    /// the same data return the same hash.
-    async fn hash(&self, request: HashKvRequest) -> Result<HashKvResponse, Status> {
-        let revision = request.revision.max(0).cast_unsigned();
-        let oldest_revision = if revision == 0 { NEWEST_ONLY } else { revision };
-        let mut view = self.etcd.view(Consistency::Linearizable, oldest_revision).await?;
-
-        // Start at 1, because JSON would omit a hash of 0, and etcd's hash of an empty store is not
-        // 0.
-        let mut hash = 1;
-        let add = |record: Record| {
-            hash = crc32c::crc32c_append(hash, record.as_bytes());
-            true
-        };
-        view.scan(&Range { revision, ..Range::of(Keys::prefix("")) }, add).await?;
-
-        let newest = view.revision();
-        let compacted = view.compacted();
-        Ok(HashKvResponse {
-            header: self.etcd.header(newest).await?,
-            hash,
-            compact_revision: if compacted == 0 { -1 } else { compacted.cast_signed() },
-            hash_revision: oldest_revision.min(newest).cast_signed(),
-        })
-    }
+    let newest = view.revision();
+    let compacted = view.compacted();
+    Ok(HashKvResponse {
+        header: etcd.header(newest).await?,
+        hash,
+        compact_revision: if compacted == 0 { -1 } else { compacted.cast_signed() },
+        hash_revision: oldest_revision.min(newest).cast_signed(),
+    })
 }
 
 /// Returns the alarms that clients have set.

@@ -24,7 +24,8 @@ use tokio::task::spawn_blocking;
 
 use crate::database::export::Export;
 use crate::messages::{ResponseHeader, SnapshotResponse};
-use crate::services::maintenance::{ETCD_VERSION, MaintenanceService};
+use crate::services::Etcd;
+use crate::services::maintenance::ETCD_VERSION;
 use crate::status::{Code, Status};
 
 /// Maximum number of file bytes in one response.
@@ -48,61 +49,63 @@ const BYTES_PER_SECOND_MIN: f64 = 128.0 * 1024.0;
 /// The sending side of the response stream. An error terminates the stream.
 type Responses = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
-impl MaintenanceService<'_> {
-    /// Streams a snapshot to `responses`. If `needs_leader` is set or this member has a quorum, the
-    /// snapshot contains every write that was acknowledged before the call.
-    pub(crate) async fn snapshot(&self, needs_leader: bool, responses: Responses) {
-        let permit = tokio::select! {
-            permit = Arc::clone(&self.etcd.snapshots).acquire_owned() => permit,
-            () = responses.closed() => return,
-        };
-        let sent = self.read_and_send(needs_leader, responses.clone()).await;
-        drop(permit);
-        if let Err(status) = sent {
-            _ = responses.send(Err(status)).await;
-        }
+/// Streams a snapshot to `responses`. If `needs_leader` is set or this member has a quorum, the
+/// snapshot contains every write that was acknowledged before the call.
+pub(crate) async fn snapshot(etcd: &Etcd, needs_leader: bool, responses: Responses) {
+    let permit = tokio::select! {
+        permit = Arc::clone(&etcd.snapshots).acquire_owned() => permit,
+        () = responses.closed() => return,
+    };
+    let sent = read_and_send(etcd, needs_leader, responses.clone()).await;
+    drop(permit);
+    if let Err(status) = sent {
+        _ = responses.send(Err(status)).await;
     }
+}
 
-    async fn read_and_send(&self, needs_leader: bool, responses: Responses) -> Result<(), Status> {
-        let is_local = !needs_leader && self.etcd.lacks_quorum().await;
-        let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
-        let read = |store: &Store| (store.map_view(), compacted_revision(store));
-        // A member that has lost its files rejects every client's read, but not its own.
-        let node = if is_local { &self.etcd.own } else { &self.etcd.node };
-        let read = node.read(consistency, read).await;
-        // Check again, because the user may have lost the permission since the call started.
-        self.etcd.check_administrator(self.etcd.node.user())?;
-        let (map, compacted) = read?;
-        let users = self.etcd.node.users();
-        let header = self.etcd.header(map.revision()).await?;
-        let cluster = self.etcd.cluster_id().await?;
-        if is_local {
-            tracing::warn!(
-                target: "raft",
-                "this member cannot reach a quorum; sending a snapshot of its local state at \
-                 revision {}, which may be missing acknowledged writes",
-                map.revision()
-            );
-        }
-        // If the client disconnects or stops reading, `send` stops with `BrokenPipe`.
-        let send = move || send(&Export::new(&map, compacted, &users, cluster), header, responses);
-        let sent =
-            spawn_blocking(send).await.map_err(|error| Status::refusal(Code::Internal, error))?;
-        sent.map_err(|error| {
-            if error.kind() != io::ErrorKind::BrokenPipe {
-                // etcd's client would retry `Unavailable` forever, on the same member.
-                let text = format_args!(
-                    "the snapshot is incomplete because {}; take it from another member, or again \
-                     after the repair (see: raft why); {CANNOT_REPAIR_ADVICE}",
-                    Refusal::Unreadable
-                );
-                return Status::refusal(Code::DataLoss, text);
-            }
-            let text = "the snapshot is incomplete because the client stopped reading for 60 s, or \
-                        read less than 128 KiB/s; take a new snapshot";
-            Status::refusal(Code::Unavailable, text)
-        })
+async fn read_and_send(
+    etcd: &Etcd,
+    needs_leader: bool,
+    responses: Responses,
+) -> Result<(), Status> {
+    let is_local = !needs_leader && etcd.lacks_quorum().await;
+    let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
+    let read = |store: &Store| (store.map_view(), compacted_revision(store));
+    // A member that has lost its files rejects every client's read, but not its own.
+    let node = if is_local { &etcd.own } else { &etcd.node };
+    let read = node.read(consistency, read).await;
+    // Check again, because the user may have lost the permission since the call started.
+    etcd.check_administrator(etcd.node.user())?;
+    let (map, compacted) = read?;
+    let users = etcd.node.users();
+    let header = etcd.header(map.revision()).await?;
+    let cluster = etcd.cluster_id().await?;
+    if is_local {
+        tracing::warn!(
+            target: "raft",
+            "this member cannot reach a quorum; sending a snapshot of its local state at \
+             revision {}, which may be missing acknowledged writes",
+            map.revision()
+        );
     }
+    // If the client disconnects or stops reading, `send` stops with `BrokenPipe`.
+    let send = move || send(&Export::new(&map, compacted, &users, cluster), header, responses);
+    let sent =
+        spawn_blocking(send).await.map_err(|error| Status::refusal(Code::Internal, error))?;
+    sent.map_err(|error| {
+        if error.kind() != io::ErrorKind::BrokenPipe {
+            // etcd's client would retry `Unavailable` forever, on the same member.
+            let text = format_args!(
+                "the snapshot is incomplete because {}; take it from another member, or again \
+                 after the repair (see: raft why); {CANNOT_REPAIR_ADVICE}",
+                Refusal::Unreadable
+            );
+            return Status::refusal(Code::DataLoss, text);
+        }
+        let text = "the snapshot is incomplete because the client stopped reading for 60 s, or \
+                    read less than 128 KiB/s; take a new snapshot";
+        Status::refusal(Code::Unavailable, text)
+    })
 }
 
 /// Sends the database file, followed by its SHA-256 hash.

@@ -82,31 +82,24 @@ const NO_WATCHER: i64 = -1;
 /// The cancel reason for a watcher whose user lacks, or has lost, read permission for the keys.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
-/// Opens watch streams on behalf of one caller.
-pub(crate) struct WatchService<'a> {
-    pub(crate) etcd: &'a Arc<Etcd>,
-}
-
-impl WatchService<'_> {
-    /// Returns the stream of responses to one client's watch requests. The stream continues until
-    /// the client closes it, or until it has yielded an error.
-    pub(crate) fn watch<R>(
-        &self,
-        requests: R,
-        copies: usize,
-    ) -> impl Stream<Item = Result<Vec<Message>, Status>> + Send + use<R>
-    where
-        R: Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
-    {
-        let stream = WatchStream::new(Arc::clone(self.etcd), requests, copies);
-        stream::unfold(Some(stream), async |stream| {
-            let mut stream = stream?;
-            match stream.next().await {
-                Ok(responses) => Some((Ok(responses), Some(stream))),
-                Err(status) => Some((Err(status), None)),
-            }
-        })
-    }
+/// Returns the stream of responses to one client's watch requests. The stream continues until
+/// the client closes it, or until it has yielded an error.
+pub(crate) fn watch<R>(
+    etcd: &Arc<Etcd>,
+    requests: R,
+    copies: usize,
+) -> impl Stream<Item = Result<Vec<Message>, Status>> + Send + use<R>
+where
+    R: Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
+{
+    let stream = WatchStream::new(Arc::clone(etcd), requests, copies);
+    stream::unfold(Some(stream), async |stream| {
+        let mut stream = stream?;
+        match stream.next().await {
+            Ok(responses) => Some((Ok(responses), Some(stream))),
+            Err(status) => Some((Err(status), None)),
+        }
+    })
 }
 
 #[derive(Debug)]

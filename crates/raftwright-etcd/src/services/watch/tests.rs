@@ -19,7 +19,7 @@ use crate::messages::{
     CompactionRequest, DeleteRangeRequest, Event, PutRequest, RequestOp, TxnRequest, TxnResponse,
     WatchCancelRequest, WatchProgressRequest,
 };
-use crate::services::kv::KvService;
+use crate::services::kv;
 
 /// Timeout for every wait in these tests. It is reached only if something is broken.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,7 +38,7 @@ impl Client {
         let (requests, receiver) = mpsc::unbounded_channel();
         let receiver =
             stream::unfold(receiver, async |mut receiver| Some((receiver.recv().await?, receiver)));
-        let responses = WatchService { etcd }.watch(receiver, 1).boxed();
+        let responses = watch(etcd, receiver, 1).boxed();
         Self { requests, responses, ready: Vec::new().into_iter(), prepared_max: 0 }
     }
 
@@ -176,8 +176,7 @@ async fn change(etcd: &Etcd, number: u64) -> i64 {
         operations.push(RequestOp { request: Some(request) });
     }
     let txn = TxnRequest { success: operations, ..Default::default() };
-    let response =
-        KvService { etcd }.txn(txn).await.expect("the transaction succeeds").into_bytes();
+    let response = kv::txn::txn(etcd, txn).await.expect("the transaction succeeds").into_bytes();
     let response = TxnResponse::decode(response).expect("a response");
     response.header.expect("a header").revision
 }
@@ -266,8 +265,7 @@ async fn a_watcher_that_misses_changes_is_cancelled() {
         end = change(&etcd, number).await.max(end);
     }
     let revision = end - 1;
-    let kv = KvService { etcd: &etcd };
-    kv.compact(CompactionRequest { revision, physical: false })
+    kv::compact(&etcd, CompactionRequest { revision, physical: false })
         .await
         .expect("the compaction succeeds");
     let mut client = Client::new(&etcd);
