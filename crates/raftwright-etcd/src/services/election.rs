@@ -93,18 +93,13 @@ async fn find_leader(
 ///
 /// An observer that falls behind the feed skips to the latest value.
 pub(crate) async fn observe(
-    etcd: &Arc<Etcd>,
+    etcd: Arc<Etcd>,
     request: LeaderRequest,
     responses: mpsc::Sender<Result<LeaderResponse, Status>>,
-) {
+) -> Result<(), Status> {
     tokio::select! {
-        followed = follow_leader(etcd, &request, &responses) => {
-            if let Err(status) = followed {
-                // The client may have disconnected.
-                let _sent = responses.send(Err(status)).await;
-            }
-        }
-        () = responses.closed() => {}
+        followed = follow_leader(&etcd, &request, &responses) => followed,
+        () = responses.closed() => Ok(()),
     }
 }
 

@@ -170,7 +170,7 @@ pub struct Shared {
     /// The time and result of the last check of whether this member is a learner.
     learner_cache: tokio::sync::Mutex<Option<(Instant, bool)>>,
     /// Limits the number of snapshots that are sent concurrently.
-    pub(crate) snapshots: Arc<Semaphore>,
+    pub(crate) snapshots: Semaphore,
     /// Limits the number of reads that wait for the disk. See [`view::disk_reads_max`].
     disk_reads: Arc<Semaphore>,
     /// The views of the store that long reads use.
@@ -254,7 +254,7 @@ impl Etcd {
             has_vote: AtomicBool::new(false),
             has_passed_rollout: AtomicBool::new(false),
             learner_cache: None.into(),
-            snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
+            snapshots: Semaphore::new(SNAPSHOTS_MAX),
             disk_reads: Arc::new(Semaphore::new(disk_reads)),
             sources: Sources::default(),
             call_counts: CallCounts::default(),

@@ -77,15 +77,13 @@ pub(super) fn limit_stream(
             () = wait_without_leader(&etcd), if needs_leader => Status::no_leader(),
         }
     };
-    stream::unfold(Some((responses.boxed(), Box::pin(end))), async |state| {
-        let (mut responses, mut end) = state?;
+    stream::try_unfold((responses.boxed(), Box::pin(end)), async |(mut responses, mut end)| {
         let next = tokio::select! {
             biased;
-            status = &mut end => Err(status),
-            next = responses.next() => next?,
+            status = &mut end => return Err(status),
+            next = responses.next() => next.transpose()?,
         };
-        let rest = next.is_ok().then_some((responses, end));
-        Some((next, rest))
+        Ok(next.map(|next| (next, (responses, end))))
     })
 }
 

@@ -15,16 +15,15 @@ use http_body_util::{BodyExt, StreamBody};
 
 use crate::call_counts::CountedCall;
 use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
-use crate::messages::HealthCheckRequest;
 use crate::method::{Method, Shape};
+use crate::services::Etcd;
 use crate::services::auth::login::needs_leader;
 use crate::services::long_responses::{chunks, read_chunks};
-use crate::services::{Etcd, decode, encode, health, watch};
 use crate::status::{Code, Status, header_value};
 use crate::top::Recording;
-use crate::transport::call_limits::{check_leader, limit_stream, within_time_limit};
+use crate::transport::call_limits::{check_leader, within_time_limit};
 use crate::transport::request_body::{BodyReader, discard};
-use crate::transport::streams::{Responses, STREAM_BYTES, keep_leases_alive, observe, snapshot};
+use crate::transport::streams::{self, Encoding, Responses};
 use crate::transport::{Response, ResponseBody, json};
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -121,33 +120,12 @@ async fn answer_stream(
     etcd: Arc<Etcd>,
     call: Method,
     headers: &HeaderMap,
-    mut reader: BodyReader,
+    reader: BodyReader,
 ) -> Result<Response, Status> {
-    let needs_leader = needs_leader(headers);
-    etcd.caller.account.check_room(STREAM_BYTES)?;
-    let mut charge = etcd.charge(STREAM_BYTES);
-    let responses = match call {
-        Method::Watch => watch::watch(&etcd, requests(&etcd, call, reader), 1).boxed(),
-        Method::LeaseKeepAlive => {
-            keep_leases_alive(Arc::clone(&etcd), requests(&etcd, call, reader)).boxed()
-        }
-        _ => {
-            let request = reader.only_message().await?;
-            etcd.counters.count_received(call, request.len());
-            charge.grow(request.len());
-            match call {
-                Method::HealthWatch => watch_health(Arc::clone(&etcd), decode(request)?).boxed(),
-                Method::Observe => observe(Arc::clone(&etcd), request)?.boxed(),
-                _ => snapshot(etcd.authenticate(call).await?, needs_leader, request)?.boxed(),
-            }
-        }
-    };
-
-    let responses = limit_stream(Arc::clone(&etcd), needs_leader, responses);
+    let responses = streams::open(Arc::clone(&etcd), call, headers, reader, Encoding::Grpc).await?;
     // An error is sent as trailers. The response body finishes at its first trailers, so the
     // success trailers appended below are then never sent.
     let frames = responses.flat_map(move |responses| {
-        let _charged_until_stream_ends = &charge;
         frames_of(&etcd, call, responses).unwrap_or_else(|status| {
             if let Some(reason) = status.reason() {
                 etcd.refusals.log("the rest of a stream", reason);
@@ -167,34 +145,6 @@ fn frames_of(etcd: &Arc<Etcd>, call: Method, responses: Responses) -> Result<Fra
         all.append(message.into_frame());
     }
     Ok(chunks(Arc::clone(etcd), all).map_ok(Frame::data).boxed())
-}
-
-/// Returns the decoded requests of a client stream. The stream finishes after its first error.
-fn requests<M: prost::Message + Default>(
-    etcd: &Etcd,
-    call: Method,
-    reader: BodyReader,
-) -> impl Stream<Item = Result<M, Status>> + use<M> {
-    stream::unfold(Some((reader, Arc::clone(&etcd.counters))), move |state| async move {
-        let (mut reader, counters) = state?;
-        let message: Result<M, Status> = match reader.next_in_stream().await {
-            Ok(None) => return None,
-            Ok(Some(bytes)) => {
-                counters.count_received(call, bytes.len());
-                decode(bytes)
-            }
-            Err(status) => Err(status),
-        };
-        let rest = message.is_ok().then_some((reader, counters));
-        Some((message, rest))
-    })
-}
-
-fn watch_health(etcd: Arc<Etcd>, request: HealthCheckRequest) -> impl Stream<Item = Responses> {
-    stream::unfold((etcd, request, None), async |(etcd, request, last)| {
-        let next = health::next_change(&etcd, &request, last).await;
-        Some((Ok(vec![encode(&next)]), (etcd, request, Some(next))))
-    })
 }
 
 /// Returns `true` if the request has the gRPC content type. A cross-site web page cannot send this

@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::header::CONTENT_LENGTH;
+use axum::http::header::{CONTENT_LENGTH, HeaderMap};
 use axum::http::request::Parts;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -25,15 +25,15 @@ use serde_json::json;
 
 use crate::message::{CHUNK_BYTES, Chunk, Message};
 use crate::method::Method;
+use crate::services::Etcd;
 use crate::services::auth::login::needs_leader;
 use crate::services::long_responses::read_chunks;
 use crate::services::maintenance::ETCD_VERSION;
-use crate::services::{Etcd, decode, watch};
 use crate::status::{Code, Status};
 use crate::top::Recording;
-use crate::transport::call_limits::{check_leader, limit_stream, within_time_limit};
+use crate::transport::call_limits::{check_leader, within_time_limit};
 use crate::transport::request_body::BodyReader;
-use crate::transport::streams::{STREAM_BYTES, keep_leases_alive, observe, snapshot};
+use crate::transport::streams::{self, Encoding};
 use crate::transport::transcoder::{Transcoder, from_json, types_of};
 use crate::transport::{Response, whole_response};
 
@@ -48,7 +48,7 @@ const BYTE_WORK: usize = 8;
 const REQUEST_WORK: usize = 2048;
 
 /// The memory for converting a message of a stream, as a multiple of the message's size.
-const COPIES: usize = 3;
+pub(super) const COPIES: usize = 3;
 
 /// The memory charged for a chunk of JSON, in addition to its bytes.
 const CHUNK_OVERHEAD_BYTES: usize = 1024;
@@ -69,7 +69,6 @@ struct Lines {
     kind: MessageDescriptor,
     /// Set between the pieces of a large watch response.
     unfinished: Option<Transcoder>,
-    _charge: Charge,
 }
 
 /// Strips the version prefix (`/v3/` or `/v3beta/`) from a gateway path. Returns `None` for any
@@ -139,7 +138,7 @@ pub(super) async fn answer(
         return answer_stream(etcd, method, head, reader).await;
     }
     let (request, response) = types_of(method)?;
-    let request = only_request(&etcd, head, &mut reader, request).await?;
+    let request = only_request(&etcd, &head.headers, &mut reader, request).await?;
     let call = within_time_limit(&head.headers, etcd.call(method, request, recording));
     let message = reader.run(pin!(call)).await?;
 
@@ -165,30 +164,14 @@ async fn answer_stream(
     etcd: Arc<Etcd>,
     method: Method,
     head: &Parts,
-    mut reader: BodyReader,
+    reader: BodyReader,
 ) -> Result<Response, Status> {
     let (request, kind) = types_of(method)?;
-    let needs_leader = needs_leader(&head.headers);
-    etcd.caller.account.check_room(STREAM_BYTES)?;
-    let mut charge = etcd.charge(STREAM_BYTES);
-    let responses = match method {
-        Method::Watch => watch::watch(&etcd, requests(&etcd, reader, request), COPIES).boxed(),
-        Method::LeaseKeepAlive => {
-            keep_leases_alive(Arc::clone(&etcd), requests(&etcd, reader, request)).boxed()
-        }
-        _ => {
-            let request = only_request(&etcd, head, &mut reader, request).await?;
-            drop(reader);
-            charge.grow(request.len());
-            match method {
-                Method::Observe => observe(Arc::clone(&etcd), request)?.boxed(),
-                _ => snapshot(etcd.authenticate(method).await?, needs_leader, request)?.boxed(),
-            }
-        }
-    };
-    let responses = limit_stream(Arc::clone(&etcd), needs_leader, responses);
+    let encoding = Encoding::Json(request);
+    let responses =
+        streams::open(Arc::clone(&etcd), method, &head.headers, reader, encoding).await?;
     let messages = responses.map_ok(|all| stream::iter(all).map(Ok)).try_flatten().fuse().boxed();
-    let mut lines = Lines { etcd, messages, kind, unfinished: None, _charge: charge };
+    let mut lines = Lines { etcd, messages, kind, unfinished: None };
 
     // As in etcd, an error in place of the first message becomes the HTTP status of the response.
     let first = lines.next().await.transpose()?;
@@ -214,14 +197,14 @@ fn version() -> Response {
 }
 
 /// Reads the body of a call that has a single request, and converts it to protobuf.
-async fn only_request(
+pub(super) async fn only_request(
     etcd: &Etcd,
-    head: &Parts,
+    headers: &HeaderMap,
     reader: &mut BodyReader,
     kind: MessageDescriptor,
 ) -> Result<Bytes, Status> {
     // The HTTP server has already rejected a malformed length.
-    let length = head.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+    let length = headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
     let json = reader.whole_json(length).await?;
     etcd.throttle(BYTE_WORK * json.len()).await;
     convert_request(etcd, &json, kind)
@@ -233,18 +216,15 @@ fn convert_request(etcd: &Etcd, json: &[u8], kind: MessageDescriptor) -> Result<
     from_json(json, kind, limits)
 }
 
-/// Returns the decoded requests of a client stream. The stream finishes after its first error.
-fn requests<M: prost::Message + Default>(
-    etcd: &Arc<Etcd>,
-    reader: BodyReader,
+/// Reads the next request of a stream, and converts it to protobuf. Returns `None` at its end.
+pub(super) async fn next_request(
+    etcd: &Etcd,
+    reader: &mut BodyReader,
     kind: MessageDescriptor,
-) -> impl Stream<Item = Result<M, Status>> + use<M> {
-    stream::try_unfold((Arc::clone(etcd), reader, kind), async |(etcd, mut reader, kind)| {
-        let Some(json) = reader.next_json().await? else { return Ok(None) };
-        etcd.caller.work.throttle(REQUEST_WORK + BYTE_WORK * json.len()).await;
-        let request = decode(convert_request(&etcd, &json, kind.clone())?)?;
-        Ok(Some((request, (etcd, reader, kind))))
-    })
+) -> Result<Option<Bytes>, Status> {
+    let Some(json) = reader.next_json().await? else { return Ok(None) };
+    etcd.caller.work.throttle(REQUEST_WORK + BYTE_WORK * json.len()).await;
+    convert_request(etcd, &json, kind).map(Some)
 }
 
 /// Wraps JSON as a chunk, and charges its memory.

@@ -1,24 +1,31 @@
-//! The streaming calls `LeaseKeepAlive`, `Snapshot` and `Observe`, shared by gRPC and the JSON
-//! gateway. The last two run in their own tasks, and send their responses through a bounded channel.
+//! The streaming calls, shared by gRPC and the JSON gateway. `Snapshot` and `Observe` run in their
+//! own tasks, and send their responses through a bounded channel.
 
 use std::sync::Arc;
 
+use axum::http::HeaderMap;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use prost_reflect::MessageDescriptor;
 use tokio::sync::mpsc;
 
 use crate::message::Message;
-use crate::messages::{LeaseKeepAliveRequest, SnapshotRequest};
+use crate::messages::{HealthCheckRequest, LeaseKeepAliveRequest, SnapshotRequest};
 use crate::method::Method;
-use crate::services::{Etcd, decode, election, encode, lease, maintenance};
+use crate::services::auth::login::needs_leader;
+use crate::services::maintenance::snapshot::snapshot;
+use crate::services::{Etcd, decode, election, encode, health, lease, watch};
 use crate::status::Status;
 use crate::top::Traffic;
+use crate::transport::call_limits::limit_stream;
+use crate::transport::json;
+use crate::transport::request_body::BodyReader;
 
 /// How many responses a handler may queue before it has to wait for the client to read.
 const RESPONSES_AHEAD: usize = 1;
 
 /// The extra memory charged for a streaming call, in addition to the charge for every call.
-pub(super) const STREAM_BYTES: usize = 8 * 1024;
+const STREAM_BYTES: usize = 8 * 1024;
 
 /// The memory charged for a batch of lease renewals: a fixed part, and a part per lease.
 const RENEWAL_BYTES: usize = 1024;
@@ -33,7 +40,89 @@ const BATCHES_MAX: usize = 8;
 /// stream.
 pub(super) type Responses = Result<Vec<Message>, Status>;
 
-pub(super) fn keep_leases_alive(
+/// How the requests of a stream are encoded.
+pub(super) enum Encoding {
+    Grpc,
+    /// JSON objects of this message type.
+    Json(MessageDescriptor),
+}
+
+/// Starts a streaming call, and returns its responses. They end after the first error.
+pub(super) async fn open(
+    etcd: Arc<Etcd>,
+    call: Method,
+    headers: &HeaderMap,
+    mut reader: BodyReader,
+    encoding: Encoding,
+) -> Result<impl Stream<Item = Responses> + Send + use<>, Status> {
+    let needs_leader = needs_leader(headers);
+    etcd.caller.account.check_room(STREAM_BYTES)?;
+    let mut charge = etcd.charge(STREAM_BYTES);
+    let responses = match call {
+        Method::Watch => {
+            let copies = if matches!(encoding, Encoding::Grpc) { 1 } else { json::COPIES };
+            watch::watch(&etcd, requests(&etcd, call, reader, encoding), copies).boxed()
+        }
+        Method::LeaseKeepAlive => {
+            keep_leases_alive(Arc::clone(&etcd), requests(&etcd, call, reader, encoding)).boxed()
+        }
+        _ => {
+            let count = |request: &Bytes| etcd.counters.count_received(call, request.len());
+            let request = match encoding {
+                Encoding::Grpc => reader.only_message().await.inspect(count)?,
+                Encoding::Json(kind) => {
+                    json::only_request(&etcd, headers, &mut reader, kind).await?
+                }
+            };
+            drop(reader);
+            charge.grow(request.len());
+            let etcd = Arc::clone(&etcd);
+            match call {
+                Method::HealthWatch => watch_health(etcd, decode(request)?).boxed(),
+                Method::Observe => {
+                    let request = decode(request)?;
+                    spawn(etcd, call, move |etcd, to| election::observe(etcd, request, to)).boxed()
+                }
+                _ => {
+                    let etcd = etcd.authenticate(call).await?;
+                    let SnapshotRequest {} = decode(request)?;
+                    spawn(etcd, call, move |etcd, to| snapshot(etcd, needs_leader, to)).boxed()
+                }
+            }
+        }
+    };
+    Ok(limit_stream(etcd, needs_leader, responses).inspect(move |_| {
+        let _charged_until_stream_ends = &charge;
+    }))
+}
+
+/// Returns the decoded requests of a client stream. The stream finishes after its first error.
+fn requests<M: prost::Message + Default>(
+    etcd: &Arc<Etcd>,
+    call: Method,
+    reader: BodyReader,
+    encoding: Encoding,
+) -> impl Stream<Item = Result<M, Status>> + use<M> {
+    let state = (Arc::clone(etcd), reader, encoding);
+    stream::try_unfold(state, move |(etcd, mut reader, encoding)| async move {
+        let count = |request: &Bytes| etcd.counters.count_received(call, request.len());
+        let request = match &encoding {
+            Encoding::Grpc => reader.next_in_stream().await?.inspect(count),
+            Encoding::Json(kind) => json::next_request(&etcd, &mut reader, kind.clone()).await?,
+        };
+        let Some(request) = request else { return Ok(None) };
+        Ok(Some((decode(request)?, (etcd, reader, encoding))))
+    })
+}
+
+fn watch_health(etcd: Arc<Etcd>, request: HealthCheckRequest) -> impl Stream<Item = Responses> {
+    stream::unfold((etcd, request, None), async |(etcd, request, last)| {
+        let next = health::next_change(&etcd, &request, last).await;
+        Some((Ok(vec![encode(&next)]), (etcd, request, Some(next))))
+    })
+}
+
+fn keep_leases_alive(
     etcd: Arc<Etcd>,
     requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>>,
 ) -> impl Stream<Item = Responses> {
@@ -64,37 +153,20 @@ fn encoded_bytes(messages: &[impl prost::Message]) -> usize {
     messages.iter().map(prost::Message::encoded_len).sum()
 }
 
-pub(super) fn snapshot(
-    etcd: Arc<Etcd>,
-    needs_leader: bool,
-    request: Bytes,
-) -> Result<impl Stream<Item = Responses>, Status> {
-    let SnapshotRequest {} = decode(request)?;
-    let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
-    let in_task = Arc::clone(&etcd);
-    tokio::spawn(
-        async move { maintenance::snapshot::snapshot(&in_task, needs_leader, sender).await },
-    );
-    Ok(encoded(etcd, Method::Snapshot, receiver))
-}
-
-pub(super) fn observe(
-    etcd: Arc<Etcd>,
-    request: Bytes,
-) -> Result<impl Stream<Item = Responses>, Status> {
-    let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
-    let request = decode(request)?;
-    let in_task = Arc::clone(&etcd);
-    tokio::spawn(async move { election::observe(&in_task, request, sender).await });
-    Ok(encoded(etcd, Method::Observe, receiver))
-}
-
-/// Encodes the responses from a handler's channel and records them for `raft top`.
-fn encoded<M: prost::Message>(
+/// Runs a handler in its own task. Encodes its responses, and records them for `raft top`.
+fn spawn<M: prost::Message + 'static, F: Future<Output = Result<(), Status>> + Send + 'static>(
     etcd: Arc<Etcd>,
     call: Method,
-    mut receiver: mpsc::Receiver<Result<M, Status>>,
+    handler: impl FnOnce(Arc<Etcd>, mpsc::Sender<Result<M, Status>>) -> F,
 ) -> impl Stream<Item = Responses> {
+    let (sender, mut receiver) = mpsc::channel(RESPONSES_AHEAD);
+    let handled = handler(Arc::clone(&etcd), sender.clone());
+    tokio::spawn(async move {
+        if let Err(status) = handled.await {
+            // The client may have disconnected.
+            let _sent = sender.send(Err(status)).await;
+        }
+    });
     stream::poll_fn(move |context| receiver.poll_recv(context)).and_then(move |message| {
         let etcd = Arc::clone(&etcd);
         async move {

@@ -51,23 +51,15 @@ type Responses = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
 /// Streams a snapshot to `responses`. If `needs_leader` is set or this member has a quorum, the
 /// snapshot contains every write that was acknowledged before the call.
-pub(crate) async fn snapshot(etcd: &Etcd, needs_leader: bool, responses: Responses) {
-    let permit = tokio::select! {
-        permit = Arc::clone(&etcd.snapshots).acquire_owned() => permit,
-        () = responses.closed() => return,
-    };
-    let sent = read_and_send(etcd, needs_leader, responses.clone()).await;
-    drop(permit);
-    if let Err(status) = sent {
-        _ = responses.send(Err(status)).await;
-    }
-}
-
-async fn read_and_send(
-    etcd: &Etcd,
+pub(crate) async fn snapshot(
+    etcd: Arc<Etcd>,
     needs_leader: bool,
     responses: Responses,
 ) -> Result<(), Status> {
+    let _permit = tokio::select! {
+        permit = etcd.snapshots.acquire() => permit,
+        () = responses.closed() => return Ok(()),
+    };
     let is_local = !needs_leader && etcd.lacks_quorum().await;
     let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
     let read = |store: &Store| (store.map_view(), compacted_revision(store));

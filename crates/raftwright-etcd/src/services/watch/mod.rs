@@ -93,13 +93,7 @@ where
     R: Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
 {
     let stream = WatchStream::new(Arc::clone(etcd), requests, copies);
-    stream::unfold(Some(stream), async |stream| {
-        let mut stream = stream?;
-        match stream.next().await {
-            Ok(responses) => Some((Ok(responses), Some(stream))),
-            Err(status) => Some((Err(status), None)),
-        }
-    })
+    stream::try_unfold(stream, async |mut stream| Ok(Some((stream.next().await?, stream))))
 }
 
 #[derive(Debug)]
