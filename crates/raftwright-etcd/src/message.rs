@@ -63,7 +63,8 @@ pub(crate) struct Message {
     unread_items: usize,
     /// Memory in bytes that is needed to find those records, for example to sort them.
     working_bytes: usize,
-    pub(crate) kind: Kind,
+    /// `true` if this answers a read of keys, which has changed nothing.
+    pub(crate) is_read: bool,
     /// Set if this is only a part of a response on a stream.
     pub(crate) piece: Option<Piece>,
 }
@@ -75,18 +76,6 @@ pub(crate) struct Piece {
     pub(crate) is_first: bool,
     /// The encoded length of all later pieces, in bytes.
     pub(crate) later_len: usize,
-}
-
-/// The kind of call that a response belongs to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// The call may have changed something.
-    #[default]
-    Write,
-    /// The call changed nothing.
-    Read,
-    /// The response is part of a stream.
-    Stream,
 }
 
 #[derive(Debug)]

@@ -15,7 +15,7 @@ use raftwright::budget::Charge;
 use raftwright_store::{BATCH_BYTES, RECORD_BYTES, ReadMode, ReadView, Record};
 
 use crate::locked;
-use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
+use crate::message::{CHUNK_BYTES, Chunk, Message};
 use crate::services::Etcd;
 use crate::services::charges::memory_bytes;
 use crate::services::view::{ITEM_BYTES, mode_for, work_of};
@@ -62,16 +62,14 @@ impl Batches {
         let Some(unread) = message.next_unread().cloned() else { return Ok(()) };
         let batch = self.read(etcd, unread).await;
         let added = batch.and_then(|batch| Ok(message.add_batch(batch)?));
-        added.map_err(|status| match message.kind {
+        if added.is_err() && !message.is_read {
             // Do not return `Unavailable`, which a client would take to mean that the write had no
             // effect.
-            Kind::Write => Status::refusal(
-                Code::Internal,
-                "applied, but this member cannot read the response from its disk; do not send the \
-                 request again",
-            ),
-            Kind::Read | Kind::Stream => status,
-        })
+            let text = "applied, but this member cannot read the response from its disk; do not \
+                        send the request again";
+            return Err(Status::refusal(Code::Internal, text));
+        }
+        added
     }
 }
 
@@ -127,7 +125,7 @@ fn send(
     let is_long = message.len() > CHUNKS_IN_FLIGHT * message.chunk_bytes_max() || batches.is_some();
     let chunks = stream::unfold(Some((etcd, message, charge)), move |state| async move {
         let (etcd, mut message, charge) = state?;
-        if message.kind == Kind::Read || is_long {
+        if message.is_read || is_long {
             etcd.throttle(chunk_bytes).await;
         }
         if let Some(batches) = batches

@@ -54,7 +54,7 @@ use tokio::time::{sleep, timeout};
 use crate::call_counts::{CallCounters, CallCounts};
 use crate::caller::Caller;
 use crate::locked;
-use crate::message::{Kind, Message};
+use crate::message::Message;
 use crate::messages::ResponseHeader;
 use crate::method::{Method, Service};
 use crate::options::ApiOptions;
@@ -587,7 +587,7 @@ impl Etcd {
         let etcd = self.authenticate(method).await?;
         let response = etcd.dispatch(method, request).await?;
         // A member that was behind may have applied a change of the password during the read.
-        if method.row().service == Service::Kv && response.kind == Kind::Read {
+        if method.row().service == Service::Kv && response.is_read {
             etcd.authorize(etcd.login, method)?;
         }
         recording.set_response(&response);

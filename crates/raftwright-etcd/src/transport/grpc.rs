@@ -14,7 +14,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 
 use crate::call_counts::CountedCall;
-use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
+use crate::message::{CHUNK_BYTES, Chunk, Message};
 use crate::method::{Method, Shape};
 use crate::services::Etcd;
 use crate::services::auth::login::needs_leader;
@@ -139,7 +139,6 @@ async fn answer_stream(
 /// Encodes a group of stream responses as HTTP/2 data frames.
 fn frames_of(etcd: &Arc<Etcd>, call: Method, responses: Responses) -> Result<Frames, Status> {
     let mut all = Message::default();
-    all.kind = Kind::Stream;
     for message in responses? {
         etcd.counters.count_sent(call, message.len());
         all.append(message.into_frame());

@@ -11,7 +11,7 @@
 use raftwright_protocol::Consistency;
 use raftwright_store::{Found, Only, Range, Record};
 
-use crate::message::{Fields, Kind, Message, Records};
+use crate::message::{Fields, Message, Records};
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::services::Etcd;
@@ -145,7 +145,7 @@ impl Selected {
 pub(super) async fn range(etcd: &Etcd, request: RangeRequest) -> Result<Message, Status> {
     let (revision, selected) = select(etcd, &request).await?;
     let mut message = selected.into_message(etcd.header(revision).await?);
-    message.kind = Kind::Read;
+    message.is_read = true;
     Ok(message)
 }
 

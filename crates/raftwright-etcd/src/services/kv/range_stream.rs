@@ -7,7 +7,7 @@
 
 use std::mem;
 
-use crate::message::{Kind, Message, Records};
+use crate::message::{Message, Records};
 use crate::messages::RangeRequest;
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::services::Etcd;
@@ -75,7 +75,7 @@ pub(super) async fn range_stream(etcd: &Etcd, request: RangeRequest) -> Result<M
     let mut all = Message::default();
     let mut records = no_records();
     let mut batch_size = FIRST_RECORDS;
-    all.kind = Kind::Read;
+    all.is_read = true;
     let mut add_one = |record: Listed<'_>| {
         if records.count() == batch_size || records.bytes() >= MESSAGE_BYTES_MAX {
             batch_size = next_count(batch_size, records.bytes());

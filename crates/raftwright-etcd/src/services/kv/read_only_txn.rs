@@ -4,7 +4,7 @@
 use raftwright_protocol::Consistency;
 use raftwright_store::{Compare, Only, Range, Record, Test, Txn, permits_txn};
 
-use crate::message::{Kind, Message};
+use crate::message::Message;
 use crate::messages::request_op::Request;
 use crate::messages::{RangeRequest, ResponseHeader, TxnRequest};
 use crate::services::Etcd;
@@ -72,7 +72,7 @@ pub(super) async fn read_only_txn(
     view.check(|user| permits_txn(user, txn))?;
 
     let header = etcd.header(view.revision()).await?;
-    let mut message = run_in_view(&mut view, request, header).await?;
+    let mut message = run_in_view(etcd, &mut view, request, header).await?;
     message.is_read = true;
     Ok(message)
 }
