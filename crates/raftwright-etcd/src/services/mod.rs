@@ -369,14 +369,9 @@ impl Etcd {
                     self.feed().restart(oldest);
                     (oldest, 0)
                 }
-                // The read failed. Skip the changes, so that each watcher tries to read them from
-                // the store and reports the error to its client.
-                Some(Err(_)) => {
-                    self.feed().restart(revision);
-                    (revision, 0)
-                }
-                // There are no watchers.
-                None => {
+                // There are no watchers, or the read failed. Skip the changes, so that each watcher
+                // tries to read them from the store and reports the error to its client.
+                Some(Err(_)) | None => {
                     self.feed().restart(revision);
                     (revision, 0)
                 }

@@ -428,9 +428,7 @@ impl View<'_> {
                     // One pass was enough. Keep its result if there is room, to save a second sort.
                     let bytes: usize = cursor.found.iter().map(Head::memory_bytes).sum();
                     if bytes <= self.spare_bytes() {
-                        let mut charge = locked(&pending.charge);
-                        let bytes = charge.bytes() + bytes;
-                        charge.set(bytes);
+                        locked(&pending.charge).grow(bytes);
                         *locked(&pending.cursor) = cursor.clone();
                     }
                 }
