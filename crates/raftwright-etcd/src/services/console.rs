@@ -122,7 +122,7 @@ async fn list_lease_rows(
 ) -> Result<LeaseListResponse, Status> {
     let count = etcd.read_own(Store::lease_count).await?;
     etcd.throttle(count * LISTED_BYTES).await;
-    let _list = etcd.admit(count * LISTED_BYTES).await;
+    let _guard = etcd.admit(count * LISTED_BYTES).await;
 
     let read = |store: &Store| {
         let (spans, is_administrator) = readable(etcd)?;

@@ -116,7 +116,7 @@ async fn lease_time(etcd: &Etcd, request: LeaseTimeToLiveRequest) -> Result<Mess
         keys.map(|key| LISTED_KEY_BYTES + key.len()).sum()
     };
     let bytes = if request.keys { etcd.read_own(list_bytes).await? } else { 0 };
-    let _list = etcd.admit(bytes).await;
+    let _guard = etcd.admit(bytes).await;
     etcd.throttle(bytes).await;
 
     let read = |store: &Store| {
@@ -149,7 +149,7 @@ async fn list_leases(etcd: &Etcd, _: LeaseLeasesRequest) -> Result<Message, Stat
     // As in etcd, the user needs read permission for the keys of every lease.
     let user = etcd.node.user();
     let count = etcd.read_own(Store::lease_count).await?;
-    let _list = etcd.admit(count * LISTED_LEASE_BYTES).await;
+    let _guard = etcd.admit(count * LISTED_LEASE_BYTES).await;
     etcd.throttle(count * LISTED_BYTES).await;
 
     let read = |store: &Store| {

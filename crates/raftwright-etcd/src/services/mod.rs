@@ -596,7 +596,7 @@ impl Etcd {
         if operation_bytes > SMALL_CALL_BYTES {
             self.caller.account.check_room(operation_bytes)?;
         }
-        let _decoded = self.charge(operation_bytes);
+        let _guard = self.charge(operation_bytes);
         self.throttle(operation_bytes).await;
 
         if method == Method::Check {

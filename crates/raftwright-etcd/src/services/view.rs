@@ -348,7 +348,7 @@ impl View<'_> {
         let pending = self.pending(Cursor::new(parts.clone(), filter, sort.clone()));
         // The order changes the length of the response only if the limit leaves records out.
         let sort = sort.filter(|_| (limit as u64) < count);
-        let _sorting = self.etcd.admit(if sort.is_some() { bytes } else { 0 }).await;
+        let _guard = self.etcd.admit(if sort.is_some() { bytes } else { 0 }).await;
         let cursor = Cursor::new(parts, filter, sort);
         let (_, more) = self.measure(cursor, limit, &pending, &mut visit).await?;
         Ok(Totals { count, more })

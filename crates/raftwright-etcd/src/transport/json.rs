@@ -265,7 +265,7 @@ impl Lines {
     }
 
     async fn convert(&mut self, mut message: Message) -> Result<Chunk, Status> {
-        let _converting = self.etcd.caller.account.charge_buffer(COPIES * message.len());
+        let _guard = self.etcd.caller.account.charge_buffer(COPIES * message.len());
         let mut json = Vec::new();
         let mut transcoder = self.unfinished.take().unwrap_or_else(|| {
             json.extend(b"{\"result\":");

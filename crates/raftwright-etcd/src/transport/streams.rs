@@ -131,7 +131,7 @@ fn keep_leases_alive(
     let renew = move |requests: Vec<Result<_, Status>>| {
         let etcd = Arc::clone(&etcd);
         async move {
-            let _charge = etcd.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES);
+            let _guard = etcd.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES);
             let requests = requests.into_iter().collect::<Result<Vec<_>, _>>()?;
             let etcd = etcd.authenticate(Method::LeaseKeepAlive).await?;
             let responses = lease::renew_leases(&etcd, &requests).await?;

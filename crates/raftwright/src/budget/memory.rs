@@ -201,14 +201,14 @@ impl Account {
 
     async fn wait_for_turn(&self, bytes: usize) {
         let (budget, arrived) = (&self.budget, Instant::now());
-        let _own_turn = self.turn.lock().await;
+        let _guard = self.turn.lock().await;
         // More buffers would not make this connection faster, but would make others wait.
         while budget.has_many_buffers(&self.usage) && budget.spare_bytes() == 0 {
             sleep(POLL_INTERVAL).await;
             budget.note_wait(arrived);
         }
 
-        let _turn = budget.turn.lock().await;
+        let _guard = budget.turn.lock().await;
         while budget.has_many_buffers(&budget.usage) && !budget.has_room(bytes) {
             budget.evict_stalled();
             sleep(POLL_INTERVAL).await;

@@ -381,7 +381,7 @@ async fn hold_permit_until_evicted(
     permit: Arc<ConnectionPermit>,
     incoming: mpsc::UnboundedSender<ReactorEvent>,
 ) {
-    let _charge = permit.account().charge(CONNECTION_BYTES);
+    let _guard = permit.account().charge(CONNECTION_BYTES);
     tokio::select! {
         biased;
         () = connection.found_member.notified() => {}

@@ -219,7 +219,7 @@ impl Acceptor {
     /// Runs the handshake of an inbound connection. Then passes the connection to the reactor, or
     /// reports why it was rejected.
     async fn accept(self: Arc<Self>, stream: TcpStream, permit: ConnectionPermit) {
-        let _charge = permit.account().charge(CONNECTION_BYTES);
+        let _guard = permit.account().charge(CONNECTION_BYTES);
         let Ok(from) = stream.peer_addr().map(|peer| peer.ip().to_canonical()) else { return };
         let done = tokio::select! {
             () = permit.evicted() => None,

@@ -159,7 +159,7 @@ pub(crate) async fn find(
     let Some(mut unread) = records.unread.take() else {
         return Ok((revision, records.into_list()));
     };
-    let _charge = etcd.admit(unread.len).await;
+    let _guard = etcd.admit(unread.len).await;
     let batches = Batches::for_all(&unread);
     let mut list = records.into_list();
     while unread.count > 0 {

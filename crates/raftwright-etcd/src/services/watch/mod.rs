@@ -527,7 +527,7 @@ impl WatchStream {
                     drop(events);
                     self.marks.mark(watch_id, after);
                     self.last_served = watch_id.wrapping_sub(1);
-                    drop(self.etcd.admit(needed).await);
+                    let _guard = self.etcd.admit(needed).await;
                     self.has_turn = true;
                     return Ok(0);
                 }

@@ -219,7 +219,7 @@ impl Etcd {
         let account = &self.shared_pass.account;
         let limits = shared_limits(account.budget().bytes_max());
         // Only one block is read at a time, so it need not wait for room.
-        let _charge = account.charge(limits.first_bytes_max);
+        let _guard = account.charge(limits.first_bytes_max);
 
         let open = |store: &Store| store.changes_view(reader.after());
         let Ok(Ok(view)) = self.read_own(open).await else { return None };

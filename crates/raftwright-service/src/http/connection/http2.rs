@@ -234,6 +234,7 @@ async fn run_call(
     let (body, rest) = match first {
         Poll::Ready(None) => (Body::empty(), None),
         Poll::Ready(Some(Ok(whole))) if stream.is_end_stream() => (Body::from(whole), None),
+        // The client has reset the stream.
         Poll::Ready(Some(Err(_))) => return,
         Poll::Ready(Some(Ok(first))) => receive(stream, first, account),
         Poll::Pending => receive(stream, Bytes::new(), account),
