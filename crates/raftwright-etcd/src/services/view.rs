@@ -412,6 +412,8 @@ impl View<'_> {
         pending: &Arc<Pending>,
         visit: &mut impl FnMut(Listed<'_>),
     ) -> Result<(usize, bool), Status> {
+        // Pay in advance, or a burst of lists would all take their first step without a pause.
+        self.etcd.throttle(limit.min(BATCH_KEYS) * KEY_WORK).await;
         let is_sorted = cursor.is_sorted();
         let cursor = Arc::new(Mutex::new(cursor));
         let mut count = 0;

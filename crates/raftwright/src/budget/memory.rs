@@ -243,12 +243,12 @@ impl Account {
         self.transfers.load(Relaxed) > 0
     }
 
-    /// Returns for how many milliseconds the server has been waiting for the client to read, to
-    /// send or to authenticate.
-    pub(super) fn stalled_ms(&self, now_ms: u64) -> u64 {
-        if !self.awaits_client() && self.is_authenticated() {
-            return 0;
-        }
+    pub(super) fn awaits_memory(&self) -> bool {
+        self.turn.try_lock().is_err()
+    }
+
+    /// Returns the milliseconds since the client connected, or last made progress.
+    pub(super) fn idle_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.progress_ms.load(Relaxed))
     }
 

@@ -88,14 +88,19 @@ impl Budget {
         let now = self.now_ms();
         let (closing, mut open): (Vec<_>, Vec<_>) =
             self.accounts().into_iter().partition(|account| account.is_evicted());
+        // A health check or a queued login is not worth closing, unless there is a flood of them.
+        let anonymous: usize =
+            open.iter().filter(|it| !it.is_authenticated()).map(|it| it.bytes()).sum();
+        let is_flood = anonymous > self.bytes_max / 4;
+        let is_awaited = |it: &Account| it.awaits_client() || is_flood && !it.is_authenticated();
+        let has_stalled = |it: &Account| is_awaited(it) && it.idle_ms(now) >= STALLED_MS;
         if only_stalled {
-            // An idle health check or a queued login holds too little to be worth closing.
-            open.retain(|it| it.awaits_client() && it.stalled_ms(now) >= STALLED_MS);
+            open.retain(|it| it.awaits_client() && has_stalled(it));
         }
-        open.sort_by_cached_key(|account| {
-            let ms = account.stalled_ms(now).clamp(10, STALLED_MS);
+        open.sort_by_cached_key(|it| {
+            let ms = if is_awaited(it) || it.awaits_memory() { it.idle_ms(now) } else { 0 };
             // Stalled connections go first, or many small ones could push out a large, healthy one.
-            Reverse((ms == STALLED_MS, account.bytes() as u64 * ms))
+            Reverse((has_stalled(it), it.bytes() as u64 * ms.clamp(10, STALLED_MS)))
         });
 
         let wanted = self.bytes_max / 16 + self.bytes().saturating_sub(self.bytes_max);

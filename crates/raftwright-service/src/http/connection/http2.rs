@@ -45,6 +45,10 @@ use super::{Connection, Endpoint, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX};
 const CALL_BYTES: usize = 8 * 1024;
 const HANDLER_BYTES: usize = 6 * 1024;
 
+/// An authenticated connection may always have this many calls, because even a modest client's calls
+/// pile up while others overload the server. RFC 9113, section 6.5.2, recommends this minimum.
+const CALLS_MIN: usize = 100;
+
 /// The memory charged for each piece of a body, in addition to its bytes.
 const PIECE_BYTES: usize = 256;
 
@@ -206,7 +210,9 @@ where
             head.headers.iter().map(|(name, value)| 128 + name.as_str().len() + value.len());
         let bytes = CALL_BYTES + head.uri.path().len() + headers.sum::<usize>();
         let account = self.connection.permit.account();
-        match account.check_room(bytes) {
+        let is_light = account.is_authenticated() && self.calls.len() < CALLS_MIN;
+        let room = if is_light { Ok(()) } else { account.check_room(bytes) };
+        match room {
             Ok(()) => self.calls.push((self.begin)(head, body, respond, account.charge(bytes))),
             Err(error) => {
                 // Send only headers. A response body could stay buffered indefinitely and would
