@@ -8,7 +8,8 @@ use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Outcome, Reason};
 
 /// The exit codes for failures. Success is 0.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::TryFrom)]
+#[try_from(repr)]
 #[repr(u8)]
 pub enum Exit {
     /// The request was rejected and was definitely not applied.
@@ -40,26 +41,9 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// All failure codes.
-    const ALL: [Self; 13] = [
-        Self::Refused,
-        Self::Usage,
-        Self::NotFound,
-        Self::NotSent,
-        Self::Unknown,
-        Self::Denied,
-        Self::Damaged,
-        Self::Io,
-        Self::Locked,
-        Self::Identity,
-        Self::UnknownFormat,
-        Self::DataLost,
-        Self::Interrupted,
-    ];
-
     /// Returns the variant for a numeric exit code, or `None` if no failure has that code.
     pub fn of_code(code: u64) -> Option<Self> {
-        Self::ALL.into_iter().find(|exit| u64::from(exit.code()) == code)
+        Self::try_from(u8::try_from(code).ok()?).ok()
     }
 
     /// Returns the exit code for a failed client request. A read that timed out counts as not sent,

@@ -11,8 +11,6 @@
 //!
 //! This module sends no requests, so it can be tested without a cluster.
 
-use std::fmt;
-
 use raftwright_etcd::top::Report;
 use raftwright_protocol::diagnosis::{
     Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest,
@@ -46,8 +44,9 @@ pub(super) struct Statement {
 }
 
 /// The part of the cluster that a statement is about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, derive_more::Display)]
 #[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
 pub(super) enum Subject {
     /// Nothing is wrong.
     Nothing,
@@ -117,12 +116,6 @@ pub(super) fn explain_findings(
     statements.extend(notes);
     statements.extend(report.describe_backup().map(|says| Statement::note(Subject::Member, says)));
     statements
-}
-
-impl fmt::Display for Subject {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
 }
 
 impl Statement {
