@@ -1,8 +1,11 @@
 //! The credentials that a client presents when it connects to a server's member port.
 
-use raftwright::client::{ClientCertificate, ClientOptions};
+use std::io;
+use std::time::Duration;
+
+use raftwright::client::{Client, ClientCertificate, ClientOptions};
 use raftwright::{PeerTrust, Secret};
-use raftwright_protocol::fill;
+use raftwright_protocol::{Address, fill};
 
 /// The credentials with which a client connects to a server's member port.
 ///
@@ -28,5 +31,11 @@ impl Credentials {
     pub fn client_options(&self) -> ClientOptions {
         let Self { secret, certificate, insecure, peers } = self.clone();
         fill!(ClientOptions { cluster_secret: secret, certificate, insecure, peers })
+    }
+
+    /// Returns a client of one server, whose requests fail at once if that server is down.
+    pub(crate) fn probe(&self, server: Address, timeout: Duration) -> io::Result<Client> {
+        let options = fill!(ClientOptions { timeout, fail_fast: true, ..self.client_options() });
+        Client::new([server], options)
     }
 }

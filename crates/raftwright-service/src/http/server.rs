@@ -13,10 +13,8 @@ use std::{future, io, thread};
 use futures_util::future::join_all;
 use raftwright::Node;
 use raftwright::budget::Budget;
-use raftwright::client::{Client, ClientOptions};
 use raftwright::frontend::{Frontend, spawn_thread};
 use raftwright_etcd::{Etcd, Phase};
-use raftwright_protocol::fill;
 use raftwright_store::Store;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Notify, mpsc};
@@ -106,16 +104,7 @@ fn start_workers(
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let count = source.threads.map_or((cores / 2).clamp(1, THREADS_MAX), NonZero::get);
     let credentials = source.credentials.clone();
-    let connect = move |member| {
-        Client::new(
-            [member],
-            fill!(ClientOptions {
-                timeout: TIMEOUT,
-                fail_fast: true,
-                ..credentials.client_options()
-            }),
-        )
-    };
+    let connect = move |member| credentials.probe(member, TIMEOUT);
 
     let mut workers = Vec::new();
     let mut etcd = None;

@@ -68,10 +68,17 @@ impl HttpSource<'_> {
     pub fn admin(&self, timeout: Duration) -> io::Result<Admin> {
         Ok(match self.own {
             Some(own) => Admin::clone(&own.node.with_timeout(timeout)),
-            None => {
-                let options = fill!(ClientOptions { timeout, ..self.credentials.client_options() });
-                Admin::clone(&*Client::new(self.known.to_vec(), options)?)
-            }
+            None => Admin::clone(&*self.client(timeout)?),
         })
+    }
+
+    /// Returns a client of the known servers.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operating system cannot start another thread.
+    pub fn client(&self, timeout: Duration) -> io::Result<Client> {
+        let options = fill!(ClientOptions { timeout, ..self.credentials.client_options() });
+        Client::new(self.known.to_vec(), options)
     }
 }

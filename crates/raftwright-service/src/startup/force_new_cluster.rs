@@ -20,9 +20,8 @@ use std::time::Duration;
 
 use raftwright::FailureClass;
 use raftwright::backup::{DEFAULT_REVISION_BUMP, Restore, Source, Survivor};
-use raftwright::client::{Client, ClientOptions};
 use raftwright_log::{RealDisk, is_data_dir, is_forced, member_dir, set_forced};
-use raftwright_protocol::{Address, MembershipState, NodeStatus, fill};
+use raftwright_protocol::{Address, MembershipState, NodeStatus};
 use raftwright_store::{COMMANDS_VERSION, Storage, Store};
 use tracing::{info, warn};
 
@@ -109,9 +108,7 @@ fn ask_former_peers(
     let mut probes = Vec::new();
     for address in logged.chain(configured).collect::<BTreeSet<_>>() {
         let Ok(address) = address.parse::<Address>() else { continue };
-        let options = credentials.client_options();
-        let options = fill!(ClientOptions { timeout: PROBE_TIMEOUT, fail_fast: true, ..options });
-        let client = Client::new([address], options).map_err(Error::Thread)?;
+        let client = credentials.probe(address, PROBE_TIMEOUT).map_err(Error::Thread)?;
         probes.push((client.status(), client));
     }
     // Servers are expected to be down. Only a response proves anything.
@@ -172,6 +169,7 @@ fn can_serve(peers: &[NodeStatus], own: &str) -> bool {
 mod tests {
     use raftwright::NodeId;
     use raftwright_protocol::KnownMember;
+    use raftwright_protocol::fill;
     use raftwright_protocol::report::signals::{Contact, Dispute};
 
     use super::*;

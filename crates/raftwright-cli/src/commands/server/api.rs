@@ -18,11 +18,11 @@ use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
-use raftwright::client::{Client, ClientOptions};
+use raftwright::client::Client;
 use raftwright::frontend::{BoundedRequests, Frontend};
 use raftwright::{Admin, Node, UserId};
 use raftwright_protocol::client_core::ClientError;
-use raftwright_protocol::{Address, Outcome, Reason, fill};
+use raftwright_protocol::{Address, Outcome, Reason};
 use raftwright_service::http::{HttpListeners, HttpServer, HttpSource, cross_site_refusal};
 use raftwright_store::Store;
 use serde_json::Value;
@@ -104,13 +104,7 @@ pub(super) fn routes(source: &HttpSource<'_>, route: Route) -> io::Result<Router
         requests: BoundedRequests::default(),
         writer: match source.own {
             Some(own) => Writer::Node(own.node.with_timeout(MESSAGE_TIMEOUT)),
-            None => {
-                let options = fill!(ClientOptions {
-                    timeout: MESSAGE_TIMEOUT,
-                    ..source.credentials.client_options()
-                });
-                Writer::Client(Client::new(source.known.to_vec(), options)?)
-            }
+            None => Writer::Client(source.client(MESSAGE_TIMEOUT)?),
         },
         append_slots: Semaphore::new(MESSAGES_MAX),
         survey: Arc::default(),

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use raftwright::Admin;
-use raftwright::client::{Client, ClientOptions};
 use raftwright::frontend::BoundedRequests;
 use raftwright_etcd::Etcd;
 use raftwright_protocol::health::NoAnswer;
@@ -145,13 +144,8 @@ impl ClusterMonitor {
         if self.own.as_deref() == Some(address) {
             return Some(self.asked.clone());
         }
-        let options = fill!(ClientOptions {
-            timeout: TIMEOUT,
-            fail_fast: true,
-            ..self.credentials.client_options()
-        });
         // This fails if no thread can be started. The member then has no report.
-        Client::new([address.parse().ok()?], options).ok().as_deref().cloned()
+        self.credentials.probe(address.parse().ok()?, TIMEOUT).ok().as_deref().cloned()
     }
 
     /// Removes key and user names from another member's report, unless this server's user database
