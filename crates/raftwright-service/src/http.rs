@@ -29,6 +29,6 @@ pub(crate) use import_probes::ImportProbes;
 pub use listen::{BindError, Content, HttpAddress, HttpListeners, ListenUrl, bind, bind_health};
 pub use page::{inline_module, page_file};
 pub use raftwright_etcd::{MEMBER_CLIENT_URLS, MEMBER_NAME};
+pub use server::serve;
 pub(crate) use server::serve_on_threads;
-pub use server::{HttpServer, serve};
 pub use source::{HttpSource, OwnServer};

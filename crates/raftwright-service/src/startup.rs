@@ -28,7 +28,7 @@ use raftwright_migrate::etcd::{Import, ImportError};
 use raftwright_store::{COMMANDS_VERSION, Limits, Storage, Store};
 use tracing::warn;
 
-use crate::http::{self, HttpAddress, HttpListeners, HttpServer, HttpSource, OwnServer};
+use crate::http::{self, HttpAddress, HttpListeners, HttpSource, OwnServer};
 use crate::service::{Routes, Running};
 use crate::{Config, ConfigError, Credentials, Error, Hooks, PeerAuth, StopHandle};
 use supervisor::Supervisor;
@@ -322,7 +322,7 @@ fn serve_http(
     own: OwnServer<'_>,
     routes: Option<Routes>,
     running: &mut Running,
-) -> io::Result<HttpServer> {
+) -> io::Result<StopHandle> {
     let mut source = HttpSource {
         own: Some(own),
         known: &config.initial_members,

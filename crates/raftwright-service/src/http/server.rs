@@ -17,10 +17,11 @@ use raftwright::frontend::{Frontend, spawn_thread};
 use raftwright_etcd::{Etcd, Phase};
 use raftwright_store::Store;
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::StopHandle;
 use crate::http::connection;
 use crate::http::endpoint::Endpoint;
 use crate::http::listen::{Content, HttpListeners, Listener};
@@ -43,12 +44,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an exiting thread waits for blocking work, such as a password hash.
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A handle to a running HTTP server. Dropping the handle does not stop the server.
-#[derive(Clone, Debug)]
-pub struct HttpServer {
-    stop: Arc<Notify>,
-}
-
 /// A thread that serves connections.
 #[derive(Clone)]
 struct Worker {
@@ -64,17 +59,6 @@ struct Acceptor {
     /// Each open connection holds a clone. During shutdown, the channel closes when the last
     /// connection has finished.
     open: mpsc::Sender<()>,
-}
-
-impl HttpServer {
-    /// Starts a graceful shutdown and returns immediately.
-    ///
-    /// If this member is the leader, it first transfers leadership. The server then stops accepting
-    /// connections, tells connected clients to reconnect elsewhere, and gives calls in progress up
-    /// to five seconds. Finally, it stops the node.
-    pub fn stop(&self) {
-        self.stop.notify_one();
-    }
 }
 
 fn new_runtime() -> io::Result<Runtime> {
@@ -133,17 +117,22 @@ fn start_workers(
 /// # Errors
 ///
 /// Fails if the operating system cannot provide a thread or a file descriptor.
-pub fn serve(addresses: Vec<HttpListeners>, source: &HttpSource<'_>) -> io::Result<HttpServer> {
+pub fn serve(addresses: Vec<HttpListeners>, source: &HttpSource<'_>) -> io::Result<StopHandle> {
     serve_on_threads(addresses, source, &mut Vec::new())
 }
 
 /// Like [`serve`], but adds each started thread to `threads`, even if a later step fails. The
 /// threads exit when the node stops.
+///
+/// The returned handle starts a graceful shutdown; dropping it does not. If this member is the
+/// leader, it first transfers leadership. The server then stops accepting connections, tells
+/// connected clients to reconnect elsewhere, and gives calls in progress up to five seconds.
+/// Finally, it stops the node.
 pub(crate) fn serve_on_threads(
     addresses: Vec<HttpListeners>,
     source: &HttpSource<'_>,
     threads: &mut Vec<JoinHandle<()>>,
-) -> io::Result<HttpServer> {
+) -> io::Result<StopHandle> {
     let (workers, etcd) = start_workers(source, threads)?;
     let node = source.own.map(|own| own.node.clone());
     let budget =
@@ -165,15 +154,15 @@ pub(crate) fn serve_on_threads(
     }
     drop(entered);
 
-    let stop = Arc::<Notify>::default();
-    let main = run(Arc::clone(&stop), source.stops_when_removed, node.zip(etcd), acceptors, closed);
+    let stop = StopHandle::default();
+    let main = run(stop.clone(), source.stops_when_removed, node.zip(etcd), acceptors, closed);
     threads.push(run_on_thread("http", runtime, main)?);
-    Ok(HttpServer { stop })
+    Ok(stop)
 }
 
 /// Waits for a reason to stop, then shuts the HTTP server down gracefully and stops the node.
 async fn run(
-    stop: Arc<Notify>,
+    stop: StopHandle,
     stops_when_removed: bool,
     own: Option<(Node<Store>, Arc<Etcd>)>,
     mut acceptors: JoinSet<()>,
@@ -181,7 +170,7 @@ async fn run(
 ) {
     let Some((node, etcd)) = own else { return future::pending().await };
     tokio::select! {
-        () = stop.notified() => {}
+        () = stop.requested() => {}
         () = etcd.wait_for_phase(|phase| phase == Phase::Removed), if stops_when_removed => {
             // Bitnami's entrypoint script looks for etcd's wording in this line.
             tracing::warn!(

@@ -11,7 +11,6 @@ use raftwright_store::{Storage, Store};
 
 use super::systemd::Systemd;
 use super::{quota, readiness, root_password};
-use crate::http::HttpServer;
 use crate::{Config, StopHandle};
 
 /// Keeps the quota up to date, reports readiness, and carries out stop requests.
@@ -19,7 +18,7 @@ pub(super) struct Supervisor {
     pub(super) config: Config,
     pub(super) node: Node<Store>,
     pub(super) storage: Arc<Storage>,
-    pub(super) http: Option<HttpServer>,
+    pub(super) http: Option<StopHandle>,
     pub(super) stop: StopHandle,
 }
 

@@ -23,7 +23,8 @@ use raftwright::frontend::{BoundedRequests, Frontend};
 use raftwright::{Admin, Node, UserId};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Outcome, Reason};
-use raftwright_service::http::{HttpListeners, HttpServer, HttpSource, cross_site_refusal};
+use raftwright_service::StopHandle;
+use raftwright_service::http::{HttpListeners, HttpSource, cross_site_refusal};
 use raftwright_store::Store;
 use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore};
@@ -83,7 +84,7 @@ enum Writer {
 pub fn serve_with_api(
     listeners: Vec<HttpListeners>,
     mut source: HttpSource<'_>,
-) -> Result<HttpServer, Problem> {
+) -> Result<StopHandle, Problem> {
     let failed =
         |error: io::Error| Problem::new(Exit::Io, format!("cannot start the HTTP server: {error}"));
     source.routes = routes(&source, Route::default()).map_err(failed)?.merge(source.routes);
