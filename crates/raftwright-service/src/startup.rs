@@ -101,11 +101,11 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
     // Start the collector for `raft top` before HTTP, which reports every call to it.
     let collector = Collector::start(&node).map_err(Error::Thread)?;
     running.collector = Some(Arc::clone(&collector));
-    let own = OwnServer { node: &node, address: &config.address, collector: &collector };
+    let own = OwnServer { node: &node, config: &config, collector: &collector };
     let http = if listeners.is_empty() {
         None
     } else {
-        let served = serve_http(listeners, &config, &loaded, own, routes, &mut running);
+        let served = serve_http(listeners, &loaded, own, routes, &mut running);
         Some(served.map_err(Error::Http)?)
     };
 
@@ -317,7 +317,6 @@ fn start_node(
 
 fn serve_http(
     listeners: Vec<HttpListeners>,
-    config: &Config,
     loaded: &Loaded,
     own: OwnServer<'_>,
     routes: Option<Routes>,
@@ -325,12 +324,8 @@ fn serve_http(
 ) -> io::Result<StopHandle> {
     let mut source = HttpSource {
         own: Some(own),
-        known: &config.initial_members,
-        tls: loaded.client_tls(config),
-        threads: config.http_threads,
-        api: config.api.clone(),
-        filter: config.filter.clone(),
-        stops_when_removed: config.stops_when_removed,
+        known: &own.config.initial_members,
+        tls: loaded.client_tls(own.config),
         credentials: loaded.credentials.clone(),
         routes: axum::Router::new(),
     };

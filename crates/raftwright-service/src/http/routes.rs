@@ -59,7 +59,7 @@ impl App {
             watch: Arc::new(ClusterMonitor::new(source, source.admin(TIMEOUT)?, etcd.clone())),
             refusals: etcd.as_ref().map(|etcd| Arc::clone(&etcd.refusals)).unwrap_or_default(),
             etcd,
-            filter: source.filter.clone(),
+            filter: source.own.map(|own| own.config.filter.clone()).unwrap_or_default(),
             budget,
             other_routes: source.routes.clone(),
             started_ms: raftwright_etcd::date_ms(),

@@ -84,9 +84,10 @@ fn start_workers(
     source: &HttpSource<'_>,
     threads: &mut Vec<JoinHandle<()>>,
 ) -> io::Result<(Vec<Worker>, Option<Arc<Etcd>>)> {
-    let Some(OwnServer { node, collector, .. }) = source.own else { return Ok((Vec::new(), None)) };
+    let Some(own) = source.own else { return Ok((Vec::new(), None)) };
+    let OwnServer { node, config, collector } = own;
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
-    let count = source.threads.map_or((cores / 2).clamp(1, THREADS_MAX), NonZero::get);
+    let count = config.http_threads.map_or((cores / 2).clamp(1, THREADS_MAX), NonZero::get);
     let credentials = source.credentials.clone();
     let connect = move |member| credentials.probe(member, TIMEOUT);
 
@@ -96,7 +97,7 @@ fn start_workers(
         let runtime = new_runtime()?;
         let entered = runtime.enter();
         let start = || {
-            Etcd::start(node.clone(), Arc::clone(collector), source.api.clone(), connect.clone())
+            Etcd::start(node.clone(), Arc::clone(collector), config.api.clone(), connect.clone())
         };
         let etcd = Some(Arc::new(etcd.get_or_insert_with(start).for_this_thread()));
         drop(entered);
@@ -155,7 +156,8 @@ pub(crate) fn serve_on_threads(
     drop(entered);
 
     let stop = StopHandle::default();
-    let main = run(stop.clone(), source.stops_when_removed, node.zip(etcd), acceptors, closed);
+    let stops_when_removed = source.own.is_some_and(|own| own.config.stops_when_removed);
+    let main = run(stop.clone(), stops_when_removed, node.zip(etcd), acceptors, closed);
     threads.push(run_on_thread("http", runtime, main)?);
     Ok(stop)
 }

@@ -1,21 +1,18 @@
 //! The inputs of the HTTP server: the server or cluster that it exposes, and its settings.
 
 use std::io;
-use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use raftwright::client::{Client, ClientOptions};
 use raftwright::{Admin, Node};
-use raftwright_etcd::ApiOptions;
 use raftwright_etcd::top::Collector;
 use raftwright_protocol::{Address, fill};
 use raftwright_store::Store;
 
-use crate::Credentials;
 use crate::http::connection::Tls;
-use crate::http::filter::RequestFilter;
+use crate::{Config, Credentials};
 
 /// The timeout for a status request to a server. It can be short because these requests are
 /// repeated anyway.
@@ -31,15 +28,6 @@ pub struct HttpSource<'a> {
     pub known: &'a [Address],
     /// TLS settings for client connections.
     pub tls: Option<Tls>,
-    /// Number of threads that serve client connections. Defaults to half the CPU cores, up to 8.
-    pub threads: Option<NonZero<usize>>,
-    /// Settings for etcd's API.
-    pub api: ApiOptions,
-    /// Which requests the client addresses reject.
-    pub filter: RequestFilter,
-    /// Whether the server [stops](crate::http::HttpServer::stop) when it is removed from its
-    /// cluster.
-    pub stops_when_removed: bool,
     /// Credentials for requests to the members.
     pub credentials: Credentials,
     /// Additional routes, which only administrators may use. Each request carries its
@@ -52,8 +40,8 @@ pub struct HttpSource<'a> {
 pub struct OwnServer<'a> {
     /// The server's node.
     pub node: &'a Node<Store>,
-    /// The address at which the other members connect to the server.
-    pub address: &'a Address,
+    /// The settings of the server.
+    pub config: &'a Config,
     /// Collects the node's statistics for `raft top`.
     pub collector: &'a Arc<Collector>,
 }

@@ -95,7 +95,7 @@ pub fn serve_with_api(
 /// responses.
 pub(super) fn routes(source: &HttpSource<'_>, route: Route) -> io::Result<Router> {
     let endpoints = match source.own {
-        Some(own) => vec![own.address.clone()],
+        Some(own) => vec![own.config.address.clone()],
         None => source.known.to_vec(),
     };
     let credentials = source.credentials.clone();
@@ -114,7 +114,7 @@ pub(super) fn routes(source: &HttpSource<'_>, route: Route) -> io::Result<Router
         .route("/v1/members", get(get_members))
         .route("/v1/log", post(post_message))
         .route("/v1/top", get(get_top));
-    if let Some(own) = source.own.map(|own| own.address.clone()) {
+    if let Some(own) = source.own.map(|own| own.config.address.clone()) {
         router = router.route("/v1/status", get(async move |api| get_status(&own, api).await));
     }
     Ok(router.with_state(Arc::new(api)))

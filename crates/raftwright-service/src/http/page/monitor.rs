@@ -65,7 +65,7 @@ struct MonitorState {
 
 impl ClusterMonitor {
     pub(crate) fn new(source: &HttpSource<'_>, asked: Admin, etcd: Option<Arc<Etcd>>) -> Self {
-        let own = source.own.map(|own| own.address.to_string());
+        let own = source.own.map(|own| own.config.address.to_string());
         let known: Vec<String> = source.known.iter().map(ToString::to_string).collect();
         let credentials = source.credentials.clone();
         let shared = MonitorState {
