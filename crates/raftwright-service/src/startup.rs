@@ -46,15 +46,8 @@ struct Loaded {
     /// The credentials that this server presents to the other members.
     credentials: Credentials,
     /// The certificates for client connections.
-    certificates: Option<Arc<ServerCertificates>>,
+    client_tls: Option<http::Tls>,
     backup: Option<BackupTarget>,
-}
-
-impl Loaded {
-    fn client_tls(&self, config: &Config) -> Option<http::Tls> {
-        let certificates = self.certificates.clone()?;
-        Some(http::Tls { certificates, common_name_users: config.common_name_users })
-    }
 }
 
 /// Starts a server. If a step fails, everything created so far is dropped, which closes the ports
@@ -145,10 +138,12 @@ fn load_files(config: &Config) -> Result<Loaded, ConfigError> {
         peers,
     };
 
-    let mut loaded = Loaded { credentials, certificates: None, backup: None };
+    let mut loaded = Loaded { credentials, client_tls: None, backup: None };
     if let Some(files) = &config.tls {
         let certificates = ServerCertificates::load(files.clone());
-        loaded.certificates = Some(Arc::new(certificates.map_err(ConfigError::Certificates)?));
+        let certificates = Arc::new(certificates.map_err(ConfigError::Certificates)?);
+        loaded.client_tls =
+            Some(http::Tls { certificates, common_name_users: config.common_name_users });
     }
     if let Some(file) = &config.root_password_file {
         root_password::read(file).map_err(ConfigError::RootPassword)?;
@@ -198,7 +193,7 @@ fn import_etcd_data(config: &Config, loaded: &Loaded, stop: &StopHandle) -> Resu
         // A running etcd also occupies the ports, but its lock explains the problem better.
         import.refuse_running_etcd().map_err(failed)?;
         let listeners = listeners::open_all(config)?;
-        let started = http::ImportProbes::start(listeners, loaded.client_tls(config));
+        let started = http::ImportProbes::start(listeners, loaded.client_tls.clone());
         probes = Some(started.map_err(Error::Http)?);
         if let Some(systemd) = config.notify_socket.as_deref().and_then(systemd::Systemd::connect) {
             systemd.report_import();
@@ -266,8 +261,8 @@ fn node_builder(config: &Config, loaded: &Loaded) -> Builder {
     if let Some(join_token) = &config.join {
         builder = builder.join(join_token.clone());
     }
-    if let Some(certificates) = &loaded.certificates {
-        builder = builder.certificates(Arc::clone(certificates));
+    if let Some(tls) = &loaded.client_tls {
+        builder = builder.certificates(Arc::clone(&tls.certificates));
     }
     if let Some(target) = &loaded.backup {
         builder = builder
@@ -325,7 +320,7 @@ fn serve_http(
     let mut source = HttpSource {
         own: Some(own),
         known: &own.config.initial_members,
-        tls: loaded.client_tls(own.config),
+        tls: loaded.client_tls.clone(),
         credentials: loaded.credentials.clone(),
         routes: axum::Router::new(),
     };
