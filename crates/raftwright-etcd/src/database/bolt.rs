@@ -75,7 +75,19 @@ impl Layout {
         buckets: impl IntoIterator<Item = Bucket<'a>>,
         sink: &mut dyn Write,
     ) -> io::Result<Self> {
-        write_buckets(buckets, sink)
+        // Write the tree of each bucket, followed by the root bucket.
+        let mut pages = TreePages { to: sink, next: FIRST_TREE_PAGE };
+        let mut names = Level::new(LEAF);
+        for (name, pairs) in buckets {
+            let mut bucket = Level::new(LEAF);
+            for (key, value) in pairs {
+                bucket.add(Element { key, content: Content::Value(value) }, &mut pages)?;
+            }
+            let content = Content::Bucket(bucket.finish(&mut pages)?);
+            names.add(Element { key: name.into(), content }, &mut pages)?;
+        }
+        let root = names.finish(&mut pages)?;
+        Ok(Self { root, pages: pages.next })
     }
 
     /// Returns the size of the file in bytes.
@@ -100,7 +112,7 @@ impl Layout {
         }
         write_page(to, FREE_LIST_PAGE, FREE_LIST, 0, &[])?;
         // A bucket ends early if the store cannot read one of its records.
-        if write_buckets(buckets, to)? != self {
+        if Self::of(buckets, to)? != self {
             return Err(io::Error::other("the buckets changed after the layout was computed"));
         }
         Ok(())
@@ -134,25 +146,6 @@ fn write_page(
     let unused = pages * PAGE_BYTES - HEAD_BYTES - content.len();
     to.write_all([0; PAGE_BYTES].get(..unused).unwrap_or_default())?;
     Ok(pages as u64)
-}
-
-/// Writes the tree of each bucket, followed by the root bucket.
-fn write_buckets<'a>(
-    buckets: impl IntoIterator<Item = Bucket<'a>>,
-    to: &mut dyn Write,
-) -> io::Result<Layout> {
-    let mut pages = TreePages { to, next: FIRST_TREE_PAGE };
-    let mut names = Level::new(LEAF);
-    for (name, pairs) in buckets {
-        let mut bucket = Level::new(LEAF);
-        for (key, value) in pairs {
-            bucket.add(Element { key, content: Content::Value(value) }, &mut pages)?;
-        }
-        let content = Content::Bucket(bucket.finish(&mut pages)?);
-        names.add(Element { key: name.into(), content }, &mut pages)?;
-    }
-    let root = names.finish(&mut pages)?;
-    Ok(Layout { root, pages: pages.next })
 }
 
 /// An entry in a page: a key and its value, bucket or child page.
