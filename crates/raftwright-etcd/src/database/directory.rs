@@ -123,7 +123,7 @@ impl Stored {
         // The users are only validated here.
         database.users()?;
         Ok(Self {
-            consistent_index: database.consistent_index,
+            consistent_index: database.meta.consistent_index,
             members: Members::of(database.members()?),
             alarms: database.alarms()?,
             version: database.cluster_version()?,

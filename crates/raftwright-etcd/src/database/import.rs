@@ -57,12 +57,7 @@ pub struct Database<'a, R> {
     reader: BoltReader<'a, R>,
     /// The hash of the file. It is empty after [`Self::open_with_wal`].
     file: FileHash,
-    /// The compacted revision: etcd may have discarded the history up to this revision.
-    compacted: u64,
-    /// Index of the last log entry that etcd applied to the database.
-    pub(super) consistent_index: u64,
-    /// See [`Imported::cluster`].
-    cluster: u128,
+    pub(super) meta: MetaBucket,
     /// The later log entries, which [`Self::import`] applies. There are none by default.
     pub tail: LogTail,
     /// The seed from which user IDs are derived. It defaults to part of the file's hash.
@@ -73,6 +68,17 @@ pub struct Database<'a, R> {
     /// The directory and storage settings for the files of the imported store. If `None`, the store
     /// is built in memory.
     pub files: Option<(StateFiles, Arc<Storage>)>,
+}
+
+/// The contents of the `meta` bucket.
+#[derive(Default)]
+pub(super) struct MetaBucket {
+    /// The compacted revision: etcd may have discarded the history up to this revision.
+    compacted: u64,
+    /// Index of the last log entry that etcd applied to the database.
+    pub(super) consistent_index: u64,
+    /// See [`Imported::cluster`].
+    cluster: u128,
 }
 
 impl<'a, R: Read + Seek> Database<'a, R> {
@@ -94,18 +100,9 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         if !reader.has("key") || !reader.has("meta") {
             return Err(damaged("the file is a bbolt database, but it lacks etcd's buckets"));
         }
-        let (compacted, consistent_index, cluster) = read_meta(&mut reader)?;
+        let meta = read_meta(&mut reader)?;
         let (file, tail) = (FileHash::default(), LogTail::default());
-        Ok(Self {
-            reader,
-            file,
-            compacted,
-            consistent_index,
-            cluster,
-            tail,
-            origin: 0,
-            files: None,
-        })
+        Ok(Self { reader, file, meta, tail, origin: 0, files: None })
     }
 
     /// Reads the whole database into a new store, and applies [`Self::tail`].
@@ -119,7 +116,7 @@ impl<'a, R: Read + Seek> Database<'a, R> {
     /// | `InvalidInput` | a key, user or role exceeds a limit |
     /// | `StorageFull` | there is no disk space left for [`Self::files`] |
     pub fn import(mut self, keeps_history: bool, quota: u64) -> io::Result<Imported> {
-        let mut map = MapImport::new(self.compacted, keeps_history, quota)?;
+        let mut map = MapImport::new(self.meta.compacted, keeps_history, quota)?;
         if let Some((dir, storage)) = self.files.take() {
             map = map.with_files(dir, &storage);
         }
@@ -128,7 +125,7 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         self.reader.visit("lease", |_, lease| add_lease(&mut map, StoredLease::decode(lease)?))?;
         let bumped_to = self.add_changes(&mut map)?;
 
-        let Self { compacted, origin, tail, file, cluster, .. } = self;
+        let Self { meta: MetaBucket { compacted, cluster, .. }, origin, tail, file, .. } = self;
         let mut replay = Replay { map, auth, alarms, compacted, version, origin };
         replay.apply_all(&tail)?;
         let Replay { map, mut auth, alarms, .. } = replay;
@@ -146,10 +143,10 @@ impl<'a, R: Read + Seek> Database<'a, R> {
     /// Returns `InvalidInput` if a key or a value is too large to be imported.
     pub fn content_hash(mut self) -> io::Result<u128> {
         let mut hash = Context::new(&SHA256);
-        hash.update(&self.compacted.to_be_bytes());
+        hash.update(&self.meta.compacted.to_be_bytes());
         // An import that version 0.5.0 has prepared must keep its hash.
-        if self.cluster != 0 {
-            hash.update(&self.cluster.to_be_bytes());
+        if self.meta.cluster != 0 {
+            hash.update(&self.meta.cluster.to_be_bytes());
         }
         for bucket in ["alarm", "auth", "authRoles", "authUsers", "cluster", "key", "lease"] {
             self.reader.visit(bucket, |key, value| {
@@ -208,7 +205,7 @@ impl<'a, R: Read + Seek> Database<'a, R> {
     /// which etcdutl has bumped the database, if any.
     fn add_changes(&mut self, map: &mut MapImport) -> io::Result<Option<u64>> {
         let mut bumped_to = None;
-        let mut newest = self.compacted.max(1);
+        let mut newest = self.meta.compacted.max(1);
         self.reader.visit("key", |revision, change| {
             let (revision, mark) = split_revision(&revision)?;
             let KeyValue { key, value, create_revision, mod_revision, version, lease } =
@@ -257,21 +254,18 @@ fn check_size(KeyValue { key, value, .. }: &KeyValue) -> io::Result<()> {
     Err(io::Error::new(ErrorKind::InvalidInput, what))
 }
 
-/// Reads the `meta` bucket and checks that the storage version is supported. Returns the compacted
-/// revision, the consistent index and [`Imported::cluster`].
-fn read_meta(reader: &mut BoltReader<'_, impl Read + Seek>) -> io::Result<(u64, u64, u128)> {
-    let mut compacted = 0;
-    let mut consistent_index = 0;
-    let mut cluster = 0;
+/// Reads the `meta` bucket and checks that the storage version is supported.
+fn read_meta(reader: &mut BoltReader<'_, impl Read + Seek>) -> io::Result<MetaBucket> {
+    let mut meta = MetaBucket::default();
     reader.visit("meta", |key, value| {
         if COMPACTIONS.iter().any(|name| key == name) {
-            compacted = compacted.max(split_revision(&value)?.0);
+            meta.compacted = meta.compacted.max(split_revision(&value)?.0);
         } else if key == "consistent_index" {
-            consistent_index = (&value[..])
+            meta.consistent_index = (&value[..])
                 .try_get_u64()
                 .map_err(|_| damaged("the value of consistent_index is too short"))?;
         } else if key == CLUSTER_ID {
-            cluster =
+            meta.cluster =
                 (&value[..]).try_get_u128().map_err(|_| damaged("the cluster ID is too short"))?;
         } else if key == "storageVersion" && !VERSIONS.iter().any(|known| value == known) {
             let what = format!("it has the storage format of etcd {}", value.escape_ascii());
@@ -279,7 +273,7 @@ fn read_meta(reader: &mut BoltReader<'_, impl Read + Seek>) -> io::Result<(u64, 
         }
         Ok(())
     })?;
-    Ok((compacted, consistent_index, cluster))
+    Ok(meta)
 }
 
 /// Adds a lease to the store. Its countdown restarts, as it would after a restart of etcd: from the
