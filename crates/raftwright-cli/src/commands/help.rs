@@ -37,7 +37,8 @@ impl HelpArgs {
             return manual::write_man_pages(root, dir.as_deref(), output);
         }
         if let Some(shell) = self.completions {
-            return manual::write_completions(shell, root, output);
+            let script = manual::completion_script(shell, root);
+            return output.write_text(&String::from_utf8_lossy(&script));
         }
         if self.words.is_empty() {
             return output.write_text(&with_overview(root).render_help().ansi().to_string());

@@ -24,15 +24,7 @@ pub(super) enum Shell {
     Fish,
 }
 
-pub(super) fn write_completions(
-    shell: Shell,
-    root: Command,
-    output: &Printer,
-) -> Result<(), Problem> {
-    output.write_text(&String::from_utf8_lossy(&completion_script(shell, root)))
-}
-
-fn completion_script(shell: Shell, mut command: Command) -> Vec<u8> {
+pub(super) fn completion_script(shell: Shell, mut command: Command) -> Vec<u8> {
     let mut script = Vec::new();
     match shell {
         Shell::Bash => aot::generate(aot::Bash, &mut command, NAME, &mut script),
