@@ -86,8 +86,8 @@ fn run_cluster(args: &DevArgs, output: &Printer) -> Result<(), Problem> {
         return Err(Problem::usage("raft dev has no JSON output")
             .hint("to list its servers: raft dev ls -o json; to start a single one: raft server"));
     }
-    let mut cluster_dir =
-        ClusterDir::open_or_create(args.dir.as_deref(), args.nodes.into(), output)?;
+    let (dir, nodes) = (args.dir.as_deref(), args.nodes.into());
+    let mut cluster_dir = ClusterDir::open_or_create(dir, nodes, args.election_timeout, output)?;
     let (sender, events) = mpsc::channel();
     cluster_dir.page = serve_live_page(&cluster_dir, sender.clone(), output);
     cluster_dir.reserve_etcd_ports();
@@ -118,8 +118,8 @@ fn run_cluster(args: &DevArgs, output: &Printer) -> Result<(), Problem> {
         .ok();
     let remembered = cluster_dir.save_state(control.as_ref().map(|control| &*control.socket));
     let socket = control.as_ref().map(|control| control.socket.clone());
-    let (on_key, timeout) = (sender.clone(), args.election_timeout);
-    let mut cluster = DevCluster::new(cluster_dir, socket, timeout, *output, sender);
+    let on_key = sender.clone();
+    let mut cluster = DevCluster::new(cluster_dir, socket, *output, sender);
     let keys = Interactive::keys(move |key| {
         if let Some(key) = key {
             drop(on_key.send(DevEvent::Key(key)));

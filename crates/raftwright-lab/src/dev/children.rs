@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{ChildStdin, Stdio};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use std::{io, thread};
 
 use anstream::{AutoStream, ColorChoice};
@@ -64,14 +64,13 @@ impl ServerProcess {
     pub(super) fn start(
         cluster_dir: &ClusterDir,
         address: &Address,
-        election_timeout: Duration,
         events: &Sender<DevEvent>,
     ) -> Result<Self, Problem> {
         let failed = |error: io::Error| {
             Problem::new(Exit::Io, format!("cannot start the server {address}: {error}"))
         };
         let mut child = cluster_dir
-            .server_command(address, election_timeout)
+            .server_command(address)
             .map_err(failed)?
             .args(["--print-max", &PRINT_BYTES_ON_TERMINAL.to_string()])
             .stdout(Stdio::piped())

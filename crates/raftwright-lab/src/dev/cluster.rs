@@ -39,7 +39,6 @@ pub(super) struct DevCluster {
     cluster_dir: ClusterDir,
     /// Control socket for other terminals.
     socket: Option<PathBuf>,
-    election_timeout: Duration,
     output: Printer,
     events: Sender<DevEvent>,
     servers: Vec<ManagedServer>,
@@ -59,14 +58,12 @@ impl DevCluster {
     pub(super) fn new(
         cluster_dir: ClusterDir,
         socket: Option<PathBuf>,
-        election_timeout: Duration,
         output: Printer,
         events: Sender<DevEvent>,
     ) -> Self {
         Self {
             cluster_dir,
             socket,
-            election_timeout,
             output,
             events,
             servers: Vec::new(),
@@ -145,12 +142,7 @@ impl DevCluster {
 
     fn start_server(&mut self, at: usize) -> Result<u32, Problem> {
         let server = &mut self.servers[at];
-        let mut child = ServerProcess::start(
-            &self.cluster_dir,
-            &server.address,
-            self.election_timeout,
-            &self.events,
-        )?;
+        let mut child = ServerProcess::start(&self.cluster_dir, &server.address, &self.events)?;
         child.send_faults(self.is_slow);
         let pid = child.pid;
         server.child = Some(child);
@@ -218,7 +210,7 @@ impl DevCluster {
             self.show_early_output();
             return Err(ended.problem());
         }
-        let arguments = self.cluster_dir.server_arguments(&ended.address, self.election_timeout);
+        let arguments = self.cluster_dir.server_arguments(&ended.address);
         let (raft, address) = (program_name(), &ended.address);
         self.show_with_time(&format!(
             "{address} exited ({}), {left} still running; to restart it: {raft} dev restart \

@@ -53,6 +53,7 @@ pub(super) struct ClusterDir {
     pub(super) addresses: Vec<Address>,
     /// Addresses of the servers that created the cluster.
     initial_members: Vec<Address>,
+    election_timeout: Duration,
     /// Address of the console, if there is one.
     pub(super) page: Option<String>,
     /// Ports of etcd's API, in the order of `addresses`.
@@ -71,6 +72,7 @@ impl ClusterDir {
     pub(super) fn open_or_create(
         requested: Option<&Path>,
         nodes: usize,
+        election_timeout: Duration,
         output: &Printer,
     ) -> Result<Self, Problem> {
         let dir = match requested {
@@ -90,6 +92,7 @@ impl ClusterDir {
         let mut cluster_dir = Self {
             addresses: kept.iter().copied().map(Address::local).collect(),
             initial_members: Vec::new(),
+            election_timeout,
             page: None,
             etcd_ports: Vec::new(),
             is_temporary: requested.is_none(),
@@ -137,11 +140,7 @@ impl ClusterDir {
 
     /// Returns the command line arguments that run a server of the local
     /// cluster.
-    pub(super) fn server_arguments(
-        &self,
-        address: &Address,
-        election_timeout: Duration,
-    ) -> Vec<OsString> {
+    pub(super) fn server_arguments(&self, address: &Address) -> Vec<OsString> {
         let mut arguments: Vec<OsString> = vec![
             "server".into(),
             "--cluster".into(),
@@ -149,7 +148,7 @@ impl ClusterDir {
             "--listen".into(),
             address.to_string().into(),
             "--election-timeout".into(),
-            format!("{}ms", election_timeout.as_millis()).into(),
+            format!("{}ms", self.election_timeout.as_millis()).into(),
             "--data-dir".into(),
             self.server_data_dir(address).into(),
         ];
@@ -163,13 +162,9 @@ impl ClusterDir {
     }
 
     /// Returns the command that runs a server of the local cluster until its standard input closes.
-    pub(super) fn server_command(
-        &self,
-        address: &Address,
-        election_timeout: Duration,
-    ) -> io::Result<Command> {
+    pub(super) fn server_command(&self, address: &Address) -> io::Result<Command> {
         let mut command = Command::new(env::current_exe()?);
-        command.args(self.server_arguments(address, election_timeout)).arg("--until-stdin-closes");
+        command.args(self.server_arguments(address)).arg("--until-stdin-closes");
         for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
             if name.strip_prefix("RAFT_").is_some_and(|name| !INHERITED.contains(&name)) {
                 command.env_remove(name);
@@ -375,14 +370,14 @@ mod tests {
         for name in [first.to_string(), second.to_string(), "notes".into()] {
             fs::create_dir(dir.path().join(name)).expect("the directory is created");
         }
-        let mut cluster_dir = ClusterDir::open_or_create(Some(dir.path()), 2, &OUTPUT)
-            .expect("the cluster directory opens");
+        let mut cluster_dir =
+            ClusterDir::open_or_create(Some(dir.path()), 2, Duration::from_secs(1), &OUTPUT)
+                .expect("the cluster directory opens");
         assert_eq!(cluster_dir.addresses, [Address::local(first), Address::local(second)]);
         assert!(!cluster_dir.is_temporary);
         let list = format!(":{first},:{second}");
         let cluster = |cluster_dir: &ClusterDir| {
-            let arguments =
-                cluster_dir.server_arguments(&Address::local(second), Duration::from_secs(1));
+            let arguments = cluster_dir.server_arguments(&Address::local(second));
             arguments[2].to_string_lossy().into_owned()
         };
         assert_eq!(cluster(&cluster_dir), list);
@@ -392,8 +387,9 @@ mod tests {
         cluster_dir.save_state(Some(Path::new("socket"))).expect("the state is saved");
         assert_eq!(socket_in(dir.path()), Some("socket".into()));
         drop(cluster_dir);
-        let cluster_dir = ClusterDir::open_or_create(Some(dir.path()), 2, &OUTPUT)
-            .expect("the cluster directory opens");
+        let cluster_dir =
+            ClusterDir::open_or_create(Some(dir.path()), 2, Duration::from_secs(1), &OUTPUT)
+                .expect("the cluster directory opens");
         assert_eq!(cluster_dir.addresses.len(), 3);
         assert_eq!(cluster(&cluster_dir), list, "an added server is not an initial member");
     }
@@ -403,7 +399,7 @@ mod tests {
         let dirs = [(); 3].map(|()| tempfile::tempdir().expect("a directory"));
         let all: Vec<ClusterDir> = (dirs.iter())
             .map(|dir| {
-                ClusterDir::open_or_create(Some(dir.path()), 3, &OUTPUT)
+                ClusterDir::open_or_create(Some(dir.path()), 3, Duration::from_secs(1), &OUTPUT)
                     .expect("the cluster directory opens")
             })
             .collect();
