@@ -166,10 +166,7 @@ fn serve_control_request(stream: &UnixStream, events: &Sender<DevEvent>) {
         ControlRequest::Servers => ask_cluster_thread(request, events).map(add_statuses),
         _ => ask_cluster_thread(request, events),
     });
-    let answer = answer.unwrap_or_else(|problem| {
-        let Problem { what, hint, exit, .. } = problem;
-        json!({ "error": { "what": what, "hint": hint, "exit": exit.code() } })
-    });
+    let answer = answer.unwrap_or_else(|problem| problem.object());
     let mut stream = stream;
     // The requester may have disconnected.
     let _ = writeln!(stream, "{answer}");
