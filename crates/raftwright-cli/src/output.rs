@@ -46,6 +46,15 @@ impl Format {
         matches!(self, Self::Json | Self::Jsonl)
     }
 
+    /// Returns one line for each name and value. In a table, the values start after `width` columns.
+    pub fn facts(self, facts: &[(&str, String)], width: usize) -> String {
+        let line = |(name, value): &(&str, String)| match self {
+            Self::Plain => format!("{name}\t{value}\n"),
+            _ => format!("{name:width$}{value}\n"),
+        };
+        facts.iter().map(line).collect()
+    }
+
     /// Finds the output format in a command line that clap has rejected, so that the usage error
     /// can be printed in that format.
     pub fn of_unparsed(args: impl Iterator<Item = OsString>) -> Option<Self> {

@@ -155,14 +155,7 @@ impl SimulationSummary {
             }
             return output.write_line("", object);
         }
-        let mut text = String::new();
-        for (name, value) in self.summary_rows() {
-            text += &match output.format {
-                Format::Plain => format!("{name}\t{value}\n"),
-                _ => format!("{name:<13} {value}\n"),
-            };
-        }
-        output.write_text(&text)?;
+        output.write_text(&output.format.facts(&self.summary_rows(), 14))?;
         if probes {
             output.write_text(&self.fault_table(output.format))?;
             output.write_text(&self.probe_table(output.format))?;

@@ -21,8 +21,8 @@ use crate::offline::open::{
 };
 use crate::offline::revisions::describe_range;
 use crate::offline::storage::temporary_files;
+use crate::output::Printer;
 use crate::output::text::{format_count, format_members, format_size};
-use crate::output::{Format, Printer};
 
 pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
     if let Some(file) = open_etcd_file(path) {
@@ -139,14 +139,7 @@ fn show_etcd_file(path: &Path, imported: &Imported, output: &Printer) -> Result<
 
 /// Prints `facts` as one name and value per line, or `object` if the output format is JSON.
 fn write_facts(facts: &[(&str, String)], object: Value, output: &Printer) -> Result<(), Problem> {
-    let mut text = String::new();
-    for (name, value) in facts {
-        text += &match output.format {
-            Format::Plain => format!("{name}\t{value}\n"),
-            _ => format!("{name:<10}  {value}\n"),
-        };
-    }
-    output.write_line(text.trim_end(), object)
+    output.write_line(output.format.facts(facts, 12).trim_end(), object)
 }
 
 /// Loads the newest usable snapshot in a data directory, and prints a note for each snapshot that

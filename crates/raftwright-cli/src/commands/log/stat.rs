@@ -32,10 +32,7 @@ pub(super) fn show_log_stat(
         Format::Plain => output.write_table(&table, "segments", Vec::new(), Value::Null),
         Format::Json | Format::Jsonl => output.write_line("", log_stat_object(inspection, dir)),
         Format::Table => {
-            let mut text = String::new();
-            for (name, value) in log_facts(inspection, dir) {
-                let _ = writeln!(text, "{name:<11}  {value}");
-            }
+            let mut text = output.format.facts(&log_facts(inspection, dir), 13);
             if !inspection.segments.is_empty() {
                 let _ = write!(text, "\n{}", table.format_aligned());
             }
