@@ -17,6 +17,6 @@ pub use collector::Collector;
 pub use prefix::{DEPTH_MAX, Prefix};
 pub use ranking::{Amount, Group, Ranking};
 pub use recorder::SECONDS_MAX;
-pub(crate) use recorder::{Recorder, Recording, Traffic};
+pub(crate) use recorder::{Recorder, Recording};
 pub(crate) use report::NAME_BYTES;
 pub use report::{CallName, Calls, ClientName, Lag, Load, Report, Size, Sizes, SlowCall, Watched};

@@ -69,14 +69,6 @@ pub(crate) struct Recording<'a> {
     is_of_console: bool,
 }
 
-/// The number and size of some messages on a stream.
-#[derive(Clone, Copy)]
-pub(crate) struct Traffic {
-    pub(crate) requests: usize,
-    pub(crate) received_bytes: usize,
-    pub(crate) sent_bytes: usize,
-}
-
 impl Seconds {
     fn add_to_run(&mut self, client: &Arc<ClientName>, name: &'static str, load: Load) {
         match &mut self.run {
@@ -194,20 +186,16 @@ impl Etcd {
 
     /// Records a response on a stream without counting a request.
     pub(crate) fn record_stream_response(&self, name: &'static str, key: &[u8], sent_bytes: usize) {
-        self.record_messages(name, key, Traffic { requests: 0, received_bytes: 0, sent_bytes });
+        self.record_messages(name, key, Load { sent_bytes: sent_bytes as u64, ..Load::default() });
     }
 
     /// Records messages on a stream.
-    pub(crate) fn record_messages(&self, name: &'static str, key: &[u8], traffic: Traffic) {
+    pub(crate) fn record_messages(&self, name: &'static str, key: &[u8], load: Load) {
         let mut call = Call::new(name, None);
         call.set_key(key);
-        call.received = traffic.received_bytes;
-        call.sent = traffic.sent_bytes;
-        self.recorder.record(
-            &self.client,
-            &[call],
-            Load { calls: traffic.requests as u64, ..Load::default() },
-        );
+        call.received = load.received_bytes as usize;
+        call.sent = load.sent_bytes as usize;
+        self.recorder.record(&self.client, &[call], load);
     }
 }
 

@@ -16,7 +16,7 @@ use crate::services::auth::login::needs_leader;
 use crate::services::maintenance::snapshot::snapshot;
 use crate::services::{Etcd, decode, election, encode, health, lease, watch};
 use crate::status::Status;
-use crate::top::Traffic;
+use crate::top::Load;
 use crate::transport::call_limits::limit_stream;
 use crate::transport::json;
 use crate::transport::request_body::BodyReader;
@@ -135,12 +135,13 @@ fn keep_leases_alive(
             let requests = requests.into_iter().collect::<Result<Vec<_>, _>>()?;
             let etcd = etcd.authenticate(Method::LeaseKeepAlive).await?;
             let responses = lease::renew_leases(&etcd, &requests).await?;
-            let traffic = Traffic {
-                requests: requests.len(),
-                received_bytes: encoded_bytes(&requests),
-                sent_bytes: encoded_bytes(&responses),
+            let load = Load {
+                calls: requests.len() as u64,
+                received_bytes: encoded_bytes(&requests) as u64,
+                sent_bytes: encoded_bytes(&responses) as u64,
+                ..Load::default()
             };
-            etcd.record_messages("LeaseKeepAlive", b"", traffic);
+            etcd.record_messages("LeaseKeepAlive", b"", load);
             Ok(responses.iter().map(encode).collect())
         }
     };

@@ -49,7 +49,7 @@ use crate::services::view::HistoryBounds;
 use crate::services::watch::backlog::{Backlog, Next, Stop};
 use crate::services::watch::feed::{EVENT_BYTES, Marks, WatcherId, watcher_bytes};
 use crate::status::{Code, Status};
-use crate::top::Traffic;
+use crate::top::Load;
 
 /// Maximum bytes of events per response, for a client that accepts fragmented responses. Tests use
 /// a small value so that they reach the limit.
@@ -295,8 +295,9 @@ impl WatchStream {
 
     /// Creates a watcher, and queues the response that confirms or rejects it.
     async fn handle_create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
-        let traffic = Traffic { requests: 1, received_bytes: request.encoded_len(), sent_bytes: 0 };
-        self.etcd.record_messages("WatchCreate", &request.key, traffic);
+        let received_bytes = request.encoded_len() as u64;
+        let load = Load { calls: 1, received_bytes, ..Load::default() };
+        self.etcd.record_messages("WatchCreate", &request.key, load);
         // After startup, wait until the node has replayed its old commands and the feed has
         // started.
         let started = timeout(START_TIMEOUT, self.etcd.wait_for_feed(1)).await;
