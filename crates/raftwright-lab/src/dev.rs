@@ -32,9 +32,9 @@ use axum::routing::post;
 use clap::Args;
 use raftwright::LocalUsers;
 use raftwright_cli::Context;
+use raftwright_cli::Route;
 use raftwright_cli::api;
 use raftwright_cli::errors::Problem;
-use raftwright_cli::exit::Exit;
 use raftwright_cli::host::datadir;
 use raftwright_cli::host::signals::stop_on_signal;
 use raftwright_cli::output::Printer;
@@ -146,21 +146,19 @@ fn serve_live_page(
         if cluster_dir.is_open_to_all() { LocalUsers::all() } else { LocalUsers::default() };
     let access = http::AccessOptions { local_users, ..http::AccessOptions::default() };
     // Try the next port if one is taken.
-    let listeners = ports.find_map(|at| http::bind(at, access.clone()).ok());
-    let opened = match listeners {
-        Some(listeners) => {
-            let url = listeners.url();
-            let routes = console_routes(events);
-            let source = http::HttpSource { known: servers, routes, ..http::HttpSource::default() };
-            api::serve_with_api(vec![listeners], source).map(|_| url)
-        }
-        None => Err(Problem::new(Exit::Io, format!("no free port at or above {first}"))),
+    let serve = |listeners: http::HttpListeners| {
+        let url = listeners.url();
+        let mut source = http::HttpSource { known: servers, ..http::HttpSource::default() };
+        source.routes = api::routes(&source, Route::default())?.merge(console_routes(events));
+        http::serve(vec![listeners], &source).map(|_| url)
     };
-    opened
-        .inspect_err(|problem| {
-            output.write_note(&format!("cannot serve the console: {}", problem.what))
-        })
-        .ok()
+    let why = match ports.find_map(|at| http::bind(at, access.clone()).ok()).map(serve) {
+        Some(Ok(url)) => return Some(url),
+        Some(Err(error)) => format!("cannot start the HTTP server: {error}"),
+        None => format!("no free port at or above {first}"),
+    };
+    output.write_note(&format!("cannot serve the console: {why}"));
+    None
 }
 
 /// Returns the routes that only the console of `raft dev` has.

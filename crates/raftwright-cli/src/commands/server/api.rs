@@ -23,8 +23,7 @@ use raftwright::frontend::{BoundedRequests, Frontend};
 use raftwright::{Admin, Node, UserId};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Outcome, Reason};
-use raftwright_service::StopHandle;
-use raftwright_service::http::{HttpListeners, HttpSource, cross_site_refusal};
+use raftwright_service::http::{HttpSource, cross_site_refusal};
 use raftwright_store::Store;
 use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore};
@@ -80,20 +79,9 @@ enum Writer {
     Client(Client),
 }
 
-/// Starts an HTTP server on `listeners`, with the `/v1/` routes added to those of `source`.
-pub fn serve_with_api(
-    listeners: Vec<HttpListeners>,
-    mut source: HttpSource<'_>,
-) -> Result<StopHandle, Problem> {
-    let failed =
-        |error: io::Error| Problem::new(Exit::Io, format!("cannot start the HTTP server: {error}"));
-    source.routes = routes(&source, Route::default()).map_err(failed)?.merge(source.routes);
-    raftwright_service::http::serve(listeners, &source).map_err(failed)
-}
-
 /// Returns the `/v1/` routes. `route` determines which commands appear in the hints of error
 /// responses.
-pub(super) fn routes(source: &HttpSource<'_>, route: Route) -> io::Result<Router> {
+pub fn routes(source: &HttpSource<'_>, route: Route) -> io::Result<Router> {
     let endpoints = match source.own {
         Some(own) => vec![own.config.address.clone()],
         None => source.known.to_vec(),
