@@ -282,9 +282,7 @@ impl Selection {
             }
         };
         let read = builder.restore(source.progress(&progress), create);
-        for mut meter in meters.into_inner() {
-            meter.clear();
-        }
+        drop(meters);
 
         let mut restore = read?;
         let report = restore.report.take().expect("a continuous backup has a report");

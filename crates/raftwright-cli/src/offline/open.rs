@@ -46,7 +46,6 @@ pub(crate) fn inspect_log(dir: &Path) -> Result<Inspection, Problem> {
     let disk = &open_dir_read_only(dir)?;
     let mut meter = ProgressLine::new("reading");
     let inspected = inspect(disk, &mut |progress| meter.show(progress));
-    meter.clear();
     inspected.map_err(|error| missing_log_problem(dir, &error))
 }
 

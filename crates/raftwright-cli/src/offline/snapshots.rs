@@ -17,7 +17,6 @@ use crate::output::text;
 pub(crate) fn check_snapshots(inspection: &mut Inspection, dir: &Path) -> Result<(), Problem> {
     let mut meter = ProgressLine::new("reading");
     let read = inspection.read_snapshots(&mut |progress| meter.show(progress));
-    meter.clear();
     read.map_err(|error| missing_log_problem(dir, &error))
 }
 

@@ -50,8 +50,14 @@ impl ProgressLine {
     }
 
     pub(crate) fn clear(&mut self) {
-        if self.shown.is_some() {
+        if self.shown.take().is_some() {
             let _ = write!(io::stderr(), "\r\x1b[K");
         }
+    }
+}
+
+impl Drop for ProgressLine {
+    fn drop(&mut self) {
+        self.clear();
     }
 }

@@ -270,7 +270,6 @@ impl Meter {
     fn show(&self, step: &'static str, done: u64, total: u64) {
         let (shown, line) = &mut *self.line.lock().unwrap_or_else(PoisonError::into_inner);
         if *shown != step {
-            line.clear();
             (*shown, *line) = (step, ProgressLine::new("salvaging,"));
         }
         line.show_count(done, total, step);

@@ -152,14 +152,10 @@ impl RangeReader<'_> {
 
     /// Fetches the next page, or returns `None` if the range is complete.
     fn next(&mut self) -> Result<Option<Found>, Problem> {
-        let Some(range) = self.rest.take() else {
-            self.meter.clear();
-            return Ok(None);
-        };
+        let Some(range) = self.rest.take() else { return Ok(None) };
         let answer =
             self.request_range(&range).and_then(|(answer, _)| decode_range_answer(&answer));
         let (revision, found) = answer.map_err(|problem| {
-            self.meter.clear();
             incomplete_range_problem(problem, range.revision, self.got, self.wanted)
         })?;
         self.record_answer(&range, revision, &found);
