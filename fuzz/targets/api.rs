@@ -12,7 +12,6 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, Request, header};
 use bytes::Buf;
 use http_body_util::BodyExt;
-use raftwright::frontend::Frontend;
 use raftwright::{Node, block_on};
 use raftwright_etcd::top::Collector;
 use raftwright_etcd::{Api, ApiOptions, Client, Etcd, Response, error_response};

@@ -18,7 +18,6 @@ use std::sync::Arc;
 
 use raftwright::backup::BackupTarget;
 use raftwright::budget::{Budget, available_memory};
-use raftwright::frontend::FrontendBuilder;
 use raftwright::{
     Builder, ClusterState, FailureClass, Node, PeerCertificates, PeerTrust, ServerCertificates,
 };

@@ -2,7 +2,7 @@
 //!
 //! Every message between a caller and the event loop may have to wake a thread. To amortize that
 //! cost, a thread that runs many tasks can submit their operations in batches and receive the
-//! results in batches (see `Frontend::batched`).
+//! results in batches (see `Node::batched`).
 //!
 //! Batching also merges read barriers. A read barrier is a read request without a query, which
 //! completes when the local state is recent enough to be read. For example, if the tasks of one

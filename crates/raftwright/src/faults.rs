@@ -2,7 +2,7 @@
 
 /// Faults to inject into a node, to observe how the cluster reacts. The default injects none.
 ///
-/// Apply them with [`Frontend::set_faults`](crate::frontend::Frontend::set_faults).
+/// Apply them with [`Node::set_faults`](crate::Node::set_faults).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Faults {

@@ -2,8 +2,8 @@
 //! server in front of a node.
 //!
 //! Such a front end may need fair scheduling among its clients, request batching, resource limits
-//! and monitoring. Most applications need none of these, so the methods are in extension traits.
-//! Import [`Frontend`] to add them to [`Node`], and [`FrontendBuilder`] to add them to [`Builder`].
+//! and monitoring. Most applications need none of these, so [`Node`] and [`Builder`] list these
+//! methods in separate sections.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -20,7 +20,6 @@ use raftwright_server::replica::URGENT;
 use raftwright_server::{Codec, StateMachine};
 use tokio::sync::mpsc;
 
-use crate::backup::Restore;
 use crate::batch;
 use crate::budget::Budget;
 use crate::clients::encoding::{invalid_request, take_response};
@@ -38,7 +37,7 @@ pub use crate::system::set_user_timeout;
 use crate::users::Users;
 use crate::{Builder, Failure, Faults, Node, PeerTrust, Pending};
 
-/// The data for [`FrontendBuilder::import`].
+/// The data for [`Builder::import`].
 #[derive(Debug)]
 pub struct ImportedState<M> {
     /// The initial state.
@@ -52,7 +51,7 @@ pub struct ImportedState<M> {
 }
 
 /// Additional [`Node`] methods for front ends.
-pub trait Frontend<M: StateMachine>: Sized {
+impl<M: StateMachine> Node<M> {
     /// Returns a handle that represents a new client, such as one connection to the application's
     /// own port.
     ///
@@ -60,7 +59,10 @@ pub trait Frontend<M: StateMachine>: Sized {
     /// not delay the other clients. Local reads through this handle are also subject to fair
     /// scheduling.
     #[must_use]
-    fn for_new_client(&self) -> Self;
+    pub fn for_new_client(&self) -> Self {
+        let client = self.shared.last_client.fetch_add(1, Ordering::Relaxed) + 1;
+        self.with(|admin| admin.client = client)
+    }
 
     /// Returns a handle that batches the operations of all tasks on one thread, and the future that
     /// does the batching. Spawn the future as a separate task on the same thread.
@@ -71,12 +73,21 @@ pub trait Frontend<M: StateMachine>: Sized {
     /// With this handle, dropping a pending write or read cancels it if it is still waiting to be
     /// scheduled. Up to 32 reads from one client can share a single request to the node. A shared
     /// request runs even if all of its reads are dropped.
-    fn batched(&self) -> (Self, impl Future<Output = ()> + Send + 'static + use<Self, M>);
+    pub fn batched(&self) -> (Self, impl Future<Output = ()> + Send + 'static + use<M>) {
+        let mut node = self.clone();
+        let shared = Arc::clone(&self.shared);
+        let (batches, calls) = mpsc::unbounded_channel();
+        node.admin.batches = Some(batches);
+        let send = move |calls, inbox| shared.send(NodeRequest::Batch(calls, inbox));
+        (node, batch::forward_batches(calls, send))
+    }
 
     /// Returns a handle for requests that other clients must not delay, such as health checks. They
     /// bypass the fair queue, so use it only for infrequent or small requests.
     #[must_use]
-    fn urgent(&self) -> Self;
+    pub fn urgent(&self) -> Self {
+        self.with(|admin| admin.client = URGENT)
+    }
 
     /// Returns a handle whose errors carry no [`ClientError::request`] token, for callers that
     /// never use [`Admin::result`](crate::Admin::result).
@@ -84,25 +95,43 @@ pub trait Frontend<M: StateMachine>: Sized {
     /// This saves the new client session that is otherwise opened after each write with an unknown
     /// outcome.
     #[must_use]
-    fn without_request_tokens(&self) -> Self;
+    pub fn without_request_tokens(&self) -> Self {
+        self.with(|admin| admin.wants_token = false)
+    }
 
     /// Returns a handle whose writes complete only after this node has applied them, so that later
     /// local reads see them. While the node cannot apply entries, for example because its disk is
     /// full, the handle's operations fail with [`Reason::CannotApply`].
     #[must_use]
-    fn applying_locally(self) -> Self;
+    pub fn applying_locally(mut self) -> Self {
+        self.admin.applies_locally = true;
+        self
+    }
 
     /// Like [`Node::write`], but returns the command's log position and the response in encoded
     /// form.
     ///
     /// # Errors
     /// [`ClientError::outcome`] tells you whether the command may have been applied.
-    fn append(&self, command: M::Command) -> Pending<Written>;
+    pub fn append(&self, command: M::Command) -> Pending<Written> {
+        self.submit_command(&command, written_from)
+    }
 
     /// Like [`Node::write`], for a command of up to 16 KiB that is harmless to repeat, such as a
     /// lease renewal. It does not queue behind this client's other requests, and the leader may
     /// [answer it from memory](crate::state_machine::Maintenance::leader_response).
-    fn write_without_session(&self, command: M::Command) -> Pending<M::Response>;
+    pub fn write_without_session(&self, command: M::Command) -> Pending<M::Response> {
+        let node = self.with(|admin| {
+            // The fair queue takes this number for another client.
+            admin.client |= 1 << 62;
+            // A renewal must succeed even if this member's own disk hangs.
+            admin.applies_locally = false;
+        });
+        match command.encode() {
+            Ok(bytes) => node.send(Request::without_session(bytes), take_response),
+            Err(error) => Pending::failed(invalid_request(error)),
+        }
+    }
 
     /// Like [`Node::read`], but runs `read` on the calling thread, which saves two thread switches.
     ///
@@ -116,16 +145,15 @@ pub trait Frontend<M: StateMachine>: Sized {
     /// # Errors
     /// Returns the same errors as [`Node::read`], and [`Reason::Denied`] if the user lacks
     /// permission.
-    #[expect(
-        async_fn_in_trait,
-        reason = "there is only one implementation, so callers can see whether its future is Send"
-    )]
-    async fn read_inline<T>(
+    pub async fn read_inline<T>(
         &self,
         consistency: Consistency,
         read: impl FnOnce(&M) -> T,
         permits: impl FnOnce(&Permissions, &T) -> bool,
-    ) -> Result<T, ClientError>;
+    ) -> Result<T, ClientError> {
+        let until = self.begin_read(consistency).await?;
+        self.finish_read(until, read, permits).await
+    }
 
     /// Like [`Self::read_inline`], but does not require any particular permission. Use it if every
     /// user may see the result, or if the caller checks permissions itself.
@@ -133,12 +161,13 @@ pub trait Frontend<M: StateMachine>: Sized {
     /// # Errors
     /// Fails if the timeout expires, the node has stopped, or the user is unknown or has to
     /// authenticate.
-    #[expect(async_fn_in_trait, reason = "as for `read_inline`")]
-    async fn read_inline_for_any_user<T>(
+    pub async fn read_inline_for_any_user<T>(
         &self,
         consistency: Consistency,
         read: impl FnOnce(&M) -> T,
-    ) -> Result<T, ClientError>;
+    ) -> Result<T, ClientError> {
+        self.read_inline(consistency, read, |_permissions, _result| true).await
+    }
 
     /// Runs `work` on the reader thread pool that [`Node::read`] uses, without access to the state
     /// machine.
@@ -148,51 +177,67 @@ pub trait Frontend<M: StateMachine>: Sized {
     ///
     /// # Errors
     /// Fails if the node has stopped.
-    #[expect(async_fn_in_trait, reason = "as for `read_inline`")]
-    async fn run_blocking<T: Send + 'static>(
+    pub async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, ClientError>;
+    ) -> Result<T, ClientError> {
+        let result = self.shared.readers.run(work).await;
+        result.ok_or_else(|| ClientError::refused(Reason::ShuttingDown))
+    }
 
     /// Returns the node's budget of memory and connections for clients. An application should
     /// charge the connections on its own listeners to the same budget.
     #[must_use]
-    fn budget(&self) -> &Arc<Budget>;
+    pub fn budget(&self) -> &Arc<Budget> {
+        &self.shared.budget
+    }
 
     /// Returns how this node authenticates the other members.
     #[must_use]
-    fn peers(&self) -> &PeerTrust;
+    pub fn peers(&self) -> &PeerTrust {
+        &self.shared.security.peers
+    }
 
     /// Sets an application-defined gauge, such as a queue length, which then appears in this node's
     /// status.
     ///
     /// Gauges are not replicated. Use only a few, with short names, because the whole status must
     /// fit into one size-limited report.
-    fn set_gauge(&self, name: &'static str, value: u64);
+    pub fn set_gauge(&self, name: &'static str, value: u64) {
+        self.shared.observed.set_gauge(name, value);
+    }
 
     /// Installs a monitor. The node reports all later requests from remote clients to the monitor,
     /// and includes the monitor's sections in its reports.
     ///
     /// The node keeps the monitor until it stops. If the monitor holds a [`Node`] handle, dropping
     /// your own handles no longer stops the node, and you have to call [`Node::stop`].
-    fn set_monitor(&self, monitor: Arc<dyn Monitor>);
+    pub fn set_monitor(&self, monitor: Arc<dyn Monitor>) {
+        self.shared.send(NodeRequest::SetMonitor(monitor));
+    }
 
     /// Partitions this node from the other members or slows it down, until the next call to this
     /// method.
     ///
     /// This is meant for experiments, and does not require root privileges. The faults do not
     /// survive a restart.
-    fn set_faults(&self, faults: Faults);
+    pub fn set_faults(&self, faults: Faults) {
+        self.shared.send(NodeRequest::SetFaults(faults));
+    }
 
     /// Starts a leadership transfer if this node is the leader, and returns immediately.
     ///
     /// The node keeps serving. An application can therefore call this at the start of a graceful
     /// shutdown, before it disconnects its own clients.
-    fn hand_over(&self);
+    pub fn hand_over(&self) {
+        self.shared.send(NodeRequest::HandOver);
+    }
 
     /// Makes the node call [`file_needs`](crate::state_machine::FileStorage::file_needs) again. Use
     /// it after starting work on the files without a command, such as a manual compaction.
-    fn refresh_file_needs(&self);
+    pub fn refresh_file_needs(&self) {
+        self.shared.send(NodeRequest::RefreshFileNeeds);
+    }
 
     /// Handles a request that arrived through a [`Tunnel`], with the permissions of this handle's
     /// user.
@@ -203,109 +248,7 @@ pub trait Frontend<M: StateMachine>: Sized {
     ///
     /// # Errors
     /// Fails if `request` is not a valid encoded request.
-    fn relay(&self, secret: u128, request: &[u8]) -> Result<Pending<Bytes>, ClientError>;
-}
-
-impl<M: StateMachine> Frontend<M> for Node<M> {
-    fn for_new_client(&self) -> Self {
-        let client = self.shared.last_client.fetch_add(1, Ordering::Relaxed) + 1;
-        self.with(|admin| admin.client = client)
-    }
-
-    fn batched(&self) -> (Self, impl Future<Output = ()> + Send + 'static + use<M>) {
-        let mut node = self.clone();
-        let shared = Arc::clone(&self.shared);
-        let (batches, calls) = mpsc::unbounded_channel();
-        node.admin.batches = Some(batches);
-        let send = move |calls, inbox| shared.send(NodeRequest::Batch(calls, inbox));
-        (node, batch::forward_batches(calls, send))
-    }
-
-    fn urgent(&self) -> Self {
-        self.with(|admin| admin.client = URGENT)
-    }
-
-    fn write_without_session(&self, command: M::Command) -> Pending<M::Response> {
-        let node = self.with(|admin| {
-            // The fair queue takes this number for another client.
-            admin.client |= 1 << 62;
-            // A renewal must succeed even if this member's own disk hangs.
-            admin.applies_locally = false;
-        });
-        match command.encode() {
-            Ok(bytes) => node.send(Request::without_session(bytes), take_response),
-            Err(error) => Pending::failed(invalid_request(error)),
-        }
-    }
-
-    fn without_request_tokens(&self) -> Self {
-        self.with(|admin| admin.wants_token = false)
-    }
-
-    fn applying_locally(mut self) -> Self {
-        self.admin.applies_locally = true;
-        self
-    }
-
-    fn append(&self, command: M::Command) -> Pending<Written> {
-        self.submit_command(&command, written_from)
-    }
-
-    async fn read_inline<T>(
-        &self,
-        consistency: Consistency,
-        read: impl FnOnce(&M) -> T,
-        permits: impl FnOnce(&Permissions, &T) -> bool,
-    ) -> Result<T, ClientError> {
-        let until = self.begin_read(consistency).await?;
-        self.finish_read(until, read, permits).await
-    }
-
-    async fn read_inline_for_any_user<T>(
-        &self,
-        consistency: Consistency,
-        read: impl FnOnce(&M) -> T,
-    ) -> Result<T, ClientError> {
-        self.read_inline(consistency, read, |_permissions, _result| true).await
-    }
-
-    async fn run_blocking<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, ClientError> {
-        let result = self.shared.readers.run(work).await;
-        result.ok_or_else(|| ClientError::refused(Reason::ShuttingDown))
-    }
-
-    fn budget(&self) -> &Arc<Budget> {
-        &self.shared.budget
-    }
-
-    fn peers(&self) -> &PeerTrust {
-        &self.shared.security.peers
-    }
-
-    fn set_gauge(&self, name: &'static str, value: u64) {
-        self.shared.observed.set_gauge(name, value);
-    }
-
-    fn set_monitor(&self, monitor: Arc<dyn Monitor>) {
-        self.shared.send(NodeRequest::SetMonitor(monitor));
-    }
-
-    fn set_faults(&self, faults: Faults) {
-        self.shared.send(NodeRequest::SetFaults(faults));
-    }
-
-    fn hand_over(&self) {
-        self.shared.send(NodeRequest::HandOver);
-    }
-
-    fn refresh_file_needs(&self) {
-        self.shared.send(NodeRequest::RefreshFileNeeds);
-    }
-
-    fn relay(&self, secret: u128, request: &[u8]) -> Result<Pending<Bytes>, ClientError> {
+    pub fn relay(&self, secret: u128, request: &[u8]) -> Result<Pending<Bytes>, ClientError> {
         let Some(Frame::Request { request, .. }) = Frame::from_bytes(request) else {
             let why = "the relayed bytes are not a valid request";
             return Err(ClientError::refused(Reason::Invalid(why.into())));
@@ -324,21 +267,30 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
 pub type RestoreAdvice = Arc<dyn Fn(&str, u64) -> String + Send + Sync>;
 
 /// Additional [`Builder`] methods for front ends, and for applications that replace another system.
-pub trait FrontendBuilder: Sized {
+impl Builder {
     /// Sets the [budget](crate::budget) of memory and connections for clients. By default, the
     /// budget is derived from the resource limits of the process.
     #[must_use]
-    fn budget(self, budget: Arc<Budget>) -> Self;
+    pub fn budget(mut self, budget: Arc<Budget>) -> Self {
+        self.budget = Some(budget);
+        self
+    }
 
     /// Describes how to recognize members of the system that this application replaces. If such a
     /// member connects to this node, both sides get an explanation of why the connection fails.
     #[must_use]
-    fn foreign_peers(self, peers: &'static ForeignPeers) -> Self;
+    pub fn foreign_peers(mut self, peers: &'static ForeignPeers) -> Self {
+        self.security.foreign_peers = Some(peers);
+        self
+    }
 
     /// Sets the advice of a new node that [waits beside a backup](Builder::if_backup_exists).
     #[cfg(feature = "backup")]
     #[must_use]
-    fn restore_advice(self, advice: RestoreAdvice) -> Self;
+    pub fn restore_advice(mut self, advice: RestoreAdvice) -> Self {
+        self.restore_advice = advice;
+        self
+    }
 
     /// Makes startup cancelable while it waits for the server that issued the [join
     /// token](Builder::join).
@@ -346,13 +298,18 @@ pub trait FrontendBuilder: Sized {
     /// The node calls `is_cancelled` after each failed attempt. If that returns `true`, startup
     /// fails with [`FailureClass::Refused`](crate::FailureClass::Refused).
     #[must_use]
-    fn cancel_when(self, is_cancelled: impl Fn() -> bool + Send + 'static) -> Self;
+    pub fn cancel_when(mut self, is_cancelled: impl Fn() -> bool + Send + 'static) -> Self {
+        self.is_cancelled = Box::new(is_cancelled);
+        self
+    }
 
     /// Validates the settings as [`Builder::start`] does, without touching a file or a port.
     ///
     /// # Errors
     /// Fails with [`FailureClass::Usage`](crate::FailureClass::Usage) if a setting is invalid.
-    fn validate(&self) -> Result<(), Failure>;
+    pub fn validate(&self) -> Result<(), Failure> {
+        self.checked_address().map(drop)
+    }
 
     /// Listens on the node's address without starting the node, so that the members of a future
     /// cluster can agree on its initial state.
@@ -363,69 +320,16 @@ pub trait FrontendBuilder: Sized {
     ///
     /// # Errors
     /// Fails if no listen address is set, or if the node cannot listen on it.
-    fn rendezvous(
-        self,
-        answer: impl Fn(&str) -> io::Result<Box<dyn Read + Send>> + Send + Sync + 'static,
-    ) -> Result<Option<Rendezvous>, Failure>;
-
-    /// Like [`Builder::restore`], but takes the initial state from another system.
-    ///
-    /// `token` has the same meaning as in [`Source::token`](crate::backup::Source::token).
-    ///
-    /// # Errors
-    /// Returns the errors of [`Builder::restore`] before it calls `load`, and then any error from
-    /// `load`.
-    fn import<M: StateMachine + Default, E: From<Failure>>(
-        &self,
-        token: &str,
-        load: impl FnOnce() -> Result<ImportedState<M>, E>,
-    ) -> Result<Restore, E>;
-}
-
-impl FrontendBuilder for Builder {
-    fn budget(mut self, budget: Arc<Budget>) -> Self {
-        self.budget = Some(budget);
-        self
-    }
-
-    fn foreign_peers(mut self, peers: &'static ForeignPeers) -> Self {
-        self.security.foreign_peers = Some(peers);
-        self
-    }
-
-    #[cfg(feature = "backup")]
-    fn restore_advice(mut self, advice: RestoreAdvice) -> Self {
-        self.restore_advice = advice;
-        self
-    }
-
-    fn cancel_when(mut self, is_cancelled: impl Fn() -> bool + Send + 'static) -> Self {
-        self.is_cancelled = Box::new(is_cancelled);
-        self
-    }
-
-    fn validate(&self) -> Result<(), Failure> {
-        self.checked_address().map(drop)
-    }
-
-    fn rendezvous(
+    pub fn rendezvous(
         self,
         answer: impl Fn(&str) -> io::Result<Box<dyn Read + Send>> + Send + Sync + 'static,
     ) -> Result<Option<Rendezvous>, Failure> {
         Rendezvous::open(self, Box::new(answer))
     }
-
-    fn import<M: StateMachine + Default, E: From<Failure>>(
-        &self,
-        token: &str,
-        load: impl FnOnce() -> Result<ImportedState<M>, E>,
-    ) -> Result<Restore, E> {
-        self.restore_loaded(token, load)
-    }
 }
 
 /// Returns temporary [file storage](crate::state_machine::FileStorage) in which to build a state
-/// for [`FrontendBuilder::import`].
+/// for [`Builder::import`].
 ///
 /// The files are created on the volume that holds `data_dir`, which does not have to exist yet.
 /// They have no names in the file system, so nothing is left behind.

@@ -178,7 +178,7 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// Fails without calling `read` if the timeout expires or the node has stopped. Also fails if
     /// the handle acts as a user who may not read all keys. For finer-grained permission checks,
-    /// see [`read_inline`](crate::frontend::Frontend::read_inline).
+    /// see [`read_inline`](crate::Node::read_inline).
     ///
     /// # Panics
     /// If `read` panics, the panic is propagated to the caller. The node keeps running.

@@ -12,7 +12,6 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::frontend::Frontend;
 use crate::metrics::MetricsPage;
 use crate::{ClientError, Node, Pending, StateMachine};
 

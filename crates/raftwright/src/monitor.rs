@@ -17,7 +17,7 @@ pub use serde_json::Value;
 pub const KEY_BYTES: usize = 96;
 
 /// Receives measurements of client requests from a node. Install it with
-/// [`Frontend::set_monitor`](crate::frontend::Frontend::set_monitor).
+/// [`Node::set_monitor`](crate::Node::set_monitor).
 ///
 /// These methods run on the node's event loop. They must not block, and should take less than a
 /// microsecond per request.

@@ -6,7 +6,6 @@
 //! sessions and retries, so a tunneled write is still applied at most once.
 
 use bytes::Bytes;
-use raftwright::frontend::Frontend;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, Reason, Refusal, Reply, Request, Sections, UserId};
 use raftwright_store::Command;

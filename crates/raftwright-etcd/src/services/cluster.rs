@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftwright::frontend::Frontend;
 use raftwright::{ClientError, PeerTrust, new_secret_advice};
 use raftwright_protocol::wire::ADDRESS_BYTES_MAX;
 use raftwright_protocol::{

@@ -16,7 +16,6 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use raftwright::frontend::Frontend;
 use raftwright::users::{Access, Scope};
 use raftwright_protocol::Consistency;
 use raftwright_protocol::users::end_of_prefix;

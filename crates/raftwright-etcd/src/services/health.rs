@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use raftwright::Leadership;
-use raftwright::frontend::Frontend;
 use raftwright_protocol::{Consistency, MemberProblem, MembershipState, NodeStatus, ProblemKind};
 use raftwright_store::Store;
 use tokio::time::{sleep, timeout};

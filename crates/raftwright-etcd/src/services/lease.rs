@@ -6,7 +6,6 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use raftwright::frontend::Frontend;
 use raftwright::users::{Access, Permissions, Scope};
 use raftwright_protocol::Consistency;
 use raftwright_store::{Answer, Command, Refusal, Store};

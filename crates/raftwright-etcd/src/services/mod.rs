@@ -40,7 +40,6 @@ use bytes::Bytes;
 use raftwright::Node;
 use raftwright::budget::{Account, SMALL_CALL_BYTES};
 use raftwright::client::Client;
-use raftwright::frontend::Frontend;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Consistency, Reason, UserId};
 use raftwright_store::watcher::{

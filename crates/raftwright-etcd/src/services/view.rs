@@ -24,7 +24,6 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use raftwright::budget::Charge;
-use raftwright::frontend::Frontend;
 use raftwright::users::{Access, Permissions, Users};
 use raftwright_protocol::Consistency;
 use raftwright_store::watcher::compacted_revision;

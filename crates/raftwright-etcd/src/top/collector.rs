@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use std::{io, iter};
 
 use bytes::Bytes;
-use raftwright::frontend::{Frontend, spawn_thread};
+use raftwright::frontend::spawn_thread;
 use raftwright::monitor::{Call, Monitor, Value};
 use raftwright::{Consistency, Node, UserId, block_on};
 use raftwright_store::{MESSAGE_FORMAT, Query, SizeOf, Store, verb_and_key};

@@ -11,7 +11,6 @@ use futures_util::future::join_all;
 use http_body_util::BodyExt;
 use prost::Message;
 use raftwright::budget::Budget;
-use raftwright::frontend::{Frontend, FrontendBuilder};
 use raftwright::{Address, Node};
 use raftwright_etcd::messages::range_request::{SortOrder, SortTarget};
 use raftwright_etcd::messages::request_op::Request;

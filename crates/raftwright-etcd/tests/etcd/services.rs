@@ -13,7 +13,6 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Buf;
 use http_body_util::BodyExt;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
-use raftwright::frontend::Frontend;
 use raftwright::users::User;
 use raftwright::{Address, Node};
 use raftwright_etcd::{

@@ -22,7 +22,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use raftwright::backup::DEFAULT_REVISION_BUMP;
-use raftwright::frontend::{FrontendBuilder, ImportedState, scratch_files};
+use raftwright::frontend::{ImportedState, scratch_files};
 use raftwright::{Address, Builder, Failure, StateMachine};
 use raftwright_etcd::{Database, Imported, LogTail, is_database};
 use raftwright_log::{is_data_dir, layout, member_dir};

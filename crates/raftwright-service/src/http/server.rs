@@ -13,7 +13,7 @@ use std::{future, io, thread};
 use futures_util::future::join_all;
 use raftwright::Node;
 use raftwright::budget::Budget;
-use raftwright::frontend::{Frontend, spawn_thread};
+use raftwright::frontend::spawn_thread;
 use raftwright_etcd::{Etcd, Phase};
 use raftwright_store::Store;
 use tokio::runtime::{Builder, Handle, Runtime};

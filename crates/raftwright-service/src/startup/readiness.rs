@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use raftwright::frontend::Frontend;
 use raftwright::{Consistency, Node};
 use raftwright_store::Store;
 use tokio::time::sleep;

@@ -8,7 +8,7 @@
 //! | Restore from such a file | [`Builder::restore`] with [`Source::file`], on each new member |
 //! | Recover from quorum loss with one surviving member | [`Builder::restore`] with [`Source::survivor`] |
 //! | Rescue the data of a member with corrupt files | [`Builder::restore`] with [`Source::salvage`] |
-//! | Migrate from another system | [`FrontendBuilder::import`](crate::frontend::FrontendBuilder::import) |
+//! | Migrate from another system | [`Builder::import`] |
 //!
 //! A restore always creates a new cluster with a new ID, so that members of the old cluster can
 //! never join it. It has two steps, both of which block:

@@ -145,8 +145,14 @@ impl Builder {
         }
     }
 
-    /// See [`FrontendBuilder::import`](crate::frontend::FrontendBuilder::import).
-    pub(crate) fn restore_loaded<M: StateMachine + Default, E: From<Failure>>(
+    /// Like [`Builder::restore`], but takes the initial state from another system.
+    ///
+    /// `token` has the same meaning as in [`Source::token`].
+    ///
+    /// # Errors
+    /// Returns the errors of [`Builder::restore`] before it calls `load`, and then any error from
+    /// `load`.
+    pub fn import<M: StateMachine + Default, E: From<Failure>>(
         &self,
         token: &str,
         load: impl FnOnce() -> Result<ImportedState<M>, E>,

@@ -50,7 +50,7 @@ pub struct ClientOptions {
     /// run with [`Builder::insecure`](crate::Builder::insecure).
     pub insecure: bool,
     /// Lets a member authenticate as a peer when it queries the status of other members. Set it to
-    /// the value of [`Frontend::peers`](crate::frontend::Frontend::peers).
+    /// the value of [`Node::peers`](crate::Node::peers).
     pub peers: PeerTrust,
     /// The [name](crate::StateMachine::NAME) of the state machine that the client expects. Servers
     /// that run a different state machine reject the client. By default, the client accepts any

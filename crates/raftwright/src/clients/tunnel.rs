@@ -13,7 +13,7 @@ use crate::net::dial::DialError;
 pub type TunnelFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, DialError>> + Send + 'a>>;
 
 /// Opens client connections over another protocol. The server side of the tunnel must pass each
-/// request to [`relay`](crate::frontend::Frontend::relay).
+/// request to [`relay`](crate::Node::relay).
 pub trait Tunnel: Send + Sync {
     /// Connects to the server at one of the client's endpoints.
     fn connect(&self, endpoint: Address) -> TunnelFuture<'_, Arc<dyn TunnelConnection>>;

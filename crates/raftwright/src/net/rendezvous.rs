@@ -54,7 +54,7 @@ type Answerer = dyn Fn(&str) -> io::Result<Box<dyn Read + Send>> + Send + Sync;
 /// Exchanges requests with the other members of a future cluster, before any node is started. It
 /// serves incoming requests until it is dropped.
 ///
-/// Created by [`FrontendBuilder::rendezvous`](crate::frontend::FrontendBuilder::rendezvous).
+/// Created by [`Builder::rendezvous`].
 #[derive(Debug)]
 pub struct Rendezvous {
     thread: RuntimeThread,
@@ -71,7 +71,7 @@ pub enum Responder {
 }
 
 impl Rendezvous {
-    /// See [`FrontendBuilder::rendezvous`](crate::frontend::FrontendBuilder::rendezvous).
+    /// See [`Builder::rendezvous`].
     pub(crate) fn open(builder: Builder, answer: Box<Answerer>) -> Result<Option<Self>, Failure> {
         let own = builder.own_address()?.clone();
         let Some(listeners) = ListenAddress::open(&own, builder.bind)?.listeners else {

@@ -11,7 +11,6 @@ use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
 
 use crate::clients::admin::timeout_ms;
-use crate::frontend::Frontend;
 use crate::{Address, Builder, DiskStateMachine, Faults, Node, ServerRole, StateMachine, block_on};
 
 /// Timeout for every wait. It is long so that tests do not fail on a busy machine.

@@ -8,7 +8,6 @@ use std::task::{Context, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use raftwright::frontend::Frontend;
 use raftwright::testing::Cluster;
 use raftwright::{ClientError, Consistency, Node, block_on};
 use tokio::task::JoinSet;

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use raftwright::frontend::Frontend;
 use raftwright::metrics::MetricsPage;
 use raftwright::testing::Cluster;
 use raftwright::{

@@ -8,7 +8,7 @@ use clap::Args;
 use jiff::Timestamp;
 use raftwright::Builder;
 use raftwright::backup::{NewCluster, Restore, RestoreReport, Source};
-use raftwright::frontend::{FrontendBuilder, ImportedState};
+use raftwright::frontend::ImportedState;
 use raftwright_etcd::Imported;
 use raftwright_protocol::Address;
 use raftwright_service::host::locate_host;

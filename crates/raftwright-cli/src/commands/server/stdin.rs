@@ -8,7 +8,6 @@ use std::io::{self, Read};
 use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use raftwright::frontend::Frontend;
 use raftwright::{Faults, Node};
 use raftwright_store::Store;
 

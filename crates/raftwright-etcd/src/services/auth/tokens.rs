@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use raftwright::frontend::Frontend;
 use raftwright::users::{AdminCommand, Tokens, UsersView};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Reason, UserId};

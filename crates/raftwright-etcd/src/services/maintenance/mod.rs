@@ -20,7 +20,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftwright::frontend::Frontend;
 use raftwright::state_machine::FileStorage;
 use raftwright_protocol::Consistency;
 use raftwright_store::{Command, Keys, Range, Record, Store, StoreStatus};

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use raftwright::budget::Charge;
-use raftwright::frontend::Frontend;
 use raftwright_protocol::{Consistency, UserId};
 use raftwright_store::watcher::{
     ChangeBatch, ChangeLimits, ChangeReader, EventBatch, Selection, compacted_revision,
