@@ -12,17 +12,17 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use raftwright_log::{RealDisk, StateFiles};
-use raftwright_protocol::client_core::ClientError;
+use raftwright_protocol::client_core::{ClientError, Op};
 use raftwright_protocol::users::Permissions;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{ClientId, Consistency, Reason, Reply, Request};
+use raftwright_server::StateMachine;
 use raftwright_server::replica::URGENT;
-use raftwright_server::{Codec, StateMachine};
 use tokio::sync::mpsc;
 
 use crate::batch;
 use crate::budget::Budget;
-use crate::clients::encoding::{invalid_request, take_response};
+use crate::clients::encoding::take_response;
 use crate::clients::remote_client::{Written, written_from};
 pub use crate::clients::tunnel::{Tunnel, TunnelConnection, TunnelFuture};
 use crate::event::NodeRequest;
@@ -114,7 +114,7 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// [`ClientError::outcome`] tells you whether the command may have been applied.
     pub fn append(&self, command: M::Command) -> Pending<Written> {
-        self.submit_command(&command, written_from)
+        self.submit_encoded(&command, Op::Write, written_from)
     }
 
     /// Like [`Node::write`], for a command of up to 16 KiB that is harmless to repeat, such as a
@@ -127,10 +127,8 @@ impl<M: StateMachine> Node<M> {
             // A renewal must succeed even if this member's own disk hangs.
             admin.applies_locally = false;
         });
-        match command.encode() {
-            Ok(bytes) => node.send(Request::without_session(bytes), take_response),
-            Err(error) => Pending::failed(invalid_request(error)),
-        }
+        let to_op = |bytes| Op::Send(Request::without_session(bytes));
+        node.submit_encoded(&command, to_op, take_response)
     }
 
     /// Like [`Node::read`], but runs `read` on the calling thread, which saves two thread switches.

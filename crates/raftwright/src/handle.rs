@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use raftwright_protocol::client_core::ClientError;
+use raftwright_protocol::client_core::{ClientError, Op};
 use raftwright_protocol::format::commands_version;
 use raftwright_protocol::users::{Access, Permissions, Scope};
 use raftwright_protocol::{Address, Answer, Consistency, IdempotencyKey, Outcome, Request, UserId};
@@ -127,7 +127,7 @@ impl<M: StateMachine> Node<M> {
     /// [`Outcome::Applied`]. In both cases, the error's source is a
     /// [`CodecError`](crate::CodecError).
     pub fn write(&self, command: M::Command) -> Pending<M::Response> {
-        self.submit_command(&command, take_response)
+        self.submit_encoded(&command, Op::Write, take_response)
     }
 
     /// Like [`Self::write`], but deduplicates the command with an idempotency key.
@@ -155,7 +155,7 @@ impl<M: StateMachine> Node<M> {
         key: IdempotencyKey,
         command: M::Command,
     ) -> Pending<M::Response> {
-        self.submit_keyed_command(key, &command, take_response)
+        self.submit_encoded(&command, |bytes| Op::KeyedWrite(key, bytes), take_response)
     }
 
     /// Calls `read` with this node's state machine, and returns the result.

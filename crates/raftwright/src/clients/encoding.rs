@@ -5,42 +5,29 @@
 
 use bytes::Bytes;
 use raftwright_protocol::client_core::{ClientError, Op, Success};
-use raftwright_protocol::{Answer, IdempotencyKey, Outcome, Reason};
-use raftwright_server::{Codec, CodecError, decode_response};
+use raftwright_protocol::{Answer, Outcome, Reason};
+use raftwright_server::{Codec, decode_response};
 
 use super::admin::Admin;
 use super::pending::{Pending, unexpected_answer};
 
 impl Admin {
-    /// Encodes a command and sends it. A command that cannot be encoded is not sent.
-    pub(crate) fn submit_command<T>(
+    /// Encodes a command or query, and submits the operation that `to_op` makes of its bytes. A
+    /// value that cannot be encoded is not sent.
+    pub(crate) fn submit_encoded<T>(
         &self,
-        command: &impl Codec,
+        value: &impl Codec,
+        to_op: impl FnOnce(Bytes) -> Op,
         take: fn(Success) -> Result<T, ClientError>,
     ) -> Pending<T> {
-        match command.encode() {
-            Ok(bytes) => self.submit(Op::Write(bytes), take),
-            Err(error) => Pending::failed(invalid_request(error)),
+        match value.encode() {
+            Ok(bytes) => self.submit(to_op(bytes), take),
+            Err(error) => {
+                let reason = Reason::Invalid(error.to_string());
+                Pending::failed(ClientError::refused(reason).with_source(error))
+            }
         }
     }
-
-    /// Like [`Self::submit_command`], with an idempotency key.
-    pub(crate) fn submit_keyed_command<T>(
-        &self,
-        key: IdempotencyKey,
-        command: &impl Codec,
-        take: fn(Success) -> Result<T, ClientError>,
-    ) -> Pending<T> {
-        match command.encode() {
-            Ok(bytes) => self.submit(Op::KeyedWrite(key, bytes), take),
-            Err(error) => Pending::failed(invalid_request(error)),
-        }
-    }
-}
-
-/// Creates the error for a command or query that cannot be encoded.
-pub(crate) fn invalid_request(error: CodecError) -> ClientError {
-    ClientError::refused(Reason::Invalid(error.to_string())).with_source(error)
 }
 
 /// Extracts the state machine's response from the reply to a write, and decodes it.

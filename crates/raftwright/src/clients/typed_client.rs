@@ -3,10 +3,11 @@
 use std::io;
 use std::marker::PhantomData;
 
+use raftwright_protocol::client_core::Op;
 use raftwright_protocol::{Address, Consistency, IdempotencyKey, Request};
-use raftwright_server::{Codec, Queries, StateMachine};
+use raftwright_server::{Queries, StateMachine};
 
-use crate::clients::encoding::{invalid_request, take_answer, take_response};
+use crate::clients::encoding::{take_answer, take_response};
 use crate::clients::pending::Pending;
 use crate::clients::remote_client::{Client, ClientOptions};
 
@@ -39,7 +40,7 @@ impl<M: StateMachine> TypedClient<M> {
     /// [`ClientError::outcome`](crate::ClientError::outcome) tells you whether the command may have
     /// been applied.
     pub fn write(&self, command: M::Command) -> Pending<M::Response> {
-        self.submit_command(&command, take_response)
+        self.submit_encoded(&command, Op::Write, take_response)
     }
 
     /// Sends a command with an idempotency key, like
@@ -52,7 +53,7 @@ impl<M: StateMachine> TypedClient<M> {
         key: IdempotencyKey,
         command: M::Command,
     ) -> Pending<M::Response> {
-        self.submit_keyed_command(key, &command, take_response)
+        self.submit_encoded(&command, |bytes| Op::KeyedWrite(key, bytes), take_response)
     }
 
     /// Sends a query to any member. An encoded query is limited to 64 KiB.
@@ -64,9 +65,7 @@ impl<M: StateMachine> TypedClient<M> {
     where
         M: Queries,
     {
-        match query.encode() {
-            Ok(query) => self.send(Request::Read { query, consistency, wait: None }, take_answer),
-            Err(error) => Pending::failed(invalid_request(error)),
-        }
+        let to_op = |query| Op::Send(Request::Read { query, consistency, wait: None });
+        self.submit_encoded(&query, to_op, take_answer)
     }
 }
