@@ -98,15 +98,6 @@ struct Windows {
     before: Histogram<u64>,
 }
 
-/// Percentiles of the recorded durations, and the number of samples.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Summary {
-    p50_us: u64,
-    p99_us: u64,
-    max_us: u64,
-    count: u64,
-}
-
 /// The node's recent events, for its status.
 #[derive(Debug, Default)]
 struct Events {
@@ -130,21 +121,14 @@ impl Latencies {
         }
     }
 
-    fn summary(&self) -> Summary {
+    /// Returns the durations of both windows. Without any, all percentiles are zero.
+    fn recent(&self) -> Histogram<u64> {
         let mut windows = lock(&self.0);
         windows.rotate_windows();
         let mut both = windows.before.clone();
         // Both histograms have the same bounds.
         let _added = both.add(&windows.now);
-        if both.is_empty() {
-            return Summary::default();
-        }
-        Summary {
-            p50_us: both.value_at_quantile(0.5),
-            p99_us: both.value_at_quantile(0.99),
-            max_us: both.max(),
-            count: both.len(),
-        }
+        both
     }
 }
 
@@ -304,8 +288,9 @@ impl Observed {
     pub(crate) fn stats(&self) -> Stats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let sync_durations = Durations::sum([&self.sync_durations]);
-        let syncs = self.syncs.summary();
-        let requests = self.requests.summary();
+        let syncs = self.syncs.recent();
+        let has_enough_syncs = syncs.len() >= PERCENTILE_MIN;
+        let requests = self.requests.recent();
         let log_write_ms = match read(&self.log_write_since_us) {
             0 => 0,
             since => self.now_us().saturating_sub(since) / 1000,
@@ -315,11 +300,11 @@ impl Observed {
             counters: self.counters.map(read),
             syncs: sync_durations.buckets.iter().sum(),
             processor_us: processor_us(),
-            sync_p50_us: syncs.p50_us,
-            sync_p99_us: if syncs.count < PERCENTILE_MIN { 0 } else { syncs.p99_us },
-            sync_max_us: syncs.max_us,
-            request_p50_us: requests.p50_us,
-            request_p99_us: requests.p99_us,
+            sync_p50_us: syncs.value_at_quantile(0.5),
+            sync_p99_us: if has_enough_syncs { syncs.value_at_quantile(0.99) } else { 0 },
+            sync_max_us: syncs.max(),
+            request_p50_us: requests.value_at_quantile(0.5),
+            request_p99_us: requests.value_at_quantile(0.99),
             sync_durations,
             apply_durations: Durations::sum([&self.apply_durations]),
             repairs: read(&self.repairs),
@@ -381,9 +366,13 @@ mod tests {
     #[test]
     fn percentiles_match_the_recorded_latencies() {
         let latencies = Latencies::new();
-        assert_eq!(latencies.summary(), Summary::default());
+        let summary = || {
+            let all = latencies.recent();
+            [all.value_at_quantile(0.5), all.value_at_quantile(0.99), all.max(), all.len()]
+        };
+        assert_eq!(summary(), [0; 4]);
         latencies.record((1..=100).map(|millis| millis * 1000));
-        let Summary { p50_us, p99_us, max_us, count } = latencies.summary();
+        let [p50_us, p99_us, max_us, count] = summary();
         assert_eq!(count, 100);
         assert!((49_000..=51_000).contains(&p50_us), "{p50_us}");
         assert!((98_000..=100_000).contains(&p99_us), "{p99_us}");
