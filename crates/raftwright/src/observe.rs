@@ -60,7 +60,8 @@ pub(crate) struct Observed {
     /// When the current WAL write began, in microseconds since the node started. Zero if no write
     /// is in progress.
     log_write_since_us: AtomicU64,
-    events: Mutex<Events>,
+    /// The node's recent events, for its status.
+    events: Mutex<VecDeque<RecentEvent>>,
     /// The data directory, as an absolute path.
     pub(crate) dir: PathBuf,
     /// Gauges that the application has set, by name.
@@ -96,13 +97,6 @@ struct Windows {
     since: Instant,
     now: Histogram<u64>,
     before: Histogram<u64>,
-}
-
-/// The node's recent events, for its status.
-#[derive(Debug, Default)]
-struct Events {
-    last_number: u64,
-    recent: VecDeque<RecentEvent>,
 }
 
 impl Latencies {
@@ -213,18 +207,17 @@ impl Observed {
     pub(crate) fn record_event(&self, kind: &str, mut text: String, vote: Option<(NodeId, Term)>) {
         text.truncate(text.floor_char_boundary(EVENT_BYTES_MAX));
         let mut events = lock(&self.events);
-        events.last_number += 1;
         let event = fill!(RecentEvent {
-            number: events.last_number,
+            number: events.back().map_or(1, |last| last.number + 1),
             at_ms: self.now_us() / 1000,
             kind: kind.to_owned(),
             text,
             voted_for: vote.map(|(candidate, _)| candidate.0),
             vote_term: vote.map(|(_, term)| term.0),
         });
-        events.recent.push_back(event);
-        if events.recent.len() > EVENTS_MAX {
-            events.recent.pop_front();
+        events.push_back(event);
+        if events.len() > EVENTS_MAX {
+            events.pop_front();
         }
     }
 
@@ -233,7 +226,7 @@ impl Observed {
         let events = lock(&self.events);
         let mut room = ANSWER_BYTES_MAX;
         let mut answer = Vec::new();
-        for event in events.recent.iter().filter(|event| event.number > number) {
+        for event in events.iter().filter(|event| event.number > number) {
             if event.text.len() > room {
                 break;
             }
