@@ -368,9 +368,11 @@ impl Builder {
         let mut context =
             NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));
         #[cfg(feature = "backup")]
-        context.set_backup(self.backup);
-        #[cfg(feature = "backup")]
-        context.set_first_start(first_start);
+        {
+            use crate::workers::backup::NodeBackup;
+            context.backup = self.backup.map(|to| NodeBackup::new(to, Arc::clone(&observed)));
+            context.first_start_settings = first_start;
+        }
         let events = context.outside_sender.clone();
         let checks = Checks::new(context.handshakes.runtime().clone());
 

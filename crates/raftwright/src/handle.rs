@@ -431,10 +431,6 @@ impl<M: StateMachine> Node<M> {
         };
         checks.runtime.spawn(join.ask_to_be_added(address.clone(), options, self.membership()));
     }
-
-    pub(crate) fn checks(&self) -> &Checks {
-        &self.shared.checks
-    }
 }
 
 /// Hooks for the test [`Cluster`](crate::testing::Cluster).

@@ -73,7 +73,7 @@ impl<M: StateMachine> Node<M> {
         status.leader.ok_or("this server knows no leader")?;
 
         let barrier = |node: &Self| node.read_barrier(Consistency::Linearizable);
-        let read = self.check(&self.checks().read_requests, READ_TIMEOUT, barrier).await;
+        let read = self.check(&self.shared.checks.read_requests, READ_TIMEOUT, barrier).await;
         read.map_err(|why| format!("this server has not caught up with a leader: {why}"))
     }
 
@@ -94,7 +94,7 @@ impl<M: StateMachine> Node<M> {
     /// Returns the same errors as [`Node::liveness`].
     pub async fn checked_status(&self) -> Result<NodeStatus, String> {
         let status =
-            self.check(&self.checks().status_requests, TIMEOUT, |node| node.status()).await;
+            self.check(&self.shared.checks.status_requests, TIMEOUT, |node| node.status()).await;
         status.map_err(|why| format!("this server is not responding: {why}"))
     }
 
@@ -109,7 +109,8 @@ impl<M: StateMachine> Node<M> {
         let node = self.urgent().with_timeout(limit);
         let requests = requests.clone();
         let request = async move { requests.answer_within(limit, move || ask(&node)).await };
-        let answer = self.checks().runtime.spawn(request).await.or(Err("the node has stopped"))?;
+        let answer =
+            self.shared.checks.runtime.spawn(request).await.or(Err("the node has stopped"))?;
         answer.map_err(|error| error.what)
     }
 }

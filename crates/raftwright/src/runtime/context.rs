@@ -30,7 +30,7 @@ use crate::observe::Observed;
 use crate::runtime::faults::FaultState;
 use crate::runtime::node_threads::JobSlot;
 #[cfg(feature = "backup")]
-use crate::{backup::BackupTarget, workers::backup::NodeBackup};
+use crate::workers::backup::NodeBackup;
 
 /// The state of a node that outlives any single run of its server.
 #[derive(Debug)]
@@ -109,16 +109,6 @@ impl NodeContext {
             last_connection: 0,
             reported: Reported::default(),
         }
-    }
-
-    #[cfg(feature = "backup")]
-    pub(crate) fn set_backup(&mut self, target: Option<BackupTarget>) {
-        self.backup = target.map(|target| NodeBackup::new(target, Arc::clone(&self.observed)));
-    }
-
-    #[cfg(feature = "backup")]
-    pub(crate) fn set_first_start(&mut self, settings: Option<FirstStartSettings>) {
-        self.first_start_settings = settings;
     }
 
     /// Prepares for a new run of the server. Events from earlier runs are no longer delivered.
