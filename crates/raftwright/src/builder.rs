@@ -374,7 +374,7 @@ impl Builder {
             context.first_start_settings = first_start;
         }
         let events = context.outside_sender.clone();
-        let checks = Checks::new(context.handshakes.runtime().clone());
+        let runtime = context.handshakes.runtime().clone();
 
         // The application receives its handle before the state is loaded. Hide the state until
         // then, so that a read cannot observe an empty state machine.
@@ -398,7 +398,8 @@ impl Builder {
             address,
             observed,
             budget,
-            checks,
+            checks: Checks::default(),
+            runtime,
             last_client: PROGRAM.into(),
             readers: Readers::default(),
         };

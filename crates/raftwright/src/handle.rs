@@ -64,6 +64,9 @@ pub(crate) struct SharedHandle {
     pub(crate) budget: Arc<Budget>,
     /// Runtime and limits for health checks.
     pub(crate) checks: Checks,
+    /// Runs the timers of the checks, and the request to join a cluster. The event loop may hang,
+    /// and the application may not have a runtime.
+    pub(crate) runtime: tokio::runtime::Handle,
     /// The last client ID that `for_new_client` assigned.
     pub(crate) last_client: AtomicU64,
     pub(crate) readers: Readers,
@@ -422,14 +425,14 @@ impl<M: StateMachine> Node<M> {
     /// Spawns a task that asks the cluster to add this node. The task holds no handle, so it does
     /// not keep the node running.
     pub(crate) fn join_cluster(&self, join: Join) {
-        let SharedHandle { address, checks, security, .. } = &*self.shared;
+        let SharedHandle { address, runtime, security, .. } = &*self.shared;
         let options = ClientOptions {
             cluster_secret: security.secret.clone(),
             insecure: security.insecure,
             peers: security.peers.clone(),
             ..ClientOptions::default()
         };
-        checks.runtime.spawn(join.ask_to_be_added(address.clone(), options, self.membership()));
+        runtime.spawn(join.ask_to_be_added(address.clone(), options, self.membership()));
     }
 }
 

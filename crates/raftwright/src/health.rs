@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright_protocol::{Consistency, NodeStatus, Outcome};
-use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -26,26 +25,13 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of outstanding requests of one kind.
 const UNANSWERED_MAX: usize = 64;
 
-/// The runtime and the request limits for a node's health checks.
-#[derive(Debug)]
+/// The request limits for a node's health checks.
+#[derive(Debug, Default)]
 pub(crate) struct Checks {
-    /// Runs the timers of the checks. The event loop may hang, and the application may not have a
-    /// runtime.
-    pub(crate) runtime: Handle,
     status_requests: BoundedRequests,
     /// Reads have their own limit, so that reads waiting for a quorum cannot starve status
     /// requests.
     read_requests: BoundedRequests,
-}
-
-impl Checks {
-    pub(crate) fn new(runtime: Handle) -> Self {
-        Self {
-            runtime,
-            status_requests: BoundedRequests::default(),
-            read_requests: BoundedRequests::default(),
-        }
-    }
 }
 
 impl<M: StateMachine> Node<M> {
@@ -109,8 +95,7 @@ impl<M: StateMachine> Node<M> {
         let node = self.urgent().with_timeout(limit);
         let requests = requests.clone();
         let request = async move { requests.answer_within(limit, move || ask(&node)).await };
-        let answer =
-            self.shared.checks.runtime.spawn(request).await.or(Err("the node has stopped"))?;
+        let answer = self.shared.runtime.spawn(request).await.or(Err("the node has stopped"))?;
         answer.map_err(|error| error.what)
     }
 }
