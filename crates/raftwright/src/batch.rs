@@ -36,14 +36,6 @@ pub(crate) struct Submission {
     pub(crate) done: oneshot::Sender<Outcome>,
 }
 
-/// A result on its way to the caller, and to any other callers that share the operation.
-#[derive(Debug)]
-struct Delivery {
-    done: oneshot::Sender<Outcome>,
-    sharers: Vec<oneshot::Sender<Outcome>>,
-    result: Outcome,
-}
-
 /// One element of a batch: a new operation, or the cancellation of an earlier one.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "nearly all calls are submissions")]
@@ -57,7 +49,7 @@ pub(crate) enum Call {
 /// The results that one batching thread has not collected yet.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
-    results: Mutex<Vec<Delivery>>,
+    results: Mutex<Vec<(Caller, Outcome)>>,
     filled: Notify,
 }
 
@@ -81,15 +73,15 @@ pub(crate) fn next_id() -> OpId {
 /// are in its inbox.
 pub(crate) fn deliver(results: impl Iterator<Item = (Caller, Outcome)>) {
     let mut to_wake = Vec::new();
-    for (Caller { done, sharers, inbox }, result) in results {
-        let Some(inbox) = inbox else {
+    for (mut caller, result) in results {
+        let Some(inbox) = caller.inbox.take() else {
             // The caller may have stopped waiting.
-            let _sent = done.send(result);
+            let _sent = caller.done.send(result);
             continue;
         };
         let mut results = lock(&inbox.results);
         let was_empty = results.is_empty();
-        results.push(Delivery { done, sharers, result });
+        results.push((caller, result));
         drop(results);
         // If the inbox was not empty, a wake-up for its thread is already pending.
         if was_empty {
@@ -122,7 +114,7 @@ pub(crate) async fn forward_batches(
             },
             () = inbox.filled.notified() => {
                 mem::swap(&mut *lock(&inbox.results), &mut results);
-                for Delivery { done, sharers, result } in results.drain(..) {
+                for (Caller { done, sharers, .. }, result) in results.drain(..) {
                     // A caller may have stopped waiting.
                     for sharer in sharers {
                         let _sent = sharer.send(result.clone());
