@@ -249,9 +249,7 @@ impl<'a> Reactor<'a> {
         if self.host_checked.elapsed() >= HOST_CHECK_INTERVAL {
             self.host_checked = Instant::now();
             self.with_workers(|workers| workers.host.submit(()));
-            if let Some(member) = self.server.member_mut() {
-                member.check_snapshot(now);
-            }
+            self.with_member(|member| member.check_snapshot(now));
         }
     }
 
@@ -428,9 +426,7 @@ impl<'a> Reactor<'a> {
             ReactorEvent::Drained { connection } => self.sockets.mark_writable(connection),
             ReactorEvent::Dialled { dial, result } => self.handle_dial_result(now, dial, result),
             ReactorEvent::LogRead { request, chunk } => {
-                if let Some(member) = self.server.member_mut() {
-                    member.handle_log_read(now, request, chunk);
-                }
+                self.with_member(|member| member.handle_log_read(now, request, chunk))
             }
             ReactorEvent::WorkFailed { failure } => self.fail(failure),
             ReactorEvent::FilesLost(what) => self.handle_lost_files(what),
@@ -446,21 +442,15 @@ impl<'a> Reactor<'a> {
             }
             ReactorEvent::MachineDone(result) => self.finish_job(*result),
             ReactorEvent::Snapshot(done) => {
-                if let Some(member) = self.server.member_mut() {
-                    member.handle_snapshot_done(now, done);
-                }
+                self.with_member(|member| member.handle_snapshot_done(now, done))
             }
             #[cfg(feature = "backup")]
             ReactorEvent::BackupNeeds(needs) => {
-                if let Some(member) = self.server.member_mut() {
-                    member.set_backup_needs(now, needs);
-                }
+                self.with_member(|member| member.set_backup_needs(now, needs))
             }
             #[cfg(feature = "backup")]
             ReactorEvent::BackupCheck(result) => {
-                if let Some(member) = self.server.member_mut() {
-                    member.set_backup_check(now, result);
-                }
+                self.with_member(|member| member.set_backup_check(now, result))
             }
             #[cfg(feature = "backup")]
             ReactorEvent::FirstStart(result) => {
@@ -486,9 +476,7 @@ impl<'a> Reactor<'a> {
 
     fn handle_log_damage(&mut self, now: Time, read: LogRead, what: String) {
         self.check_files();
-        if let Some(member) = self.server.member_mut() {
-            member.handle_log_damaged(now, read, what);
-        }
+        self.with_member(|member| member.handle_log_damaged(now, read, what));
     }
 
     /// Stops the node, unless the failure is a consequence of lost files. In that case, the process
@@ -609,24 +597,16 @@ impl<'a> Reactor<'a> {
             }
             NodeRequest::AwaitCommit { index, timeout, committed } => {
                 self.scans.add(WaitingScan { index, deadline: now + timeout, committed });
-                if let Some(member) = self.server.member_mut() {
-                    member.hurry_database_commit(now);
-                }
+                self.with_member(|member| member.hurry_database_commit(now));
             }
             NodeRequest::Snapshots(answer) => {
                 // The caller may have stopped waiting.
                 let _sent = answer.send(self.dir.snapshots());
             }
             NodeRequest::RefreshFileNeeds => {
-                if let Some(member) = self.server.member_mut() {
-                    member.refresh_file_needs(now);
-                }
+                self.with_member(|member| member.refresh_file_needs(now))
             }
-            NodeRequest::HandOver => {
-                if let Some(member) = self.server.member_mut() {
-                    member.hand_over(now);
-                }
-            }
+            NodeRequest::HandOver => self.with_member(|member| member.hand_over(now)),
             NodeRequest::Stop => self.server.stop(now),
         }
     }
@@ -748,6 +728,13 @@ impl<'a> Reactor<'a> {
             self.context.clients.handle_new_leader(self.context.now());
         } else if let Notice::NoLeader { .. } = notice {
             self.context.leadership.set(Leadership::Unknown);
+        }
+    }
+
+    /// Runs `act` if the server is a member.
+    fn with_member(&mut self, act: impl FnOnce(&mut Member)) {
+        if let Some(member) = self.server.member_mut() {
+            act(member);
         }
     }
 
