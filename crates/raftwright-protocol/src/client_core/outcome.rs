@@ -88,13 +88,7 @@ impl ClientError {
     #[must_use]
     pub fn refused(reason: Reason) -> Self {
         let what = reason.to_string();
-        Self {
-            outcome: Outcome::NotApplied,
-            reason: Some(reason),
-            what,
-            request: None,
-            source: None,
-        }
+        Self::new(Outcome::NotApplied, Some(reason), what)
     }
 
     /// Attaches an underlying error, which [`std::error::Error::source`] then returns.
