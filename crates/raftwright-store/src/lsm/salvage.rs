@@ -13,7 +13,7 @@ use raftwright_server::{ListedFile, StateFiles};
 use super::index::Index;
 use super::index_file::{IndexFile, bound_of};
 use super::sorted_run::SortedRunWriter;
-use super::sstable::{CorruptTable, Found, Gap, SsTable, TableKind, TableMetadata};
+use super::sstable::{Found, Gap, SsTable, TableKind, TableMetadata};
 use super::{IndexEntry, MergeIterator, ReadMode, Revision, Storage, checksum_of};
 use crate::snapshot_codec::damage_error;
 use crate::{Keys, RECORD_BYTES, Record};
@@ -28,7 +28,7 @@ pub(crate) struct Remains {
     index: Index,
     index_gaps: Vec<IndexGaps>,
     /// The value-log files, each with the revisions for which it can have records.
-    log_files: Vec<(Range<Revision>, CorruptTable)>,
+    log_files: Vec<(Range<Revision>, Arc<SsTable>)>,
     /// The number of keys at the checkpoint. It comes from the checkpoint itself, so it is exact.
     pub(crate) key_count: i64,
 }
@@ -63,19 +63,15 @@ impl Remains {
         for ListedFile { file, span, label } in files {
             let malformed = || damage_error("the metadata of an SSTable is malformed");
             let (metadata, label) = TableMetadata::decode(&label).ok_or_else(malformed)?;
+            let table = SsTable::open(file, metadata, storage);
             match metadata.kind {
                 TableKind::ValueLog => {
                     let span = span.ok_or_else(malformed)?;
                     let start = Revision::from_number(span.start).max(metadata.lowest);
                     let end = Revision::from_number(span.end).min(metadata.highest.next());
-                    remains
-                        .log_files
-                        .push((start..end, CorruptTable::new(file, metadata, storage)));
+                    remains.log_files.push((start..end, table));
                 }
-                TableKind::Index => {
-                    let table = SsTable::open(file, metadata, storage);
-                    old.push_listed(table, label).ok_or_else(malformed)?;
-                }
+                TableKind::Index => old.push_listed(table, label).ok_or_else(malformed)?,
             }
         }
 
@@ -99,10 +95,9 @@ impl Remains {
         copy: &mut SortedRunWriter,
         progress: &dyn Fn(u64),
     ) -> io::Result<()> {
-        let SsTable { metadata, storage, .. } = &*file.table;
-        let table = CorruptTable::new(Arc::clone(&file.table.file), *metadata, storage);
+        let metadata = &file.table.metadata;
         let mut gaps = Vec::new();
-        table.walk(progress, &mut |found| match found {
+        file.table.walk(progress, &mut |found| match found {
             Found::Entry(entry) => {
                 copy.push(entry.key.bytes, &file.table.decode_index_entry(entry)?, entry.weight)
             }
@@ -179,7 +174,7 @@ impl Remains {
         progress: Progress<'_>,
         visit: &mut dyn FnMut(Logged) -> io::Result<()>,
     ) -> io::Result<()> {
-        let total = self.log_files.iter().map(|(_, table)| table.bytes()).sum();
+        let total = self.log_files.iter().map(|(_, table)| table.file.bytes()).sum();
         let mut done = 0;
         for (span, table) in &self.log_files {
             table.walk(&|read| progress(done + read, total), &mut |found| match found {
@@ -202,7 +197,7 @@ impl Remains {
                     self.find_records(&table.contents(&gap), revisions, visit)
                 }
             })?;
-            done += table.bytes();
+            done += table.file.bytes();
         }
         Ok(())
     }

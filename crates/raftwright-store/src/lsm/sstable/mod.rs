@@ -44,7 +44,7 @@ pub(super) use cursor::Cursor;
 pub(super) use filter::KeyHash;
 pub(super) use page::{Entry, Key, Page, shared_bytes};
 pub(crate) use salvage::read_unverified;
-pub(super) use salvage::{CorruptTable, Found, Gap};
+pub(super) use salvage::{Found, Gap};
 pub(crate) use summary::Summary;
 pub(super) use writer::SsTableWriter;
 

@@ -9,14 +9,13 @@
 
 use std::io;
 use std::ops::{Range, RangeInclusive};
-use std::sync::Arc;
 
 use raftwright_server::StateFile;
 
 use super::page::{HEADER_BYTES_MAX, Header};
-use super::{Entry, Key, KeyHash, PAGE_BYTES_MAX, Page, Pointer, SsTable, TableMetadata};
+use super::{Entry, Key, KeyHash, PAGE_BYTES_MAX, Page, Pointer, SsTable};
+use crate::lsm::Revision;
 use crate::lsm::tree::locked;
-use crate::lsm::{Revision, Storage};
 
 /// Size of the chunks in which [`SsTable::search_entries`] reads a file.
 const SEARCH_BYTES: usize = 256 << 10;
@@ -24,11 +23,7 @@ const SEARCH_BYTES: usize = 256 << 10;
 /// The unit in which a disk fails to read, in bytes.
 const SECTOR_BYTES: u64 = 512;
 
-/// An SSTable of which any page may be corrupt, including the root.
-#[derive(Debug)]
-pub(in crate::lsm) struct CorruptTable(SsTable);
-
-/// What a walk over a [`CorruptTable`] finds, in key order.
+/// What a walk over an [`SsTable`] finds, in key order. Any page may be corrupt, even the root.
 pub(in crate::lsm) enum Found<'a> {
     Entry(Entry<'a>),
     Gap(Gap),
@@ -93,19 +88,7 @@ impl Pointer {
     }
 }
 
-impl CorruptTable {
-    pub(in crate::lsm) fn new(
-        file: Arc<StateFile>,
-        metadata: TableMetadata,
-        storage: &Arc<Storage>,
-    ) -> Self {
-        Self(SsTable { file, metadata, storage: Arc::clone(storage), root: None })
-    }
-
-    pub(in crate::lsm) fn bytes(&self) -> u64 {
-        self.0.file.bytes()
-    }
-
+impl SsTable {
     /// Passes all readable entries and the gaps between them to `visit`. Calls `progress` with the
     /// number of bytes read so far. Only errors from `visit` are returned.
     pub(in crate::lsm) fn walk(
@@ -113,10 +96,9 @@ impl CorruptTable {
         progress: &dyn Fn(u64),
         visit: &mut dyn FnMut(Found<'_>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let table = &self.0;
-        let mut walk = Walk { table, visit, progress, offset: 0, last_key: None, gap: None };
-        walk.follow(table.metadata.root, table.metadata.height, &[])?;
-        walk.close_gap(None, table.file.bytes())
+        let mut walk = Walk { table: self, visit, progress, offset: 0, last_key: None, gap: None };
+        walk.follow(self.metadata.root, self.metadata.height, &[])?;
+        walk.close_gap(None, self.file.bytes())
     }
 
     /// Returns the unverified contents of a gap, decompressed as far as possible.
@@ -124,16 +106,14 @@ impl CorruptTable {
         let mut contents = Vec::new();
         let mut offset = gap.bytes.start;
         for leaf in &gap.leaves {
-            contents.extend(read_unverified(&self.0.file, offset..leaf.offset));
-            contents.extend(self.0.read_unverified_page(*leaf));
+            contents.extend(read_unverified(&self.file, offset..leaf.offset));
+            contents.extend(self.read_unverified_page(*leaf));
             offset = leaf.end();
         }
-        contents.extend(read_unverified(&self.0.file, offset..gap.bytes.end));
+        contents.extend(read_unverified(&self.file, offset..gap.bytes.end));
         contents
     }
-}
 
-impl SsTable {
     /// Finds the uncompressed entries of a value-log file without its inner pages, which a truncated
     /// file has lost. Calls `visit` with the revision and the value's offset for everything that
     /// looks like a `wanted` entry. The caller must verify the values.
