@@ -248,14 +248,6 @@ impl Store {
         self.map.is_defragmenting()
     }
 
-    /// Starts reading the index pages that `command` will need, without waiting for the disk. Does
-    /// nothing if the whole index fits in the cache.
-    pub fn prefetch(&self, command: &Bytes) {
-        if self.map.is_index_cold() {
-            self.map.prefetch(command);
-        }
-    }
-
     /// Returns a view of the current state of the key-value store. Records are shared, not copied.
     #[must_use]
     pub fn map_view(&self) -> MapView {
@@ -601,8 +593,12 @@ impl FileStorage for Store {
         Self::file_stats(self)
     }
 
+    /// Starts reading the index pages that `command` will need, without waiting for the disk. Does
+    /// nothing if the whole index fits in the cache.
     fn prefetch(&self, command: &Bytes) {
-        Self::prefetch(self, command);
+        if self.map.is_index_cold() {
+            self.map.prefetch(command);
+        }
     }
 
     fn adds_data(command: &Bytes) -> bool {
