@@ -252,7 +252,7 @@ impl Range {
     /// together they form a consistent result.
     #[must_use]
     pub fn rest(&self, revision: u64, found: &Found) -> Option<Self> {
-        if !found.more {
+        if !found.more || matches!(self.keys, Keys::One(_)) {
             return None;
         }
         let last = found.records.last()?;
@@ -260,12 +260,7 @@ impl Range {
             0 => 0,
             limit => limit.checked_sub(found.records.len() as u64).filter(|left| *left > 0)?,
         };
-        let next = key_after(last.key())?;
-        let keys = match &self.keys {
-            Keys::One(_) => return None,
-            Keys::Between(_, end) => Keys::Between(next, end.clone()),
-            Keys::From(_) => Keys::From(next),
-        };
+        let keys = self.keys.starting_at(key_after(last.key())?);
         let revision = if self.revision == 0 { revision } else { self.revision };
         Some(Self { keys, revision, limit, ..*self })
     }
