@@ -11,11 +11,13 @@
 use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{self, Context, Waker};
 
 use bytes::Bytes;
 use raftwright_log::{ListedFile, StateFiles};
+
+use super::hosted::lock;
 
 /// A checkpoint on this member's disk, any of whose files may be corrupt. See
 /// [`FileStorage::open_checkpoint`](super::FileStorage::open_checkpoint).
@@ -128,8 +130,4 @@ impl RunningRepair {
             },
         }
     }
-}
-
-fn lock(mailbox: &Mutex<Mailbox>) -> MutexGuard<'_, Mailbox> {
-    mailbox.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -384,7 +384,7 @@ impl<M> Clone for StateView<M> {
 
 /// Locks the mutex and ignores poisoning. This is safe because a panic cannot leave the contents
 /// partially updated.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
