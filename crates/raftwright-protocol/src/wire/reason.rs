@@ -13,7 +13,7 @@ impl From<&Refusal> for pb::Refusal {
                 Outcome::Unknown | Outcome::Applied => 2,
             },
             text: refusal.reason.to_string(),
-            reason: Some((&refusal.reason).into()),
+            reason: Some(refusal.reason.clone().into()),
         }
     }
 }
@@ -30,57 +30,47 @@ impl pb::Refusal {
     }
 }
 
-impl From<&Reason> for ReasonBody {
-    fn from(reason: &Reason) -> Self {
+impl From<Reason> for ReasonBody {
+    fn from(reason: Reason) -> Self {
         match reason {
             Reason::NoLeader => Self::NoLeader(Empty {}),
-            Reason::NotLeader { leader } => {
-                Self::NotLeader(pb::NotLeader { leader: leader.clone() })
-            }
+            Reason::NotLeader { leader } => Self::NotLeader(pb::NotLeader { leader }),
             Reason::LeaderLost => Self::LeaderLost(Empty {}),
-            Reason::Busy { what } => Self::Busy(what.clone()),
+            Reason::Busy { what } => Self::Busy(what),
             Reason::DiskFull => Self::DiskFull(Empty {}),
-            Reason::Full { what } => Self::Full(what.clone()),
-            Reason::TooLarge { limit, size } => {
-                Self::TooLarge(pb::TooLarge { limit: *limit, size: *size })
-            }
-            Reason::SessionExpired { session } => Self::SessionExpired(*session),
+            Reason::Full { what } => Self::Full(what),
+            Reason::TooLarge { limit, size } => Self::TooLarge(pb::TooLarge { limit, size }),
+            Reason::SessionExpired { session } => Self::SessionExpired(session),
             Reason::AnswerForgotten { session, sequence } => {
-                Self::AnswerForgotten(pb::AnswerForgotten {
-                    session: *session,
-                    sequence: *sequence,
-                })
+                Self::AnswerForgotten(pb::AnswerForgotten { session, sequence })
             }
             Reason::Withdrawn { at } => Self::Withdrawn(at.0),
             Reason::IdempotencyKeyReused { at } => Self::IdempotencyKeyReused(at.0),
-            Reason::IdempotencyKeysFull { limit } => Self::IdempotencyKeysFull(*limit),
-            Reason::OtherClient { session } => Self::OtherClient(*session),
+            Reason::IdempotencyKeysFull { limit } => Self::IdempotencyKeysFull(limit),
+            Reason::OtherClient { session } => Self::OtherClient(session),
             Reason::Diverged { at } => Self::Diverged(at.0),
-            Reason::OtherStateMachine { name } => Self::OtherStateMachine(name.clone()),
+            Reason::OtherStateMachine { name } => Self::OtherStateMachine(name),
             Reason::ChangeInProgress => Self::ChangeInProgress(Empty {}),
             Reason::LeaderNotReady => Self::LeaderNotReady(Empty {}),
-            Reason::HandingOver { to } => Self::HandingOver(to.clone()),
-            Reason::NoNewQuorum { down } => {
-                Self::NoNewQuorum(pb::Addresses { addresses: down.clone() })
-            }
-            Reason::NotMember { address } => Self::NotMember(address.clone()),
-            Reason::NotVoter { address } => Self::NotVoter(address.clone()),
+            Reason::HandingOver { to } => Self::HandingOver(to),
+            Reason::NoNewQuorum { down } => Self::NoNewQuorum(pb::Addresses { addresses: down }),
+            Reason::NotMember { address } => Self::NotMember(address),
+            Reason::NotVoter { address } => Self::NotVoter(address),
             Reason::LastMember => Self::LastMember(Empty {}),
-            Reason::AddressTaken { address } => Self::AddressTaken(address.clone()),
-            Reason::HasData { address } => Self::HasData(address.clone()),
-            Reason::Denied { what } => Self::Denied(what.clone()),
-            Reason::Unreachable { address, error } => Self::Unreachable(pb::Unreachable {
-                address: address.clone(),
-                error: error.clone(),
-            }),
-            Reason::HostlessCluster { address } => Self::HostlessCluster(address.clone()),
+            Reason::AddressTaken { address } => Self::AddressTaken(address),
+            Reason::HasData { address } => Self::HasData(address),
+            Reason::Denied { what } => Self::Denied(what),
+            Reason::Unreachable { address, error } => {
+                Self::Unreachable(pb::Unreachable { address, error })
+            }
+            Reason::HostlessCluster { address } => Self::HostlessCluster(address),
             Reason::Removed { at } => Self::Removed(at.0),
             Reason::NotReady => Self::NotReady(Empty {}),
             Reason::CannotInit(InitObstacle::HasCluster) => Self::HasCluster(Empty {}),
             Reason::CannotInit(InitObstacle::Joining) => Self::Joining(Empty {}),
-            Reason::CannotInit(InitObstacle::Claimed { by }) => Self::Claimed(by.clone()),
-            Reason::Invalid(what) => Self::Invalid(what.clone()),
-            Reason::CannotApply { what } => Self::CannotApply(what.clone()),
+            Reason::CannotInit(InitObstacle::Claimed { by }) => Self::Claimed(by),
+            Reason::Invalid(what) => Self::Invalid(what),
+            Reason::CannotApply { what } => Self::CannotApply(what),
             Reason::FilesLost => Self::FilesLost(Empty {}),
             Reason::ShuttingDown => Self::ShuttingDown(Empty {}),
         }

@@ -10,34 +10,31 @@ use crate::hello::{HelloReason, HelloRefused};
 
 impl From<&HelloRefused> for pb::Refused {
     fn from(refused: &HelloRefused) -> Self {
-        let reason = match &refused.reason {
+        let reason = match refused.reason.clone() {
             HelloReason::Unsupported { ours, theirs } => {
                 HelloReasonBody::Unsupported(pb::Unsupported {
-                    ours: Some((*ours).into()),
-                    theirs: Some((*theirs).into()),
+                    ours: Some(ours.into()),
+                    theirs: Some(theirs.into()),
                 })
             }
             HelloReason::WrongCluster => HelloReasonBody::WrongCluster(Empty {}),
-            HelloReason::WrongNode { believed } => HelloReasonBody::WrongNode(believed.into()),
+            HelloReason::WrongNode { believed } => HelloReasonBody::WrongNode((&believed).into()),
             HelloReason::Itself => HelloReasonBody::Itself(Empty {}),
             HelloReason::Removed { at } => HelloReasonBody::Removed(at.0),
             HelloReason::IncarnationMismatch { known } => {
-                HelloReasonBody::IncarnationMismatch(encode_u128(*known))
+                HelloReasonBody::IncarnationMismatch(encode_u128(known))
             }
-            HelloReason::NotAtAddress(found) => HelloReasonBody::NotAtAddress(found.clone()),
+            HelloReason::NotAtAddress(found) => HelloReasonBody::NotAtAddress(found),
             HelloReason::Superseded { by, is_final } => {
-                HelloReasonBody::Superseded(pb::Superseded {
-                    by: encode_u128(*by),
-                    is_final: *is_final,
-                })
+                HelloReasonBody::Superseded(pb::Superseded { by: encode_u128(by), is_final })
             }
             HelloReason::New => HelloReasonBody::New(Empty {}),
             HelloReason::AcceptorRemoved { at } => HelloReasonBody::AcceptorRemoved(at.0),
-            HelloReason::Invalid(what) => HelloReasonBody::Invalid(what.clone()),
-            HelloReason::RolledBack { start } => HelloReasonBody::RolledBack(*start),
+            HelloReason::Invalid(what) => HelloReasonBody::Invalid(what),
+            HelloReason::RolledBack { start } => HelloReasonBody::RolledBack(start),
             HelloReason::OtherStateMachine => HelloReasonBody::OtherStateMachine(Empty {}),
             HelloReason::NoKey => HelloReasonBody::NoKey(Empty {}),
-            HelloReason::Denied(what) => HelloReasonBody::Denied(what.clone()),
+            HelloReason::Denied(what) => HelloReasonBody::Denied(what),
         };
         Self {
             refuser: Some((&refused.refuser).into()),

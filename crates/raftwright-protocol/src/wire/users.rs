@@ -16,7 +16,7 @@ pub const ADMIN_COMMAND_BYTES_MAX: usize = 512 * 1024;
 /// Encodes a change to users and roles.
 #[must_use]
 pub fn encode_admin_command(command: &AdminCommand) -> Bytes {
-    pb::AdminCommand::from(command).encode_to_vec().into()
+    pb::AdminCommand::from(command.clone()).encode_to_vec().into()
 }
 
 /// Decodes a change to users and roles. Returns `None` if the command is malformed, unknown to this
@@ -42,48 +42,42 @@ pub fn decode_users(bytes: &Bytes) -> Option<UsersView> {
     pb::Users::decode(bytes.clone()).ok()?.into_view()
 }
 
-impl From<&AdminCommand> for pb::AdminCommand {
-    fn from(command: &AdminCommand) -> Self {
+impl From<AdminCommand> for pb::AdminCommand {
+    fn from(command: AdminCommand) -> Self {
         let command = match command {
             AdminCommand::SetUser { name, roles } => {
-                let name = name.clone();
-                let roles = roles.iter().cloned().collect();
+                let roles = roles.into_iter().collect();
                 AdminCommandVariant::SetUser(pb::User { name, roles, ..pb::User::default() })
             }
-            AdminCommand::RemoveUser { name } => AdminCommandVariant::RemoveUser(name.clone()),
+            AdminCommand::RemoveUser { name } => AdminCommandVariant::RemoveUser(name),
             AdminCommand::SetRole { name, permissions } => {
-                AdminCommandVariant::SetRole(pb::Role::of(name, permissions))
+                AdminCommandVariant::SetRole(pb::Role::of(&name, &permissions))
             }
             AdminCommand::ChangeRole { name, granted, revoked } => {
-                let [granted, revoked] = [granted, revoked].map(|of| Some(pb::Role::of(name, of)));
+                let [granted, revoked] =
+                    [granted, revoked].map(|of| Some(pb::Role::of(&name, &of)));
                 AdminCommandVariant::ChangeRole(pb::RoleChange { granted, revoked })
             }
-            AdminCommand::RemoveRole { name } => AdminCommandVariant::RemoveRole(name.clone()),
+            AdminCommand::RemoveRole { name } => AdminCommandVariant::RemoveRole(name),
             AdminCommand::AddUser { name, hash } => {
-                let name = name.clone();
-                let hash = hash.clone();
                 AdminCommandVariant::AddUser(pb::SetPassword { name, hash })
             }
             AdminCommand::ChangeUser { name, granted, revoked } => {
-                let name = name.clone();
-                let [granted, revoked] = [granted, revoked].map(Vec::clone);
                 AdminCommandVariant::ChangeUser(pb::UserChange { name, granted, revoked })
             }
-            AdminCommand::AddRole { name } => AdminCommandVariant::AddRole(name.clone()),
-            AdminCommand::Note(what) => AdminCommandVariant::Note(what.clone()),
+            AdminCommand::AddRole { name } => AdminCommandVariant::AddRole(name),
+            AdminCommand::Note(what) => AdminCommandVariant::Note(what),
             AdminCommand::IfUnchanged { since, commands } => {
                 let since = since.0;
-                let commands = commands.iter().map(Self::from).collect();
+                let commands = commands.into_iter().map(Self::from).collect();
                 AdminCommandVariant::IfUnchanged(pb::IfUnchanged { since, commands })
             }
             AdminCommand::SetPassword { name, hash } => {
-                let name = name.clone();
-                let hash = hash.clone();
                 AdminCommandVariant::SetPassword(pb::SetPassword { name, hash })
             }
-            AdminCommand::SetAuthEnabled(is_on) => AdminCommandVariant::SetAuthEnabled(*is_on),
+            AdminCommand::SetAuthEnabled(is_on) => AdminCommandVariant::SetAuthEnabled(is_on),
             AdminCommand::AddTokens(tokens) => {
-                AdminCommandVariant::AddTokens(pb::Tokens { tokens: encode_tokens(tokens) })
+                AdminCommandVariant::AddTokens(pb::Tokens { tokens: encode_tokens(&tokens) })
             }
         };
         Self { command: Some(command) }
@@ -179,7 +173,7 @@ impl From<&UsersView> for pb::Users {
             at: at.0,
             date_ms: *date_ms,
             user: user.clone(),
-            command: Some(command.into()),
+            command: Some(command.clone().into()),
         };
         Self {
             users: view.users.iter().map(user).collect(),
