@@ -55,7 +55,7 @@ fn stream(input: &[u8]) -> Verdict {
 }
 
 fn decode_all(bytes: &[u8], step: usize, limit: usize) -> Found {
-    let mut decoder = FrameDecoder::new();
+    let mut decoder = FrameDecoder::default();
     decoder.set_frame_bytes_max(limit);
     let mut frames = Vec::new();
     for piece in bytes.chunks(step.max(1)) {
@@ -120,7 +120,7 @@ fn round_trip(raw: RawFrame) -> Verdict {
         said
     })?;
     let encoded = decoded.encode();
-    let mut decoder = FrameDecoder::new();
+    let mut decoder = FrameDecoder::default();
     decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
     encoded.slices().for_each(|slice| decoder.buffer().extend_from_slice(slice));
     let raw = decoder.next_frame().expect("a frame with a valid header").expect("a complete frame");

@@ -23,7 +23,7 @@ fn bytes_of(frame: &EncodedFrame) -> Vec<u8> {
 }
 
 fn decode(from: &[u8]) -> Frame {
-    let mut decoder = FrameDecoder::new();
+    let mut decoder = FrameDecoder::default();
     decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
     *decoder.buffer() = BytesMut::from(from);
     let raw = decoder.next_frame().expect("a valid frame").expect("a complete frame");

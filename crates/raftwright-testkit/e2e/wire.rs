@@ -26,7 +26,7 @@ impl Wire {
     pub fn dial_as(port: u16, role: Role, from: PeerIdentity) -> Option<(Self, Welcome)> {
         let stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
         stream.set_nodelay(true).ok()?;
-        let mut decoder = FrameDecoder::new();
+        let mut decoder = FrameDecoder::default();
         decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
         let mut wire = Self { stream, decoder };
         let hello = Hello {

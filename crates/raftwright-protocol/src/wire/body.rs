@@ -196,7 +196,7 @@ impl Frame {
     /// frame.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let mut decoder = super::FrameDecoder::new();
+        let mut decoder = super::FrameDecoder::default();
         decoder.set_frame_bytes_max(bytes.len());
         decoder.buffer().extend_from_slice(bytes);
         // The caller only needs to know whether the frame is valid.

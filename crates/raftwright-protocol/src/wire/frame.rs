@@ -195,19 +195,14 @@ impl EncodedFrame {
 }
 
 impl Default for FrameDecoder {
+    /// Creates a decoder for a new connection. It accepts frames of up to [`HELLO_BYTES_MAX`] bytes
+    /// until [`Self::set_frame_bytes_max`] is called.
     fn default() -> Self {
-        Self::new()
+        Self { buffer: BytesMut::new(), frame_bytes_max: HELLO_BYTES_MAX }
     }
 }
 
 impl FrameDecoder {
-    /// Creates a decoder for a new connection. It accepts frames of up to [`HELLO_BYTES_MAX`] bytes
-    /// until [`Self::set_frame_bytes_max`] is called.
-    #[must_use]
-    pub fn new() -> Self {
-        Self { buffer: BytesMut::new(), frame_bytes_max: HELLO_BYTES_MAX }
-    }
-
     /// Sets the maximum size of a received frame. Call this once the handshake is complete.
     pub const fn set_frame_bytes_max(&mut self, frame_bytes_max: usize) {
         self.frame_bytes_max = frame_bytes_max;

@@ -731,7 +731,7 @@ pub(crate) fn bytes_of(frame: &Frame) -> Bytes {
 }
 
 pub(crate) fn decoder() -> FrameDecoder {
-    let mut decoder = FrameDecoder::new();
+    let mut decoder = FrameDecoder::default();
     decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
     decoder
 }

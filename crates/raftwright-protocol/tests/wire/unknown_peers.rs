@@ -40,7 +40,7 @@ fn forged(kind: u8, flags: u8, group: u64, body: &[u8], trailer: &[u8]) -> Vec<u
 fn lengths_are_checked_before_anything_is_allocated() {
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(&(HELLO_BYTES_MAX as u32 + 1).to_le_bytes());
-    let mut unknown_peer = FrameDecoder::new();
+    let mut unknown_peer = FrameDecoder::default();
     unknown_peer.buffer().put_slice(&header);
     assert!(matches!(
         unknown_peer.next_frame(),
@@ -282,7 +282,7 @@ fn random_input_is_refused_without_a_panic() {
                 forged(frame[4], 0, 0, &body, &trailer)
             }
         };
-        let mut decoder = FrameDecoder::new();
+        let mut decoder = FrameDecoder::default();
         decoder.buffer().put_slice(&bytes);
         while let Ok(Some(raw)) = decoder.next_frame() {
             // An accepted frame must survive another round trip unchanged.

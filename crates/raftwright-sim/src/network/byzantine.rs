@@ -83,7 +83,7 @@ pub(crate) fn false_message_for(
 
 /// Decodes a frame that contains a Raft message. Returns `None` for any other frame.
 fn decode_peer_message(frame: &EncodedFrame) -> Option<PeerMessage> {
-    let mut decoder = FrameDecoder::new();
+    let mut decoder = FrameDecoder::default();
     decoder.set_frame_bytes_max(usize::MAX);
     for slice in frame.slices() {
         decoder.buffer().extend_from_slice(slice);

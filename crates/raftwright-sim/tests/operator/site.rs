@@ -374,7 +374,7 @@ impl Site {
 }
 
 fn decode(encoded: EncodedFrame) -> Frame {
-    let mut decoder = FrameDecoder::new();
+    let mut decoder = FrameDecoder::default();
     decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
     for slice in encoded.into_slices() {
         decoder.buffer().extend_from_slice(&slice);

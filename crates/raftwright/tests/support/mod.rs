@@ -273,7 +273,7 @@ pub struct Wire {
 impl Wire {
     pub fn new(stream: TcpStream) -> Self {
         stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
-        let mut decoder = FrameDecoder::new();
+        let mut decoder = FrameDecoder::default();
         decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
         Self { stream, decoder }
     }

@@ -128,7 +128,7 @@ pub fn take(server: &mut Server) -> Vec<Action> {
 }
 
 pub fn decoded(encoded: EncodedFrame) -> Frame {
-    let mut decoder = FrameDecoder::new();
+    let mut decoder = FrameDecoder::default();
     decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
     encoded.into_slices().for_each(|slice| decoder.buffer().extend_from_slice(&slice));
     let frame = decoder.next_frame().expect("a frame").expect("a complete frame");
