@@ -75,20 +75,12 @@ fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
             left,
         );
     }
-    page.write_header(
-        "info",
-        "gauge",
-        "Always 1; the labels give the version, address and cluster ID.",
-    );
     let cluster = status.cluster.map(|id| format!("{id:032x}")).unwrap_or_default();
-    page.write_sample(
-        &format!(
-            "{{version=\"{}\",address=\"{}\",cluster=\"{cluster}\"}}",
-            escape_label(&status.version),
-            escape_label(&status.address)
-        ),
-        1,
-    );
+    let version = escape_label(&status.version);
+    let address = escape_label(&status.address);
+    let labels = format!("version=\"{version}\",address=\"{address}\",cluster=\"{cluster}\"");
+    let help = "Always 1; the labels give the version, address and cluster ID.";
+    page.gauges("info", help, [(labels, 1)]);
 }
 
 fn add_health_metrics(status: &NodeStatus, page: &mut MetricsPage) {
@@ -101,13 +93,10 @@ fn add_health_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     for finding in &findings {
         let member = escape_label(finding.member.as_deref().unwrap_or_default());
         let (kind, severity) = (finding.kind, finding.severity);
-        series.insert(format!("{{kind=\"{kind}\",severity=\"{severity}\",member=\"{member}\"}}"));
+        series.insert(format!("kind=\"{kind}\",severity=\"{severity}\",member=\"{member}\""));
     }
     let help = "1 for each thing that this server finds wrong with itself or with a peer.";
-    page.write_header("finding", "gauge", help);
-    for labels in series {
-        page.write_sample(&labels, 1);
-    }
+    page.gauges("finding", help, series.into_iter().map(|labels| (labels, 1)));
 }
 
 fn add_damage_metrics(status: &NodeStatus, page: &mut MetricsPage) {
@@ -244,10 +233,8 @@ fn add_state_machine_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         applies,
     );
     let mut usage_gauge = |name: &str, help: &str, of: fn(&Usage) -> u64| {
-        page.write_header(name, "gauge", help);
-        for usage in &status.stats.usage {
-            page.write_sample(&format!("{{what=\"{}\"}}", escape_label(&usage.what)), of(usage));
-        }
+        let sample = |it: &Usage| (format!("what=\"{}\"", escape_label(&it.what)), of(it));
+        page.gauges(name, help, status.stats.usage.iter().map(sample));
     };
     usage_gauge("state_bytes", "Size of each part of the state.", |usage| usage.bytes);
     usage_gauge("state_max_bytes", "Size limit of each part of the state.", |usage| {
