@@ -121,10 +121,15 @@ impl Budget {
         self.bytes().saturating_add(bytes) <= self.bytes_max / 2
     }
 
-    /// Returns `true` if the buffers in `usage` are worth waiting for. Connections, watchers and
+    /// Returns the usage at which new work is rejected. The rest is for the work in progress.
+    const fn full_bytes(&self) -> usize {
+        self.bytes_max - self.bytes_max / 8
+    }
+
+    /// Returns `true` if the buffers in use are worth waiting for. Connections, watchers and
     /// waiting calls may never release their memory, so some calls must proceed beside them.
-    fn has_many_buffers(&self, usage: &Usage) -> bool {
-        usage.buffer_bytes.load(Relaxed) > self.bytes_max / 16
+    fn has_many_buffers(&self) -> bool {
+        self.usage.buffer_bytes.load(Relaxed) > self.bytes_max / 16
     }
 }
 
@@ -186,7 +191,14 @@ impl Account {
     /// Returns `false` if [`Self::admit`] is certain not to wait.
     #[must_use]
     pub fn may_wait(&self, bytes: usize) -> bool {
-        bytes > SMALL_CALL_BYTES && bytes > self.budget.spare_bytes()
+        bytes > SMALL_CALL_BYTES && bytes > self.budget.spare_bytes() && !self.needs_little(bytes)
+    }
+
+    /// Returns `true` if this connection's buffers and `bytes` are small compared with the free memory.
+    /// Slow clients with large calls therefore never hold up clients with smaller ones.
+    fn needs_little(&self, bytes: usize) -> bool {
+        let free = self.budget.full_bytes().saturating_sub(self.budget.bytes());
+        self.usage.buffer_bytes.load(Relaxed) + bytes <= free / 128
     }
 
     /// Waits until a call may have a [buffer](Self::charge_buffer) of `bytes`, and charges it.
@@ -202,14 +214,8 @@ impl Account {
     async fn wait_for_turn(&self, bytes: usize) {
         let (budget, arrived) = (&self.budget, Instant::now());
         let _guard = self.turn.lock().await;
-        // More buffers would not make this connection faster, but would make others wait.
-        while budget.has_many_buffers(&self.usage) && budget.spare_bytes() == 0 {
-            sleep(POLL_INTERVAL).await;
-            budget.note_wait(arrived);
-        }
-
         let _guard = budget.turn.lock().await;
-        while budget.has_many_buffers(&budget.usage) && !budget.has_room(bytes) {
+        while budget.has_many_buffers() && !budget.has_room(bytes) && !self.needs_little(bytes) {
             budget.evict_stalled();
             sleep(POLL_INTERVAL).await;
             budget.note_wait(arrived);
@@ -225,7 +231,7 @@ impl Account {
     pub fn check_room(&self, bytes: usize) -> Result<(), OverBudget> {
         let budget = &self.budget;
         let (used, max, held) = (budget.bytes(), budget.bytes_max, self.bytes());
-        let limit = if self.is_authenticated() { max - max / 8 } else { max / 4 };
+        let limit = if self.is_authenticated() { budget.full_bytes() } else { max / 4 };
         if used + bytes <= limit || held + bytes <= LIGHT_CONNECTION_BYTES {
             return Ok(());
         }

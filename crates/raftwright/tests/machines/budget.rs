@@ -81,12 +81,16 @@ async fn waiting_connections_take_turns() {
 }
 
 #[tokio::test]
-async fn a_connection_with_many_buffers_waits_without_delaying_others() {
-    let budget = Budget::new(16 * MIB, 1024);
+async fn a_connection_with_many_buffers_waits_without_delaying_smaller_calls() {
+    let budget = Budget::new(448 * MIB, 1024);
     let busy = budget.account();
-    let _held = busy.charge_buffer(4 * MIB);
+    let mut held = busy.charge_buffer(200 * MIB);
+    assert!(!waits(busy.admit(MIB)), "its own buffers are no reason to wait");
+    held.set(224 * MIB);
     let mut next = pin!(busy.admit(MIB));
     assert!(waits(&mut next) && !waits(budget.account().admit(MIB)));
+    held.set(350 * MIB);
+    assert!(waits(budget.account().admit(MIB)) && !waits(budget.account().admit(MIB / 4)));
 }
 
 #[tokio::test]

@@ -104,3 +104,12 @@ async fn a_long_wait_is_reported_with_the_client_that_holds_the_most() {
     budget.note_wait(budget.created);
     assert_eq!(describe(&budget).memory_waits.unwrap().client, "alice");
 }
+
+#[tokio::test]
+async fn an_idle_health_check_outlasts_the_client_that_fills_the_budget() {
+    let budget = old_budget();
+    let probe = budget.admit(&0, [10, 0, 0, 2].into()).await.unwrap();
+    probe.account().progress_ms.fetch_sub(3000, Relaxed);
+    let large = unread(&budget, 16 * MIB, 0).await;
+    assert!(is_evicted(&large) && !probe.account().is_evicted());
+}
