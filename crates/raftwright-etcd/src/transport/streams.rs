@@ -13,6 +13,7 @@ use crate::message::Message;
 use crate::messages::{HealthCheckRequest, LeaseKeepAliveRequest, SnapshotRequest};
 use crate::method::Method;
 use crate::services::auth::login::needs_leader;
+use crate::services::lock::queue::NAME_COPIES;
 use crate::services::maintenance::snapshot::snapshot;
 use crate::services::{Etcd, decode, election, encode, health, lease, watch};
 use crate::status::Status;
@@ -75,7 +76,7 @@ pub(super) async fn open(
                 }
             };
             drop(reader);
-            charge.grow(request.len());
+            charge.grow(NAME_COPIES * request.len());
             let etcd = Arc::clone(&etcd);
             match call {
                 Method::HealthWatch => watch_health(etcd, decode(request)?).boxed(),

@@ -55,6 +55,9 @@ const RELEASE_PAUSE: Duration = Duration::from_secs(1);
 /// Estimated memory use of the task that waits in a queue, in bytes.
 const TASK_BYTES: usize = 8 * 1024;
 
+/// A waiter or an observer holds the name of its queue this many times, in keys and range bounds.
+pub(crate) const NAME_COPIES: usize = 6;
+
 /// One client's key in a queue.
 #[derive(Clone, Debug)]
 pub(crate) struct QueueEntry {
@@ -90,7 +93,7 @@ pub(crate) async fn acquire(
     let (caller, result) = oneshot::channel();
     let etcd = Arc::clone(etcd);
     // Wait in a separate task, which can still delete the key if the call is canceled.
-    let charge = etcd.charge(TASK_BYTES + name.len() + value.len());
+    let charge = etcd.charge(TASK_BYTES + NAME_COPIES * name.len() + value.len());
     tokio::spawn(async move {
         let _charge = charge;
         wait_for_caller(&etcd, &name, lease, value, caller).await;

@@ -22,7 +22,7 @@ pub(crate) mod feed;
 pub(crate) mod shared_pass;
 pub(crate) mod subscription;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -294,10 +294,13 @@ impl WatchStream {
     }
 
     /// Creates a watcher, and queues the response that confirms or rejects it.
-    async fn handle_create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
+    async fn handle_create(&mut self, mut request: WatchCreateRequest) -> Result<(), Status> {
         let received_bytes = request.encoded_len() as u64;
         let load = Load { calls: 1, received_bytes, ..Load::default() };
         self.etcd.record_messages("WatchCreate", &request.key, load);
+        // A request can repeat a filter a million times, and is kept while this function waits.
+        let filters: BTreeSet<FilterType> = request.filters().collect();
+        request.filters = filters.into_iter().map(i32::from).collect();
         // After startup, wait until the node has replayed its old commands and the feed has
         // started.
         let started = timeout(START_TIMEOUT, self.etcd.wait_for_feed(1)).await;
