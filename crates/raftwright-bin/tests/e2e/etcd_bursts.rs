@@ -51,6 +51,10 @@ fn bursts_that_exceed_the_memory_budget_wait() {
     let put = |bytes| [field(1, "k"), field(2, vec![b'v'; bytes])].concat();
     burst(port, "KV/Put", (0..1500).map(|_| put(10)));
     burst(port, "KV/Put", (0..150).map(|_| put(60_000)));
+    // These requests are tiny, but their results together exceed the budget.
+    let write_and_read =
+        [field(2, field(2, field(1, "a"))), field(2, field(1, field(1, "k")))].concat();
+    burst(port, "KV/Txn", (0..400).map(|_| write_and_read.clone()));
     thread::scope(|scope| {
         for _ in 0..30 {
             scope.spawn(|| burst(port, "KV/Put", (0..2).map(|_| put(1_000_000))));

@@ -18,8 +18,11 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use prost::Message as _;
 use raftwright_protocol::Consistency;
-use raftwright_store::{Command, Done, Found, Keys, Only, Op, Range, Txn, permits_txn};
+use raftwright_store::{
+    Command, Done, Found, Keys, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn, permits_txn,
+};
 
 use crate::messages::request_op::Request;
 use crate::messages::{RangeRequest, RequestOp};
@@ -56,8 +59,14 @@ pub(super) async fn run_and_read(
         let view = Box::pin(etcd.view(Consistency::Linearizable, NEWEST_ONLY)).await?;
         view.check(|user| permits_txn(user, &txn))?;
     }
-    omit_large_records(&mut txn);
+    // A result cannot wait for memory once it exists, so the write waits before it is proposed. A
+    // request that is larger than its result has been admitted while it was received.
+    let reads = omit_large_records(&mut txn);
+    let request_bytes: usize = branches.into_iter().flatten().map(RequestOp::encoded_len).sum();
+    let bytes = SMALL_READS_BYTES_MAX as usize;
+    let result = etcd.admit(if reads && request_bytes < bytes { bytes } else { 0 }).await;
     let mut outcome = run(etcd, Command::Txn(txn)).await?;
+    drop(result);
     let operations = branches[usize::from(!outcome.succeeded)];
 
     if !outcome.results.0.as_slice().iter().any(has_more) {
@@ -125,15 +134,20 @@ async fn read_history(
     Ok(results)
 }
 
-/// Sets [`Range::omits_large`] for each read in both branches.
-fn omit_large_records(txn: &mut Txn) {
+/// Sets [`Range::omits_large`] for each read in both branches. Returns `true` if there is a read.
+fn omit_large_records(txn: &mut Txn) -> bool {
+    let mut reads = false;
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match op {
-            Op::Get(range) => range.omits_large = true,
-            Op::Txn(txn) => omit_large_records(txn),
+            Op::Get(range) => {
+                range.omits_large = true;
+                reads = true;
+            }
+            Op::Txn(txn) => reads |= omit_large_records(txn),
             _ => {}
         }
     }
+    reads
 }
 
 /// Returns `true` if a read was truncated, or has reached the limit that the client asked for.
