@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use raftwright_core::NodeId;
+use raftwright_core::{Direction, NodeId};
 use raftwright_protocol::{Answer, Outcome, Reason, Reply, Request};
 
 use super::{Forward, LOCAL, Origin, Ready};
@@ -24,6 +24,8 @@ pub(super) struct Forwards(BTreeMap<u64, ForwardedRequest>);
 struct ForwardedRequest {
     origin: Origin,
     to: NodeId,
+    /// Such a write may have been sent on either connection.
+    is_without_session: bool,
     /// `Some` if the request is a leadership transfer. The inner value is the address of the
     /// target, if the client specified one.
     transfer: Option<Option<String>>,
@@ -47,7 +49,8 @@ impl Forwards {
             Request::Transfer { to } => Some(to.clone()),
             _ => None,
         };
-        self.0.insert(number, ForwardedRequest { origin, to, transfer });
+        let is_without_session = request.is_without_session();
+        self.0.insert(number, ForwardedRequest { origin, to, is_without_session, transfer });
         let Origin { connection, client, owner, user, .. } = origin;
         let client = if connection == LOCAL { IN_PROCESS_BIT | client } else { connection };
         Forward { to, number, client, owner, user, request }
@@ -74,8 +77,9 @@ impl Forwards {
 
     /// Fails the requests that were forwarded to `peer`, because the connection was lost. Their
     /// outcome is unknown, since they may or may not have arrived.
-    pub(super) fn fail_forwards_to(&mut self, peer: NodeId, ready: &mut Ready) {
-        self.give_up_forwards(|forwarded| forwarded.to == peer, ready);
+    pub(super) fn fail_forwards_to(&mut self, peer: NodeId, lost: Direction, ready: &mut Ready) {
+        let is_outbound = lost == Direction::Outbound;
+        self.give_up_forwards(|it| it.to == peer && (is_outbound || it.is_without_session), ready);
     }
 
     /// Handles a change of leader. `leader` is the ID and address of the new leader, or `None` if

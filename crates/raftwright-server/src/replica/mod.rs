@@ -467,6 +467,9 @@ impl Replica {
         self.begin_call(now);
         self.step_core(now, Input::Link { peer, direction, up });
         self.backup_duty.note_link(peer, direction, up);
+        if !up {
+            self.forwards.fail_forwards_to(peer, direction, &mut self.ready);
+        }
         if direction == Direction::Outbound {
             self.signals.note_link(now, peer, up);
             if up {
@@ -474,7 +477,6 @@ impl Replica {
                 self.file_repair.note_new_peer(now);
             } else {
                 self.peers.linked.remove(&peer);
-                self.forwards.fail_forwards_to(peer, &mut self.ready);
                 self.verifier.note_answer(peer, Err("the connection was lost".into()));
             }
         }

@@ -353,8 +353,8 @@ impl Connection {
     fn may_read_more(&self) -> bool {
         let is_below_reply_limit = self.waiting < REPLY_BYTES_MAX;
         match self.kind {
-            // The peer sends no requests on this connection, so reading from it does not add to the
-            // unsent bytes.
+            // The peer sends only a few small requests on this connection, so reading from it hardly
+            // adds to the unsent bytes.
             ConnectionKind::Outbound(_) => true,
             ConnectionKind::Inbound(_) => is_below_reply_limit,
             _ => is_below_reply_limit && !self.own.has_waiting(),

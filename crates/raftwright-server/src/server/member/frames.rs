@@ -107,7 +107,7 @@ impl Member {
                 }
             }
             (
-                ConnectionKind::Inbound(_),
+                ConnectionKind::Inbound(_) | ConnectionKind::Outbound(_),
                 Frame::Forward { id: request, client, owner, user, request: body },
             ) => {
                 let origin = Origin { request, forwarded: true, client, owner, user, ..arrival };
@@ -122,7 +122,10 @@ impl Member {
             (ConnectionKind::Inbound(from), Frame::BackupReport(report)) => {
                 self.replica.receive_backup_report(now, from, *report);
             }
-            (ConnectionKind::Outbound(from), Frame::ForwardReply { id: request, reply }) => {
+            (
+                ConnectionKind::Inbound(from) | ConnectionKind::Outbound(from),
+                Frame::ForwardReply { id: request, reply },
+            ) => {
                 self.replica.handle_forwarded_reply(now, from, request, reply);
             }
             (kind, Frame::Ping { nonce }) => {

@@ -256,11 +256,14 @@ impl Member {
     /// through one follower.
     fn forward_request(&mut self, now: Time, forward: Forward) {
         let Forward { to, number: id, client, owner, user, request } = forward;
-        let Some(connection) = self.connections.outbound(to) else { return };
-        if self.connections.waiting_bytes(connection) < FORWARD_BYTES_MAX
-            || client == URGENT
-            || request.is_without_session()
-        {
+        let Some(mut connection) = self.connections.outbound(to) else { return };
+        let backlog = self.connections.waiting_bytes(connection);
+        // A lease could expire while its renewal waits behind other clients' writes. The connection
+        // that the leader has opened carries no writes in this direction.
+        if request.is_without_session() && backlog >= REPLY_BYTES_MAX {
+            connection = self.connections.inbound(to).unwrap_or(connection);
+        }
+        if backlog < FORWARD_BYTES_MAX || client == URGENT || request.is_without_session() {
             return self.push(connection, &Frame::Forward { id, client, owner, user, request });
         }
         let what = "requests arrive faster than they can be forwarded to the leader".into();

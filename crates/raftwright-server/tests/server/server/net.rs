@@ -284,7 +284,7 @@ impl Net {
         }
     }
 
-    fn carry_out(&mut self, address: &str, action: Action) {
+    pub fn carry_out(&mut self, address: &str, action: Action) {
         let now = self.now;
         match action {
             Action::Push { to, frame, .. } => {

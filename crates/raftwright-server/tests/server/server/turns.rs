@@ -9,7 +9,7 @@ use raftwright_log::MemberIdentity;
 use raftwright_protocol::client_core::{Op, OpId};
 use raftwright_protocol::hello::{PeerIdentity, Role};
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{ClientId, Consistency, MemberChange, Request, UserId};
+use raftwright_protocol::{Answer, ClientId, Consistency, MemberChange, Outcome, Request, UserId};
 use raftwright_server::replica::{ClientLimits, Limits, Origin, Replica, URGENT};
 use raftwright_server::server::ConnectionId;
 use raftwright_server::server::{
@@ -18,7 +18,7 @@ use raftwright_server::server::{
 };
 use raftwright_server::{Admission, Entry, Extensions, Hosted, Queries, Snapshot, StateMachine};
 
-use super::net::{NO_KEY, Net, ROOM, T, finish_job, member_with, settings, take};
+use super::net::{NO_KEY, Net, ROOM, T, decoded, finish_job, member_with, settings, step, take};
 use super::{LIST, connect_second_member, hello, identity};
 
 /// The size of each response.
@@ -242,19 +242,7 @@ fn a_heavy_client_waits_while_entries_pile_up_before_the_disk_of_the_leader() {
     const REQUESTS: u64 = 4000;
     let clients = ClientLimits { shared_max: 64, ..ClientLimits::default() };
     let limits = Limits { clients, uncommitted_bytes_max: 64 * 1024, ..Limits::default() };
-    let mut net = Net::default();
-    for (id, address) in (1..).zip(LIST) {
-        let me = MemberIdentity {
-            id: NodeId(id),
-            incarnation: id.into(),
-            address: address.into(),
-            ..identity(&LIST)
-        };
-        let machine = (Box::new(Hosted::new(|| Talker)) as _, limits.clone());
-        let server = member_with(&settings(address, &LIST), me, machine, net.now);
-        net.servers.insert(address.into(), server);
-    }
-    net.run(2 * T);
+    let mut net = three_members(&limits);
     let leader = format!(":{}", net.leader(":1").expect("a leader").0);
     let committed = |net: &Net| {
         net.servers[&leader].member().expect("a member").replica().raft().commit_index().0
@@ -556,4 +544,62 @@ fn a_client_gets_few_costly_commands_past_a_busy_state_machine() {
         inside.leader.server.member_mut().and_then(|member| member.take_job()).expect("a job");
     (0..50).for_each(|_| _ = inside.write(1, COSTLY));
     assert!((1..=6).contains(&inside.step().len()));
+}
+
+fn three_members(limits: &Limits) -> Net {
+    let mut net = Net::default();
+    for (id, address) in (1..).zip(LIST) {
+        let me = MemberIdentity {
+            id: NodeId(id),
+            incarnation: id.into(),
+            address: address.into(),
+            ..identity(&LIST)
+        };
+        let machine = (Box::new(Hosted::new(|| Talker)) as _, limits.clone());
+        let server = member_with(&settings(address, &LIST), me, machine, net.now);
+        net.servers.insert(address.into(), server);
+    }
+    net.run(2 * T);
+    net
+}
+
+#[test]
+fn a_renewal_is_not_forwarded_behind_a_backlog_of_writes() {
+    for is_lost in [false, true] {
+        let mut net = three_members(&Limits::default());
+        let raft = net.servers[":1"].member().unwrap().replica().raft();
+        let (leader, now) = (raft.leader().expect("a leader"), net.now);
+        let address = LIST[leader.0 as usize % 3];
+        let follower = net.servers.get_mut(address).unwrap();
+        let link = follower.member().unwrap().links().find(|(peer, _)| *peer == leader);
+        let outbound = link.unwrap().1.expect("a connection");
+        follower.handle_write_status(now, outbound, WriteStatus { waiting: 1 << 20, sent: None });
+
+        let renewal = Request::Write {
+            session: 0,
+            sequence: 0,
+            lowest_unacknowledged: 0,
+            key: None,
+            command: "renew".into(),
+        };
+        follower
+            .handle_request(Origin { connection: LOCAL, client: 1, ..Origin::default() }, renewal);
+        step(follower, now);
+        let is_forward = |action: &Action| matches!(action, Action::Push { frame, .. } if matches!(decoded(frame.clone()), Frame::Forward { .. }));
+        let push = take(follower).into_iter().find(is_forward).expect("it is forwarded");
+        let Action::Push { to, .. } = push else { unreachable!() };
+        assert_ne!(to, outbound);
+
+        if is_lost {
+            follower.handle_closed_connection(now, to, None);
+        } else {
+            net.carry_out(address, push);
+        }
+        net.run(100);
+        match &net.answers[..] {
+            [Answer::Refused(refusal)] if is_lost => assert_eq!(refusal.outcome, Outcome::Unknown),
+            [Answer::Written { .. }] if !is_lost => {}
+            other => panic!("{other:?}"),
+        }
+    }
 }
