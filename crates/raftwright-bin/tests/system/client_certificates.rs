@@ -188,7 +188,8 @@ fn a_call_runs_as_its_user_until_it_is_applied() {
         server.raft("auth set-admin bob --no-password");
         let delete = || drop(server.call("root", "auth/user/delete", r#"{"name":"bob"}"#));
         let answer = server.hold_back(path, body, delete);
-        assert!(answer.contains("denied"), "{path}: {answer}");
+        let why = if path == "/v1/log" { "denied" } else { "user bob, which does not exist" };
+        assert!(answer.contains(why), "{path}: {answer}");
     }
     server.raft("auth set-admin bob --no-password");
     server.call("bob", "auth/role/add", r#"{"name":"guest"}"#);
