@@ -145,13 +145,13 @@ fn serve_live_page(
     let local_users =
         if cluster_dir.is_open_to_all() { LocalUsers::all() } else { LocalUsers::default() };
     let access = http::AccessOptions { local_users, ..http::AccessOptions::default() };
-    // Try the next port if one is taken.
     let serve = |listeners: http::HttpListeners| {
         let url = listeners.url();
         let mut source = http::HttpSource { known: servers, ..http::HttpSource::default() };
         source.routes = api::routes(&source, Route::default())?.merge(console_routes(events));
         http::serve(vec![listeners], &source).map(|_| url)
     };
+    // Try the next port if one is taken.
     let why = match ports.find_map(|at| http::bind(at, access.clone()).ok()).map(serve) {
         Some(Ok(url)) => return Some(url),
         Some(Err(error)) => format!("cannot start the HTTP server: {error}"),

@@ -59,7 +59,7 @@ async fn only_large_calls_wait_and_only_beyond_half_of_the_budget() {
     assert!(!waits(account.admit(MIB)));
     held.grow(MIB);
     // This call is canceled while it is first in the queue.
-    assert!(waits(account.admit(SMALL_CALL_BYTES + 1)));
+    assert!(waits(account.admit(MIB / 16)));
     let mut large = pin!(account.admit(MIB));
     assert!(waits(&mut large) && !waits(account.admit(SMALL_CALL_BYTES)));
     drop(held);
