@@ -153,13 +153,12 @@ impl Cluster {
         usual + self.catch_up_delay()
     }
 
-    /// Estimates how many milliseconds slow event loops add to the time that the member with the
-    /// shortest log needs to catch up.
+    /// Estimates how many milliseconds the member with the shortest log needs to catch up.
     ///
     /// Small replication windows and slow event loops remain in effect after the faults end. A
     /// leader can send only one window of entries per round trip, so no fixed time limit is enough
     /// for every backlog. In each round trip, the leader and the follower each add half of
-    /// `input_delay_max` on average.
+    /// `input_delay_max` on average, and each message adds half of the usual network delay.
     fn catch_up_delay(&self) -> u64 {
         let settings = &self.world.settings;
         let committed = self.world.checkers.committed_count() as u64;
@@ -167,7 +166,7 @@ impl Cluster {
             let backlog = committed.saturating_sub(raft.last_log_id().index.0);
             backlog / settings.core_config(raft.id()).inflight_appends_max as u64
         });
-        round_trips.max().unwrap_or(0) * settings.input_delay_max
+        round_trips.max().unwrap_or(0) * (settings.input_delay_max + Delays::WITHOUT_FAULTS.usual)
     }
 
     /// Runs the cluster until its members agree, as defined by [`Self::find_agreeing_members`].
