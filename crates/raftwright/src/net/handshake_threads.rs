@@ -27,15 +27,13 @@ use crate::budget::{Budget, ConnectionPermit};
 use crate::event::ReactorEvent;
 use crate::net::connection::CONNECTION_BYTES;
 use crate::net::dial;
-use crate::net::transport::NewConnection;
+use crate::net::transport::{HANDSHAKE_MAX, NewConnection};
 use crate::notice;
 use crate::security::handshake::explain_answer;
 use crate::security::policy::{DeniedMember, PeerTrust, Security};
 use crate::system;
 use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
 
-/// Timeout for the handshake of an inbound connection.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// Additional time for a handshake with peer certificates, which may have to resolve the host names
 /// in the certificate. Each unresponsive name server adds 5 s to a lookup.
 const LOOKUPS_MAX: Duration = Duration::from_secs(25);

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::sync::Mutex;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use raftwright_protocol::credential::Credential;
@@ -12,6 +13,9 @@ use tokio::net::TcpStream;
 
 use crate::security::tls::TlsStream;
 use crate::threads::lock;
+
+/// Timeout for the handshake of an inbound connection.
+pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum number of slices in one vectored write.
 const SLICES_MAX: usize = 64;

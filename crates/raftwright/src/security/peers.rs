@@ -23,9 +23,10 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::Accepted;
 use rustls::{ClientConnection, Connection, ServerConnection};
 use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
 use webpki::EndEntityCert;
 
-use crate::net::transport::NewConnection;
+use crate::net::transport::{HANDSHAKE_MAX, NewConnection};
 use crate::security::certificates::{CertificateFiles, ServerCertificates};
 use crate::security::handshake::SecuredSocket;
 use crate::security::policy::{denied, new_connection};
@@ -168,10 +169,15 @@ impl PeerCertificates {
         key: &TlsKey,
     ) -> io::Result<NewConnection> {
         let dialed_host = hello.client_hello().server_name().map(str::to_owned);
-        let tls = tls::answer_hello(&stream, hello, self.files.own_port_config()).await?;
-        let mut socket = SecuredSocket::new(&stream, tls);
-        let hosts = String::from_utf8_lossy(&socket.receive_part().await?).into_owned();
-        let credential = receive_key(&mut socket, DIALLER).await?;
+        let exchange = async {
+            let tls = tls::answer_hello(&stream, hello, self.files.own_port_config()).await?;
+            let mut socket = SecuredSocket::new(&stream, tls);
+            let hosts = String::from_utf8_lossy(&socket.receive_part().await?).into_owned();
+            let credential = receive_key(&mut socket, DIALLER).await?;
+            io::Result::Ok((socket, hosts, credential))
+        };
+        // Only the DNS lookups below may take longer. The dialer does not retry while it waits.
+        let (mut socket, hosts, credential) = timeout(HANDSHAKE_MAX, exchange).await??;
 
         let certificate = socket.tls.peer_certificate()?;
         let from = stream.peer_addr()?.ip();
