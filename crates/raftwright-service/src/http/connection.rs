@@ -17,7 +17,6 @@ use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Request, StatusCode, header};
@@ -52,9 +51,6 @@ const HEADER_BYTES_MAX: usize = 24 * 1024;
 /// The number of bytes that reveal a connection's protocol. Later reads bypass a buffer of this size.
 const PEEKED_BYTES: usize = 2;
 
-/// How long a new connection may take to send its first request or the HTTP/2 preface.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// How many seconds a new gRPC connection waits for this server to catch up with the leader after
 /// startup.
 const CATCH_UP_SECONDS: u32 = 15;
@@ -86,11 +82,8 @@ pub(crate) async fn serve(
     let begin = async {
         let is_open =
             etcd.is_none_or(|etcd| matches!(etcd.phase(), Phase::Open | Phase::Superseded));
-        // A client that disconnects or stays silent has made no request that could fail.
-        let (stream, proof) =
-            timeout(HANDSHAKE_TIMEOUT, open(socket, &endpoint, is_open, &mut charge))
-                .await
-                .ok()??;
+        // As in etcd, a client may stay silent. It is evicted if its descriptor or memory is needed.
+        let (stream, proof) = open(socket, &endpoint, is_open, &mut charge).await?;
         let is_http2 = stream.buffer().starts_with(b"PR");
         if is_http2 && let Some(etcd) = etcd {
             // If the server is stopping or was removed, drop the connection before sending

@@ -38,7 +38,7 @@ use tokio::time::{Instant, timeout};
 
 use super::socket::Socket;
 use super::stream::Stream;
-use super::{Connection, Endpoint, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX};
+use super::{Connection, Endpoint, HEADER_BYTES_MAX};
 
 /// The memory charged for a call, in addition to its headers and messages, and the part of it that is
 /// released when its handler returns.
@@ -112,8 +112,8 @@ pub(super) async fn serve(
         .max_local_error_reset_streams(None);
     // Boxing the handshake keeps its state out of this future, which every idle connection holds.
     let h2 = tokio::select! {
-        handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, builder.handshake(socket.clone()))) => {
-            let Ok(Ok(h2)) = handshake else { return };
+        handshake = Box::pin(builder.handshake(socket.clone())) => {
+            let Ok(h2) = handshake else { return };
             Box::new(h2)
         }
         () = connection.permit.evicted() => return,
