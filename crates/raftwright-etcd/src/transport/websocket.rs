@@ -43,6 +43,9 @@ const PROTOCOL_ERROR: u16 = 1002;
 const TOO_LARGE: u16 = 1009;
 const INTERNAL_ERROR: u16 = 1011;
 
+/// A frame is in the read buffer, and in the message that is passed to the handler.
+const COPIES: usize = 2;
+
 /// How long the client has to confirm that the WebSocket is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -192,7 +195,7 @@ async fn receive<W: AsyncWrite + Unpin>(
         drop(frame);
         // The read buffer keeps the size of the largest frame.
         largest = payload.len().max(largest);
-        locked(charge).set(largest);
+        locked(charge).set(COPIES * largest);
         locked(charge).await_client(false);
         match (opcode, &requests) {
             (OpCode::Close, _) => return Ok(()),
@@ -246,7 +249,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for ChargedInput<'_, R> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
         let (mut charge, bytes) = (locked(self.charge), buffer.filled().len() - before);
-        charge.grow(bytes);
+        charge.grow(COPIES * bytes);
         charge.await_client(true);
         charge.count_transferred(bytes);
         Poll::Ready(Ok(()))
