@@ -23,7 +23,7 @@ use fastwebsockets::{
 };
 use futures_util::stream;
 use http_body_util::BodyExt;
-use raftwright::budget::Charge;
+use raftwright::budget::{Account, Charge, SMALL_CALL_BYTES};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -55,6 +55,7 @@ struct Output<W>(tokio::sync::Mutex<WebSocketWrite<W>>);
 /// Charges the bytes of a frame to the connection while they arrive.
 struct ChargedInput<'a, R> {
     stream: R,
+    account: &'a Account,
     charge: &'a Mutex<Charge>,
 }
 
@@ -129,7 +130,7 @@ impl Api {
         let etcd = self.any_service();
         let charge = Mutex::new(etcd.charge(0));
         let (stream, output) = tokio::io::split(stream);
-        let input = ChargedInput { stream, charge: &charge };
+        let input = ChargedInput { stream, account: &etcd.caller.account, charge: &charge };
         let (mut input, output) = after_handshake_split(input, output, Role::Server);
         input.set_max_message_size(etcd.options.limits.json_bytes());
         let output = Output(output.into());
@@ -249,6 +250,12 @@ impl<R: AsyncRead + Unpin> AsyncRead for ChargedInput<'_, R> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
         let (mut charge, bytes) = (locked(self.charge), buffer.filled().len() - before);
+        if charge.bytes() + bytes > COPIES * SMALL_CALL_BYTES
+            && let Err(error) = self.account.check_room(COPIES * bytes)
+        {
+            buffer.set_filled(before);
+            return Poll::Ready(Err(io::Error::other(error)));
+        }
         charge.grow(COPIES * bytes);
         charge.await_client(true);
         charge.count_transferred(bytes);

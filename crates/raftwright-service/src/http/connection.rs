@@ -45,6 +45,9 @@ pub use tls::Tls;
 const CONNECTION_BYTES: usize = 20 * 1024;
 const TLS_BYTES: usize = 12 * 1024;
 
+/// How much of an unfinished handshake message `rustls` buffers.
+const TLS_HANDSHAKE_BYTES: usize = 64 * 1024;
+
 /// Maximum size of a request's headers, in bytes.
 const HEADER_BYTES_MAX: usize = 24 * 1024;
 
@@ -210,9 +213,8 @@ async fn open(
     let mut proof = Proof::default();
     // A read error means that the client has disconnected.
     let is_tls = *stream.fill_buf().await.ok()?.first()? == tls::TLS_START;
-    charge.set(CONNECTION_BYTES);
     if is_tls {
-        charge.grow(TLS_BYTES);
+        charge.set(TLS_BYTES + TLS_HANDSHAKE_BYTES);
         let (encrypted, proved) =
             tls::accept(endpoint.tls.as_ref(), &endpoint.refusals, stream, peer, offers_http2)
                 .await?;
@@ -222,6 +224,7 @@ async fn open(
         stream.fill_buf().await.ok()?.first()?;
     }
 
+    charge.set(CONNECTION_BYTES + if is_tls { TLS_BYTES } else { 0 });
     if let Some(users) = users {
         // If the check panics, the client is disconnected.
         proof.local_refusal = spawn_blocking(|| check(users)).await.ok()?.err();
