@@ -195,8 +195,8 @@ pub mod report {
     };
     pub use raftwright_protocol::report::backup::BackupStatus;
     pub use raftwright_protocol::report::files::FilesStatus;
-    pub use raftwright_protocol::report::host::{Host, Link, Resource};
-    pub use raftwright_protocol::report::signals::{Contact, Signals};
+    pub use raftwright_protocol::report::host::{ClientMemory, Host, Link, Resource};
+    pub use raftwright_protocol::report::signals::{Contact, Dispute, Signals};
     pub use raftwright_protocol::report::{RecentEvent, TailEntry, TailKind};
     pub use raftwright_protocol::stats::{BUCKETS_US, Counters, Durations, Probes, Stats};
     pub use raftwright_protocol::{
