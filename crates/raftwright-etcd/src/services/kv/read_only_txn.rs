@@ -72,7 +72,7 @@ pub(super) async fn read_only_txn(
     view.check(|user| permits_txn(user, txn))?;
 
     let header = etcd.header(view.revision()).await?;
-    let mut message = run_in_view(etcd, &mut view, request, header).await?;
+    let mut message = run_in_view(&mut view, request, header).await?;
     message.is_read = true;
     Ok(message)
 }
