@@ -53,14 +53,6 @@ impl RequestLimits {
     /// operations in the entry.
     pub const CEILING: Self = Self { bytes: CHANGE_BYTES_MAX, txn_ops: LARGE_OPS_MAX / 2 };
 
-    /// Returns the client memory budget in bytes that a server needs in order to accept a request
-    /// at these limits.
-    #[must_use]
-    pub fn client_memory(self) -> usize {
-        // The request must fit beside other calls, which may use half of the budget.
-        3 * (self.json_bytes() + OPERATION_BYTES * self.txn_ops)
-    }
-
     /// Returns the maximum size of any gRPC message in bytes.
     pub(crate) const fn message_bytes(self) -> usize {
         self.bytes + OVERHEAD_BYTES

@@ -6,7 +6,6 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftwright::budget::Budget;
 use raftwright_etcd::{ApiOptions, BCRYPT_COST, BCRYPT_COSTS, JwtKeys, RequestLimits};
 use raftwright_service::http::RequestFilter;
 
@@ -19,19 +18,15 @@ use crate::errors::Problem;
 /// default.
 const JWT_TTL: Duration = Duration::from_secs(300);
 
-/// Builds the options for the etcd API. `client_memory` is the memory budget for clients in bytes,
-/// if the operator has set one.
-pub(super) fn api_options(
-    settings: &mut Settings,
-    client_memory: Option<usize>,
-) -> Result<ApiOptions, Problem> {
+/// Builds the options for the etcd API.
+pub(super) fn api_options(settings: &mut Settings) -> Result<ApiOptions, Problem> {
     let default = ApiOptions::default();
     let seconds = settings.parse("auth-token-ttl", integer::<u64>)?.filter(|seconds| *seconds > 0);
     // Cap the TTL at `u32::MAX` seconds (136 years), so that adding it to a timestamp cannot
     // overflow.
     let token_ttl = seconds.map(|seconds| Duration::from_secs(seconds.min(u32::MAX.into())));
     Ok(ApiOptions {
-        limits: limits(settings, client_memory)?,
+        limits: limits(settings)?,
         token_ttl: token_ttl.unwrap_or(default.token_ttl),
         jwt: jwt_keys(settings).map_err(|why| invalid("auth-token", why))?.map(Arc::new),
         bcrypt_cost: bcrypt_cost(settings)?,
@@ -54,9 +49,8 @@ pub(super) fn request_filter(settings: &mut Settings) -> Result<RequestFilter, P
     Ok(RequestFilter { hosts, origins, refuses_json: !settings.is_on("enable-grpc-gateway") })
 }
 
-/// Reads `--max-request-bytes` and `--max-txn-ops`. Logs a warning if a value has to be capped, or
-/// if the memory budget for clients is too small for the largest allowed request.
-fn limits(settings: &mut Settings, client_memory: Option<usize>) -> Result<RequestLimits, Problem> {
+/// Reads `--max-request-bytes` and `--max-txn-ops`. Logs a warning if a value has to be capped.
+fn limits(settings: &mut Settings) -> Result<RequestLimits, Problem> {
     let mut limit = |name, ceiling: usize| {
         let wanted = settings.parse(name, integer::<usize>)?.unwrap_or_default();
         if wanted > ceiling {
@@ -64,20 +58,10 @@ fn limits(settings: &mut Settings, client_memory: Option<usize>) -> Result<Reque
         }
         Ok::<_, Problem>(wanted.min(ceiling))
     };
-    let limits = RequestLimits {
+    Ok(RequestLimits {
         bytes: limit("max-request-bytes", RequestLimits::CEILING.bytes)?,
         txn_ops: limit("max-txn-ops", RequestLimits::CEILING.txn_ops)?,
-    };
-    let memory = Budget::of_process(client_memory).bytes_max();
-    if limits != RequestLimits::DEFAULT && limits.client_memory() > memory {
-        settings.warn(format!(
-            "the largest allowed requests may be rejected because only {} MiB of memory is \
-             available for clients; set RAFT_CLIENT_MEMORY to at least {}MiB",
-            memory >> 20,
-            limits.client_memory().div_ceil(1 << 20)
-        ));
-    }
-    Ok(limits)
+    })
 }
 
 /// Reads `--bcrypt-cost`, and logs a warning if a different cost has to be used.

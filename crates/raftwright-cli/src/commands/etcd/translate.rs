@@ -80,7 +80,7 @@ pub(super) fn translate(
     let metrics_urls = settings.list("listen-metrics-urls", listen_url)?;
     client_tls(settings, &mut options)?;
     let client_names = client_names(settings)?;
-    let api = api_options(settings, options.client_memory)?;
+    let api = api_options(settings)?;
     let filter = request_filter(settings)?;
 
     // Most of etcd's flags have an equivalent option in `raft server`.
