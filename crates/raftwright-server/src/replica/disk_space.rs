@@ -189,9 +189,7 @@ impl Replica {
         }
 
         // The pending commands may only replace data, so their space is not known to be used up.
-        let expendable = self.machine.file_needs.expendable_bytes;
-        let freed = self.reclaimable_bytes().map_or(0, |bytes| bytes + expendable);
-        let unsettled = 2 * pending + self.proposals.copied_bytes() + freed;
+        let unsettled = 2 * pending + self.proposals.copied_bytes() + self.freed_soon();
         let may_fit = fits(0, unsettled) && self.space.has_room(for_log - pending, &self.raft);
         // A member that admits nothing runs no jobs, so its state machine would not see the shortage.
         self.file_scheduler.needs_refresh = true;
@@ -199,11 +197,21 @@ impl Replica {
             let what = "the disk is nearly full, and space is being reclaimed";
             return Err(Reason::Busy { what: what.into() });
         }
-        // The other members report their space including their spare segments. A successor must
-        // have more than this member by what is missing, or leadership could move in a circle.
-        let missing = without_spares.saturating_sub(self.machine.free_file_bytes());
-        let beyond_own = if missing > 0 { self.space.own_free.saturating_add(missing) } else { 0 };
-        Err(self.lack_of_space(with_spares.max(beyond_own)))
+        Err(self.lack_of_space(with_spares.max(self.free_bytes_needed(without_spares))))
+    }
+
+    /// Returns how many bytes the state machine's background work is about to free.
+    pub(super) fn freed_soon(&self) -> u64 {
+        self.reclaimable_bytes().map_or(0, |bytes| bytes + self.machine.file_needs.expendable_bytes)
+    }
+
+    /// Returns the free space that a leader needs for `file_bytes`, or 0 if they fit here.
+    ///
+    /// The other members report their space including their spare segments. A successor must have
+    /// more than this member by what is missing, or leadership could move in a circle.
+    pub(super) fn free_bytes_needed(&self, file_bytes: u64) -> u64 {
+        let missing = file_bytes.saturating_sub(self.machine.free_file_bytes());
+        if missing > 0 { self.space.own_free.saturating_add(missing) } else { 0 }
     }
 
     /// Returns how many bytes beyond the reserve stay free while garbage is being reclaimed.
