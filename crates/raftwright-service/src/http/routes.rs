@@ -45,6 +45,8 @@ pub(crate) struct App {
     pub(crate) refusals: Arc<RefusalLog>,
     budget: Arc<Budget>,
     other_routes: Router,
+    /// Held while the metrics are rendered.
+    rendering: tokio::sync::Mutex<()>,
     /// When the HTTP server started, in milliseconds since the Unix epoch.
     started_ms: u64,
 }
@@ -61,6 +63,7 @@ impl App {
             etcd,
             filter: source.own.map(|own| own.config.filter.clone()).unwrap_or_default(),
             budget,
+            rendering: tokio::sync::Mutex::default(),
             other_routes: source.routes.clone(),
             started_ms: raftwright_etcd::date_ms(),
         })
@@ -105,6 +108,9 @@ async fn get_metrics(
     State(app): State<Arc<App>>,
     Extension(etcd): Extension<Arc<Etcd>>,
 ) -> Response {
+    // Anyone may ask for this page, so a flood of requests must leave the thread to other calls.
+    let _guard = app.rendering.lock().await;
+    tokio::task::yield_now().await;
     match etcd.own_status().await {
         Ok(mut status) => {
             let (problem, counts) = tokio::join!(etcd.store_problem(), etcd.counts());
