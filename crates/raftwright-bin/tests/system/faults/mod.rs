@@ -533,6 +533,10 @@ fn check(fault: &Fault) {
     surfaces::wait_until_healthy(&lab);
     for is_busy in [false, true] {
         lab.move_leader(if is_busy { VICTIM } else { 0 });
+        if fault.kinds.is_empty() {
+            // The other members hear of the new leader a moment later.
+            surfaces::wait_until_healthy(&lab);
+        }
         let start_load = |lab: &Lab| is_busy.then(|| Load::start(&lab.cluster.running(), 1));
         let load = if fault.loses_writes { None } else { start_load(&lab) };
         (fault.inject)(&mut lab);
