@@ -211,7 +211,9 @@ impl Replica {
     /// more than this member by what is missing, or leadership could move in a circle.
     pub(super) fn free_bytes_needed(&self, file_bytes: u64) -> u64 {
         let missing = file_bytes.saturating_sub(self.machine.free_file_bytes());
-        if missing > 0 { self.space.own_free.saturating_add(missing) } else { 0 }
+        // As for the log, small and large writes get the same answer.
+        let more = missing.max(self.limits.entry_room_min);
+        if missing > 0 { self.space.own_free.saturating_add(more) } else { 0 }
     }
 
     /// Returns how many bytes beyond the reserve stay free while garbage is being reclaimed.

@@ -559,8 +559,10 @@ impl Replica {
     fn members_out_of_space(&self) -> Vec<NodeId> {
         let raft = &self.raft;
         let for_log = self.log_bytes_to_admit(0) + self.bytes_reserved_for_files();
-        // The files cannot use the log's spare segments, so they may run out of space first.
-        let for_files = self.machine.file_needs.reserved_bytes.saturating_sub(self.freed_soon());
+        // The files cannot use the log's spare segments, so they may lack space for a single byte
+        // beyond their reserve while the log still has room.
+        let for_files =
+            (self.machine.file_needs.reserved_bytes + 1).saturating_sub(self.freed_soon());
         let bytes = for_log.max(self.free_bytes_needed(for_files));
         let are_disks_full = !self.space.has_room(bytes, raft)
             && self.space.voter_with_most_room(bytes, raft, &self.peers).is_none();
