@@ -119,7 +119,8 @@ impl BodyReader {
 
     /// Runs the `call` for the request that has been read, and then releases the request's memory.
     ///
-    /// Other large requests wait for an admitted one, unless it takes as long as a lock may.
+    /// Other large requests wait for that memory. A call such as `Lock` may never finish, so they
+    /// stop waiting for it after [`REQUEST_TIMEOUT`].
     pub(super) async fn run<F: Future>(mut self, mut call: Pin<&mut F>) -> F::Output {
         if self.is_admitted {
             if let Ok(result) = Box::pin(timeout(REQUEST_TIMEOUT, call.as_mut())).await {

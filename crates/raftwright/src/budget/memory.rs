@@ -1,7 +1,7 @@
 //! Counts the memory that clients hold, and admits their calls.
 //!
-//! A [`Charge`] never fails, so a call that has been admitted always finishes. The counter decides
-//! only what happens to new work:
+//! A [`Charge`] never fails, so an admitted call finishes unless its connection is closed. The
+//! counter has these effects:
 //!
 //! ```text
 //! in use   effect
@@ -195,7 +195,7 @@ impl Account {
     }
 
     /// Returns `true` if this connection's buffers and `bytes` are small compared with the free memory.
-    /// Slow clients with large calls therefore never hold up clients with smaller ones.
+    /// Such a call skips the queue, so that slow clients with large calls do not hold it up.
     fn needs_little(&self, bytes: usize) -> bool {
         let free = self.budget.full_bytes().saturating_sub(self.budget.bytes());
         self.usage.buffer_bytes.load(Relaxed) + bytes <= free / 128
