@@ -37,7 +37,7 @@ use crate::runtime::context::NodeContext;
 use crate::runtime::listen::ListenAddress;
 use crate::runtime::reactor::{Reactor, Workers};
 use crate::workers::output::{Lines, OutputThread};
-use crate::workers::snapshots::SnapshotThreads;
+use crate::workers::snapshots::{SnapshotThreads, make_room_at_startup};
 use crate::workers::wal::Wal;
 use crate::workers::{helper, host};
 use crate::{Failure, FailureClass};
@@ -281,6 +281,7 @@ fn create_member(
     limits: Limits,
     wal_wake: &Arc<Notify>,
 ) -> Result<(Member, Workers), Failure> {
+    make_room_at_startup(&log.snapshots);
     let timeout = context.settings.election_timeout;
     let config = Config {
         election_timeout: timeout,

@@ -4,7 +4,6 @@
 //! and segment preallocation never queue behind them. On Linux they also run at a lower priority,
 //! so that serving requests comes first when CPU time is scarce.
 
-use std::path::Path;
 use std::{fs, io};
 
 use raftwright_log::disk_budget::Volume;
@@ -73,20 +72,18 @@ fn start_thread(
     snapshots: Snapshots,
     answers: UnboundedSender<ReactorEvent>,
 ) -> io::Result<Worker<SnapshotJob>> {
-    let mut member_dir = snapshots.path();
-    member_dir.pop();
-    let mut worker = SnapshotWorker::new(snapshots);
+    let mut worker = SnapshotWorker::new(snapshots.clone());
     let mut is_first = true;
     Worker::start(name, answers, move |job| {
         if std::mem::take(&mut is_first) {
             system::lower_thread_priority();
         }
         if let SnapshotJob::Begin { info, .. } = &job {
-            make_room(&member_dir, info.bytes);
+            make_room(&snapshots, info.bytes);
         }
         let result = worker.run(job);
         if let Ok(Some(SnapshotDone::Written(Ok(info)))) = &result {
-            make_room(&member_dir, info.bytes);
+            make_room(&snapshots, info.bytes);
         }
         match result {
             Ok(done) => done.map(ReactorEvent::Snapshot),
@@ -95,14 +92,25 @@ fn start_thread(
     })
 }
 
+/// Makes room before the member serves, so that no write is rejected while kept files take the space.
+pub(crate) fn make_room_at_startup(snapshots: &Snapshots) {
+    // A snapshot that cannot be read has been reported when the state was loaded.
+    let newest = snapshots.list().ok().and_then(|ids| snapshots.open(*ids.first()?).ok());
+    if let Some(newest) = newest {
+        make_room(snapshots, newest.info().bytes);
+    }
+}
+
 /// Deletes the files that earlier recoveries and repairs have kept, if the volume has room for
 /// fewer than two more copies of a state of `state_bytes`. The next recovery may need one copy, and
 /// the other allows for the log and for garbage.
-fn make_room(member_dir: &Path, state_bytes: u64) {
+fn make_room(snapshots: &Snapshots, state_bytes: u64) {
+    let mut member_dir = snapshots.path();
+    member_dir.pop();
     let needed = state_bytes.saturating_mul(2).saturating_add(FREE_BYTES_MIN);
     let delete = || {
-        if Volume::of(member_dir).free.as_limit() < needed {
-            for path in layout::superseded_files(member_dir)? {
+        if Volume::of(&member_dir).free.as_limit() < needed {
+            for path in layout::superseded_files(&member_dir)? {
                 warn!(target: "raft", "disk space is low; deleting the old files in {}", path.display());
                 fs::remove_dir_all(path)?;
             }
