@@ -21,7 +21,8 @@
 //!
 //! Few leases happen to expire right after the cluster time has jumped ahead. To catch such jumps
 //! anyway, `lease lasts` also checks whether a lease with any other TTL could have expired early,
-//! or would if another member were elected now.
+//! or would if another member were elected now. For the same reason, it checks that a renewal is not
+//! acknowledged by a leader whose successor had applied a command before the renewal was sent.
 
 use std::collections::BTreeMap;
 
@@ -56,6 +57,8 @@ pub(super) struct LeaseChecker {
     service: ServiceTime,
     /// When each lease command was sent by its client.
     sent: BTreeMap<Bytes, Moment>,
+    /// The term of the last applied command when each renewal without a session was sent.
+    sent_terms: BTreeMap<Bytes, Term>,
     /// When each command arrived at the leader of a term.
     arrivals: BTreeMap<(Term, Bytes), Arrival>,
     leases: BTreeMap<u64, Lease>,
@@ -261,6 +264,9 @@ impl Checkers {
     /// Records that a client sends a renewal without a session.
     pub(crate) fn renewal_started(&mut self, command: &Bytes, now: Time) {
         self.leases.command_sent(command, now);
+        if let Some(last) = self.applied.commands.last() {
+            self.leases.sent_terms.entry(command.clone()).or_insert(last.at.term);
+        }
     }
 
     /// Checks the response to such a renewal, which may have no log entry.
@@ -271,6 +277,12 @@ impl Checkers {
             return self.fail("conversation", format!("{command:?} returned {response:?}"));
         };
         let Some(&sent) = self.leases.sent.get(command) else { return };
+        if let Some(term) = self.leases.sent_terms.remove(command)
+            && at.term < term
+        {
+            let what = format!("a deposed leader renewed a lease at {at}, during term {term}");
+            self.fail("lease lasts", what);
+        }
         let is_logged = self.applied.check_acknowledged_command(command, at, response).is_ok();
         for (id, _) in ids.into_iter().zip(ttls_ms).filter(|(_, ttl)| *ttl > 0) {
             self.probe_if(!is_logged, Probe::RenewedInMemory);
