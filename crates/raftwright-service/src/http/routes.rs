@@ -45,11 +45,13 @@ pub(crate) struct App {
     pub(crate) refusals: Arc<RefusalLog>,
     budget: Arc<Budget>,
     other_routes: Router,
-    /// Held while the metrics are rendered.
-    rendering: tokio::sync::Mutex<()>,
     /// When the HTTP server started, in milliseconds since the Unix epoch.
     started_ms: u64,
 }
+
+/// Held while the metrics are rendered. Each address has its own, so that a flood of requests to a
+/// client URL does not delay the scrapes of the `--health` address.
+type MetricsTurn = Arc<tokio::sync::Mutex<()>>;
 
 impl App {
     pub(crate) fn new(
@@ -63,7 +65,6 @@ impl App {
             etcd,
             filter: source.own.map(|own| own.config.filter.clone()).unwrap_or_default(),
             budget,
-            rendering: tokio::sync::Mutex::default(),
             other_routes: source.routes.clone(),
             started_ms: raftwright_etcd::date_ms(),
         })
@@ -81,7 +82,8 @@ pub(crate) fn router(app: Arc<App>, content: Content) -> Router {
             .route("/readyz", get(get_probe))
             .route("/readyz/{check}", get(get_probe))
             .route("/health", get(get_health))
-            .layer(Extension(Arc::clone(etcd)));
+            .layer(Extension(Arc::clone(etcd)))
+            .layer(Extension(MetricsTurn::default()));
     }
     let (router, elsewhere) = match content {
         Content::Everything => {
@@ -107,9 +109,10 @@ fn text_response(status: StatusCode, text: &str) -> Response {
 async fn get_metrics(
     State(app): State<Arc<App>>,
     Extension(etcd): Extension<Arc<Etcd>>,
+    Extension(turn): Extension<MetricsTurn>,
 ) -> Response {
     // Anyone may ask for this page, so a flood of requests must leave the thread to other calls.
-    let _guard = app.rendering.lock().await;
+    let _guard = turn.lock().await;
     tokio::task::yield_now().await;
     match etcd.own_status().await {
         Ok(mut status) => {
