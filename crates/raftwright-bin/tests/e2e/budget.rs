@@ -158,9 +158,9 @@ fn unread_responses_to_writes_wait_for_their_client() {
 fn frozen_clients_are_evicted_for_a_client_that_reads() {
     let (cluster, port) = start();
     let (range, mut healthy) = (fill_small(port, 600), watch(port, WIDE, "idle"));
-    let mut frozen: Vec<_> = (0..12).map(|_| Http2::open(port, 0)).collect();
+    let mut frozen: Vec<_> = (0..60).map(|_| Http2::open(port, 0)).collect();
     for client in &mut frozen {
-        (0..4).for_each(|_| _ = client.call("KV/Range", &range));
+        client.call("KV/Range", &range);
         synchronise(client);
     }
     assert!(healthy.ask("KV/Range", &range).len() > 600_000);
@@ -169,6 +169,20 @@ fn frozen_clients_are_evicted_for_a_client_that_reads() {
     healthy.ask("KV/Range", &range);
     drop(frozen);
     wait_until_all_is_released(port);
+}
+
+#[test]
+fn a_client_with_many_unread_lists_does_not_delay_a_large_call() {
+    let (_cluster, port) = start();
+    let (range, mut slow) = (fill_small(port, 600), Http2::open(port, 0));
+    (0..100).for_each(|_| _ = slow.call("KV/Range", &range));
+    synchronise(&mut slow);
+    wait_for_metric(port, MEMORY, |bytes| bytes > BUDGET / 3);
+    let mut other = Http2::open(port, WIDE);
+    synchronise(&mut other);
+    other.ask("KV/Put", &put("a", 1_000_000));
+    assert!(other.ask("KV/Range", &range).len() > 600_000);
+    assert_eq!(metric(port, EVICTIONS), 0);
 }
 
 #[test]
@@ -230,7 +244,7 @@ fn connections_are_served_until_memory_is_full_and_operators_even_then() {
 }
 
 #[test]
-fn idle_strangers_need_not_be_displaced_for_a_new_client() {
+fn idle_connections_need_not_be_displaced_for_a_new_client() {
     let (_cluster, port) = start();
     require_logins(port);
     let mut idle: Vec<_> = (0..400).map(|_| Http2::open(port, WIDE)).collect();
@@ -301,6 +315,36 @@ fn unread_metrics_stay_within_the_budget() {
 }
 
 #[test]
+fn a_flood_of_scrapes_does_not_hold_up_other_calls() {
+    let (_cluster, port) = start();
+    let mut client = Http2::open(port, WIDE);
+    client.ask("KV/Put", &put("a", 1));
+    let watch = client.begin("Watch/Watch");
+    // The frames are those of the previous test.
+    let scrapes = (watch + 2..).step_by(2).take(200);
+    scrapes.for_each(|stream| client.frame(HEADERS, 5, stream, b"\x82\x86\x04\x08/metrics"));
+    client.send(watch, &field(1, field(1, "a")), false);
+    let frames = std::iter::from_fn(|| client.read());
+    let earlier = frames.take_while(|frame| (frame.kind, frame.stream) != (DATA, watch));
+    assert!(earlier.filter(|frame| frame.kind == HEADERS).count() < 100);
+}
+
+#[test]
+fn a_waiting_lock_counts_each_copy_of_its_name() {
+    let (_cluster, port) = start();
+    let mut client = Http2::open(port, WIDE);
+    synchronise(&mut client);
+    let lock = |lease| [field(1, [b'n'; 200_000]), vec![2 << 3, lease]].concat();
+    for lease in [1, 2] {
+        client.ask("Lease/LeaseGrant", &[1 << 3, 120, 2 << 3, lease]);
+    }
+    client.ask("Lock/Lock", &lock(1));
+    client.call("Lock/Lock", &lock(2));
+    client.flush();
+    wait_for_metric(port, MEMORY, |bytes| bytes > 1_200_000);
+}
+
+#[test]
 fn open_calls_leave_room_for_other_connections() {
     let (_cluster, port) = start();
     let mut greedy = Http2::open(port, WIDE);
@@ -351,12 +395,12 @@ fn many_connections_that_release_nothing_leave_room_for_small_requests() {
 fn a_client_without_a_login_gets_only_spare_memory() {
     let (_cluster, port) = start();
     require_logins(port);
-    let mut stranger = Http2::open(port, WIDE);
-    synchronise(&mut stranger);
-    (0..150).for_each(|_| stall_upload(&mut stranger, "Auth/Authenticate", 64_000));
-    assert!(stranger.finish(80).iter().all(Vec::is_empty));
+    let mut anonymous = Http2::open(port, WIDE);
+    synchronise(&mut anonymous);
+    (0..150).for_each(|_| stall_upload(&mut anonymous, "Auth/Authenticate", 64_000));
+    assert!(anonymous.finish(80).iter().all(Vec::is_empty));
     assert!(metric(port, MEMORY) < BUDGET / 3);
-    drop(stranger);
+    drop(anonymous);
     wait_until_all_is_released(port);
     let long =
         format!("GET /livez HTTP/1.1\r\nHost: localhost\r\nX: {}\r\n", "x".repeat(24 * 1024));

@@ -205,6 +205,16 @@ fn a_websocket_carries_a_watch_in_both_directions() {
 }
 
 #[test]
+fn an_unfinished_websocket_frame_counts_as_client_memory() {
+    let test_dir = TestDir::new();
+    let (_server, port) = start_raft(&test_dir);
+    let (mut socket, _) = Call::websocket(port, "watch", "");
+    let head = [&[LAST | TEXT, 0x80 | 127][..], &1_000_000_u64.to_be_bytes(), &[0; 4]].concat();
+    socket.0.get_mut().write_all(&[head, vec![b' '; 900_000]].concat()).expect("sent");
+    wait_for_metric(port, "raft_client_memory_bytes", |bytes| bytes > 1_800_000);
+}
+
+#[test]
 fn a_websocket_needs_a_token_and_the_right_origin() {
     let test_dir = TestDir::new();
     let (_server, port) = start_raft(&test_dir);

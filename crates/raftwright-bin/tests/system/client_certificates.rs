@@ -3,8 +3,10 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
+use raftwright_testkit::e2e::health::wait_for_metric;
 use raftwright_testkit::e2e::http2::{GOAWAY, Http2, PING};
 use raftwright_testkit::e2e::{Ca, Ended, Process, TestDir, clean, free_ports, raft, require, run};
 
@@ -240,11 +242,25 @@ fn a_connection_without_a_certificate_is_sent_away() {
     let test_dir = TestDir::new();
     ca(&test_dir);
     let server = Server::start(&test_dir, "");
-    let mut stranger = Http2::open(server.http, 1 << 20);
-    stranger.call("KV/Put", PUT);
-    stranger.wait_for(GOAWAY);
+    let mut anonymous = Http2::open(server.http, 1 << 20);
+    anonymous.call("KV/Put", PUT);
+    anonymous.wait_for(GOAWAY);
     // Pings must not keep the connection open.
-    while stranger.read().is_some() {
-        stranger.frame(PING, 0, 0, &[0; 8]);
+    while anonymous.read().is_some() {
+        anonymous.frame(PING, 0, 0, &[0; 8]);
     }
+}
+
+#[test]
+fn an_unfinished_handshake_counts_as_client_memory() {
+    let (test_dir, [health]) = (TestDir::new(), free_ports());
+    ca(&test_dir);
+    let server = Server::start(&test_dir, &format!("--health :{health}"));
+    let begin_handshake = |_| {
+        let mut socket = TcpStream::connect(("127.0.0.1", server.http)).expect("an open port");
+        socket.write_all(&[0x16]).expect("sent");
+        socket
+    };
+    let _sockets: Vec<_> = (0..20).map(begin_handshake).collect();
+    wait_for_metric(health, "raft_client_memory_bytes", |bytes| bytes > 20 * 64 * 1024);
 }

@@ -38,7 +38,7 @@ use std::time::{Duration, Instant};
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use raftwright::Node;
-use raftwright::budget::{Account, SMALL_CALL_BYTES};
+use raftwright::budget::Account;
 use raftwright::client::Client;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Consistency, Reason, UserId};
@@ -592,10 +592,8 @@ impl Etcd {
     async fn dispatch(self: &Arc<Self>, method: Method, request: Bytes) -> Result<Message, Status> {
         let operation_bytes =
             self.options.limits.check_request(method, &request)? * OPERATION_BYTES;
-        if operation_bytes > SMALL_CALL_BYTES {
-            self.caller.account.check_room(operation_bytes)?;
-        }
-        let _guard = self.charge(operation_bytes);
+        let mut charge = self.charge(0);
+        charge.raise_to(operation_bytes)?;
         self.throttle(operation_bytes).await;
 
         if method == Method::Check {

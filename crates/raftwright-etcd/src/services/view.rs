@@ -370,8 +370,11 @@ impl View<'_> {
     async fn read_to_keep(&mut self, range: Range) -> Result<Batch, Status> {
         let (kept, spare) = (self.kept.bytes(), self.spare_bytes());
         // A small result takes no more memory than the buffer for reading it later.
-        let small =
-            if self.etcd.budget().has_room(CHUNK_BYTES) { CHUNK_BYTES } else { KEPT_BYTES_MIN };
+        let small = if self.etcd.caller.account.has_room(CHUNK_BYTES) {
+            CHUNK_BYTES
+        } else {
+            KEPT_BYTES_MIN
+        };
         let room = spare.max(small.saturating_sub(kept)) as u64;
         // Records that are in memory already can be charged afterward.
         let cached = self.source.view()?.read_within(&range, room, ReadMode::Fast);

@@ -12,7 +12,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flate2::bufread::GzDecoder;
 use futures_util::{StreamExt, TryStreamExt};
 use http_body_util::{BodyExt, Limited};
-use raftwright::budget::{Budget, Charge, SMALL_CALL_BYTES};
+use raftwright::budget::{Budget, Charge};
 use tokio::time::timeout;
 
 use crate::services::request_limits::RequestLimits;
@@ -22,6 +22,9 @@ use crate::status::{Code, Status};
 /// Size of the header that precedes each gRPC message: a compression flag (1 byte) and the length
 /// (4 bytes).
 const HEAD_BYTES: usize = 5;
+
+/// The smallest flow-control window of a request, in bytes.
+const WINDOW_MIN: usize = 64 * 1024;
 
 /// The work metered for each decompressed byte, as a multiple of the work to copy a byte.
 const GZIP_WORK: usize = 4;
@@ -56,7 +59,7 @@ struct JsonScanner {
 /// with 1 GiB, the window is about 700 KiB, and a request of 1 MiB takes two round trips.
 #[must_use]
 pub fn request_window(budget: &Budget) -> usize {
-    (budget.bytes_max() / 640).clamp(64 * 1024, 2 << 20)
+    (budget.bytes_max() / 640).clamp(WINDOW_MIN, 2 << 20)
 }
 
 /// Reads and discards the body of a request that is about to be rejected, up to a size limit and a
@@ -131,16 +134,6 @@ impl BodyReader {
         call.await
     }
 
-    /// Raises the charge to `bytes`. A small request is never rejected, so open streams keep working.
-    fn charge_for(&mut self, bytes: usize) -> Result<(), Status> {
-        let more = bytes.saturating_sub(self.charge.bytes());
-        if more > 0 && bytes > SMALL_CALL_BYTES {
-            self.etcd.caller.account.check_room(more)?;
-        }
-        self.charge.grow(more);
-        Ok(())
-    }
-
     /// Waits until `rest` is not empty. Returns `false` at the end of the body.
     async fn fill(&mut self) -> Result<bool, Status> {
         while self.rest.is_empty() {
@@ -155,19 +148,21 @@ impl BodyReader {
     }
 
     /// Reads `count` bytes, or fewer if the body finishes first. The bytes are copied only if they
-    /// arrive in several pieces. `may_wait` is `false` on a stream, which has been admitted already.
-    async fn take(&mut self, count: usize, may_wait: bool) -> Result<Bytes, Status> {
+    /// arrive in several pieces.
+    ///
+    /// A request that is larger than `window` may have to wait for its turn. Waiting would save no
+    /// memory for a smaller one, because its client can send all of it anyway.
+    async fn take(&mut self, count: usize, window: usize) -> Result<Bytes, Status> {
         if count == 0 || self.fill().await? && self.rest.len() >= count {
-            self.charge_for(count)?;
+            self.charge.raise_to(count)?;
             return Ok(self.rest.split_to(count));
         }
-        // Waiting saves no memory for a request that fits into its window. And a client must send a
-        // part of its request first, or announcing requests would be enough to make others wait.
-        let window = request_window(self.etcd.budget());
-        let may_wait = may_wait && count > window && self.etcd.caller.account.is_authenticated();
+        let may_wait = count > window && self.etcd.caller.account.is_authenticated();
         let mut bytes = Vec::new();
         self.charge.await_client(true);
         while bytes.len() < count && self.fill().await? {
+            // A client must send a part of its request first, or announcing requests would be
+            // enough to make others wait.
             if may_wait
                 && !self.is_admitted
                 && bytes.len() > window / 8
@@ -178,7 +173,7 @@ impl BodyReader {
             let piece = self.rest.split_to(self.rest.len().min(count - bytes.len()));
             if bytes.len() + piece.len() > bytes.capacity() {
                 let capacity = count.min(2 * bytes.len() + piece.len());
-                self.charge_for(capacity)?;
+                self.charge.raise_to(capacity)?;
                 bytes.reserve_exact(capacity - bytes.len());
             }
             bytes.put(piece);
@@ -189,23 +184,24 @@ impl BodyReader {
 
     /// Reads and decompresses the message of a gRPC call that has a single request.
     pub(super) async fn only_message(&mut self) -> Result<Bytes, Status> {
-        self.message(true).await?.ok_or_else(Status::incomplete)
+        self.message(request_window(self.etcd.budget())).await?.ok_or_else(Status::incomplete)
     }
 
     /// Reads and decompresses the next message of a gRPC stream. Returns `None` at its end.
     pub(super) async fn next_in_stream(&mut self) -> Result<Option<Bytes>, Status> {
         self.charge.set(0);
-        self.message(false).await
+        // The stream has been admitted already, so its messages never wait.
+        self.message(usize::MAX).await
     }
 
-    async fn message(&mut self, may_wait: bool) -> Result<Option<Bytes>, Status> {
-        let mut head = self.take(HEAD_BYTES, false).await?;
+    async fn message(&mut self, window: usize) -> Result<Option<Bytes>, Status> {
+        let mut head = self.take(HEAD_BYTES, window).await?;
         if head.len() < HEAD_BYTES {
             return Ok(None);
         }
         let (is_compressed, length) = (head.get_u8() != 0, head.get_u32() as usize);
         self.etcd.options.limits.check_message(length)?;
-        let message = self.take(length, may_wait).await?;
+        let message = self.take(length, window).await?;
         if message.len() < length {
             return Err(Status::incomplete());
         }
@@ -215,7 +211,7 @@ impl BodyReader {
         // Check and charge the decompressed size before anything is decompressed.
         let plain_length = gzip_length(&message)?;
         self.etcd.options.limits.check_message(plain_length)?;
-        self.charge_for(length + plain_length)?;
+        self.charge.raise_to(length + plain_length)?;
         self.etcd.throttle(GZIP_WORK * plain_length).await;
         decompress(&message, plain_length).map(Some)
     }
@@ -225,7 +221,8 @@ impl BodyReader {
         let limits = self.etcd.options.limits;
         // Asking for one more byte finds the end of the body.
         let count = length.unwrap_or(usize::MAX).min(limits.json_bytes()) + 1;
-        let json = self.take(count, true).await?;
+        // Most JSON clients use HTTP/1.1, where the rest of a waiting request stays in the socket.
+        let json = self.take(count, WINDOW_MIN).await?;
         limits.check_json_length(json.len())?;
         Ok(json)
     }
@@ -244,7 +241,7 @@ impl BodyReader {
             let piece = self.rest.split_to(end.unwrap_or(self.rest.len()));
             self.etcd.options.limits.check_json_length(json.len() + piece.len())?;
             json.put(piece);
-            self.charge_for(json.capacity())?;
+            self.charge.raise_to(json.capacity())?;
             self.charge.await_client(end.is_none() && !json.is_empty());
             if end.is_some() {
                 break;

@@ -23,7 +23,7 @@ use fastwebsockets::{
 };
 use futures_util::stream;
 use http_body_util::BodyExt;
-use raftwright::budget::{Account, Charge, SMALL_CALL_BYTES};
+use raftwright::budget::Charge;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -55,8 +55,14 @@ struct Output<W>(tokio::sync::Mutex<WebSocketWrite<W>>);
 /// Charges the bytes of a frame to the connection while they arrive.
 struct ChargedInput<'a, R> {
     stream: R,
-    account: &'a Account,
-    charge: &'a Mutex<Charge>,
+    memory: &'a Mutex<InputMemory>,
+}
+
+struct InputMemory {
+    /// Never shrinks, because the read buffer keeps the size of the largest frame.
+    charge: Charge,
+    /// Bytes that have arrived since the last complete frame.
+    frame_bytes: usize,
 }
 
 /// Returns `true` if a request asks for a WebSocket to the JSON gateway.
@@ -128,9 +134,9 @@ impl Api {
         answer: impl FnOnce(Parts, Body) -> F,
     ) {
         let etcd = self.any_service();
-        let charge = Mutex::new(etcd.charge(0));
+        let memory = Mutex::new(InputMemory { charge: etcd.charge(0), frame_bytes: 0 });
         let (stream, output) = tokio::io::split(stream);
-        let input = ChargedInput { stream, account: &etcd.caller.account, charge: &charge };
+        let input = ChargedInput { stream, memory: &memory };
         let (mut input, output) = after_handshake_split(input, output, Role::Server);
         input.set_max_message_size(etcd.options.limits.json_bytes());
         let output = Output(output.into());
@@ -149,7 +155,7 @@ impl Api {
             // Read no message before the client has been authenticated, which is when the handler
             // reads or drops the body.
             let _closed = wanted.await;
-            receive(&mut input, &output, &charge, requests, has_many_requests).await
+            receive(&mut input, &output, &memory, requests, has_many_requests).await
         });
         let send = async {
             let response = answer(into_request(handshake), Body::from_stream(body)).await;
@@ -182,22 +188,19 @@ fn close_code(result: Result<(), WebSocketError>) -> u16 {
 async fn receive<W: AsyncWrite + Unpin>(
     input: &mut WebSocketRead<impl AsyncRead + Unpin>,
     output: &Output<W>,
-    charge: &Mutex<Charge>,
+    memory: &Mutex<InputMemory>,
     requests: mpsc::Sender<Bytes>,
     has_many_requests: bool,
 ) -> Result<(), WebSocketError> {
     input.set_auto_pong(false);
     let mut requests = Some(requests);
-    let mut largest = 0;
     loop {
         let frame = input.read_frame(&mut |close| output.send(close)).await?;
         let (opcode, is_last) = (frame.opcode, frame.fin);
         let payload = Bytes::copy_from_slice(&frame.payload);
         drop(frame);
-        // The read buffer keeps the size of the largest frame.
-        largest = payload.len().max(largest);
-        locked(charge).set(COPIES * largest);
-        locked(charge).await_client(false);
+        locked(memory).frame_bytes = 0;
+        locked(memory).charge.await_client(false);
         match (opcode, &requests) {
             (OpCode::Close, _) => return Ok(()),
             (OpCode::Ping, _) => output.send(Frame::pong(Payload::Borrowed(&payload))).await?,
@@ -249,14 +252,13 @@ impl<R: AsyncRead + Unpin> AsyncRead for ChargedInput<'_, R> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        let (mut charge, bytes) = (locked(self.charge), buffer.filled().len() - before);
-        if charge.bytes() + bytes > COPIES * SMALL_CALL_BYTES
-            && let Err(error) = self.account.check_room(COPIES * bytes)
-        {
+        let bytes = buffer.filled().len() - before;
+        let InputMemory { charge, frame_bytes } = &mut *locked(self.memory);
+        *frame_bytes += bytes;
+        if let Err(error) = charge.raise_to(COPIES * *frame_bytes) {
             buffer.set_filled(before);
             return Poll::Ready(Err(io::Error::other(error)));
         }
-        charge.grow(COPIES * bytes);
         charge.await_client(true);
         charge.count_transferred(bytes);
         Poll::Ready(Ok(()))

@@ -6,10 +6,15 @@
 //! ```text
 //! in use   effect
 //! 1/4      calls no longer use extra memory to be faster
-//! 1/2      large calls wait for their turn; connections that have stalled are closed for them
+//! 2/3      large calls wait for their turn; connections that have stalled are closed for them
 //! 7/8      connections that hold more than an equal share get no new calls or watchers
 //! all      the connections that hold the most without progress are closed at once
 //! ```
+//!
+//! Large calls are admitted by a *dynamic threshold*, as in the shared buffer of a network switch
+//! (Choudhury and Hahne, 1998): a connection gets another buffer only while its buffers take less
+//! than the room that is left. For example, with 300 MiB of room, one slow client holds 150 MiB, and
+//! nine hold 30 MiB each. Some room remains in both cases, so another client does not wait for them.
 
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -115,21 +120,16 @@ impl Budget {
         (self.bytes_max / 4).saturating_sub(self.bytes())
     }
 
-    /// Returns `true` if `bytes` more do not put the server under pressure.
-    #[must_use]
-    pub fn has_room(&self, bytes: usize) -> bool {
-        self.bytes().saturating_add(bytes) <= self.bytes_max / 2
+    /// Returns how many more bytes clients may use before all large calls wait.
+    fn free_bytes(&self) -> usize {
+        (self.bytes_max / 3 * 2).saturating_sub(self.bytes())
     }
 
-    /// Returns the usage at which new work is rejected. The rest is for the work in progress.
-    const fn full_bytes(&self) -> usize {
-        self.bytes_max - self.bytes_max / 8
-    }
-
-    /// Returns `true` if the buffers in use are worth waiting for. Connections, watchers and
-    /// waiting calls may never release their memory, so some calls must proceed beside them.
-    fn has_many_buffers(&self) -> bool {
-        self.usage.buffer_bytes.load(Relaxed) > self.bytes_max / 16
+    /// Returns the room for further buffers, in bytes. Connections, watchers and waiting calls may
+    /// never release their memory, so buffers can always have a sixteenth of the budget.
+    fn buffer_room(&self) -> usize {
+        let reserve = (self.bytes_max / 16).saturating_sub(self.usage.buffer_bytes.load(Relaxed));
+        self.free_bytes().max(reserve)
     }
 }
 
@@ -188,17 +188,16 @@ impl Account {
         Charge::new(self, bytes, true)
     }
 
+    /// Returns `true` if this connection may take `bytes` more without [waiting](Self::admit) for them.
+    #[must_use]
+    pub fn has_room(&self, bytes: usize) -> bool {
+        self.usage.buffer_bytes.load(Relaxed) + bytes <= self.budget.free_bytes()
+    }
+
     /// Returns `false` if [`Self::admit`] is certain not to wait.
     #[must_use]
     pub fn may_wait(&self, bytes: usize) -> bool {
-        bytes > SMALL_CALL_BYTES && bytes > self.budget.spare_bytes() && !self.needs_little(bytes)
-    }
-
-    /// Returns `true` if this connection's buffers and `bytes` are small compared with the free memory.
-    /// Such a call skips the queue, so that slow clients with large calls do not hold it up.
-    fn needs_little(&self, bytes: usize) -> bool {
-        let free = self.budget.full_bytes().saturating_sub(self.budget.bytes());
-        self.usage.buffer_bytes.load(Relaxed) + bytes <= free / 128
+        bytes > SMALL_CALL_BYTES && bytes > self.budget.spare_bytes()
     }
 
     /// Waits until a call may have a [buffer](Self::charge_buffer) of `bytes`, and charges it.
@@ -206,19 +205,31 @@ impl Account {
     /// The future holds a place in a queue, so poll it until it completes, or drop it.
     pub async fn admit(self: &Arc<Self>, bytes: usize) -> Charge {
         if self.may_wait(bytes) {
-            Box::pin(self.wait_for_turn(bytes)).await;
+            Box::pin(self.wait_for_turn()).await;
         }
         self.charge_buffer(bytes)
     }
 
-    async fn wait_for_turn(&self, bytes: usize) {
+    /// The size of the call does not matter here, or a stream of small calls could starve a large one.
+    async fn wait_for_turn(&self) {
         let (budget, arrived) = (&self.budget, Instant::now());
-        let _guard = self.turn.lock().await;
-        let _guard = budget.turn.lock().await;
-        while budget.has_many_buffers() && !budget.has_room(bytes) && !self.needs_little(bytes) {
-            budget.evict_stalled();
+        let pause = async || {
             sleep(POLL_INTERVAL).await;
             budget.note_wait(arrived);
+        };
+        let _guard = self.turn.lock().await;
+        loop {
+            let turn = budget.turn.lock().await;
+            while budget.buffer_room() == 0 {
+                budget.evict_stalled();
+                pause().await;
+            }
+            if self.usage.buffer_bytes.load(Relaxed) < budget.buffer_room() {
+                return;
+            }
+            // This connection has its share, and must not hold up the others.
+            drop(turn);
+            pause().await;
         }
     }
 
@@ -231,18 +242,20 @@ impl Account {
     pub fn check_room(&self, bytes: usize) -> Result<(), OverBudget> {
         let budget = &self.budget;
         let (used, max, held) = (budget.bytes(), budget.bytes_max, self.bytes());
-        let limit = if self.is_authenticated() { budget.full_bytes() } else { max / 4 };
+        let is_authenticated = self.is_authenticated();
+        // The last eighth is for the work in progress.
+        let limit = if is_authenticated { max - max / 8 } else { max / 4 };
         if used + bytes <= limit || held + bytes <= LIGHT_CONNECTION_BYTES {
             return Ok(());
         }
-        if self.is_authenticated() {
+        if is_authenticated {
             budget.evict_stalled();
             if held + bytes <= limit / budget.connection_counts().0.max(1) {
                 return Ok(());
             }
+            budget.note_rejection();
         }
-        budget.note_rejection();
-        Err(OverBudget { is_authenticated: self.is_authenticated(), used, max, held })
+        Err(OverBudget { is_authenticated, used, max, held })
     }
 
     pub(super) fn awaits_client(&self) -> bool {
@@ -282,6 +295,19 @@ impl Charge {
     /// Increases the charge by `bytes`.
     pub fn grow(&mut self, bytes: usize) {
         self.set(self.bytes + bytes);
+    }
+
+    /// Raises the charge to at least `bytes`, for a message that a client is sending.
+    ///
+    /// # Errors
+    /// Fails like [`Account::check_room`], but never for a small message, so that open streams keep
+    /// working.
+    pub fn raise_to(&mut self, bytes: usize) -> Result<(), OverBudget> {
+        if bytes > self.bytes.max(SMALL_CALL_BYTES) {
+            self.account.check_room(bytes - self.bytes)?;
+        }
+        self.set(bytes.max(self.bytes));
+        Ok(())
     }
 
     /// Changes the size of the charge to `bytes`.

@@ -88,19 +88,21 @@ impl Budget {
         let now = self.now_ms();
         let (closing, mut open): (Vec<_>, Vec<_>) =
             self.accounts().into_iter().partition(|account| account.is_evicted());
-        // A health check or a queued login is not worth closing, unless there is a flood of them.
+        let has_stalled = |it: &Account| it.awaits_client() && it.idle_ms(now) >= STALLED_MS;
+        if only_stalled {
+            open.retain(|it| has_stalled(it));
+        }
+        // A health check or a queued login is not worth closing, unless a flood of them has taken
+        // the last eighth of the budget.
         let anonymous: usize =
             open.iter().filter(|it| !it.is_authenticated()).map(|it| it.bytes()).sum();
-        let is_flood = anonymous > self.bytes_max / 4;
-        let is_awaited = |it: &Account| it.awaits_client() || is_flood && !it.is_authenticated();
-        let has_stalled = |it: &Account| is_awaited(it) && it.idle_ms(now) >= STALLED_MS;
-        if only_stalled {
-            open.retain(|it| it.awaits_client() && has_stalled(it));
-        }
+        let is_flood = anonymous > self.bytes_max / 8;
         open.sort_by_cached_key(|it| {
-            let ms = if is_awaited(it) || it.awaits_memory() { it.idle_ms(now) } else { 0 };
-            // Stalled connections go first, or many small ones could push out a large, healthy one.
-            Reverse((has_stalled(it), it.bytes() as u64 * ms.clamp(10, STALLED_MS)))
+            // These go first, or many small connections could push out a large, healthy one.
+            let is_first = has_stalled(it) || is_flood && !it.is_authenticated();
+            let is_waiting = is_first || it.awaits_client() || it.awaits_memory();
+            let ms = if is_waiting { it.idle_ms(now) } else { 0 };
+            Reverse((is_first, it.bytes() as u64 * ms.clamp(10, STALLED_MS)))
         });
 
         let wanted = self.bytes_max / 16 + self.bytes().saturating_sub(self.bytes_max);

@@ -53,11 +53,11 @@ fn a_shared_value_counts_once_until_its_last_charge_is_dropped() {
 }
 
 #[tokio::test]
-async fn only_large_calls_wait_and_only_beyond_half_of_the_budget() {
-    let budget = Budget::new(16 * MIB, 1024);
-    let (account, mut held) = (budget.account(), budget.account().charge_buffer(7 * MIB));
+async fn only_large_calls_wait_and_only_beyond_two_thirds_of_the_budget() {
+    let budget = Budget::new(15 * MIB, 1024);
+    let (account, mut held) = (budget.account(), budget.account().charge_buffer(10 * MIB - 1));
     assert!(!waits(account.admit(MIB)));
-    held.grow(MIB);
+    held.grow(1);
     // This call is canceled while it is first in the queue.
     assert!(waits(account.admit(MIB / 16)));
     let mut large = pin!(account.admit(MIB));
@@ -69,28 +69,40 @@ async fn only_large_calls_wait_and_only_beyond_half_of_the_budget() {
 
 #[tokio::test]
 async fn waiting_connections_take_turns() {
-    let budget = Budget::new(16 * MIB, 1024);
-    let mut held = budget.account().charge_buffer(8 * MIB);
+    let budget = Budget::new(15 * MIB, 1024);
+    let mut held = budget.account().charge_buffer(10 * MIB);
     let accounts = [budget.account(), budget.account()];
     let call = async |at: usize| (at, accounts[at].admit(MIB).await);
     let mut calls = [0, 0, 0, 1, 1].map(|at| Box::pin(call(at)));
     assert!(calls.iter_mut().all(waits));
-    held.set(7 * MIB);
+    held.set(9 * MIB);
     let order: Vec<_> = FuturesUnordered::from_iter(calls).map(|(at, _)| at).collect().await;
     assert_eq!(order, [0, 1, 0, 1, 0]);
 }
 
 #[tokio::test]
-async fn a_connection_with_many_buffers_waits_without_delaying_smaller_calls() {
-    let budget = Budget::new(448 * MIB, 1024);
-    let busy = budget.account();
-    let mut held = busy.charge_buffer(200 * MIB);
-    assert!(!waits(busy.admit(MIB)), "its own buffers are no reason to wait");
-    held.set(224 * MIB);
-    let mut next = pin!(busy.admit(MIB));
-    assert!(waits(&mut next) && !waits(budget.account().admit(MIB)));
-    held.set(350 * MIB);
-    assert!(waits(budget.account().admit(MIB)) && !waits(budget.account().admit(MIB / 4)));
+async fn slow_clients_wait_for_their_own_buffers_and_leave_room_for_others() {
+    for (clients, share) in [(1, 150), (9, 30)] {
+        let budget = Budget::new(450 * MIB, 1024);
+        let slow: Vec<_> = (0..clients).map(|_| budget.account()).collect();
+        let admit = |account: &Arc<Account>| unconstrained(account.admit(MIB)).now_or_never();
+        let _held: Vec<_> = slow.iter().cycle().map_while(admit).collect();
+        assert!(slow.iter().all(|account| account.bytes() == share * MIB));
+
+        let mut next = pin!(slow[0].admit(MIB));
+        assert!(waits(&mut next) && !waits(budget.account().admit(16 * MIB)));
+    }
+}
+
+#[test]
+fn a_small_message_is_accepted_by_a_full_budget() {
+    let budget = Budget::new(16 * MIB, 1024);
+    let _held = budget.account().charge(14 * MIB);
+    let account = budget.account();
+    let (mut small, mut large) = (account.charge(0), account.charge(15 * MIB));
+    assert!(small.raise_to(SMALL_CALL_BYTES).is_ok() && small.raise_to(MIB).is_err());
+    assert!(large.raise_to(MIB).is_ok(), "the message fits into the existing buffer");
+    assert_eq!([small.bytes(), large.bytes()], [SMALL_CALL_BYTES, 15 * MIB]);
 }
 
 #[tokio::test]
@@ -126,13 +138,16 @@ async fn greedy_clients_leave_room_for_others() {
 }
 
 #[tokio::test]
-async fn strangers_get_very_little_beyond_spare_memory() {
+async fn unauthenticated_clients_get_very_little_beyond_spare_memory() {
     let budget = Budget::new(16 * MIB, 1024);
     let (first, second) = (admit(&budget, 1).await, admit(&budget, 1).await);
     let _spare = take_all(first.account());
     assert_eq!(budget.bytes(), 4 * MIB);
     let _little = take_all(second.account());
     assert_eq!(second.account().bytes(), 128 * 1024);
+    let mut host = Host::default();
+    budget.describe(&mut host);
+    assert_eq!(host.memory_rejections, None, "the memory is not full");
 }
 
 #[tokio::test]
@@ -145,7 +160,7 @@ async fn silent_connections_delay_nobody_while_descriptors_are_free() {
 }
 
 #[tokio::test]
-async fn a_new_stranger_displaces_the_oldest_of_the_largest_crowd() {
+async fn a_new_connection_displaces_the_oldest_of_the_largest_crowd() {
     let budget = Budget::new(16 * MIB, 256);
     let lone = admit(&budget, 1).await;
     let oldest = admit(&budget, 2).await;
@@ -173,6 +188,6 @@ async fn clients_leave_descriptors_for_the_log_and_places_for_other_machines() {
         }
         assert!(clients.len() > before, "machine {machine} is locked out");
     }
-    let (for_strangers, for_the_log) = (1024 / 8, 128);
-    assert!(clients.len() + for_strangers + for_the_log + KEPT_FOR_MEMBERS <= 1024);
+    let (for_logins, for_the_log) = (1024 / 8, 128);
+    assert!(clients.len() + for_logins + for_the_log + KEPT_FOR_MEMBERS <= 1024);
 }

@@ -45,7 +45,7 @@ async fn a_waiting_call_evicts_only_the_clients_that_have_stalled() {
     for (permit, _) in [&frozen, &trickling] {
         permit.account().set_client("alice".into());
     }
-    let reading = unread(&budget, 3 * MIB, 3000).await;
+    let mut reading = unread(&budget, 3 * MIB, 3000).await;
     reading.1.count_transferred(PROGRESS_BYTES);
     let mut idle = unread(&budget, 2 * MIB, 3000).await;
     idle.1.await_client(false);
@@ -56,6 +56,7 @@ async fn a_waiting_call_evicts_only_the_clients_that_have_stalled() {
     let account = budget.account();
     drop(account.admit(MIB / 4).await);
     assert_eq!(budget.evictions(), 0, "nobody needs the memory");
+    reading.1.grow(13 * MIB / 4);
     let mut call = pin!(account.admit(MIB / 2));
     assert!(call.as_mut().now_or_never().is_none());
     assert!(is_evicted(&frozen) && is_evicted(&trickling));
@@ -64,7 +65,7 @@ async fn a_waiting_call_evicts_only_the_clients_that_have_stalled() {
     assert_eq!([&reading, &idle, &resumed].map(is_evicted), [false; 3]);
     assert_eq!(
         describe(&budget).evictions.unwrap().to_string(),
-        "alice held 1 MiB on 2 connections, and all clients held 8 of 16 MiB (--client-memory)"
+        "alice held 1 MiB on 2 connections, and all clients held 11 of 16 MiB (--client-memory)"
     );
 }
 
@@ -81,17 +82,24 @@ async fn a_full_budget_evicts_by_size_and_time_without_progress() {
 }
 
 #[tokio::test]
-async fn a_crowd_of_idle_strangers_is_evicted_before_a_large_client() {
+async fn a_flood_of_new_connections_is_evicted_before_a_large_client() {
     let budget = old_budget();
-    let mut crowd = Vec::new();
-    for _ in 0..320 {
-        let stranger = budget.admit(&0, [10, 0, 0, 2].into()).await.unwrap();
-        stranger.account().progress_ms.fetch_sub(3000, Relaxed);
-        let charge = stranger.account().charge(12 * 1024);
-        crowd.push((stranger, charge));
+    let mut flood = Vec::new();
+    for _ in 0..160 {
+        let anonymous = budget.admit(&0, [10, 0, 0, 2].into()).await.unwrap();
+        let charge = anonymous.account().charge(12 * 1024);
+        flood.push((anonymous, charge));
     }
-    let healthy = unread(&budget, 11 * MIB, 0).await;
-    assert!(!is_evicted(&healthy) && crowd.iter().any(is_evicted));
+    let healthy = unread(&budget, 14 * MIB, 0).await;
+    assert!(!is_evicted(&healthy) && flood.iter().any(is_evicted));
+}
+
+#[tokio::test]
+async fn a_stalled_client_that_delays_only_itself_stays_connected() {
+    let budget = old_budget();
+    let frozen = unread(&budget, 6 * MIB, 3000).await;
+    assert!(frozen.0.account().admit(MIB).now_or_never().is_none());
+    assert!(!is_evicted(&frozen));
 }
 
 #[tokio::test]
