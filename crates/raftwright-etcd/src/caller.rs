@@ -33,19 +33,17 @@ pub(crate) struct Caller {
 
 /// Accumulates the work of a connection and yields to other tasks after every [`WORK_PER_YIELD`]
 /// units.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Meter(Mutex<usize>);
 
 impl Caller {
     pub(crate) fn new(account: Arc<Account>, address: IpAddr) -> Self {
-        let meter = || Meter(Mutex::new(0));
-        let renewals = Semaphore::new(RENEWALS_MAX);
         Self {
             address,
             account,
-            work: meter(),
-            renewal_work: meter(),
-            renewals,
+            work: Meter::default(),
+            renewal_work: Meter::default(),
+            renewals: Semaphore::new(RENEWALS_MAX),
             disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
         }
     }

@@ -187,10 +187,6 @@ async fn open(
     charge: &mut Charge,
 ) -> Option<(BufReader<Box<dyn Stream>>, Proof)> {
     let peer = socket.peer();
-    let users = match &endpoint.policy {
-        AccessPolicy::LocalUsers(users) => Some(users.clone()),
-        _ => None,
-    };
     type Check = Box<dyn FnOnce(raftwright::LocalUsers) -> Result<(), String> + Send>;
     let (stream, check): (Box<dyn Stream>, Check) = match socket {
         Accepted::Tcp(stream, peer) => {
@@ -225,7 +221,8 @@ async fn open(
     }
 
     charge.set(CONNECTION_BYTES + if is_tls { TLS_BYTES } else { 0 });
-    if let Some(users) = users {
+    if let AccessPolicy::LocalUsers(users) = &endpoint.policy {
+        let users = users.clone();
         // If the check panics, the client is disconnected.
         proof.local_refusal = spawn_blocking(|| check(users)).await.ok()?.err();
     }

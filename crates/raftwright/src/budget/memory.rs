@@ -177,6 +177,11 @@ impl Account {
         self.evicted.initialized()
     }
 
+    pub(super) fn evict(&self) {
+        // The connection may have been evicted for another reason already.
+        let _is_first = self.evicted.set(());
+    }
+
     /// Charges `bytes` to this account until the returned value is dropped.
     pub fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
         Charge::new(self, bytes, false)
@@ -284,6 +289,12 @@ impl Charge {
             Self { account, bytes: 0, is_buffer, awaits_client: false, shared: Vec::new() };
         charge.set(bytes);
         charge
+    }
+
+    /// Returns the account that is charged.
+    #[must_use]
+    pub const fn account(&self) -> &Arc<Account> {
+        &self.account
     }
 
     /// Returns the size of the charge in bytes, without its shared values.

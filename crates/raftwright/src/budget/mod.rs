@@ -44,7 +44,7 @@ pub struct Budget {
     files: usize,
     /// Held by the listener whose new connection is admitted next, so that listeners take turns.
     admission: tokio::sync::Mutex<()>,
-    /// Notified when a connection has closed or authenticated.
+    /// Notified when a connection has closed.
     has_more_room: Notify,
     connections: Mutex<permits::Connections>,
 }

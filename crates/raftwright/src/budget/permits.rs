@@ -85,20 +85,13 @@ pub(super) struct Connections {
     last_number: u64,
     /// All connections, by their sequence numbers.
     accounts: BTreeMap<u64, Arc<Account>>,
-    /// Unauthenticated connections, keyed by a sequence number so that the oldest comes first.
-    unauthenticated: BTreeMap<IpAddr, BTreeMap<u64, Unauthenticated>>,
-    unauthenticated_count: usize,
+    /// When each unauthenticated connection was accepted, by its sequence number.
+    unauthenticated: BTreeMap<IpAddr, BTreeMap<u64, Instant>>,
     /// Number of authenticated connections from each IP address.
     clients: BTreeMap<IpAddr, usize>,
     client_count: usize,
     /// When a connection was last rejected for lack of descriptors or memory.
     rejected_at: Option<Instant>,
-}
-
-#[derive(Debug)]
-struct Unauthenticated {
-    since: Instant,
-    account: Arc<Account>,
 }
 
 impl Budget {
@@ -127,10 +120,7 @@ impl Budget {
         let mut connections = lock(&self.connections);
         connections.last_number += 1;
         let number = connections.last_number;
-        let unauthenticated =
-            Unauthenticated { since: Instant::now(), account: Arc::clone(&account) };
-        connections.unauthenticated_count += 1;
-        connections.unauthenticated.entry(peer).or_default().insert(number, unauthenticated);
+        connections.unauthenticated.entry(peer).or_default().insert(number, Instant::now());
         connections.accounts.insert(number, Arc::clone(&account));
         Some(ConnectionPermit { account, peer, number, _socket: charge })
     }
@@ -143,12 +133,12 @@ impl Budget {
     #[must_use]
     pub fn connection_counts(&self) -> (usize, usize) {
         let connections = lock(&self.connections);
-        (connections.client_count, connections.unauthenticated_count)
+        (connections.client_count, connections.accounts.len() - connections.client_count)
     }
 
     /// Records in `host` how close the clients are to their limits.
     pub fn describe(&self, host: &mut Host) {
-        lock(&self.pressure).describe(host);
+        self.describe_pressure(host);
         let connections = lock(&self.connections);
         let (used, max) = (connections.client_count as u64, self.clients_max() as u64);
         host.connections = Some(Resource { used, max });
@@ -190,8 +180,8 @@ impl Budget {
         loop {
             let has_more_room = self.has_more_room.notified();
             let retry_at = {
-                let mut connections = lock(&self.connections);
-                if connections.has_unauthenticated_room(self) {
+                let connections = lock(&self.connections);
+                if connections.accounts.len() < self.unauthenticated_files() + self.client_files() {
                     return;
                 }
                 connections.displace_oldest(Instant::now())
@@ -205,29 +195,22 @@ impl Budget {
 impl Connections {
     /// Finds the IP address with the most unauthenticated connections, and displaces its oldest
     /// connection if that connection's grace period is over. Returns when to try again.
-    fn displace_oldest(&mut self, now: Instant) -> Instant {
+    fn displace_oldest(&self, now: Instant) -> Instant {
         let busiest = self.unauthenticated.iter().max_by_key(|(_, of_machine)| of_machine.len());
         let is_crowd = busiest.is_some_and(|(peer, _)| self.clients.contains_key(peer));
-        let grace = GRACE_PER_PERMIT * self.unauthenticated_count as u32;
+        let grace = GRACE_PER_PERMIT * (self.accounts.len() - self.client_count) as u32;
         let grace = grace.max(if is_crowd { CROWD_GRACE_MIN } else { GRACE_MIN });
-        let mut by_age = busiest.into_iter().flat_map(|(_, of_machine)| of_machine.values());
-        if let Some(oldest) = by_age.find(|connection| !connection.account.is_evicted()) {
-            if now < oldest.since + grace {
-                return oldest.since + grace;
+        let mut by_age = busiest.into_iter().flat_map(|(_, of_machine)| of_machine);
+        if let Some((oldest, since)) = by_age.find(|(it, _)| !self.accounts[it].is_evicted()) {
+            if now < *since + grace {
+                return *since + grace;
             }
-            oldest.account.evict();
+            self.accounts[oldest].evict();
         }
         now + grace
     }
 
-    /// Returns `true` if another unauthenticated connection may be opened.
-    fn has_unauthenticated_room(&self, budget: &Budget) -> bool {
-        self.accounts.len() < budget.unauthenticated_files() + budget.client_files()
-    }
-
     fn remove_unauthenticated(&mut self, permit: &ConnectionPermit) {
-        self.unauthenticated_count -= 1;
-        permit.account.budget.has_more_room.notify_waiters();
         let Some(of_machine) = self.unauthenticated.get_mut(&permit.peer) else { return };
         of_machine.remove(&permit.number);
         if of_machine.is_empty() {
@@ -237,19 +220,12 @@ impl Connections {
 
     fn remove_client(&mut self, permit: &ConnectionPermit) {
         self.client_count -= 1;
-        permit.account.budget.has_more_room.notify_waiters();
         if let Some(count) = self.clients.get_mut(&permit.peer) {
             *count -= 1;
             if *count == 0 {
                 self.clients.remove(&permit.peer);
             }
         }
-    }
-
-    /// Returns `true` if this connection can be upgraded to a client permit.
-    fn has_room(&self, permit: &ConnectionPermit, budget: &Budget) -> bool {
-        let free = budget.clients_max().saturating_sub(self.client_count);
-        self.clients.get(&permit.peer).copied().unwrap_or(0) < free.saturating_mul(MACHINE_SHARE)
     }
 }
 
@@ -272,7 +248,9 @@ impl ConnectionPermit {
         }
         let budget = &self.account.budget;
         let mut connections = lock(&budget.connections);
-        let has_room = connections.has_room(self, budget);
+        let free = budget.clients_max().saturating_sub(connections.client_count);
+        let of_machine = connections.clients.get(&self.peer).copied().unwrap_or(0);
+        let has_room = of_machine < free.saturating_mul(MACHINE_SHARE);
         if !has_room {
             connections.rejected_at = Some(Instant::now());
         }
@@ -303,6 +281,7 @@ impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut connections = lock(&self.account.budget.connections);
         connections.accounts.remove(&self.number);
+        self.account.budget.has_more_room.notify_waiters();
         if self.account.is_authenticated() {
             connections.remove_client(self);
         } else {

@@ -51,15 +51,14 @@ impl Report {
     }
 }
 
-impl Pressure {
-    pub(super) fn describe(&self, host: &mut Host) {
-        host.memory_waits = self.wait.within(WINDOW_MS);
-        host.memory_rejections = self.rejection.within(WINDOW_MS);
-        host.evictions = self.eviction.within(EVICTION_WINDOW_MS);
-    }
-}
-
 impl Budget {
+    pub(super) fn describe_pressure(&self, host: &mut Host) {
+        let pressure = lock(&self.pressure);
+        host.memory_waits = pressure.wait.within(WINDOW_MS);
+        host.memory_rejections = pressure.rejection.within(WINDOW_MS);
+        host.evictions = pressure.eviction.within(EVICTION_WINDOW_MS);
+    }
+
     /// Returns how many connections have been closed for lack of memory.
     #[must_use]
     pub fn evictions(&self) -> u64 {
@@ -159,12 +158,5 @@ impl Budget {
         let (used, max) = (self.bytes() as u64, self.bytes_max as u64);
         // The connections may share values.
         ClientMemory { client, connections, held: held.min(used), used, max }
-    }
-}
-
-impl Account {
-    pub(super) fn evict(&self) {
-        // The connection may have been evicted for another reason already.
-        let _is_first = self.evicted.set(());
     }
 }

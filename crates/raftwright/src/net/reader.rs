@@ -42,13 +42,11 @@ struct PartialFrameLimits {
     frame: Charge,
     /// Charge for the read buffer.
     buffer: Charge,
-    account: Arc<Account>,
 }
 
 impl PartialFrameLimits {
     fn new(account: &Arc<Account>) -> Self {
-        let (frame, buffer) = (account.charge(0), account.charge(0));
-        Self { frame, buffer, account: Arc::clone(account) }
+        Self { frame: account.charge(0), buffer: account.charge(0) }
     }
 
     /// Waits until there is memory for the incomplete frame. `begun_bytes` is its total size, or
@@ -56,8 +54,8 @@ impl PartialFrameLimits {
     async fn admit(&mut self, begun_bytes: usize) {
         if begun_bytes > self.frame.bytes().max(READ_BYTES_MIN) {
             // While the frame waits, it holds no buffer, and its client has not stalled.
-            self.frame = self.account.charge(0);
-            self.frame = self.account.admit(begun_bytes).await;
+            self.frame = self.buffer.account().charge(0);
+            self.frame = self.buffer.account().admit(begun_bytes).await;
         }
         self.frame.await_client(begun_bytes > 0);
     }
@@ -66,7 +64,7 @@ impl PartialFrameLimits {
     /// budget allows it, and the previous size otherwise.
     fn count_read(&mut self, bytes_read: usize, room: usize) -> usize {
         self.frame.count_transferred(bytes_read);
-        if room < self.buffer.bytes() || room <= self.account.budget().spare_bytes() {
+        if room < self.buffer.bytes() || room <= self.buffer.account().budget().spare_bytes() {
             self.buffer.set(room);
         }
         self.buffer.bytes().max(READ_BYTES_MIN)

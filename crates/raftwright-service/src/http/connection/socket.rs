@@ -52,7 +52,6 @@ struct State {
     /// Set while the stream has not accepted all output, because the client is not reading.
     is_blocked: bool,
     charge: Charge,
-    account: Arc<Account>,
 }
 
 fn round_bytes(account: &Account) -> usize {
@@ -61,19 +60,15 @@ fn round_bytes(account: &Account) -> usize {
 
 impl Socket {
     pub(super) fn new(stream: Box<dyn Stream>, account: &Arc<Account>) -> Self {
-        let names = NameCorrection::new();
-        let output = Vec::new();
-        let state = State {
+        Self(Arc::new(Mutex::new(State {
             stream,
-            names,
+            names: NameCorrection::new(),
             quota: round_bytes(account),
-            output,
+            output: Vec::new(),
             written: 0,
             is_blocked: false,
             charge: account.charge(0),
-            account: Arc::clone(account),
-        };
-        Self(Arc::new(Mutex::new(state)))
+        })))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -84,7 +79,7 @@ impl Socket {
     pub(super) fn end_round(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.state();
         let was_held_back = state.quota == 0 || state.is_blocked;
-        state.quota = round_bytes(&state.account);
+        state.quota = round_bytes(state.charge.account());
         ready!(state.poll_send(context))?;
         if was_held_back {
             // Reading stopped early, so more input may be waiting. Schedule another round.
@@ -124,7 +119,7 @@ impl State {
     }
 
     fn take_buffer(&mut self) {
-        if self.account.budget().spare_bytes() >= OUTPUT_BYTES {
+        if self.charge.account().budget().spare_bytes() >= OUTPUT_BYTES {
             self.output = SPARE.take();
             self.output.reserve_exact(OUTPUT_BYTES);
         } else {
