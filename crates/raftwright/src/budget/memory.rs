@@ -16,7 +16,7 @@
 //! than the room that is left. For example, with 300 MiB of room, one slow client holds 150 MiB, and
 //! nine hold 30 MiB each. Some room remains in both cases, so another client does not wait for them.
 
-use std::collections::hash_map::Entry;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct Account {
     pub(super) budget: Arc<Budget>,
-    /// Shared values count in full here, although the budget counts them once.
+    /// A value that several connections share counts for each of them.
     pub(super) usage: Usage,
     pub(super) client: Mutex<String>,
     pub(super) is_authenticated: AtomicBool,
@@ -66,6 +66,8 @@ pub(super) struct Usage {
     pub(super) bytes: AtomicUsize,
     /// The part that is in [buffers](Account::charge_buffer).
     buffer_bytes: AtomicUsize,
+    /// How many charges refer to each shared value.
+    shared: Mutex<BTreeMap<SharedValue, usize>>,
 }
 
 /// An amount of memory that counts against the budget until this value is dropped.
@@ -80,7 +82,7 @@ pub struct Charge {
 }
 
 /// Identifies a value by its address and its length.
-pub(super) type SharedValue = (usize, usize);
+type SharedValue = (usize, usize);
 
 /// The error for new work on a connection that holds much of an exhausted budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -335,16 +337,16 @@ impl Charge {
         }
     }
 
-    /// Adds a value that other charges may refer to as well. The budget counts it once.
+    /// Adds a value that other charges may refer to as well. The budget and the account each count it once.
     pub fn share(&mut self, value: &[u8]) {
-        let budget = &self.account.budget;
-        let key = (value.as_ptr().addr(), value.len());
-        self.shared.push(key);
-        self.account.usage.change(0, value.len(), true);
-        *lock(&budget.shared).entry(key).or_insert_with(|| {
-            budget.usage.change(0, value.len(), true);
-            0
-        }) += 1;
+        let value = (value.as_ptr().addr(), value.len());
+        self.shared.push(value);
+        for usage in [&self.account.usage, &self.account.budget.usage] {
+            *lock(&usage.shared).entry(value).or_insert_with(|| {
+                usage.change(0, value.1, true);
+                0
+            }) += 1;
+        }
     }
 
     /// Sets whether this memory waits for the client to read or to send. Only then can its
@@ -377,17 +379,17 @@ impl Drop for Charge {
     fn drop(&mut self) {
         self.set(0);
         self.await_client(false);
-        let budget = &self.account.budget;
-        for key @ (_, bytes) in self.shared.drain(..) {
-            self.account.usage.change(bytes, 0, true);
-            let mut shared = lock(&budget.shared);
-            let Entry::Occupied(mut count) = shared.entry(key) else {
-                unreachable!("`share` has counted the value");
-            };
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
-                budget.usage.change(bytes, 0, true);
+        for value in self.shared.drain(..) {
+            for usage in [&self.account.usage, &self.account.budget.usage] {
+                let mut shared = lock(&usage.shared);
+                let Entry::Occupied(mut count) = shared.entry(value) else {
+                    unreachable!("`share` has counted the value");
+                };
+                *count.get_mut() -= 1;
+                if *count.get() == 0 {
+                    count.remove();
+                    usage.change(value.1, 0, true);
+                }
             }
         }
     }

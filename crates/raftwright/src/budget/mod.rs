@@ -14,7 +14,6 @@ mod memory;
 mod permits;
 mod pressure;
 
-use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
@@ -33,8 +32,6 @@ pub struct Budget {
     bytes_max: usize,
     /// The sum of all charges.
     usage: memory::Usage,
-    /// How many charges refer to each shared value.
-    shared: Mutex<HashMap<memory::SharedValue, usize>>,
     /// The queue of the calls that wait for memory. The first one holds the lock.
     turn: tokio::sync::Mutex<()>,
     /// Locked before `connections`.
@@ -66,7 +63,6 @@ impl Budget {
         Arc::new(Self {
             bytes_max,
             usage: memory::Usage::default(),
-            shared: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
             pressure: Mutex::default(),
             created: Instant::now(),

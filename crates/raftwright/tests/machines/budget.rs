@@ -46,6 +46,7 @@ fn a_shared_value_counts_once_until_its_last_charge_is_dropped() {
     second.share(&value);
     second.share(&value);
     assert_eq!((budget.bytes(), account.bytes()), (10_011, 10_010));
+    assert_eq!(second.account().bytes(), 5001);
     drop(first);
     assert_eq!((budget.bytes(), account.bytes()), (5001, 0));
     drop(second);
