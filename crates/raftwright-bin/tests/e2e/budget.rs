@@ -270,6 +270,22 @@ fn stalled_uploads_hold_only_what_they_have_sent() {
 }
 
 #[test]
+fn a_slow_upload_gives_up_its_reservation() {
+    let (_cluster, port) = start();
+    // Without spare memory, an upload reserves its whole length.
+    let _idle: Vec<_> = (0..150).map(|_| watch(port, WIDE, "a")).collect();
+    let (before, mut slow) = (metric(port, MEMORY), Http2::open(port, WIDE));
+    stall_upload(&mut slow, "KV/Put", 32_000);
+    slow.flush();
+    wait_for_metric(port, MEMORY, |bytes| bytes > before + 1_000_000);
+    wait_until("the end of the reservation", || {
+        slow.frame(DATA, 0, 1, &[0]);
+        slow.flush();
+        metric(port, MEMORY) < before + 500_000
+    });
+}
+
+#[test]
 fn a_put_of_a_megabyte_takes_two_round_trips() {
     // This is the default on a member with 1 GiB.
     let (_cluster, port) = start_with("448MiB");

@@ -13,7 +13,7 @@ use flate2::bufread::GzDecoder;
 use futures_util::{StreamExt, TryStreamExt};
 use http_body_util::{BodyExt, Limited};
 use raftwright::budget::{Budget, Charge};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::services::request_limits::RequestLimits;
 use crate::services::{Etcd, REQUEST_TIMEOUT};
@@ -25,6 +25,10 @@ const HEAD_BYTES: usize = 5;
 
 /// The smallest flow-control window of a request, in bytes.
 const WINDOW_MIN: usize = 64 * 1024;
+
+/// How long the memory for the whole of an admitted request stays reserved. A slower upload then holds
+/// only what it has sent, so that other calls do not wait at its speed.
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The work metered for each decompressed byte, as a multiple of the work to copy a byte.
 const GZIP_WORK: usize = 4;
@@ -157,18 +161,19 @@ impl BodyReader {
             self.charge.raise_to(count)?;
             return Ok(self.rest.split_to(count));
         }
-        let may_wait = count > window && self.etcd.caller.account.is_authenticated();
-        let mut bytes = Vec::new();
+        let mut may_wait = count > window && self.etcd.caller.account.is_authenticated();
+        let (mut bytes, mut admitted_at) = (Vec::new(), None);
         self.charge.await_client(true);
         while bytes.len() < count && self.fill().await? {
             // A client must send a part of its request first, or announcing requests would be
             // enough to make others wait.
-            if may_wait
-                && !self.is_admitted
-                && bytes.len() > window / 8
-                && self.etcd.caller.account.may_wait(count)
-            {
+            if may_wait && bytes.len() > window / 8 && self.etcd.caller.account.may_wait(count) {
                 self.wait_for_turn(count).await?;
+                (may_wait, admitted_at) = (false, Some(Instant::now()));
+            }
+            if admitted_at.take_if(|at| at.elapsed() >= RESERVATION_TIMEOUT).is_some() {
+                (self.charge, self.is_admitted) = (self.etcd.charge(bytes.capacity()), false);
+                self.charge.await_client(true);
             }
             let piece = self.rest.split_to(self.rest.len().min(count - bytes.len()));
             if bytes.len() + piece.len() > bytes.capacity() {
@@ -222,7 +227,8 @@ impl BodyReader {
         // Asking for one more byte finds the end of the body.
         let count = length.unwrap_or(usize::MAX).min(limits.json_bytes()) + 1;
         // Most JSON clients use HTTP/1.1, where the rest of a waiting request stays in the socket.
-        let json = self.take(count, WINDOW_MIN).await?;
+        // Without a length, there is nothing to reserve.
+        let json = self.take(count, length.map_or(usize::MAX, |_| WINDOW_MIN)).await?;
         limits.check_json_length(json.len())?;
         Ok(json)
     }
