@@ -2,10 +2,12 @@
 //! server.
 
 use std::collections::BTreeSet;
+use std::io::Write;
+use std::net::TcpStream;
 
 use raftwright_testkit::e2e::health::{get, metric, wait_for_metric};
 use raftwright_testkit::e2e::http2::{
-    DATA, Frame, HEADERS, Http2, PING, RST_STREAM, SETTINGS, WINDOW_UPDATE, field,
+    DATA, Frame, GOAWAY, HEADERS, Http2, PING, RST_STREAM, SETTINGS, WINDOW_UPDATE, field,
 };
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{Cluster, Signal, http, raft, run};
@@ -358,6 +360,51 @@ fn a_waiting_lock_counts_each_copy_of_its_name() {
     client.call("Lock/Lock", &lock(2));
     client.flush();
     wait_for_metric(port, MEMORY, |bytes| bytes > 1_200_000);
+}
+
+#[test]
+fn a_burst_counts_until_its_idle_connection_is_sent_away() {
+    let (_cluster, port) = start();
+    let burst = || {
+        let mut client = Http2::open(port, WIDE);
+        synchronise(&mut client);
+        (0..200).for_each(|_| _ = client.call("KV/Range", &field(1, "a")));
+        assert!(client.finish(200).iter().all(|response| !response.is_empty()));
+        client
+    };
+    let first = burst();
+    assert!(metric(port, MEMORY) > 150_000);
+    drop(first);
+    // These connections take the spare memory.
+    let _idle: Vec<_> = (0..150).map(|_| watch(port, WIDE, "a")).collect();
+    burst().wait_for(GOAWAY);
+    assert_eq!(metric(port, EVICTIONS), 0);
+}
+
+#[test]
+fn small_calls_wait_for_their_handlers_when_memory_is_short() {
+    let (_cluster, port) = start();
+    // The handlers of all these calls would need 18 MiB.
+    let mut clients: Vec<_> = (0..30).map(|_| watch(port, WIDE, "idle")).collect();
+    for client in &mut clients {
+        (0..99).for_each(|_| _ = client.call("KV/Range", &field(1, "a")));
+    }
+    clients.iter_mut().for_each(Http2::flush);
+    for client in &mut clients {
+        assert!(client.finish(99).iter().all(|response| !response.is_empty()));
+    }
+}
+
+#[test]
+fn unfinished_headers_count_as_client_memory() {
+    let (_cluster, port) = start();
+    let begin_request = |_| {
+        let mut socket = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
+        write!(socket, "GET /livez HTTP/1.1\r\nX: {}", "x".repeat(23_000)).expect("sent");
+        socket
+    };
+    let _sockets: Vec<_> = (0..20).map(begin_request).collect();
+    wait_for_metric(port, MEMORY, |bytes| bytes > 20 * 64 * 1024);
 }
 
 #[test]

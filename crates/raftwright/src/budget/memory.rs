@@ -122,6 +122,16 @@ impl Budget {
         (self.bytes_max / 4).saturating_sub(self.bytes())
     }
 
+    /// Returns `true` if only the last eighth of the budget is left, which is for the work in progress.
+    #[must_use]
+    pub fn is_nearly_full(&self) -> bool {
+        self.bytes() > self.full_bytes()
+    }
+
+    const fn full_bytes(&self) -> usize {
+        self.bytes_max - self.bytes_max / 8
+    }
+
     /// Returns how many more bytes clients may use before all large calls wait.
     fn free_bytes(&self) -> usize {
         (self.bytes_max / 3 * 2).saturating_sub(self.bytes())
@@ -250,8 +260,7 @@ impl Account {
         let budget = &self.budget;
         let (used, max, held) = (budget.bytes(), budget.bytes_max, self.bytes());
         let is_authenticated = self.is_authenticated();
-        // The last eighth is for the work in progress.
-        let limit = if is_authenticated { max - max / 8 } else { max / 4 };
+        let limit = if is_authenticated { budget.full_bytes() } else { max / 4 };
         if used + bytes <= limit || held + bytes <= LIGHT_CONNECTION_BYTES {
             return Ok(());
         }

@@ -33,20 +33,31 @@ use http_body_util::BodyExt;
 use raftwright::budget::{Account, Charge};
 use raftwright_etcd::{Chunk, Response, Status, request_window};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 
 use super::socket::Socket;
 use super::stream::Stream;
 use super::{Connection, Endpoint, HEADER_BYTES_MAX};
 
-/// The memory charged for a call, in addition to its headers and messages, and the part of it that is
-/// released when its handler returns.
-const CALL_BYTES: usize = 8 * 1024;
+/// The memory charged for a call, in addition to its headers and messages, and that of its handler.
+const CALL_BYTES: usize = 2 * 1024;
 const HANDLER_BYTES: usize = 6 * 1024;
 
-/// An authenticated connection may always have this many calls, because even a modest client's calls
-/// pile up while others overload the server. RFC 9113, section 6.5.2, recommends this minimum.
+/// The memory that `h2` needs for each concurrent stream. Its tables never shrink, so a connection is
+/// charged for its largest burst until it closes.
+const STREAM_BYTES: usize = 1536;
+
+/// More concurrent calls than this are a burst. If there is no spare memory, their connection is replaced
+/// once it is idle. If the budget is nearly full, only this many of them run their handlers at once.
+const BURST_CALLS: usize = 32;
+
+/// How long a call waits for one of those handlers, which may be waiting for a lock themselves.
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// An authenticated connection may have this many calls until the whole budget is used, because even
+/// a modest client's calls pile up while others overload the server.
+/// RFC 9113, section 6.5.2, recommends this minimum.
 const CALLS_MIN: usize = 100;
 
 /// The memory charged for each piece of a body, in addition to its bytes.
@@ -87,6 +98,8 @@ struct Session<'a, B, F> {
     socket: Socket,
     begin: B,
     calls: FuturesUnordered<F>,
+    /// The memory of the tables of `h2`.
+    tables: Charge,
 }
 
 /// Serves a connection until it is closed. When `closing` completes, the connection is shut down
@@ -119,9 +132,11 @@ pub(super) async fn serve(
         () = connection.permit.evicted() => return,
     };
 
-    let begin = |head, body, respond, charge| run_call(connection, head, body, respond, charge);
-    let calls = FuturesUnordered::new();
-    let mut session = Session { connection, h2, socket, begin, calls };
+    let handlers = &Semaphore::new(BURST_CALLS);
+    let begin =
+        |head, body, respond, charge| run_call(connection, handlers, head, body, respond, charge);
+    let (calls, tables) = (FuturesUnordered::new(), connection.permit.account().charge(0));
+    let mut session = Session { connection, h2, socket, begin, calls, tables };
     let is_evicted = tokio::select! {
         biased;
         () = connection.permit.evicted() => true,
@@ -184,11 +199,15 @@ where
 
     /// Runs one round. Returns `Ready` when the connection has been closed.
     fn poll_round(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let mut has_run = false;
+        let (mut has_run, mut streams) = (false, self.calls.len());
         loop {
             // This also writes the calls' pending frames to the socket.
             match self.h2.poll_accept(context) {
-                Poll::Ready(Some(Ok((request, respond)))) => self.accept(request, respond),
+                Poll::Ready(Some(Ok((request, respond)))) => {
+                    streams += 1;
+                    self.tables.set(self.tables.bytes().max(streams * STREAM_BYTES));
+                    self.accept(request, respond);
+                }
                 Poll::Ready(_) => return Poll::Ready(()),
                 Poll::Pending if has_run => break,
                 Poll::Pending => has_run = true,
@@ -196,6 +215,13 @@ where
             // Poll the calls after each accepted request, because the first call may authenticate
             // the connection, which lets the following ones use more memory.
             while self.calls.poll_next_unpin(context) == Poll::Ready(Some(())) {}
+        }
+        if self.calls.is_empty()
+            && !self.h2.has_streams()
+            && self.tables.bytes() > BURST_CALLS * STREAM_BYTES
+            && self.tables.account().budget().spare_bytes() == 0
+        {
+            self.connection.close_soon();
         }
         match ready!(self.socket.end_round(context)) {
             Ok(()) => Poll::Pending,
@@ -210,7 +236,9 @@ where
             head.headers.iter().map(|(name, value)| 128 + name.as_str().len() + value.len());
         let bytes = CALL_BYTES + head.uri.path().len() + headers.sum::<usize>();
         let account = self.connection.permit.account();
-        let is_light = account.is_authenticated() && self.calls.len() < CALLS_MIN;
+        let is_light = account.is_authenticated()
+            && self.calls.len() < CALLS_MIN
+            && account.budget().bytes() < account.budget().bytes_max();
         let room = if is_light { Ok(()) } else { account.check_room(bytes) };
         match room {
             Ok(()) => self.calls.push((self.begin)(head, body, respond, account.charge(bytes))),
@@ -228,10 +256,11 @@ where
 /// Handles one call. If the client resets the stream, all work for the call is dropped.
 async fn run_call(
     connection: &Connection,
+    handlers: &Semaphore,
     head: Parts,
     mut stream: RecvStream,
     mut respond: SendResponse<Chunk>,
-    mut charge: Charge,
+    _charge: Charge,
 ) {
     let account = connection.permit.account();
     // Usually the whole request has already arrived, and no channel is needed for its body. Its bytes
@@ -247,13 +276,21 @@ async fn run_call(
     };
 
     let answer = async {
-        // A stream lasts much longer than its handler, whose future is large.
+        let handle = async {
+            let mut turn = None;
+            if account.budget().is_nearly_full() {
+                // After the timeout, the handler starts without a turn.
+                turn = Box::pin(timeout(HANDLER_TIMEOUT, handlers.acquire())).await.ok();
+            }
+            let _guard = (turn, account.charge(HANDLER_BYTES));
+            // A stream lasts much longer than its handler, whose future is large.
+            Box::pin(connection.endpoint.answer(connection, head, body)).await
+        };
         let response = tokio::select! {
             biased;
-            response = Box::pin(connection.endpoint.answer(connection, head, body)) => response,
+            response = handle => response,
             _ = poll_fn(|context| respond.poll_reset(context)) => return,
         };
-        charge.set(charge.bytes() - HANDLER_BYTES);
         if response.extensions().get().is_some_and(Status::is_for_another_member) {
             // Go's gRPC client then resends the call by itself (RFC 9113, section 8.7), whereas it
             // would report an error status. It resends only once, so it must first learn to avoid

@@ -22,9 +22,9 @@ use super::stream::Stream;
 /// A round stops reading once it has read this many bytes.
 const ROUND_BYTES: usize = 128 * 1024;
 
-/// The same for an unauthenticated connection. A full round could hold 9,000 tiny requests, and other
-/// connections wait while they are rejected.
-const UNAUTHENTICATED_ROUND_BYTES: usize = 2 * 1024;
+/// The same while requests are likely to be rejected. A full round could hold 9,000 tiny requests, which
+/// take memory and delay other connections until then.
+const SHORT_ROUND_BYTES: usize = 2 * 1024;
 
 /// The size of the output buffer, and the smaller size that is used if there is no spare
 /// memory.
@@ -44,8 +44,10 @@ pub(super) struct Socket(Arc<Mutex<State>>);
 struct State {
     stream: Box<dyn Stream>,
     names: NameCorrection,
-    /// How many more bytes this round may read.
-    quota: usize,
+    /// How many bytes this round has read.
+    read: usize,
+    /// Set if this round has left input unread.
+    is_held_back: bool,
     output: Vec<u8>,
     /// How many bytes of `output` have been written to the stream.
     written: usize,
@@ -55,7 +57,8 @@ struct State {
 }
 
 fn round_bytes(account: &Account) -> usize {
-    if account.is_authenticated() { ROUND_BYTES } else { UNAUTHENTICATED_ROUND_BYTES }
+    let is_short = !account.is_authenticated() || account.budget().is_nearly_full();
+    if is_short { SHORT_ROUND_BYTES } else { ROUND_BYTES }
 }
 
 impl Socket {
@@ -63,7 +66,8 @@ impl Socket {
         Self(Arc::new(Mutex::new(State {
             stream,
             names: NameCorrection::new(),
-            quota: round_bytes(account),
+            read: 0,
+            is_held_back: false,
             output: Vec::new(),
             written: 0,
             is_blocked: false,
@@ -78,8 +82,8 @@ impl Socket {
     /// Writes the output of the current round and starts the next round.
     pub(super) fn end_round(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.state();
-        let was_held_back = state.quota == 0 || state.is_blocked;
-        state.quota = round_bytes(state.charge.account());
+        let was_held_back = std::mem::take(&mut state.is_held_back) || state.is_blocked;
+        state.read = 0;
         ready!(state.poll_send(context))?;
         if was_held_back {
             // Reading stopped early, so more input may be waiting. Schedule another round.
@@ -137,14 +141,15 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         let state = &mut *self.state();
         // No waker needs to be registered, because `end_round` wakes the task in both cases.
-        if state.quota == 0 || state.is_blocked {
-            state.quota = 0;
+        let quota = round_bytes(state.charge.account()).saturating_sub(state.read);
+        if quota == 0 || state.is_blocked || state.is_held_back {
+            state.is_held_back = true;
             return Poll::Pending;
         }
         let before = buffer.filled().len();
         let stream = Pin::new(&mut state.stream);
-        if state.quota < buffer.remaining() {
-            let mut part = ReadBuf::new(buffer.initialize_unfilled_to(state.quota));
+        if quota < buffer.remaining() {
+            let mut part = ReadBuf::new(buffer.initialize_unfilled_to(quota));
             ready!(stream.poll_read(context, &mut part))?;
             let count = part.filled().len();
             buffer.advance(count);
@@ -152,7 +157,7 @@ impl AsyncRead for Socket {
             ready!(stream.poll_read(context, buffer))?;
         }
         let read = buffer.filled_mut().get_mut(before..).unwrap_or_default();
-        state.quota = state.quota.saturating_sub(read.len());
+        state.read += read.len();
         state.names.correct(read);
         Poll::Ready(Ok(()))
     }
