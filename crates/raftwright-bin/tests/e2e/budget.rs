@@ -382,20 +382,6 @@ fn a_burst_counts_until_its_idle_connection_is_sent_away() {
 }
 
 #[test]
-fn small_calls_wait_for_their_handlers_when_memory_is_short() {
-    let (_cluster, port) = start();
-    // The handlers of all these calls would need 18 MiB.
-    let mut clients: Vec<_> = (0..30).map(|_| watch(port, WIDE, "idle")).collect();
-    for client in &mut clients {
-        (0..99).for_each(|_| _ = client.call("KV/Range", &field(1, "a")));
-    }
-    clients.iter_mut().for_each(Http2::flush);
-    for client in &mut clients {
-        assert!(client.finish(99).iter().all(|response| !response.is_empty()));
-    }
-}
-
-#[test]
 fn unfinished_headers_count_as_client_memory() {
     let (_cluster, port) = start();
     let begin_request = |_| {

@@ -133,7 +133,8 @@ impl Budget {
     }
 
     /// Returns how many more bytes clients may use before all large calls wait.
-    fn free_bytes(&self) -> usize {
+    #[must_use]
+    pub fn free_bytes(&self) -> usize {
         (self.bytes_max / 3 * 2).saturating_sub(self.bytes())
     }
 

@@ -49,10 +49,11 @@ const HANDLER_BYTES: usize = 6 * 1024;
 const STREAM_BYTES: usize = 1536;
 
 /// More concurrent calls than this are a burst. If there is no spare memory, their connection is replaced
-/// once it is idle. If the budget is nearly full, only this many of them run their handlers at once.
+/// once it is idle. While large calls wait, only this many of them run their handlers at once.
 const BURST_CALLS: usize = 32;
 
-/// How long a call waits for one of those handlers, which may be waiting for a lock themselves.
+/// How long a call waits for its turn to run its handler, and how long it keeps that turn. The limit is
+/// needed because a handler may wait for a lock.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An authenticated connection may have this many calls until the whole budget is used, because even
@@ -278,13 +279,19 @@ async fn run_call(
     let answer = async {
         let handle = async {
             let mut turn = None;
-            if account.budget().is_nearly_full() {
+            if account.budget().free_bytes() == 0 {
                 // After the timeout, the handler starts without a turn.
                 turn = Box::pin(timeout(HANDLER_TIMEOUT, handlers.acquire())).await.ok();
             }
-            let _guard = (turn, account.charge(HANDLER_BYTES));
+            let _guard = account.charge(HANDLER_BYTES);
             // A stream lasts much longer than its handler, whose future is large.
-            Box::pin(connection.endpoint.answer(connection, head, body)).await
+            let mut handler = Box::pin(connection.endpoint.answer(connection, head, body));
+            if let Some(_turn) = turn
+                && let Ok(response) = Box::pin(timeout(HANDLER_TIMEOUT, &mut handler)).await
+            {
+                return response;
+            }
+            handler.await
         };
         let response = tokio::select! {
             biased;
