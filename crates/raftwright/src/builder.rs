@@ -313,7 +313,8 @@ impl Builder {
     ///
     /// `create` must return an empty state machine. The node calls it again for every snapshot that
     /// it takes or restores, while the previous instance is still in use. The instances must
-    /// therefore not share state.
+    /// therefore not share state, for example through an `Arc`. If they do, every snapshot fails with
+    /// an error that says so. Use [`Node::read`] to look at the state.
     ///
     /// If the host name of the listen address does not resolve yet, the node waits until it does.
     /// The node logs to the `tracing` subscriber of the calling thread.

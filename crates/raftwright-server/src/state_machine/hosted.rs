@@ -27,7 +27,7 @@ use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::Permissions;
 
 use super::codec::encode_response;
-use super::snapshot_check::{self, FailedSnapshot, SnapshotCheck, as_codec_error};
+use super::snapshot_check::{Factory, FailedSnapshot, SnapshotCheck, as_codec_error};
 use super::state_lock::StateLock;
 use super::{
     Answering, Codec, CodecError, DiskStateMachine, Entry, FileNeeds, NotAdmitted, Persistence,
@@ -123,8 +123,8 @@ pub trait DynStateMachine: Send {
     /// Returns any error from the state machine.
     fn checkpoint(&self) -> io::Result<Box<dyn Snapshot>>;
 
-    /// Returns the check that a snapshot must pass before it is stored. Returns `None` for a state
-    /// in a database, because there is no second database to restore the snapshot into.
+    /// Returns the check that the snapshot of the current state must pass before it is stored. Returns
+    /// `None` for a state in a database, because there is no second database to restore it into.
     fn snapshot_check(&self) -> Option<SnapshotCheck>;
 
     /// Gives the state machine the directory in which to create its files.
@@ -250,13 +250,11 @@ pub struct Hosted<M> {
     backend: Arc<Backend<M>>,
 }
 
-type Create<M> = Arc<dyn Fn() -> M + Send + Sync>;
-
 /// The state machine's kind of [`Persistence`], together with the functions that are specific to
 /// that kind.
 enum Backend<M> {
-    Snapshot(Create<M>),
-    Files(Create<M>),
+    Snapshot(Arc<Factory<M>>),
+    Files(Arc<Factory<M>>),
     Database {
         committed: fn(&M) -> io::Result<Option<Bytes>>,
         commit: fn(&mut M, &[u8]) -> io::Result<()>,
@@ -287,14 +285,16 @@ impl<M: StateMachine> Hosted<M> {
         if M::EXTENSIONS.checkpoint.is_none() {
             return Self::without_files(create);
         }
-        Self::with_backend(create(), Backend::Files(Arc::new(create)))
+        let (factory, first) = Factory::new(create);
+        Self::with_backend(first, Backend::Files(factory))
     }
 
     /// Like [`Self::new`], but every snapshot contains the complete state, even if the state
     /// machine implements [`FileStorage`](super::FileStorage).
     #[must_use]
     pub fn without_files(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
-        Self::with_backend(create(), Backend::Snapshot(Arc::new(create)))
+        let (factory, first) = Factory::new(create);
+        Self::with_backend(first, Backend::Snapshot(factory))
     }
 
     /// Creates a hosted state machine that keeps its state in its own database.
@@ -495,15 +495,9 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
 
     fn snapshot_check(&self) -> Option<SnapshotCheck> {
         match &*self.backend {
-            Backend::Snapshot(create) => {
-                let create = Arc::clone(create);
-                Some(Box::new(move |snapshot, _, _| snapshot_check::check(snapshot, &*create)))
-            }
-            Backend::Files(create) if M::EXTENSIONS.checks_checkpoints => {
-                let create = Arc::clone(create);
-                Some(Box::new(move |checkpoint, dir, files| {
-                    snapshot_check::check_checkpoint(checkpoint, dir, files, &*create)
-                }))
+            Backend::Snapshot(factory) => Some(factory.snapshot_check()),
+            Backend::Files(factory) if M::EXTENSIONS.checks_checkpoints => {
+                Some(factory.checkpoint_check())
             }
             Backend::Files(_) | Backend::Database { .. } => None,
         }
@@ -656,10 +650,10 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn fresh(&self) -> Box<dyn DynStateMachine> {
-        let (Backend::Snapshot(create) | Backend::Files(create)) = &*self.backend else {
+        let (Backend::Snapshot(factory) | Backend::Files(factory)) = &*self.backend else {
             return self.share();
         };
-        Box::new(self.sibling(Arc::new(StateLock::new(create()))))
+        Box::new(self.sibling(Arc::new(StateLock::new((factory.create)()))))
     }
 
     fn make_current(&self, users: &Arc<Users>, is_hidden: bool) {

@@ -6,8 +6,7 @@
 //! of an untagged enum will match.
 //!
 //! This codec therefore decodes everything that it encodes and compares the result with the
-//! original. It compares values with `==` instead of comparing bytes, so the iteration order of a
-//! `HashMap` or `HashSet` does not matter.
+//! original. It also sorts every `HashMap` and `HashSet`, so that equal values have equal bytes.
 
 use std::any::type_name;
 
@@ -16,6 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::CodecError;
+use super::sorted::Sorted;
 
 /// Encodes a value as JSON and verifies that it round-trips. Used by
 /// [`json_codec`](crate::json_codec).
@@ -27,8 +27,8 @@ pub fn to_json<T: Serialize + DeserializeOwned + PartialEq>(
     value: &T,
 ) -> Result<Bytes, CodecError> {
     let context = || format!("cannot encode {} as JSON", type_name::<T>());
-    let json =
-        serde_json::to_vec(value).map_err(|error| CodecError::with_source(&context(), error))?;
+    let json = serde_json::to_vec(&Sorted(value))
+        .map_err(|error| CodecError::with_source(&context(), error))?;
 
     match serde_json::from_slice::<T>(&json) {
         Ok(decoded) if decoded == *value => Ok(json.into()),
@@ -73,6 +73,10 @@ pub fn from_json<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, CodecError> {
 /// original value. A value therefore either round-trips unchanged or is not encoded at all. Prefer
 /// a derived `PartialEq`, because this check does not cover fields that a hand-written `==`
 /// ignores, such as a cache.
+///
+/// The entries of a `HashMap` or `HashSet` are written in sorted order, so a state may contain them.
+/// The exception is a map that serde merges into its parent, as with `#[serde(flatten)]`: use a
+/// `BTreeMap` there.
 ///
 /// Encoding fails for the following values:
 /// - a map whose keys are tuples, structs or other values that JSON cannot use as keys;

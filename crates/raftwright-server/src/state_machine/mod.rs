@@ -17,6 +17,8 @@ mod hosted;
 #[cfg(feature = "serde")]
 mod json;
 mod snapshot_check;
+#[cfg(feature = "serde")]
+mod sorted;
 mod state_lock;
 
 use std::fmt;
@@ -134,7 +136,7 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// on where the state is stored:
     ///
     /// - In memory: the node restores each snapshot into a new state machine, and compares the
-    ///   bytes that [`Snapshot::hash`] writes for both states, ignoring their order. If the restore
+    ///   bytes that [`Snapshot::hash`] writes for both states. If the restore
     ///   or the comparison fails, the snapshot fails. One check runs at a time, and needs memory for
     ///   the encoded snapshot and for one more copy of the state. It cannot need less than that
     ///   copy, because only [`Self::restore`] understands the bytes, and it builds the whole state.
@@ -345,8 +347,8 @@ pub trait Snapshot: Send {
         Ok(Vec::new())
     }
 
-    /// Writes the input for the *state hash*, which members compare to detect divergence. Equal
-    /// states must produce equal bytes.
+    /// Writes the input for the *state hash*. Equal states must produce equal bytes, because all
+    /// comparisons of states use this hash: between members, after a snapshot, and in tests.
     ///
     /// The default writes the same bytes as [`Self::write`]. Override it if those bytes can differ
     /// between members with the same state. For example, a snapshot that copies a database file

@@ -240,12 +240,12 @@ const CORRECT: u8 = 0;
 const RESTORE_FAILS: u8 = 1;
 const RESTORE_PANICS: u8 = 2;
 const RESTORE_LOSES_A_KEY: u8 = 3;
+const RESTORE_SWAPS_TWO_KEYS: u8 = 4;
 
-/// A set whose hand-written snapshot lists the keys in `HashMap` order. The test can break
-/// `restore` by setting `mode`.
+/// A list with a hand-written snapshot. The test can break `restore` by setting `mode`.
 #[derive(Clone)]
 struct Keys {
-    keys: HashMap<u8, ()>,
+    keys: Vec<u8>,
     mode: Arc<AtomicU8>,
 }
 
@@ -255,12 +255,12 @@ impl StateMachine for Keys {
     type Response = ();
 
     fn apply(&mut self, entry: Entry<'_, Vec<u8>>) -> io::Result<()> {
-        self.keys.extend(entry.command.into_iter().map(|key| (key, ())));
+        self.keys.extend(entry.command);
         Ok(())
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.keys.keys().copied().collect::<Vec<u8>>().encode()?))
+        Ok(Box::new(self.keys.encode()?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
@@ -269,16 +269,17 @@ impl StateMachine for Keys {
             RESTORE_FAILS => return Err(CodecError::new("unknown key").into()),
             RESTORE_PANICS => panic!("unknown key"),
             RESTORE_LOSES_A_KEY => _ = keys.pop(),
+            RESTORE_SWAPS_TWO_KEYS => keys.swap(0, 1),
             _ => {}
         }
-        self.keys = keys.into_iter().map(|key| (key, ())).collect();
+        self.keys = keys;
         Ok(())
     }
 }
 
 fn create_keys(mode: &Arc<AtomicU8>) -> impl Fn() -> Keys + Send + Sync + use<> {
     let mode = Arc::clone(mode);
-    move || Keys { keys: HashMap::new(), mode: Arc::clone(&mode) }
+    move || Keys { keys: Vec::new(), mode: Arc::clone(&mode) }
 }
 
 #[test]
@@ -293,6 +294,7 @@ fn a_snapshot_is_stored_only_after_it_was_restored() {
         (RESTORE_FAILS, "could not be restored: unknown key"),
         (RESTORE_PANICS, "panicked"),
         (RESTORE_LOSES_A_KEY, "a different state"),
+        (RESTORE_SWAPS_TWO_KEYS, "a different state"),
     ] {
         mode.store(broken, Ordering::Relaxed);
         let error = node.snapshot().wait().expect_err("no snapshot");
@@ -300,7 +302,6 @@ fn a_snapshot_is_stored_only_after_it_was_restored() {
         assert_eq!(node.status().wait().expect("a status").snapshots.newest.index.0, 0);
     }
 
-    // The restored set iterates in a different order, which does not count as a failure.
     mode.store(CORRECT, Ordering::Relaxed);
     node.snapshot().wait().expect("a snapshot");
 
@@ -314,6 +315,52 @@ fn a_snapshot_is_stored_only_after_it_was_restored() {
     let failure = builder.restore(Source::file(&file), create_keys(&mode)).expect_err("no restore");
     assert_eq!(failure.class, FailureClass::StateMachine, "{failure}");
     assert!(failure.what.contains("unknown key"), "{failure}");
+}
+
+/// A handle to a counter that all its clones share. It counts how often it is restored.
+#[derive(Clone, Default)]
+struct SharedCounter {
+    count: Arc<AtomicU8>,
+    restores: Arc<AtomicU8>,
+}
+
+impl StateMachine for SharedCounter {
+    const NAME: &str = "shared-counter";
+    type Command = u64;
+    type Response = ();
+
+    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<()> {
+        self.count.store(entry.command as u8, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(u64::from(self.count.load(Ordering::Relaxed)).encode()?))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.count.store(u64::read_from(from)? as u8, Ordering::Relaxed);
+        self.restores.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+#[test]
+fn a_snapshot_is_never_restored_into_shared_state() {
+    let counter = SharedCounter::default();
+    let handle = counter.clone();
+    let dir = tempfile::tempdir().expect("a directory");
+    let address = format!(":{}", raftwright_testkit::e2e::free_ports::<1>()[0]);
+    let builder = node(dir.path()).listen(address.parse::<raftwright::Address>().expect("valid"));
+    let node = builder.start(move || handle.clone()).expect("started");
+
+    node.write(7).wait().expect("written");
+    let error = node.snapshot().wait().expect_err("no snapshot");
+    assert!(error.what.contains("shared state"), "{error}");
+    // The state looks like that of a new instance now, but the next command may be on its way.
+    node.write(0).wait().expect("written");
+    node.snapshot().wait().expect("a snapshot");
+    assert_eq!(counter.restores.load(Ordering::Relaxed), 0);
 }
 
 #[test]

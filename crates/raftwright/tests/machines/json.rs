@@ -242,3 +242,21 @@ fn each_kind_of_loss_is_refused_with_its_cause() {
     }
     assert!(Tree::Skipped(Skipped::default()).encode().is_ok());
 }
+
+#[test]
+fn equal_hash_maps_and_sets_have_equal_bytes() {
+    type TagsAndIds = (HashSet<String>, Vec<u128>);
+    #[derive(PartialEq, serde::Serialize, serde::Deserialize)]
+    struct Tags {
+        by_user: Option<HashMap<u32, TagsAndIds>>,
+    }
+    raftwright::json_codec!(Tags);
+
+    let encode = |_| {
+        let tags = || (["c", "a", "b"].map(String::from).into(), vec![u128::MAX, 0]);
+        Tags { by_user: Some([2, 1].map(|user| (user, tags())).into()) }.encode().expect("JSON")
+    };
+    let tags = format!(r#"[["a","b","c"],[{},0]]"#, u128::MAX);
+    let expected = format!(r#"{{"by_user":{{"1":{tags},"2":{tags}}}}}"#);
+    assert!((0..20).map(encode).all(|json| json == expected));
+}
