@@ -156,7 +156,7 @@ impl Replica {
 
     /// Returns `true` if this member is a leader that knows the current state of the backup.
     pub(super) fn leads_backup(&self) -> bool {
-        self.raft.is_leader() && self.is_current() && !self.has_stopped_applying()
+        self.raft.is_leader() && self.is_current() && self.condition.may_apply()
     }
 
     fn uploads_backup(&self) -> bool {

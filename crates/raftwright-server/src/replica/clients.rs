@@ -28,7 +28,7 @@ use super::members::ChangeRequest;
 use super::postponed::PostponedRequest;
 use super::proposals::{EntryHeader, QueuedRequest, SessionChange, SessionPosition};
 use super::queries::QueryRequest;
-use super::{Machine, Origin, Replica};
+use super::{Condition, Machine, Origin, Replica};
 
 /// A follower counts as unable to apply entries once it has lacked a committed entry for this many
 /// milliseconds. A write through it would probably time out, with an unknown outcome.
@@ -53,7 +53,9 @@ impl Replica {
         self.receive_fetched(from, request, &reply.answer);
         // A successful write proves that its entry is committed, so the core can advance the commit
         // index without waiting for the next `AppendEntries`.
-        if let (Answer::Written { at, .. }, None) = (&reply.answer, self.diverged_at) {
+        if let Answer::Written { at, .. } = &reply.answer
+            && self.condition.may_vote()
+        {
             self.step_core(now, Input::Committed { from, at: *at });
         }
         let leader = self.address_of(from).map(str::to_owned);
@@ -109,11 +111,11 @@ impl Replica {
         let (committed, since) = self.leader_commit;
         let lags = self.machine.applied() < committed;
         let missing = if lags { self.space.dropped_bytes } else { 0 };
-        if let Some(reason) = self.stop_reason() {
+        if let Err(reason) = self.condition.may_serve() {
             Some(reason.to_string())
         } else if self.raft.is_leader() {
             None
-        } else if self.machine.is_blocked() {
+        } else if self.condition == Condition::Blocked {
             Some(self.reason_of_block().to_string())
         } else if !self.space.has_space_for_entries(missing + bytes) {
             Some("its disk is full".into())
@@ -139,10 +141,10 @@ impl Replica {
             let reason = Reason::CannotInit(InitObstacle::HasCluster);
             return self.ready.refuse(origin, Outcome::NotApplied, reason);
         }
-        if request == Request::Snapshot && self.has_lost_files() {
+        if request == Request::Snapshot && self.condition.lost_files().is_some() {
             return self.rescue_state(origin);
         }
-        if let Some(reason) = self.stop_reason() {
+        if let Err(reason) = self.condition.may_serve() {
             return self.ready.refuse(origin, Outcome::NotApplied, reason);
         }
         if request == Request::Snapshot {
@@ -499,8 +501,7 @@ impl Replica {
         let is_leaving = self.stopping || self.raft.handing_over().is_some();
         self.raft.is_leader()
             && !is_leaving
-            && self.diverged_at.is_none()
-            && !self.machine.is_blocked()
+            && self.condition.may_apply()
             && self.space.has_room(self.log_bytes_to_admit(0), &self.raft)
             && self.overload().is_none()
     }

@@ -211,6 +211,6 @@ impl Replica {
     /// job. Always returns `false` on a diverged member.
     pub(crate) fn has_database_changes(&self) -> bool {
         let Some(commits) = &self.database_commits else { return false };
-        self.diverged_at.is_none() && (commits.due.is_some() || self.is_machine_busy())
+        self.condition.may_vote() && (commits.due.is_some() || self.is_machine_busy())
     }
 }

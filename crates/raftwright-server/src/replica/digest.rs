@@ -1,4 +1,4 @@
-//! Detects diverged logs by comparing digests, and takes a diverged member out of service.
+//! Detects diverged logs by comparing digests.
 //!
 //! Raft assumes that two entries with the same index and term are identical. Undetected data loss
 //! can break that assumption. Each member therefore keeps a *digest*, a running hash of all entries
@@ -11,7 +11,6 @@
 use raftwright_core::{Index, Term, Time};
 use raftwright_log::Entry;
 use raftwright_protocol::wire::LogDigest;
-use raftwright_protocol::{Outcome, Reason};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Replica;
@@ -44,14 +43,14 @@ impl Replica {
     #[must_use]
     pub fn digest(&self) -> Option<LogDigest> {
         let digest = LogDigest { time: self.clock.settled_cluster_time(), ..self.machine.digest() };
-        self.diverged_at.is_none().then_some(digest)
+        self.condition.may_vote().then_some(digest)
     }
 
     /// Handles a digest from the leader of `term`. The digest is compared with this member's own
     /// once this member has applied the same entries.
     pub fn receive_digest(&mut self, now: Time, term: Term, digest: LogDigest) {
         self.begin_call(now);
-        if self.diverged_at.is_some() {
+        if !self.condition.may_vote() {
             return;
         }
         self.clock.observe_leader(term, digest.time);
@@ -76,36 +75,6 @@ impl Replica {
         };
         if leader_digest.value != own {
             self.stop_serving(Divergence::Log(index));
-        }
-    }
-
-    /// Stops applying entries and serving clients.
-    ///
-    /// From now on, this member neither sends nor receives Raft messages, as if it were
-    /// partitioned. Raft tolerates partitions, so the member can safely resume later from a
-    /// leader's snapshot.
-    pub(super) fn stop_serving(&mut self, divergence: Divergence) {
-        let (Divergence::Log(at) | Divergence::State(at) | Divergence::Undecided(at)) = divergence;
-        self.diverged_at = Some(at);
-        self.leader_digest = None;
-        self.verifier.differs_at = match divergence {
-            Divergence::Log(_) => None,
-            Divergence::State(_) | Divergence::Undecided(_) => Some(at),
-        };
-        // Also hide the state from the application's direct reads.
-        self.machine.apply.make_current(&self.machine.users, true);
-        self.fail_all_requests(&Reason::Diverged { at });
-        self.ready.divergence = Some(divergence);
-    }
-
-    /// Fails all requests in progress, because this member will never learn their outcome.
-    pub(super) fn fail_all_requests(&mut self, reason: &Reason) {
-        self.fail_pending_requests();
-        self.forwards.handle_leader_change(None, &mut self.ready);
-        self.queries.refuse_all(reason, &mut self.ready);
-        self.refuse_snapshot_requests(reason);
-        if let Some((_, origin)) = self.verifier.hash_request.take() {
-            self.ready.refuse(origin, Outcome::NotApplied, reason.clone());
         }
     }
 }

@@ -234,7 +234,7 @@ impl Replica {
     /// The follower waits only for work that needs no further entries. Otherwise, it might never
     /// receive the deletion that frees its disk.
     pub(super) fn awaits_file_space(&mut self, received: &Chunk) -> bool {
-        if self.persistence() != Persistence::Files || self.has_stopped_applying() {
+        if self.persistence() != Persistence::Files || !self.condition.may_apply() {
             return false;
         }
         let Some(reclaimable) = self.reclaimable_bytes() else { return false };

@@ -39,7 +39,6 @@ use raftwright_protocol::{
     Answer, CANNOT_REPAIR_ADVICE, ClientId, Outcome, Reason, Request, UserId,
 };
 
-use super::jobs::Halt;
 use super::{Forward, InstalledSnapshot, Machine, Origin, Replica, URGENT};
 use crate::state_machine::Persistence;
 use crate::storage::file_repair::{RepairDone, RepairJob, RepairStep};
@@ -177,6 +176,16 @@ impl FileRepair {
         self.next_transfer_at = self.next_transfer_at.min(now + 2 * self.election_timeout);
     }
 
+    /// Records that a corrupt file has blocked the state machine after the entry `applied`.
+    pub(super) fn note_block(&mut self, applied: Index) {
+        // Earlier attempts may have failed on other corruption.
+        if self.blocked_at.replace(applied) != Some(applied) {
+            self.failures = 0;
+            self.next_attempt_at = Time(0);
+            self.hasten_transfers(self.last_step);
+        }
+    }
+
     /// Shortens the pause before the next attempt, because the new peer may have the missing data.
     pub(super) fn note_new_peer(&mut self, now: Time) {
         self.hasten_transfers(now);
@@ -196,33 +205,13 @@ impl Replica {
         self.file_repair.is_receiving = is_receiving;
     }
 
-    /// Handles a failed job. Blocks the state machine until the next repair if a corrupt file can
-    /// explain the failure. Otherwise halts.
-    pub(super) fn block_or_halt(&mut self, failure: Halt) {
-        if !matches!(failure, Halt::StateMachine(_, Some(_))) || self.machine.damage().is_none() {
-            return self.halt(failure);
-        }
-        self.machine.blocked_by = Some(failure.to_string());
-        self.machine.make_current();
-        self.needs_step = true;
-
-        // Earlier attempts may have failed on other corruption.
-        let repair = &mut self.file_repair;
-        let applied = self.machine.applied();
-        if repair.blocked_at.replace(applied) != Some(applied) {
-            repair.failures = 0;
-            repair.next_attempt_at = Time(0);
-            repair.hasten_transfers(repair.last_step);
-        }
-    }
-
     /// Advances the repair, or starts an attempt if one is due.
     pub(super) fn continue_file_repair(&mut self, now: Time) {
         let repair = &mut self.file_repair;
         repair.last_step = now;
         repair.replaying_since =
             repair.is_replaying().then_some(repair.replaying_since.unwrap_or(now));
-        if self.jobs.has_halted() || self.diverged_at.is_some() {
+        if !self.condition.may_repair() {
             return self.cancel_attempt();
         }
         if !self.file_repair.is_needed {
@@ -492,6 +481,7 @@ impl Replica {
         machine.forget_damage_of_other_files();
         machine.make_current();
         let old = std::mem::replace(&mut self.machine, machine);
+        self.start_with_new_state();
         self.jobs.note_replacement();
         self.clock.observe(self.machine.time);
 
@@ -556,7 +546,7 @@ impl Replica {
     #[must_use]
     pub fn can_repair_from(&self, at: LogId) -> bool {
         self.file_repair.is_needed
-            && self.diverged_at.is_none()
+            && self.condition.may_vote()
             && self.snapshots.newest.index < at.index
             && at.index <= self.raft.commit_index()
             && self.raft.term_at(at.index) == Ok(at.term)

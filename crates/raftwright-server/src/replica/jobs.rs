@@ -88,8 +88,6 @@ pub(super) struct Jobs {
     /// The empty machine that stands in for the real one during a job. Kept here between jobs for
     /// reuse.
     placeholder: Option<Box<Machine>>,
-    /// Set if a committed entry could not be applied. No later entry may be applied then.
-    halted: bool,
 }
 
 /// Result of applying one log entry.
@@ -238,11 +236,6 @@ impl Halt {
 }
 
 impl Jobs {
-    /// Returns `true` if a committed entry could not be applied.
-    pub(super) const fn has_halted(&self) -> bool {
-        self.halted
-    }
-
     /// Records that a snapshot has replaced the state machine.
     ///
     /// If a job is still running on the old state machine, the new one has to wait for it. Running
@@ -285,12 +278,6 @@ impl Replica {
             && !self.snapshots.is_resetting_log()
     }
 
-    /// Returns `true` if no more jobs are created, because the state machine has failed or is
-    /// blocked by a corrupt file, or because this member has diverged.
-    pub(super) const fn has_stopped_applying(&self) -> bool {
-        self.jobs.halted || self.diverged_at.is_some() || self.machine.is_blocked()
-    }
-
     /// Returns the state machine, unless it is busy.
     pub(super) fn idle_machine(&self) -> Option<&Machine> {
         (!self.is_machine_busy()).then_some(&self.machine)
@@ -312,18 +299,18 @@ impl Replica {
                 || self.has_verification_work()
                 || self.has_file_work()
                 || !self.postponed.is_empty());
-        !self.has_stopped_applying() && (has_work || self.can_fill_database())
+        self.condition.may_apply() && (has_work || self.can_fill_database())
     }
 
     /// Returns `true` if there are committed entries that this member has yet to apply.
     #[must_use]
     pub fn is_behind(&self) -> bool {
-        self.diverged_at.is_none() && self.log.bound > self.machine.applied()
+        self.condition.may_vote() && self.log.bound > self.machine.applied()
     }
 
     /// Creates the next job for the state machine, unless it is busy or there is nothing to do.
     pub(super) fn prepare_job(&mut self, now: Time) {
-        if self.has_stopped_applying() {
+        if !self.condition.may_apply() {
             return;
         }
         if self.can_fill_database() {
@@ -452,7 +439,8 @@ impl Replica {
         self.finish_entries(now, applied);
         self.note_refusals(now, Asked::Write);
         // Do not print the output of entries at or after a divergence.
-        let is_shown = |index| self.diverged_at.is_none_or(|diverged| index < diverged);
+        let is_shown =
+            |index| self.condition.may_vote() || Some(index) < self.condition.diverged_at();
         self.ready.lines.extend(lines.into_iter().filter(|(index, _)| is_shown(*index)));
         if let Some(why) = halt {
             self.block_or_halt(why);
@@ -462,10 +450,14 @@ impl Replica {
         if self.machine.applied() > before {
             self.step_core(now, Input::Applied(self.machine.applied()));
         }
-        self.queries.finish_reads(reads, self.stop_reason().as_ref(), &mut self.ready);
+        self.queries.finish_reads(
+            reads,
+            self.condition.may_serve().err().as_ref(),
+            &mut self.ready,
+        );
         self.note_refusals(now, Asked::Read);
 
-        if let Some(frozen) = frozen.filter(|_| !self.has_lost_files()) {
+        if let Some(frozen) = frozen.filter(|_| self.condition.lost_files().is_none()) {
             self.use_frozen_state(frozen);
         }
         self.follow_database_commits(now);
@@ -480,19 +472,13 @@ impl Replica {
             self.proposals.answer(entry.index, entry.term, entry.answer, &mut self.ready);
             self.compare_digests(entry.index, entry.digest);
             if let Some(Answer::Verified(result)) = verified
-                && self.diverged_at.is_none()
+                && self.condition.may_vote()
             {
                 self.apply_verification(now, &result);
             }
-            if self.diverged_at.is_some() {
+            if !self.condition.may_vote() {
                 break;
             }
         }
-    }
-
-    /// Permanently stops applying entries after a failed job, and reports the reason to the driver.
-    pub(super) fn halt(&mut self, why: Halt) {
-        self.jobs.halted = true;
-        self.ready.halt = Some(why);
     }
 }

@@ -24,7 +24,7 @@
 //! ```
 //!
 //! To follow a write through the code, read `clients.rs`, `proposals.rs`, `jobs.rs` and
-//! `machine.rs`. Reads are in `queries.rs`.
+//! `machine.rs`. Reads are in `queries.rs`. `condition.rs` says when a member stops serving.
 //!
 //! **Invariant:** the replica is deterministic. It uses no clock, socket, file or thread, so the
 //! same calls with the same timestamps produce the same results.
@@ -71,6 +71,7 @@ mod bump;
 mod clients;
 mod cluster_time;
 mod commit_record;
+mod condition;
 mod database_commits;
 mod digest;
 mod disk_space;
@@ -81,7 +82,6 @@ mod idempotency;
 mod jobs;
 mod limits;
 mod log;
-mod lost_files;
 mod machine;
 mod member_data;
 mod members;
@@ -95,6 +95,7 @@ mod ready;
 mod repair;
 mod replay;
 mod report;
+mod rescue;
 mod signals;
 mod slow_query;
 mod snapshot_check;
@@ -106,6 +107,7 @@ mod verification;
 pub use backup::{BackupNeeds, BackupView};
 pub use commit_record::CommitRecord;
 pub(crate) use commit_record::Database;
+pub use condition::Condition;
 pub use digest::Divergence;
 pub use frozen_state::{FrozenState, decode_configuration};
 pub(crate) use frozen_state::{decode_state_machine_name, decode_superseded};
@@ -134,6 +136,8 @@ pub use start::{Unusable, initial_membership, read_shown_mark, recovered};
 #[derive(Debug)]
 pub struct Replica {
     raft: Raft,
+    /// What this member may do.
+    condition: Condition,
     /// Entries in memory, and pending writes and reads of the log.
     log: ReplicaLog,
     /// The state machine. While a job owns it, this is an empty placeholder with the same applied
@@ -199,11 +203,6 @@ pub struct Replica {
     leader_commit: (Index, Time),
     /// The leader's digest, kept until this member has applied the log up to its index.
     leader_digest: Option<LogDigest>,
-    /// Index at which this member stopped serving, if it has. See [`Self::stop_serving`].
-    diverged_at: Option<Index>,
-    /// Set if this member has stopped serving because it has lost files. `diverged_at` is then set
-    /// too.
-    lost_files: Option<lost_files::LostFiles>,
     snapshot_check: snapshot_check::SnapshotCheck,
 }
 
@@ -240,6 +239,7 @@ impl Replica {
             core_due: raft.next_deadline(),
             log: ReplicaLog::new(last, raft.commit_index()),
             raft,
+            condition: Condition::Healthy,
             machine: Box::new(machine),
             jobs: Jobs::default(),
             clock,
@@ -270,12 +270,11 @@ impl Replica {
             needs_step: false,
             leader_commit: (Index(0), now),
             leader_digest: None,
-            diverged_at: None,
-            lost_files: None,
             snapshot_check: snapshot_check::SnapshotCheck::default(),
         };
 
         replica.machine.measure_usage();
+        replica.start_with_new_state();
         match replica.machine.divergence.take() {
             Some(divergence) => replica.stop_serving(divergence),
             None => replica.machine.make_current(),
@@ -326,9 +325,12 @@ impl Replica {
     /// log. Also evicts log entries that are no longer needed in memory.
     fn take_ready(&mut self, now: Time, ready: &mut Ready) {
         self.note_refusals(now, Asked::Request);
-        if self.diverged_at.is_some() {
-            // A diverged member must not send Raft messages or snapshots, although its core still
-            // runs. See `stop_serving`.
+        assert!(
+            !self.condition.may_apply() || !self.machine.is_blocked(),
+            "an incomplete state is in use"
+        );
+        if !self.condition.may_vote() {
+            // The core keeps running, but nobody may hear from it.
             self.ready.messages.clear();
             self.ready.snapshot_receivers.clear();
         }
@@ -364,7 +366,7 @@ impl Replica {
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         let repair = self.file_repair.next_deadline();
-        if self.has_stopped_applying() {
+        if !self.condition.may_apply() {
             return self.core_due.into_iter().chain(repair).min();
         }
         // Answering a read that timed out needs the state machine, so ignore read deadlines during
@@ -397,12 +399,6 @@ impl Replica {
     #[must_use]
     pub const fn raft(&self) -> &Raft {
         &self.raft
-    }
-
-    /// Returns `true` if this member's log or state has diverged, so that it ignores Raft messages.
-    #[must_use]
-    pub const fn has_diverged(&self) -> bool {
-        self.diverged_at.is_some()
     }
 
     /// Returns the index of the last applied entry.
@@ -506,7 +502,7 @@ impl Replica {
         {
             self.leader_commit = (append.commit_index, now);
         }
-        if self.diverged_at.is_some() || !self.admit_entries(now, from, &chunk) {
+        if !self.condition.may_vote() || !self.admit_entries(now, from, &chunk) {
             return;
         }
         if matches!(message, Message::TimeoutNow { .. }) {

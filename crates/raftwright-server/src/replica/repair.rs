@@ -109,7 +109,7 @@ impl Replica {
     fn propose_repair_step(&mut self, now: Time, change: Change) {
         let last = self.raft.last_log_id();
         let request = RequestId(u128::from(last.term.0) << 64 | u128::from(last.index.0));
-        if self.diverged_at.is_none() {
+        if self.condition.may_vote() {
             self.step_core(now, Input::ChangeMembership { request, change });
         }
     }

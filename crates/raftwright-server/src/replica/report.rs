@@ -56,9 +56,10 @@ impl Replica {
         let named = |id| (id, self.address_of(id).unwrap_or_default().to_owned());
         // The core of a diverged member still campaigns, or briefly remains the leader, but its
         // messages are dropped. Report a follower without a leader instead.
-        let (role, leader) = match self.diverged_at {
-            Some(_) => (RoleKind::Follower, None),
-            None => (status.role, status.leader),
+        let (role, leader) = if self.condition.may_vote() {
+            (status.role, status.leader)
+        } else {
+            (RoleKind::Follower, None)
         };
         fill!(NodeStatus {
             id: Some(status.id),
@@ -88,8 +89,8 @@ impl Replica {
             })),
             format: self.machine.format(),
             newest_format: self.machine.newest_format,
-            diverged_at: self.lost_files.as_ref().map_or(self.diverged_at, |lost| lost.diverged_at),
-            lost_files: self.lost_files.as_ref().map(|lost| lost.what.clone()),
+            diverged_at: self.condition.diverged_at(),
+            lost_files: self.condition.lost_files().map(str::to_owned),
             state_differs_at: self.verifier.differs_at,
             lost_entries: self.lost_entries(),
             awaits_init: false,

@@ -26,9 +26,8 @@ impl Replica {
         let at = self.snapshots.newest;
         // A database needs no snapshot to restart.
         let is_needed = at.index > Index(0) && self.persistence() != Persistence::Database;
-        let is_serving = !self.jobs.has_halted() && self.diverged_at.is_none();
         if is_needed
-            && is_serving
+            && self.condition.may_repair()
             && !self.snapshots.is_changing()
             && !self.snapshot_check.is_running
         {

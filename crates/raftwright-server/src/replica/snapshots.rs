@@ -36,7 +36,7 @@ use raftwright_protocol::{Answer, Outcome, Reason, Refusal};
 use super::database_commits::RETRY_INTERVALS;
 use super::frozen_state::FrozenState;
 use super::machine::Machine;
-use super::{InstalledSnapshot, LogRead, Origin, Replica};
+use super::{Condition, InstalledSnapshot, LogRead, Origin, Replica};
 use crate::state_machine::Persistence;
 
 /// Delay before retrying a failed snapshot, in milliseconds.
@@ -533,7 +533,7 @@ impl Replica {
         // yet. A repair replays entries from the log.
         self.snapshots.newest.index <= self.raft.durable_index()
             && !self.snapshots.is_resetting_log()
-            && self.diverged_at.is_none()
+            && self.condition.may_vote()
             && !self.file_repair.holds_checkpoints()
     }
 
@@ -660,7 +660,7 @@ impl Replica {
     /// is restored later, once the log durably continues from the snapshot.
     pub fn receive_snapshot(&mut self, now: Time, from: NodeId, term: Term, machine: Machine) {
         self.begin_call(now);
-        if self.diverged_at.is_some() && self.verifier.differs_at.is_none() {
+        if let Condition::DivergedLog(_) | Condition::FilesLost { .. } = self.condition {
             // The logs have diverged. Installing the snapshot would discard entries that exist only
             // here, and the operator may need them.
             let answer = SnapshotAnswer::Useless("its log has diverged from the leader's".into());
@@ -688,7 +688,7 @@ impl Replica {
         machine.suppress_output_until(self.machine.shown);
         let skipped = at.index.0.saturating_sub(self.machine.applied().0);
         self.snapshots.replaced = Some(std::mem::replace(&mut self.machine, Box::new(machine)));
-        self.diverged_at = None;
+        self.start_with_new_state();
         self.verifier.differs_at = None;
         self.jobs.note_replacement();
         self.end_file_repair_by_snapshot();

@@ -217,11 +217,11 @@ impl Replica {
         self.file_scheduler.note_backpressure(now, self.machine.file_stats.backpressure_percent);
         self.delay_wanted_checkpoint(now);
         // A blocked state machine does not stop the scrub, which may find more files to repair.
-        if self.jobs.has_halted() || self.diverged_at.is_some() {
+        if !self.condition.may_repair() {
             return;
         }
 
-        if !self.machine.is_blocked()
+        if self.condition.may_apply()
             && self.file_scheduler.work_at.is_some_and(|at| at <= now)
             && let Some(work) = self.machine.file_needs.work.take()
         {

@@ -226,7 +226,7 @@ impl Replica {
 
     /// Starts or finishes a comparison if that is due, and advances the resyncs.
     pub(super) fn continue_verification(&mut self, now: Time) {
-        if self.diverged_at.is_some() {
+        if !self.condition.may_vote() {
             return;
         }
         let is_due = self.verification_deadline().is_some_and(|deadline| deadline <= now);

@@ -192,7 +192,7 @@ impl Process {
                         world.checkers.messages_received(self.index, peer, &frames);
                     }
                     // A leader whose state is hidden while it repairs a file still hears its peers.
-                    if self.server.member().is_some_and(|it| !it.replica().has_diverged()) {
+                    if self.server.member().is_some_and(|it| it.replica().condition().may_vote()) {
                         world.checkers.responses_received(self.index, peer, &frames);
                     }
                 }

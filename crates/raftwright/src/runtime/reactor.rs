@@ -498,7 +498,9 @@ impl<'a> Reactor<'a> {
     }
 
     fn has_lost_files(&self) -> bool {
-        self.server.member().is_some_and(|member| member.replica().has_lost_files())
+        self.server
+            .member()
+            .is_some_and(|member| member.replica().condition().lost_files().is_some())
     }
 
     fn handle_lost_files(&mut self, what: String) {

@@ -11,7 +11,7 @@ use raftwright::backup::Source;
 use raftwright::client::{Client, ClientOptions, TypedClient};
 use raftwright::report::ProblemKind;
 use raftwright::state_machine::{Extensions, Maintenance, Queries};
-use raftwright::testing::{Cause, Cluster, check};
+use raftwright::testing::{Cause, Cluster, FreePort, check};
 use raftwright::{
     Bytes, Codec, CodecError, Consistency, DiskStateMachine, Entry, FailureClass, Node, Outcome,
     Snapshot, SnapshotLimits, StateMachine, Verdict, block_on, json_codec, node,
@@ -350,8 +350,8 @@ fn a_snapshot_is_never_restored_into_shared_state() {
     let counter = SharedCounter::default();
     let handle = counter.clone();
     let dir = tempfile::tempdir().expect("a directory");
-    let address = format!(":{}", raftwright_testkit::e2e::free_ports::<1>()[0]);
-    let builder = node(dir.path()).listen(address.parse::<raftwright::Address>().expect("valid"));
+    let port = FreePort::new().expect("a port");
+    let builder = node(dir.path()).listen(port.address().clone()).cluster([port.address().clone()]);
     let node = builder.start(move || handle.clone()).expect("started");
 
     node.write(7).wait().expect("written");

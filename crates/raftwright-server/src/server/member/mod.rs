@@ -416,7 +416,7 @@ impl Member {
         }
         // A member whose log has diverged is not repaired, because a repair would discard the log
         // that records the divergence.
-        if self.replica.status().diverged_at.is_none() {
+        if self.replica.condition().diverged_at().is_none() {
             self.end_with(End::Damaged(what));
         }
     }
@@ -555,7 +555,7 @@ impl Member {
     ///
     /// A member that has lost files stops only on request, because its state would be lost with it.
     fn end_with(&mut self, end: End) {
-        if self.replica.has_lost_files() {
+        if self.replica.condition().lost_files().is_some() {
             return;
         }
         if !matches!(

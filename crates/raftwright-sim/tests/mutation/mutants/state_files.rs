@@ -106,9 +106,9 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "timers",
         edits: &[Edit {
-            file: REPAIR,
+            file: "raftwright-server/src/replica/condition.rs",
             find: "self.machine.blocked_by = Some(failure.to_string());",
-            replace: "self.machine.blocked_by = Some(failure.to_string()).filter(|_| !MUTATED);",
+            replace: "if MUTATED { return; } self.machine.blocked_by = Some(failure.to_string());",
         }],
     },
     Mutant {

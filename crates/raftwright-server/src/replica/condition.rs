@@ -1,0 +1,206 @@
+//! What a member may do: vote, apply entries, and serve clients.
+//!
+//! A member that can no longer trust a part of its data stops using that part. It keeps running, so
+//! that it can be repaired, or so that an operator can rescue the rest. This file contains every
+//! change of the [`Condition`]. The member's status, and with it readiness and the diagnosis, report it.
+//!
+//! ```text
+//! condition    cause                            vote  apply  serve  ends with
+//! Healthy                                       yes   yes    yes
+//! Blocked      a corrupt file of the state      yes   no     relays a repair, or a leader's snapshot
+//! Halted       an entry cannot be applied       yes   no     relays the exit of the process
+//! WrongState   a majority has another state     no    no     no     `raft member resync`
+//! DivergedLog  the leader has another log       no    no     no     the replacement of the member
+//! FilesLost    the log or the identity is gone  no    no     no     a restart
+//! ```
+//!
+//! A member that *relays* answers no request from its own state, but forwards requests to the leader.
+//! A new cause only moves a member down this table.
+//!
+//! A member that may not vote neither sends nor receives Raft messages, as if it were partitioned. Raft
+//! tolerates partitions, so the member can safely resume from a leader's snapshot.
+
+use raftwright_core::{Index, RoleKind, Time};
+use raftwright_protocol::{Outcome, Reason};
+
+use super::{Divergence, Halt, Replica, RoleChange};
+
+/// The state of a member's data, which determines what the member may do. Later variants are worse.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Condition {
+    /// Nothing is wrong, or only files that the member has not needed yet.
+    Healthy,
+    /// The state is incomplete, because a corrupt file kept it from loading or interrupted a command.
+    Blocked,
+    /// A committed entry could not be applied. Skipping it would make the state diverge.
+    Halted,
+    /// The state at this index differs from that of a majority of the voters.
+    WrongState(Index),
+    /// The log differs from the leader's at this committed index.
+    DivergedLog(Index),
+    /// The member would forget its votes and acknowledgments at its next restart.
+    FilesLost {
+        /// Describes what was lost.
+        what: String,
+        /// The condition of the state in memory, which an operator may want to rescue.
+        in_memory: Box<Self>,
+    },
+}
+
+impl Condition {
+    /// Returns `true` if the member takes part in Raft: it votes, and appends entries to its log.
+    #[must_use]
+    pub const fn may_vote(&self) -> bool {
+        matches!(self, Self::Healthy | Self::Blocked | Self::Halted)
+    }
+
+    /// Returns `true` if the member applies entries, and answers queries from its state.
+    #[must_use]
+    pub const fn may_apply(&self) -> bool {
+        matches!(self, Self::Healthy)
+    }
+
+    /// Checks that the member may accept a client's request, if only to forward it to the leader.
+    ///
+    /// # Errors
+    /// Returns the reason with which the member rejects all requests except those for its status.
+    pub const fn may_serve(&self) -> Result<(), Reason> {
+        match self {
+            Self::Healthy | Self::Blocked | Self::Halted => Ok(()),
+            Self::WrongState(at) | Self::DivergedLog(at) => Err(Reason::Diverged { at: *at }),
+            Self::FilesLost { .. } => Err(Reason::FilesLost),
+        }
+    }
+
+    /// Returns `true` if the member may check and repair the files of its state.
+    pub(super) const fn may_repair(&self) -> bool {
+        matches!(self, Self::Healthy | Self::Blocked)
+    }
+
+    /// Returns the index at which the member's log or state has diverged, if it has.
+    #[must_use]
+    pub fn diverged_at(&self) -> Option<Index> {
+        match self {
+            Self::Healthy | Self::Blocked | Self::Halted => None,
+            Self::WrongState(at) | Self::DivergedLog(at) => Some(*at),
+            Self::FilesLost { in_memory, .. } => in_memory.diverged_at(),
+        }
+    }
+
+    /// Returns a description of the files that are gone, if any.
+    #[must_use]
+    pub fn lost_files(&self) -> Option<&str> {
+        match self {
+            Self::FilesLost { what, .. } => Some(what),
+            _ => None,
+        }
+    }
+
+    fn worsen(&mut self, to: Self) {
+        match self {
+            Self::FilesLost { in_memory, .. } => in_memory.worsen(to),
+            _ => *self = to.max(self.clone()),
+        }
+    }
+}
+
+impl Replica {
+    /// Returns what this member may do.
+    #[must_use]
+    pub const fn condition(&self) -> &Condition {
+        &self.condition
+    }
+
+    /// Sets the condition for a state that was just loaded: at startup, by a repair, or from a leader's
+    /// snapshot. This is the only way back to [`Condition::Healthy`].
+    pub(super) fn start_with_new_state(&mut self) {
+        if let Condition::Healthy | Condition::Blocked | Condition::WrongState(_) = self.condition {
+            self.condition =
+                if self.machine.is_blocked() { Condition::Blocked } else { Condition::Healthy };
+        }
+    }
+
+    /// Handles a job of the state machine that has failed. The member is blocked until the next repair
+    /// if a corrupt file can explain the failure. Otherwise it halts.
+    pub(super) fn block_or_halt(&mut self, failure: Halt) {
+        if !matches!(failure, Halt::StateMachine(_, Some(_))) || self.machine.damage().is_none() {
+            return self.halt(failure);
+        }
+        self.machine.blocked_by = Some(failure.to_string());
+        self.condition.worsen(Condition::Blocked);
+        self.machine.make_current();
+        self.file_repair.note_block(self.machine.applied());
+        self.needs_step = true;
+    }
+
+    /// Stops applying entries for good, and tells the driver to exit.
+    pub(super) fn halt(&mut self, why: Halt) {
+        self.condition.worsen(Condition::Halted);
+        self.ready.halt = Some(why);
+    }
+
+    /// Takes this member out of service, because its log or its state has diverged.
+    pub(super) fn stop_serving(&mut self, divergence: Divergence) {
+        let (at, condition) = match divergence {
+            Divergence::Log(at) => (at, Condition::DivergedLog(at)),
+            Divergence::State(at) | Divergence::Undecided(at) => (at, Condition::WrongState(at)),
+        };
+        self.verifier.differs_at = matches!(condition, Condition::WrongState(_)).then_some(at);
+        self.condition.worsen(condition);
+        // Also hide the state from the application's direct reads.
+        self.machine.apply.make_current(&self.machine.users, true);
+        self.fail_all_requests(&Reason::Diverged { at });
+        self.ready.divergence = Some(divergence);
+    }
+
+    /// Takes this member out of service for good, because files of the data directory are gone. `what`
+    /// describes the loss. Only a restart can tell whether files that have come back are complete.
+    ///
+    /// From now on, the driver must leave the data directory alone, must not report the results of
+    /// earlier snapshot jobs, and must write [`Ready::frozen`](super::Ready::frozen) elsewhere.
+    pub fn lose_files(&mut self, now: Time, what: String) {
+        self.begin_call(now);
+        let in_memory = Box::new(self.condition.clone());
+        self.condition = Condition::FilesLost { what, in_memory };
+        self.fail_all_requests(&Reason::FilesLost);
+        self.abandon_snapshot(&Reason::FilesLost);
+        let change = RoleChange { role: RoleKind::Follower, term: self.raft.term(), leader: None };
+        self.ready.role_changes.push(change);
+    }
+
+    /// Fails all requests in progress, because this member will never learn their outcome.
+    fn fail_all_requests(&mut self, reason: &Reason) {
+        self.leader_digest = None;
+        self.fail_pending_requests();
+        self.forwards.handle_leader_change(None, &mut self.ready);
+        self.queries.refuse_all(reason, &mut self.ready);
+        self.refuse_snapshot_requests(reason);
+        if let Some((_, origin)) = self.verifier.hash_request.take() {
+            self.ready.refuse(origin, Outcome::NotApplied, reason.clone());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Condition::{Blocked, DivergedLog, FilesLost, Halted, Healthy, WrongState};
+    use super::Index;
+
+    #[test]
+    fn a_milder_cause_does_not_return_a_member_to_the_quorum() {
+        let mut condition = Healthy;
+        for cause in [WrongState(Index(7)), Blocked, Halted] {
+            condition.worsen(cause);
+            assert_eq!(condition, WrongState(Index(7)));
+        }
+
+        let mut condition = FilesLost { what: "wal".into(), in_memory: Box::new(Healthy) };
+        assert_eq!(condition.diverged_at(), None);
+        condition.worsen(DivergedLog(Index(9)));
+        assert_eq!(
+            (condition.lost_files(), condition.diverged_at()),
+            (Some("wal"), Some(Index(9)))
+        );
+        assert!(!condition.may_vote() && !condition.may_apply() && condition.may_serve().is_err());
+    }
+}

@@ -1,0 +1,44 @@
+//! Lets an operator rescue the state of a member whose log or identity is gone.
+//!
+//! Such a member is out of service (see `condition.rs`), but must not exit. If a majority has lost its
+//! files, for example to a wrong `rm -rf`, the running processes hold the last copies of the data.
+//! Their state is correct, so the application can still read it locally, and a client can still
+//! request a snapshot.
+
+use std::io;
+
+use raftwright_protocol::{Outcome, Reason};
+
+use super::{Condition, FrozenState, Origin, Replica};
+
+impl Replica {
+    /// Handles a client's request for a snapshot after the loss.
+    pub(super) fn rescue_state(&mut self, origin: Origin) {
+        if self.is_machine_busy() || self.snapshots.is_writing() {
+            let what = "a command or an earlier snapshot has not finished yet".into();
+            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
+        }
+        match self.freeze_whole_state() {
+            Ok(frozen) => {
+                self.queue_snapshot_request(origin);
+                self.write_snapshot(frozen);
+            }
+            Err(error) => {
+                let reason = Reason::Invalid(format!("snapshot failed: {error}"));
+                self.ready.refuse(origin, Outcome::NotApplied, reason);
+            }
+        }
+    }
+
+    /// Captures the state in a form that lists no files. This runs outside of a job, because a
+    /// member that is out of service has no heartbeats that it could delay.
+    fn freeze_whole_state(&mut self) -> io::Result<FrozenState> {
+        let has_halted = matches!(&self.condition, Condition::FilesLost { in_memory, .. } if **in_memory == Condition::Halted);
+        let is_intact = !has_halted && !self.machine.is_blocked();
+        let Some(position) = self.applied_position().filter(|_| is_intact) else {
+            return Err(io::Error::other("the member has no consistent state"));
+        };
+        self.machine.commit(&position)?;
+        self.machine.freeze_for_hash(position)
+    }
+}
