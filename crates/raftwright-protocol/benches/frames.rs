@@ -13,7 +13,7 @@ use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
 use raftwright_core::{AppendEntries, EntryKind, EntryMeta, Index, LogId, Message, Term};
 use raftwright_log::{Kind, LogBuffer, encoded_len};
 use raftwright_protocol::Request;
-use raftwright_protocol::wire::{EncodedFrame, Frame, FrameDecoder, encode_message};
+use raftwright_protocol::wire::{EncodedFrame, FitnessReport, Frame, FrameDecoder, encode_message};
 
 const PAYLOAD: [u8; 256] = [7; 256];
 const FRAME_BYTES_MAX: usize = 16 << 20;
@@ -52,7 +52,7 @@ fn appends(criterion: &mut Criterion) {
     for count in [1, 64, 1024] {
         let (message, entries) = append(count);
         let mut group = criterion.benchmark_group(format!("append of {count}"));
-        let encode = || encode_message(&message, &entries, 1 << 30, false, None);
+        let encode = || encode_message(&message, &entries, FitnessReport::healthy(1 << 30), None);
         group.bench_function("encode", |bencher| bencher.iter(|| black_box(encode())));
         let bytes = bytes_of(&encode());
         group.bench_function("decode", |bencher| bencher.iter(|| decode(black_box(&bytes))));

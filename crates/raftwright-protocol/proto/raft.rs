@@ -246,6 +246,10 @@ pub struct PeerMessage {
     pub digest: ::core::option::Option<LogDigest>,
     #[prost(bool, tag = "12")]
     pub is_full: bool,
+    #[prost(bool, tag = "13")]
+    pub is_stuck: bool,
+    #[prost(bool, tag = "14")]
+    pub is_corrupt: bool,
     #[prost(oneof = "peer_message::Content", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub content: ::core::option::Option<peer_message::Content>,
 }

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use raftwright_core::{Config, Direction, Index, Member, Membership, NodeId, Recovered, Time};
 use raftwright_log::{SnapshotInfo, decode_entries};
+use raftwright_protocol::wire::FitnessReport;
 use raftwright_protocol::{Answer, Request};
 use raftwright_server::replica::{Chunk, Limits, Machine, Origin, OutgoingMessage, Ready, Replica};
 use raftwright_server::{Entry, Hosted, Snapshot, StateMachine};
@@ -144,7 +145,7 @@ impl Cluster {
             let decoded = entries.iter().map(|bytes| decode_entries(bytes).expect("ours"));
             let chunk = Chunk { entries: decoded.flatten().collect(), bytes: entries };
             let to = &mut self.replicas[to.0 as usize - 1];
-            to.receive_message(NOW, id, message, chunk, u64::MAX, false);
+            to.receive_message(NOW, id, message, chunk, FitnessReport::healthy(u64::MAX));
         }
         if let Some((write_id, _)) = write.take() {
             self.replicas[at].handle_persisted(NOW, write_id);

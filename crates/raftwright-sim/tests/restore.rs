@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use raftwright_core::{Config, Direction, Index, LogId, Membership, NodeId, Random, Term, Time};
 use raftwright_log::{DataDir, LockHolder, Log, NodeState, Options, decode_entries};
+use raftwright_protocol::wire::FitnessReport;
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Consistency, Request};
 use raftwright_server::replica::{
@@ -246,7 +247,13 @@ impl Cluster {
             let bytes = Bytes::from(entries.concat());
             let chunk =
                 Chunk { entries: decode_entries(&bytes).expect("entries"), bytes: vec![bytes] };
-            process.replica.receive_message(now, from, message, chunk, u64::MAX, false);
+            process.replica.receive_message(
+                now,
+                from,
+                message,
+                chunk,
+                FitnessReport::healthy(u64::MAX),
+            );
         }
         if let Some(request) = request {
             process.replica.handle_request(now, Origin::default(), request);

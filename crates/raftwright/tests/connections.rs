@@ -11,7 +11,7 @@ use raftwright_core::{Index, LogId, Message, NodeId, RequestVote, Term, VoteResp
 use raftwright_log::{Kind, NodeState, encode_entry};
 use raftwright_protocol::hello::{PeerIdentity, Role};
 use raftwright_protocol::refused::HelloReason;
-use raftwright_protocol::wire::{Frame, PeerContent, PeerMessage};
+use raftwright_protocol::wire::{FitnessReport, Frame, PeerContent, PeerMessage};
 use raftwright_protocol::{MembershipState, Request};
 
 use support::{Place, Wire, welcome};
@@ -86,8 +86,7 @@ fn a_member_continues_when_its_table_of_starts_is_full() {
     let vote = Message::RequestVote(RequestVote { term: Term(8), last_log_id, transfer: true });
     let content = PeerContent::Whole(vote);
     wire.say(&Frame::Message(PeerMessage {
-        free_log_bytes: 0,
-        is_full: false,
+        fitness: FitnessReport::default(),
         content,
         digest: None,
     }));

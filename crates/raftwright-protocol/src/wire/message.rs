@@ -14,7 +14,7 @@ use super::pb::peer_message::Content;
 use super::pb::read_index_response::Result as ReadResultBody;
 use super::pb::vote_response::Refusal as VoteRefusalBody;
 use super::pb::{self, Empty};
-use super::{AppendHead, LogDigest, PeerContent, PeerMessage};
+use super::{AppendHead, FitnessReport, LogDigest, PeerContent, PeerMessage};
 
 /// Encodes a Raft message as a frame.
 ///
@@ -24,8 +24,7 @@ use super::{AppendHead, LogDigest, PeerContent, PeerMessage};
 pub fn encode_message(
     message: &Message,
     entries: &[Bytes],
-    free_log_bytes: u64,
-    is_full: bool,
+    fitness: FitnessReport,
     digest: Option<LogDigest>,
 ) -> EncodedFrame {
     let content = match message {
@@ -33,7 +32,7 @@ pub fn encode_message(
             let AppendEntries { term, prev_log_id, commit_index, round, .. } = *append;
             let count = u32::try_from(append.entries.len()).unwrap_or(u32::MAX);
             let head = AppendHead { term, prev_log_id, commit_index, count, round };
-            return seal_append(head, entries, free_log_bytes, is_full, digest);
+            return seal_append(head, entries, fitness, digest);
         }
         Message::PreVote(vote) => Content::PreVote(vote.into()),
         Message::PreVoteResponse(response) => Content::PreVoteResponse(response.into()),
@@ -46,24 +45,33 @@ pub fn encode_message(
         }
         Message::ReadIndexResponse(response) => Content::ReadIndexResponse(response.into()),
     };
-    let body = pb::PeerMessage { free_log_bytes, is_full, content: Some(content), digest: None };
-    EncodedFrame::seal(Kind::Message, &body, Vec::new())
+    EncodedFrame::seal(Kind::Message, &body(content, fitness, None), Vec::new())
+}
+
+const fn body(
+    content: Content,
+    fitness: FitnessReport,
+    digest: Option<pb::LogDigest>,
+) -> pb::PeerMessage {
+    let FitnessReport { free_log_bytes, is_full, is_stuck, is_corrupt } = fitness;
+    pb::PeerMessage {
+        free_log_bytes,
+        is_full,
+        is_stuck,
+        is_corrupt,
+        content: Some(content),
+        digest,
+    }
 }
 
 /// Encodes a Raft message from its decoded form, [`PeerMessage`].
 pub(super) fn reencode_message(message: &PeerMessage) -> EncodedFrame {
-    let (free_log_bytes, is_full) = (message.free_log_bytes, message.is_full);
+    let PeerMessage { fitness, digest, .. } = *message;
     match &message.content {
-        PeerContent::Whole(whole) => {
-            encode_message(whole, &[], free_log_bytes, is_full, message.digest)
+        PeerContent::Whole(whole) => encode_message(whole, &[], fitness, digest),
+        PeerContent::Append(head, entries) => {
+            seal_append(*head, std::slice::from_ref(entries), fitness, digest)
         }
-        PeerContent::Append(head, entries) => seal_append(
-            *head,
-            std::slice::from_ref(entries),
-            free_log_bytes,
-            is_full,
-            message.digest,
-        ),
     }
 }
 
@@ -71,8 +79,7 @@ pub(super) fn reencode_message(message: &PeerMessage) -> EncodedFrame {
 fn seal_append(
     head: AppendHead,
     entries: &[Bytes],
-    free_log_bytes: u64,
-    is_full: bool,
+    fitness: FitnessReport,
     digest: Option<LogDigest>,
 ) -> EncodedFrame {
     let append = pb::AppendEntries {
@@ -88,19 +95,15 @@ fn seal_append(
         value,
         time,
     });
-    let body = pb::PeerMessage {
-        free_log_bytes,
-        is_full,
-        content: Some(Content::AppendEntries(append)),
-        digest,
-    };
+    let body = body(Content::AppendEntries(append), fitness, digest);
     EncodedFrame::seal(Kind::Message, &body, entries.to_vec())
 }
 
 /// Decodes and validates a Raft message. The entries of an `AppendEntries` are left encoded.
 pub(super) fn decode(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<PeerMessage> {
     let body: pb::PeerMessage = fields.decode(body)?;
-    let (free_log_bytes, is_full) = (body.free_log_bytes, body.is_full);
+    let pb::PeerMessage { free_log_bytes, is_full, is_stuck, is_corrupt, .. } = body;
+    let fitness = FitnessReport { free_log_bytes, is_full, is_stuck, is_corrupt };
     let content = body.content.ok_or_else(|| unknown("Raft message type", 0))?;
     if !matches!(content, Content::AppendEntries(_)) {
         fields.no_trailer(&trailer)?;
@@ -110,7 +113,7 @@ pub(super) fn decode(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<Pee
             let head = append.validate(fields, &trailer)?;
             let content = PeerContent::Append(head, trailer);
             let digest = body.digest.map(|digest| digest.validate(fields)).transpose()?;
-            return Ok(PeerMessage { free_log_bytes, is_full, content, digest });
+            return Ok(PeerMessage { fitness, content, digest });
         }
         Content::PreVote(vote) => Message::PreVote(vote.validate(fields)?),
         Content::PreVoteResponse(response) => Message::PreVoteResponse(response.validate(fields)?),
@@ -129,7 +132,7 @@ pub(super) fn decode(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<Pee
         }
         Content::ReadIndexResponse(body) => Message::ReadIndexResponse(body.validate(fields)?),
     };
-    Ok(PeerMessage { free_log_bytes, is_full, content: PeerContent::Whole(message), digest: None })
+    Ok(PeerMessage { fitness, content: PeerContent::Whole(message), digest: None })
 }
 
 impl pb::LogDigest {

@@ -217,15 +217,34 @@ pub struct Admit {
     pub at: Index,
 }
 
-/// A Raft message between members, together with the sender's free log space and a digest of its
-/// log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerMessage {
+/// What a member says in each Raft message about its fitness to lead.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FitnessReport {
     /// Number of bytes that the sender can still write to its log. The leader uses this to accept
     /// only as many writes as a quorum can store.
     pub free_log_bytes: u64,
     /// Whether the sender's disk has no room for new data, even if its preallocated log has.
     pub is_full: bool,
+    /// Whether the sender cannot apply entries, or has been waiting for its state machine for an
+    /// election timeout.
+    pub is_stuck: bool,
+    /// Whether a file of the sender's state is known to be corrupt.
+    pub is_corrupt: bool,
+}
+
+impl FitnessReport {
+    /// Returns the report of a healthy member with this much space for its log.
+    #[must_use]
+    pub const fn healthy(free_log_bytes: u64) -> Self {
+        Self { free_log_bytes, is_full: false, is_stuck: false, is_corrupt: false }
+    }
+}
+
+/// A Raft message between members, together with the sender's fitness and a digest of its log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerMessage {
+    /// The sender's fitness to lead.
+    pub fitness: FitnessReport,
     /// The message.
     pub content: PeerContent,
     /// Digest of the entries that the sender has applied. Only a leader's `AppendEntries` has one.

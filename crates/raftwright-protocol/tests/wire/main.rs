@@ -18,8 +18,8 @@ use std::fmt::Write as _;
 use bytes::{BufMut, Bytes};
 use raftwright_core::{AppendEntries, EntryKind, EntryMeta, Index, LogId, Message, Term};
 use raftwright_protocol::wire::{
-    Frame, Kind, LogDigest, PeerContent, PeerMessage, decode_membership, encode_membership,
-    encode_message,
+    FitnessReport, Frame, Kind, LogDigest, PeerContent, PeerMessage, decode_membership,
+    encode_membership, encode_message,
 };
 
 use samples::{ENTRY, all_frames, bytes_of, decode, decoder, demoting, membership, replacing};
@@ -121,7 +121,9 @@ fn entries_are_not_copied_when_sent_or_received() {
     });
     let slices = [Bytes::from(ENTRY.to_vec()), Bytes::from(ENTRY.to_vec())];
     let digest = LogDigest { through: Index(4), value: 0xd1, time: 70 };
-    let encoded = encode_message(&message, &slices, 77, true, Some(digest));
+    let fitness =
+        FitnessReport { free_log_bytes: 77, is_full: true, is_stuck: true, is_corrupt: false };
+    let encoded = encode_message(&message, &slices, fitness, Some(digest));
     let sent: Vec<*const u8> = encoded.trailer.iter().map(|slice| slice.as_ptr()).collect();
     assert_eq!(sent, slices.each_ref().map(|slice| slice.as_ptr()));
     assert_eq!(encoded.byte_count(), encoded.head.len() + 64);
@@ -132,8 +134,8 @@ fn entries_are_not_copied_when_sent_or_received() {
     let raw = decoder.next_frame().expect("a valid frame").expect("a complete frame");
     assert_eq!(raw.trailer.as_ptr(), arrived);
     let Ok(Frame::Message(PeerMessage {
-        free_log_bytes: 77,
-        is_full: true,
+        fitness:
+            FitnessReport { free_log_bytes: 77, is_full: true, is_stuck: true, is_corrupt: false },
         content,
         digest: Some(said),
     })) = raw.decode()

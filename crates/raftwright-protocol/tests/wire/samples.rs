@@ -25,8 +25,8 @@ use raftwright_protocol::users::{
 };
 use raftwright_protocol::verification::{StateHash, Verification};
 use raftwright_protocol::wire::{
-    Admit, AppendHead, FRAME_BYTES_MAX, Frame, FrameDecoder, PeerContent, PeerMessage, RawFrame,
-    SnapshotAnswer, WireError,
+    Admit, AppendHead, FRAME_BYTES_MAX, FitnessReport, Frame, FrameDecoder, PeerContent,
+    PeerMessage, RawFrame, SnapshotAnswer, WireError,
 };
 use raftwright_protocol::{
     AddressClaim, Answer, Changed, ClientId, Consistency, IdempotencyKey, InitObstacle,
@@ -66,7 +66,7 @@ pub(crate) fn initial_members() -> Vec<InitialMember> {
 
 pub(crate) fn whole(message: Message) -> Frame {
     let content = PeerContent::Whole(message);
-    Frame::Message(PeerMessage { free_log_bytes: 1 << 30, is_full: false, content, digest: None })
+    Frame::Message(PeerMessage { fitness: FitnessReport::healthy(1 << 30), content, digest: None })
 }
 
 pub(crate) fn vote_refused(refusal: VoteRefusal) -> Frame {
@@ -106,7 +106,7 @@ fn append_in(round: u64) -> Frame {
         count: 1,
     };
     let content = PeerContent::Append(head, Bytes::from_static(&ENTRY));
-    Frame::Message(PeerMessage { free_log_bytes: 1 << 30, is_full: false, content, digest: None })
+    Frame::Message(PeerMessage { fitness: FitnessReport::healthy(1 << 30), content, digest: None })
 }
 
 fn hello_reasons() -> Vec<HelloReason> {

@@ -7,7 +7,7 @@
 //! - whether to commit another configuration (see `backup_adoption.rs`),
 //! - whether it may upload. If its check fails where another voter's passes, it probably sees the
 //!   wrong bucket or an unshared directory, and must not start a second copy there.
-//! - whether to transfer leadership to a voter that can upload.
+//! - whether it alone cannot upload. `leadership.rs` then finds a voter that can.
 //!
 //! # Example
 //!
@@ -21,7 +21,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftwright_core::{Direction, Index, Input, NodeId, Term, Time};
+use raftwright_core::{Direction, NodeId, Term, Time};
 use raftwright_protocol::backup::{
     BackupChange, BackupConfig, BackupReport, CheckResult, LocalBackup,
 };
@@ -36,10 +36,6 @@ const ROUND_MS: u64 = 100;
 
 /// How long a leader waits for missing reports, and for its own check to pass, in milliseconds.
 const PATIENCE_MS: u64 = 5000;
-
-/// Maximum interval between two attempts to transfer leadership, in milliseconds. The interval
-/// doubles after each attempt, because a transfer that fails delays clients.
-const RETRY_MS_MAX: u64 = 600_000;
 
 /// The backup settings and takeover checks of all members, and the leader's conclusions from them.
 #[derive(Debug, Default)]
@@ -89,10 +85,8 @@ struct Leading {
     fails_alone_since: Option<Time>,
     /// Since when and why the members' settings are not being adopted.
     refusal: Option<(Time, String)>,
-    /// The time and the commit index of the previous round.
-    last_round: (Time, Index),
-    /// The time of the last attempt to transfer leadership, and the pause after it in milliseconds.
-    attempt: Option<(Time, u64)>,
+    /// The time of the previous round.
+    last_round: Time,
 }
 
 impl Candidate {
@@ -123,6 +117,25 @@ impl BackupDuty {
     /// Returns `true` if this member has decided, as the leader of `term`, that it may upload.
     pub(super) fn may_upload(&self, term: Term) -> bool {
         self.leading.as_ref().is_some_and(|leading| leading.term == term && leading.may_upload)
+    }
+
+    /// Returns `true` if this leader has been unable to upload for so long that the fault may be its own.
+    pub(super) fn fails_alone(&self, now: Time) -> bool {
+        let (Some(leading), Some(_)) = (&self.leading, &self.config) else { return false };
+        let since =
+            if leading.has_passed { leading.fails_alone_since } else { Some(leading.since) };
+        since.is_some_and(|since| now - since >= PATIENCE_MS)
+    }
+
+    /// Returns `true` if there is no backup, or if the check of `peer` has passed since this leader's
+    /// began to fail.
+    pub(super) fn could_upload(&self, peer: NodeId) -> bool {
+        let Some(config) = &self.config else { return true };
+        let failed_at = match (&self.leading, self.own.check) {
+            (Some(Leading { has_passed: true, .. }), Check::Failing(since)) => Some(since),
+            _ => None,
+        };
+        self.peers.get(&peer).and_then(|peer| peer.passed_at(config)) > failed_at
     }
 
     /// Returns `true` if any member is known to have backup settings. Otherwise no reports are sent.
@@ -195,7 +208,7 @@ impl Replica {
         // A rolling restart passes through settings that cannot be adopted, but only briefly.
         let refusal = leading.and_then(|leading| {
             let (since, why) = leading.refusal.as_ref()?;
-            (leading.last_round.0 - *since >= PATIENCE_MS).then(|| why.clone())
+            (leading.last_round - *since >= PATIENCE_MS).then(|| why.clone())
         });
         if state.config.is_none() && duty.own.local.config().is_none() && refusal.is_none() {
             return None;
@@ -223,8 +236,7 @@ impl Replica {
             return;
         }
         duty.next_round_at = now + ROUND_MS;
-        let new =
-            || Leading { term, since: now, last_round: (now, Index(0)), ..Leading::default() };
+        let new = || Leading { term, since: now, last_round: now, ..Leading::default() };
         let mut leading = duty.leading.take().unwrap_or_else(new);
 
         let is_early = now - leading.since < PATIENCE_MS;
@@ -242,7 +254,7 @@ impl Replica {
                 self.assign_upload(now, &mut leading);
             }
         }
-        leading.last_round = (now, self.raft.commit_index());
+        leading.last_round = now;
         self.backup_duty.leading = Some(leading);
     }
 
@@ -290,8 +302,8 @@ impl Replica {
         membership.members.keys().copied().filter(votes).map(voter).collect()
     }
 
-    /// Decides whether this leader may upload, and transfers leadership if another voter should.
-    fn assign_upload(&mut self, now: Time, leading: &mut Leading) {
+    /// Decides whether this leader may upload.
+    fn assign_upload(&self, now: Time, leading: &mut Leading) {
         let own = &self.backup_duty.own;
         let Some(config) = &self.backup_duty.config else { return };
         let voters = || self.membership().voters.iter().map(|id| self.backup_candidate(*id));
@@ -314,47 +326,5 @@ impl Replica {
         leading.may_upload = own.local.obstacle(config).is_none()
             && !awaits_settings
             && (leading.has_passed || !(is_anybody_better || awaits_checks));
-
-        let Some(successor) = self.backup_successor(now, leading, config) else { return };
-        let pause_ms = leading.attempt.map_or(PATIENCE_MS, |(_, pause_ms)| pause_ms);
-        leading.attempt = Some((now, RETRY_MS_MAX.min(2 * pause_ms)));
-        self.ready.warning = Some(format!(
-            "this leader cannot write the backup, so it transfers leadership to {}",
-            self.address_of(successor).unwrap_or_default()
-        ));
-        self.step_core(now, Input::TransferLeadership { to: Some(successor) });
-    }
-
-    /// Returns the voter to which leadership should be transferred now for the sake of the backup.
-    fn backup_successor(
-        &self,
-        now: Time,
-        leading: &Leading,
-        config: &BackupConfig,
-    ) -> Option<NodeId> {
-        let failed_at = match self.backup_duty.own.check {
-            _ if !leading.has_passed => None,
-            Check::Failing(since) => Some(since),
-            Check::Passed(_) | Check::Pending => return None,
-        };
-        let since = if leading.has_passed { leading.fails_alone_since? } else { leading.since };
-        let is_due = now - since >= PATIENCE_MS
-            && leading.attempt.is_none_or(|(at, pause_ms)| now - at >= pause_ms);
-        if !is_due || self.raft.handing_over().is_some() {
-            return None;
-        }
-
-        let (round_at, commit_index) = leading.last_round;
-        let peers = self.raft.status().peers.into_iter();
-        let keeping_up = peers
-            .filter(|peer| peer.answered >= Some(round_at) && peer.match_index >= commit_index);
-        // A voter without disk space would give leadership back.
-        let suitable = keeping_up.map(|peer| peer.id).filter(|id| {
-            self.membership().voters.contains(id)
-                && !self.space.lacks(*id, self.log_bytes_to_admit(0), &self.raft)
-        });
-        let passed_at = |id| Some((self.backup_candidate(id)?.passed_at(config)?, id));
-        let (at, successor) = suitable.filter_map(passed_at).max()?;
-        (Some(at) > failed_at).then_some(successor)
     }
 }

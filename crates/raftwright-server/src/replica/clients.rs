@@ -108,8 +108,7 @@ impl Replica {
             // Reads and membership changes must work on nearly full disks.
             _ => 0,
         };
-        let (committed, since) = self.leader_commit;
-        let lags = self.machine.applied() < committed;
+        let lags = self.machine.applied() < self.leader_commit.0;
         let missing = if lags { self.space.dropped_bytes } else { 0 };
         if let Err(reason) = self.condition.may_serve() {
             Some(reason.to_string())
@@ -119,11 +118,17 @@ impl Replica {
             Some(self.reason_of_block().to_string())
         } else if !self.space.has_space_for_entries(missing + bytes) {
             Some("its disk is full".into())
-        } else if lags && now - since >= APPLY_LAG_MAX {
+        } else if self.apply_lag_ms(now) >= APPLY_LAG_MAX {
             Some(format!("it is more than {APPLY_LAG_MAX} ms behind the leader"))
         } else {
             None
         }
+    }
+
+    /// Returns for how many milliseconds this follower has lacked an entry that it knows is committed.
+    pub(super) fn apply_lag_ms(&self, now: Time) -> u64 {
+        let (committed, since) = self.leader_commit;
+        if self.machine.applied() < committed { now - since } else { 0 }
     }
 
     /// Routes a request: rejects it, forwards it to the leader, postpones it, or serves it here.
@@ -545,7 +550,8 @@ impl Replica {
     /// Returns the rejection for a request that needs `bytes` of free space on this member and on a
     /// quorum. Schedules a leadership transfer if that would help.
     pub(super) fn lack_of_space(&mut self, bytes: u64) -> Reason {
-        match self.schedule_transfer_for_space(bytes) {
+        self.note_lack_of_space(bytes);
+        match self.successor_with_room(bytes) {
             Some(successor) => self.handing_over(successor),
             None => Reason::DiskFull,
         }

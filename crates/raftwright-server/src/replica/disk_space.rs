@@ -1,10 +1,9 @@
 //! Tracks the free disk space of all members.
 //!
 //! Members report their free space in their Raft messages. The leader accepts an entry only if both
-//! the leader and a quorum have room for it. If the leader's disk is full but a quorum of the other
-//! members has room, it transfers leadership.
+//! the leader and a quorum have room for it. If only the leader's disk is full, `leadership.rs` finds
+//! another leader.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
@@ -15,7 +14,6 @@ use raftwright_protocol::Reason;
 use raftwright_protocol::payload::Payload;
 
 use super::Replica;
-use super::peers::Peers;
 use super::proposals::QueuedRequest;
 use crate::state_machine::Persistence;
 
@@ -38,8 +36,6 @@ pub(super) struct DiskSpace {
     unwritten: VecDeque<(WriteId, u64)>,
     /// Size of the leader's latest entries if they were dropped, and 0 if they were accepted.
     pub(super) dropped_bytes: u64,
-    /// Voter that should become the leader because it has disk space and this member does not.
-    pub(super) successor: Option<NodeId>,
 }
 
 impl DiskSpace {
@@ -50,7 +46,6 @@ impl DiskSpace {
             free: BTreeMap::new(),
             unwritten: VecDeque::new(),
             dropped_bytes: 0,
-            successor: None,
         }
     }
 
@@ -85,36 +80,9 @@ impl DiskSpace {
     pub(super) fn has_room(&self, bytes: u64, raft: &Raft) -> bool {
         self.own_free >= bytes && raft.membership().is_quorum(|id| !self.lacks(id, bytes, raft))
     }
-
-    /// Returns the connected voter with the most free space, as a candidate for a leadership
-    /// transfer.
-    ///
-    /// Returns `None` if this member can store `bytes` itself, or if the other members that can do
-    /// not form a quorum.
-    pub(super) fn voter_with_most_room(
-        &self,
-        bytes: u64,
-        raft: &Raft,
-        peers: &Peers,
-    ) -> Option<NodeId> {
-        let me = raft.id();
-        let free =
-            |id: NodeId| self.free.get(&id).copied().filter(|free| id != me && *free >= bytes);
-        if self.own_free >= bytes || !raft.membership().is_quorum(|id| free(id).is_some()) {
-            return None;
-        }
-        let voters = raft.membership().voters.iter().copied().filter(|id| peers.is_linked(*id));
-        // On a tie, choose the lowest ID.
-        voters.filter_map(|id| Some((free(id)?, Reverse(id)))).max().map(|(_, Reverse(id))| id)
-    }
 }
 
 impl Replica {
-    /// Returns `true` if this member had no room for new data in its last step.
-    pub(crate) fn is_disk_full(&self) -> bool {
-        self.raft.room_of(self.raft.id()) < Room::Everything
-    }
-
     /// Tells the Raft core which entries fit on this member's disk. The free space of the log is not
     /// enough to tell, because the state machine's files cannot use its preallocated segments.
     pub(super) fn update_own_room(&mut self, now: Time) {
@@ -258,31 +226,6 @@ impl Replica {
             Ok(_) | Err(_) => false,
         };
         !fits(unapplied) && received.entries.iter().any(adds_data)
-    }
-
-    /// Schedules a leadership transfer to the voter with the most free space, if this member cannot
-    /// store `bytes` but a quorum of the others can. Returns the chosen voter.
-    pub(super) fn schedule_transfer_for_space(&mut self, bytes: u64) -> Option<NodeId> {
-        let to = self.space.voter_with_most_room(bytes, &self.raft, &self.peers)?;
-        self.space.successor = Some(to);
-        Some(to)
-    }
-
-    /// Transfers leadership to a voter with more disk space, if necessary.
-    ///
-    /// Usually `admit_request` has chosen the voter when it rejected a write. If the state machine
-    /// has a timer pending, the voter is chosen here even without a write. Cluster time is paused
-    /// while the leader is out of space, so the timer would otherwise never fire.
-    pub(super) fn transfer_for_space(&mut self, now: Time) {
-        let mut successor = self.space.successor.take();
-        if successor.is_none() && self.machine.next_wake.is_some() {
-            let bytes = self.log_bytes_to_admit(0);
-            successor = self.space.voter_with_most_room(bytes, &self.raft, &self.peers);
-        }
-        let Some(to) = successor else { return };
-        if self.raft.is_leader() && self.raft.handing_over().is_none() {
-            self.step_core(now, Input::TransferLeadership { to: Some(to) });
-        }
     }
 }
 

@@ -33,7 +33,7 @@
 //! the member tells clients and the operator what to do if there is no such peer.
 
 use bytes::Bytes;
-use raftwright_core::{Index, Input, LogId, NodeId, Term, Time};
+use raftwright_core::{Index, Input, LogId, NodeId, Time};
 use raftwright_protocol::wire::RESPONSE_BYTES_MAX;
 use raftwright_protocol::{
     Answer, CANNOT_REPAIR_ADVICE, ClientId, Outcome, Reason, Request, UserId,
@@ -53,13 +53,9 @@ const DOUBLINGS_MAX: u32 = 4;
 /// one may read the whole index.
 const DOUBLINGS_ALONE_MAX: u32 = 10;
 
-/// After this many failed attempts, the cause is assumed to be permanent. A leader that is not
-/// blocked then stays the leader, and requests that need the corrupt data are rejected for good.
-const PATIENCE: u32 = 3;
-
-/// A blocked member that keeps becoming the leader stays in office four times as long each time,
-/// until one election timeout has doubled this often.
-const TENURE_DOUBLINGS_MAX: u32 = 10;
+/// After this many failed attempts, the cause is assumed to be permanent. Requests that need the
+/// corrupt data are then rejected for good.
+const FAILURES_UNTIL_PERMANENT: u32 = 3;
 
 /// Why a blocked member rejects requests at first.
 const REPAIRING: &str = "this member is repairing a corrupt file";
@@ -83,16 +79,8 @@ pub(super) struct FileRepair {
     next_attempt_at: Time,
     /// Whether to take a new checkpoint before the next attempt.
     wants_checkpoint: bool,
-    /// Earliest time at which a leader that cannot apply entries tries to transfer leadership.
-    next_transfer_at: Time,
     /// When the new state began to replay the log, if it is doing so.
     replaying_since: Option<Time>,
-    /// The target of the last leadership transfer.
-    last_successor: Option<NodeId>,
-    /// The last term in which this member was a blocked leader.
-    blocked_term: Term,
-    /// Number of such terms since the member was blocked or a peer has connected.
-    blocked_terms: u32,
     /// The applied index at which this member was last blocked.
     blocked_at: Option<Index>,
     /// Whether a leader's snapshot is being received.
@@ -140,40 +128,25 @@ impl FileRepair {
         (deadline > self.last_step).then_some(deadline)
     }
 
-    /// Picks the voter after the last target, or at first after `me`. `voters` must be ascending.
-    /// Every voter thus gets its turn, even if some cannot take over or pass leadership on.
-    fn next_successor(&mut self, me: NodeId, voters: &[NodeId]) -> Option<NodeId> {
-        let last = self.last_successor.unwrap_or(me);
-        self.last_successor = voters.iter().find(|id| **id > last).or(voters.first()).copied();
-        self.last_successor
+    /// Returns `true` if a file is known to be corrupt.
+    pub(super) const fn is_needed(&self) -> bool {
+        self.is_needed
+    }
+
+    /// Returns for how many milliseconds the new state has been replaying the log, or 0 if it is not.
+    pub(super) fn replaying_ms(&self, now: Time) -> u64 {
+        self.replaying_since.map_or(0, |since| now - since)
+    }
+
+    /// Returns `true` if the peers' records have not been enough. The first failure is normal: the peers
+    /// may not be connected yet, or may have to write a checkpoint first.
+    pub(super) const fn needs_snapshot(&self) -> bool {
+        self.failures > 1
     }
 
     /// Returns `true` if so many attempts have failed that the next is unlikely to succeed.
     pub(super) const fn keeps_failing(&self) -> bool {
-        self.failures >= PATIENCE
-    }
-
-    /// Records that this member is blocked while it is the leader of `term`.
-    ///
-    /// If leadership keeps coming back, the other voters are blocked too. Every transfer then only
-    /// adds an entry to a log that nobody applies, so the transfers slow down. They do not stop,
-    /// because a leader cannot be repaired by a snapshot.
-    fn note_blocked_leader(&mut self, now: Time, term: Term) {
-        if std::mem::replace(&mut self.blocked_term, term) == term {
-            return;
-        }
-        self.blocked_terms = self.blocked_terms.saturating_add(1);
-        if self.blocked_terms >= PATIENCE {
-            let doublings = (self.blocked_terms - PATIENCE + 1).saturating_mul(2);
-            self.next_transfer_at =
-                now + (self.election_timeout << doublings.min(TENURE_DOUBLINGS_MAX));
-        }
-    }
-
-    /// Ends the slowdown of leadership transfers, because the next one may help.
-    fn hasten_transfers(&mut self, now: Time) {
-        self.blocked_terms = 0;
-        self.next_transfer_at = self.next_transfer_at.min(now + 2 * self.election_timeout);
+        self.failures >= FAILURES_UNTIL_PERMANENT
     }
 
     /// Records that a corrupt file has blocked the state machine after the entry `applied`.
@@ -182,13 +155,11 @@ impl FileRepair {
         if self.blocked_at.replace(applied) != Some(applied) {
             self.failures = 0;
             self.next_attempt_at = Time(0);
-            self.hasten_transfers(self.last_step);
         }
     }
 
     /// Shortens the pause before the next attempt, because the new peer may have the missing data.
     pub(super) fn note_new_peer(&mut self, now: Time) {
-        self.hasten_transfers(now);
         self.next_attempt_at = self.next_attempt_at.min(now + self.election_timeout);
     }
 }
@@ -221,11 +192,6 @@ impl Replica {
         }
         if self.machine.is_blocked() {
             self.step_aside(now);
-        } else if let Some(since) = self.file_repair.replaying_since
-            && since + self.file_repair.election_timeout <= now
-        {
-            // Nothing is applied during the replay, so a leader would stall all writes.
-            self.transfer_if_due(now);
         }
 
         match self.file_repair.phase {
@@ -263,8 +229,7 @@ impl Replica {
         }
     }
 
-    /// Rejects the requests that a blocked member cannot serve, so that clients try another member,
-    /// and transfers leadership.
+    /// Rejects the requests that a blocked member cannot serve, so that clients try another member.
     fn step_aside(&mut self, now: Time) {
         let reason = self.reason_of_block();
         self.queries.refuse_all(&reason, &mut self.ready);
@@ -275,36 +240,6 @@ impl Replica {
         // Let the core evict the committed entries from memory, however long the repair takes. They
         // are read back from the disk afterward.
         self.step_core(now, Input::Applied(self.log.bound));
-        if self.raft.is_leader() {
-            self.file_repair.note_blocked_leader(now, self.raft.term());
-        }
-        self.transfer_if_due(now);
-    }
-
-    /// Starts a leadership transfer if this member is the leader, unless it has just tried one.
-    fn transfer_if_due(&mut self, now: Time) {
-        if self.raft.is_leader() && self.file_repair.next_transfer_at <= now {
-            self.file_repair.next_transfer_at = now + 2 * self.file_repair.election_timeout;
-            self.transfer_to_next_voter(now);
-        }
-    }
-
-    /// Transfers leadership to the next connected voter in turn.
-    fn transfer_to_next_voter(&mut self, now: Time) {
-        if self.raft.handing_over().is_some() {
-            return;
-        }
-        let voters: Vec<NodeId> = self
-            .membership()
-            .voters
-            .iter()
-            .copied()
-            .filter(|id| self.peers.is_linked(*id))
-            .collect();
-        let to = self.file_repair.next_successor(self.raft.id(), &voters);
-        if to.is_some() {
-            self.step_core(now, Input::TransferLeadership { to });
-        }
     }
 
     fn begin_attempt(&mut self, now: Time) {
@@ -518,23 +453,17 @@ impl Replica {
         repair.wants_checkpoint = true;
         repair.phase = Phase::Idle;
 
-        // The first failure is normal: the peers may not be connected yet, or may have to write a
-        // checkpoint first.
-        let failures = repair.failures;
-        if failures == 1 {
+        if !repair.needs_snapshot() {
             return;
         }
-        if failures == PATIENCE
+        if repair.failures == FAILURES_UNTIL_PERMANENT
             && let Some(why) = &repair.error
         {
             self.ready.warning =
                 Some(format!("cannot repair a corrupt file yet: {why}; {CANNOT_REPAIR_ADVICE}"));
         }
-        if self.raft.is_leader() {
-            if failures <= PATIENCE {
-                self.transfer_to_next_voter(now);
-            }
-        } else if let Some(leader) = self.raft.leader().filter(|id| self.peers.is_linked(*id))
+        // A leader is not connected to itself. It first gives up leadership.
+        if let Some(leader) = self.raft.leader().filter(|id| self.peers.is_linked(*id))
             && let Some(member) = self.address_of(self.raft.id()).map(str::to_owned)
         {
             self.send_to_peer(leader, Request::Resync { member });
@@ -573,43 +502,7 @@ impl Replica {
         repair.wants_checkpoint = false;
         repair.failures = 0;
         repair.error = None;
-        repair.hasten_transfers(now);
         // If the corruption keeps coming back, do not spend all the time on repairs.
         repair.next_attempt_at = now + repair.election_timeout;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{FileRepair, NodeId, Term, Time};
-
-    #[test]
-    fn leadership_slows_down_among_blocked_members_until_a_peer_connects() {
-        let mut repair = FileRepair::new(10);
-        let mut now = Time(0);
-        let mut tenures = Vec::new();
-        for term in 1..=8 {
-            repair.note_blocked_leader(now, Term(term));
-            // Later steps in the same term change nothing.
-            repair.note_blocked_leader(now + 1, Term(term));
-            let end = repair.next_transfer_at.max(now);
-            tenures.push(end - now);
-            now = end;
-        }
-        assert_eq!(tenures, [0, 0, 40, 160, 640, 2560, 10_240, 10_240]);
-
-        repair.note_blocked_leader(now, Term(9));
-        repair.note_new_peer(now);
-        assert_eq!(repair.next_transfer_at, now + 20);
-    }
-
-    #[test]
-    fn a_leader_whose_transfers_fail_tries_every_voter_in_turn() {
-        let mut repair = FileRepair::new(10);
-        let voters = [1, 3, 4].map(NodeId);
-        for expected in [3, 4, 1, 3] {
-            assert_eq!(repair.next_successor(NodeId(2), &voters), Some(NodeId(expected)));
-        }
-        assert_eq!(repair.next_successor(NodeId(2), &[]), None);
     }
 }

@@ -83,6 +83,8 @@ pub(super) struct Jobs {
     last_number: u64,
     /// Whether an unfinished job owns the state machine.
     pub(super) is_working: bool,
+    /// When the last job was created.
+    began: Time,
     /// Whether a leader's snapshot has replaced the state machine that the running job owns.
     is_replaced: bool,
     /// The empty machine that stands in for the real one during a job. Kept here between jobs for
@@ -236,6 +238,11 @@ impl Halt {
 }
 
 impl Jobs {
+    /// Returns for how many milliseconds the current job has been running, or 0 if there is none.
+    pub(super) fn running_ms(&self, now: Time) -> u64 {
+        if self.is_working { now - self.began } else { 0 }
+    }
+
     /// Records that a snapshot has replaced the state machine.
     ///
     /// If a job is still running on the old state machine, the new one has to wait for it. Running
@@ -358,6 +365,7 @@ impl Replica {
         self.jobs.last_number += 1;
         let number = self.jobs.last_number;
         self.jobs.is_working = true;
+        self.jobs.began = now;
 
         // While the job owns the state machine, an empty placeholder reports the applied index and
         // other metadata.

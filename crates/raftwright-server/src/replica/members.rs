@@ -564,8 +564,8 @@ impl Replica {
         let for_files =
             (self.machine.file_needs.reserved_bytes + 1).saturating_sub(self.freed_soon());
         let bytes = for_log.max(self.free_bytes_needed(for_files));
-        let are_disks_full = !self.space.has_room(bytes, raft)
-            && self.space.voter_with_most_room(bytes, raft, &self.peers).is_none();
+        let are_disks_full =
+            !self.space.has_room(bytes, raft) && self.successor_with_room(bytes).is_none();
         let is_state_full = match self.idle_machine() {
             Some(machine) => machine.is_full(),
             None => self.machine.was_full,

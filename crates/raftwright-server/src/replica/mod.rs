@@ -24,7 +24,8 @@
 //! ```
 //!
 //! To follow a write through the code, read `clients.rs`, `proposals.rs`, `jobs.rs` and
-//! `machine.rs`. Reads are in `queries.rs`. `condition.rs` says when a member stops serving.
+//! `machine.rs`. Reads are in `queries.rs`. `condition.rs` says when a member stops serving, and
+//! `leadership.rs` when leadership moves.
 //!
 //! **Invariant:** the replica is deterministic. It uses no clock, socket, file or thread, so the
 //! same calls with the same timestamps produce the same results.
@@ -41,7 +42,7 @@ use raftwright_log::Kind;
 use raftwright_protocol::Reason;
 use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::format::FormatChange;
-use raftwright_protocol::wire::{LogDigest, encode_membership};
+use raftwright_protocol::wire::{FitnessReport, LogDigest, encode_membership};
 
 use backup::BackupService;
 use backup_duty::BackupDuty;
@@ -51,6 +52,7 @@ use disk_space::DiskSpace;
 use file_repair::FileRepair;
 use forwards::Forwards;
 use jobs::Jobs;
+use leadership::Leadership;
 use log::{ReferencedEntries, ReplicaLog};
 use members::MemberRequests;
 use peers::Peers;
@@ -80,6 +82,7 @@ mod forwards;
 mod frozen_state;
 mod idempotency;
 mod jobs;
+mod leadership;
 mod limits;
 mod log;
 mod machine;
@@ -157,6 +160,8 @@ pub struct Replica {
     /// Membership changes and leadership transfers that clients wait for.
     members: MemberRequests,
     peers: Peers,
+    /// Decides when another member should lead.
+    leadership: Leadership,
     space: DiskSpace,
     snapshots: ReplicaSnapshots,
     /// Schedules checkpoints, background work and checksum scans of the state machine's files.
@@ -229,6 +234,7 @@ impl Replica {
         recovered.snapshot_index = recovered.snapshot_index.max(applied);
 
         let members = MemberRequests::new(config.election_timeout);
+        let leadership = Leadership::new(config.election_timeout);
         let signals = SignalHistory::new(config.election_timeout);
         let file_scheduler = FileScheduler::new(now, seed);
         let file_repair = FileRepair::new(config.election_timeout);
@@ -249,6 +255,7 @@ impl Replica {
             queries: Queries::default(),
             members,
             peers: Peers::default(),
+            leadership,
             space: DiskSpace::new(),
             snapshots,
             file_scheduler,
@@ -312,10 +319,10 @@ impl Replica {
         }
         self.note_refusals(now, Asked::Read);
 
-        self.transfer_for_space(now);
         self.expire_files(now);
         self.sample_signals(now);
         self.continue_file_repair(now);
+        self.yield_to_fitter_member(now);
         self.schedule_file_work(now);
         self.prepare_job(now);
         self.take_ready(now, ready);
@@ -473,6 +480,7 @@ impl Replica {
                 self.file_repair.note_new_peer(now);
             } else {
                 self.peers.linked.remove(&peer);
+                self.leadership.forget_report(peer);
                 self.verifier.note_answer(peer, Err("the connection was lost".into()));
             }
         }
@@ -482,20 +490,18 @@ impl Replica {
     /// connection was opened.
     ///
     /// For an `AppendEntries`, `chunk` must contain exactly the entries that the message describes.
-    /// `free_log_bytes` is the free space for the log on the sender's disk, and `is_full` says that
-    /// the disk has no room for new data.
     pub fn receive_message(
         &mut self,
         now: Time,
         from: NodeId,
         message: Message,
         chunk: Chunk,
-        free_log_bytes: u64,
-        is_full: bool,
+        fitness: FitnessReport,
     ) {
         self.begin_call(now);
-        self.space.free.insert(from, free_log_bytes);
-        self.update_room(now, from, free_log_bytes, is_full);
+        self.leadership.note_report(from, fitness);
+        self.space.free.insert(from, fitness.free_log_bytes);
+        self.update_room(now, from, fitness.free_log_bytes, fitness.is_full);
         if let Message::AppendEntries(append) = &message
             && !(self.machine.applied().next()..=append.commit_index)
                 .contains(&self.leader_commit.0)
@@ -573,14 +579,6 @@ impl Replica {
         self.stopping = true;
         self.queries.stop(&mut self.ready);
         self.give_up_leadership(now);
-    }
-
-    /// Transfers leadership to the most suitable voter, if this member is the leader.
-    pub fn give_up_leadership(&mut self, now: Time) {
-        self.begin_call(now);
-        if self.raft.is_leader() {
-            self.step_core(now, Input::TransferLeadership { to: None });
-        }
     }
 
     /// Does the bookkeeping at the start of each call that may change the replica: advances the

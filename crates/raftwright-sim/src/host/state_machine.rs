@@ -62,6 +62,10 @@ impl Process {
     /// some are delayed.
     pub(super) fn start_machine_job(&mut self, world: &mut World) {
         let Some(job) = self.server.member_mut().and_then(Member::take_job) else { return };
+        if world.stuck_machines.contains(&self.index) {
+            self.machine_job = Some(job);
+            return;
+        }
         let delay_max = world.settings.machine_delay_max;
         if delay_max == 0 || world.faults_ended || world.random.below(4) > 0 {
             return self.finish_machine_job(world, *job);

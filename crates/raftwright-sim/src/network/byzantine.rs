@@ -34,7 +34,8 @@ use raftwright_core::{
 };
 use raftwright_log::{Kind, LogBuffer, encoded_len};
 use raftwright_protocol::wire::{
-    EncodedFrame, Frame, FrameDecoder, PeerContent, PeerMessage, RawFrame, encode_message,
+    EncodedFrame, FitnessReport, Frame, FrameDecoder, PeerContent, PeerMessage, RawFrame,
+    encode_message,
 };
 
 use crate::world::random::pick;
@@ -78,7 +79,7 @@ pub(crate) fn false_message_for(
         Message::AppendEntries(append) if !append.entries.is_empty() => encode_entries(append),
         _ => Vec::new(),
     };
-    Some(encode_message(&forged, &entries, free_log_bytes, false, None))
+    Some(encode_message(&forged, &entries, FitnessReport::healthy(free_log_bytes), None))
 }
 
 /// Decodes a frame that contains a Raft message. Returns `None` for any other frame.

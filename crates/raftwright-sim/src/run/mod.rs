@@ -7,6 +7,7 @@ pub(crate) mod recovery;
 pub(crate) mod shrink;
 mod slow_not_down;
 mod state_files;
+mod stuck_leader;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::{any::Any, collections::BTreeMap};
@@ -187,6 +188,7 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
         cluster.test_last_power_cut();
     }
     cluster.wait_for_end_of_leases();
+    cluster.test_stuck_leader();
     cluster.check_backup();
     cluster.test_corruption_on_all_members();
     cluster.check_no_file_leaks();

@@ -57,6 +57,8 @@ pub(crate) struct World {
     pub events: u64,
     /// `true` once the fault phase is over and the cluster is expected to recover.
     pub faults_ended: bool,
+    /// The hosts whose state machines hang.
+    pub stuck_machines: std::collections::BTreeSet<usize>,
     /// The host whose disk hangs although the other faults have ended.
     pub hung_disk: Option<usize>,
     /// Size and history limits for the servers' stores.
@@ -137,6 +139,7 @@ impl World {
             injected_faults: InjectedFaults::default(),
             events: 0,
             faults_ended: false,
+            stuck_machines: Default::default(),
             hung_disk: None,
             store_limits,
             local_calls: Vec::new(),

@@ -241,11 +241,8 @@ impl<'a> Reactor<'a> {
     fn probe(&mut self, now: Time, now_us: u64) {
         let Some(member) = self.server.member() else { return };
         self.prober.probe((now, now_us), self.job_began_at, member, &mut self.sockets);
-        if self.context.observed.has_hanging_read()
-            && let Some(member) = self.server.member_mut()
-        {
-            member.handle_hanging_read(now);
-        }
+        let is_hanging = self.context.observed.has_hanging_read();
+        self.with_member(|member| member.set_hanging_read(is_hanging));
         if self.host_checked.elapsed() >= HOST_CHECK_INTERVAL {
             self.host_checked = Instant::now();
             self.with_workers(|workers| workers.host.submit(()));

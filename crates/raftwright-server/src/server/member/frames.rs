@@ -203,8 +203,7 @@ impl Member {
         from: NodeId,
         message: PeerMessage,
     ) -> Result<(), String> {
-        let (free_log_bytes, is_full) = (message.free_log_bytes, message.is_full);
-        let digest = message.digest;
+        let PeerMessage { fitness, digest, .. } = message;
         if let PeerContent::Whole(Message::PreVote(_)) = message.content {
             self.removed_peers.handle_removed_candidate(now, from);
         }
@@ -219,7 +218,7 @@ impl Member {
             }
         };
         let term = message.term();
-        self.replica.receive_message(now, from, message, chunk, free_log_bytes, is_full);
+        self.replica.receive_message(now, from, message, chunk, fitness);
         if let Some(digest) = digest {
             self.replica.receive_digest(now, term, digest);
         }

@@ -471,13 +471,9 @@ impl Member {
         self.space.report(now, &mut self.replica);
     }
 
-    /// Handles a read from the disk that does not finish. A leader transfers leadership, because all
-    /// writes of the cluster would wait for its state machine.
-    pub fn handle_hanging_read(&mut self, now: Time) {
-        let raft = self.replica.raft();
-        if raft.is_leader() && raft.handing_over().is_none() && self.space.may_transfer(now) {
-            self.replica.handle_input(now, Input::TransferLeadership { to: None });
-        }
+    /// See [`Replica::set_hanging_read`].
+    pub const fn set_hanging_read(&mut self, is_hanging: bool) {
+        self.replica.set_hanging_read(is_hanging);
     }
 
     /// Handles a log write that is blocked because the disk is full.

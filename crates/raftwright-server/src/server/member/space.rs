@@ -9,10 +9,6 @@ use super::Action;
 use crate::notice::Notice;
 use crate::replica::Replica;
 
-/// Milliseconds between two leadership transfers because of a hanging read. It is long, because the
-/// other members' disks may hang too.
-const TRANSFER_INTERVAL_MS: u64 = 15_000;
-
 /// How long a failed snapshot is reported, in milliseconds. One that is needed is retried sooner.
 const SNAPSHOT_ERROR_MS: u64 = 30_000;
 
@@ -62,8 +58,6 @@ pub(super) struct DiskMonitor {
     segment_error: Option<String>,
     /// When and why the last snapshot failed for lack of space, if it did.
     snapshot_error: Option<(Time, String)>,
-    /// The earliest time of the next leadership transfer because of a hanging read.
-    next_transfer_at: Time,
     /// Time of the next check.
     next_check_at: Option<Time>,
 }
@@ -121,15 +115,6 @@ impl DiskMonitor {
             out.push(Action::Log(Notice::NoSpace { what: error.to_string() }));
         }
         self.set_room(room);
-    }
-
-    /// Returns `true` at most once in [`TRANSFER_INTERVAL_MS`].
-    pub(super) fn may_transfer(&mut self, now: Time) -> bool {
-        let is_due = self.next_transfer_at <= now;
-        if is_due {
-            self.next_transfer_at = now + TRANSFER_INTERVAL_MS;
-        }
-        is_due
     }
 
     /// Records the outcome of a snapshot.

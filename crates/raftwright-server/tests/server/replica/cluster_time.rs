@@ -104,7 +104,8 @@ fn a_request_that_waits_for_the_state_machine_keeps_the_time_of_its_arrival() {
     leader.commit();
     leader.wait(200);
     leader.write();
-    leader.wait(5000);
+    // After five election timeouts, the leader would hand over to a follower.
+    leader.wait(3000);
     leader.write();
     leader.fixture.is_slow = false;
     leader.fixture.finish_job();

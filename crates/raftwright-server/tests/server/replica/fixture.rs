@@ -12,6 +12,7 @@ use raftwright_core::{
 use raftwright_log::{Kind, Write, decode_entries, encode_entry};
 use raftwright_protocol::format::newest_format;
 use raftwright_protocol::stats::Usage;
+use raftwright_protocol::wire::FitnessReport;
 use raftwright_protocol::{Answer, Consistency, ReadAnswer, Refusal, Request, WaitCondition, fill};
 use raftwright_server::replica::{
     Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, entry_metadata,
@@ -286,8 +287,7 @@ impl Fixture {
                     from,
                     message,
                     Chunk::default(),
-                    free_log_bytes,
-                    false,
+                    FitnessReport::healthy(free_log_bytes),
                 );
             })]);
         }
@@ -400,7 +400,9 @@ pub(crate) fn asked_by(origin: Origin, request: Request) -> Call {
 }
 
 fn heard(from: NodeId, message: Message, chunk: Chunk) -> Call {
-    call(move |replica, now| replica.receive_message(now, from, message, chunk, u64::MAX, false))
+    call(move |replica, now| {
+        replica.receive_message(now, from, message, chunk, FitnessReport::healthy(u64::MAX))
+    })
 }
 
 pub(crate) fn write(session: u64, sequence: u64, command: &'static [u8]) -> Request {

@@ -291,8 +291,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "backup liveness",
         edits: &[Edit {
             file: DUTY,
-            find: "if !is_due || self.raft",
-            replace: "if MUTATED || !is_due || self.raft",
+            find: "since.is_some_and(|since| now - since",
+            replace: "!MUTATED && since.is_some_and(|since| now - since",
         }],
     },
     Mutant {

@@ -15,6 +15,28 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "stuck-leader-stays",
+        what: "a leader whose state machine hangs keeps its leadership",
+        escaped: "our bug",
+        caught_by: "stuck leader",
+        edits: &[Edit {
+            file: "raftwright-server/src/replica/leadership.rs",
+            find: "|| self.jobs.running_ms(now) >= STUCK",
+            replace: "|| !MUTATED && self.jobs.running_ms(now) >= STUCK",
+        }],
+    },
+    Mutant {
+        name: "yields-to-a-stuck-member",
+        what: "a leader transfers leadership although all state machines hang",
+        escaped: "synthetic",
+        caught_by: "stuck leader",
+        edits: &[Edit {
+            file: "raftwright-server/src/replica/leadership.rs",
+            find: "if report.is_stuck {",
+            replace: "if report.is_stuck && !MUTATED {",
+        }],
+    },
+    Mutant {
         name: "slow-disks-are-no-progress",
         what: "a leader steps down while a quorum is only waiting for slow disks",
         escaped: "our bug",
