@@ -698,6 +698,12 @@ impl SameKind for Reason {
 }
 
 impl Reason {
+    /// Returns `true` if a write was rejected because a disk or a part of the state is full.
+    #[must_use]
+    pub const fn is_lack_of_space(&self) -> bool {
+        matches!(self, Self::DiskFull | Self::Full { .. } | Self::IdempotencyKeysFull { .. })
+    }
+
     /// Returns a stable, machine-readable name for this reason, such as `no_leader`.
     #[must_use]
     pub fn code(&self) -> String {

@@ -314,7 +314,14 @@ impl Machine {
 
     /// Updates [`Self::last_usage`].
     pub(super) fn measure_usage(&mut self) {
-        self.last_usage = self.apply.usage().into();
+        self.last_usage = self.usage().into();
+    }
+
+    /// Returns the usage of each part of the replicated state that has a limit.
+    pub(super) fn usage(&self) -> Vec<Usage> {
+        let mut usage = self.apply.usage();
+        usage.extend(self.sessions.keys.usage());
+        usage
     }
 
     /// Returns the usage of the state machine's limited parts as of the last job. Unlike the state

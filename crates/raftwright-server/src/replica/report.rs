@@ -50,7 +50,7 @@ impl Replica {
         let status = self.raft.status();
         // A job may be modifying the state, so its size cannot be read now.
         let usage = match self.idle_machine() {
-            Some(machine) => machine.apply.usage(),
+            Some(machine) => machine.usage(),
             None => self.machine.last_usage(),
         };
         let named = |id| (id, self.address_of(id).unwrap_or_default().to_owned());

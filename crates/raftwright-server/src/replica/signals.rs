@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use raftwright_core::{Index, NodeId, PeerStatus, Term, Time};
 use raftwright_protocol::diagnosis::RefusedItem;
+use raftwright_protocol::fill;
 use raftwright_protocol::report::signals::{Contact, Signals};
-use raftwright_protocol::{Reason, fill};
 
 use super::Replica;
 
@@ -206,7 +206,7 @@ impl Replica {
     fn rejected_writes(&self, now: Time) -> Option<String> {
         self.recent_refusals(now, REJECTED_WRITE_MS).find_map(|item| {
             let RefusedItem::Client { refusal, .. } = item else { return None };
-            let is_full = matches!(refusal.reason, Reason::DiskFull | Reason::Full { .. });
+            let is_full = refusal.reason.is_lack_of_space();
             is_full.then(|| refusal.reason.to_string())
         })
     }

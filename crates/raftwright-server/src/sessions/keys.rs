@@ -23,6 +23,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_protocol::payload::CommandKey;
+use raftwright_protocol::stats::Usage;
 use raftwright_protocol::{Reason, UserId};
 
 /// New keys are rejected once the table has reached this size. The limit decides which writes are
@@ -106,6 +107,13 @@ impl IdempotencyKeys {
             return Err(Reason::IdempotencyKeyReused { at: first.at.index });
         }
         Ok(Some((first.at, first.response.clone())))
+    }
+
+    /// Returns the size of the table for the member's status, unless the table is empty.
+    pub(crate) fn usage(&self) -> Option<Usage> {
+        let (bytes, bytes_max) = (self.table.bytes, self.bytes_max);
+        let what = "idempotency keys".into();
+        (bytes > 0).then_some(Usage { what, bytes, bytes_max, evicts: false })
     }
 
     /// Checks that the table has room for another key.

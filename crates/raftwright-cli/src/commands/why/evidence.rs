@@ -201,9 +201,14 @@ impl<'a> ClusterAnswers<'a> {
                 |_, what| matches!(what, RefusedItem::Hello { from, .. } if Some(*from) == server.id),
             ),
             ProblemKind::WritesRejected => self.recent_refusals(|who, what| {
-                let is_full = matches!(reason_of(what), Some(Reason::DiskFull | Reason::Full { .. }));
+                let is_full = reason_of(what).is_some_and(Reason::is_lack_of_space);
                 who.id == server.id && is_full
             }),
+            ProblemKind::RequestsRejected => {
+                let mut evidence = self.refusals(|who, past| who.id == server.id && reason_of(&past.what).is_some());
+                evidence.truncate(EARLIER_MAX);
+                evidence
+            }
             _ => Vec::new(),
         }
     }
