@@ -62,6 +62,8 @@ pub(crate) struct EndpointArgs {
 pub struct ClientConfig {
     /// The addresses of the servers. The list is never empty.
     pub(crate) endpoints: Vec<Address>,
+    /// Whether the endpoints were found on this machine, because the user has named none.
+    pub(crate) has_default_endpoints: bool,
     /// The request timeout, or `None` for the default of 5 seconds.
     pub(crate) timeout: Option<Duration>,
     pub(crate) credentials: Credentials,
@@ -119,11 +121,13 @@ impl EndpointArgs {
     pub(crate) fn load(self, context: &Context) -> Result<ClientConfig, Problem> {
         let secret_file = context.secret_file.as_deref();
         let credentials = secret::load(secret_file)?;
+        let has_default_endpoints = self.endpoints.is_none();
         let endpoints = match self.endpoints {
             Some(named) => named.addresses(),
             None => default_endpoints(secret_file),
         };
-        Ok(ClientConfig { endpoints, timeout: self.timeout, credentials, route: Route::default() })
+        let config = ClientConfig::without_credentials(endpoints, self.timeout);
+        Ok(ClientConfig { has_default_endpoints, credentials, ..config })
     }
 }
 
@@ -131,13 +135,14 @@ impl ClientConfig {
     /// Returns a configuration for servers that need no credentials, such as those started by
     /// `raft dev`.
     pub fn without_credentials(endpoints: Vec<Address>, timeout: Option<Duration>) -> Self {
-        Self { endpoints, timeout, credentials: Credentials::default(), route: Route::default() }
+        let (credentials, route) = (Credentials::default(), Route::default());
+        Self { endpoints, has_default_endpoints: false, timeout, credentials, route }
     }
 
     /// Returns a copy of this configuration that contacts other servers of the same cluster.
     #[must_use]
     pub(crate) fn with_endpoints(&self, endpoints: Vec<Address>) -> Self {
-        Self { endpoints, ..self.clone() }
+        Self { endpoints, has_default_endpoints: false, ..self.clone() }
     }
 
     /// Returns a copy of this configuration with a different timeout.

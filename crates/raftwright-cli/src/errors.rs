@@ -106,7 +106,7 @@ impl Problem {
                     format!("it may have been {action}, or may still be; check before you retry")
                 }
             },
-            (_, None) => hints::hint_without_leader(endpoints, route),
+            (_, None) => hints::hint_without_response(endpoints, route),
             (_, Some(reason)) => hints::hint_after_refusal(reason, action, endpoints, route),
         };
         let request = error.request.as_ref().map(ToString::to_string);

@@ -78,8 +78,20 @@ pub(crate) const UNKNOWN_FORMAT_HINT: &str =
 pub(crate) const OTHER_STATE_MACHINE_HINT: &str =
     "nothing was changed; only the application that wrote this data can use it";
 
-/// Returns the hint for a request that reached no server, or no leader.
-pub(super) fn hint_without_leader(endpoints: &str, route: &Route) -> String {
+/// Returns the hint for a request that got no response from any of `endpoints`.
+pub(super) fn hint_without_response(endpoints: &str, route: &Route) -> String {
+    // A client URL does not respond while its member is waiting, and the status then says why.
+    if endpoints.contains(',') || route.uses_client_urls() {
+        return hint_without_leader(endpoints, route);
+    }
+    format!(
+        "check that this server is running, or try another member: {}",
+        route.endpoints_option("ADDRESS OF A MEMBER")
+    )
+}
+
+/// Returns the hint for a request that reached no leader.
+fn hint_without_leader(endpoints: &str, route: &Route) -> String {
     format!(
         "check that a majority of the servers is running: raft status {}",
         route.endpoints_option(endpoints)

@@ -429,7 +429,10 @@ impl Dials {
                 Some(DialOutcome::Rejected { number, refused })
             }
             (DialPurpose::Identify { request, address }, Frame::Refused(refused)) => {
-                let answer = Err(Reason::Invalid(refused.to_string()));
+                let answer = Err(match refused.reason {
+                    HelloReason::WrongCluster => Reason::HasData { address: address.clone() },
+                    _ => Reason::Invalid(refused.to_string()),
+                });
                 Some(DialOutcome::Identified { request, address, answer })
             }
             (purpose, _) => {

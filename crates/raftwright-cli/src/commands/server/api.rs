@@ -88,7 +88,13 @@ pub fn routes(source: &HttpSource<'_>, route: Route) -> io::Result<Router> {
     };
     let credentials = source.credentials.clone();
     let api = Api {
-        config: ClientConfig { endpoints, timeout: None, credentials, route },
+        config: ClientConfig {
+            has_default_endpoints: false,
+            endpoints,
+            timeout: None,
+            credentials,
+            route,
+        },
         node: source.admin(READ_TIMEOUT)?,
         requests: BoundedRequests::default(),
         writer: match source.own {

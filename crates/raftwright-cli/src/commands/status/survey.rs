@@ -49,7 +49,14 @@ pub(in crate::commands) fn survey_servers(
     config: &ClientConfig,
     sections: Sections,
 ) -> Result<Vec<SurveyedServer>, Problem> {
-    let named = ask_servers(config, &config.endpoints, sections)?;
+    let mut named = ask_servers(config, &config.endpoints, sections)?;
+    // A removed server keeps running, but is no fault of its former cluster. It is reported only if the
+    // user asks for it, or if there is nothing else.
+    let is_removed =
+        |server: &SurveyedServer| server.status().is_some_and(|it| it.role == ServerRole::Removed);
+    if config.has_default_endpoints && !named.iter().all(is_removed) {
+        named.retain(|server| !is_removed(server));
+    }
     survey_others(config, named, sections)
 }
 
