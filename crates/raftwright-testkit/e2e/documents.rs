@@ -90,8 +90,6 @@ struct Terminals {
     dev: Option<Process>,
     /// Background jobs, keyed by the shell variable that holds their process ID.
     jobs: BTreeMap<String, Process>,
-    /// Address of the server that `raft dev kill leader` killed.
-    killed: String,
     /// Maps each port in the document to the free port that the test uses instead.
     ports: BTreeMap<u16, u16>,
     exported: Vec<(String, String)>,
@@ -106,7 +104,6 @@ impl Terminals {
             servers: BTreeMap::new(),
             dev: None,
             jobs: BTreeMap::new(),
-            killed: String::new(),
             ports: PORTS.into_iter().zip(free_ports::<6>()).collect(),
             exported: Vec::new(),
         }
@@ -150,11 +147,7 @@ impl Terminals {
             stopped("raft dev", &dev);
             self.ports = PORTS.into_iter().zip(free_ports::<6>()).collect();
         }
-        let line = match shown.starts_with("raft dev restart ") {
-            // The document tells the reader to restart the former leader.
-            true => format!("raft dev restart {}", self.killed),
-            false => self.here(shown),
-        };
+        let line = self.here(shown);
         if let Some((name, value)) =
             shown.strip_prefix("export ").and_then(|set| set.split_once('='))
         {
@@ -224,9 +217,6 @@ impl Terminals {
         let any_port = shown.starts_with("raft dev ");
         let expected = normalized(&self.here(expected), any_port);
         assert_eq!(normalized(&ended.out, any_port), expected, "{place}: {line}: {ended:?}");
-        if let Some(address) = ended.out.trim_end().strip_prefix("killed ") {
-            self.killed = address.to_owned();
-        }
         if shown == "raft dev add" {
             let port = ended.out.trim_end().rsplit(':').next().and_then(|port| port.parse().ok());
             self.ports.insert(9993, port.unwrap_or_else(|| panic!("{place}: {ended:?}")));

@@ -400,7 +400,8 @@ impl DevCluster {
     /// Returns the position of a server in `servers`.
     fn position_of(&self, name: &ServerName) -> Result<usize, Problem> {
         let all: Vec<String> = self.servers.iter().map(|it| it.address.to_string()).collect();
-        let at = all.iter().position(|address| match name {
+        let at = all.iter().zip(&self.servers).position(|(address, server)| match name {
+            ServerName::Stopped => server.child.is_none() || server.is_stopping,
             ServerName::Leader => self.leader_tracker.leader() == Some(address),
             ServerName::Id(id) => self.ids.get(address) == Some(id),
             ServerName::Address(named) => named.to_string() == *address,
@@ -408,6 +409,7 @@ impl DevCluster {
         at.ok_or_else(|| {
             let what = match name {
                 ServerName::Leader => "there is no leader at the moment".to_owned(),
+                ServerName::Stopped => "all servers are running".to_owned(),
                 ServerName::Id(_) => format!("no server has the ID {name}"),
                 ServerName::Address(_) => format!("{name} is not a server of this local cluster"),
             };

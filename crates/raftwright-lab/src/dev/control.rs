@@ -45,13 +45,18 @@ pub enum ServerName {
     /// The current leader.
     #[display("leader")]
     Leader,
+    /// The first server that is not running.
+    #[display("stopped")]
+    Stopped,
 }
 
 impl ServerName {
-    /// Parses the name of a server in the local cluster: `:9991`, `n2` or `leader`.
+    /// Parses the name of a server in the local cluster: `:9991`, `n2`, `leader` or `stopped`.
     pub fn parse(text: &str) -> Result<Self, Problem> {
-        if text == "leader" {
-            return Ok(Self::Leader);
+        match text {
+            "leader" => return Ok(Self::Leader),
+            "stopped" => return Ok(Self::Stopped),
+            _ => {}
         }
         if let Some(id) = text.strip_prefix('n').and_then(|digits| digits.parse().ok()) {
             return Ok(Self::Id(id));

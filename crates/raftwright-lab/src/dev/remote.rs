@@ -56,7 +56,7 @@ pub(crate) struct DevWhich {
 /// Selection of a server in a local cluster.
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct DevServer {
-    /// Address or ID (n2) of the server, or `leader`
+    /// Address or ID (n2) of the server, `leader`, or `stopped`
     #[arg(value_name = "ID", value_parser = ServerName::parse)]
     server: ServerName,
     #[command(flatten)]
