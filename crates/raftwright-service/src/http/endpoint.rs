@@ -64,7 +64,7 @@ impl Endpoint {
             tls,
             refusals: Arc::clone(&app.refusals),
             etcd: app.etcd.clone().filter(|_| is_for_clients),
-            routes: routes::router(Arc::clone(app), address.content()),
+            routes: routes::router(Arc::clone(app), address),
         }
     }
 

@@ -251,7 +251,7 @@ impl HttpListeners {
         if self.content == Content::Health {
             info!(target: "raft", "health checks and metrics are at {url}");
         } else if has_etcd_rules && (self.policy.needs_tls() || is_local) {
-            info!(target: "raft", "etcd's API is at {url}");
+            info!(target: "raft", "etcd's API is at {url}, and so is the console");
         } else if has_etcd_rules {
             warn!(
                 target: "raft",

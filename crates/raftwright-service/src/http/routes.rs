@@ -72,7 +72,8 @@ impl App {
 }
 
 /// Builds the router for one HTTP address. etcd's API is dispatched separately and is not included.
-pub(crate) fn router(app: Arc<App>, content: Content) -> Router {
+pub(crate) fn router(app: Arc<App>, address: &HttpListeners) -> Router {
+    let has_etcd_flags = matches!(address.policy, AccessPolicy::Scheme { .. });
     let mut router = Router::new();
     if let Some(etcd) = &app.etcd {
         router = router
@@ -85,12 +86,12 @@ pub(crate) fn router(app: Arc<App>, content: Content) -> Router {
             .layer(Extension(Arc::clone(etcd)))
             .layer(Extension(MetricsTurn::default()));
     }
-    let (router, elsewhere) = match content {
+    let (router, elsewhere) = match address.content() {
         Content::Everything => {
             let others = app.other_routes.clone();
             let router = page::add_page_routes(router)
                 .route("/v1/events", get(stream_events))
-                .route(SESSION_PATH, get(get_session));
+                .route(SESSION_PATH, get(move |app, user| get_session(app, user, has_etcd_flags)));
             (router.with_state(app).merge(others), "not found; the console is at /")
         }
         Content::Health => (
@@ -192,13 +193,18 @@ async fn get_health(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response
 }
 
 /// Returns the current user's name and role, from which the console decides which views to show.
-async fn get_session(State(app): State<Arc<App>>, Extension(user): Extension<UserId>) -> Response {
+async fn get_session(
+    State(app): State<Arc<App>>,
+    Extension(user): Extension<UserId>,
+    has_etcd_flags: bool,
+) -> Response {
     let etcd = app.etcd.as_deref();
     let json = json!({
         "v": 1,
         "user": etcd.and_then(|etcd| etcd.name_of(user)),
         "is_administrator": etcd.is_none_or(|etcd| etcd.check_administrator(user).is_ok()),
         "is_dev": etcd.is_none(),
+        "has_etcd_flags": has_etcd_flags,
     });
     ([(header::CONTENT_TYPE, "application/json")], json.to_string()).into_response()
 }

@@ -31,6 +31,7 @@ export const clusterView = {
   // Updates keep arriving while another view is shown, so that the plots have no gaps.
   start(session, refreshNow) {
     startAppending(session.is_dev);
+    byId("append").closest("section").hidden = session.has_etcd_flags;
     if (session.is_dev) startFaults();
     follow("/v1/events", onUpdate, () => {
       tries += 1;

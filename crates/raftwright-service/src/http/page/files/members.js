@@ -122,6 +122,8 @@ export function showSummary(state) {
   const summary = byId("summary");
   const text = parts.map((part) => part.textContent ?? part).join("");
   if (summary.textContent !== text) summary.replaceChildren(...parts);
+  // The badge only says that the page is up to date, which must not look like a healthy cluster.
+  document.body.classList.toggle("outage", !leader && members.some((member) => member.status));
   const title = leader ? `${leader.address} is the leader · raft` : "no leader · raft";
   if (document.title !== title) document.title = title;
   const cluster = answering.find((member) => member.status.cluster)?.status;

@@ -69,9 +69,10 @@ export class State {
     return this.members.filter((member) => member.status && !member.error);
   }
 
-  /** Returns the highest value of a status field among the responsive members. */
+  /** Returns the highest value of a status field among the responsive members, or else the last known one. */
   highest(field) {
-    return Math.max(0, ...this.answering.map((member) => member.status[field]));
+    const members = this.answering.length ? this.answering : this.members;
+    return Math.max(0, ...members.map((member) => member.status?.[field] ?? 0));
   }
 
   /** Returns a member's role as one word. */
