@@ -30,6 +30,10 @@ const COMMANDS: &[(&str, &str)] = &[
     ("standby fence", "use raft member fence"),
     ("standby", INSTEAD_OF_STANDBY),
     ("txn", "use etcdctl txn"),
+    (
+        "auth user passwd",
+        "use etcdctl user passwd; if root's password is lost, run raft auth set-admin root, or restart the servers with RAFT_ROOT_PASSWORD_FILE=FILE",
+    ),
     ("auth user", "use etcdctl user, or raft auth set-admin for an administrator"),
     ("auth role", "use etcdctl role"),
     ("bench", "use etcdctl check perf"),

@@ -20,9 +20,9 @@ use raftwright_protocol::health::diagnose_alone;
 use serde_json::json;
 use tokio::sync::broadcast::Receiver;
 
-use crate::http::access::SESSION_PATH;
+use crate::http::access::{AccessPolicy, SESSION_PATH};
 use crate::http::filter::RequestFilter;
-use crate::http::listen::Content;
+use crate::http::listen::{Content, HttpListeners};
 use crate::http::page::ClusterMonitor;
 use crate::http::source::{HttpSource, TIMEOUT};
 use crate::http::{metrics, page};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raftwright::client::{Client, ClientOptions};
 pub use raftwright_protocol::health::NoAnswer;
-use raftwright_protocol::{Address, NodeStatus, Sections, ServerReport, fill, health};
+use raftwright_protocol::{Address, NodeStatus, Sections, ServerReport, ServerRole, fill, health};
 
 use crate::client::ClientConfig;
 use crate::errors::Problem;
