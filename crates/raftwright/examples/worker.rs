@@ -1,0 +1,116 @@
+//! A replicated list of tasks, which the leader works off. Each member adds one task when it starts.
+//! Run these commands in three terminals:
+//!
+//! ```console
+//! $ cargo run -p raftwright --example worker -- :9990
+//! $ cargo run -p raftwright --example worker -- :9991
+//! $ cargo run -p raftwright --example worker -- :9992
+//! ```
+
+#![expect(clippy::print_stdout, reason = "an example prints its results")]
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::io::{self, Read};
+use std::time::Duration;
+
+use raftwright::{
+    Address, AddressList, ClientError, Codec, Consistency, Entry, Leadership, Node, Snapshot,
+    StateMachine, json_codec,
+};
+use serde::{Deserialize, Serialize};
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct Tasks(BTreeSet<String>);
+
+#[derive(PartialEq, Serialize, Deserialize)]
+enum Command {
+    Add(String),
+    Finish(String),
+    /// New in the second release of this application.
+    Clear,
+}
+
+json_codec!(Tasks, Command);
+
+impl StateMachine for Tasks {
+    const NAME: &str = "tasks";
+    type Command = Command;
+    type Response = ();
+
+    fn apply(&mut self, entry: Entry<'_, Command>) -> io::Result<()> {
+        match entry.command {
+            Command::Add(task) => _ = self.0.insert(task),
+            Command::Finish(task) => _ = self.0.remove(&task),
+            Command::Clear => self.0.clear(),
+        }
+        Ok(())
+    }
+
+    fn needed_version(command: &Command) -> u32 {
+        match command {
+            Command::Add(_) | Command::Finish(_) => 0,
+            Command::Clear => 1,
+        }
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.encode()?))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        *self = Self::read_from(from)?;
+        Ok(())
+    }
+}
+
+/// Runs tasks until a request fails.
+async fn work(node: &Node<Tasks>) -> Result<(), ClientError> {
+    let mut version = 0;
+    loop {
+        let first = node.read(Consistency::Linearizable, |tasks| tasks.0.first().cloned()).await?;
+        match first {
+            Some(task) => {
+                println!("running {task}");
+                node.write(Command::Finish(task)).await?;
+            }
+            None => version = node.changed(version).await?,
+        }
+    }
+}
+
+/// Runs tasks whenever this node is the leader, until the node stops.
+async fn work_while_leading(node: &Node<Tasks>) {
+    let mut changes = node.leadership();
+    let mut current = changes.next().await;
+    while let Some(leadership) = &current {
+        let is_leader = matches!(leadership, Leadership::Leader { .. });
+        tokio::select! {
+            biased;
+            next = changes.next() => current = next,
+            Err(error) = work(node), if is_leader => {
+                println!("trying again after an error: {error}");
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        }
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let me: Address = std::env::args()
+        .nth(1)
+        .ok_or("specify the address of this member: :9990, :9991 or :9992")?
+        .parse()?;
+    let members: AddressList = ":9990,:9991,:9992".parse()?;
+    let task = format!("the task of {me}");
+    let node = raftwright::node(format!("target/worker-{}", me.port()))
+        .listen(me)
+        .cluster(members.into_vec())
+        .commands_version(1)
+        .start(Tasks::default)?;
+    // The other members have a minute to start.
+    node.with_timeout(Duration::from_secs(60)).write(Command::Add(task)).await?;
+    work_while_leading(&node).await;
+    Ok(node.ended().await?)
+}
