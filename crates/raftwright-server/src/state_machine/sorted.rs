@@ -16,7 +16,7 @@ pub(super) struct Sorted<T>(pub(super) T);
 /// and only its name can tell.
 fn is_unordered<Collection>() -> bool {
     let path = type_name::<Collection>().split('<').next().unwrap_or_default();
-    path.ends_with("HashMap") || path.ends_with("HashSet")
+    path.ends_with("::HashMap") || path.ends_with("::HashSet")
 }
 
 fn sort_key(value: &impl Serialize) -> Option<Vec<u8>> {
@@ -135,4 +135,18 @@ forward! { parts:
     SerializeTupleStruct { serialize_field() }
     SerializeTupleVariant { serialize_field() }
     SerializeStructVariant { serialize_field(key: Name) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_unordered;
+
+    #[test]
+    fn an_ordered_map_with_a_similar_name_keeps_its_order() {
+        enum HashMap {}
+        enum LinkedHashMap {}
+
+        assert!(is_unordered::<&HashMap>());
+        assert!(!is_unordered::<&LinkedHashMap>());
+    }
 }
