@@ -50,17 +50,24 @@ pub(super) fn append_at_isolated_leader(
         return Err(Problem::new(Exit::Refused, "this experiment needs a healthy cluster")
             .hint("press Heal all first"));
     }
-    let cluster = ask_cluster_thread(ControlRequest::Servers, events)?;
-    let Some(Ok(leader)) = cluster["leader"].as_str().map(address) else {
+    // Ask the cluster itself, so that the request waits for an election that is in progress.
+    let addresses = servers.iter().filter_map(|server| address(server["address"].as_str()?).ok());
+    let addresses: Vec<Address> = addresses.collect();
+    let config = ClientConfig::without_credentials(addresses.clone(), Some(STEP_TIMEOUT));
+    let options = || fill!(ClientOptions { timeout: STEP_TIMEOUT, ..config.store_options() });
+    let connect = |addresses: Vec<Address>| {
+        Client::new(addresses, options())
+            .map_err(|error| Problem::new(Exit::Io, format!("cannot create a client: {error}")))
+    };
+    let view = config.wait(connect(addresses)?.members(), READ)?;
+    check_other_voters(&view)?;
+    let leader = view.members.iter().find(|member| member.leader);
+    let Some(Ok(leader)) = leader.map(|member| address(&member.address)) else {
         return Err(Problem::new(Exit::Refused, "there is no leader at the moment")
             .hint("try again after the election"));
     };
 
-    let config = ClientConfig::without_credentials(vec![leader.clone()], Some(STEP_TIMEOUT));
-    let options = fill!(ClientOptions { timeout: STEP_TIMEOUT, ..config.store_options() });
-    let client = Client::new([leader.clone()], options)
-        .map_err(|error| Problem::new(Exit::Io, format!("cannot create a client: {error}")))?;
-    check_other_voters(&config.wait(client.members(), READ)?)?;
+    let client = connect(vec![leader.clone()])?;
     config.wait(client.write(raftwright_store::message(FIRST_MESSAGE)), "appended")?;
 
     let was_slow = faults["is_slow"] == true;

@@ -233,8 +233,7 @@ fn the_isolated_leader_experiment_needs_three_voters() {
     dev.raft(&["member", "demote", "n3", "--timeout", "60s"]);
     let head = "POST /v1/dev/lost-write HTTP/1.1\r\nHost: localhost\r\n\
                 Content-Type: application/octet-stream\r\n";
-    // If n3 was the leader, this write waits for its successor.
-    dev.raft(&["put", "beer", "cold", "--timeout", "60s"]);
+    // If n3 was the leader, the experiment has to wait for its successor.
     let answer = http::send(dev.port(), head, "doomed").json();
     let what = answer["error"]["what"].as_str().unwrap_or_default();
     assert!(what.contains("needs at least three voters"), "{answer}");
