@@ -11,50 +11,32 @@ use tokio::task::yield_now;
 /// work is the time that it takes to copy one byte.
 const WORK_PER_YIELD: usize = 256 * 1024;
 
-/// Maximum number of lease renewal requests that one connection may have in progress.
-pub(crate) const RENEWALS_MAX: usize = 64;
-
 /// Maximum number of disk reads of one connection that may be running on a reader thread or waiting
 /// for one. All connections share the same 32 reader threads.
 pub(crate) const DISK_READS_MAX: usize = 8;
 
-/// The memory account, work meters and concurrency limits of one connection.
+/// The memory account, work meter and limit on disk reads of one connection.
 #[derive(Debug)]
 pub(crate) struct Caller {
     /// The IP address of the client.
     pub(crate) address: IpAddr,
     pub(crate) account: Arc<Account>,
-    pub(crate) work: Meter,
-    /// A separate meter, so that lease renewals do not wait behind the connection's other work.
-    pub(crate) renewal_work: Meter,
-    pub(crate) renewals: Semaphore,
+    /// The work since the connection last yielded.
+    work: Mutex<usize>,
     pub(crate) disk_reads: Arc<Semaphore>,
 }
 
-/// Accumulates the work of a connection and yields to other tasks after every [`WORK_PER_YIELD`]
-/// units.
-#[derive(Debug, Default)]
-pub(crate) struct Meter(Mutex<usize>);
-
 impl Caller {
     pub(crate) fn new(account: Arc<Account>, address: IpAddr) -> Self {
-        Self {
-            address,
-            account,
-            work: Meter::default(),
-            renewal_work: Meter::default(),
-            renewals: Semaphore::new(RENEWALS_MAX),
-            disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
-        }
+        let disk_reads = Arc::new(Semaphore::new(DISK_READS_MAX));
+        Self { address, account, work: Mutex::default(), disk_reads }
     }
-}
 
-impl Meter {
     /// Adds work equivalent to copying `bytes` bytes, and yields if the connection has used up its
     /// time slice.
     pub(crate) async fn throttle(&self, bytes: usize) {
         // Hold the lock while yielding, so that the other calls on this connection also wait.
-        let mut spent = self.0.lock().await;
+        let mut spent = self.work.lock().await;
         *spent = spent.saturating_add(bytes);
         while *spent >= WORK_PER_YIELD {
             *spent -= WORK_PER_YIELD;

@@ -33,7 +33,7 @@ impl Etcd {
     /// method for each slice.
     pub(crate) async fn throttle(&self, bytes: usize) {
         if bytes >= METERED_BYTES_MIN {
-            Box::pin(self.caller.work.throttle(bytes)).await;
+            Box::pin(self.caller.throttle(bytes)).await;
         }
     }
 

@@ -22,11 +22,6 @@ use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
 use crate::{TTL_MAX, TTL_MIN};
 
-/// Work units for a batch of renewals, and for each lease in the batch. At these costs, a
-/// connection can renew 80,000 leases per second before it is throttled.
-const REQUEST_WORK: usize = 256;
-const LEASE_WORK: usize = 32;
-
 /// Memory in bytes for each key of a lease in a response, apart from the encoded key itself.
 const LISTED_KEY_BYTES: usize = size_of::<Bytes>() + 4;
 
@@ -91,9 +86,6 @@ pub(crate) async fn renew_leases(
     etcd: &Etcd,
     requests: &[LeaseKeepAliveRequest],
 ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
-    let _permit = etcd.caller.renewals.acquire().await;
-    etcd.caller.renewal_work.throttle(REQUEST_WORK + requests.len() * LEASE_WORK).await;
-
     let ids = requests.iter().map(|request| request.id.cast_unsigned()).collect();
     let (revision, ttls_ms) = etcd.remaining_ms(Command::RenewLeases(ids)).await?;
     let renewed = ttls_ms.iter().filter(|ttl| **ttl > 0).count();

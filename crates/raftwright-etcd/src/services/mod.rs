@@ -110,7 +110,7 @@ pub struct Etcd {
     pub(crate) login: UserId,
     /// The credentials that identified the user. See [`Self::authenticate`].
     pub(crate) credentials: Arc<Credentials>,
-    /// The connection's memory account and CPU meters.
+    /// The connection's memory account and work meter.
     pub(crate) caller: Arc<Caller>,
     /// The client's name in `raft top`.
     pub(crate) client: Arc<ClientName>,

@@ -223,7 +223,7 @@ pub(super) async fn next_request(
     kind: MessageDescriptor,
 ) -> Result<Option<Bytes>, Status> {
     let Some(json) = reader.next_json().await? else { return Ok(None) };
-    etcd.caller.work.throttle(REQUEST_WORK + BYTE_WORK * json.len()).await;
+    etcd.caller.throttle(REQUEST_WORK + BYTE_WORK * json.len()).await;
     convert_request(etcd, &json, kind).map(Some)
 }
 
