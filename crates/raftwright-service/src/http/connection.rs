@@ -34,7 +34,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use self::stream::{ChargedReads, Stream};
+use self::stream::{Stream, charge_reads};
 use crate::http::access::{AccessPolicy, Proof};
 use crate::http::endpoint::Endpoint;
 use crate::http::listen::Accepted;
@@ -258,7 +258,7 @@ async fn serve_http1(
     // Vectored writes make hyper queue chunks instead of copying them, so each chunk keeps its
     // memory charge until it has been written.
     builder.max_buf_size(HEADER_BYTES_MAX).writev(true);
-    let stream = ChargedReads::new(stream, connection.permit.account());
+    let stream = charge_reads(stream, connection.permit.account().charge(0));
     let served = builder.serve_connection(TokioIo::new(stream), service_fn(&answer));
     let mut served = Box::pin(served.with_upgrades());
     let mut closing = pin!(closing);

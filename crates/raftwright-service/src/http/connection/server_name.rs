@@ -57,8 +57,6 @@ pub(super) struct NameCorrection {
 /// The position within the stream of HTTP/2 frames.
 #[derive(Clone, Copy)]
 enum Position {
-    /// In the preface, after this many bytes.
-    Preface(usize),
     /// In a frame header, after this many of its 9 bytes.
     FrameHead([u8; 9], usize),
     /// At the pad length byte of a `HEADERS` frame. `left` bytes of the frame follow it, and the
@@ -67,8 +65,6 @@ enum Position {
     /// In a frame's payload. The three numbers are the bytes remaining before the header block, in
     /// the block, and after it.
     Payload([usize; 3]),
-    /// The connection is not HTTP/2.
-    Off,
 }
 
 /// Tracks the position within a connection's HPACK-encoded headers (RFC 7541, section 6).
@@ -121,7 +117,8 @@ impl NameCorrection {
     pub(super) const fn new() -> Self {
         let headers =
             Headers { next: Part::Start, is_authority: false, is_stored: false, authorities: 0 };
-        Self { position: Position::Preface(0), headers }
+        // The preface is skipped like a payload.
+        Self { position: Position::Payload([0, 0, PREFACE.len()]), headers }
     }
 
     /// Processes the next bytes from the client, overwriting `:authority` values in place.
@@ -129,10 +126,6 @@ impl NameCorrection {
         while let Some(&byte) = bytes.first() {
             let mut taken = 1;
             self.position = match self.position {
-                Position::Off => return,
-                Position::Preface(seen) if PREFACE.get(seen) != Some(&byte) => Position::Off,
-                Position::Preface(seen) if seen + 1 < PREFACE.len() => Position::Preface(seen + 1),
-                Position::Preface(_) => Position::FrameHead([0; 9], 0),
                 Position::FrameHead(mut head, seen) => {
                     taken = bytes.len().min(head.len() - seen);
                     head[seen..][..taken].copy_from_slice(&bytes[..taken]);
@@ -381,11 +374,5 @@ mod tests {
             let sent = [PREFACE, &malformed, &data].concat();
             assert_eq!(corrected(&sent, 1000), sent);
         }
-    }
-
-    #[test]
-    fn other_connections_stay_as_they_are() {
-        let request = [b"POST / HTTP/1.1\r\n\r\n", &*connection(b"\x41\x01#")].concat();
-        assert_eq!(corrected(&request, 1000), request);
     }
 }
