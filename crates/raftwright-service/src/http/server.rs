@@ -62,7 +62,11 @@ struct Acceptor {
 }
 
 fn new_runtime() -> io::Result<Runtime> {
-    Builder::new_current_thread().enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()
+    let mut builder = Builder::new_current_thread();
+    // New connections and the node's responses come from other threads. By default, a busy runtime
+    // takes one of them for every 31 tasks of its own, so a response could wait for many seconds.
+    builder.global_queue_interval(2);
+    builder.enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()
 }
 
 /// Runs `runtime` on a new thread until `main` completes. The thread logs to the same `tracing`

@@ -22,8 +22,12 @@ use super::stream::Stream;
 /// A round stops reading once it has read this many bytes.
 const ROUND_BYTES: usize = 128 * 1024;
 
-/// The same while requests are likely to be rejected. A full round could hold 9,000 tiny requests, which
-/// take memory and delay other connections until then.
+/// The busy connections of a thread share this many bytes, so that another connection does not wait for
+/// a full round of each.
+const BUSY_ROUNDS_BYTES: usize = 4 * ROUND_BYTES;
+
+/// The shortest round. It is also used while requests are likely to be rejected, because a full round
+/// could hold 9,000 tiny requests, which take memory until then.
 const SHORT_ROUND_BYTES: usize = 2 * 1024;
 
 /// The size of the output buffer, and the smaller size that is used if there is no spare
@@ -35,6 +39,8 @@ thread_local! {
     /// A reusable output buffer, which is lent to the connection whose round is running. Idle
     /// connections hold no buffer.
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    /// Each busy connection holds a clone, so the reference count tells their number.
+    static BUSY: Arc<()> = Arc::default();
 }
 
 /// A shared handle to the socket. `h2` owns one clone, and the connection's loop owns another.
@@ -46,6 +52,8 @@ struct State {
     names: NameCorrection,
     /// How many bytes this round has read.
     read: usize,
+    /// Set if the last round has read at least [`SHORT_ROUND_BYTES`].
+    busy: Option<Arc<()>>,
     /// Set if this round has left input unread.
     is_held_back: bool,
     output: Vec<u8>,
@@ -57,8 +65,10 @@ struct State {
 }
 
 fn round_bytes(account: &Account) -> usize {
-    let is_short = !account.is_authenticated() || account.budget().is_nearly_full();
-    if is_short { SHORT_ROUND_BYTES } else { ROUND_BYTES }
+    if !account.is_authenticated() || account.budget().is_nearly_full() {
+        return SHORT_ROUND_BYTES;
+    }
+    (BUSY_ROUNDS_BYTES / BUSY.with(Arc::strong_count)).clamp(SHORT_ROUND_BYTES, ROUND_BYTES)
 }
 
 impl Socket {
@@ -67,6 +77,7 @@ impl Socket {
             stream,
             names: NameCorrection::new(),
             read: 0,
+            busy: None,
             is_held_back: false,
             output: Vec::new(),
             written: 0,
@@ -83,10 +94,12 @@ impl Socket {
     pub(super) fn end_round(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.state();
         let was_held_back = std::mem::take(&mut state.is_held_back) || state.is_blocked;
-        state.read = 0;
+        let is_busy = std::mem::take(&mut state.read) >= SHORT_ROUND_BYTES;
+        state.busy = None;
         ready!(state.poll_send(context))?;
-        if was_held_back {
-            // Reading stopped early, so more input may be waiting. Schedule another round.
+        state.busy = is_busy.then(|| BUSY.with(Arc::clone));
+        if was_held_back || is_busy {
+            // More input may be waiting. If not, the next round ends the busy state.
             context.waker().wake_by_ref();
         }
         Poll::Ready(Ok(()))
@@ -188,5 +201,44 @@ impl AsyncWrite for Socket {
         let mut state = self.state();
         ready!(state.poll_send(context))?;
         Pin::new(&mut state.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use futures_util::FutureExt;
+    use raftwright::budget::Budget;
+    use tokio::io::{AsyncReadExt, join, repeat, sink};
+    use tokio::task::unconstrained;
+
+    use super::*;
+
+    /// Runs a round that reads as much as it may, and returns the number of bytes.
+    async fn read_round(socket: &mut Socket) -> usize {
+        let mut bytes = 0;
+        while let Some(count) = unconstrained(socket.read(&mut [0; 4096])).now_or_never() {
+            bytes += count.unwrap();
+        }
+        poll_fn(|context| socket.end_round(context)).await.unwrap();
+        bytes
+    }
+
+    #[tokio::test]
+    async fn rounds_are_short_only_while_many_connections_are_busy() {
+        let account = Budget::new(1 << 30, usize::MAX).account();
+        let flood = || Socket::new(Box::new(join(repeat(0), sink())), &account);
+        let mut sockets: Vec<_> = (0..300).map(|_| flood()).collect();
+        for socket in &mut sockets {
+            read_round(socket).await;
+        }
+        assert_eq!(read_round(&mut flood()).await, SHORT_ROUND_BYTES);
+
+        // The connections stay open, but have rounds without input.
+        for socket in &sockets {
+            poll_fn(|context| socket.end_round(context)).await.unwrap();
+        }
+        assert_eq!(read_round(&mut flood()).await, ROUND_BYTES);
     }
 }
