@@ -184,7 +184,7 @@ pub(super) fn find_problems(host: &Host) -> Vec<MemberProblem> {
         let details = format!("calls were rejected in the last {seconds} s; {memory}");
         add(ProblemKind::ClientMemory, "client memory full", details);
     } else if let Some(memory) = &host.memory_waits {
-        let details = format!("large calls had to wait in the last {seconds} s; {memory}");
+        let details = format!("calls had to wait in the last {seconds} s; {memory}");
         add(ProblemKind::ClientMemory, "clients wait for memory", details);
     }
     if let Some(memory) = &host.evictions {

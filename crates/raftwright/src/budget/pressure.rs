@@ -128,8 +128,8 @@ impl Budget {
         }
     }
 
-    /// Notes that a call has been waiting since it `arrived`.
-    pub(super) fn note_wait(&self, arrived: Instant) {
+    /// Notes that a call has been waiting for memory since it `arrived`.
+    pub fn note_wait(&self, arrived: Instant) {
         if arrived.elapsed() >= REPORT_INTERVAL {
             self.renew(&mut lock(&self.pressure).wait);
         }

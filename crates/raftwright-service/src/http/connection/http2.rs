@@ -280,8 +280,10 @@ async fn run_call(
         let handle = async {
             let mut turn = None;
             if account.budget().free_bytes() == 0 {
+                let arrived = Instant::now();
                 // After the timeout, the handler starts without a turn.
                 turn = Box::pin(timeout(HANDLER_TIMEOUT, handlers.acquire())).await.ok();
+                account.budget().note_wait(arrived);
             }
             let _guard = account.charge(HANDLER_BYTES);
             // A stream lasts much longer than its handler, whose future is large.
