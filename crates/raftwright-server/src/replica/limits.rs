@@ -42,8 +42,8 @@ pub struct Limits {
     pub apply_bytes_max: u64,
     /// Maximum size of a query in bytes.
     pub query_bytes_max: u64,
-    /// Maximum total size of pending queries in bytes. One client may use an eighth of this for
-    /// reads that wait for changes.
+    /// Maximum total size of pending queries in bytes. Reads that wait for changes may use half
+    /// of this.
     pub waiting_query_bytes_max: u64,
     /// Maximum number of waiting reads that are checked for changes in one step.
     pub change_checks_max: usize,

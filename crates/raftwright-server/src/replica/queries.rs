@@ -40,10 +40,6 @@ const READ_BYTES: u64 = 256;
 /// view of the state, and for the work that was wasted before the read turned out to need the disk.
 const SLOW_READ_BYTES: u64 = 64 * 1024;
 
-/// On one connection, the reads that wait for changes may use at most `1 / WAITING_SHARE` of the
-/// memory for pending reads.
-const WAITING_SHARE: u64 = 8;
-
 /// Maximum time that a read waits for changes, in milliseconds. To wait longer, the client repeats
 /// the request, which also checks its permission again.
 const WAIT_MS_MAX: u32 = 60_000;
@@ -105,10 +101,8 @@ pub(super) struct Queries {
     closed_connections: BTreeSet<u64>,
     /// Memory used by all reads in bytes, including the reads in a job.
     bytes: u64,
-    /// Memory used by reads that wait for changes, in bytes per connection.
-    waiting_bytes: BTreeMap<u64, u64>,
-    /// Sum of `waiting_bytes` over all connections.
-    all_waiting_bytes: u64,
+    /// The part of `bytes` that is used by reads that wait for changes.
+    waiting_bytes: u64,
     /// Set by [`Self::stop`]. Reads are then rejected instead of waiting for changes.
     is_stopping: bool,
 }
@@ -331,12 +325,9 @@ impl Queries {
         if self.bytes + read.bytes() > bytes_max {
             return busy("too many reads are pending");
         }
-        if self.waiting_bytes_with(read) > bytes_max / WAITING_SHARE {
-            return busy("too many reads from this client are waiting for changes");
-        }
         // Reads that wait for changes get at most half of the memory, so that ordinary reads remain
         // possible.
-        if read.request.wait.is_some() && self.all_waiting_bytes + read.bytes() > bytes_max / 2 {
+        if read.request.wait.is_some() && self.waiting_bytes + read.bytes() > bytes_max / 2 {
             return busy("too many reads are waiting for changes");
         }
         Ok(())
@@ -430,36 +421,19 @@ impl Queries {
         }
     }
 
-    /// Returns the memory that the connection would use for reads that wait for changes if `read`
-    /// were added. Returns 0 if `read` does not wait for changes.
-    fn waiting_bytes_with(&self, read: &PendingRead) -> u64 {
-        if read.request.wait.is_none() {
-            return 0;
-        }
-        let used = self.waiting_bytes.get(&read.origin.connection).copied().unwrap_or_default();
-        used + read.bytes()
-    }
-
-    /// Counts a read towards the memory limits of its client and of this member.
+    /// Counts a read towards the memory limits.
     fn add_read_bytes(&mut self, read: &PendingRead) {
         self.bytes += read.bytes();
         if read.request.wait.is_some() {
-            *self.waiting_bytes.entry(read.origin.connection).or_default() += read.bytes();
-            self.all_waiting_bytes += read.bytes();
+            self.waiting_bytes += read.bytes();
         }
     }
 
-    /// Stops counting a read towards the memory limits of its client and of this member.
+    /// Stops counting a read towards the memory limits.
     fn subtract_read_bytes(&mut self, read: &PendingRead) {
         self.bytes -= read.bytes();
-        if read.request.wait.is_some()
-            && let Some(bytes) = self.waiting_bytes.get_mut(&read.origin.connection)
-        {
-            *bytes -= read.bytes();
-            self.all_waiting_bytes -= read.bytes();
-            if *bytes == 0 {
-                self.waiting_bytes.remove(&read.origin.connection);
-            }
+        if read.request.wait.is_some() {
+            self.waiting_bytes -= read.bytes();
         }
     }
 

@@ -6,7 +6,7 @@ use raftwright_log::Kind;
 use raftwright_protocol::{Consistency, Reason, Refusal, Request, ServerRole, WaitCondition};
 use raftwright_server::replica::{Chunk, Limits, Origin, Replica};
 
-use super::fixture::{Fixture, N2, N3, asked_by, call, read, timer, told, wait, write};
+use super::fixture::{Fixture, N2, N3, call, read, timer, told, wait, write};
 
 #[test]
 fn a_leader_answers_a_read_when_a_majority_confirmed_that_it_still_leads() {
@@ -127,7 +127,7 @@ fn a_waiting_read_that_ends_causes_no_election() {
 #[test]
 fn waiting_reads_are_limited_and_removed_with_their_client() {
     let limits =
-        Limits { waiting_query_bytes_max: 8 * 600, query_bytes_max: 9, ..Limits::default() };
+        Limits { waiting_query_bytes_max: 2 * 600, query_bytes_max: 9, ..Limits::default() };
     let mut fixture = Fixture::with(limits, Index(0));
     for _ in 0..2 {
         let origin = fixture.ask(wait(7));
@@ -135,9 +135,6 @@ fn waiting_reads_are_limited_and_removed_with_their_client() {
     }
     let origin = fixture.ask(wait(7));
     let Reason::Busy { .. } = fixture.refusal(origin).reason else { panic!("the refusal `busy`") };
-    let other = Origin { connection: 8, ..origin };
-    fixture.step(vec![asked_by(other, wait(7))]);
-    assert_eq!(fixture.answer(other), None, "one client may use an eighth of the limit");
     fixture.step(vec![call(|replica, now| replica.drop_requests_of_connection(now, 7))]);
     let origin = fixture.ask(wait(7));
     assert_eq!(fixture.answer(origin), None);
@@ -224,8 +221,8 @@ fn a_read_does_not_begin_to_wait_at_a_member_that_stops() {
 
 #[test]
 fn a_read_of_a_closed_connection_frees_its_memory_when_it_is_confirmed() {
-    // The limit allows one waiting read per connection.
-    let limits = Limits { waiting_query_bytes_max: 8 * 300, ..Limits::default() };
+    // The limit allows one waiting read.
+    let limits = Limits { waiting_query_bytes_max: 2 * 300, ..Limits::default() };
     let mut fixture = Fixture::with(limits, Index(0));
     fixture.lead();
     let Origin { connection, .. } =
