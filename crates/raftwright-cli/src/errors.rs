@@ -20,8 +20,9 @@ use crate::exit::Exit;
 use crate::route::Route;
 
 pub(crate) use hints::{
-    OTHER_STATE_MACHINE_HINT, UNKNOWN_FORMAT_HINT, accept_loss_command, add_command, how_to_join,
-    init_or_join, other_program, replace_command, resync_command, update_command,
+    OTHER_STATE_MACHINE_HINT, UNKNOWN_FORMAT_HINT, WRONG_ENDPOINT_HINT, accept_loss_command,
+    add_command, how_to_join, init_or_join, other_program, replace_command, resync_command,
+    update_command,
 };
 
 /// An error to report to the user: a message, an optional hint and an exit code.
@@ -106,6 +107,8 @@ impl Problem {
                     format!("it may have been {action}, or may still be; check before you retry")
                 }
             },
+            // Only the attempt to connect rejects a request before it is sent.
+            (Outcome::NotSent, Some(Reason::Invalid(_))) => WRONG_ENDPOINT_HINT.into(),
             (_, None) => hints::hint_without_response(endpoints, route),
             (_, Some(reason)) => hints::hint_after_refusal(reason, action, endpoints, route),
         };

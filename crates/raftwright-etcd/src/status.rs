@@ -22,9 +22,9 @@ use std::fmt::Display;
 use axum::http::{HeaderMap, HeaderValue};
 use raftwright::budget::OverBudget;
 use raftwright_protocol::client_core::ClientError;
-use raftwright_protocol::users::{LOGIN_REQUIRED, TOKEN_REVOKED};
-use raftwright_protocol::{Outcome, Reason};
+use raftwright_protocol::{Denial, Outcome, ProblemKind, Reason};
 use raftwright_store::{ReadError, Refusal};
+use serde_json::json;
 
 /// etcd's error text for a transaction that exceeds the limit on operations.
 const TOO_MANY_OPS: &str = "too many operations in txn request";
@@ -41,6 +41,8 @@ pub struct Status {
     /// The cause and the suggested fix, for a human reader. `None` for routine results from the
     /// store, such as a lease that does not exist.
     pub(crate) reason: Option<Box<str>>,
+    /// What keeps this server from serving, for the `raft` command.
+    pub(crate) problem: Option<ProblemKind>,
     /// Whether the call may have been applied despite the error.
     pub(crate) is_outcome_unknown: bool,
     pub(crate) is_for_another_member: bool,
@@ -77,7 +79,14 @@ impl Status {
 
     /// Creates an error with exactly this text, for those etcd errors that have no prefix.
     pub(crate) const fn with_text(code: Code, text: String) -> Self {
-        Self { code, text, reason: None, is_outcome_unknown: false, is_for_another_member: false }
+        Self {
+            code,
+            text,
+            reason: None,
+            problem: None,
+            is_outcome_unknown: false,
+            is_for_another_member: false,
+        }
     }
 
     /// Attaches the cause and the suggested fix.
@@ -142,19 +151,16 @@ impl Status {
         Self::new(Code::InvalidArgument, "user name is empty").because(why)
     }
 
-    pub(crate) fn permission_denied(what: impl Display) -> Self {
-        // The leader may know of a change that this member has not applied yet. etcd's clients
-        // authenticate again after these two errors.
-        let what = what.to_string();
-        if what.contains(LOGIN_REQUIRED) {
-            return Self::no_user(&what);
+    pub(crate) fn permission_denied(reason: Reason) -> Self {
+        match reason {
+            // The leader may know of a change that this member has not applied yet. etcd's clients
+            // authenticate again after these two errors.
+            Reason::Denied { what, cause: Denial::NoLogin } => Self::no_user(&what),
+            Reason::Denied { cause: Denial::TokenRevoked, .. } => Self::invalid_token(),
+            _ => Self::new(Code::PermissionDenied, "permission denied").because(format_args!(
+                "{reason}; to list the permissions, run: etcdctl user get NAME --detail"
+            )),
         }
-        if what.contains(TOKEN_REVOKED) {
-            return Self::invalid_token();
-        }
-        Self::new(Code::PermissionDenied, "permission denied").because(format_args!(
-            "{what}; to list the permissions, run: etcdctl user get NAME --detail"
-        ))
     }
 
     pub(crate) fn too_many_requests(what: impl Display) -> Self {
@@ -203,7 +209,8 @@ impl Status {
     /// Creates the error for a call that arrives after startup, before the server is able to serve
     /// it. etcd would let such a call time out.
     pub(crate) fn starting() -> Self {
-        Self::new(Code::Unavailable, "request timed out").because(
+        let status = Self::new(Code::Unavailable, "request timed out");
+        Self { problem: Some(ProblemKind::NoLeader), ..status }.because(
             "not applied: this server has not caught up with a leader since startup; run: raft why",
         )
     }
@@ -216,11 +223,14 @@ impl Status {
         if self.is_outcome_unknown { Self { code: Code::Unknown, ..self } } else { self }
     }
 
-    /// Adds the `raft-reason` header to the headers or trailers of a response, if there is a
-    /// reason.
+    /// Adds `raft-reason` and `raft-problem` to the headers or trailers of a response, if they have
+    /// a value. The problem is a JSON string.
     pub(crate) fn add_reason(&self, headers: &mut HeaderMap) {
         if let Some(reason) = self.reason.as_deref().and_then(header_value) {
             headers.insert("raft-reason", reason);
+        }
+        if let Some(kind) = self.problem.and_then(|it| header_value(&json!(it).to_string())) {
+            headers.insert("raft-problem", kind);
         }
     }
 
@@ -327,7 +337,7 @@ impl From<ClientError> for Status {
             }
             Some(Reason::TooLarge { .. }) => Self::too_large(&error),
             Some(Reason::Invalid(_)) => Self::refusal(Code::FailedPrecondition, &error),
-            Some(Reason::Denied { what }) => Self::permission_denied(what),
+            Some(reason @ Reason::Denied { .. }) => Self::permission_denied(reason.clone()),
             Some(Reason::ShuttingDown | Reason::Removed { .. } | Reason::FilesLost) => {
                 Self::stopped().because(format_args!("{error}; use another member"))
             }
@@ -362,7 +372,7 @@ mod tests {
 
     #[test]
     fn a_client_is_told_to_log_in_if_only_the_leader_knows_that_it_must() {
-        let denied = Reason::Denied { what: LOGIN_REQUIRED.into() };
+        let denied = Reason::Denied { what: String::new(), cause: Denial::NoLogin };
         assert_eq!(
             status(Outcome::NotApplied, Some(denied)).text,
             "etcdserver: user name is empty"
@@ -371,7 +381,7 @@ mod tests {
 
     #[test]
     fn an_unknown_outcome_is_etcds_timeout_whatever_its_cause() {
-        let denied = Reason::Denied { what: String::new() };
+        let denied = Reason::denied("");
         for reason in [None, Some(Reason::NoLeader), Some(Reason::DiskFull), Some(denied)] {
             let status = status(Outcome::Unknown, reason);
             assert_eq!(status.code, Code::Unavailable);

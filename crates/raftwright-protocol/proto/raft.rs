@@ -695,7 +695,7 @@ pub struct Refusal {
     pub outcome: u32,
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
-    #[prost(oneof = "refusal::Reason", tags = "10, 11, 12, 13, 14, 15, 16, 17, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50, 51, 52, 53")]
+    #[prost(oneof = "refusal::Reason", tags = "10, 11, 12, 13, 14, 15, 16, 17, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50, 51, 52, 53, 54, 55")]
     pub reason: ::core::option::Option<refusal::Reason>,
 }
 /// Nested message and enum types in `Refusal`.
@@ -774,6 +774,10 @@ pub mod refusal {
         Claimed(::prost::alloc::string::String),
         #[prost(string, tag = "53")]
         CannotApply(::prost::alloc::string::String),
+        #[prost(string, tag = "54")]
+        NoLogin(::prost::alloc::string::String),
+        #[prost(string, tag = "55")]
+        TokenRevoked(::prost::alloc::string::String),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -37,7 +37,7 @@ pub use idempotency::{IdempotencyKey, IdempotencyKeyError};
 pub use report::problem::{CANNOT_REPAIR_ADVICE, LOST_FILES_ADVICE, MemberProblem, ProblemKind};
 pub use report::{Sections, ServerReport, diagnosis, health, stats, status, verification};
 pub use request::{
-    Allowed, Answer, Changed, Consistency, InitObstacle, MemberChange, MemberName, Outcome,
+    Allowed, Answer, Changed, Consistency, Denial, InitObstacle, MemberChange, MemberName, Outcome,
     ReadAnswer, Reason, Refusal, Repeat, Reply, Request, Rules, WaitCondition,
 };
 pub use session::{ClientId, RequestName, RequestToken, WINDOW_MAX, WriteResult};

@@ -30,12 +30,6 @@ const CERTIFICATE_BIT: u128 = 1 << 127;
 const STAMP_BITS: u128 = (u32::MAX as u128) << STAMP_SHIFT;
 const STAMP_SHIFT: u32 = 80;
 
-/// The text of [`Reason::Denied`](crate::Reason::Denied) for an ID whose stamp is out of date.
-pub const TOKEN_REVOKED: &str = "the auth token was revoked by a change of the password";
-
-/// The text of [`Reason::Denied`](crate::Reason::Denied) for [`UserId::ANONYMOUS`].
-pub const LOGIN_REQUIRED: &str = "authentication is required";
-
 /// The name prefix of users who authenticate with a certificate. The rest of the user name is the
 /// name in the certificate.
 pub const CERTIFICATE_PREFIX: &str = "cert:";

@@ -10,11 +10,11 @@ use std::mem;
 use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_protocol::users::{
-    AdminCommand, AuditRecord, LOGIN_REQUIRED, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE,
-    Scope, TOKEN_REVOKED, Tokens, User, UserId, UsersView,
+    AdminCommand, AuditRecord, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE, Scope, Tokens,
+    User, UserId, UsersView,
 };
 use raftwright_protocol::wire::{ADMIN_COMMAND_BYTES_MAX, encode_admin_command};
-use raftwright_protocol::{Reason, fill};
+use raftwright_protocol::{Denial, Reason, fill};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Number of audit records that are kept. Like the limits on users and permissions below, it
@@ -203,14 +203,21 @@ impl Users {
 
         let plain = user.without_stamp();
         let is_revoked = || user != plain && self.is_auth_enabled() && user != self.stamp(plain);
-        let what = match self.logins.get(&plain) {
-            Some(_) if is_revoked() => TOKEN_REVOKED.into(),
+        let denied = |cause, what: &str| Reason::Denied { what: what.into(), cause };
+        Err(match self.logins.get(&plain) {
+            Some(_) if is_revoked() => denied(
+                Denial::TokenRevoked,
+                "the auth token was revoked by a change of the password",
+            ),
             Some(login) if login.is_root || permits(&login.permissions) => return Ok(()),
-            Some(login) => format!("user {} has no permission for this request", login.name),
-            None if user == UserId::ANONYMOUS => LOGIN_REQUIRED.into(),
-            None => "no such user; the user may have been removed".into(),
-        };
-        Err(Reason::Denied { what })
+            Some(login) => {
+                Reason::denied(format!("user {} has no permission for this request", login.name))
+            }
+            None if user == UserId::ANONYMOUS => {
+                denied(Denial::NoLogin, "authentication is required")
+            }
+            None => Reason::denied("no such user; the user may have been removed"),
+        })
     }
 
     /// Returns the permissions of a user who has passed [`Self::check`], or `None` if that user may
@@ -576,7 +583,8 @@ mod tests {
             assert_eq!(users.check(plain, |_| true), Ok(()));
             users.check(stamped, |_| true)
         };
-        let revoked = Err(Reason::Denied { what: TOKEN_REVOKED.into() });
+        let what = "the auth token was revoked by a change of the password".into();
+        let revoked = Err(Reason::Denied { what, cause: Denial::TokenRevoked });
         assert_eq!(after(vec![set_password("first")]), Ok(()));
         assert_eq!(after(vec![set_password("second")]), revoked);
         assert_eq!(after(vec![AdminCommand::SetAuthEnabled(false)]), Ok(()));

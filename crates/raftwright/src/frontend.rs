@@ -30,7 +30,6 @@ pub use crate::health::BoundedRequests;
 use crate::monitor::Monitor;
 pub use crate::net::dial::DialError;
 pub use crate::net::foreign_peers::ForeignPeers;
-pub use crate::net::handshake_socket::HTTP_AT_ENDPOINT;
 pub use crate::net::rendezvous::{Rendezvous, Responder};
 pub use crate::notice::spawn as spawn_thread;
 pub use crate::system::set_user_timeout;

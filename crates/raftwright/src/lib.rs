@@ -172,8 +172,9 @@ pub mod x509 {
 pub mod client {
     pub use raftwright_protocol::client_core::ClientNotice;
     pub use raftwright_protocol::{
-        Changed, ClientId, InitObstacle, MemberChange, MemberName, MembersView, ReadAnswer, Reason,
-        Refusal, RequestName, RequestToken, Sections, ServerReport, WaitCondition, WriteResult,
+        Changed, ClientId, Denial, InitObstacle, MemberChange, MemberName, MembersView, ReadAnswer,
+        Reason, Refusal, RequestName, RequestToken, Sections, ServerReport, WaitCondition,
+        WriteResult,
     };
 
     pub use raftwright_server::decode_response;

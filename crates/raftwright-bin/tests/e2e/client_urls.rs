@@ -1,8 +1,13 @@
 //! Tests of `raft` commands that connect through client URLs. The servers use etcd's flags and have
 //! no cluster secret.
 
+use std::time::Instant;
+
 use raftwright_testkit::e2e::as_etcd::{self, READY};
-use raftwright_testkit::e2e::{Ended, Process, TestDir, free_ports, logins, raft, run};
+use raftwright_testkit::e2e::{
+    Cluster, Ended, Process, TIMEOUT, TestDir, add, append, free_ports, logins, may_poll_again,
+    raft, remove, run,
+};
 use serde_json::Value;
 
 /// Three members, and the ports for a fourth.
@@ -143,4 +148,55 @@ fn a_member_that_restarts_without_a_majority_says_why_and_shows_no_keys() {
     members.ask("get beer --consistency local --timeout 3s").exits(4).says([hint]);
     let why = members.ask("why --timeout 5s").exits(3);
     assert!(why.out.contains(&members.address(1)), "{why:?}");
+}
+
+/// Waits until `raft status` has a finding of this kind at the endpoint, and returns its report.
+fn wait_for_finding(cluster: &Cluster, endpoint: &str, kind: &str) -> Value {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let args = ["status", "-o", "json", "--timeout", "5s", "--endpoints", endpoint];
+        let status = run(&cluster.test_dir, raft(args));
+        let report: Value = serde_json::from_str(&status.out).expect("JSON");
+        if report["findings"].as_array().expect("a list").iter().any(|it| it["kind"] == kind) {
+            return report;
+        }
+        assert!(may_poll_again(deadline), "no finding `{kind}`: {status:?}");
+    }
+}
+
+#[test]
+fn the_peer_port_and_the_client_url_report_the_same_state() {
+    let mut cluster = Cluster::new(3);
+    let new = cluster.newcomer();
+    let http = cluster.add_http_addresses();
+    (0..4).for_each(|at| cluster.start_with_console(at));
+    append(&cluster.test_dir, "count", cluster.port(0));
+    let both_report = |cluster: &Cluster, at: usize, kind: &str| {
+        for endpoint in [cluster.servers[at].address(), url(http[at])] {
+            wait_for_finding(cluster, &endpoint, kind);
+        }
+    };
+
+    // A server that has not joined has no users, so its client URL says only that it is waiting.
+    wait_for_finding(&cluster, &cluster.servers[new].address(), "no_cluster");
+    let deadline = Instant::now() + TIMEOUT;
+    while !wait_for_finding(&cluster, &url(http[new]), "no_response")
+        .to_string()
+        .contains("in no cluster yet")
+    {
+        assert!(may_poll_again(deadline), "the server does not say that it is waiting");
+    }
+
+    add(&cluster.test_dir, cluster.port(new), cluster.port(0)).exits(0);
+    remove(&cluster.test_dir, cluster.port(new), cluster.port(0)).exits(0);
+    // A removed server accepts no gRPC connection, so that etcd's clients use another member.
+    wait_for_finding(&cluster, &cluster.servers[new].address(), "removed");
+    wait_for_finding(&cluster, &url(http[new]), "no_response");
+
+    cluster.servers[2].wait_shown("Count 1");
+    std::fs::rename(cluster.servers[2].dir(), cluster.test_dir.join("away")).expect("renamed");
+    both_report(&cluster, 2, "files_lost");
+
+    cluster.servers[1].kill();
+    both_report(&cluster, 0, "no_leader");
 }

@@ -12,7 +12,7 @@ use clap::{Args, ValueEnum};
 use raftwright::KnownMember;
 use raftwright_etcd::MEMBER_NAME;
 use raftwright_etcd::top::{DEPTH_MAX, Report, SECONDS_MAX};
-use raftwright_protocol::{MembershipState, Sections, ServerReport, fill};
+use raftwright_protocol::{MembershipState, Sections, fill};
 use raftwright_server::StateMachine;
 use raftwright_server::notice::escaped;
 use raftwright_store::Store;
@@ -90,6 +90,8 @@ pub(super) struct ClusterTop {
     members: Vec<String>,
     /// The address of each server that returned no report, and the reason.
     missing: Vec<(String, String)>,
+    /// Whether a member has withheld its report because this client lacks the cluster secret.
+    pub(super) needs_secret: bool,
     /// Member names by address, for the members that have a name.
     names: BTreeMap<String, String>,
 }
@@ -115,17 +117,6 @@ pub(super) fn sections(top_seconds: u32) -> Sections {
 }
 
 const NEEDS_SECRET: &str = "load statistics require the cluster secret";
-
-fn explain_no_report(response: &ServerReport) -> &'static str {
-    // The built-in store always measures its load, so the server has withheld the report. A server
-    // that identifies its peers by etcd's rules shows only its status to clients without the
-    // secret.
-    if response.status.stats.state_machine == Store::NAME {
-        NEEDS_SECRET
-    } else {
-        "its application does not collect load statistics"
-    }
-}
 
 fn address_and_name(member: &KnownMember) -> Option<(String, String)> {
     let name = member.data.get(MEMBER_NAME).filter(|name| !name.is_empty())?;
@@ -185,7 +176,14 @@ impl ClusterTop {
                 Ok(response) if top.members.contains(&response.status.address) => continue,
                 Ok(response) => match response.top.as_ref().map(Report::deserialize) {
                     Some(Ok(report)) => Ok((&response.status, report)),
-                    _ => Err(explain_no_report(response).into()),
+                    // The built-in store always measures its load, so the server has withheld the
+                    // report. A server that identifies its peers by etcd's rules shows only its status
+                    // to clients without the secret.
+                    _ if response.status.stats.state_machine == Store::NAME => {
+                        top.needs_secret = true;
+                        Err(NEEDS_SECRET.into())
+                    }
+                    _ => Err("its application does not collect load statistics".into()),
                 },
             };
             match report {
@@ -231,7 +229,7 @@ impl ClusterTop {
                 problem.with_description(what)
             }
             Some(problem) => problem,
-            None if self.needs_secret() => {
+            None if self.needs_secret => {
                 let what = format!("access denied by {address}: {NEEDS_SECRET}");
                 Problem::new(Exit::Denied, what).hint(
                     "create a secret file with raft auth secret, and set RAFT_SECRET_FILE to that \
@@ -241,10 +239,6 @@ impl ClusterTop {
             None => Problem::new(Exit::NotFound, format!("no report from {address}: {why}"))
                 .hint("to check the members, run: raft status"),
         }
-    }
-
-    pub(super) fn needs_secret(&self) -> bool {
-        self.missing.iter().any(|(_, why)| why == NEEDS_SECRET)
     }
 
     /// Returns one line for each server that returned no report.

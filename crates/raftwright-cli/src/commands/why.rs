@@ -48,7 +48,7 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     };
 
     context.output.write_text(&render(&report, &surveyed, &top.report, context.output.format))?;
-    if top.needs_secret() {
+    if top.needs_secret {
         context.output.write_note(
             "only the status was checked; checking rejected requests and the load requires the \
              cluster secret",

@@ -5,7 +5,6 @@
 
 use std::io;
 
-use raftwright::frontend::HTTP_AT_ENDPOINT;
 use raftwright::{FailureClass, StateMachine};
 use raftwright_log::OpenError;
 use raftwright_protocol::{Address, InitObstacle, Reason};
@@ -77,6 +76,10 @@ pub(crate) const UNKNOWN_FORMAT_HINT: &str =
 /// The hint for an offline command that finds the data of a different state machine.
 pub(crate) const OTHER_STATE_MACHINE_HINT: &str =
     "nothing was changed; only the application that wrote this data can use it";
+
+/// The hint for an endpoint that speaks a different protocol.
+pub(crate) const WRONG_ENDPOINT_HINT: &str = "set --endpoints to the servers' --listen addresses, or \
+    to client URLs that start with http:// or https://";
 
 /// Returns the hint for a request that got no response from any of `endpoints`.
 pub(super) fn hint_without_response(endpoints: &str, route: &Route) -> String {
@@ -175,14 +178,9 @@ pub(super) fn hint_after_refusal(
         Reason::Invalid(_) if ["handed over", "upgraded"].contains(&action) => {
             return format!("check that all members are running and up to date: {status}");
         }
-        Reason::Invalid(what) if what == HTTP_AT_ENDPOINT => {
-            "set --endpoints to the servers' --listen addresses, or to client URLs that start with \
-             http:// or https://"
+        Reason::Invalid(_) => {
+            return format!("correct the request, or check the cluster: {status}");
         }
-        Reason::Invalid(what) if what.ends_with(raftwright_protocol::CANNOT_REPAIR_ADVICE) => {
-            return format!("to see which file is corrupt: {status}");
-        }
-        Reason::Invalid(_) => "for usage, run: raft -h",
         _ => return format!("check the cluster: {status}"),
     };
     text.into()

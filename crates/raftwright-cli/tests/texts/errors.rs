@@ -55,7 +55,7 @@ fn reasons() -> Vec<Reason> {
         Reason::LastMember,
         Reason::AddressTaken { address: address() },
         Reason::HasData { address: address() },
-        Reason::Denied { what: "user bob may not use this server".into() },
+        Reason::denied("user bob may not use this server"),
         Reason::Unreachable { address: address(), error: "connection refused".into() },
         Reason::HostlessCluster { address: "host:9993".into() },
         Reason::Removed { at: Index(7) },

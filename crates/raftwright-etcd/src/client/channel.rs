@@ -10,6 +10,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::RecvStream;
 use h2::client::SendRequest;
 use prost::Message;
+use raftwright_protocol::ProblemKind;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -47,6 +48,8 @@ pub struct CallError {
     /// The cause of the error and how to fix it, from the `raft-reason` header. etcd does not send
     /// this header.
     pub reason: Option<String>,
+    /// What keeps the server from serving, from the `raft-problem` header.
+    pub problem: Option<ProblemKind>,
 }
 
 impl Error for CallError {}
@@ -193,6 +196,8 @@ fn check_status(headers: &HeaderMap) -> Result<(), Failure> {
             code: code.parse()?,
             text: text("grpc-message").unwrap_or_default().into(),
             reason: text("raft-reason").map(Into::into),
+            // A newer server may name a problem that this version does not know.
+            problem: text("raft-problem").and_then(|kind| serde_json::from_str(kind).ok()),
         })),
     }
 }

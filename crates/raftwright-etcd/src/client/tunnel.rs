@@ -26,9 +26,9 @@ use bytes::Bytes;
 use futures_util::future::select_ok;
 use prost::Message;
 use raftwright::frontend::{DialError, Tunnel, TunnelConnection, TunnelFuture};
-use raftwright_protocol::health::NoAnswer;
+use raftwright_protocol::health::{Absence, NoAnswer};
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{Address, Answer, Reason, Reply, Request};
+use raftwright_protocol::{Address, Answer, Denial, ProblemKind, Reason, Reply, Request};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -120,7 +120,7 @@ impl SnapshotDownload {
     pub async fn next_part(&mut self) -> Result<Option<SnapshotResponse>, DialError> {
         match timeout(PART_TIMEOUT, self.parts.read()).await {
             Ok(part) => part.map_err(dial_error),
-            Err(_) => Err(DialError::Failed(format!(
+            Err(_) => Err(DialError::failed(format!(
                 "the server sent no data for {} s",
                 PART_TIMEOUT.as_secs()
             ))),
@@ -258,7 +258,7 @@ impl AdminTunnel {
         let indirect = match &unreachable {
             // The member has said what is wrong with it. Do not lose that to the client's timeout
             // while waiting for details from a member that has no leader.
-            Some(DialError::Failed(why)) if NoAnswer::of_refusal(why).is_some() => {
+            Some(DialError::Failed(why)) if names_a_problem(why) => {
                 let left = DIRECT_WAIT + DETAILS_WAIT - began.elapsed().min(DIRECT_WAIT);
                 timeout(left, indirect).await.unwrap_or(Err(DialError::Failed(why.clone())))
             }
@@ -373,13 +373,13 @@ impl Direct {
             Err(error) if has_code(&error, Code::FailedPrecondition) => {}
             Err(error) if has_code(&error, Code::Unavailable) => {
                 if let DialError::Failed(why) = dial_error(error)
-                    && NoAnswer::of_refusal(&why).is_some()
+                    && names_a_problem(&why)
                 {
                     return Err(DialError::Failed(why));
                 }
                 let why = "the server is running, but password authentication requires a voting \
                            member that has a leader";
-                return Err(DialError::Failed(why.into()));
+                return Err(DialError::failed(why));
             }
             Err(error) => return Err(dial_error(error)),
         }
@@ -439,6 +439,11 @@ impl TunnelConnection for Indirect {
     }
 }
 
+/// Returns `true` if the server has said that it lacks more than a leader.
+fn names_a_problem(error: &NoAnswer) -> bool {
+    matches!(error.absence, Absence::OutOfService(kind) if kind != ProblemKind::NoLeader)
+}
+
 fn has_code(error: &Failure, code: Code) -> bool {
     error.downcast_ref::<CallError>().is_some_and(|error| error.code == code as u8)
 }
@@ -446,7 +451,7 @@ fn has_code(error: &Failure, code: Code) -> bool {
 /// Classifies an error as either a rejection (`Denied`), which is not worth retrying, or a failure
 /// that may be temporary.
 fn dial_error(error: Failure) -> DialError {
-    let Some(CallError { text, reason, .. }) = error.downcast_ref() else {
+    let Some(CallError { text, reason, problem, .. }) = error.downcast_ref() else {
         return transport_error(&error);
     };
     let what = reason.as_ref().unwrap_or(text).clone();
@@ -459,9 +464,10 @@ fn dial_error(error: Failure) -> DialError {
         // for an overloaded server.
         DialError::Denied(Reason::Invalid(what))
     } else if is(Code::PermissionDenied) || is(Code::Unauthenticated) || is(Code::InvalidArgument) {
-        DialError::Denied(Reason::Denied { what })
+        DialError::Denied(Reason::denied(what))
     } else {
-        DialError::Failed(what)
+        let absence = problem.map_or(Absence::Silent, Absence::OutOfService);
+        DialError::Failed(NoAnswer { absence, what })
     }
 }
 
@@ -472,18 +478,25 @@ fn transport_error(error: &Failure) -> DialError {
         Some(http2_error) => http2_error.get_io(),
         None => error.downcast_ref::<io::Error>(),
     };
-    match io_error.map(io::Error::kind) {
+    let no_tunnel = |absence| {
+        let what = format!("{error}; check the scheme, the port, and the client certificate");
+        DialError::NoTunnel(NoAnswer { absence, what })
+    };
+    let Some(io_error) = io_error else { return no_tunnel(Absence::Silent) };
+    match io_error.kind() {
         // All TLS errors are reported as `InvalidData`.
-        Some(ErrorKind::InvalidData) => {
-            DialError::Denied(Reason::Denied { what: format!("the TLS handshake failed: {error}") })
+        ErrorKind::InvalidData => {
+            let cause = match io_error.get_ref().and_then(|cause| cause.downcast_ref()) {
+                Some(rustls::Error::InvalidCertificate(_)) => Denial::UntrustedServer,
+                _ => Denial::Permission,
+            };
+            let what = format!("the TLS handshake failed: {error}");
+            DialError::Denied(Reason::Denied { what, cause })
         }
-        Some(ErrorKind::ConnectionRefused) => io::Error::from(ErrorKind::ConnectionRefused).into(),
-        None
-        | Some(ErrorKind::BrokenPipe | ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof) => {
-            DialError::NoTunnel(format!(
-                "{error}; check the scheme, the port, and the client certificate"
-            ))
+        ErrorKind::ConnectionRefused => io::Error::from(ErrorKind::ConnectionRefused).into(),
+        ErrorKind::BrokenPipe | ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof => {
+            no_tunnel(Absence::Closed)
         }
-        Some(_) => DialError::Failed(error.to_string()),
+        _ => DialError::failed(error.to_string()),
     }
 }

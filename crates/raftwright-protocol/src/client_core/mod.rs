@@ -77,6 +77,7 @@ use raftwright_core::{Random, RequestId, Time};
 use self::contacts::{EndpointResult, EndpointResults};
 use self::link::ServerLink;
 use self::operation::PendingOperation;
+use crate::health::NoAnswer;
 use crate::request::{Answer, Outcome, Reason, Reply, Request};
 use crate::session::WINDOW_MAX;
 use crate::wire::{ADMIN_COMMAND_BYTES_MAX, encode_admin_command};
@@ -343,11 +344,16 @@ impl ClientCore {
 
     /// Handles a failed connection attempt: the server is unreachable, or it rejected the client's
     /// hello.
-    pub fn refused(&mut self, now: Time, error: &str, out: &mut Vec<Output>) {
-        self.record(EndpointResult::Unreachable(error.into()));
+    pub fn refused(&mut self, now: Time, error: NoAnswer, out: &mut Vec<Output>) {
+        let (absence, error) = (Some(error.absence), error.what);
+        self.record(EndpointResult::Unreachable(error.clone()));
         if self.fails_fast {
             while let Some((&id, op)) = self.ops.first_key_value() {
-                let error = ClientError { what: error.into(), ..op.timeout_error(&self.contacts) };
+                let error = ClientError {
+                    what: error.clone(),
+                    absence,
+                    ..op.timeout_error(&self.contacts)
+                };
                 self.finish_operation(id, Err(error), out);
             }
             // Select the next endpoint, but skip the backoff so that the next operation connects
@@ -356,7 +362,7 @@ impl ClientCore {
             self.link.dial_at_once();
             return;
         }
-        let notice = ClientNotice::Unreachable { endpoint: self.endpoint(), error: error.into() };
+        let notice = ClientNotice::Unreachable { endpoint: self.endpoint(), error };
         self.try_next_server(now, notice, out);
     }
 
@@ -477,7 +483,7 @@ impl ClientCore {
             if self.link.is_up() {
                 self.disconnected(now, out);
             } else {
-                self.refused(now, "the connection attempt timed out", out);
+                self.refused(now, NoAnswer::silence("the connection attempt timed out"), out);
             }
         }
         self.send_pending_operations(now, out);

@@ -1,6 +1,7 @@
 //! What the client reports to its caller: the result of each operation, and progress notices for
 //! the user.
 
+use crate::health::Absence;
 use crate::request::{Answer, Outcome, Reason};
 use crate::session::RequestToken;
 
@@ -28,6 +29,8 @@ pub struct ClientError {
     pub what: String,
     /// For a write with an unknown outcome, a token with which to query the outcome later.
     pub request: Option<Box<RequestToken>>,
+    /// Why a client in fail-fast mode could not connect.
+    pub(crate) absence: Option<Absence>,
     /// The underlying error, for example the error from encoding a command.
     pub(crate) source: Option<crate::ErrorSource>,
 }
@@ -81,7 +84,7 @@ impl ClientError {
     /// Creates an error that has no request token.
     #[must_use]
     pub fn new(outcome: Outcome, reason: Option<Reason>, what: impl Into<String>) -> Self {
-        Self { outcome, reason, what: what.into(), request: None, source: None }
+        Self { outcome, reason, what: what.into(), request: None, absence: None, source: None }
     }
 
     /// Creates the error for an operation that was rejected and not applied.

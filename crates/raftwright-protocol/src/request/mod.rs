@@ -597,6 +597,9 @@ pub enum Reason {
     Denied {
         /// Human-readable reason.
         what: String,
+        /// Machine-readable cause.
+        #[serde(default)]
+        cause: Denial,
     },
     /// The server to be added already has a member's data, from this cluster or from another
     /// cluster.
@@ -646,6 +649,22 @@ pub enum Reason {
     /// The contacted server is shutting down.
     #[error("this server is stopping")]
     ShuttingDown,
+}
+
+/// The cause of a [`Reason::Denied`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Denial {
+    /// The client has no permission, or is not accepted at all.
+    #[default]
+    Permission,
+    /// The client has not authenticated.
+    NoLogin,
+    /// The client's auth token was revoked by a change of the password.
+    TokenRevoked,
+    /// The client does not accept the server's certificate. Only clients produce this cause.
+    UntrustedServer,
 }
 
 /// The reason why a server rejected [`Request::Init`].
@@ -698,6 +717,11 @@ impl SameKind for Reason {
 }
 
 impl Reason {
+    /// Creates the rejection of a client that has no permission.
+    pub fn denied(what: impl Into<String>) -> Self {
+        Self::Denied { what: what.into(), cause: Denial::Permission }
+    }
+
     /// Returns `true` if a write was rejected because a disk or a part of the state is full.
     #[must_use]
     pub const fn is_lack_of_space(&self) -> bool {

@@ -3,7 +3,7 @@
 use super::body::{Decoded, Fields};
 use super::pb::refusal::Reason as ReasonBody;
 use super::pb::{self, Empty};
-use crate::request::{InitObstacle, Outcome, Reason, Refusal};
+use crate::request::{Denial, InitObstacle, Outcome, Reason, Refusal};
 
 impl From<&Refusal> for pb::Refusal {
     fn from(refusal: &Refusal) -> Self {
@@ -59,7 +59,9 @@ impl From<Reason> for ReasonBody {
             Reason::LastMember => Self::LastMember(Empty {}),
             Reason::AddressTaken { address } => Self::AddressTaken(address),
             Reason::HasData { address } => Self::HasData(address),
-            Reason::Denied { what } => Self::Denied(what),
+            Reason::Denied { what, cause: Denial::NoLogin } => Self::NoLogin(what),
+            Reason::Denied { what, cause: Denial::TokenRevoked } => Self::TokenRevoked(what),
+            Reason::Denied { what, .. } => Self::Denied(what),
             Reason::Unreachable { address, error } => {
                 Self::Unreachable(pb::Unreachable { address, error })
             }
@@ -110,7 +112,9 @@ impl ReasonBody {
             Self::LastMember(Empty {}) => Reason::LastMember,
             Self::AddressTaken(address) => Reason::AddressTaken { address },
             Self::HasData(address) => Reason::HasData { address },
-            Self::Denied(what) => Reason::Denied { what },
+            Self::Denied(what) => Reason::denied(what),
+            Self::NoLogin(what) => Reason::Denied { what, cause: Denial::NoLogin },
+            Self::TokenRevoked(what) => Reason::Denied { what, cause: Denial::TokenRevoked },
             Self::Unreachable(pb::Unreachable { address, error }) => {
                 Reason::Unreachable { address, error }
             }

@@ -32,7 +32,7 @@ fn reasons() -> [(Reason, &'static str); 35] {
         (Reason::LastMember, "last_member"),
         (Reason::AddressTaken { address: text() }, "address_taken"),
         (Reason::HasData { address: text() }, "has_data"),
-        (Reason::Denied { what: "user bob may not use it".into() }, "denied"),
+        (Reason::denied("user bob may not use it"), "denied"),
         (Reason::Unreachable { address: text(), error: "refused".into() }, "unreachable"),
         (Reason::HostlessCluster { address: text() }, "hostless_cluster"),
         (Reason::Removed { at: Index(7) }, "removed"),

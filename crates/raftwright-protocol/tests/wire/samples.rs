@@ -29,7 +29,7 @@ use raftwright_protocol::wire::{
     PeerMessage, RawFrame, SnapshotAnswer, WireError,
 };
 use raftwright_protocol::{
-    AddressClaim, Answer, Changed, ClientId, Consistency, IdempotencyKey, InitObstacle,
+    AddressClaim, Answer, Changed, ClientId, Consistency, Denial, IdempotencyKey, InitObstacle,
     KnownMember, MemberChange, MemberName, MemberProblem, MemberRow, MembersView, MembershipState,
     NodeStatus, ProblemKind, ReadAnswer, Reason, Refusal, Reply, Request, RequestName,
     RequestToken, Sections, ServerReport, ServerRole, WaitCondition, WriteResult, fill,
@@ -423,7 +423,7 @@ fn reasons() -> Vec<Reason> {
         Reason::LastMember,
         Reason::AddressTaken { address: text() },
         Reason::HasData { address: text() },
-        Reason::Denied { what: text() },
+        Reason::denied(text()),
         Reason::Unreachable { address: text(), error: "refused".into() },
         Reason::HostlessCluster { address: text() },
         Reason::Removed { at: Index(7) },
@@ -436,6 +436,8 @@ fn reasons() -> Vec<Reason> {
         Reason::Full { what: text() },
         Reason::FilesLost,
         Reason::CannotApply { what: text() },
+        Reason::Denied { what: text(), cause: Denial::NoLogin },
+        Reason::Denied { what: text(), cause: Denial::TokenRevoked },
     ]
 }
 

@@ -867,7 +867,7 @@ impl Joining {
     fn handle_init(&mut self, origin: Origin) {
         let has_cluster = self.own.cluster.is_some() || self.end == Some(End::Member);
         let reason = if !origin.user.is_root() {
-            Reason::Denied { what: "only root may create a cluster".into() }
+            Reason::denied("only root may create a cluster")
         } else if has_cluster {
             Reason::CannotInit(InitObstacle::HasCluster)
         } else if !self.settings.needs_init() {

@@ -233,9 +233,8 @@ fn limit_request_of_peer(
         }
         (UserId::PEER, _) => {
             let what =
-                "this port is for members; clients must use a client URL or the cluster secret"
-                    .into();
-            let answer = Refusal::not_applied(Reason::Denied { what }).into();
+                "this port is for members; clients must use a client URL or the cluster secret";
+            let answer = Refusal::not_applied(Reason::denied(what)).into();
             Err(Box::new(Reply { answer, forwarded_to: None }))
         }
         (_, request) => Ok((origin, request)),

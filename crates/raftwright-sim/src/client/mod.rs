@@ -14,6 +14,7 @@ use raftwright_core::{RequestId, Time};
 use raftwright_protocol::client_core::{
     ClientCore, ClientError, Op, OpId, Output, Settings, Success,
 };
+use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{
@@ -247,7 +248,9 @@ impl VirtualClient {
                 world.send((wire, WireEnd::Dialler), Frame::Hello(hello).encode());
             }
             Err(_) => {
-                self.run_core(world, |core, now, out| core.refused(now, "connection refused", out));
+                self.run_core(world, |core, now, out| {
+                    core.refused(now, NoAnswer::silence("connection refused"), out)
+                });
             }
         }
     }
@@ -283,7 +286,9 @@ impl VirtualClient {
             }
             Frame::Refused(refused) => {
                 self.close_connection(world);
-                self.run_core(world, |core, now, out| core.refused(now, &refused.to_string(), out));
+                self.run_core(world, |core, now, out| {
+                    core.refused(now, NoAnswer::silence(refused.to_string()), out)
+                });
             }
             Frame::Reply { id, reply } => {
                 self.check_session_kept(world, &reply.answer);
@@ -326,7 +331,9 @@ impl VirtualClient {
         if was_connected {
             self.run_core(world, |core, now, outputs| core.disconnected(now, outputs));
         } else {
-            self.run_core(world, |core, now, outputs| core.refused(now, "hung up", outputs));
+            self.run_core(world, |core, now, outputs| {
+                core.refused(now, NoAnswer::silence("hung up"), outputs)
+            });
         }
     }
 

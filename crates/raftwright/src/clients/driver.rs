@@ -272,7 +272,7 @@ impl Driver {
             }
             Err(DialError::Denied(reason)) => self.core.denied(now, &reason, &mut self.outputs),
             Err(DialError::Failed(error) | DialError::NoTunnel(error)) => {
-                self.core.refused(now, &error, &mut self.outputs)
+                self.core.refused(now, error, &mut self.outputs)
             }
         }
     }
@@ -377,7 +377,7 @@ async fn exchange(
     let answer = connection.send(secret, frame.to_bytes()).await;
     let reply = match answer.map(|bytes| Frame::from_bytes(&bytes)) {
         Ok(Some(Frame::Reply { reply, .. })) => reply,
-        Ok(_) => return Err(DialError::Failed("the tunnel returned an invalid reply".into())),
+        Ok(_) => return Err(DialError::failed("the tunnel returned an invalid reply")),
         Err(DialError::Denied(reason)) => {
             Reply { answer: Refusal::not_applied(reason).into(), forwarded_to: None }
         }

@@ -5,9 +5,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raftwright_protocol::health::{Absence, NoAnswer};
 use raftwright_protocol::hello::{Hello, HelloReason, Welcome};
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
-use raftwright_protocol::{Address, Reason};
+use raftwright_protocol::{Address, Denial, Reason};
 use raftwright_server::server::NoConnection;
 use rand::seq::SliceRandom;
 use tokio::net::{TcpStream, lookup_host};
@@ -17,6 +18,7 @@ use tokio::time::timeout;
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::transport::Transport;
 use crate::security::policy::{DeniedMember, Security};
+use crate::security::tls::is_untrusted;
 
 /// How long a connection attempt may run before the next address is tried in parallel.
 const HEAD_START: Duration = Duration::from_millis(250);
@@ -27,22 +29,41 @@ pub enum DialError {
     /// The server denied access to this client, or it speaks a different protocol.
     Denied(Reason),
     /// The server does not support tunneling, so the address may be a peer port rather than a
-    /// client URL. The string is a human-readable explanation.
-    NoTunnel(String),
-    /// Any other error, as a human-readable message.
-    Failed(String),
+    /// client URL.
+    NoTunnel(NoAnswer),
+    /// Any other error.
+    Failed(NoAnswer),
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("its host name does not resolve ({0})")]
+struct Unresolved(io::Error);
+
+impl DialError {
+    /// Creates the error for a failure that says nothing about the state of the server.
+    pub fn failed(what: impl Into<String>) -> Self {
+        Self::Failed(NoAnswer::silence(what))
+    }
 }
 
 impl From<io::Error> for DialError {
     fn from(error: io::Error) -> Self {
-        match error.kind() {
-            io::ErrorKind::ConnectionRefused => Self::Failed("connection refused".into()),
-            io::ErrorKind::PermissionDenied => {
-                Self::Denied(Reason::Denied { what: error.to_string() })
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        let what = error.to_string();
+        let (absence, what) = match error.kind() {
+            _ if is_untrusted(&error) => {
+                return Self::Denied(Reason::Denied { what, cause: Denial::UntrustedServer });
             }
-            io::ErrorKind::Unsupported => Self::Denied(Reason::Invalid(error.to_string())),
-            _ => Self::Failed(error.to_string()),
-        }
+            io::ErrorKind::PermissionDenied => return Self::Denied(Reason::denied(what)),
+            io::ErrorKind::Unsupported => return Self::Denied(Reason::Invalid(what)),
+            io::ErrorKind::ConnectionRefused => (Absence::Stopped, "connection refused".into()),
+            BrokenPipe | ConnectionReset | UnexpectedEof => (Absence::Closed, what),
+            _ if error.get_ref().is_some_and(|it| it.is::<Unresolved>()) => {
+                (Absence::Stopped, what)
+            }
+            _ => (Absence::Silent, what),
+        };
+        Self::Failed(NoAnswer { absence, what })
     }
 }
 
@@ -68,13 +89,13 @@ pub(crate) async fn dial_and_handshake(
                 Ok((socket, welcome))
             }
             Frame::Refused(refused) => Err(match refused.reason {
-                HelloReason::Denied(what) => DialError::Denied(Reason::Denied { what }),
+                HelloReason::Denied(what) => DialError::Denied(Reason::denied(what)),
                 HelloReason::OtherStateMachine => DialError::Denied(Reason::OtherStateMachine {
                     name: refused.refuser.state_machine,
                 }),
-                _ => DialError::Failed(refused.to_string()),
+                _ => DialError::failed(refused.to_string()),
             }),
-            _ => Err(DialError::Failed("unexpected frame in response to the hello".into())),
+            _ => Err(DialError::failed("unexpected frame in response to the hello")),
         }
     };
     timeout(time_limit, conversation).await.map_err(io::Error::from)?
@@ -93,9 +114,7 @@ pub(crate) async fn connect(
     // host name that the certificate does not cover, and it must not be chosen every time.
     alternatives.shuffle(&mut rand::rng());
     let attempt = move |address: Address| async move {
-        let unresolved =
-            |error| io::Error::other(format!("its host name does not resolve ({error})"));
-        let found = resolve(&address).await.map_err(unresolved)?;
+        let found = resolve(&address).await.map_err(|it| io::Error::other(Unresolved(it)))?;
         Ok((connect_to_any(found, time_limit).await?, address))
     };
     first_success(alternatives.into_iter().map(attempt).collect()).await
@@ -167,6 +186,19 @@ mod tests {
     use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
+
+    #[test]
+    fn an_error_is_classified_by_its_cause() {
+        let absence = |error: io::Error| match error.into() {
+            DialError::Failed(error) => error.absence,
+            other => panic!("{other:?}"),
+        };
+        let unresolved = Unresolved(io::Error::other("no such name"));
+        assert_eq!(absence(io::Error::other(unresolved)), Absence::Stopped);
+        assert_eq!(absence(io::ErrorKind::ConnectionRefused.into()), Absence::Stopped);
+        assert_eq!(absence(io::ErrorKind::UnexpectedEof.into()), Absence::Closed);
+        assert_eq!(absence(io::Error::other("refused, closed")), Absence::Silent);
+    }
 
     #[tokio::test]
     async fn a_silent_address_does_not_hold_up_the_next() {

@@ -76,14 +76,11 @@ impl HandshakeSocket {
     }
 }
 
-/// The message in [`Reason::Invalid`](crate::client::Reason::Invalid) when a client connects to an
-/// HTTP port without using a tunnel.
-pub const HTTP_AT_ENDPOINT: &str = "this is an HTTP address, not the peer address of a member";
-
 /// Returns the error for a connection attempt that reached an HTTP server. Its kind is
 /// `Unsupported`.
 pub(crate) fn http_address_error() -> io::Error {
-    io::Error::new(io::ErrorKind::Unsupported, HTTP_AT_ENDPOINT)
+    let what = "this is an HTTP address, not the peer address of a member";
+    io::Error::new(io::ErrorKind::Unsupported, what)
 }
 
 /// Converts a frame decoding error to an I/O error of kind `InvalidData`.

@@ -183,6 +183,12 @@ pub(crate) fn verify(public_key: &[u8], message: &[u8], signature: &[u8]) -> Opt
     Some(hash_of_key(public_key))
 }
 
+/// Returns `true` if this end has rejected the other end's certificate.
+pub(crate) fn is_untrusted(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(rustls::Error::InvalidCertificate(_)))
+}
+
 /// Replaces the handshake errors that indicate an HTTP or HTTPS server with a clearer error.
 fn explain_http_answer(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {

@@ -132,6 +132,10 @@ impl Security {
     }
 }
 
+pub(crate) const fn is_untrusted(_error: &io::Error) -> bool {
+    false
+}
+
 impl Secret {
     pub(crate) fn proven_by(&self, _proof: &Proof, _key: &KeyHash) -> Option<Self> {
         None

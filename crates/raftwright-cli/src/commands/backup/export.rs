@@ -60,13 +60,13 @@ async fn begin(tunnel: &AdminTunnel, limit: Duration) -> Result<SnapshotDownload
     let mut failures = Vec::new();
     for url in tunnel.urls() {
         let why = match timeout(limit, tunnel.snapshot(url)).await {
-            Ok(Err(DialError::Failed(why) | DialError::NoTunnel(why))) => why,
+            Ok(Err(DialError::Failed(why) | DialError::NoTunnel(why))) => why.what,
             Ok(accepted_or_denied) => return accepted_or_denied,
             Err(_) => "timed out waiting for a response".into(),
         };
         failures.push(format!("{url}: {why}"));
     }
-    Err(DialError::Failed(failures.join("; ")))
+    Err(DialError::failed(failures.join("; ")))
 }
 
 /// Writes the downloaded snapshot durably to a new file, and returns the snapshot's revision.
@@ -99,7 +99,7 @@ fn server_problem(error: DialError) -> Problem {
         }
         DialError::Denied(reason) => problem(Exit::Refused, reason.to_string())
             .hint("pass the client URL of another member in --endpoints"),
-        DialError::Failed(why) | DialError::NoTunnel(why) => problem(Exit::NotSent, why).hint(
+        DialError::Failed(why) | DialError::NoTunnel(why) => problem(Exit::NotSent, why.what).hint(
             "to find the cause, run raft why. After permanent quorum loss, use etcdctl \
                  snapshot save to get the state of a single member",
         ),

@@ -199,9 +199,9 @@ fn change_members(
 /// Fails if a server may be running although it did not report its status.
 fn check_all_stopped(servers: &[SurveyedServer]) -> Result<(), Problem> {
     for SurveyedServer { address, answer } in servers {
-        let Err(error) = answer else { continue };
-        let is_stopped = ["refused", "does not resolve"].iter().any(|it| error.what.contains(it));
-        if error.absence != Absence::Silent || !is_stopped {
+        if let Err(error) = answer
+            && error.absence != Absence::Stopped
+        {
             let what = format!("cannot tell whether a member is running at {address}: {error}");
             return Err(Problem::new(Exit::NotSent, what)
                 .hint("check the cluster secret, and that the network allows this connection"));
@@ -250,6 +250,7 @@ fn members_to_remove(wanted: &[Address], view: &MembersView) -> Result<Vec<Membe
 
 #[cfg(test)]
 mod tests {
+    use raftwright_protocol::health::NoAnswer;
     use raftwright_protocol::{MemberRow, NodeId, fill};
 
     use super::*;
@@ -264,6 +265,16 @@ mod tests {
         let wanted = Vec::from_iter((1..=to).map(Address::local));
         let removed = members_to_remove(&wanted, &view).ok()?;
         Some(Vec::from_iter(removed.iter().map(ToString::to_string)).join(" "))
+    }
+
+    #[test]
+    fn only_the_cause_of_an_error_shows_that_a_server_is_stopped() {
+        let is_stopped = |absence, what: &str| {
+            let answer = Err(NoAnswer { absence, what: what.into() });
+            check_all_stopped(&[SurveyedServer { address: Address::local(1), answer }]).is_ok()
+        };
+        assert!(is_stopped(Absence::Stopped, "nobody listens"));
+        assert!(!is_stopped(Absence::Silent, "the server has refused this client"));
     }
 
     #[test]

@@ -15,8 +15,8 @@ use raftwright_store::StoreStatus;
 use super::survey::SurveyedServer;
 use crate::commands::backup::recover;
 use crate::errors::{
-    Problem, accept_loss_command, add_command, how_to_join, init_or_join, other_program,
-    replace_command, resync_command,
+    Problem, WRONG_ENDPOINT_HINT, accept_loss_command, add_command, how_to_join, init_or_join,
+    other_program, replace_command, resync_command,
 };
 use crate::exit::Exit;
 use crate::output::text::{format_date, format_seconds};
@@ -277,11 +277,7 @@ impl StatusReport {
         match remedy {
             Remedy::Advice { text } => (*text).into(),
             Remedy::Start { servers } => how_to_start(servers),
-            Remedy::CorrectEndpoints => {
-                "set --endpoints to the servers' --listen addresses, or to client URLs that start \
-                 with http:// or https://"
-                    .into()
-            }
+            Remedy::CorrectEndpoints => WRONG_ENDPOINT_HINT.into(),
             Remedy::Authenticate => self.how_to_authenticate(),
             Remedy::Add { address, contact } => {
                 format!("to add {address}: {}", add_command(address, contact, route))

@@ -135,7 +135,9 @@ fn a_server_that_runs_but_gives_no_status_gets_a_hint_for_the_cause() {
     leader.signals.contacts = vec![fill!(Contact { id: NodeId(3), connected: true })];
     let hint = |error| hint_for(vec![answered_server(leader.clone()), healthy(2), failing(error)]);
 
-    assert!(hint(NoAnswer::silence("connection closed")).contains("connection limit"));
+    let absence = raftwright_protocol::health::Absence::Closed;
+    assert!(hint(NoAnswer { absence, what: "end of file".into() }).contains("connection limit"));
+    assert!(!hint(NoAnswer::silence("the port is closed")).contains("connection limit"));
     let absence = raftwright_protocol::health::Absence::Untrusted;
     assert!(hint(NoAnswer { absence, what: "expired".into() }).contains("server's certificate"));
 }

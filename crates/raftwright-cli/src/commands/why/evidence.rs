@@ -188,7 +188,7 @@ impl<'a> ClusterAnswers<'a> {
             // Only the others can tell whether a leader that does not respond is still running.
             ProblemKind::NoResponse if self.leader_answer().is_none() => {
                 let is_leader = self.diagnosis.leader.as_ref().map(|(id, _)| *id) == server.id;
-                let is_silent = server.absence() == Some(Absence::Silent);
+                let is_silent = server.absence().is_some_and(Absence::is_silent);
                 if is_leader && is_silent { self.terms() } else { Vec::new() }
             }
             ProblemKind::NoResponse | ProblemKind::Unreachable => leader_view(),

@@ -13,8 +13,7 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use raftwright::users::{Access, ROOT_ROLE, Users};
-use raftwright_protocol::UserId;
-use raftwright_protocol::health::NoAnswer;
+use raftwright_protocol::{ProblemKind, UserId};
 use raftwright_store::Keys;
 use tokio::task::spawn_blocking;
 
@@ -108,10 +107,10 @@ impl Etcd {
     }
 
     /// Returns why this server cannot load its users, if it lacks more than a leader.
-    async fn out_of_service_reason(&self) -> Option<String> {
+    async fn out_of_service_reason(&self) -> Option<(ProblemKind, String)> {
         // A server that does not report its status is refused without this reason.
         let Ok(status) = self.own_status().await else { return None };
-        NoAnswer::refusal_for(&status)
+        status.public_reason()
     }
 
     /// Returns `true` if this member has applied every change to the users that has been committed
@@ -167,9 +166,9 @@ impl Etcd {
             let error =
                 if needs_leader(headers) { Status::no_leader() } else { Status::starting() };
             if matches!(call, Method::Connect | Method::Authenticate)
-                && let Some(reason) = Box::pin(self.out_of_service_reason()).await
+                && let Some((kind, reason)) = Box::pin(self.out_of_service_reason()).await
             {
-                return Err(error.because(reason));
+                return Err(Status { problem: Some(kind), ..error }.because(reason));
             }
             return Err(error);
         }

@@ -88,17 +88,18 @@ impl Diagnosis {
         let finding = |kind, summary| Finding::new(kind, summary, format!("{summary} ({error})"));
         let silent = finding(ProblemKind::NoResponse, "no response");
         match error.absence {
-            Absence::Silent if error.what.contains("closed") && self.is_connected(server) => {
-                silent.with_remedy(CLOSES)
-            }
+            Absence::Closed if self.is_connected(server) => silent.with_remedy(CLOSES),
             // The address may be the typo in a list of initial members.
-            Absence::Silent if server.voter.is_none() && self.initial_members_differ() => silent,
-            Absence::Silent => {
+            it if it.is_silent() && server.voter.is_none() && self.initial_members_differ() => {
+                silent
+            }
+            Absence::Silent | Absence::Stopped | Absence::Closed => {
                 silent.with_remedy(Remedy::Start { servers: vec![server.address.clone()] })
             }
             Absence::OutOfService(ProblemKind::NoCluster) => waiting_for_backup(&error.what),
             Absence::OutOfService(ProblemKind::NoLeader) => {
-                Finding::new(ProblemKind::NoResponse, "waiting", &error.what).with_remedy(WAITS)
+                let cause = "running, but in no cluster yet, or without a leader since startup";
+                Finding::new(ProblemKind::NoResponse, "waiting", cause).with_remedy(WAITS)
             }
             Absence::OutOfService(kind) => {
                 let summary = match kind {

@@ -98,7 +98,8 @@ impl Diagnosis {
             None => self
                 .working_status(server)
                 .is_none_or(|status| status.stats.problem(ProblemKind::DiskHangs).is_some()),
-            Some(Absence::Silent | Absence::WrongProtocol | Absence::OutOfService(_)) => true,
+            Some(Absence::Silent | Absence::Stopped | Absence::Closed) => true,
+            Some(Absence::WrongProtocol | Absence::OutOfService(_)) => true,
             Some(Absence::Denied | Absence::Untrusted | Absence::Unknown) => {
                 server.findings.iter().any(|it| it.kind == ProblemKind::BeingReplaced)
             }

@@ -6,7 +6,9 @@ use raftwright_core::NodeId;
 
 use super::{Diagnosis, Finding};
 use crate::client_core::ClientError;
-use crate::{Address, KnownMember, MembershipState, NodeStatus, ProblemKind, Reason, ServerRole};
+use crate::{
+    Address, Denial, KnownMember, MembershipState, NodeStatus, ProblemKind, Reason, ServerRole,
+};
 
 /// Age in milliseconds above which a report no longer says anything about its server.
 const STALE_MS: u64 = 10_000;
@@ -35,8 +37,12 @@ pub struct NoAnswer {
 /// The category of a [`NoAnswer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Absence {
-    /// The server is down or unreachable.
+    /// The server is down or unreachable, and there is no telling which.
     Silent,
+    /// No server runs at the address: its host refuses connections, or its name does not resolve.
+    Stopped,
+    /// The connection was accepted, and then closed without a reason.
+    Closed,
     /// The server is running, but denies access to the observer.
     Denied,
     /// The server is running, but the observer does not accept its certificate.
@@ -101,40 +107,29 @@ impl Observation {
     }
 }
 
-/// The words with which a server that is out of service introduces each kind of reason.
-const REFUSALS: [(ProblemKind, &str); 7] = [
-    (ProblemKind::Damaged, "the server is out of service until it is repaired: "),
-    (ProblemKind::Diverged, "the server is out of service because it has diverged: "),
-    (ProblemKind::NoCluster, "the server is waiting for its backup: "),
-    (ProblemKind::Superseded, "the server is out of service for good: "),
-    (ProblemKind::Postponed, "the server is waiting for a related cluster: "),
-    (ProblemKind::RolledBack, "the server's data is rejected: "),
-    (ProblemKind::WrongAddress, "the server's address is rejected: "),
-];
+impl NodeStatus {
+    /// Returns why this server is out of service, for an observer whom it cannot authenticate in this
+    /// state. The reason reveals no more than the readiness check does.
+    #[must_use]
+    pub fn public_reason(&self) -> Option<(ProblemKind, String)> {
+        use ProblemKind::{Damaged, Diverged, Postponed, RolledBack, Superseded, WrongAddress};
+        if let Some(why) = &self.awaits_backup {
+            return Some((ProblemKind::NoCluster, why.clone()));
+        }
+        let kinds = [Damaged, Diverged, Superseded, Postponed, RolledBack, WrongAddress];
+        kinds.into_iter().find_map(|kind| Some((kind, self.stats.problem(kind)?.to_string())))
+    }
+}
 
-/// The words with which a server refuses a request for its status if it knows no better reason.
-const STARTING: &str = "this server has not caught up with a leader since startup";
+impl Absence {
+    /// Returns `true` if the server has not said anything.
+    #[must_use]
+    pub const fn is_silent(self) -> bool {
+        matches!(self, Self::Silent | Self::Stopped | Self::Closed)
+    }
+}
 
 impl NoAnswer {
-    /// Returns the text with which a server refuses a request for its status, if it is out of service
-    /// and cannot authenticate anyone. The text reveals no more than the readiness check does.
-    #[must_use]
-    pub fn refusal_for(status: &NodeStatus) -> Option<String> {
-        REFUSALS.into_iter().find_map(|(kind, words)| match kind {
-            ProblemKind::NoCluster => Some(format!("{words}{}", status.awaits_backup.as_ref()?)),
-            _ => Some(format!("{words}{}", status.stats.problem(kind)?)),
-        })
-    }
-
-    /// Extracts the reason from an error message that contains a [refusal](Self::refusal_for).
-    #[must_use]
-    pub fn of_refusal(message: &str) -> Option<Self> {
-        REFUSALS.into_iter().find_map(|(kind, words)| {
-            let (_, what) = message.split_once(words)?;
-            Some(Self { absence: Absence::OutOfService(kind), what: what.into() })
-        })
-    }
-
     /// Creates the error for a server that could not be reached. `what` describes the cause.
     pub fn silence(what: impl Into<String>) -> Self {
         Self { absence: Absence::Silent, what: what.into() }
@@ -148,21 +143,11 @@ impl NoAnswer {
 
 impl From<ClientError> for NoAnswer {
     fn from(error: ClientError) -> Self {
-        if let Some(stopped) = Self::of_refusal(&error.what) {
-            return stopped;
-        }
-        if error.what.contains(STARTING) {
-            let what = "running, but in no cluster yet, or without a leader since startup".into();
-            return Self { absence: Absence::OutOfService(ProblemKind::NoLeader), what };
-        }
         let absence = match error.reason {
-            // These are the words of rustls. If the server rejects the observer, it sends an alert.
-            Some(Reason::Denied { .. }) if error.what.contains("invalid peer certificate") => {
-                Absence::Untrusted
-            }
+            Some(Reason::Denied { cause: Denial::UntrustedServer, .. }) => Absence::Untrusted,
             Some(Reason::Denied { .. }) => Absence::Denied,
             Some(Reason::Invalid(_)) => Absence::WrongProtocol,
-            _ => Absence::Silent,
+            _ => error.absence.unwrap_or(Absence::Silent),
         };
         Self { absence, what: error.what }
     }

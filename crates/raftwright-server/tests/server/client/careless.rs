@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Random};
+use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Request};
 use raftwright_server::sessions::{Admission, Sessions};
 
@@ -105,7 +106,9 @@ fn run(seed: u64) -> BTreeSet<String> {
         if fixture.dials.len() > dials {
             dials = fixture.dials.len();
             if bad && random.below(2) == 0 {
-                fixture.step(&|client, now, out| client.refused(now, "refused", out));
+                fixture.step(&|client, now, out| {
+                    client.refused(now, NoAnswer::silence("refused"), out)
+                });
             } else {
                 fixture.connect();
                 connected = true;

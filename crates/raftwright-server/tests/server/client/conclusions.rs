@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_protocol::client_core::{ClientNotice, Op};
+use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{
     Answer, Consistency, Outcome, ReadAnswer, Reason, Request, RequestName, RequestToken,
     WaitCondition, fill,
@@ -133,7 +134,9 @@ fn a_timeout_distinguishes_nothing_sent_from_unknown() {
 fn the_error_explains_why_nothing_was_sent() {
     let mut fixture = Fixture::new(1);
     fixture.write(1);
-    fixture.step(&|client, now, out| client.refused(now, "connection refused", out));
+    fixture.step(&|client, now, out| {
+        client.refused(now, NoAnswer::silence("connection refused"), out)
+    });
     fixture.wait(TIMEOUT);
     assert_eq!(
         fixture.done[&1].as_ref().expect_err("an error").what,
@@ -161,9 +164,9 @@ fn told(endpoints: &[Option<Reason>]) -> String {
         let (at, dials) =
             (*fixture.dials.last().expect("a dial at the start"), fixture.dials.len());
         match &endpoints[at] {
-            None => {
-                fixture.step(&|client, now, out| client.refused(now, "connection refused", out))
-            }
+            None => fixture.step(&|client, now, out| {
+                client.refused(now, NoAnswer::silence("connection refused"), out)
+            }),
             Some(reason) => {
                 fixture.connect();
                 let closes = fixture.closes;

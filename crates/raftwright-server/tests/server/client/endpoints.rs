@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_protocol::client_core::{ClientNotice, Op};
+use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{
     Answer, Consistency, MemberChange, Outcome, ReadAnswer, Reason, Request, WaitCondition, fill,
 };
@@ -45,7 +46,8 @@ fn all_endpoints_are_dialled_in_turn_with_growing_pauses() {
     for _ in 0..200 {
         if fixture.done.is_empty() && fixture.dials.len() < 100 {
             let dialled = fixture.dials.len();
-            fixture.step(&|client, now, out| client.refused(now, "refused", out));
+            fixture
+                .step(&|client, now, out| client.refused(now, NoAnswer::silence("refused"), out));
             while fixture.dials.len() == dialled && fixture.done.is_empty() {
                 fixture.wait(1);
             }
