@@ -327,7 +327,9 @@ impl From<ClientError> for Status {
     fn from(error: ClientError) -> Self {
         let explained = |status: Self| status.because(format_args!("{error}; run: raft why"));
         match &error.reason {
-            _ if error.outcome == Outcome::Unknown => explained(Self::timed_out()),
+            _ if matches!(error.outcome, Outcome::Unknown | Outcome::Applied) => {
+                explained(Self::timed_out())
+            }
             Some(Reason::Busy { .. }) => Self::too_many_requests(&error),
             Some(Reason::Full { .. } | Reason::DiskFull) => {
                 explained(Self::new(Code::ResourceExhausted, "mvcc: database space exceeded"))

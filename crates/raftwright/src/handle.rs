@@ -119,8 +119,8 @@ impl<M: StateMachine> Node<M> {
     /// operation completes when a majority has the command on disk and the leader has applied it.
     /// The command takes effect only once, even if the library has to resend it.
     ///
-    /// Dropping the returned [`Pending`] does not cancel the write. An encoded command is limited
-    /// to 16 MiB.
+    /// Dropping the returned [`Pending`] does not cancel the write. An encoded command and its
+    /// response are each limited to 16 MiB.
     ///
     /// # Errors
     /// [`ClientError::outcome`] tells you whether the command may have been applied.
@@ -128,7 +128,8 @@ impl<M: StateMachine> Node<M> {
     /// If the command cannot be encoded, the outcome is [`Outcome::NotApplied`]. If the command
     /// succeeded but its response cannot be encoded or decoded, the outcome is
     /// [`Outcome::Applied`]. In both cases, the error's source is a
-    /// [`CodecError`](crate::CodecError).
+    /// [`CodecError`](crate::CodecError). A command or a response that is too large has the same
+    /// outcomes, with the reason [`TooLarge`](crate::client::Reason::TooLarge).
     pub fn write(&self, command: M::Command) -> Pending<M::Response> {
         self.submit_encoded(&command, Op::Write, take_response)
     }

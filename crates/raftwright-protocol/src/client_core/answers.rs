@@ -77,7 +77,10 @@ impl ClientCore {
 
         // Determine the result, or return early if the operation will be retried.
         let result = match reply.answer {
-            Answer::Refused(Refusal { reason, .. }) => match reason {
+            Answer::Refused(Refusal { outcome, reason }) => match reason {
+                _ if outcome == Outcome::Applied => {
+                    Err(ClientError { outcome, ..ClientError::refused(reason) })
+                }
                 // The client withdrew the write, and the withdrawal is recorded in the log. This
                 // proves that none of the attempts was applied.
                 Reason::Withdrawn { .. } => Err(ClientError::refused(reason)),

@@ -18,6 +18,7 @@ use crate::session::{RequestToken, WriteResult};
 use crate::status::MembersView;
 use crate::users::{AdminCommand, UsersView};
 use crate::verification::{StateHash, Verification};
+use crate::wire::{BODY_BYTES_MAX, RESPONSE_BYTES_MAX};
 
 pub use change::{Changed, MemberChange, MemberName};
 
@@ -410,8 +411,8 @@ pub enum Outcome {
     /// The request may have been applied, or may still be applied later.
     #[display("outcome unknown")]
     Unknown,
-    /// The command was applied, but its response could not be encoded or decoded. Do not send it
-    /// again. Only clients produce this outcome.
+    /// The command was applied, but its response is too large, or could not be encoded or decoded.
+    /// Do not send it again.
     #[display("applied")]
     Applied,
 }
@@ -459,12 +460,12 @@ pub enum Reason {
         /// The state machine's human-readable explanation.
         what: String,
     },
-    /// The command is too large.
+    /// The command, the query or the response is too large.
     #[error("the message size of {size} bytes exceeds the limit of {limit} bytes")]
     TooLarge {
         /// Maximum size in bytes.
         limit: u64,
-        /// Size of the command in bytes.
+        /// Actual size in bytes.
         size: u64,
     },
     /// The session does not exist. It expired after being idle for a long time, was closed, or was
@@ -693,6 +694,32 @@ fn describe_leader(leader: Option<&str>) -> String {
     match leader {
         Some(address) => format!("cannot reach the leader at {address}"),
         None => "does not know which server is".into(),
+    }
+}
+
+impl Answer {
+    /// Makes an answer that comes from the state machine fit into a frame. A server does this for
+    /// its in-process clients too, so that a write has the same result on every member.
+    pub fn limit_size(&mut self) {
+        match self {
+            Self::Written { response, .. }
+            | Self::WriteResult(WriteResult::Applied { response, .. })
+                if response.len() > RESPONSE_BYTES_MAX =>
+            {
+                let (limit, size) = (RESPONSE_BYTES_MAX as u64, response.len() as u64);
+                let reason = Reason::TooLarge { limit, size };
+                *self = Refusal { outcome: Outcome::Applied, reason }.into();
+            }
+            Self::Refused(Refusal { reason, .. }) => {
+                if let Reason::Full { what } | Reason::Busy { what } | Reason::Invalid(what) =
+                    reason
+                {
+                    // The frame's body contains the text twice.
+                    what.truncate(what.floor_char_boundary(BODY_BYTES_MAX / 4));
+                }
+            }
+            _ => {}
+        }
     }
 }
 

@@ -10,7 +10,8 @@ impl From<&Refusal> for pb::Refusal {
         Self {
             outcome: match refusal.outcome {
                 Outcome::NotApplied | Outcome::NotSent => 1,
-                Outcome::Unknown | Outcome::Applied => 2,
+                Outcome::Unknown => 2,
+                Outcome::Applied => 3,
             },
             text: refusal.reason.to_string(),
             reason: Some(refusal.reason.clone().into()),
@@ -20,7 +21,11 @@ impl From<&Refusal> for pb::Refusal {
 
 impl pb::Refusal {
     pub(super) fn validate(self, fields: Fields) -> Decoded<Refusal> {
-        let outcome = if self.outcome == 1 { Outcome::NotApplied } else { Outcome::Unknown };
+        let outcome = match self.outcome {
+            1 => Outcome::NotApplied,
+            3 => Outcome::Applied,
+            _ => Outcome::Unknown,
+        };
         let reason = match self.reason {
             Some(reason) => reason.validate(fields)?,
             // The reason was introduced by a newer version, so fall back to its text.

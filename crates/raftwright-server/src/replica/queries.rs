@@ -254,9 +254,7 @@ pub(super) fn checked_answer(
 ) -> Result<ReadAnswer, Reason> {
     let size = response.len();
     if size > RESPONSE_BYTES_MAX {
-        let what =
-            format!("the response is {size} bytes, above the limit of {RESPONSE_BYTES_MAX} bytes");
-        return Err(Reason::Invalid(what));
+        return Err(Reason::TooLarge { limit: RESPONSE_BYTES_MAX as u64, size: size as u64 });
     }
     answer.response = response;
     Ok(answer)

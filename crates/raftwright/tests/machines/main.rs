@@ -10,6 +10,7 @@ mod encoding;
 mod idempotency;
 mod json;
 mod leases;
+mod limits;
 mod metrics;
 mod on_disk;
 mod reads;

@@ -212,6 +212,7 @@ impl Member {
 
     /// Sends a reply to the client that made the request, or to the member that forwarded it.
     fn send_reply(&mut self, now: Time, origin: Origin, mut reply: Reply) {
+        reply.answer.limit_size();
         match &reply.answer {
             Answer::Written { .. } => self.write_arrivals_us.push(origin.since_us),
             Answer::Refused(_) => self.counts.refused += 1,
