@@ -59,23 +59,34 @@ pub const KEYED_COMMAND_HEADER_BYTES: usize = USER_COMMAND_HEADER_BYTES + Comman
 
 /// The idempotency key in a log entry, encoded as `key hash [16] | retention in ms u32 | command
 /// hash [16]`.
+///
+/// The retention needs only 27 bits. The upper five hold the base-2 logarithm of `table_bytes_max`,
+/// XORed with that of the default, so they are zero in the entries of versions that had no setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandKey {
     /// The caller's key.
     pub key: IdempotencyKey,
     /// Hash of the command. It distinguishes a retry from a different command that reuses the key.
     pub command_hash: [u8; 16],
+    /// A new key is rejected if the table of keys has reached this size, which is a power of two.
+    /// The leader copies its own setting, so all members decide alike whatever their settings are.
+    pub table_bytes_max: u32,
 }
 
 impl CommandKey {
+    /// The default for [`Self::table_bytes_max`]. It is part of the log format.
+    pub const TABLE_BYTES: u32 = 64 << 20;
     const BYTES: usize = 36;
+    const RETENTION_BITS: u32 = 27;
 
     /// Encodes the key for the header of a log entry.
     #[must_use]
     pub fn encode(self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
         bytes[..16].copy_from_slice(&self.key.hash());
-        bytes[16..20].copy_from_slice(&self.key.retention_ms().to_le_bytes());
+        let limit = self.table_bytes_max.ilog2() ^ Self::TABLE_BYTES.ilog2();
+        let packed = (limit << Self::RETENTION_BITS) | self.key.retention_ms();
+        bytes[16..20].copy_from_slice(&packed.to_le_bytes());
         bytes[20..].copy_from_slice(&self.command_hash);
         bytes
     }
@@ -83,8 +94,10 @@ impl CommandKey {
     /// Decodes a key from the front of `rest`, and advances `rest` past it.
     fn take(rest: &mut &[u8]) -> Option<Self> {
         let hash = rest.try_get_u128().ok()?.to_be_bytes();
-        let key = IdempotencyKey::from_parts(hash, rest.try_get_u32_le().ok()?)?;
-        Some(Self { key, command_hash: rest.try_get_u128().ok()?.to_be_bytes() })
+        let packed = rest.try_get_u32_le().ok()?;
+        let key = IdempotencyKey::from_parts(hash, packed % (1 << Self::RETENTION_BITS))?;
+        let table_bytes_max = 1 << ((packed >> Self::RETENTION_BITS) ^ Self::TABLE_BYTES.ilog2());
+        Some(Self { key, command_hash: rest.try_get_u128().ok()?.to_be_bytes(), table_bytes_max })
     }
 }
 

@@ -64,6 +64,7 @@ pub struct Builder {
     snapshots: SnapshotLimits,
     pub(crate) security: Security,
     verify_interval: Duration,
+    key_table_bytes_max: u32,
     join: Option<Join>,
     member_data: MemberData,
     lines: Lines,
@@ -96,6 +97,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         election_timeout: ELECTION_TIMEOUT,
         snapshots: SnapshotLimits::default(),
         verify_interval: Duration::ZERO,
+        key_table_bytes_max: Limits::default().key_table_bytes_max,
         security: Security::default(),
         join: None,
         member_data: MemberData::new(),
@@ -192,6 +194,17 @@ impl Builder {
     #[must_use]
     pub const fn verify_interval(mut self, interval: Duration) -> Self {
         self.verify_interval = interval;
+        self
+    }
+
+    /// Sets the size at which the table of [idempotency keys](crate::Node::write_idempotent) is full.
+    /// It must be a power of two, and the default is 64 MiB.
+    ///
+    /// The setting of the current leader applies, so you can change it one member at a time. Every
+    /// member keeps the whole table in memory and in its snapshots.
+    #[must_use]
+    pub const fn idempotency_table_bytes(mut self, bytes: u32) -> Self {
+        self.key_table_bytes_max = bytes;
         self
     }
 
@@ -476,6 +489,7 @@ impl Builder {
         Limits {
             uncommitted_bytes_max,
             snapshots: self.snapshots,
+            key_table_bytes_max: self.key_table_bytes_max,
             verify_interval: Some(timeout_ms(self.verify_interval)).filter(|ms| *ms > 0),
             ..defaults
         }
@@ -526,6 +540,9 @@ impl Builder {
                 "the member data is {data_bytes} bytes, above the limit of \
                  {MEMBER_DATA_BYTES_MAX} bytes"
             )));
+        }
+        if !self.key_table_bytes_max.is_power_of_two() {
+            return Err(Failure::usage("Builder::idempotency_table_bytes needs a power of two"));
         }
         if self.election_timeout < Duration::from_millis(50) {
             return Err(Failure::usage(format!(

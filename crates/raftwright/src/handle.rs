@@ -142,7 +142,8 @@ impl<M: StateMachine> Node<M> {
     /// implement the HTTP header `Idempotency-Key`.
     ///
     /// The command must encode to the same bytes in every call. The cluster stores up to 64 MiB of
-    /// keys and responses for all users together, and counts each key as 256 bytes.
+    /// keys and responses for all users together, and counts each key as 256 bytes. To change that,
+    /// see [`Builder::idempotency_table_bytes`](crate::Builder::idempotency_table_bytes).
     ///
     /// # Errors
     /// [`ClientError::outcome`] describes only this call. An earlier call with the same key may

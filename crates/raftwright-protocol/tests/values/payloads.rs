@@ -56,7 +56,7 @@ fn commands_with_an_idempotency_key() {
     let numbers = [3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat();
     let header =
         [&numbers[..], &[0; 16], &key.hash(), &60_000_u32.to_le_bytes(), &[7; 16]].concat();
-    let expected = CommandKey { key, command_hash: [7; 16] };
+    let expected = CommandKey { key, command_hash: [7; 16], table_bytes_max: 64 << 20 };
     assert_eq!(header[56..], expected.encode());
 
     let decoded = decode(Kind::KEYED_COMMAND, &[&header[..], b"beer"].concat());
@@ -67,6 +67,14 @@ fn commands_with_an_idempotency_key() {
     let decoded = decode(Kind::REFUSED_COMMAND, &refused);
     let Ok(Payload::RefusedCommand { key, reason, .. }) = decoded else { panic!("{decoded:?}") };
     assert_eq!((key, reason), (expected, Reason::Full { what: "no room".into() }));
+
+    let key = IdempotencyKey::new("order-17", IdempotencyKey::RETENTION_MAX).expect("a valid key");
+    for table_bytes_max in (0..32).map(|power| 1 << power) {
+        let expected = CommandKey { key, table_bytes_max, ..expected };
+        let decoded = decode(Kind::KEYED_COMMAND, &[&header[..56], &expected.encode()].concat());
+        let Ok(Payload::Command { key, .. }) = decoded else { panic!("{decoded:?}") };
+        assert_eq!(key, Some(expected));
+    }
 }
 
 #[test]

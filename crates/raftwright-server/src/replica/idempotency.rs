@@ -40,7 +40,9 @@ impl Replica {
         key: IdempotencyKey,
         command: Bytes,
     ) {
-        let key = CommandKey { key, command_hash: xxh3_128(&command).to_be_bytes() };
+        let command_hash = xxh3_128(&command).to_be_bytes();
+        let key =
+            CommandKey { key, command_hash, table_bytes_max: self.limits.key_table_bytes_max };
         let header = self.command_header(position).with_user(origin.user).with_key(key);
         let mut queued = QueuedRequest { origin, kind: Kind::KEYED_COMMAND, header, command };
         let mut admitted = self.admit_request(&queued);
@@ -84,7 +86,7 @@ impl Machine {
             Ok(Some(first)) => return Ok(Ok(first)),
             Err(reason) => return Ok(Err(reason)),
         }
-        if let Err(reason) = self.sessions.keys.check_room() {
+        if let Err(reason) = self.sessions.keys.check_room(key) {
             return Ok(Err(reason));
         }
         let result = apply(self)?;

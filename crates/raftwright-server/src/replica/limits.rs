@@ -1,5 +1,6 @@
 //! Limits on a replica's memory use, and on the work that its clients may have in progress.
 
+use raftwright_protocol::payload::CommandKey;
 use raftwright_protocol::wire::COMMAND_BYTES_MAX;
 
 use super::SnapshotLimits;
@@ -40,6 +41,9 @@ pub struct Limits {
     /// Approximate limit on the bytes of entries that one job of the state machine applies, and
     /// also on the bytes of their responses.
     pub apply_bytes_max: u64,
+    /// Size in bytes at which the table of idempotency keys is full, for the writes that this member
+    /// admits as the leader. Must be a power of two.
+    pub key_table_bytes_max: u32,
     /// Maximum size of a query in bytes.
     pub query_bytes_max: u64,
     /// Maximum total size of pending queries in bytes. Reads that wait for changes may use half
@@ -81,6 +85,7 @@ impl Default for Limits {
             uncommitted_bytes_max: 64 * 1024 * 1024,
             unapplied_entries_max: 256 * 1024,
             apply_bytes_max: 1024 * 1024,
+            key_table_bytes_max: CommandKey::TABLE_BYTES,
             query_bytes_max: 64 * 1024,
             waiting_query_bytes_max: 16 * 1024 * 1024,
             change_checks_max: 256,

@@ -111,6 +111,8 @@ pub struct Machine {
     pub(super) was_full: bool,
     /// Usage of the state machine's limited parts as of the last job.
     last_usage: Arc<[Usage]>,
+    /// Size of the table of idempotency keys as of the last job.
+    pub(super) last_key_bytes: u64,
     /// Whether [`Maintenance::reclaim`](crate::Maintenance::reclaim) has work left. If so, another
     /// job is due.
     pub(super) has_maintenance_work: bool,
@@ -162,6 +164,7 @@ impl Machine {
             next_wake: None,
             was_full: false,
             last_usage: Arc::default(),
+            last_key_bytes: 0,
             has_maintenance_work: false,
             files: None,
             base_files: Vec::new(),
@@ -312,16 +315,10 @@ impl Machine {
         self.measure_usage();
     }
 
-    /// Updates [`Self::last_usage`].
+    /// Updates [`Self::last_usage`] and [`Self::last_key_bytes`].
     pub(super) fn measure_usage(&mut self) {
-        self.last_usage = self.usage().into();
-    }
-
-    /// Returns the usage of each part of the replicated state that has a limit.
-    pub(super) fn usage(&self) -> Vec<Usage> {
-        let mut usage = self.apply.usage();
-        usage.extend(self.sessions.keys.usage());
-        usage
+        self.last_usage = self.apply.usage().into();
+        self.last_key_bytes = self.sessions.keys.bytes();
     }
 
     /// Returns the usage of the state machine's limited parts as of the last job. Unlike the state
@@ -442,6 +439,7 @@ impl Machine {
         self.member_data = Arc::clone(&other.member_data);
         self.was_full = other.was_full;
         self.last_usage = Arc::clone(&other.last_usage);
+        self.last_key_bytes = other.last_key_bytes;
         self.pending_bump = other.pending_bump;
         self.backup = Arc::clone(&other.backup);
         self.outvoted_at = other.outvoted_at;

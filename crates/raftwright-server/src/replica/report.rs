@@ -49,10 +49,20 @@ impl Replica {
     pub fn status(&self) -> NodeStatus {
         let status = self.raft.status();
         // A job may be modifying the state, so its size cannot be read now.
-        let usage = match self.idle_machine() {
-            Some(machine) => machine.usage(),
+        let mut usage = match self.idle_machine() {
+            Some(machine) => machine.apply.usage(),
             None => self.machine.last_usage(),
         };
+        let (bytes, bytes_max) =
+            (self.machine.last_key_bytes, self.limits.key_table_bytes_max.into());
+        if bytes > 0 {
+            usage.push(crate::Usage {
+                what: "idempotency keys".into(),
+                bytes,
+                bytes_max,
+                evicts: false,
+            });
+        }
         let named = |id| (id, self.address_of(id).unwrap_or_default().to_owned());
         // The core of a diverged member still campaigns, or briefly remains the leader, but its
         // messages are dropped. Report a follower without a leader instead.

@@ -7,8 +7,8 @@ use raftwright_core::{Index, LogId};
 
 use super::keys::KeyBody;
 use super::{
-    ANSWER_OVERHEAD_BYTES, ClientId, ClientSession, Limits, SessionClass, Sessions,
-    counted_answer_bytes,
+    ANSWER_OVERHEAD_BYTES, ClientId, ClientSession, IdempotencyKeys, Limits, SessionClass,
+    Sessions, counted_answer_bytes,
 };
 
 /// The session table as it is stored in snapshots. Equal tables encode to equal bytes.
@@ -65,11 +65,7 @@ struct WithdrawnBody {
 impl Sessions {
     /// Returns an empty session table with the same limits.
     pub(crate) fn empty_with_same_limits(&self) -> Self {
-        Self {
-            clients: SessionClass::new(self.clients.limits),
-            one_shots: SessionClass::new(self.one_shots.limits),
-            keys: self.keys.empty(),
-        }
+        Self::with_limits(self.clients.limits, self.one_shots.limits)
     }
 
     /// Converts the session table to the form that is stored in snapshots.
@@ -89,7 +85,7 @@ impl Sessions {
         if clients.sessions.keys().any(|id| one_shots.sessions.contains_key(id)) {
             return Err("a session is listed as both long-lived and one-shot");
         }
-        Ok(Self { clients, one_shots, keys: self.keys.decode(image.keys)? })
+        Ok(Self { clients, one_shots, keys: IdempotencyKeys::decode(image.keys)? })
     }
 }
 

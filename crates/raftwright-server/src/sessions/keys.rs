@@ -23,12 +23,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_protocol::payload::CommandKey;
-use raftwright_protocol::stats::Usage;
 use raftwright_protocol::{Reason, UserId};
-
-/// New keys are rejected once the table has reached this size. The limit decides which writes are
-/// applied, so it must be the same on all members.
-pub(super) const KEY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// Bytes counted for each key in addition to its response. This approximates the memory that the
 /// key's two B-tree entries use.
@@ -39,9 +34,8 @@ const KEY_OVERHEAD_BYTES: u64 = 256;
 type ScopedKey = (UserId, [u8; 16]);
 
 /// The idempotency keys that the cluster remembers.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct IdempotencyKeys {
-    bytes_max: u64,
     /// Copy-on-write: snapshots share the table until it next changes.
     table: Arc<Table>,
 }
@@ -83,15 +77,6 @@ pub(super) struct KeyBody {
 }
 
 impl IdempotencyKeys {
-    pub(super) fn new(bytes_max: u64) -> Self {
-        Self { bytes_max, table: Arc::default() }
-    }
-
-    /// Returns an empty table with the same limit.
-    pub(super) fn empty(&self) -> Self {
-        Self::new(self.bytes_max)
-    }
-
     /// Returns the log position and response of the first write that used this key, or `None` if
     /// the key is unused.
     ///
@@ -109,17 +94,16 @@ impl IdempotencyKeys {
         Ok(Some((first.at, first.response.clone())))
     }
 
-    /// Returns the size of the table for the member's status, unless the table is empty.
-    pub(crate) fn usage(&self) -> Option<Usage> {
-        let (bytes, bytes_max) = (self.table.bytes, self.bytes_max);
-        let what = "idempotency keys".into();
-        (bytes > 0).then_some(Usage { what, bytes, bytes_max, evicts: false })
+    /// Returns the size of the table, as it counts toward the limit.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.table.bytes
     }
 
-    /// Checks that the table has room for another key.
-    pub(crate) fn check_room(&self) -> Result<(), Reason> {
-        if self.table.bytes >= self.bytes_max {
-            return Err(Reason::IdempotencyKeysFull { limit: self.bytes_max });
+    /// Checks that the table has room for a new key, according to the limit in the key's log entry.
+    pub(crate) fn check_room(&self, key: CommandKey) -> Result<(), Reason> {
+        let limit = key.table_bytes_max.into();
+        if self.table.bytes >= limit {
+            return Err(Reason::IdempotencyKeysFull { limit });
         }
         Ok(())
     }
@@ -173,8 +157,8 @@ impl IdempotencyKeys {
         self.table.writes.iter().map(body).collect()
     }
 
-    /// Decodes a table from a snapshot. The new table has the same size limit as `self`.
-    pub(super) fn decode(&self, bodies: Vec<KeyBody>) -> Result<Self, &'static str> {
+    /// Decodes a table from a snapshot.
+    pub(super) fn decode(bodies: Vec<KeyBody>) -> Result<Self, &'static str> {
         let fixed = |bytes: Vec<u8>| {
             <[u8; 16]>::try_from(bytes)
                 .map_err(|_| "the user ID or a hash of an idempotency key is not 16 bytes long")
@@ -192,7 +176,7 @@ impl IdempotencyKeys {
                 return Err("an idempotency key is listed twice");
             }
         }
-        Ok(Self { bytes_max: self.bytes_max, table: Arc::new(table) })
+        Ok(Self { table: Arc::new(table) })
     }
 }
 
@@ -227,7 +211,7 @@ mod tests {
 
     fn key(name: &str, retention_ms: u64) -> CommandKey {
         let key = IdempotencyKey::new(name, Duration::from_millis(retention_ms)).expect("valid");
-        CommandKey { key, command_hash: [7; 16] }
+        CommandKey { key, command_hash: [7; 16], table_bytes_max: 1024 }
     }
 
     fn has(keys: &IdempotencyKeys, name: &str) -> bool {
@@ -236,7 +220,7 @@ mod tests {
 
     #[test]
     fn each_key_is_kept_for_exactly_its_retention() {
-        let mut keys = IdempotencyKeys::new(KEY_BYTES_MAX);
+        let mut keys = IdempotencyKeys::default();
         keys.insert(UserId::ROOT, key("long", 500), AT, 1000, b"first");
         keys.insert(UserId::ROOT, key("short", 100), AT, 1100, b"second");
         for (time_ms, expected) in [(1200, [true, true]), (1201, [true, false]), (1501, [false; 2])]
@@ -244,34 +228,37 @@ mod tests {
             keys.expire(time_ms);
             assert_eq!([has(&keys, "long"), has(&keys, "short")], expected, "at {time_ms} ms");
         }
-        assert_eq!(keys, keys.empty());
+        assert_eq!(keys, IdempotencyKeys::default());
     }
 
     #[test]
     fn a_response_beyond_the_limit_is_kept_and_blocks_new_keys_until_it_expires() {
-        let mut keys = IdempotencyKeys::new(1000);
+        let mut keys = IdempotencyKeys::default();
         keys.insert(UserId::ROOT, key("large", 100), AT, 0, &[1; 5000]);
-        assert_eq!(keys.check_room(), Err(Reason::IdempotencyKeysFull { limit: 1000 }));
-        let restored = keys.decode(keys.encode()).expect("a valid table");
+        assert_eq!(
+            keys.check_room(key("new", 1)),
+            Err(Reason::IdempotencyKeysFull { limit: 1024 })
+        );
+        let restored = IdempotencyKeys::decode(keys.encode()).expect("a valid table");
         assert!(has(&restored, "large"));
         assert_eq!(restored, keys);
         keys.expire(101);
-        assert_eq!(keys.check_room(), Ok(()));
+        assert_eq!(keys.check_room(key("new", 1)), Ok(()));
     }
 
     #[test]
     fn corrupt_tables_are_refused() {
-        let mut keys = IdempotencyKeys::new(KEY_BYTES_MAX);
+        let mut keys = IdempotencyKeys::default();
         keys.insert(UserId::ANONYMOUS, key("a", 100), AT, 0, b"");
-        assert!(keys.decode([keys.encode(), keys.encode()].concat()).is_err());
+        assert!(IdempotencyKeys::decode([keys.encode(), keys.encode()].concat()).is_err());
         let mut short = keys.encode();
         short[0].key_hash.pop();
-        assert!(keys.decode(short).is_err());
+        assert!(IdempotencyKeys::decode(short).is_err());
     }
 
     /// Members with different limits would apply different writes.
     #[test]
     fn limits_that_are_equal_on_all_members() {
-        assert_eq!((KEY_BYTES_MAX, KEY_OVERHEAD_BYTES), (64 << 20, 256));
+        assert_eq!((CommandKey::TABLE_BYTES, KEY_OVERHEAD_BYTES), (64 << 20, 256));
     }
 }

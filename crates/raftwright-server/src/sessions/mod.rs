@@ -60,7 +60,7 @@ use raftwright_core::{Index, LogId};
 use raftwright_protocol::{ClientId, WINDOW_MAX};
 
 use answers::StoredAnswers;
-use keys::{IdempotencyKeys, KEY_BYTES_MAX};
+use keys::IdempotencyKeys;
 
 mod answers;
 mod image;
@@ -169,15 +169,8 @@ impl Sessions {
         Self {
             clients: SessionClass::new(clients),
             one_shots: SessionClass::new(one_shots),
-            keys: IdempotencyKeys::new(KEY_BYTES_MAX),
+            keys: IdempotencyKeys::default(),
         }
-    }
-
-    /// Replaces the table of idempotency keys with an empty table that rejects new keys once it has
-    /// reached `bytes_max`. The limit must be the same on every replica.
-    #[must_use]
-    pub fn with_key_bytes_max(self, bytes_max: u64) -> Self {
-        Self { keys: IdempotencyKeys::new(bytes_max), ..self }
     }
 
     /// Returns the number of sessions, including one-shot sessions.

@@ -38,7 +38,10 @@ impl RunSettings {
         let snapshots = self.snapshots.unwrap_or(SnapshotLimits::every(u64::MAX));
         let commit_interval = self.commit_interval.unwrap_or_default();
         let verify_interval = self.verify_interval;
-        let usual = Limits { snapshots, commit_interval, verify_interval, ..Limits::default() };
+        let mut usual = Limits { snapshots, commit_interval, verify_interval, ..Limits::default() };
+        if self.few_sessions {
+            usual.key_table_bytes_max = 2048;
+        }
         if !self.tight {
             return usual;
         }
@@ -82,6 +85,6 @@ impl RunSettings {
             return Sessions::default();
         }
         let few = sessions::Limits { sessions_max: 3, answer_bytes_max: 600 };
-        Sessions::with_limits(few, few).with_key_bytes_max(2000)
+        Sessions::with_limits(few, few)
     }
 }

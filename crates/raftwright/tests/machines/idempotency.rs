@@ -1,11 +1,15 @@
 //! Tests idempotency keys with real nodes. Writes are repeated at other members, from other
 //! processes, and after failures.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use raftwright::budget::Budget;
 use raftwright::client::{ClientOptions, Reason, TypedClient};
+use raftwright::metrics::MetricsPage;
 use raftwright::testing::Cluster;
-use raftwright::{Bytes, IdempotencyKey, IdempotencyKeyError};
+use raftwright::{Bytes, Consistency, IdempotencyKey, IdempotencyKeyError, block_on};
+use raftwright_protocol::ProblemKind;
 
 use crate::TIMEOUT;
 use crate::leases::{Command, Leases};
@@ -72,6 +76,44 @@ fn a_key_can_be_used_again_after_its_retention() {
     assert!(matches!(error.reason, Some(Reason::IdempotencyKeyReused { .. })), "{error}");
     cluster.advance_time(HOUR);
     assert_eq!(take(2).expect("written"), 2);
+}
+
+#[test]
+fn a_full_table_is_reported_and_only_the_setting_of_the_leader_applies() {
+    // Member 0 has room for one key, and member 1 for many.
+    let bytes = AtomicU32::new(256);
+    let cluster = Cluster::start_with(2, move |builder, _| {
+        let bytes = bytes.swap(1 << 30, Ordering::Relaxed);
+        builder.idempotency_table_bytes(bytes).start(Leases::correct)
+    });
+    // The result is that of a write under this leader, because no election has come between.
+    let take_under = |leader: usize, name: &str| loop {
+        let node = cluster.node(leader);
+        node.transfer(Some(cluster.address(leader))).wait().expect("it leads");
+        let before = node.status().wait().expect("a status");
+        let name = format!("{name} in term {}", before.term);
+        let command = Command::Take { key: 1, for_ms: 1 };
+        let result = cluster.node(1 - leader).write_idempotent(key(&name), command).wait();
+        if before.role == raftwright::ServerRole::Leader
+            && node.status().wait().expect("a status").term == before.term
+        {
+            break result.err().and_then(|error| error.reason);
+        }
+    };
+    assert_eq!(take_under(1, "first"), None);
+    assert_eq!(take_under(1, "second"), None);
+    assert_eq!(take_under(0, "third"), Some(Reason::IdempotencyKeysFull { limit: 256 }));
+
+    let [small, large] = [0, 1].map(|member| {
+        block_on(cluster.node(member).read(Consistency::Linearizable, |_| ())).expect("read");
+        cluster.node(member).status().wait().expect("a status")
+    });
+    assert_eq!(small.stats.usage[0].bytes, large.stats.usage[0].bytes);
+    assert!(large.stats.problem(ProblemKind::StateNearlyFull).is_none());
+    let problem = small.stats.problem(ProblemKind::StateNearlyFull).expect("a finding");
+    assert_eq!(problem.summary, "idempotency keys nearly full");
+    let page = String::from(MetricsPage::default().with_node(&small, &Budget::new(1 << 20, 1024)));
+    assert!(page.contains("raft_state_max_bytes{what=\"idempotency keys\"} 256\n"), "{page}");
 }
 
 #[test]

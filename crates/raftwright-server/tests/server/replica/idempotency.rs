@@ -7,7 +7,6 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId};
 use raftwright_protocol::{Answer, IdempotencyKey, Reason, Refusal, Request, UserId};
 use raftwright_server::replica::{Limits, Origin};
-use raftwright_server::sessions::Sessions;
 
 use super::fixture::{Fixture, N2, asked_by, call, counter_machine, space};
 
@@ -111,9 +110,8 @@ fn a_repeat_gets_the_first_response_while_the_disk_is_full() {
 
 #[test]
 fn a_full_table_refuses_new_keys_until_old_ones_expire() {
-    let machine =
-        counter_machine(Index(0)).with_sessions(Sessions::default().with_key_bytes_max(1));
-    let mut leader = Leader(Fixture::of(machine, Limits::default()));
+    let limits = Limits { key_table_bytes_max: 1, ..Limits::default() };
+    let mut leader = Leader(Fixture::of(counter_machine(Index(0)), limits));
     leader.0.lead();
     leader.skip_time_to(1000);
     assert_eq!(leader.write("old", b"a"), written(4, "1"));
