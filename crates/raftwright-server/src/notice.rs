@@ -121,7 +121,7 @@ pub enum Notice {
         own: bool,
     },
     /// This member does not know of a current leader.
-    #[display("no leader in term {term}")]
+    #[display("no leader in term {term}; writes wait until a majority of the voters elects one")]
     NoLeader {
         /// Current term.
         term: u64,

@@ -14,7 +14,7 @@ const SHOWN: [&str; 3] = ["Count 2", "Logs [I like beer. count print]", "Count 4
 fn walk(cluster: &Cluster) {
     append(&cluster.test_dir, "I like beer.", cluster.port(0));
     append(&cluster.test_dir, "count", cluster.port(1));
-    append(&cluster.test_dir, "print", cluster.port(2));
+    append(&cluster.test_dir, "print", cluster.port(2)).says(["to its own standard output"]);
     append(&cluster.test_dir, "count", cluster.port(0));
     for server in &cluster.servers {
         server.wait_shown(SHOWN[2]);
@@ -132,7 +132,7 @@ fn a_server_is_added_and_removed() {
     let server = &mut cluster.servers[newcomer];
     server.start(&cluster.test_dir).wait_err(" to be added");
 
-    let added = add(&cluster.test_dir, port, cluster.port(0)).exits(0);
+    let added = add(&cluster.test_dir, port, cluster.port(0)).exits(0).says(["IDs have gaps"]);
     assert!(added.out.starts_with(&format!("added {address}")), "{added:?}");
     let line = format!("Added new peer {address}");
     let expected = [SHOWN.as_slice(), &[&line]].concat();
@@ -217,4 +217,12 @@ fn a_server_without_a_list_is_a_cluster_of_one() {
     process.wait("the line", |seen| seen.out.first()?.ends_with(b" Count 1").then_some(()));
     process.wait_err("creating a single-member cluster");
     process.wait_err("this machine only");
+}
+
+#[test]
+fn a_server_that_loses_its_quorum_says_what_it_needs() {
+    let mut cluster = Cluster::start(2);
+    cluster.wait_until_all_know_a_leader();
+    cluster.servers[1].kill();
+    cluster.servers[0].process().wait_err("writes wait until a majority of the voters");
 }

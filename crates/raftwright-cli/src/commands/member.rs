@@ -347,6 +347,10 @@ fn show_change(
             output.write_note(&new_secret_advice(address));
         }
     }
+    if matches!(changed, Changed::Added { .. }) && !output.format.is_json() {
+        output
+            .write_note("member IDs have gaps: they come from the log index, and are never reused");
+    }
     if let Changed::Updated { address, .. } = changed {
         output.write_note(&format!(
             "if the server is still running at the old address, stop it and start it at {address} \

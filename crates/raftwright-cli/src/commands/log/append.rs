@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use raftwright::client::Written;
+use raftwright_store::{COUNT, PRINT};
 use serde_json::{Value, json};
 
 use crate::client::{self, ClientArgs};
@@ -66,6 +67,9 @@ fn append(message: InputSource, client: ClientArgs, context: &Context) -> Result
     let command = raftwright_store::message(&message);
     let written = config.wait(client.write(command), "appended")?;
     client::note_forwarded(&written.served, output);
+    if [COUNT, PRINT].contains(&&*message) && !output.format.is_json() {
+        output.write_note("each server writes the result to its own standard output");
+    }
     let at = written.at;
     output.write_line(
         &format!("appended at index {} of the Raft log, term {}", at.index, at.term),
