@@ -128,6 +128,21 @@ fn the_live_page_works_while_servers_are_killed() {
 }
 
 #[test]
+fn an_outage_does_not_look_like_lost_data() {
+    let browser = Browser::open();
+    let dev = Dev::start_with("1");
+    dev.raft(&["put", "beer", "cold"]);
+    browser.go(&dev.url);
+    browser.until(&boxes("put beer", 1));
+    dev.raft(&["dev", "kill", &dev.endpoints]);
+    browser.until(&format!(
+        "/0 of 1 members respond . commit [1-9]/.test(document.querySelector('#summary').textContent)
+         && document.body.classList.contains('outage') && {}",
+        boxes("put beer", 1)
+    ));
+}
+
+#[test]
 fn buttons_and_commands_disturb_the_servers() {
     let browser = Browser::open();
     let dev = Dev::start();

@@ -6,7 +6,7 @@ mod dev;
 mod keys;
 mod learn;
 
-use raftwright_testkit::e2e::{Cluster, http};
+use raftwright_testkit::e2e::{Cluster, TestDir, as_etcd, free_ports, http};
 
 use browser::Browser;
 
@@ -42,7 +42,7 @@ fn the_live_page_shows_an_election() {
     assert_eq!(http::send(pages[own], put, r#"{"key":"YQ=="}"#).status, 200);
     let counts =
         "[...document.querySelectorAll('.counts div')].map((count) => count.textContent).join()";
-    browser.until(&format!("{counts} === 'key1,leases0,watchers0'"));
+    browser.until(&format!("{counts}.startsWith('key1,leases0,watchers0,')"));
     assert_eq!(browser.complaints(), Vec::<String>::new());
 
     cluster.servers[leader].kill();
@@ -66,6 +66,7 @@ fn the_live_page_shows_an_election() {
     cluster.servers[own].kill();
     browser.until(&format!("location.port === '{}'", pages[last]));
     browser.until("document.querySelector('#link').dataset.state === 'live'");
+    browser.until("document.body.classList.contains('outage')");
     // Kill the last server too. The page shows a warning, which disappears when the servers are
     // back.
     cluster.servers[last].kill();
@@ -74,6 +75,7 @@ fn the_live_page_shows_an_election() {
     cluster.start_with_console(own);
     browser.until("document.querySelector('#banner').hidden");
     browser.until("document.querySelector('#members tr[data-role=leader]')");
+    browser.until("!document.body.classList.contains('outage')");
 }
 
 const ANSWER: &str = "document.querySelector('#answers li')";
@@ -106,4 +108,21 @@ fn the_console_shows_how_far_the_backup_is_behind() {
     // link.
     browser.until("document.querySelector('#lessons-link[hidden]') && document.querySelector('#lessons-hint:not([hidden])')");
     browser.until("/target is [0-9.]+ s behind/.test(document.querySelector('#backup:not([hidden])')?.textContent)");
+}
+
+#[test]
+fn with_etcds_flags_the_console_shows_names_and_the_quota_but_no_messages() {
+    let (browser, test_dir) = (Browser::open(), TestDir::new());
+    let [client, peer] = free_ports().map(|port| format!("http://127.0.0.1:{port}"));
+    let flags = format!(
+        "--name alpha --quota-backend-bytes 104857600 --listen-client-urls {client} \
+         --advertise-client-urls {client} --listen-peer-urls {peer} \
+         --initial-advertise-peer-urls {peer} --initial-cluster alpha={peer}"
+    );
+    let server = as_etcd::start(&test_dir, &flags);
+    server.wait_err("and so is the console");
+    browser.go(&format!("{client}/"));
+    browser.until("document.querySelector('#members small')?.textContent.startsWith('alpha, ')");
+    browser.until("/ of 100(.0)? MiB$/.test(document.querySelector('#quota').textContent)");
+    browser.until("document.querySelector('#append').closest('section').hidden");
 }

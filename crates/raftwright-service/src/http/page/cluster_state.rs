@@ -266,6 +266,8 @@ impl ObservedMember {
         });
         if let Some(status) = &self.status {
             object["status"] = json!(status);
+            let own = status.members.iter().find(|member| member.id == status.id);
+            object["name"] = json!(own.and_then(|own| own.data.get(crate::http::MEMBER_NAME)));
             // The document already lists the members.
             object["status"]["members"] = json!([]);
         }

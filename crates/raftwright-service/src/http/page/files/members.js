@@ -70,7 +70,7 @@ function fill({ line, cells, problem }, member, state) {
   setText(cells.role, wordOf(role));
   cells.role.title = explain(role);
   const id = member.id ?? status?.id;
-  setText(cells.name, [id && `n${id}`, member.own && "here"].filter(Boolean).join(", "));
+  setText(cells.name, [member.name, id && `n${id}`, member.own && "here"].filter(Boolean).join(", "));
   if (isThere) setTerm(cells.role, status.term);
   setText(cells.term, isThere ? status.term : "–");
   setText(cells.last, isThere ? status.last_index : "–");
@@ -96,8 +96,10 @@ export function showStore(state) {
   const statuses = state.answering.map((member) => member.status).filter((status) => "keys" in status.stats.gauges);
   byId("store").hidden = !statuses.length;
   if (!statuses.length) return;
-  const { gauges } = statuses.sort((a, b) => b.applied_index - a.applied_index)[0].stats;
+  const { gauges, usage } = statuses.sort((a, b) => b.applied_index - a.applied_index)[0].stats;
   const { keys, leases } = gauges;
+  const map = usage.find(({ what }) => what === "map");
+  if (map) setText(byId("quota"), `${bytes(map.bytes)} of ${bytes(map.bytes_max)}`);
   const watchers = statuses.reduce((sum, status) => sum + (status.stats.gauges.watchers ?? 0), 0);
   for (const [name, count] of Object.entries({ keys, leases, watchers })) {
     setText(byId(`count-${name}`), (count ?? 0).toLocaleString("en"));
