@@ -2,10 +2,13 @@
 //! `raft backup recover` prints, exactly as printed, and checks that they solve the problem.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 use std::time::Instant;
 
 use raftwright_testkit::e2e::{
-    Cluster, Ended, TIMEOUT, append, may_poll_again, messages_at_the_end, raft, remove, run, shell,
+    Cluster, Ended, Server, TIMEOUT, add, append, free_ports, may_poll_again, messages_at_the_end,
+    raft, remove, run, shell,
 };
 
 /// Stops a server, removes its data, and starts it again.
@@ -137,17 +140,66 @@ fn the_hint_for_a_lost_majority_recovers_the_cluster() {
     replace.exits(4).says(["raft backup recover "]);
 
     let advice = commands(&status.err);
-    let [recover, add @ ..] = advice.as_slice() else { panic!("no commands: {status:?}") };
-    assert_eq!(add.len(), 2, "{advice:?}");
+    let [recover, additions @ ..] = advice.as_slice() else { panic!("no commands: {status:?}") };
+    assert_eq!(additions.len(), 2, "{advice:?}");
     cluster.servers[left].terminate();
     // Standard input is not a terminal, so the command cannot ask for confirmation. Its hint
     // contains the option that skips the prompt.
     let unasked = follow(&cluster, recover).exits(2);
     follow(&cluster, &last_command(&unasked.err, "raft backup recover ")).exits(0);
     cluster.servers[left].start(&cluster.test_dir);
-    for command in add {
+    for command in additions {
         follow(&cluster, command).exits(0);
     }
     wait_until_well(&cluster);
     assert_eq!(messages_at_the_end(&cluster)[0], "precious");
+}
+
+#[test]
+fn the_hint_for_a_stopped_server_is_to_try_another_member() {
+    let mut cluster = Cluster::start(3);
+    cluster.servers[0].kill();
+    let stopped = cluster.servers[0].address();
+    let command = format!("raft -C clientcommand -m hello -S {stopped} --timeout 1s");
+    follow(&cluster, &command).exits(4).says(["or try another member"]);
+    append(&cluster.test_dir, "hello", cluster.port(1));
+}
+
+#[test]
+fn the_hint_for_adding_a_server_with_other_data_is_to_empty_its_directory() {
+    let cluster = Cluster::start(1);
+    let [port] = free_ports();
+    let mut other = Server::new(&cluster.test_dir, &format!(":{port}"), port);
+    other.start(&cluster.test_dir);
+    append(&cluster.test_dir, "hello", port);
+    add(&cluster.test_dir, port, cluster.port(0))
+        .exits(1)
+        .says(["hint: restart that server with an empty"]);
+}
+
+#[test]
+fn a_removed_server_is_no_fault_unless_the_user_names_it() {
+    let mut cluster = Cluster::new(3);
+    // The addresses next to the secret file are the default endpoints, as after `raft auth login`.
+    let secret = cluster.test_dir.join("secret");
+    fs::write(&secret, "the secret of this cluster").expect("written");
+    fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).expect("private");
+    fs::write(secret.with_extension("endpoints"), &cluster.list).expect("written");
+    let with_secret = |mut command: Command| {
+        // No `raft dev` of another test has its socket in this directory.
+        command.env("XDG_RUNTIME_DIR", cluster.test_dir.path()).env("RAFT_SECRET_FILE", &secret);
+        command
+    };
+    for server in &mut cluster.servers {
+        server.start_as(with_secret(server.command()), &cluster.test_dir);
+    }
+    let ask = |line: &str| run(&cluster.test_dir, with_secret(raft(line.split(' '))));
+    let [stays, leaves] = [0, 2].map(|at| cluster.servers[at].address());
+    ask(&format!("-C removeserver -m {leaves} -S {stays}")).exits(0);
+
+    let deadline = Instant::now() + TIMEOUT;
+    let named = format!("status --endpoints {}", cluster.list);
+    while !ask(&named).out.contains("removed from its cluster") || ask("status").code != Some(0) {
+        assert!(may_poll_again(deadline), "{:?} {:?}", ask(&named), ask("status"));
+    }
 }

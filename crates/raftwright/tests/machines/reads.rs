@@ -136,6 +136,15 @@ fn commands_are_committed_while_all_members_are_read() {
 }
 
 #[test]
+fn a_read_that_blocks_the_leader_does_not_stop_the_writes() {
+    let cluster = Cluster::start(Leases::correct);
+    let leader = cluster.leader();
+    let long = begin_long_read(cluster.node(leader));
+    assert_eq!(cluster.node((leader + 1) % 3).write(take(1)).wait().ok(), Some(1));
+    drop(long);
+}
+
+#[test]
 fn a_handle_may_be_shared_by_threads() {
     const fn is_shared<T: Send + Sync + Clone>() {}
     const fn is_sent<T: Send>(_: &T) {}

@@ -123,6 +123,6 @@ fn with_etcds_flags_the_console_shows_names_and_the_quota_but_no_messages() {
     server.wait_err("and so is the console");
     browser.go(&format!("{client}/"));
     browser.until("document.querySelector('#members small')?.textContent.startsWith('alpha, ')");
-    browser.until("/ of 100(.0)? MiB$/.test(document.querySelector('#quota').textContent)");
+    browser.until("/ of 100 MiB$/.test(document.querySelector('#quota').textContent)");
     browser.until("document.querySelector('#append').closest('section').hidden");
 }
