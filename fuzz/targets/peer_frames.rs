@@ -194,13 +194,13 @@ fn payload(input: &[u8]) -> Verdict {
 }
 
 fn encode_command(command: Payload, has_user: bool) -> Vec<u8> {
-    let Payload::Command { session, sequence, lowest_unacknowledged, time, user, key, bytes } =
-        command
-    else {
+    let Payload::Command { position, time, user, key, bytes } = command else {
         return Vec::new();
     };
     let times = [time.cluster_ms, time.date_ms];
-    let head = [session, sequence, lowest_unacknowledged].into_iter().chain(times);
+    let head = [position.session, position.sequence, position.lowest_unacknowledged]
+        .into_iter()
+        .chain(times);
     let mut encoded: Vec<u8> = head.flat_map(u64::to_le_bytes).collect();
     encoded.extend(has_user.then(|| user.0.to_le_bytes()).into_iter().flatten());
     if let Some(key) = key {

@@ -43,6 +43,7 @@ use raftwright_log::Kind;
 use crate::backup::BackupChange;
 use crate::format::FormatChange;
 use crate::member_data::{DataByMember, decode_member_data};
+use crate::session::SessionPosition;
 use crate::users::{AdminCommand, UserId};
 use crate::verification::Verification;
 use crate::wire::{decode_admin_command, decode_membership};
@@ -121,12 +122,8 @@ pub enum Payload {
     Membership(Box<Membership>),
     /// A command for the state machine.
     Command {
-        /// The client's session, or zero if the leader proposed the command itself.
-        session: u64,
-        /// Sequence number of the request within the session.
-        sequence: u64,
-        /// The lowest sequence number whose response the client still needs.
-        lowest_unacknowledged: u64,
+        /// The place in the client's session, which is zero if the leader proposed the command itself.
+        position: SessionPosition,
         /// When the leader appended the command.
         time: EntryTime,
         /// The user who sent the command.
@@ -141,12 +138,8 @@ pub enum Payload {
     /// stored response of the earlier write. Otherwise it receives the rejection. The rejected
     /// command itself is never applied.
     RefusedCommand {
-        /// The client's session.
-        session: u64,
-        /// Sequence number of the request within the session.
-        sequence: u64,
-        /// The lowest sequence number whose response the client still needs.
-        lowest_unacknowledged: u64,
+        /// The place in the client's session.
+        position: SessionPosition,
         /// When the leader appended the entry.
         time: EntryTime,
         /// The user who sent the command.
@@ -158,12 +151,8 @@ pub enum Payload {
     },
     /// A change to users and roles, or an audit note about another administrative change.
     Admin {
-        /// The client's session, or zero for a note that the leader wrote itself.
-        session: u64,
-        /// Sequence number of the request within the session.
-        sequence: u64,
-        /// The lowest sequence number whose response the client still needs.
-        lowest_unacknowledged: u64,
+        /// The place in the client's session, which is zero for a note that the leader wrote itself.
+        position: SessionPosition,
         /// When the leader appended the command.
         time: EntryTime,
         /// The administrator who made the change.
@@ -271,6 +260,7 @@ pub fn time_of(kind: Kind, mut payload: &[u8]) -> Option<EntryTime> {
 fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
     let mut rest = &payload[..];
     let [session, sequence, lowest_unacknowledged, cluster_ms, date_ms] = take_numbers(&mut rest)?;
+    let position = SessionPosition { session, sequence, lowest_unacknowledged };
     let time = EntryTime { cluster_ms, date_ms };
     let user = match kind {
         Kind::COMMAND => UserId::ROOT,
@@ -284,21 +274,13 @@ fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
     Some(match kind {
         Kind::ADMIN => {
             let command = decode_admin_command(&bytes)?;
-            Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command }
+            Payload::Admin { position, time, user, command }
         }
         Kind::REFUSED_COMMAND => {
             let (key, reason) = (key?, serde_json::from_slice(&bytes).ok()?);
-            Payload::RefusedCommand {
-                session,
-                sequence,
-                lowest_unacknowledged,
-                time,
-                user,
-                key,
-                reason,
-            }
+            Payload::RefusedCommand { position, time, user, key, reason }
         }
-        _ => Payload::Command { session, sequence, lowest_unacknowledged, time, user, key, bytes },
+        _ => Payload::Command { position, time, user, key, bytes },
     })
 }
 

@@ -14,6 +14,23 @@ use sha2::{Digest, Sha256};
 /// Maximum number of unacknowledged requests in one session.
 pub const WINDOW_MAX: u64 = 1024;
 
+/// The position of a write in its client's session, used to detect retries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{session}/{sequence}")]
+pub struct SessionPosition {
+    /// The client's session.
+    pub session: u64,
+    /// Sequence number of the write within the session.
+    pub sequence: u64,
+    /// The lowest sequence number whose response the client still needs.
+    pub lowest_unacknowledged: u64,
+}
+
+impl SessionPosition {
+    /// Position for commands that the leader proposes itself, and for writes without a session.
+    pub const NONE: Self = Self { session: 0, sequence: 0, lowest_unacknowledged: 0 };
+}
+
 /// Identifies a client's write by its session and sequence number, written as `17/1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 #[display("{session}/{sequence}")]

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use raftwright_log::Kind;
 use raftwright_protocol::format::FormatChange;
 use raftwright_protocol::payload::{CommandKey, EntryTime, Payload};
+use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::encode_admin_command;
 use raftwright_protocol::{ClientId, IdempotencyKey, Reason, RequestName, UserId};
@@ -17,9 +18,10 @@ fn decode(kind: Kind, payload: &[u8]) -> Result<Payload, String> {
 #[test]
 fn every_kind() {
     let bytes = Bytes::from_static(b"beer");
+    let position = SessionPosition { session: 3, sequence: 1, lowest_unacknowledged: 1 };
     let command_of = |user, time| {
-        let (bytes, session, sequence, lowest_unacknowledged) = (bytes.clone(), 3, 1, 1);
-        Payload::Command { session, sequence, lowest_unacknowledged, time, user, key: None, bytes }
+        let bytes = bytes.clone();
+        Payload::Command { position, time, user, key: None, bytes }
     };
     let timed = [[3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat(), b"beer".to_vec()];
     let time = EntryTime { cluster_ms: 70, date_ms: 80 };
@@ -31,9 +33,7 @@ fn every_kind() {
     assert_eq!(decode(Kind::USER_COMMAND, &of_user), Ok(command_of(user, time)));
     let command = AdminCommand::RemoveUser { name: "alice".into() };
     let admin = [&header[..], &encode_admin_command(&command)].concat();
-    let (session, sequence, lowest_unacknowledged) = (3, 1, 1);
-    let admin_payload =
-        Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command };
+    let admin_payload = Payload::Admin { position, time, user, command };
     assert_eq!(decode(Kind::ADMIN, &admin), Ok(admin_payload));
     let alone = [70_u64, 80].map(u64::to_le_bytes).concat();
     assert_eq!(decode(Kind::TIME, &alone), Ok(Payload::Time(time)));

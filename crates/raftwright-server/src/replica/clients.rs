@@ -17,6 +17,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, Input, LogId, NodeId, Room, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
+use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::encode_admin_command;
 use raftwright_protocol::{
@@ -26,7 +27,7 @@ use raftwright_protocol::{
 
 use super::members::ChangeRequest;
 use super::postponed::PostponedRequest;
-use super::proposals::{EntryHeader, QueuedRequest, SessionChange, SessionPosition};
+use super::proposals::{EntryHeader, QueuedRequest, SessionChange};
 use super::queries::QueryRequest;
 use super::{Condition, Machine, Origin, Replica};
 

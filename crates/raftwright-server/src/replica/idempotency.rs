@@ -24,10 +24,11 @@ use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_log::Kind;
 use raftwright_protocol::payload::CommandKey;
+use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::{Answer, IdempotencyKey, Outcome, Reason, UserId};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::proposals::{QueuedRequest, SessionPosition};
+use super::proposals::QueuedRequest;
 use super::{Halt, Machine, Origin, Replica};
 use crate::state_machine::stored_response;
 

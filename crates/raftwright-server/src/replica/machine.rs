@@ -25,6 +25,7 @@ use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, co
 use raftwright_protocol::member_data::{DataByMember, decode_member_data};
 use raftwright_protocol::payload::{CommandKey, EntryTime, Payload};
 use raftwright_protocol::report::files::FileStats;
+use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::verification::{Verdict, Verification};
 use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
@@ -690,19 +691,10 @@ impl Machine {
         self.note_entry_for_backup(at, &payload);
         let answer = match payload {
             Payload::Noop => None,
-            Payload::Command {
-                session,
-                sequence,
-                lowest_unacknowledged,
-                time,
-                user,
-                key,
-                bytes,
-            } => {
+            Payload::Command { position, time, user, key, bytes } => {
                 let EntryTime { cluster_ms, date_ms } = time;
                 self.advance_time(cluster_ms);
                 let time_ms = self.time;
-                let request = RequestName { session, sequence };
                 let apply = |machine: &mut Self| {
                     // The permissions may have changed since the leader admitted the command.
                     if let Err(why) = machine.permits_now(user, &bytes) {
@@ -713,38 +705,22 @@ impl Machine {
                     machine.apply_command(entry).map(Ok)
                 };
                 let key = key.map(|key| (user, key));
-                match session {
+                match position.session {
                     // The leader has proposed the command itself, or it is harmless to repeat.
                     0 => Some(match apply(self)? {
                         Ok(response) => Answer::Written { at, response },
                         Err(reason) => Refusal::not_applied(reason).into(),
                     }),
-                    _ => Some(self.apply_once(at, request, lowest_unacknowledged, key, apply)?),
+                    _ => Some(self.apply_once(at, position, key, apply)?),
                 }
             }
-            Payload::RefusedCommand {
-                session,
-                sequence,
-                lowest_unacknowledged,
-                time,
-                user,
-                key,
-                reason,
-            } => {
+            Payload::RefusedCommand { position, time, user, key, reason } => {
                 self.advance_time(time.cluster_ms);
-                let request = RequestName { session, sequence };
                 let refuse = |_: &mut Self| Ok(Err(reason));
-                Some(self.apply_once(
-                    at,
-                    request,
-                    lowest_unacknowledged,
-                    Some((user, key)),
-                    refuse,
-                )?)
+                Some(self.apply_once(at, position, Some((user, key)), refuse)?)
             }
-            Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command } => {
-                let request = RequestName { session, sequence };
-                self.apply_admin_command(at, time, request, lowest_unacknowledged, user, command)?
+            Payload::Admin { position, time, user, command } => {
+                self.apply_admin_command(at, time, position, user, command)?
             }
             Payload::Time(time) => {
                 self.apply_time(at, time, output)?;
@@ -854,12 +830,11 @@ impl Machine {
     pub(super) fn apply_once(
         &mut self,
         at: LogId,
-        request: RequestName,
-        lowest_unacknowledged: u64,
+        position: SessionPosition,
         key: Option<(UserId, CommandKey)>,
         apply: impl FnOnce(&mut Self) -> Result<Result<Bytes, Reason>, Halt>,
     ) -> Result<Answer, Halt> {
-        let RequestName { session, sequence } = request;
+        let SessionPosition { session, sequence, lowest_unacknowledged } = position;
         let admission =
             self.sessions.begin_write(at.index, session, sequence, lowest_unacknowledged);
         let apply = |machine: &mut Self| match key {
@@ -875,7 +850,7 @@ impl Machine {
                 Err(reason) => {
                     // Make the rejection final. A later copy of the request must not be applied,
                     // even if the user has been granted the permission by then.
-                    let _withdrawn = self.sessions.withdraw(at, request);
+                    let _withdrawn = self.sessions.withdraw(at, RequestName { session, sequence });
                     Refusal::not_applied(reason).into()
                 }
             },

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_protocol::payload::EntryTime;
+use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::users::{Access, AdminCommand};
 use raftwright_protocol::wire::{RESPONSE_BYTES_MAX, encode_users};
-use raftwright_protocol::{Allowed, Answer, Outcome, Reason, Request, RequestName, UserId};
+use raftwright_protocol::{Allowed, Answer, Outcome, Reason, Request, UserId};
 
-use super::proposals::SessionPosition;
 use super::{Halt, Machine, Origin, Replica};
 use crate::users::Users;
 
@@ -110,8 +110,7 @@ impl Machine {
         &mut self,
         at: LogId,
         time: EntryTime,
-        request: RequestName,
-        lowest_unacknowledged: u64,
+        position: SessionPosition,
         user: UserId,
         command: AdminCommand,
     ) -> Result<Option<Answer>, Halt> {
@@ -119,13 +118,13 @@ impl Machine {
         let change = |machine: &mut Self| {
             machine.change_users(|users| users.apply(at.index, time.date_ms, user, command))
         };
-        if request.session == 0 {
+        if position.session == 0 {
             // Session 0 marks an audit record that the leader proposed itself. No client waits for
             // a response.
             let _noted = change(self);
             return Ok(None);
         }
-        let answer = self.apply_once(at, request, lowest_unacknowledged, None, |machine| {
+        let answer = self.apply_once(at, position, None, |machine| {
             if let Err(reason) = machine.check_administrator(user) {
                 return Ok(Err(reason));
             }

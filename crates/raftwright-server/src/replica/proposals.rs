@@ -39,20 +39,6 @@ pub(super) struct QueuedRequest {
     pub(super) command: Bytes,
 }
 
-/// The position of a write in its client's session, used to detect retries.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct SessionPosition {
-    pub(super) session: u64,
-    pub(super) sequence: u64,
-    /// Lowest sequence number for which the client has not received a response.
-    pub(super) lowest_unacknowledged: u64,
-}
-
-impl SessionPosition {
-    /// Position for commands that the leader proposes itself, and for writes without a session.
-    pub(super) const NONE: Self = Self { session: 0, sequence: 0, lowest_unacknowledged: 0 };
-}
-
 /// The operation of a session entry, stored as its first byte. The values are part of the log
 /// format.
 #[derive(Clone, Copy, Debug)]

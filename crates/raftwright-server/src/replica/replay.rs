@@ -81,12 +81,12 @@ impl Replay {
     /// writes of that client would be rejected. The ID of a session is the index of that entry.
     fn reopen_session(&mut self, entry: &Entry) {
         if !self.skipped.is_empty()
-            && let Ok(Payload::Command { session, .. } | Payload::Admin { session, .. }) =
+            && let Ok(Payload::Command { position, .. } | Payload::Admin { position, .. }) =
                 Payload::decode(entry.kind, &entry.payload)
-            && self.skipped.iter().any(|skipped| skipped.contains(&session))
-            && self.reopened.insert(session)
+            && self.skipped.iter().any(|skipped| skipped.contains(&position.session))
+            && self.reopened.insert(position.session)
         {
-            self.machine.sessions.register(Index(session), false);
+            self.machine.sessions.register(Index(position.session), false);
         }
     }
 

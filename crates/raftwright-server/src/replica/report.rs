@@ -280,9 +280,7 @@ fn session_text(entry: &Entry) -> String {
         Ok(Payload::Register { .. }) => format!("{} begins", entry.index),
         Ok(Payload::EndSession { session }) => format!("{session} ends"),
         Ok(Payload::Withdraw(name)) => format!("{name} is withdrawn"),
-        Ok(Payload::RefusedCommand { session, sequence, .. }) => {
-            format!("{session}/{sequence} is not admitted")
-        }
+        Ok(Payload::RefusedCommand { position, .. }) => format!("{position} is not admitted"),
         _ => String::new(),
     }
 }

@@ -15,6 +15,7 @@ use raftwright_log::{
 };
 use raftwright_protocol::format::FormatChange;
 use raftwright_protocol::payload::{CommandKey, EntryTime, Payload};
+use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::{LogId, UserId};
 use raftwright_server::StateMachine;
 use raftwright_store::{Command, Store};
@@ -281,12 +282,7 @@ fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, Stri
         Ok(Payload::Noop) => ("noop", "-".into(), String::new()),
         Ok(Payload::Verification(result)) => ("verification", "-".into(), result.to_string()),
         Ok(Payload::MemberData(members)) => {
-            let json = json!(members).to_string();
-            (
-                "member_data",
-                "-".into(),
-                text::escape_for_terminal(json.as_bytes(), TEXT_CHARACTERS_MAX),
-            )
+            ("member_data", "-".into(), shorten(json!(members).to_string().as_bytes()))
         }
         Ok(Payload::Format(FormatChange { version, program })) => {
             ("format", "-".into(), format!("switch to version {version}, by raft {program}"))
@@ -294,14 +290,14 @@ fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, Stri
         Ok(Payload::Membership(membership)) => {
             ("membership", "-".into(), text::format_members(&membership).join(", "))
         }
-        Ok(Payload::Command { session, sequence, bytes, .. }) => {
-            ("command", format!("{session}/{sequence}"), describe_command(&bytes, is_store))
+        Ok(Payload::Command { position, bytes, .. }) => {
+            ("command", position.to_string(), describe_command(&bytes, is_store))
         }
-        Ok(Payload::RefusedCommand { session, sequence, reason, .. }) => {
-            ("refused", format!("{session}/{sequence}"), reason.to_string())
+        Ok(Payload::RefusedCommand { position, reason, .. }) => {
+            ("refused", position.to_string(), reason.to_string())
         }
-        Ok(Payload::Admin { session, sequence, command, .. }) => {
-            ("admin", format!("{session}/{sequence}"), command.to_string())
+        Ok(Payload::Admin { position, command, .. }) => {
+            ("admin", position.to_string(), command.to_string())
         }
         Ok(Payload::Time(time)) => ("time", "-".into(), format!("{} ms", time.cluster_ms)),
         Ok(Payload::Register { one_shot, .. }) => {
@@ -327,10 +323,14 @@ fn store_command(bytes: &Bytes, is_store: bool) -> Option<Command> {
 
 fn describe_command(bytes: &Bytes, is_store: bool) -> String {
     match store_command(bytes, is_store) {
-        Some(Command::Message(text)) => text::escape_for_terminal(&text, TEXT_CHARACTERS_MAX),
-        Some(txn) => text::escape_for_terminal(txn.to_string().as_bytes(), TEXT_CHARACTERS_MAX),
-        None => text::escape_for_terminal(bytes, TEXT_CHARACTERS_MAX),
+        Some(Command::Message(text)) => shorten(&text),
+        Some(txn) => shorten(txn.to_string().as_bytes()),
+        None => shorten(bytes),
     }
+}
+
+fn shorten(bytes: &[u8]) -> String {
+    text::escape_for_terminal(bytes, TEXT_CHARACTERS_MAX)
 }
 
 fn entry_line(entry: &InspectedEntry, is_store: bool) -> String {
@@ -357,6 +357,12 @@ fn put_time(time: EntryTime, put: &mut impl FnMut(&str, Value)) {
 }
 
 /// Adds the hash and the retention period of an entry's idempotency key to the entry's JSON object.
+fn put_header(position: SessionPosition, time: EntryTime, put: &mut impl FnMut(&str, Value)) {
+    put("session", position.session.into());
+    put("sequence", position.sequence.into());
+    put_time(time, put);
+}
+
 fn put_key(CommandKey { key, .. }: CommandKey, put: &mut impl FnMut(&str, Value)) {
     put("idempotency_key", format!("{:032x}", u128::from_be_bytes(key.hash())).into());
     put("retention_ms", key.retention_ms().into());
@@ -373,22 +379,12 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
     put("void", entry.void.into());
     put("size", payload.len().into());
     match Payload::decode(entry.entry.kind, payload) {
-        Ok(Payload::Command {
-            session,
-            sequence,
-            lowest_unacknowledged,
-            time,
-            user,
-            key,
-            bytes,
-        }) => {
-            put_time(time, &mut put);
+        Ok(Payload::Command { position, time, user, key, bytes }) => {
+            put_header(position, time, &mut put);
             if let Some(key) = key {
                 put_key(key, &mut put);
             }
-            put("session", session.into());
-            put("sequence", sequence.into());
-            put("lowest_unacknowledged", lowest_unacknowledged.into());
+            put("lowest_unacknowledged", position.lowest_unacknowledged.into());
             match user {
                 UserId::ROOT => {}
                 UserId::ANONYMOUS => put("user", "anonymous".into()),
@@ -403,17 +399,13 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
                 None => output::insert_base64("command", &bytes, &mut object),
             }
         }
-        Ok(Payload::RefusedCommand { session, sequence, time, key, reason, .. }) => {
-            put_time(time, &mut put);
+        Ok(Payload::RefusedCommand { position, time, key, reason, .. }) => {
+            put_header(position, time, &mut put);
             put_key(key, &mut put);
-            put("session", session.into());
-            put("sequence", sequence.into());
             put("reason", reason.to_string().into());
         }
-        Ok(Payload::Admin { session, sequence, time, user, command, .. }) => {
-            put_time(time, &mut put);
-            put("session", session.into());
-            put("sequence", sequence.into());
+        Ok(Payload::Admin { position, time, user, command, .. }) => {
+            put_header(position, time, &mut put);
             put("user", user.to_string().into());
             put("change", command.to_string().into());
         }
