@@ -329,14 +329,15 @@ fn show_change(
     output: &Printer,
 ) -> Result<(), Problem> {
     client::note_forwarded(served, output);
-    let (word, text) = describe_outcome(changed)?;
-    let (id, address) = changed.member();
-    let mut object = json!({ "outcome": word, "id": id.0, "address": address });
-    if let Changed::Replaced { old, old_address, .. } = changed {
-        object["old_id"] = old.0.into();
-        object["old_address"] = old_address.as_str().into();
+    if let Changed::Undone { address, .. } = changed {
+        let what = format!(
+            "{address} could not become a voter because it did not catch up with the log; the \
+             membership is unchanged"
+        );
+        return Err(Problem::new(Exit::Refused, what)
+            .hint(format!("check the output of the server at {address}, then try again")));
     }
-    output.write_line(&text, client::with_servers(served, object))?;
+    output.write_line(&changed.to_string(), client::with_servers(served, json!(changed)))?;
     if let Changed::Removed { address, .. } | Changed::Replaced { old_address: address, .. } =
         changed
     {
@@ -358,40 +359,6 @@ fn show_change(
         ));
     }
     Ok(())
-}
-
-/// Returns the outcome of a membership change as a JSON value and as a message. A change that was
-/// rolled back is an error.
-fn describe_outcome(changed: &Changed) -> Result<(&'static str, String), Problem> {
-    Ok(match changed {
-        Changed::Added { id, address } => ("added", format!("added {address} as member {id}")),
-        Changed::AlreadyMember { id, address } => {
-            ("already_member", format!("{address} is already member {id}"))
-        }
-        Changed::Removed { id, address } => {
-            ("removed", format!("removed {address}, which was member {id}"))
-        }
-        Changed::Demoted { id, address } => {
-            ("demoted", format!("demoted {address}, member {id}, to a learner"))
-        }
-        Changed::AlreadyLearner { id, address } => {
-            ("already_learner", format!("{address}, member {id}, is already a learner"))
-        }
-        Changed::Replaced { id, address, old, old_address } => {
-            let was = format!("{old_address}, which was member {old}");
-            ("replaced", format!("replaced {was}, with {address} as member {id}"))
-        }
-        Changed::Updated { id, address } => ("updated", format!("member {id} is now at {address}")),
-        Changed::Undone { address, .. } => {
-            let what = format!(
-                "{address} could not become a voter because it did not catch up with the log; the \
-                 membership is unchanged"
-            );
-            return Err(Problem::new(Exit::Refused, what)
-                .hint(format!("check the output of the server at {address}, then try again")));
-        }
-        other => ("other", format!("{other:?}")),
-    })
 }
 
 #[cfg(test)]

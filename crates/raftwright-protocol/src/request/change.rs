@@ -75,11 +75,12 @@ pub enum MemberName {
 }
 
 /// The result of a membership change.
-#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display, serde::Serialize)]
+#[serde(tag = "outcome", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Changed {
     /// The server was added as a voter.
-    #[display("added {address} as {id}")]
+    #[display("added {address} as member {id}")]
     Added {
         /// The member's ID.
         id: NodeId,
@@ -88,7 +89,7 @@ pub enum Changed {
     },
     /// No change was needed, because the server was already a voter or already had the requested
     /// address.
-    #[display("{address} is already a member ({id})")]
+    #[display("{address} is already member {id}")]
     AlreadyMember {
         /// The member's ID.
         id: NodeId,
@@ -96,7 +97,7 @@ pub enum Changed {
         address: String,
     },
     /// The member was removed.
-    #[display("removed {address}, which was {id}")]
+    #[display("removed {address}, which was member {id}")]
     Removed {
         /// The member's ID.
         id: NodeId,
@@ -104,7 +105,7 @@ pub enum Changed {
         address: String,
     },
     /// The member is now a learner.
-    #[display("{address} is now a learner ({id})")]
+    #[display("demoted {address}, member {id}, to a learner")]
     Demoted {
         /// The member's ID.
         id: NodeId,
@@ -112,7 +113,7 @@ pub enum Changed {
         address: String,
     },
     /// No change was needed, because the member was already a learner.
-    #[display("{address} is already a learner ({id})")]
+    #[display("{address}, member {id}, is already a learner")]
     AlreadyLearner {
         /// The member's ID.
         id: NodeId,
@@ -120,19 +121,20 @@ pub enum Changed {
         address: String,
     },
     /// The server replaced a voter, which was removed.
-    #[display("replaced {old_address} ({old}) with {address} ({id})")]
+    #[display("replaced {old_address}, which was member {old}, with {address} as member {id}")]
     Replaced {
         /// ID of the new voter.
         id: NodeId,
         /// Address of the new voter.
         address: String,
         /// ID of the removed member.
+        #[serde(rename = "old_id")]
         old: NodeId,
         /// Address of the removed member.
         old_address: String,
     },
     /// The member's address was changed.
-    #[display("{id} is at {address} now")]
+    #[display("member {id} is now at {address}")]
     Updated {
         /// The member's ID.
         id: NodeId,
@@ -147,21 +149,4 @@ pub enum Changed {
         /// Address of the new server.
         address: String,
     },
-}
-
-impl Changed {
-    /// Returns the ID and address of the affected server. For a replacement, this is the new
-    /// server.
-    #[must_use]
-    pub fn member(&self) -> (NodeId, &str) {
-        let (Self::Added { id, address }
-        | Self::AlreadyMember { id, address }
-        | Self::Removed { id, address }
-        | Self::Demoted { id, address }
-        | Self::AlreadyLearner { id, address }
-        | Self::Replaced { id, address, .. }
-        | Self::Updated { id, address }
-        | Self::Undone { id, address }) = self;
-        (*id, address)
-    }
 }
