@@ -65,6 +65,10 @@ impl Fields {
         Ok(u128::from_be_bytes(bytes))
     }
 
+    pub(super) fn optional_u128(self, bytes: Option<Bytes>) -> Decoded<Option<u128>> {
+        bytes.map(|bytes| self.decode_u128(&bytes)).transpose()
+    }
+
     /// Checks that an index, term or ID is small enough that incrementing it cannot overflow.
     pub(super) fn checked_number(self, value: u64) -> Decoded<u64> {
         if value >= NUMBER_MAX {

@@ -90,14 +90,8 @@ pub(super) fn encode_request(kind: Kind, body: pb::Request, request: &Request) -
 /// Decodes and validates a `Request` or `Forward` frame.
 pub(super) fn decode_request(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<Frame> {
     let body: pb::Request = fields.decode(body)?;
-    let owner = match &body.owner {
-        Some(bytes) => ClientId(fields.decode_u128(bytes)?),
-        None => ClientId::default(),
-    };
-    let user = match &body.user {
-        Some(bytes) => UserId(fields.decode_u128(bytes)?),
-        None => UserId::ROOT,
-    };
+    let owner = fields.optional_u128(body.owner)?.map_or(ClientId::default(), ClientId);
+    let user = fields.optional_u128(body.user)?.map_or(UserId::ROOT, UserId);
     let ask = body.ask.ok_or_else(|| unknown("request type", 0))?;
     let request = decode_ask(fields, ask, trailer)?;
 

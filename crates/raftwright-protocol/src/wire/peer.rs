@@ -121,7 +121,7 @@ pub(super) fn decode_peer_identity(
         return Err(fields.invalid("the member's metadata is too large"));
     }
     Ok(PeerIdentity {
-        cluster: body.cluster.map(|bytes| fields.decode_u128(&bytes)).transpose()?,
+        cluster: fields.optional_u128(body.cluster)?,
         id: body.id.map(|id| fields.node_id(id)).transpose()?,
         incarnation: fields.decode_u128(&body.incarnation)?,
         epoch: body.epoch,
@@ -157,7 +157,7 @@ pub(super) fn decode_expected_identity(
 ) -> Decoded<ExpectedIdentity> {
     Ok(ExpectedIdentity {
         id: body.id.map(|id| fields.node_id(id)).transpose()?,
-        incarnation: body.incarnation.map(|bytes| fields.decode_u128(&bytes)).transpose()?,
+        incarnation: fields.optional_u128(body.incarnation)?,
         address: body.address,
         start: body.start.map(|pb::Start { epoch, nonce }| Boot { epoch, nonce }),
     })
@@ -226,11 +226,8 @@ pub(super) fn decode_report(fields: Fields, body: Bytes) -> Decoded<Report> {
             let mut initial_members = BTreeMap::new();
             for initial_member in view.initial_members {
                 // The incarnation is empty if the sender has not contacted this member yet.
-                let incarnation = if initial_member.incarnation.is_empty() {
-                    None
-                } else {
-                    Some(fields.decode_u128(&initial_member.incarnation)?)
-                };
+                let known = Some(initial_member.incarnation).filter(|it| !it.is_empty());
+                let incarnation = fields.optional_u128(known)?;
                 if initial_members.insert(initial_member.address, incarnation).is_some() {
                     return Err(fields.invalid("an initial member is listed twice"));
                 }

@@ -18,10 +18,7 @@ impl From<RequestToken> for pb::RequestToken {
 impl pb::RequestToken {
     pub(super) fn validate(self, fields: Fields) -> Decoded<RequestToken> {
         let Self { session, sequence, secret } = self;
-        let secret = match secret {
-            Some(bytes) => fields.decode_u128(&bytes)?,
-            None => 0,
-        };
+        let secret = fields.optional_u128(secret)?.unwrap_or(0);
         Ok(RequestToken { name: RequestName { session, sequence }, secret })
     }
 }
