@@ -87,14 +87,9 @@ pub fn routes(source: &HttpSource<'_>, route: Route) -> io::Result<Router> {
         None => source.known.to_vec(),
     };
     let credentials = source.credentials.clone();
+    let config = ClientConfig::without_credentials(endpoints, None);
     let api = Api {
-        config: ClientConfig {
-            has_default_endpoints: false,
-            endpoints,
-            timeout: None,
-            credentials,
-            route,
-        },
+        config: ClientConfig { credentials, route, ..config },
         node: source.admin(READ_TIMEOUT)?,
         requests: BoundedRequests::default(),
         writer: match source.own {
