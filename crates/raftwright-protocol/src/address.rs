@@ -34,7 +34,8 @@ pub struct Address {
 
 /// The addresses of a cluster's members, in the order given. The list is never empty and contains
 /// no duplicates.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{}", Vec::from_iter(_0.iter().map(Address::to_string)).join(","))]
 pub struct AddressList(Vec<Address>);
 
 /// An error in an address or a list of addresses. The message tells the user what is wrong and what
@@ -339,16 +340,6 @@ impl FromStr for AddressList {
             return Err(AddressError::EmptyList);
         }
         Self::new(text.split(',').map(str::parse).collect::<Result<_, _>>()?)
-    }
-}
-
-impl fmt::Display for AddressList {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (position, address) in self.0.iter().enumerate() {
-            let comma = if position == 0 { "" } else { "," };
-            write!(f, "{comma}{address}")?;
-        }
-        Ok(())
     }
 }
 

@@ -138,14 +138,10 @@ impl PendingOperation {
         session: Session,
     ) -> Option<Request> {
         Some(match &self.op {
-            Op::Write(command) => {
+            Op::Write(command) | Op::KeyedWrite(_, command) => {
                 let (session, sequence) = self.slot?;
+                let key = if let Op::KeyedWrite(key, _) = self.op { Some(key) } else { None };
                 let command = command.clone();
-                Request::Write { session, sequence, lowest_unacknowledged, key: None, command }
-            }
-            Op::KeyedWrite(key, command) => {
-                let (session, sequence) = self.slot?;
-                let (key, command) = (Some(*key), command.clone());
                 Request::Write { session, sequence, lowest_unacknowledged, key, command }
             }
             Op::Administer(command) => {

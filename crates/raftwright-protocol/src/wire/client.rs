@@ -289,10 +289,7 @@ pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decod
 
 impl From<IdempotencyKey> for pb::IdempotencyKey {
     fn from(key: IdempotencyKey) -> Self {
-        Self {
-            hash: encode_u128(u128::from_be_bytes(key.hash())),
-            retention_ms: key.retention_ms(),
-        }
+        Self { hash: Bytes::copy_from_slice(&key.hash()), retention_ms: key.retention_ms() }
     }
 }
 

@@ -47,35 +47,34 @@ impl From<&HelloRefused> for pb::Refused {
 
 pub(super) fn decode_refused(fields: Fields, body: Bytes) -> Decoded<HelloRefused> {
     let body: pb::Refused = fields.decode(body)?;
-    let reason = match body.reason {
-        Some(HelloReasonBody::Unsupported(range)) => HelloReason::Unsupported {
+    // If the reason was introduced by a newer version, fall back to its text.
+    let reason = match body.reason.unwrap_or(HelloReasonBody::Invalid(body.text)) {
+        HelloReasonBody::Unsupported(range) => HelloReason::Unsupported {
             ours: decode_protocols(fields, range.ours)?,
             theirs: decode_protocols(fields, range.theirs)?,
         },
-        Some(HelloReasonBody::WrongCluster(Empty {})) => HelloReason::WrongCluster,
-        Some(HelloReasonBody::WrongNode(body)) => {
+        HelloReasonBody::WrongCluster(Empty {}) => HelloReason::WrongCluster,
+        HelloReasonBody::WrongNode(body) => {
             HelloReason::WrongNode { believed: decode_expected_identity(fields, body)? }
         }
-        Some(HelloReasonBody::Itself(Empty {})) => HelloReason::Itself,
-        Some(HelloReasonBody::Removed(at)) => HelloReason::Removed { at: fields.index(at)? },
-        Some(HelloReasonBody::IncarnationMismatch(known)) => {
+        HelloReasonBody::Itself(Empty {}) => HelloReason::Itself,
+        HelloReasonBody::Removed(at) => HelloReason::Removed { at: fields.index(at)? },
+        HelloReasonBody::IncarnationMismatch(known) => {
             HelloReason::IncarnationMismatch { known: fields.decode_u128(&known)? }
         }
-        Some(HelloReasonBody::NotAtAddress(found)) => HelloReason::NotAtAddress(found),
-        Some(HelloReasonBody::Superseded(pb::Superseded { by, is_final })) => {
+        HelloReasonBody::NotAtAddress(found) => HelloReason::NotAtAddress(found),
+        HelloReasonBody::Superseded(pb::Superseded { by, is_final }) => {
             HelloReason::Superseded { by: fields.decode_u128(&by)?, is_final }
         }
-        Some(HelloReasonBody::New(Empty {})) => HelloReason::New,
-        Some(HelloReasonBody::AcceptorRemoved(at)) => {
+        HelloReasonBody::New(Empty {}) => HelloReason::New,
+        HelloReasonBody::AcceptorRemoved(at) => {
             HelloReason::AcceptorRemoved { at: fields.index(at)? }
         }
-        Some(HelloReasonBody::Invalid(what)) => HelloReason::Invalid(what),
-        Some(HelloReasonBody::RolledBack(start)) => HelloReason::RolledBack { start },
-        Some(HelloReasonBody::OtherStateMachine(Empty {})) => HelloReason::OtherStateMachine,
-        Some(HelloReasonBody::NoKey(Empty {})) => HelloReason::NoKey,
-        Some(HelloReasonBody::Denied(what)) => HelloReason::Denied(what),
-        // The reason was introduced by a newer version, so fall back to its text.
-        None => HelloReason::Invalid(body.text),
+        HelloReasonBody::Invalid(what) => HelloReason::Invalid(what),
+        HelloReasonBody::RolledBack(start) => HelloReason::RolledBack { start },
+        HelloReasonBody::OtherStateMachine(Empty {}) => HelloReason::OtherStateMachine,
+        HelloReasonBody::NoKey(Empty {}) => HelloReason::NoKey,
+        HelloReasonBody::Denied(what) => HelloReason::Denied(what),
     };
     Ok(HelloRefused {
         reason,
