@@ -117,13 +117,8 @@ impl StatusReport {
             self.diagnosis.servers.iter().filter(|it| it.is_member(self.diagnosis.cluster));
         let newest =
             || members.filter_map(Server::status).max_by_key(|status| status.applied_index);
-        self.diagnosis
-            .leading_server()
-            .and_then(Server::status)
-            .or_else(newest)?
-            .stats
-            .backup
-            .as_ref()
+        let status = self.diagnosis.leading_server().and_then(Server::status).or_else(newest)?;
+        status.stats.backup.as_ref()
     }
 
     /// Returns the format version of the cluster, as reported by the member with the highest
@@ -194,9 +189,8 @@ impl StatusReport {
         let denied: Vec<&str> = denied.map(|server| &*server.address).collect();
         if !denied.is_empty() {
             let what = format!("access denied by {}", join_words(&denied));
-            return Some(
-                Problem::failed_check(Exit::Denied, what).hint(self.how_to_authenticate()),
-            );
+            let hint = self.how_to_authenticate();
+            return Some(Problem::failed_check(Exit::Denied, what).hint(hint));
         }
 
         if let Some(server) = servers.iter().find(|it| it.absence() == Some(Absence::Untrusted)) {
@@ -214,14 +208,10 @@ impl StatusReport {
         let mut problem = Problem::failed_check(Exit::NotFound, what);
         let is_running =
             servers.iter().any(|it| matches!(it.absence(), Some(Absence::OutOfService(_))));
-        let is_waiting = |server: &&Server| match &server.answer {
-            Ok(status) => status.awaits_backup.is_some(),
-            Err(error) => match error.absence {
-                Absence::OutOfService(kind) => {
-                    !matches!(kind, ProblemKind::Damaged | ProblemKind::Diverged)
-                }
-                _ => false,
-            },
+        let is_waiting = |server: &&Server| match server.absence() {
+            Some(Absence::OutOfService(ProblemKind::Damaged | ProblemKind::Diverged)) => false,
+            Some(Absence::OutOfService(_)) => true,
+            _ => server.status().is_some_and(|status| status.awaits_backup.is_some()),
         };
         let awaited = servers.iter().find(is_waiting).and_then(|it| it.findings.first());
         problem.hint = if let Some(finding) = awaited {
