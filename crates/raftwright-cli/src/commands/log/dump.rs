@@ -356,13 +356,13 @@ fn put_time(time: EntryTime, put: &mut impl FnMut(&str, Value)) {
     put("date_ms", time.date_ms.into());
 }
 
-/// Adds the hash and the retention period of an entry's idempotency key to the entry's JSON object.
 fn put_header(position: SessionPosition, time: EntryTime, put: &mut impl FnMut(&str, Value)) {
     put("session", position.session.into());
     put("sequence", position.sequence.into());
     put_time(time, put);
 }
 
+/// Adds the hash and the retention period of an entry's idempotency key to the entry's JSON object.
 fn put_key(CommandKey { key, .. }: CommandKey, put: &mut impl FnMut(&str, Value)) {
     put("idempotency_key", format!("{:032x}", u128::from_be_bytes(key.hash())).into());
     put("retention_ms", key.retention_ms().into());
