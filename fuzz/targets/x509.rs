@@ -6,8 +6,11 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use raftwright::x509::{RevocationLists, TrustedClients, TrustedServers};
-use raftwright::{AllowedNames, common_name_in_certificate, name_in_certificate};
+use raftwright::AllowedNames;
+use raftwright::frontend::{
+    RevocationLists, TrustedClients, TrustedServers, common_name_in_certificate,
+    name_in_certificate,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, SerialNumber, SigningKey,
 };

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use raftwright::metrics::Durations;
+use raftwright_protocol::stats::Durations;
 
 use crate::method::{Method, Row, Shape};
 use crate::{locked, metrics_page};

@@ -2,7 +2,7 @@
 //! are shared by the gRPC services and by the code for etcd's database files.
 
 use bytes::Bytes;
-use raftwright::users::{Permission, Scope};
+use raftwright_protocol::users::{Permission, Scope};
 use raftwright_store::Record;
 
 use crate::messages::auth_permission::Type;

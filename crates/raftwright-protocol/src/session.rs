@@ -76,6 +76,7 @@ pub struct ClientId(pub u128);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestToken {
     /// The session and sequence number of the write.
+    #[doc(hidden)]
     pub name: RequestName,
     /// The client's secret, or zero if it has none.
     pub secret: u128,

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use raftwright::backup::IfBackupExists;
 use raftwright::budget::available_memory;
+use raftwright::frontend::ClusterState;
 use raftwright::{
-    Address, AllowedPeers, CertificateFiles, ClusterState, JoinToken, LocalUsers, Secret,
-    SnapshotLimits,
+    Address, AllowedPeers, CertificateFiles, JoinToken, LocalUsers, Secret, SnapshotLimits,
 };
 use raftwright_etcd::{ApiOptions, BCRYPT_COSTS, RequestLimits};
 use raftwright_store::{Retention, StorageOptions};

@@ -18,9 +18,8 @@ use std::sync::Arc;
 
 use raftwright::backup::BackupTarget;
 use raftwright::budget::{Budget, available_memory};
-use raftwright::{
-    Builder, ClusterState, FailureClass, Node, PeerCertificates, PeerTrust, ServerCertificates,
-};
+use raftwright::frontend::ClusterState;
+use raftwright::{Builder, FailureClass, Node, PeerCertificates, PeerTrust, ServerCertificates};
 use raftwright_etcd::top::Collector;
 use raftwright_etcd::{ETCD_PEERS, MEMBER_CLIENT_URLS, MEMBER_NAME};
 use raftwright_migrate::etcd::{Import, ImportError};

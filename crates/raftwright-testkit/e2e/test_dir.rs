@@ -24,7 +24,7 @@ impl TestDir {
     /// Waits for a permit, and creates the directory.
     #[expect(clippy::new_without_default, reason = "it may wait for minutes")]
     pub fn new() -> Self {
-        raftwright::budget::raise_open_files_limit();
+        raftwright::raise_open_files_limit();
         let running = CLUSTERS.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = CLUSTER_ENDED.wait_while(running, |running| *running >= CLUSTERS_MAX);
         *waited.unwrap_or_else(PoisonError::into_inner) += 1;

@@ -59,7 +59,7 @@ pub struct Builder {
     listen: Option<Address>,
     pub(crate) bind: Option<Address>,
     pub(crate) cluster: Vec<Address>,
-    cluster_state: Option<ClusterState>,
+    pub(crate) cluster_state: Option<ClusterState>,
     election_timeout: Duration,
     snapshots: SnapshotLimits,
     pub(crate) security: Security,
@@ -146,18 +146,6 @@ impl Builder {
     #[must_use]
     pub fn cluster(mut self, initial_members: impl IntoIterator<Item = Address>) -> Self {
         self.cluster = initial_members.into_iter().collect();
-        self
-    }
-
-    /// States whether the cluster given in [`Self::cluster`] is new or already exists.
-    ///
-    /// With [`ClusterState::New`], a single initial member that is reachable from other machines
-    /// creates the cluster without waiting for [`Admin::init`](crate::Admin::init). With
-    /// [`ClusterState::Existing`], the node waits to be added, unless another initial member is
-    /// creating the cluster with the same list.
-    #[must_use]
-    pub const fn cluster_state(mut self, state: Option<ClusterState>) -> Self {
-        self.cluster_state = state;
         self
     }
 

@@ -19,10 +19,11 @@ use tokio::sync::mpsc;
 
 use crate::batch::{Call, Inbox, Submission};
 use crate::budget::ConnectionPermit;
+use crate::faults::Faults;
 use crate::monitor::Monitor;
 use crate::net::transport::NewConnection;
 use crate::security::policy::DeniedMember;
-use crate::{Failure, Faults, Leadership, Membership};
+use crate::{Failure, Leadership, Membership};
 
 /// An event for the reactor, such as received frames or the result of a disk operation.
 #[derive(Debug)]

@@ -1,9 +1,7 @@
-//! Support for applications that serve many clients on their own port, such as an HTTP or gRPC
-//! server in front of a node.
+//! What the etcd-compatible server needs from the library in addition to its API: fair scheduling
+//! among the clients on its own ports, request batching, users, monitoring and the import.
 //!
-//! Such a front end may need fair scheduling among its clients, request batching, resource limits
-//! and monitoring. Most applications need none of these, so [`Node`] and [`Builder`] list these
-//! methods in separate sections.
+//! **This module is not part of the API,** and may change in any release.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -11,30 +9,49 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use raftwright_log::{RealDisk, StateFiles};
+use raftwright_log::RealDisk;
 use raftwright_protocol::client_core::{ClientError, Op};
 use raftwright_protocol::users::Permissions;
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{ClientId, Consistency, Reason, Reply, Request};
+use raftwright_protocol::{ClientId, Consistency, Reason, Reply, Request, UserId};
 use raftwright_server::StateMachine;
 use raftwright_server::replica::URGENT;
+pub use raftwright_server::server::ClusterState;
+pub use raftwright_server::users::Users;
+pub use raftwright_server::{FileStorage, StateFiles};
 use tokio::sync::mpsc;
 
+pub use crate::backup::{
+    owner::AsOwner,
+    restore::open_saved,
+    save::{Saved, save_newest_snapshot},
+    source::Progress,
+};
 use crate::batch;
 use crate::budget::Budget;
 use crate::clients::encoding::take_response;
+pub use crate::clients::join_tokens::{create_join_token, redeem_join_token};
 use crate::clients::remote_client::{Written, written_from};
 pub use crate::clients::tunnel::{Tunnel, TunnelConnection, TunnelFuture};
 use crate::event::NodeRequest;
+pub use crate::faults::Faults;
 pub use crate::health::BoundedRequests;
-use crate::monitor::Monitor;
+pub use crate::metrics::MetricsPage;
+pub use crate::monitor::{Call, KEY_BYTES, Monitor};
 pub use crate::net::dial::DialError;
 pub use crate::net::foreign_peers::ForeignPeers;
 pub use crate::net::rendezvous::{Rendezvous, Responder};
 pub use crate::notice::spawn as spawn_thread;
+pub use crate::security::secret::new_secret_advice;
+#[cfg(feature = "tls")]
+pub use crate::security::x509::{
+    fields::{common_name_in_certificate, name_in_certificate},
+    keys::{own_certificate, verify_tls12, verify_tls13},
+    revocation::RevocationLists,
+    trust::{TrustedClients, TrustedServers},
+};
 pub use crate::system::set_user_timeout;
-use crate::users::Users;
-use crate::{Builder, Failure, Faults, Node, PeerTrust, Pending};
+use crate::{Builder, Failure, Node, PeerTrust, Pending};
 
 /// The data for [`Builder::import`].
 #[derive(Debug)]
@@ -50,7 +67,28 @@ pub struct ImportedState<M> {
 }
 
 /// Additional [`Node`] methods for front ends.
+#[doc(hidden)]
 impl<M: StateMachine> Node<M> {
+    /// Returns a handle that acts as `user`. Its operations are checked against that user's
+    /// permissions.
+    #[must_use]
+    pub fn as_user(&self, user: UserId) -> Self {
+        self.with(|admin| admin.user = user)
+    }
+
+    /// Returns the user that this handle acts as.
+    #[must_use]
+    pub const fn user(&self) -> UserId {
+        self.admin.user
+    }
+
+    /// Returns this node's copy of the users and roles. The copy is at least as recent as any data
+    /// that was read from this node before the call.
+    #[must_use]
+    pub fn users(&self) -> Arc<Users> {
+        self.state.users()
+    }
+
     /// Returns a handle that represents a new client, such as one connection to the application's
     /// own port.
     ///
@@ -230,7 +268,7 @@ impl<M: StateMachine> Node<M> {
         self.shared.send(NodeRequest::HandOver);
     }
 
-    /// Makes the node call [`file_needs`](crate::state_machine::FileStorage::file_needs) again. Use
+    /// Makes the node call [`file_needs`](FileStorage::file_needs) again. Use
     /// it after starting work on the files without a command, such as a manual compaction.
     pub fn refresh_file_needs(&self) {
         self.shared.send(NodeRequest::RefreshFileNeeds);
@@ -264,7 +302,20 @@ impl<M: StateMachine> Node<M> {
 pub type RestoreAdvice = Arc<dyn Fn(&str, u64) -> String + Send + Sync>;
 
 /// Additional [`Builder`] methods for front ends, and for applications that replace another system.
+#[doc(hidden)]
 impl Builder {
+    /// States whether the cluster given in [`Self::cluster`] is new or already exists.
+    ///
+    /// With [`ClusterState::New`], a single initial member that is reachable from other machines
+    /// creates the cluster without waiting for [`Admin::init`](crate::Admin::init). With
+    /// [`ClusterState::Existing`], the node waits to be added, unless another initial member is
+    /// creating the cluster with the same list.
+    #[must_use]
+    pub const fn cluster_state(mut self, state: Option<ClusterState>) -> Self {
+        self.cluster_state = state;
+        self
+    }
+
     /// Sets the [budget](crate::budget) of memory and connections for clients. By default, the
     /// budget is derived from the resource limits of the process.
     #[must_use]
@@ -325,7 +376,7 @@ impl Builder {
     }
 }
 
-/// Returns temporary [file storage](crate::state_machine::FileStorage) in which to build a state
+/// Returns temporary [file storage](FileStorage) in which to build a state
 /// for [`Builder::import`].
 ///
 /// The files are created on the volume that holds `data_dir`, which does not have to exist yet.

@@ -10,9 +10,8 @@ use std::time::{Duration, Instant};
 use raftwright_protocol::client_core::{ClientError, Op};
 use raftwright_protocol::format::commands_version;
 use raftwright_protocol::users::{Access, Permissions, Scope};
-use raftwright_protocol::{Address, Answer, Consistency, IdempotencyKey, Outcome, Request, UserId};
+use raftwright_protocol::{Address, Answer, Consistency, IdempotencyKey, Outcome, Request};
 use raftwright_server::replica::URGENT;
-use raftwright_server::users::Users;
 use raftwright_server::{DiskStateMachine, StateMachine, StateView};
 use tokio::sync::{mpsc, watch};
 
@@ -46,7 +45,7 @@ use crate::{Changes, Failure, JoinToken, Leadership, Membership};
 #[debug("Node")]
 pub struct Node<M> {
     pub(crate) shared: Arc<SharedHandle>,
-    state: StateView<M>,
+    pub(crate) state: StateView<M>,
     #[deref]
     pub(crate) admin: Admin,
 }
@@ -93,26 +92,6 @@ impl<M: StateMachine> Node<M> {
         self.with(|admin| admin.timeout = timeout)
     }
 
-    /// Returns a handle that acts as `user`. Its operations are checked against that user's
-    /// permissions.
-    #[must_use]
-    pub fn as_user(&self, user: UserId) -> Self {
-        self.with(|admin| admin.user = user)
-    }
-
-    /// Returns the user that this handle acts as.
-    #[must_use]
-    pub const fn user(&self) -> UserId {
-        self.admin.user
-    }
-
-    /// Returns this node's copy of the users and roles. The copy is at least as recent as any data
-    /// that was read from this node before the call.
-    #[must_use]
-    pub fn users(&self) -> Arc<Users> {
-        self.state.users()
-    }
-
     /// Replicates a command, and returns the state machine's response.
     ///
     /// You can call this on any member, because a follower forwards the command to the leader. The
@@ -136,7 +115,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Like [`Self::write`], but deduplicates the command with an idempotency key.
     ///
-    /// If this handle's user has already used `key` within the key's retention period, the command
+    /// If the same user has already used `key` within the key's retention period, the command
     /// is not applied again, and the call returns the original response. This works on any member
     /// and across restarts. Use it when your own callers may send a request twice, for example to
     /// implement the HTTP header `Idempotency-Key`.
@@ -181,9 +160,7 @@ impl<M: StateMachine> Node<M> {
     /// opened inside `read` sees only the last database commit, so it can miss acknowledged writes.
     ///
     /// # Errors
-    /// Fails without calling `read` if the timeout expires or the node has stopped. Also fails if
-    /// the handle acts as a user who may not read all keys. For finer-grained permission checks,
-    /// see [`read_inline`](crate::Node::read_inline).
+    /// Fails without calling `read` if the timeout expires or the node has stopped.
     ///
     /// # Panics
     /// If `read` panics, the panic is propagated to the caller. The node keeps running.

@@ -64,7 +64,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Returns this node's metrics in the Prometheus text format. Serve them with the content type
-    /// [`CONTENT_TYPE`](crate::metrics::CONTENT_TYPE).
+    /// [`METRICS_CONTENT_TYPE`](crate::METRICS_CONTENT_TYPE).
     ///
     /// # Errors
     /// Returns the same errors as [`Node::liveness`].

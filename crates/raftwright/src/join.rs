@@ -22,7 +22,8 @@ use raftwright_protocol::{Address, MembershipState};
 use raftwright_server::notice::Notice;
 use tokio::time::sleep;
 
-use crate::client::{Client, ClientOptions, redeem_join_token};
+use crate::client::{Client, ClientOptions};
+use crate::clients::join_tokens::redeem_join_token;
 use crate::notice;
 use crate::security::policy::Security;
 use crate::{Changes, Failure, FailureClass, JoinToken, Membership, Secret};

@@ -95,18 +95,22 @@
 
 pub mod backup;
 mod batch;
+// `budget` and `frontend` are not part of the API. They are public only for the crates of the
+// etcd-compatible server, and may change in any release. So may every other `#[doc(hidden)]` item.
+#[doc(hidden)]
 pub mod budget;
 mod builder;
 mod changes;
 mod clients;
 mod event;
 mod faults;
+#[doc(hidden)]
 pub mod frontend;
 mod handle;
 mod health;
 mod join;
-pub mod metrics;
-pub mod monitor;
+mod metrics;
+mod monitor;
 mod net;
 mod notice;
 mod observe;
@@ -123,24 +127,25 @@ use std::path::Path;
 
 use raftwright_protocol::ErrorSource;
 
+#[doc(inline)]
+pub use budget::raise_open_files_limit;
 pub use builder::{Builder, node};
 pub use bytes::Bytes;
 pub use changes::{Changes, Leadership, Membership};
 pub use clients::admin::Admin;
 pub use clients::pending::{Pending, Reading, block_on};
-pub use faults::Faults;
 pub use handle::Node;
+pub use metrics::METRICS_CONTENT_TYPE;
 pub use raftwright_protocol::client_core::ClientError;
 pub use raftwright_protocol::verification::{StateHash, Verdict, Verification, VerifiedMember};
 pub use raftwright_protocol::{
     Address, AddressError, AddressList, Consistency, IdempotencyKey, IdempotencyKeyError,
-    KnownMember, LogId, MemberData, MembershipState, NodeId, NodeStatus, Outcome, ServerRole, Term,
-    UserId,
+    KnownMember, LogId, LostEntries, MemberData, MembershipState, NodeId, NodeStatus, Outcome,
+    ServerRole, Term,
 };
 #[cfg(feature = "serde")]
 pub use raftwright_server::json_codec;
 pub use raftwright_server::replica::SnapshotLimits;
-pub use raftwright_server::server::ClusterState;
 pub use raftwright_server::{Codec, CodecError, DiskStateMachine, Entry, Snapshot, StateMachine};
 #[cfg(feature = "tls")]
 pub use rustls;
@@ -149,80 +154,31 @@ pub use security::join_tokens::JoinToken;
 pub use security::local_users::LocalUsers;
 pub use security::peers::PeerCertificates;
 pub use security::policy::PeerTrust;
-pub use security::secret::{Secret, new_secret_advice};
+pub use security::secret::Secret;
 #[cfg(feature = "tls")]
 pub use security::{
-    certificates::CertificateFiles,
-    peers::AllowedPeers,
-    x509::fields::{common_name_in_certificate, name_in_certificate},
-    x509::names::AllowedNames,
+    certificates::CertificateFiles, peers::AllowedPeers, x509::names::AllowedNames,
 };
 
-/// Certificate verification, shared with the other TLS clients in the `raft` binary and with the
-/// fuzzer. This is not a stable interface.
-#[cfg(feature = "tls")]
-#[doc(hidden)]
-pub mod x509 {
-    pub use crate::security::x509::keys::{own_certificate, verify_tls12, verify_tls13};
-    pub use crate::security::x509::revocation::RevocationLists;
-    pub use crate::security::x509::trust::{TrustedClients, TrustedServers};
-}
-
-/// Clients that connect to a cluster over the network, usually from another process.
+/// Clients that connect to a cluster over the network, usually from another process, and the results
+/// of their requests.
 pub mod client {
-    pub use raftwright_protocol::client_core::ClientNotice;
     pub use raftwright_protocol::{
-        Changed, ClientId, Denial, InitObstacle, MemberChange, MemberName, MembersView, ReadAnswer,
-        Reason, Refusal, RequestName, RequestToken, Sections, ServerReport, WaitCondition,
-        WriteResult,
+        Changed, Denial, InitObstacle, ReadAnswer, Reason, RequestToken, WriteResult,
     };
-
     pub use raftwright_server::decode_response;
 
     pub use crate::clients::admin::Served;
-    pub use crate::clients::join_tokens::{create_join_token, redeem_join_token};
     pub use crate::clients::remote_client::{Client, ClientOptions, Written};
     pub use crate::clients::typed_client::TypedClient;
     pub use crate::security::certificates::ClientCertificate;
 }
 
-/// The types that appear inside [`NodeStatus`], [`MembersView`](client::MembersView) and
-/// [`ServerReport`](client::ServerReport).
-pub mod report {
-    pub use raftwright_protocol::backup::{BackupConfig, LocalBackup, VerifiedPoint};
-    pub use raftwright_protocol::diagnosis::{
-        AppendResult, Asked, ChangeView, PastRefusal, PeerView, ReadRefused, RefusedItem,
-        RefusedRequest, RequestVote, StateAtRefusal, VoteRefusal,
-    };
-    pub use raftwright_protocol::report::backup::BackupStatus;
-    pub use raftwright_protocol::report::files::FilesStatus;
-    pub use raftwright_protocol::report::host::{ClientMemory, Host, Link, Resource};
-    pub use raftwright_protocol::report::signals::{Contact, Dispute, Signals};
-    pub use raftwright_protocol::report::{RecentEvent, TailEntry, TailKind};
-    pub use raftwright_protocol::stats::{BUCKETS_US, Counters, Durations, Probes, Stats};
-    pub use raftwright_protocol::{
-        AddressClaim, LostEntries, MemberProblem, MemberRow, ProblemKind, SnapshotTransfer,
-        SnapshotsView,
-    };
-}
-
-/// Users, roles and permissions. [`Admin::administer`] manages them, and a state machine uses them
-/// to authorize commands and queries.
-pub mod users {
-    pub use raftwright_protocol::users::{
-        Access, AdminCommand, AuditRecord, CERTIFICATE_PREFIX, Permission, Permissions, ROOT_ROLE,
-        Scope, Tokens, User, UsersView,
-    };
-    pub use raftwright_server::users::Users;
-}
-
 /// Optional traits that a state machine can implement, and their supporting types.
 pub mod state_machine {
     pub use raftwright_server::{
-        Admission, Answering, Authorization, Extensions, FileNeeds, FileStats, FileStorage,
-        FileWork, Index, ListedFile, Maintenance, NotAdmitted, Output, Queries, Render,
-        RepairFuture, RepairPeers, RepairedFiles, Show, Space, Span, StateFile, StateFileWriter,
-        StateFiles, StoredCheckpoint, Usage, Writing,
+        Access, Admission, Answering, Authorization, Extensions, Index, Maintenance, NotAdmitted,
+        Output, Permissions, Queries, Render, Scope, Show, Usage,
     };
 
     pub use crate::workers::output::{Line, Lines};

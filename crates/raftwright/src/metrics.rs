@@ -11,13 +11,12 @@ use std::fmt::{Display, Write};
 
 use raftwright_protocol::NodeStatus;
 use raftwright_protocol::health::diagnose_alone;
-pub use raftwright_protocol::stats::Durations;
-use raftwright_protocol::stats::{BUCKETS_US, Usage};
+use raftwright_protocol::stats::{BUCKETS_US, Durations, Usage};
 
 use crate::budget::Budget;
 
-/// The HTTP content type of the Prometheus text format.
-pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+/// The HTTP content type of [`Node::metrics`](crate::Node::metrics), the Prometheus text format.
+pub const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Builds a page of metrics in the Prometheus text format. Convert it with [`String::from`] to get
 /// the text.

@@ -10,8 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use raftwright_protocol::UserId;
-#[doc(no_inline)]
-pub use serde_json::Value;
+use serde_json::Value;
 
 /// Maximum number of bytes of a key that a [`Call`] stores.
 pub const KEY_BYTES: usize = 96;
@@ -35,7 +34,7 @@ pub trait Monitor: Debug + Send + Sync {
     /// Builds a report on the last `seconds` seconds, and passes it to `done`.
     ///
     /// You can call `done` immediately or later, from any thread. The administrator who requested
-    /// the report receives it as [`ServerReport::top`](crate::client::ServerReport::top). The
+    /// the report receives it as [`ServerReport::top`](raftwright_protocol::ServerReport::top). The
     /// report is limited to 450 KiB of JSON.
     fn report(&self, seconds: u32, done: Box<dyn FnOnce(Value) + Send>);
 }

@@ -11,7 +11,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use raftwright::client::{Changed, Reason, redeem_join_token};
+use raftwright::client::{Changed, Reason};
+use raftwright::frontend::redeem_join_token;
 use raftwright::{
     Address, Builder, Bytes, Changes, FailureClass, JoinToken, KnownMember, Membership,
     MembershipState, Node, Secret, block_on, node,
@@ -33,7 +34,7 @@ struct Machine {
 
 impl Machine {
     fn new() -> Self {
-        raftwright::budget::raise_open_files_limit();
+        raftwright::raise_open_files_limit();
         let reserve = |port: u16| {
             let reserved = UdpSocket::bind(("127.0.0.1", port)).ok()?;
             TcpListener::bind(("127.0.0.1", port)).ok().map(|_| (port, reserved))

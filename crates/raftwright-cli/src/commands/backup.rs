@@ -17,9 +17,8 @@ mod verify;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use raftwright::FailureClass;
 use raftwright::backup::{BackupKey, BackupSummary, NewCluster, Standing};
-use raftwright::budget::raise_open_files_limit;
+use raftwright::{FailureClass, raise_open_files_limit};
 use raftwright_log::is_data_dir;
 use serde_json::{Value, json};
 

@@ -54,7 +54,7 @@ pub(crate) struct LogArgs {
 
 impl LogCommand {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        raftwright::budget::raise_open_files_limit();
+        raftwright::raise_open_files_limit();
         let output = &context.output;
         match self {
             Self::Append(args) => args.run(context),

@@ -13,7 +13,7 @@ mod resync;
 
 use clap::{Args, Subcommand};
 use raftwright::client::Served;
-use raftwright::new_secret_advice;
+use raftwright::frontend::new_secret_advice;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{
     Address, Changed, MemberChange, MemberName, MemberRow, MembersView, Outcome, Reason, Sections,

@@ -117,7 +117,7 @@ impl ServerProcess {
     fn serve(&self, config: &Config, notices: &Notices) -> Result<(), Problem> {
         tracing::subscriber::set_global_default(notices.clone())
             .map_err(|error| Problem::new(Exit::Io, format!("cannot set up logging: {error}")))?;
-        raftwright::budget::raise_open_files_limit();
+        raftwright::raise_open_files_limit();
         let faults = if self.until_stdin_closes { Some(stdin::follow_parent()?) } else { None };
 
         let stop = StopHandle::default();

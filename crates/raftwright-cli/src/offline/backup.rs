@@ -11,9 +11,10 @@ use std::time::Duration;
 use anstream::adapter::strip_str;
 use clap::Args;
 use raftwright::backup::{
-    Backup, BackupKey, BackupSummary, BackupTarget, ChoiceError, LostEntries, Point, Progress,
-    Restore, RestoreError, RestoreReport, Source, Standing, Until, choose_backup,
+    Backup, BackupKey, BackupSummary, BackupTarget, ChoiceError, LostEntries, Point, Restore,
+    RestoreError, RestoreReport, Source, Standing, Until, choose_backup,
 };
+use raftwright::frontend::Progress;
 use raftwright::{Builder, Failure, FailureClass, StateMachine};
 use raftwright_log::is_data_dir;
 use raftwright_store::Store;

@@ -5,9 +5,9 @@ use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use raftwright::state_machine::StateFiles;
 use raftwright_etcd::{Database, Imported, is_database};
 use raftwright_migrate::etcd::CORRUPT_WARNING;
+use raftwright_server::StateFiles;
 
 use crate::errors::Problem;
 use crate::exit::Exit;

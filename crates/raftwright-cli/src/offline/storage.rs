@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raftwright::budget::available_memory;
-use raftwright::state_machine::StateFiles;
+use raftwright_server::StateFiles;
 use raftwright_store::{Storage, StorageOptions, Store};
 
 use crate::errors::Problem;

@@ -6,7 +6,8 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use prost::Message;
-use raftwright::users::{User, Users};
+use raftwright::frontend::Users;
+use raftwright_protocol::users::User;
 use raftwright_store::{MapView, Record};
 
 use super::bolt::{Bucket, Layout};

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftwright::{ClientError, PeerTrust, new_secret_advice};
+use raftwright::frontend::new_secret_advice;
+use raftwright::{ClientError, PeerTrust};
 use raftwright_protocol::wire::ADDRESS_BYTES_MAX;
 use raftwright_protocol::{
     Address, Changed, KnownMember, MemberChange, MemberName, NodeStatus, Outcome, Reason,

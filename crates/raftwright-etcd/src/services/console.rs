@@ -16,9 +16,8 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use raftwright::users::{Access, Scope};
 use raftwright_protocol::Consistency;
-use raftwright_protocol::users::end_of_prefix;
+use raftwright_protocol::users::{Access, Scope, end_of_prefix};
 use raftwright_store::{Command, Keys, Lease, Only, Range, Record, Store};
 
 use crate::message::Message;

@@ -7,7 +7,7 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright::users::Access;
+use raftwright_protocol::users::Access;
 use raftwright_store::{KeyChange, Keys, Op, Record};
 use tokio::sync::mpsc;
 

@@ -6,8 +6,8 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use raftwright::users::{Access, Permissions, Scope};
 use raftwright_protocol::Consistency;
+use raftwright_protocol::users::{Access, Permissions, Scope};
 use raftwright_store::{Answer, Command, Refusal, Store};
 
 use crate::message::Message;

@@ -24,8 +24,9 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use raftwright::budget::Charge;
-use raftwright::users::{Access, Permissions, Users};
+use raftwright::frontend::Users;
 use raftwright_protocol::Consistency;
+use raftwright_protocol::users::{Access, Permissions};
 use raftwright_store::watcher::compacted_revision;
 use raftwright_store::{
     BATCH_BYTES, BATCH_KEYS, Batch, Keys, Only, Range, ReadError, ReadMode, ReadView, Record,

@@ -16,10 +16,11 @@ use std::time::{Duration, Instant};
 use std::{io, iter};
 
 use bytes::Bytes;
-use raftwright::frontend::spawn_thread;
-use raftwright::monitor::{Call, Monitor, Value};
-use raftwright::{Consistency, Node, UserId, block_on};
+use raftwright::frontend::{Call, Monitor, spawn_thread};
+use raftwright::{Consistency, Node, block_on};
+use raftwright_protocol::UserId;
 use raftwright_store::{MESSAGE_FORMAT, Query, SizeOf, Store, verb_and_key};
+use serde_json::Value;
 
 use super::recorder::{Recorder, SECONDS_MAX};
 use super::report::{ClientName, Load, Report, Size, Sizes};

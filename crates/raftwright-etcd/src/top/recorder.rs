@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
-use raftwright::monitor::Call;
+use raftwright::frontend::Call;
 
 use super::prefix::printable;
 use super::ranking::Amount;

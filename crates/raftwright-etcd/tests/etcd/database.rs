@@ -4,8 +4,8 @@
 use std::io::{self, Cursor, ErrorKind};
 
 use raftwright::StateMachine;
-use raftwright::users::{Access, Scope, User};
 use raftwright_etcd::{Database, Imported, is_database};
+use raftwright_protocol::users::{Access, Scope, User};
 use raftwright_store::watcher::{ChangeLimits, ChangeReader, Selection};
 use raftwright_store::{Keys, ReadMode, Storage, StorageOptions};
 

@@ -13,11 +13,11 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Buf;
 use http_body_util::BodyExt;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
-use raftwright::users::User;
 use raftwright::{Address, Node};
 use raftwright_etcd::{
     Api, ApiOptions, Client, Database, Etcd, JwtKeys, RequestLimits, ResponseBody, error_response,
 };
+use raftwright_protocol::users::User;
 use raftwright_store::{COMMANDS_VERSION, Store};
 use serde_json::{Value, json};
 use tempfile::TempDir;

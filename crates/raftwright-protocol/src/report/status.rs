@@ -77,6 +77,7 @@ pub struct MemberRow {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
+// The hidden fields are for the `raft` binary, and are not part of the library's API.
 pub struct NodeStatus {
     /// The node ID, or `None` if the server does not belong to a cluster yet.
     pub id: Option<NodeId>,
@@ -111,12 +112,14 @@ pub struct NodeStatus {
     pub version: String,
     /// Counters, latencies and disk usage. The replica sets `usage`, `cluster_time_ms` and
     /// `snapshot_error`, and the runtime sets the other fields.
+    #[doc(hidden)]
     pub stats: Box<Stats>,
     /// The members in the server's current configuration, sorted by ID. During bootstrap, these are
     /// the initial members that the server was started with.
     pub members: Vec<KnownMember>,
     /// The server's newest snapshot, and snapshot transfers in progress.
     #[serde(flatten)]
+    #[doc(hidden)]
     pub snapshots: Box<SnapshotsView>,
     /// The cluster's format version, or zero if the server does not belong to a cluster yet.
     pub format: u32,
@@ -159,9 +162,11 @@ pub struct NodeStatus {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub predecessors: Vec<String>,
     /// Address conflicts with other clusters that the server has observed in the last few seconds.
+    #[doc(hidden)]
     pub claims: Vec<AddressClaim>,
     /// What the member observes about its own progress and about its peers.
     #[serde(skip_serializing_if = "Signals::is_empty")]
+    #[doc(hidden)]
     pub signals: Box<Signals>,
 }
 
@@ -237,6 +242,7 @@ impl NodeStatus {
 
     /// Returns why this member and the member `peer` do not accept each other, if that is the case.
     #[must_use]
+    #[doc(hidden)]
     pub fn dispute_with(&self, peer: Option<NodeId>) -> Option<&Dispute> {
         self.signals.contacts.iter().find(|it| Some(it.id) == peer)?.dispute.as_ref()
     }

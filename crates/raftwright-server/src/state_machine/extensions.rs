@@ -404,6 +404,7 @@ impl<M: StateMachine> Extensions<M> {
     }
 
     /// Enables [`FileStorage`].
+    #[doc(hidden)]
     pub const fn with_file_storage(self) -> Self
     where
         M: FileStorage,

@@ -13,6 +13,8 @@ use super::{Snapshot, StateMachine, StoredCheckpoint};
 /// A state machine that keeps most of its state in immutable files, as an LSM tree does. Enable
 /// this trait with [`Extensions::with_file_storage`](super::Extensions::with_file_storage).
 ///
+/// This trait is not part of the API of `raftwright`, because only the built-in store uses it.
+///
 /// A snapshot of such a state machine is a *checkpoint*: it [lists](Snapshot::files) the files
 /// instead of copying their data. The server manages the files:
 ///

@@ -342,6 +342,7 @@ pub trait Snapshot: Send {
     ///
     /// # Errors
     /// Return any error from reading or writing the files.
+    #[doc(hidden)]
     fn files(&self, dir: &StateFiles) -> io::Result<Vec<ListedFile>> {
         let _ = dir;
         Ok(Vec::new())

@@ -18,10 +18,10 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use futures_util::StreamExt;
 use http_body_util::{BodyStream, StreamBody};
-use raftwright::users::CERTIFICATE_PREFIX;
-use raftwright::{LocalUsers, UserId};
+use raftwright::LocalUsers;
 use raftwright_etcd::{Api, Client, Code, Etcd, Phase, Status};
-use raftwright_protocol::{Address, MembershipState};
+use raftwright_protocol::users::CERTIFICATE_PREFIX;
+use raftwright_protocol::{Address, MembershipState, UserId};
 
 use crate::http::host_check::other_site;
 use crate::http::page::is_page_path;

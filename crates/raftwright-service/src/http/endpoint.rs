@@ -15,11 +15,11 @@ use axum::http::{HeaderValue, Method, Version, header};
 use futures_util::StreamExt;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
-use raftwright::UserId;
 use raftwright_etcd::{
     Api, Call, Chunk, Client, Code, Etcd, Protocol, RefusalLog, Response, Status, accept_websocket,
     error_response, refuse,
 };
+use raftwright_protocol::UserId;
 use tower_service::Service;
 
 use crate::http::access::{AccessPolicy, end_when_denied, find_page_user};

@@ -13,9 +13,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
 use futures_util::stream::{self, StreamExt};
-use raftwright::UserId;
 use raftwright::budget::Budget;
 use raftwright_etcd::{Etcd, READY_CHECKS, ROLLOUT_CHECK, RefusalLog};
+use raftwright_protocol::UserId;
 use raftwright_protocol::health::diagnose_alone;
 use serde_json::json;
 use tokio::sync::broadcast::Receiver;
@@ -124,7 +124,7 @@ async fn get_metrics(
             if let Some(counts) = counts {
                 page += &metrics::render_counts(counts);
             }
-            ([(header::CONTENT_TYPE, raftwright::metrics::CONTENT_TYPE)], page).into_response()
+            ([(header::CONTENT_TYPE, raftwright::METRICS_CONTENT_TYPE)], page).into_response()
         }
         Err(what) => text_response(StatusCode::SERVICE_UNAVAILABLE, &what),
     }

@@ -31,7 +31,7 @@ pub struct HttpSource<'a> {
     /// Credentials for requests to the members.
     pub credentials: Credentials,
     /// Additional routes, which only administrators may use. Each request carries its
-    /// [`UserId`](raftwright::UserId) as an extension.
+    /// [`UserId`](raftwright_protocol::UserId) as an extension.
     pub routes: Router,
 }
 

@@ -8,9 +8,10 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use raftwright::users::{AdminCommand, ROOT_ROLE, User, Users};
+use raftwright::frontend::Users;
 use raftwright::{Leadership, Node};
 use raftwright_etcd::{hash_password, is_hash_of};
+use raftwright_protocol::users::{AdminCommand, ROOT_ROLE, User};
 use raftwright_store::Store;
 use tokio::time::timeout;
 use tracing::{info, warn};

@@ -4,11 +4,10 @@
 //! |---|---|
 //! | Back up continuously, losing only about the last second | `Builder::backup` (feature `backup`) |
 //! | Restore from a continuous backup | [`Builder::restore`] with `Source::backup` (feature `backup`) |
-//! | Save a backup as a single file | [`Node::save_snapshot`](crate::Node::save_snapshot), or [`save_newest_snapshot`] if you have no `Node` |
+//! | Save a backup as a single file | [`Node::save_snapshot`](crate::Node::save_snapshot) |
 //! | Restore from such a file | [`Builder::restore`] with [`Source::file`], on each new member |
 //! | Recover from quorum loss with one surviving member | [`Builder::restore`] with [`Source::survivor`] |
 //! | Rescue the data of a member with corrupt files | [`Builder::restore`] with [`Source::salvage`] |
-//! | Migrate from another system | [`Builder::import`] |
 //!
 //! A restore always creates a new cluster with a new ID, so that members of the old cluster can
 //! never join it. It has two steps, both of which block:
@@ -19,16 +18,16 @@
 //!    data directory, including a mount point.
 //!
 //! If root restores into a directory that another user owns, the process temporarily acts as that
-//! user. See [`AsOwner`].
+//! user, in all of its threads.
 
 #[cfg(feature = "backup")]
 pub(crate) mod continuous;
 mod new_dir;
-mod owner;
-mod restore;
+pub(crate) mod owner;
+pub(crate) mod restore;
 mod salvage;
-mod save;
-mod source;
+pub(crate) mod save;
+pub(crate) mod source;
 mod survivor;
 
 use std::path::PathBuf;
@@ -45,18 +44,15 @@ use crate::{Builder, Failure, FailureClass};
 
 #[cfg(feature = "backup")]
 pub use continuous::{Backup, BackupKey, BackupTarget};
-pub use owner::AsOwner;
 #[cfg(feature = "backup")]
 pub use raftwright_backup::{
     BackupSummary, ChoiceError, Error as BackupError, Fork, HashComparison, IfBackupExists,
     LostEntries, Point, RestoreError, RestoreReport, Standing, Until, choose_backup,
 };
-pub use raftwright_log::ReadProgress;
-pub use restore::{Restore, open_saved};
+pub use restore::Restore;
 pub use salvage::Salvaged;
 pub(crate) use save::rescue;
-pub use save::{Saved, save_newest_snapshot};
-pub use source::{Progress, Source};
+pub use source::Source;
 pub use survivor::Survivor;
 
 /// The default for [`Builder::bump_revision`].

@@ -13,7 +13,8 @@ use raftwright_log::{LockHolder, RealDisk, set_forced};
 use raftwright_server::replica::Machine;
 use raftwright_server::storage::recovery::{FirstState, InitialMembers, create_member_directory};
 
-use super::{AsOwner, NewCluster};
+use super::NewCluster;
+use super::owner::AsOwner;
 use crate::Failure;
 
 /// Creates the member's files under a temporary name, with the state of `machine`. They are deleted

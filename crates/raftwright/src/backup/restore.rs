@@ -21,10 +21,11 @@ use raftwright_server::storage::snapshots::restore_from_reader;
 use raftwright_server::{DynStateMachine, Hosted};
 
 use super::new_dir::{parent_of, replace_member_dir, stage_member};
+use super::owner::AsOwner;
 use super::save::file_name;
 use super::source::SourceKind;
 use super::survivor::OldDir;
-use super::{AsOwner, NewCluster, Salvaged, Source, Survivor, random_token};
+use super::{NewCluster, Salvaged, Source, Survivor, random_token};
 use crate::frontend::ImportedState;
 use crate::join::file_failure;
 use crate::runtime::stopping;
@@ -152,6 +153,7 @@ impl Builder {
     /// # Errors
     /// Returns the errors of [`Builder::restore`] before it calls `load`, and then any error from
     /// `load`.
+    #[doc(hidden)]
     pub fn import<M: StateMachine + Default, E: From<Failure>>(
         &self,
         token: &str,
@@ -367,8 +369,10 @@ impl Restore {
     }
 }
 
-/// Opens a saved snapshot. This is public only for `raft backup inspect`.
-#[doc(hidden)]
+/// Opens a saved snapshot.
+///
+/// # Errors
+/// Fails if the file is missing, or is not a snapshot in a known format.
 pub fn open_saved(file: &Path) -> Result<SnapshotReader, Failure> {
     let name = file_name(file)?;
     let disk = file.metadata().and_then(|_| RealDisk::open_read_only(parent_of(file)));

@@ -16,7 +16,8 @@ use raftwright_server::storage::recovery::Origin;
 use raftwright_server::storage::salvage::{Salvage, apply_readable_log};
 
 use super::save::open_member_dir;
-use super::{Progress, Restore, Source};
+use super::source::Progress;
+use super::{Restore, Source};
 use crate::runtime::stopping;
 use crate::{Builder, Failure, FailureClass};
 

@@ -8,14 +8,14 @@ use std::{fs, thread};
 
 use raftwright_core::LogId;
 use raftwright_log::{
-    Disk, InspectError, MemberIdentity, RealDisk, SnapshotInfo, Snapshots, snapshots_of,
+    Disk, InspectError, MemberIdentity, ReadProgress, RealDisk, SnapshotInfo, Snapshots,
+    snapshots_of,
 };
 use raftwright_protocol::status::RESCUE_FILE;
 use raftwright_server::replica::FrozenState;
 use raftwright_server::storage::snapshots::write;
 use tokio::sync::oneshot;
 
-use super::ReadProgress;
 use super::new_dir::parent_of;
 use crate::threads::lock;
 use crate::{ClientError, Failure, FailureClass, Node, StateMachine};
@@ -77,8 +77,8 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Errors
     /// Fails with [`FailureClass::Refused`] if the file exists, there is no quorum, the node's disk
-    /// is full, the state cannot be encoded, or the handle acts as a user who is not an
-    /// administrator. No backup is made in these cases, and the node keeps running.
+    /// is full, or the state cannot be encoded.
+    /// No backup is made in these cases, and the node keeps running.
     pub async fn save_snapshot(&self, file: impl Into<PathBuf>) -> Result<LogId, Failure> {
         let file = file.into();
         let refused =

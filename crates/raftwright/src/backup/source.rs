@@ -3,7 +3,8 @@
 
 use std::path::Path;
 
-use super::ReadProgress;
+use raftwright_log::ReadProgress;
+
 #[cfg(feature = "backup")]
 use super::{Backup, Until};
 
@@ -78,7 +79,7 @@ impl<'a> Source<'a> {
     ///
     /// Missing log entries are skipped, so the result can be a state that the old cluster never had.
     /// If no checkpoint is intact, a state machine with
-    /// [file storage](crate::state_machine::FileStorage) receives corrupt files, as it does from
+    /// [file storage](raftwright_server::FileStorage) receives corrupt files, as it does from
     /// [`Self::salvage`]. [`Restore::report`](super::Restore::report) says what is lost.
     #[cfg(feature = "backup")]
     pub fn salvage_backup(backup: &'a Backup, until: Until) -> Self {
@@ -107,7 +108,7 @@ impl<'a> Source<'a> {
     ///
     /// The restore loads the newest readable snapshot and applies the log up to the first corrupt
     /// entry. [`Restore::salvaged`](super::Restore::salvaged) says whether entries are missing. A
-    /// state machine with [file storage](crate::state_machine::FileStorage) receives the snapshot's
+    /// state machine with [file storage](raftwright_server::FileStorage) receives the snapshot's
     /// files even if they are corrupt or missing, and decides what to make of them.
     ///
     /// A [`DiskStateMachine`](crate::DiskStateMachine) cannot be salvaged, because its state is not
@@ -126,6 +127,7 @@ impl<'a> Source<'a> {
 
     /// Sets a callback that receives progress updates while a continuous backup or a member's log
     /// is read.
+    #[doc(hidden)]
     pub const fn progress(self, progress: &'a dyn Fn(Progress)) -> Self {
         Self { progress, ..self }
     }

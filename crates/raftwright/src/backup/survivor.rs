@@ -13,14 +13,17 @@ use std::process;
 use std::sync::Arc;
 
 use raftwright_core::{Index, Term};
-use raftwright_log::{DataDir, Inspection, LockHolder, NewIdentity, RealDisk, inspect, layout};
+use raftwright_log::{
+    DataDir, Inspection, LockHolder, NewIdentity, ReadProgress, RealDisk, inspect, layout,
+};
 use raftwright_server::DynStateMachine;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Machine, initial_membership};
 use raftwright_server::storage::recovery::{InitialMembers, Origin, apply_whole_log};
 
 use super::save::open_member_dir;
-use super::{NewCluster, Progress, ReadProgress, Restore, random_token};
+use super::source::Progress;
+use super::{NewCluster, Restore, random_token};
 use crate::runtime::stopping;
 use crate::{Address, Builder, Failure, FailureClass};
 

@@ -91,12 +91,6 @@ impl Admin {
         self.send(Request::STATUS, take!(Answer::Report(report), _ => report.status))
     }
 
-    /// Returns a report with the status of the contacted server and the requested additional
-    /// sections.
-    pub fn report(&self, sections: Sections) -> Pending<ServerReport> {
-        self.send(Request::Report(sections), take!(Answer::Report(report), _ => *report))
-    }
-
     /// Returns the contacted server's view of the cluster time in milliseconds, or zero if the
     /// server is not a member of a cluster.
     ///
@@ -107,11 +101,6 @@ impl Admin {
     pub fn cluster_time(&self) -> Pending<u64> {
         let take = take!(Answer::Report(report), _ => report.status.stats.cluster_time_ms);
         self.send(Request::STATUS, take)
-    }
-
-    /// Returns the members of the cluster, as the leader sees them.
-    pub fn members(&self) -> Pending<MembersView> {
-        self.send(Request::Members, take!(Answer::Members(view), _ => *view))
     }
 
     /// Bootstraps a new cluster with the contacted server as its only member, and returns the
@@ -188,12 +177,6 @@ impl Admin {
     /// Removes the member at `address` from the cluster, and completes when it has been removed.
     pub fn remove_member(&self, address: &Address) -> Pending<(Changed, Served)> {
         self.change_members(MemberChange::Remove(MemberName::Address(address.to_string())))
-    }
-
-    /// Performs any membership change, and completes when the change is done. The other membership
-    /// methods are shortcuts for this one.
-    pub fn change_members(&self, change: MemberChange) -> Pending<(Changed, Served)> {
-        self.submit(Op::Change(change), take!(Answer::Changed(end), served => (end, served)))
     }
 
     /// Transfers leadership to the member at `to`, or to the most suitable member if `to` is
@@ -292,6 +275,27 @@ impl Admin {
     pub fn finish_upgrade(&self) -> Pending<(u32, Served)> {
         let take = take!(Answer::UpgradeFinished { format }, served => (format, served));
         self.send(Request::FinishUpgrade, take)
+    }
+}
+
+/// The requests that only the `raft` binary needs. They are not part of the API.
+#[doc(hidden)]
+impl Admin {
+    /// Returns a report with the status of the contacted server and the requested additional
+    /// sections.
+    pub fn report(&self, sections: Sections) -> Pending<ServerReport> {
+        self.send(Request::Report(sections), take!(Answer::Report(report), _ => *report))
+    }
+
+    /// Returns the members of the cluster, as the leader sees them.
+    pub fn members(&self) -> Pending<MembersView> {
+        self.send(Request::Members, take!(Answer::Members(view), _ => *view))
+    }
+
+    /// Performs any membership change, and completes when the change is done. The other membership
+    /// methods are shortcuts for this one.
+    pub fn change_members(&self, change: MemberChange) -> Pending<(Changed, Served)> {
+        self.submit(Op::Change(change), take!(Answer::Changed(end), served => (end, served)))
     }
 
     /// Changes users or roles. If the command changed nothing, the inner `Result` is an `Err` with

@@ -41,6 +41,7 @@ pub struct ClientOptions {
     pub fail_fast: bool,
     /// A callback that receives progress notices, which you can show to the user while operations
     /// are pending.
+    #[doc(hidden)]
     pub notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
     /// The cluster secret, to authenticate with servers on other machines.
     pub cluster_secret: Secret,
@@ -51,6 +52,7 @@ pub struct ClientOptions {
     pub insecure: bool,
     /// Lets a member authenticate as a peer when it queries the status of other members. Set it to
     /// the value of [`Node::peers`](crate::Node::peers).
+    #[doc(hidden)]
     pub peers: PeerTrust,
     /// The [name](crate::StateMachine::NAME) of the state machine that the client expects. Servers
     /// that run a different state machine reject the client. By default, the client accepts any
@@ -58,6 +60,7 @@ pub struct ClientOptions {
     pub state_machine: Option<&'static str>,
     /// Connects to the servers through another protocol, which provides its own encryption and
     /// authentication.
+    #[doc(hidden)]
     pub tunnel: Option<Arc<dyn Tunnel>>,
 }
 
@@ -191,6 +194,7 @@ impl Client {
     /// Every [`ReadAnswer`] contains a version that you can use as `wait.after`. The contacted
     /// member first confirms that it is not behind the rest of the cluster. If it cannot confirm
     /// that, the client tries the next endpoint.
+    #[doc(hidden)]
     pub fn read_changes(
         &self,
         query: impl Into<Bytes>,

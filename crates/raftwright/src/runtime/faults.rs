@@ -15,8 +15,8 @@ use raftwright_server::server::ConnectionId;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep};
 
-use crate::Faults;
 use crate::event::ReactorEvent;
+use crate::faults::Faults;
 
 /// In slow motion, the node's clock runs this many times slower than real time.
 const SLOWDOWN: u32 = 10;

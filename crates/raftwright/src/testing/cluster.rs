@@ -11,7 +11,8 @@ use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
 
 use crate::clients::admin::timeout_ms;
-use crate::{Address, Builder, DiskStateMachine, Faults, Node, ServerRole, StateMachine, block_on};
+use crate::faults::Faults;
+use crate::{Address, Builder, DiskStateMachine, Node, ServerRole, StateMachine, block_on};
 
 /// Timeout for every wait. It is long so that tests do not fail on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -264,7 +265,7 @@ pub struct FreePort {
 }
 
 impl FreePort {
-    /// Reserves a port. Also [raises the process's limit](crate::budget::raise_open_files_limit) on
+    /// Reserves a port. Also [raises the process's limit](crate::raise_open_files_limit) on
     /// open files.
     ///
     /// # Errors

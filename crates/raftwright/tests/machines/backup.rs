@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftwright::backup::{BackupKey, BackupTarget, Restore, Source, Until};
-use raftwright::report::BackupStatus;
 use raftwright::testing::FreePort;
 use raftwright::{
     Builder, Codec, Consistency, DiskStateMachine, Entry, Failure, FailureClass, Node, Snapshot,
     StateMachine, block_on,
 };
+use raftwright_protocol::report::backup::BackupStatus;
 
 use crate::TIMEOUT;
 

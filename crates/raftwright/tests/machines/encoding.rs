@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use raftwright::backup::Source;
 use raftwright::client::{Client, ClientOptions, TypedClient};
-use raftwright::report::ProblemKind;
 use raftwright::state_machine::{Extensions, Maintenance, Queries};
 use raftwright::testing::{Cause, Cluster, FreePort, check};
 use raftwright::{
     Bytes, Codec, CodecError, Consistency, DiskStateMachine, Entry, FailureClass, Node, Outcome,
     Snapshot, SnapshotLimits, StateMachine, Verdict, block_on, json_codec, node,
 };
+use raftwright_protocol::ProblemKind;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

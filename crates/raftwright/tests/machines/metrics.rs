@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use raftwright::budget::Budget;
-use raftwright::metrics::MetricsPage;
+use raftwright::frontend::MetricsPage;
 use raftwright_protocol::stats::{Counters, Durations, Probes, Stats, Usage};
 use raftwright_protocol::{
     Index, LogId, MembershipState, NodeId, NodeStatus, ServerRole, Term, fill,

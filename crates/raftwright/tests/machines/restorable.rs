@@ -3,11 +3,12 @@
 
 use std::io::{self, Read};
 
-use raftwright::report::ProblemKind;
-use raftwright::state_machine::{Extensions, FileNeeds, FileStorage, ListedFile, StateFiles};
+use raftwright::state_machine::Extensions;
 use raftwright::{
     Admin, Bytes, DiskStateMachine, Entry, Snapshot, StateMachine, block_on, testing::Cluster,
 };
+use raftwright_protocol::ProblemKind;
+use raftwright_server::{FileNeeds, FileStorage, ListedFile, StateFiles};
 
 /// A state machine that cannot load what it stores.
 #[derive(Default)]

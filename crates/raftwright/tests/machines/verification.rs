@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use raftwright::metrics::MetricsPage;
+use raftwright::frontend::MetricsPage;
 use raftwright::testing::Cluster;
 use raftwright::{
     Builder, Bytes, Codec, Consistency, DiskStateMachine, Entry, Node, Snapshot, StateMachine,

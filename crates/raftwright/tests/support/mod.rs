@@ -81,7 +81,7 @@ pub fn free_port(salt: u16) -> (u16, TcpListener) {
 
 impl Place {
     pub fn new(salt: u16) -> Self {
-        raftwright::budget::raise_open_files_limit();
+        raftwright::raise_open_files_limit();
         let dir = tempfile::tempdir().expect("a directory");
         let (port, held) = free_port(salt);
         let (other_port, other) = free_port(salt + 1);

@@ -7,8 +7,8 @@
 use std::io::{self, BufRead as _};
 
 use clap::Args;
-use raftwright::users::{AdminCommand, ROOT_ROLE, User};
 use raftwright_etcd::hash_password;
+use raftwright_protocol::users::{AdminCommand, ROOT_ROLE, User};
 use serde_json::json;
 
 use crate::client::{ClientArgs, ClientConfig};

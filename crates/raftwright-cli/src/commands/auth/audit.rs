@@ -3,7 +3,7 @@
 use clap::Args;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use raftwright::users::AuditRecord;
+use raftwright_protocol::users::AuditRecord;
 use serde_json::json;
 
 use crate::client::ClientArgs;

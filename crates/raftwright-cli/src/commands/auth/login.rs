@@ -5,7 +5,8 @@ use std::io::{self, ErrorKind};
 
 use clap::Args;
 use raftwright::JoinToken;
-use raftwright::client::{Client, ClientOptions, redeem_join_token};
+use raftwright::client::{Client, ClientOptions};
+use raftwright::frontend::redeem_join_token;
 use raftwright_protocol::fill;
 use serde_json::json;
 

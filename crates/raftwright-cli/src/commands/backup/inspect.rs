@@ -3,11 +3,11 @@
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use raftwright::backup::open_saved;
+use raftwright::frontend::open_saved;
 use raftwright::state_machine::Admission;
-use raftwright::users::UsersView;
 use raftwright_etcd::Imported;
 use raftwright_log::SnapshotReader;
+use raftwright_protocol::users::UsersView;
 use raftwright_server::replica::Machine;
 use raftwright_service::recovery::ItemCounts;
 use raftwright_store::{Store, StoreStatus};

@@ -6,7 +6,8 @@ use std::io::{self, BufRead, IsTerminal, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use raftwright::backup::{Progress, Source, Survivor};
+use raftwright::backup::{Source, Survivor};
+use raftwright::frontend::Progress;
 use raftwright::{Failure, FailureClass};
 use raftwright_service::recovery::describe_recovery;
 use raftwright_store::COMMANDS_VERSION;

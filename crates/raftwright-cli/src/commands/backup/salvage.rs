@@ -9,8 +9,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use raftwright::backup::{NewCluster, Progress, Restore, Source};
+use raftwright::backup::{NewCluster, Restore, Source};
 use raftwright::budget::available_memory;
+use raftwright::frontend::Progress;
 use raftwright::{Builder, Failure, FailureClass};
 use raftwright_log::{StateFileWriter, Writing};
 use raftwright_protocol::Address;

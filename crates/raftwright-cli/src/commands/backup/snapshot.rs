@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use raftwright::FailureClass;
-use raftwright::backup::{Saved, save_newest_snapshot};
+use raftwright::frontend::{Saved, save_newest_snapshot};
 use serde_json::{Value, json};
 
 use super::salvage::salvage_command_line;

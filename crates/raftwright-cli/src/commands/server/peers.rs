@@ -4,7 +4,8 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use raftwright::{AllowedNames, AllowedPeers, CertificateFiles, ClusterState};
+use raftwright::frontend::ClusterState;
+use raftwright::{AllowedNames, AllowedPeers, CertificateFiles};
 use raftwright_protocol::fill;
 use raftwright_service::{PeerAuth, PeerTls};
 

@@ -8,7 +8,8 @@ use std::io::{self, Read};
 use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use raftwright::{Faults, Node};
+use raftwright::Node;
+use raftwright::frontend::Faults;
 use raftwright_store::Store;
 
 use crate::errors::Problem;

@@ -12,7 +12,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
-use raftwright::users::{Access, ROOT_ROLE, Users};
+use raftwright::frontend::Users;
+use raftwright_protocol::users::{Access, ROOT_ROLE};
 use raftwright_protocol::{ProblemKind, UserId};
 use raftwright_store::Keys;
 use tokio::task::spawn_blocking;

@@ -12,7 +12,8 @@ mod without_quorum;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright::users::{AdminCommand, Permission, ROOT_ROLE, User, Users, UsersView};
+use raftwright::frontend::Users;
+use raftwright_protocol::users::{AdminCommand, Permission, ROOT_ROLE, User, UsersView};
 
 use crate::convert::{message_of, permission_of, scope_of};
 use crate::message::Message;

@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use raftwright::users::{AdminCommand, Tokens, UsersView};
 use raftwright_protocol::client_core::ClientError;
+use raftwright_protocol::users::{AdminCommand, Tokens, UsersView};
 use raftwright_protocol::{Reason, UserId};
 use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
@@ -234,7 +234,7 @@ impl Etcd {
 mod tests {
     use std::collections::BTreeSet;
 
-    use raftwright::users::User;
+    use raftwright_protocol::users::User;
     use raftwright_protocol::{Index, fill};
 
     use super::*;

@@ -5,9 +5,10 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use raftwright::users::CERTIFICATE_PREFIX;
-use raftwright::{ServerCertificates, common_name_in_certificate, name_in_certificate};
+use raftwright::ServerCertificates;
+use raftwright::frontend::{common_name_in_certificate, name_in_certificate};
 use raftwright_etcd::{Client, RefusalLog};
+use raftwright_protocol::users::CERTIFICATE_PREFIX;
 use tokio::io::AsyncWriteExt;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::Error as TlsError;

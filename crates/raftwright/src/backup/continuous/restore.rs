@@ -13,7 +13,8 @@ use raftwright_server::storage::recovery::Origin;
 use super::downloads::Downloads;
 use super::objects::Objects;
 use super::{Backup, BackupTarget};
-use crate::backup::{Progress, Restore, Source};
+use crate::backup::source::Progress;
+use crate::backup::{Restore, Source};
 use crate::{Builder, Failure, FailureClass};
 
 impl BackupTarget {
