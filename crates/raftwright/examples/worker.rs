@@ -114,3 +114,35 @@ async fn main() -> Result<(), Box<dyn Error>> {
     work_while_leading(&node).await;
     Ok(node.ended().await?)
 }
+
+#[cfg(all(test, feature = "testing"))]
+mod tests {
+    use raftwright::testing::Cluster;
+
+    use super::*;
+
+    /// Adds a task, and waits until a worker has finished it.
+    async fn add_and_wait(node: &Node<Tasks>, task: &str) -> Result<(), ClientError> {
+        node.write(Command::Add(task.into())).await?;
+        let mut version = 0;
+        while !node.read(Consistency::Linearizable, |tasks| tasks.0.is_empty()).await? {
+            version = node.changed(version).await?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn the_next_leader_continues_the_work() -> Result<(), Box<dyn Error>> {
+        let limit = Duration::from_secs(60);
+        let mut cluster = Cluster::start(Tasks::default);
+        for node in cluster.nodes().cloned() {
+            tokio::spawn(async move { work_while_leading(&node).await });
+        }
+        let leader = cluster.leader();
+        let follower = cluster.node((leader + 1) % 3).clone();
+        tokio::time::timeout(limit, add_and_wait(&follower, "first")).await??;
+        cluster.crash(leader);
+        tokio::time::timeout(limit, add_and_wait(&follower, "second")).await??;
+        Ok(())
+    }
+}
