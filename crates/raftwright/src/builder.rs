@@ -311,10 +311,13 @@ impl Builder {
 
     /// Opens the data directory, listens on the node's address, and starts the node.
     ///
-    /// `create` must return an empty state machine. The node calls it again for every snapshot that
-    /// it takes or restores, while the previous instance is still in use. The instances must
-    /// therefore not share state, for example through an `Arc`. If they do, every snapshot fails with
-    /// an error that says so. Use [`Node::read`] to look at the state.
+    /// `create` must return the same empty state machine every time. The node calls it again, for
+    /// example for every snapshot that it takes or restores, while the previous instance is still in
+    /// use. The instances must therefore not share state, for example through an `Arc`. Use
+    /// [`Node::read`] to look at the state.
+    ///
+    /// If a new instance is not empty, which usually shows after the first write, the node takes and
+    /// installs no more snapshots, and rejects writes while it is the leader. The errors say why.
     ///
     /// If the host name of the listen address does not resolve yet, the node waits until it does.
     /// The node logs to the `tracing` subscriber of the calling thread.

@@ -248,6 +248,8 @@ pub struct Hosted<M> {
     state: Arc<StateLock<M>>,
     view: StateView<M>,
     backend: Arc<Backend<M>>,
+    /// How often this instance has been changed. See [`Self::detect_sharing_around`].
+    changes: u64,
 }
 
 /// The state machine's kind of [`Persistence`], together with the functions that are specific to
@@ -279,7 +281,7 @@ struct Current<M> {
 impl<M: StateMachine> Hosted<M> {
     /// Creates a hosted state machine from a factory function. `create` must return an empty state
     /// machine on every call. The server calls it again whenever it restores a snapshot or verifies
-    /// a new snapshot.
+    /// a new snapshot, and to check that the instances do not share their state.
     #[must_use]
     pub fn new(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
         if M::EXTENSIONS.checkpoint.is_none() {
@@ -317,7 +319,7 @@ impl<M: StateMachine> Hosted<M> {
         let state = Arc::new(StateLock::new(machine));
         let current = Current { state: Some(Arc::clone(&state)), users: Arc::default() };
         let view = StateView(Arc::new(Mutex::new(current)));
-        Self { state, view, backend: Arc::new(backend) }
+        Self { state, view, backend: Arc::new(backend), changes: 0 }
     }
 
     /// Replaces the state with one that was built elsewhere. Use this for the initial state of a
@@ -339,14 +341,39 @@ impl<M: StateMachine> Hosted<M> {
     pub fn view(&self) -> StateView<M> {
         self.view.clone()
     }
+
+    /// Runs `change`, unless this instance is new and shares its state with an older one. This
+    /// protects everything that starts from [`DynStateMachine::fresh`], such as installing a
+    /// snapshot or replaying the log.
+    ///
+    /// Sharing is visible only while the state is not empty. To report it long before the first
+    /// snapshot at a negligible cost, this also looks for it after change 1, 2, 4, 8 and so on.
+    fn detect_sharing_around<T>(
+        &mut self,
+        change: impl FnOnce(&StateLock<M>) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let (Backend::Snapshot(factory) | Backend::Files(factory)) = &*self.backend else {
+            return change(&self.state);
+        };
+        if self.changes == 0 {
+            factory.detect_sharing();
+            factory.ensure_not_shared()?;
+        }
+        let result = change(&self.state)?;
+        self.changes += 1;
+        if self.changes.is_power_of_two() {
+            factory.detect_sharing();
+        }
+        Ok(result)
+    }
 }
 
 impl<M> Hosted<M> {
     /// Wraps `state` in another `Hosted` that shares this one's view and backend.
-    fn sibling(&self, state: Arc<StateLock<M>>) -> Self {
+    fn sibling(&self, state: Arc<StateLock<M>>, changes: u64) -> Self {
         let view = self.view.clone();
         let backend = Arc::clone(&self.backend);
-        Self { state, view, backend }
+        Self { state, view, backend, changes }
     }
 }
 
@@ -410,16 +437,17 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
-        self.state.change(|state| wake_if_due(state, entry))
+        self.detect_sharing_around(|lock| lock.change(|state| wake_if_due(state, entry)))
     }
 
     fn apply(&mut self, entry: Entry<'_>) -> Result<Bytes, NotApplied> {
         let Entry { id, time_ms, date_ms, command, output } = entry;
         let command = M::Command::decode(&command).map_err(NotApplied::Unknown)?;
-        let response = self.state.change(|state| {
+        let apply = |state: &mut M| {
             wake_if_due(state, Entry { id, time_ms, date_ms, command: (), output: &mut *output })?;
             state.apply(Entry { id, time_ms, date_ms, command, output })
-        });
+        };
+        let response = self.detect_sharing_around(|lock| lock.change(apply));
         Ok(encode_response(&response.map_err(NotApplied::Failed)?))
     }
 
@@ -497,7 +525,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         match &*self.backend {
             Backend::Snapshot(factory) => Some(factory.snapshot_check()),
             Backend::Files(factory) if M::EXTENSIONS.checks_checkpoints => {
-                Some(factory.checkpoint_check())
+                Some(factory.checkpoint_check(&self.state.read()))
             }
             Backend::Files(_) | Backend::Database { .. } => None,
         }
@@ -539,7 +567,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn restore(&mut self, from: &mut dyn Read, files: Vec<ListedFile>) -> io::Result<()> {
-        (M::EXTENSIONS.restore)(&mut self.state.write(), from, files)
+        self.detect_sharing_around(|lock| (M::EXTENSIONS.restore)(&mut lock.write(), from, files))
     }
 
     fn open_checkpoint(
@@ -554,6 +582,10 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         let command = M::Command::decode(command).map_err(|error| {
             NotAdmitted::Invalid(format!("invalid command for this state machine: {error}"))
         })?;
+
+        if let Backend::Snapshot(factory) | Backend::Files(factory) = &*self.backend {
+            factory.ensure_not_shared().map_err(|error| NotAdmitted::Invalid(error.to_string()))?;
+        }
 
         let needed = M::needed_version(&command);
         if needed > version {
@@ -646,14 +678,14 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn share(&self) -> Box<dyn DynStateMachine> {
-        Box::new(self.sibling(Arc::clone(&self.state)))
+        Box::new(self.sibling(Arc::clone(&self.state), self.changes))
     }
 
     fn fresh(&self) -> Box<dyn DynStateMachine> {
         let (Backend::Snapshot(factory) | Backend::Files(factory)) = &*self.backend else {
             return self.share();
         };
-        Box::new(self.sibling(Arc::new(StateLock::new((factory.create)()))))
+        Box::new(self.sibling(Arc::new(StateLock::new((factory.create)())), 0))
     }
 
     fn make_current(&self, users: &Arc<Users>, is_hidden: bool) {

@@ -8,18 +8,20 @@
 //! To catch such bugs, each snapshot is restored into a new state machine, and the two states are
 //! compared. Every snapshot is checked because the bug may only appear with certain data.
 //!
-//! The check must never change the live state. It would if the application's constructor returned a
-//! handle to shared state, as in `start(move || handle.clone())`, because restoring a snapshot would
-//! then undo the later commands. [`Factory`] therefore restores only if new instances are still empty.
+//! A restore must never change the live state. It would if the application's constructor returned a
+//! handle to shared state, as in `start(move || handle.clone())`, and would undo the later commands.
+//! [`Factory`] detects such a constructor by the fact that a new instance is no longer empty. From
+//! then on, snapshots fail, no further instance is used, and the leader rejects commands.
 //!
 //! [`StateMachine::snapshot`] describes what can be checked for each kind of persistence.
 
 use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use raftwright_log::{ListedFile, StateFiles};
-use xxhash_rust::xxh3::Xxh3Default;
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 use super::{CodecError, Snapshot, StateMachine};
 
@@ -42,29 +44,59 @@ impl Snapshot for FailedSnapshot {
 /// Creates empty state machines with the application's constructor.
 pub(super) struct Factory<M> {
     pub(super) create: Box<dyn Fn() -> M + Send + Sync>,
-    /// The hash of the first instance before its first command, or `None` if it has no snapshot.
-    empty_hash: Option<u64>,
+    /// What [`Snapshot::hash`] wrote for the first instance before its first command, or `None` if
+    /// that failed.
+    empty: Option<Vec<u8>>,
+    /// Whether a new instance has ever differed from `empty`. This is never reset, because a shared
+    /// state can become empty again.
+    is_shared: AtomicBool,
 }
 
 impl<M: StateMachine> Factory<M> {
     /// Returns the factory, and the first state machine.
     pub(super) fn new(create: impl Fn() -> M + Send + Sync + 'static) -> (Arc<Self>, M) {
         let first = create();
+        let mut bytes = Vec::new();
+        let hash = || first.snapshot()?.hash(&mut bytes);
         // Such an error is reported when a snapshot is due.
-        let empty_hash = without_panic(|| hash_state(&first)).ok();
-        (Arc::new(Self { create: Box::new(create), empty_hash }), first)
+        let is_hashed = matches!(catch_unwind(AssertUnwindSafe(hash)), Ok(Ok(())));
+        let empty = is_hashed.then_some(bytes);
+        let is_shared = AtomicBool::new(false);
+        (Arc::new(Self { create: Box::new(create), empty, is_shared }), first)
     }
 
-    /// Returns the check for a snapshot that has just been captured. Call this before the next command
-    /// is applied: if instances share their state, a new one then equals the snapshot.
+    /// Creates an instance, and remembers if it is not empty.
+    pub(super) fn detect_sharing(&self) {
+        // A state that cannot be encoded proves nothing. Its snapshot fails and reports the error.
+        if matches!(without_panic(|| self.is_empty(&(self.create)())), Ok(false)) {
+            self.is_shared.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Fails if [`Self::detect_sharing`] has ever found that the instances share their state.
+    pub(super) fn ensure_not_shared(&self) -> Result<(), CodecError> {
+        if !self.is_shared.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        Err(CodecError::new(
+            "a new state machine is not empty; the function that is passed to `start` must return \
+             the same empty state every time, and not a handle to shared state such as an `Arc`",
+        ))
+    }
+
+    /// Returns the check for a snapshot that has just been captured.
+    ///
+    /// Call this before the next command is applied, and not on the thread that runs the check. Only
+    /// now is a new instance certain to equal the snapshot if the instances share their state.
     pub(super) fn snapshot_check(self: &Arc<Self>) -> SnapshotCheck {
-        let (factory, is_empty) = (Arc::clone(self), self.check_new_instance());
+        self.detect_sharing();
+        let factory = Arc::clone(self);
         Box::new(move |snapshot, _, _| {
             without_panic(|| {
                 let expected = hash(snapshot)?;
-                is_empty.clone()?;
-                // Only an empty snapshot could hide that the state is shared.
-                if Some(expected) == factory.empty_hash {
+                factory.ensure_not_shared()?;
+                // An empty state could hide that it is shared, so it is not restored.
+                if factory.empty.as_deref().map(xxh3_64) == Some(expected) {
                     return Ok(());
                 }
                 restore_and_compare(snapshot, (factory.create)(), expected)
@@ -72,12 +104,17 @@ impl<M: StateMachine> Factory<M> {
         })
     }
 
-    /// Like [`Self::snapshot_check`], but for a checkpoint. The states are not compared, because that
-    /// would read all files twice.
-    pub(super) fn checkpoint_check(self: &Arc<Self>) -> SnapshotCheck {
-        let (factory, is_empty) = (Arc::clone(self), self.check_new_instance());
+    /// Like [`Self::snapshot_check`], but for a checkpoint of `live`. The states are not compared,
+    /// because that would read all files twice.
+    pub(super) fn checkpoint_check(self: &Arc<Self>, live: &M) -> SnapshotCheck {
+        self.detect_sharing();
+        let factory = Arc::clone(self);
+        let emptiness = without_panic(|| self.is_empty(live));
         Box::new(move |checkpoint, dir, files| {
-            is_empty.clone()?;
+            factory.ensure_not_shared()?;
+            if emptiness.clone()? {
+                return Ok(());
+            }
             without_panic(|| {
                 let mut bytes = Vec::new();
                 checkpoint.write(&mut bytes).map_err(as_codec_error)?;
@@ -90,16 +127,20 @@ impl<M: StateMachine> Factory<M> {
         })
     }
 
-    /// Checks that a new instance is as empty as the first one was.
-    fn check_new_instance(&self) -> Result<(), CodecError> {
-        // If the empty state has no snapshot, a new instance must have none either.
-        if without_panic(|| hash_state(&(self.create)())).ok() == self.empty_hash {
-            return Ok(());
+    /// Returns `true` if `machine` equals the first instance. Of a large state, this reads only the
+    /// beginning.
+    fn is_empty(&self, machine: &M) -> Result<bool, CodecError> {
+        let snapshot = machine.snapshot().map_err(as_codec_error)?;
+        let Some(empty) = &self.empty else { return hash(&*snapshot).map(|_| false) };
+        let mut bytes = vec![0; empty.len() + 1];
+        let mut unused = &mut bytes[..];
+        let written = snapshot.hash(&mut unused);
+        // A state that is longer than the empty one fills the buffer, and may then fail to write.
+        if unused.is_empty() {
+            return Ok(false);
         }
-        Err(CodecError::new(
-            "a new state machine is not empty; the function that is passed to `start` must return \
-             the same empty state every time, and not a handle to shared state such as an `Arc`",
-        ))
+        written.map_err(as_codec_error)?;
+        Ok(unused.len() == 1 && bytes.starts_with(empty))
     }
 }
 
@@ -126,7 +167,7 @@ fn restore_and_compare<M: StateMachine>(
         .map_err(|error| CodecError::with_source("the snapshot could not be restored", error))?;
     drop(bytes);
 
-    if hash_state(&machine)? != expected {
+    if hash(&*machine.snapshot().map_err(as_codec_error)?)? != expected {
         return Err(CodecError::new(
             "restoring the snapshot produces a different state; `restore` must read everything \
              that `snapshot` writes, and equal states must produce equal bytes, so sort the \
@@ -134,10 +175,6 @@ fn restore_and_compare<M: StateMachine>(
         ));
     }
     Ok(())
-}
-
-fn hash_state(machine: &impl StateMachine) -> Result<u64, CodecError> {
-    hash(&*machine.snapshot().map_err(as_codec_error)?)
 }
 
 /// Hashes a snapshot by the rule with which members compare their states.

@@ -346,7 +346,7 @@ impl StateMachine for SharedCounter {
 }
 
 #[test]
-fn a_snapshot_is_never_restored_into_shared_state() {
+fn shared_state_is_reported_after_the_first_write_and_is_never_restored() {
     let counter = SharedCounter::default();
     let handle = counter.clone();
     let dir = tempfile::tempdir().expect("a directory");
@@ -354,12 +354,16 @@ fn a_snapshot_is_never_restored_into_shared_state() {
     let builder = node(dir.path()).listen(port.address().clone()).cluster([port.address().clone()]);
     let node = builder.start(move || handle.clone()).expect("started");
 
+    // The state looks like that of a new instance, but the next command may be on its way.
+    node.snapshot().wait().expect("a snapshot");
     node.write(7).wait().expect("written");
+
+    let error = node.write(8).wait().expect_err("rejected");
+    assert_eq!(error.outcome, Outcome::NotApplied);
+    assert!(error.what.contains("shared state"), "{error}");
     let error = node.snapshot().wait().expect_err("no snapshot");
     assert!(error.what.contains("shared state"), "{error}");
-    // The state looks like that of a new instance now, but the next command may be on its way.
-    node.write(0).wait().expect("written");
-    node.snapshot().wait().expect("a snapshot");
+    assert_eq!(counter.count.load(Ordering::Relaxed), 7);
     assert_eq!(counter.restores.load(Ordering::Relaxed), 0);
 }
 

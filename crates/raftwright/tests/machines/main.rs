@@ -15,6 +15,7 @@ mod metrics;
 mod on_disk;
 mod reads;
 mod restorable;
+mod shared_state;
 mod verification;
 
 use std::time::Duration;

@@ -5,14 +5,15 @@ use std::io::{self, Read};
 
 use raftwright::state_machine::Extensions;
 use raftwright::{
-    Admin, Bytes, DiskStateMachine, Entry, Snapshot, StateMachine, block_on, testing::Cluster,
+    Admin, Bytes, Codec, DiskStateMachine, Entry, Snapshot, StateMachine, block_on,
+    testing::Cluster,
 };
 use raftwright_protocol::ProblemKind;
 use raftwright_server::{FileNeeds, FileStorage, ListedFile, StateFiles};
 
 /// A state machine that cannot load what it stores.
 #[derive(Default)]
-struct Forgetful;
+struct Forgetful(u64);
 
 impl StateMachine for Forgetful {
     const NAME: &str = "forgetful";
@@ -21,11 +22,12 @@ impl StateMachine for Forgetful {
     type Response = ();
 
     fn apply(&mut self, _: Entry<'_, ()>) -> io::Result<()> {
+        self.0 += 1;
         Ok(())
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(Bytes::new()))
+        Ok(Box::new(self.0.encode()?))
     }
 
     fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
@@ -65,7 +67,7 @@ impl DiskStateMachine for Forgetful {
 
 #[test]
 fn a_checkpoint_that_cannot_be_restored_is_not_stored() {
-    let cluster = Cluster::start_with(1, |builder, _| builder.start(|| Forgetful));
+    let cluster = Cluster::start_with(1, |builder, _| builder.start(Forgetful::default));
     let node = cluster.node(0);
     node.write(()).wait().expect("written");
     let error = Admin::snapshot(node).wait().expect_err("no snapshot");
@@ -79,7 +81,7 @@ fn a_checkpoint_that_cannot_be_restored_is_not_stored() {
 
 #[test]
 fn a_database_that_loses_its_commit_record_stops_the_member() {
-    let cluster = Cluster::start_with(1, |builder, _| builder.start_on_disk(Forgetful));
+    let cluster = Cluster::start_with(1, |builder, _| builder.start_on_disk(Forgetful(0)));
     let node = cluster.node(0);
     let failure = block_on(node.ended()).expect_err("the first commit fails");
     assert!(failure.what.contains("`committed` does not return the record"), "{failure}");

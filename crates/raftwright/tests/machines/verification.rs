@@ -1,5 +1,6 @@
 //! Tests that a member with a different state is detected, stops serving, and can be resynced.
 
+use std::collections::HashMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,7 +8,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use raftwright::frontend::MetricsPage;
-use raftwright::testing::Cluster;
+use raftwright::testing::{Cluster, check};
 use raftwright::{
     Builder, Bytes, Codec, Consistency, DiskStateMachine, Entry, Node, Snapshot, StateMachine,
     Verdict, block_on,
@@ -129,4 +130,44 @@ fn on_disk() {
         let sum = stored.map_or(0, u64::from_le_bytes);
         builder.start_on_disk(Sum { sum, error, file }).expect("a node")
     });
+}
+
+/// Every instance iterates over its map in a different order.
+#[derive(Default, PartialEq, serde::Serialize, serde::Deserialize)]
+struct Counts(HashMap<u64, u64>);
+
+raftwright::json_codec!(Counts);
+
+impl StateMachine for Counts {
+    const NAME: &str = "counts";
+    type Command = u64;
+    type Response = ();
+
+    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<()> {
+        *self.0.entry(entry.command).or_default() += 1;
+        Ok(())
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.encode()?))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        *self = Self::read_from(from)?;
+        Ok(())
+    }
+}
+
+#[test]
+fn a_hash_map_passes_every_comparison_of_states() {
+    check(Counts::default, |random| random.below(20)).expect("deterministic");
+
+    let cluster = Cluster::start(Counts::default);
+    let node = cluster.node(0);
+    for key in 0..20 {
+        node.write(key).wait().expect("written");
+    }
+    node.snapshot().wait().expect("a snapshot");
+    let result = node.verify().wait().expect("a result");
+    assert!(result.members.iter().all(|member| member.verdict == Verdict::Agrees), "{result:?}");
 }

@@ -1,0 +1,106 @@
+//! Tests the paths on which the server creates another instance of a state machine whose instances
+//! share their state. None of them may change that state. `encoding.rs` tests a whole node.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use raftwright::frontend::scratch_files;
+use raftwright::state_machine::{Extensions, Output};
+use raftwright::{Codec, Entry, LogId, Snapshot, StateMachine};
+use raftwright_server::{DynStateMachine, FileNeeds, FileStorage, Hosted, ListedFile, StateFiles};
+
+/// A handle to a number that all its clones share. A command replaces the number.
+#[derive(Clone, Default)]
+struct Shared(Arc<AtomicU64>);
+
+impl StateMachine for Shared {
+    const NAME: &str = "shared";
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_file_storage();
+    type Command = u64;
+    type Response = ();
+
+    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<()> {
+        self.0.store(entry.command, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.0.load(Ordering::Relaxed).encode()?))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.0.store(u64::read_from(from)?, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl FileStorage for Shared {
+    fn use_files(&mut self, _: StateFiles) {}
+
+    fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {
+        self.snapshot()
+    }
+
+    fn restore_checkpoint(&mut self, from: &mut dyn Read, _: Vec<ListedFile>) -> io::Result<()> {
+        self.restore(from)
+    }
+
+    fn file_needs(&self) -> FileNeeds {
+        FileNeeds::default()
+    }
+
+    fn adds_data(_: &u64) -> bool {
+        false
+    }
+}
+
+/// Returns the shared number and its live instance, once in memory and once with file storage.
+fn live_instances() -> [(Arc<AtomicU64>, Hosted<Shared>); 2] {
+    [false, true].map(|has_files| {
+        let handle = Shared::default();
+        let number = Arc::clone(&handle.0);
+        let create = move || handle.clone();
+        (number, if has_files { Hosted::new(create) } else { Hosted::without_files(create) })
+    })
+}
+
+/// Applies a command, and returns `true` if that succeeds.
+fn set(machine: &mut dyn DynStateMachine, number: u64) -> bool {
+    let command = number.encode().expect("encoded");
+    machine.apply(Entry::new(LogId::new(1, 1), command, &mut Output::default())).is_ok()
+}
+
+#[test]
+fn a_check_does_not_undo_the_commands_after_its_snapshot() {
+    let dir = scratch_files(&std::env::temp_dir()).expect("a directory");
+    // Sharing is not visible after the first two commands, and nothing looks for it after the third.
+    for (captured, is_accepted) in [(0, true), (7, false)] {
+        for (number, mut live) in live_instances() {
+            assert!(set(&mut live, 0) && set(&mut live, 0) && set(&mut live, captured));
+            let snapshot = live.checkpoint().expect("a snapshot");
+            let check = live.snapshot_check().expect("a check");
+            assert!(set(&mut live, 0) && set(&mut live, 9));
+            assert_eq!(check(&*snapshot, &dir, &[]).is_ok(), is_accepted);
+            assert_eq!(number.load(Ordering::Relaxed), 9);
+        }
+    }
+}
+
+#[test]
+fn a_second_instance_neither_installs_a_snapshot_nor_replays_the_log() {
+    let snapshot = 5_u64.encode().expect("encoded");
+    for (number, mut live) in live_instances() {
+        let mut second = live.fresh();
+        assert!(set(&mut live, 0) && set(&mut live, 0) && set(&mut live, 7));
+        let error = second.restore(&mut &snapshot[..], Vec::new()).expect_err("not restored");
+        assert!(error.to_string().contains("shared state"), "{error}");
+        assert!(!set(&mut *live.fresh(), 5));
+        assert_eq!(number.load(Ordering::Relaxed), 7);
+
+        // The state is still shared after it has become empty again.
+        assert!(set(&mut live, 0));
+        assert!(live.fresh().restore(&mut &snapshot[..], Vec::new()).is_err());
+        assert_eq!(number.load(Ordering::Relaxed), 0);
+    }
+}
