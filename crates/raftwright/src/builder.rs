@@ -244,7 +244,7 @@ impl Builder {
     }
 
     /// Like [`Self::join`], but joins as a learner. The node cannot vote until you call
-    /// [`Admin::promote`](crate::Admin::promote).
+    /// [`Admin::add_member`](crate::Admin::add_member).
     #[must_use]
     pub fn join_as_learner(mut self, token: JoinToken) -> Self {
         self.join = Some(Join { token, as_learner: true });

@@ -221,7 +221,7 @@ fn a_learner_has_a_vote_only_after_its_promotion() {
     let voters =
         || first.members().wait().expect("members").members.iter().filter(|it| it.voter).count();
     assert_eq!(voters(), 1);
-    first.promote(&b.address).wait().expect("promoted");
+    first.add_member(&b.address).wait().expect("promoted");
     assert_eq!(voters(), 2);
 }
 

@@ -123,7 +123,8 @@ impl Admin {
         self.send(Request::Init, take!(Answer::Initialized { cluster }, _ => cluster))
     }
 
-    /// Adds the server at `address` to the cluster, and completes when it has become a voter.
+    /// Adds the server at `address` to the cluster, and completes when it has become a voter. If the
+    /// server is a learner, this promotes it.
     ///
     /// Start the new server first, without [`Builder::cluster`](crate::Builder::cluster). If it
     /// fails to catch up with the leader, the change is rolled back and the result is
@@ -147,12 +148,6 @@ impl Admin {
             (Changed::Added { id, address }, served)
         });
         self.submit(Op::Change(MemberChange::AddLearner(address.to_string())), take)
-    }
-
-    /// Promotes a learner to a voter as soon as it has caught up. This sends the same request as
-    /// [`Admin::add_member`].
-    pub fn promote(&self, learner: &Address) -> Pending<(Changed, Served)> {
-        self.add_member(learner)
     }
 
     /// Replaces the voter at `old` with the running server at `new`, in a single membership change.

@@ -9,9 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_protocol::client_core::{ClientError, ClientNotice, Op, Success};
-use raftwright_protocol::{
-    Address, Answer, Consistency, IdempotencyKey, ReadAnswer, Request, WaitCondition,
-};
+use raftwright_protocol::{Address, Answer, Consistency, ReadAnswer, Request, WaitCondition};
 use tokio::sync::mpsc;
 
 use crate::batch::Submission;
@@ -158,20 +156,6 @@ impl Client {
     /// been applied.
     pub fn write(&self, command: impl Into<Bytes>) -> Pending<Written> {
         self.submit(Op::Write(command.into()), written_from)
-    }
-
-    /// Sends a command with an idempotency key, like
-    /// [`Node::write_idempotent`](crate::Node::write_idempotent). A repeated call returns the log
-    /// position and the response of the original write.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`Node::write_idempotent`](crate::Node::write_idempotent).
-    pub fn write_idempotent(
-        &self,
-        key: IdempotencyKey,
-        command: impl Into<Bytes>,
-    ) -> Pending<Written> {
-        self.submit(Op::KeyedWrite(key, command.into()), written_from)
     }
 
     /// Sends a query to the state machine. Any member can respond, and `consistency` determines how
