@@ -1,5 +1,5 @@
-//! Renders the `/metrics` page: the [node's metrics](raftwright::Node::metrics), plus those of the store,
-//! etcd's API and the process.
+//! Renders the `/metrics` page: the [node's metrics](raftwright::Node::metrics), plus those of the
+//! store, etcd's API and the process.
 
 use raftwright::budget::Budget;
 use raftwright::frontend::MetricsPage;
