@@ -550,10 +550,6 @@ impl StateMachine for Store {
 }
 
 impl FileStorage for Store {
-    // A restore loads all messages and the keys of all leases, which would double their memory.
-    // The simulator restores checkpoints at every restart instead.
-    const CHECKS_CHECKPOINTS: bool = false;
-
     fn use_files(&mut self, files: StateFiles) {
         self.map.use_files(files, &self.storage);
     }

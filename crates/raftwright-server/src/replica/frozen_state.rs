@@ -9,7 +9,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use raftwright_core::{Index, LogId, Membership, RequestId, Snapshot};
-use raftwright_log::{ListedFile, StateFiles};
 use raftwright_protocol::backup::BackupState;
 use raftwright_protocol::member_data::{DataByMember, encode_member_data};
 use raftwright_protocol::wire::{decode_membership, encode_membership, encode_users};
@@ -118,14 +117,14 @@ impl FrozenState {
     }
 
     /// Checks that the state machine can restore this copy. The check must pass before the copy is
-    /// written as a snapshot. `files` are the files in `dir` that the copy lists.
+    /// written as a snapshot.
     ///
     /// # Errors
     /// Returns an error if the state cannot be encoded, if restoring it fails, or if the restored
     /// state differs.
-    pub fn check(&self, dir: &StateFiles, files: &[ListedFile]) -> Result<(), CodecError> {
+    pub fn check(&self) -> Result<(), CodecError> {
         match &self.check {
-            Some(check) => check(&*self.state, dir, files),
+            Some(check) => check(&*self.state),
             None => Ok(()),
         }
     }

@@ -267,7 +267,6 @@ pub struct Extensions<M: StateMachine> {
     /// [`StateMachine::snapshot`], which does not need the write lock.
     pub(super) checkpoint: Option<Checkpoint<M>>,
     pub(super) restore: Restore<M>,
-    pub(super) checks_checkpoints: bool,
     pub(super) open_checkpoint: OpenCheckpoint<M>,
     pub(super) file_needs: fn(&M) -> FileNeeds,
     pub(super) file_stats: fn(&M) -> FileStats,
@@ -320,7 +319,6 @@ impl<M: StateMachine> Extensions<M> {
         prefetch: |_, _| {},
         adds_data: |_| true,
         copied_bytes: |_, _| 0,
-        checks_checkpoints: false,
     };
 
     /// Calls [`Maintenance::reclaim`] if that trait is enabled, and otherwise returns `false`.
@@ -419,7 +417,6 @@ impl<M: StateMachine> Extensions<M> {
             prefetch: M::prefetch,
             adds_data: M::adds_data,
             copied_bytes: M::copied_bytes,
-            checks_checkpoints: M::CHECKS_CHECKPOINTS,
             ..self
         }
     }

@@ -27,11 +27,6 @@ use super::{Snapshot, StateMachine, StoredCheckpoint};
 /// The files differ from member to member, so responses and the [state hash](Snapshot::hash) must
 /// not depend on how the data is laid out in files.
 pub trait FileStorage: StateMachine {
-    /// Whether the server restores each checkpoint into a temporary state machine before it stores
-    /// the checkpoint. Turn this off only if a restore needs too much memory to run next to the
-    /// current state, and test your restores in another way.
-    const CHECKS_CHECKPOINTS: bool = true;
-
     /// Gives the state machine the directory in which to create its files. The server calls this on
     /// a new state machine before the first entry, after each restore, and whenever the directory
     /// changes.
@@ -41,8 +36,11 @@ pub trait FileStorage: StateMachine {
     /// [`StateMachine::snapshot`], the checkpoint may list files.
     ///
     /// The server writes checkpoints in the order in which they were captured. It discards a
-    /// checkpoint if there is not enough disk space to write it, or if it
-    /// [cannot be restored](Self::CHECKS_CHECKPOINTS).
+    /// checkpoint if there is not enough disk space to write it.
+    ///
+    /// Unlike a snapshot, a checkpoint is not restored before it is stored. A restore of the built-in
+    /// store loads all messages and the keys of all leases, which would double their memory. The
+    /// simulator restores checkpoints at every restart instead.
     ///
     /// # Errors
     /// See [`StateMachine::snapshot`].

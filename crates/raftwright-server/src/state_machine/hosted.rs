@@ -124,7 +124,7 @@ pub trait DynStateMachine: Send {
     fn checkpoint(&self) -> io::Result<Box<dyn Snapshot>>;
 
     /// Returns the check that the snapshot of the current state must pass before it is stored. Returns
-    /// `None` for a state in a database, because there is no second database to restore it into.
+    /// `None` for a state in files or in a database; see [`StateMachine::snapshot`].
     fn snapshot_check(&self) -> Option<SnapshotCheck>;
 
     /// Gives the state machine the directory in which to create its files.
@@ -524,9 +524,6 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     fn snapshot_check(&self) -> Option<SnapshotCheck> {
         match &*self.backend {
             Backend::Snapshot(factory) => Some(factory.snapshot_check()),
-            Backend::Files(factory) if M::EXTENSIONS.checks_checkpoints => {
-                Some(factory.checkpoint_check(&self.state.read()))
-            }
             Backend::Files(_) | Backend::Database { .. } => None,
         }
     }

@@ -140,9 +140,7 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     ///   or the comparison fails, the snapshot fails. One check runs at a time, and needs memory for
     ///   the encoded snapshot and for one more copy of the state. It cannot need less than that
     ///   copy, because only [`Self::restore`] understands the bytes, and it builds the whole state.
-    /// - In [files](FileStorage): the node [restores each
-    ///   checkpoint](FileStorage::CHECKS_CHECKPOINTS) into a new state machine that shares the
-    ///   files. It does not compare the states, because that would read all files twice.
+    /// - In [files](FileStorage): a [checkpoint](FileStorage::checkpoint) is not checked.
     /// - In a [database](DiskStateMachine): the database replaces the log entries, so the node
     ///   reads back the first commit record of each process, and stops if it differs. A snapshot
     ///   cannot be checked, because the node has only one database and `restore` would overwrite

@@ -20,15 +20,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raftwright_log::{ListedFile, StateFiles};
-use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
+use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{CodecError, Snapshot, StateMachine};
 
 /// A function that restores a snapshot into a new state machine, and fails if that does not work.
-/// It also receives the directory for state files, and the files that the snapshot lists.
-pub type SnapshotCheck =
-    Box<dyn Fn(&dyn Snapshot, &StateFiles, &[ListedFile]) -> Result<(), CodecError> + Send>;
+pub type SnapshotCheck = Box<dyn Fn(&dyn Snapshot) -> Result<(), CodecError> + Send>;
 
 /// A placeholder for a snapshot that the state machine failed to capture. It returns the error when
 /// it is written or hashed. The server therefore needs only one error path, whether a state machine
@@ -44,10 +41,9 @@ impl Snapshot for FailedSnapshot {
 /// Creates empty state machines with the application's constructor.
 pub(super) struct Factory<M> {
     pub(super) create: Box<dyn Fn() -> M + Send + Sync>,
-    /// What [`Snapshot::hash`] wrote for the first instance before its first command, or `None` if
-    /// that failed.
-    empty: Option<Vec<u8>>,
-    /// Whether a new instance has ever differed from `empty`. This is never reset, because a shared
+    /// The hash of the first instance before its first command, or `None` if it has no snapshot.
+    empty_hash: Option<u64>,
+    /// Whether a new instance has ever had a different hash. This is never reset, because a shared
     /// state can become empty again.
     is_shared: AtomicBool,
 }
@@ -56,19 +52,17 @@ impl<M: StateMachine> Factory<M> {
     /// Returns the factory, and the first state machine.
     pub(super) fn new(create: impl Fn() -> M + Send + Sync + 'static) -> (Arc<Self>, M) {
         let first = create();
-        let mut bytes = Vec::new();
-        let hash = || first.snapshot()?.hash(&mut bytes);
         // Such an error is reported when a snapshot is due.
-        let is_hashed = matches!(catch_unwind(AssertUnwindSafe(hash)), Ok(Ok(())));
-        let empty = is_hashed.then_some(bytes);
+        let empty_hash = without_panic(|| hash_state(&first)).ok();
         let is_shared = AtomicBool::new(false);
-        (Arc::new(Self { create: Box::new(create), empty, is_shared }), first)
+        (Arc::new(Self { create: Box::new(create), empty_hash, is_shared }), first)
     }
 
     /// Creates an instance, and remembers if it is not empty.
     pub(super) fn detect_sharing(&self) {
+        let hashed = without_panic(|| hash_state(&(self.create)()));
         // A state that cannot be encoded proves nothing. Its snapshot fails and reports the error.
-        if matches!(without_panic(|| self.is_empty(&(self.create)())), Ok(false)) {
+        if hashed.is_ok_and(|hash| Some(hash) != self.empty_hash) {
             self.is_shared.store(true, Ordering::Relaxed);
         }
     }
@@ -91,56 +85,17 @@ impl<M: StateMachine> Factory<M> {
     pub(super) fn snapshot_check(self: &Arc<Self>) -> SnapshotCheck {
         self.detect_sharing();
         let factory = Arc::clone(self);
-        Box::new(move |snapshot, _, _| {
+        Box::new(move |snapshot| {
             without_panic(|| {
                 let expected = hash(snapshot)?;
                 factory.ensure_not_shared()?;
                 // An empty state could hide that it is shared, so it is not restored.
-                if factory.empty.as_deref().map(xxh3_64) == Some(expected) {
+                if factory.empty_hash == Some(expected) {
                     return Ok(());
                 }
                 restore_and_compare(snapshot, (factory.create)(), expected)
             })
         })
-    }
-
-    /// Like [`Self::snapshot_check`], but for a checkpoint of `live`. The states are not compared,
-    /// because that would read all files twice.
-    pub(super) fn checkpoint_check(self: &Arc<Self>, live: &M) -> SnapshotCheck {
-        self.detect_sharing();
-        let factory = Arc::clone(self);
-        let emptiness = without_panic(|| self.is_empty(live));
-        Box::new(move |checkpoint, dir, files| {
-            factory.ensure_not_shared()?;
-            if emptiness.clone()? {
-                return Ok(());
-            }
-            without_panic(|| {
-                let mut bytes = Vec::new();
-                checkpoint.write(&mut bytes).map_err(as_codec_error)?;
-                let mut machine = (factory.create)();
-                (M::EXTENSIONS.use_files)(&mut machine, dir.clone());
-                (M::EXTENSIONS.restore)(&mut machine, &mut &bytes[..], files.to_vec()).map_err(
-                    |error| CodecError::with_source("the checkpoint could not be restored", error),
-                )
-            })
-        })
-    }
-
-    /// Returns `true` if `machine` equals the first instance. Of a large state, this reads only the
-    /// beginning.
-    fn is_empty(&self, machine: &M) -> Result<bool, CodecError> {
-        let snapshot = machine.snapshot().map_err(as_codec_error)?;
-        let Some(empty) = &self.empty else { return hash(&*snapshot).map(|_| false) };
-        let mut bytes = vec![0; empty.len() + 1];
-        let mut unused = &mut bytes[..];
-        let written = snapshot.hash(&mut unused);
-        // A state that is longer than the empty one fills the buffer, and may then fail to write.
-        if unused.is_empty() {
-            return Ok(false);
-        }
-        written.map_err(as_codec_error)?;
-        Ok(unused.len() == 1 && bytes.starts_with(empty))
     }
 }
 
@@ -167,7 +122,7 @@ fn restore_and_compare<M: StateMachine>(
         .map_err(|error| CodecError::with_source("the snapshot could not be restored", error))?;
     drop(bytes);
 
-    if hash(&*machine.snapshot().map_err(as_codec_error)?)? != expected {
+    if hash_state(&machine)? != expected {
         return Err(CodecError::new(
             "restoring the snapshot produces a different state; `restore` must read everything \
              that `snapshot` writes, and equal states must produce equal bytes, so sort the \
@@ -175,6 +130,10 @@ fn restore_and_compare<M: StateMachine>(
         ));
     }
     Ok(())
+}
+
+fn hash_state(machine: &impl StateMachine) -> Result<u64, CodecError> {
+    hash(&*machine.snapshot().map_err(as_codec_error)?)
 }
 
 /// Hashes a snapshot by the rule with which members compare their states.

@@ -415,8 +415,7 @@ pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo
 
     // Check before writing, because startup, peers and backups will use any snapshot file that
     // exists.
-    let checked = frozen.check(&dir, &files);
-    checked.map_err(|error| SnapshotError::Unencodable { source: error.into() })?;
+    frozen.check().map_err(|error| SnapshotError::Unencodable { source: error.into() })?;
 
     let written = snapshots.write(frozen.at(), &frozen.own(), files, |to| state.write(to));
     written.map_err(|error| match error {

@@ -433,8 +433,6 @@ impl StateMachine for ObservedStore {
 
 #[deny(clippy::missing_trait_methods, reason = "as above")]
 impl FileStorage for ObservedStore {
-    const CHECKS_CHECKPOINTS: bool = Store::CHECKS_CHECKPOINTS;
-
     fn use_files(&mut self, files: StateFiles) {
         let mut state = lock(&self.state);
         state.store.use_files(files.clone());

@@ -5,10 +5,9 @@ use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use raftwright::frontend::scratch_files;
-use raftwright::state_machine::{Extensions, Output};
+use raftwright::state_machine::Output;
 use raftwright::{Codec, Entry, LogId, Snapshot, StateMachine};
-use raftwright_server::{DynStateMachine, FileNeeds, FileStorage, Hosted, ListedFile, StateFiles};
+use raftwright_server::{DynStateMachine, Hosted};
 
 /// A handle to a number that all its clones share. A command replaces the number.
 #[derive(Clone, Default)]
@@ -16,7 +15,6 @@ struct Shared(Arc<AtomicU64>);
 
 impl StateMachine for Shared {
     const NAME: &str = "shared";
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_file_storage();
     type Command = u64;
     type Response = ();
 
@@ -35,34 +33,10 @@ impl StateMachine for Shared {
     }
 }
 
-impl FileStorage for Shared {
-    fn use_files(&mut self, _: StateFiles) {}
-
-    fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {
-        self.snapshot()
-    }
-
-    fn restore_checkpoint(&mut self, from: &mut dyn Read, _: Vec<ListedFile>) -> io::Result<()> {
-        self.restore(from)
-    }
-
-    fn file_needs(&self) -> FileNeeds {
-        FileNeeds::default()
-    }
-
-    fn adds_data(_: &u64) -> bool {
-        false
-    }
-}
-
-/// Returns the shared number and its live instance, once in memory and once with file storage.
-fn live_instances() -> [(Arc<AtomicU64>, Hosted<Shared>); 2] {
-    [false, true].map(|has_files| {
-        let handle = Shared::default();
-        let number = Arc::clone(&handle.0);
-        let create = move || handle.clone();
-        (number, if has_files { Hosted::new(create) } else { Hosted::without_files(create) })
-    })
+/// Returns the shared number and its live instance.
+fn live_instance() -> (Arc<AtomicU64>, Hosted<Shared>) {
+    let handle = Shared::default();
+    (Arc::clone(&handle.0), Hosted::new(move || handle.clone()))
 }
 
 /// Applies a command, and returns `true` if that succeeds.
@@ -73,34 +47,31 @@ fn set(machine: &mut dyn DynStateMachine, number: u64) -> bool {
 
 #[test]
 fn a_check_does_not_undo_the_commands_after_its_snapshot() {
-    let dir = scratch_files(&std::env::temp_dir()).expect("a directory");
     // Sharing is not visible after the first two commands, and nothing looks for it after the third.
     for (captured, is_accepted) in [(0, true), (7, false)] {
-        for (number, mut live) in live_instances() {
-            assert!(set(&mut live, 0) && set(&mut live, 0) && set(&mut live, captured));
-            let snapshot = live.checkpoint().expect("a snapshot");
-            let check = live.snapshot_check().expect("a check");
-            assert!(set(&mut live, 0) && set(&mut live, 9));
-            assert_eq!(check(&*snapshot, &dir, &[]).is_ok(), is_accepted);
-            assert_eq!(number.load(Ordering::Relaxed), 9);
-        }
+        let (number, mut live) = live_instance();
+        assert!(set(&mut live, 0) && set(&mut live, 0) && set(&mut live, captured));
+        let snapshot = live.checkpoint().expect("a snapshot");
+        let check = live.snapshot_check().expect("a check");
+        assert!(set(&mut live, 0) && set(&mut live, 9));
+        assert_eq!(check(&*snapshot).is_ok(), is_accepted);
+        assert_eq!(number.load(Ordering::Relaxed), 9);
     }
 }
 
 #[test]
 fn a_second_instance_neither_installs_a_snapshot_nor_replays_the_log() {
     let snapshot = 5_u64.encode().expect("encoded");
-    for (number, mut live) in live_instances() {
-        let mut second = live.fresh();
-        assert!(set(&mut live, 0) && set(&mut live, 0) && set(&mut live, 7));
-        let error = second.restore(&mut &snapshot[..], Vec::new()).expect_err("not restored");
-        assert!(error.to_string().contains("shared state"), "{error}");
-        assert!(!set(&mut *live.fresh(), 5));
-        assert_eq!(number.load(Ordering::Relaxed), 7);
+    let (number, mut live) = live_instance();
+    let mut second = live.fresh();
+    assert!(set(&mut live, 0) && set(&mut live, 0) && set(&mut live, 7));
+    let error = second.restore(&mut &snapshot[..], Vec::new()).expect_err("not restored");
+    assert!(error.to_string().contains("shared state"), "{error}");
+    assert!(!set(&mut *live.fresh(), 5));
+    assert_eq!(number.load(Ordering::Relaxed), 7);
 
-        // The state is still shared after it has become empty again.
-        assert!(set(&mut live, 0));
-        assert!(live.fresh().restore(&mut &snapshot[..], Vec::new()).is_err());
-        assert_eq!(number.load(Ordering::Relaxed), 0);
-    }
+    // The state is still shared after it has become empty again.
+    assert!(set(&mut live, 0));
+    assert!(live.fresh().restore(&mut &snapshot[..], Vec::new()).is_err());
+    assert_eq!(number.load(Ordering::Relaxed), 0);
 }

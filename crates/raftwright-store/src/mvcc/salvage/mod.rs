@@ -258,9 +258,6 @@ impl StateMachine for Salvage {
 }
 
 impl FileStorage for Salvage {
-    // The check would salvage the new files again, and need room for another copy of them.
-    const CHECKS_CHECKPOINTS: bool = false;
-
     fn use_files(&mut self, files: StateFiles) {
         self.dir = Some(files.clone());
         self.store.use_files(files);
