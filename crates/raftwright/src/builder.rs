@@ -27,7 +27,7 @@ use crate::budget::Budget;
 use crate::clients::admin::{PROGRAM, timeout_ms};
 use crate::handle::SharedHandle;
 use crate::health::Checks;
-use crate::join::{Join, prepare_secret};
+use crate::join::prepare_secret;
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::notice;
 use crate::observe::Observed;
@@ -65,7 +65,7 @@ pub struct Builder {
     pub(crate) security: Security,
     verify_interval: Duration,
     key_table_bytes_max: u32,
-    join: Option<Join>,
+    join: Option<JoinToken>,
     member_data: MemberData,
     lines: Lines,
     pub(crate) budget: Option<Arc<Budget>>,
@@ -239,15 +239,7 @@ impl Builder {
     /// [`Admin::replace_member`](crate::Admin::replace_member).
     #[must_use]
     pub fn join(mut self, token: JoinToken) -> Self {
-        self.join = Some(Join { token, as_learner: false });
-        self
-    }
-
-    /// Like [`Self::join`], but joins as a learner. The node cannot vote until you call
-    /// [`Admin::add_member`](crate::Admin::add_member).
-    #[must_use]
-    pub fn join_as_learner(mut self, token: JoinToken) -> Self {
-        self.join = Some(Join { token, as_learner: true });
+        self.join = Some(token);
         self
     }
 
@@ -408,8 +400,8 @@ impl Builder {
             readers: Readers::default(),
         };
         let node = Node::new(shared, state);
-        if let Some(join) = self.join {
-            node.join_cluster(join);
+        if let Some(token) = self.join {
+            node.join_cluster(token);
         }
         Ok(node)
     }

@@ -23,7 +23,7 @@ use crate::clients::pending::{Pending, Reading, block_on, ended_error};
 use crate::clients::remote_client::ClientOptions;
 use crate::event::{NodeRequest, ReactorEvent};
 use crate::health::Checks;
-use crate::join::Join;
+use crate::join::ask_to_be_added;
 use crate::observe::Observed;
 use crate::runtime::node_threads::End;
 use crate::runtime::stopping;
@@ -403,7 +403,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Spawns a task that asks the cluster to add this node. The task holds no handle, so it does
     /// not keep the node running.
-    pub(crate) fn join_cluster(&self, join: Join) {
+    pub(crate) fn join_cluster(&self, token: JoinToken) {
         let SharedHandle { address, runtime, security, .. } = &*self.shared;
         let options = ClientOptions {
             cluster_secret: security.secret.clone(),
@@ -411,7 +411,7 @@ impl<M: StateMachine> Node<M> {
             peers: security.peers.clone(),
             ..ClientOptions::default()
         };
-        runtime.spawn(join.ask_to_be_added(address.clone(), options, self.membership()));
+        runtime.spawn(ask_to_be_added(token, address.clone(), options, self.membership()));
     }
 }
 

@@ -34,13 +34,6 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Timeout for one attempt to be added to the cluster.
 const ADD_MAX: Duration = Duration::from_secs(30);
 
-/// The settings for joining a cluster with a join token.
-#[derive(Debug)]
-pub(crate) struct Join {
-    pub(crate) token: JoinToken,
-    pub(crate) as_learner: bool,
-}
-
 /// Loads the node's secret from its secret file, or fetches it with the join token.
 ///
 /// `is_new` means that the node has no data yet, and `is_alone` means that it is the only initial
@@ -48,7 +41,7 @@ pub(crate) struct Join {
 /// created.
 pub(crate) fn prepare_secret(
     security: &Security,
-    join: Option<&Join>,
+    join: Option<&JoinToken>,
     is_new: bool,
     is_alone: bool,
     is_cancelled: &dyn Fn() -> bool,
@@ -69,7 +62,7 @@ pub(crate) fn prepare_secret(
         read_into(secret, file)?;
     }
     match join {
-        Some(join) => use_join_token(&join.token, secret, file, is_new, is_cancelled),
+        Some(token) => use_join_token(token, secret, file, is_new, is_cancelled),
         None => Ok(()),
     }
 }
@@ -219,48 +212,41 @@ fn redeem(token: &JoinToken, is_cancelled: &dyn Fn() -> bool) -> Result<Secret, 
     Err(Failure::new(FailureClass::JoinToken, format!("cannot use the join token: {why}")))
 }
 
-impl Join {
-    /// Asks the server that issued the join token to add the node at address `own`, and retries
-    /// until the node's membership changes.
-    ///
-    /// Does nothing unless the node is new, so that a removed node does not add itself again.
-    pub(crate) async fn ask_to_be_added(
-        self,
-        own: Address,
-        options: ClientOptions,
-        mut changes: Changes<Membership>,
-    ) {
-        // The first item arrives once the node is listening.
-        if changes.next().await.is_none_or(|first| first.state != MembershipState::New) {
-            return;
-        }
-        let options = ClientOptions { timeout: ADD_MAX, ..options };
-        let (client, driver) = Client::local([self.token.server().clone()], options);
-        let ask = async {
-            let mut logged = String::new();
-            loop {
-                let added = if self.as_learner {
-                    client.add_learner(&own)
-                } else {
-                    client.add_member(&own)
-                };
-                if let Err(error) = added.await
-                    && error.what != logged
-                {
-                    let what = format!("not added to the cluster yet, retrying: {}", error.what);
-                    notice::emit(&Notice::Fact(what));
-                    logged = error.what;
-                }
-                sleep(RETRY).await;
+/// Asks the server that issued the join token to add the node at address `own`, and retries
+/// until the node's membership changes.
+///
+/// Does nothing unless the node is new, so that a removed node does not add itself again.
+pub(crate) async fn ask_to_be_added(
+    token: JoinToken,
+    own: Address,
+    options: ClientOptions,
+    mut changes: Changes<Membership>,
+) {
+    // The first item arrives once the node is listening.
+    if changes.next().await.is_none_or(|first| first.state != MembershipState::New) {
+        return;
+    }
+    let options = ClientOptions { timeout: ADD_MAX, ..options };
+    let (client, driver) = Client::local([token.server().clone()], options);
+    let ask = async {
+        let mut logged = String::new();
+        loop {
+            if let Err(error) = client.add_member(&own).await
+                && error.what != logged
+            {
+                let what = format!("not added to the cluster yet, retrying: {}", error.what);
+                notice::emit(&Notice::Fact(what));
+                logged = error.what;
             }
-        };
-        // It is safe to drop the request here, because the leader completes a membership change
-        // that it has started.
-        tokio::select! {
-            biased;
-            _ = changes.next() => {}
-            () = ask => {}
-            () = driver => {}
+            sleep(RETRY).await;
         }
+    };
+    // It is safe to drop the request here, because the leader completes a membership change
+    // that it has started.
+    tokio::select! {
+        biased;
+        _ = changes.next() => {}
+        () = ask => {}
+        () = driver => {}
     }
 }

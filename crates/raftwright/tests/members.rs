@@ -210,7 +210,8 @@ fn a_start_names_what_is_wrong_with_its_settings() {
 fn a_learner_has_a_vote_only_after_its_promotion() {
     let [a, b, c] = [Machine::new(), Machine::new(), Machine::new()];
     let first = a.start_first();
-    let second = start(b.builder().join_as_learner(token_of(&first)));
+    let second = start(b.with_secret_of(&a));
+    first.add_learner(&b.address).wait().expect("added");
     let joined = wait_for(&mut second.membership(), |now| b.find(now).is_some());
     assert!(b.find(&joined).is_some_and(|member| member.stays_learner));
 
