@@ -352,9 +352,8 @@ impl<M: StateMachine> Hosted<M> {
         &mut self,
         change: impl FnOnce(&StateLock<M>) -> io::Result<T>,
     ) -> io::Result<T> {
-        let (Backend::Snapshot(factory) | Backend::Files(factory)) = &*self.backend else {
-            return change(&self.state);
-        };
+        // A database has a single instance, and only the built-in store keeps its state in files.
+        let Backend::Snapshot(factory) = &*self.backend else { return change(&self.state) };
         if self.changes == 0 {
             factory.detect_sharing();
             factory.ensure_not_shared()?;
@@ -580,7 +579,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
             NotAdmitted::Invalid(format!("invalid command for this state machine: {error}"))
         })?;
 
-        if let Backend::Snapshot(factory) | Backend::Files(factory) = &*self.backend {
+        if let Backend::Snapshot(factory) = &*self.backend {
             factory.ensure_not_shared().map_err(|error| NotAdmitted::Invalid(error.to_string()))?;
         }
 
