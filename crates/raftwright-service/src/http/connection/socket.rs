@@ -19,15 +19,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::server_name::NameCorrection;
 use super::stream::Stream;
 
-/// A round stops reading once it has read this many bytes.
+/// A round stops reading once it has read this many bytes. The busy connections of a thread share this
+/// amount, down to the minimum, so that another connection does not wait for a full round of each.
 const ROUND_BYTES: usize = 128 * 1024;
+const ROUND_BYTES_MIN: usize = 512;
 
-/// The busy connections of a thread share this many bytes, so that another connection does not wait for
-/// a full round of each.
-const BUSY_ROUNDS_BYTES: usize = 4 * ROUND_BYTES;
-
-/// The shortest round. It is also used while requests are likely to be rejected, because a full round
-/// could hold 9,000 tiny requests, which take memory until then.
+/// The limit while requests are likely to be rejected. A full round could hold 9,000 tiny requests, which
+/// take memory until then.
 const SHORT_ROUND_BYTES: usize = 2 * 1024;
 
 /// The size of the output buffer, and the smaller size that is used if there is no spare
@@ -52,7 +50,7 @@ struct State {
     names: NameCorrection,
     /// How many bytes this round has read.
     read: usize,
-    /// Set if the last round has read at least [`SHORT_ROUND_BYTES`].
+    /// Set if the last round has left input unread, or was longer than a short round.
     busy: Option<Arc<()>>,
     /// Set if this round has left input unread.
     is_held_back: bool,
@@ -65,10 +63,9 @@ struct State {
 }
 
 fn round_bytes(account: &Account) -> usize {
-    if !account.is_authenticated() || account.budget().is_nearly_full() {
-        return SHORT_ROUND_BYTES;
-    }
-    (BUSY_ROUNDS_BYTES / BUSY.with(Arc::strong_count)).clamp(SHORT_ROUND_BYTES, ROUND_BYTES)
+    let is_short = !account.is_authenticated() || account.budget().is_nearly_full();
+    let share = ROUND_BYTES / BUSY.with(Arc::strong_count);
+    share.clamp(ROUND_BYTES_MIN, if is_short { SHORT_ROUND_BYTES } else { ROUND_BYTES })
 }
 
 impl Socket {
@@ -94,11 +91,11 @@ impl Socket {
     pub(super) fn end_round(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.state();
         let was_held_back = std::mem::take(&mut state.is_held_back) || state.is_blocked;
-        let is_busy = std::mem::take(&mut state.read) >= SHORT_ROUND_BYTES;
+        let is_busy = std::mem::take(&mut state.read) > SHORT_ROUND_BYTES || was_held_back;
         state.busy = None;
         ready!(state.poll_send(context))?;
         state.busy = is_busy.then(|| BUSY.with(Arc::clone));
-        if was_held_back || is_busy {
+        if is_busy {
             // More input may be waiting. If not, the next round ends the busy state.
             context.waker().wake_by_ref();
         }
@@ -233,7 +230,7 @@ mod tests {
         for socket in &mut sockets {
             read_round(socket).await;
         }
-        assert_eq!(read_round(&mut flood()).await, SHORT_ROUND_BYTES);
+        assert_eq!(read_round(&mut flood()).await, ROUND_BYTES_MIN);
 
         // The connections stay open, but have rounds without input.
         for socket in &sockets {
