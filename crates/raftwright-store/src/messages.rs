@@ -162,6 +162,8 @@ impl PackedMessages {
     /// Appends a message. Both `text` and the message must be shorter than `CHUNK_BYTES_MAX`, so
     /// that the end offset fits in a `u32`.
     fn push(&mut self, message: &[u8]) {
+        assert!(self.text.len() < CHUNK_BYTES_MAX, "a full chunk must be closed first");
+        assert!(message.len() < CHUNK_BYTES_MAX, "a long message needs its own chunk");
         self.text.extend_from_slice(message);
         self.ends.push(self.text.len() as u32);
     }
@@ -193,6 +195,10 @@ impl View {
         // Each message uses at least one byte, so at most `room` messages can fit.
         let tail: Vec<&[u8]> = self.messages.iter_from(count.saturating_sub(room)).collect();
         let last_count = count_fitting(tail.iter().rev().copied(), room);
+        assert!(
+            ((first_count + last_count) as u64) < count,
+            "a shortened view must omit a message"
+        );
         let last = &tail[tail.len() - last_count..];
         let left_out = count - (first_count + last_count) as u64;
 

@@ -48,8 +48,10 @@ impl LsmTree {
         changes: &[Change<'_>],
         point: FlushPoint,
     ) -> io::Result<Arc<FileSet>> {
+        assert!(changes.is_sorted_by_key(|change| change.rev), "a flush needs revision order");
         let sizes = self.newest().file_sizes(&self.storage);
         let (log_files, entries) = write_value_log(dir, &self.storage, changes, sizes.value_log)?;
+        assert_eq!(entries.len(), changes.len(), "each change needs one index entry");
 
         let keyed = changes.iter().zip(&entries).map(|(it, entry)| (it.record.key(), it, entry));
         let mut sorted: Vec<_> = keyed.rev().collect();

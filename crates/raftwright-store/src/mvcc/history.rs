@@ -212,6 +212,8 @@ impl ChangeHistory {
             self.new_chunks += 1;
         }
         let chunk = self.chunks.back_mut().expect("a chunk was added above if none had room");
+        assert_eq!(chunk.first + chunk.changes.len() as u64, self.count, "change IDs have a gap");
+        assert_eq!(chunk.bytes_before + chunk.bytes, self.bytes, "chunk sizes do not add up");
         self.bytes += Arc::make_mut(chunk).push(change, previous, replaced);
     }
 

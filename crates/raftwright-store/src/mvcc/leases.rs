@@ -80,6 +80,7 @@ impl Timers {
         self.ends.remove(&(*current, id));
         *current = end.max(*current);
         self.ends.insert((*current, id));
+        assert_eq!(self.ends.len(), self.ends_by_id.len(), "each timer must have one end");
     }
 
     fn remove(&mut self, id: u64) -> bool {
@@ -144,7 +145,8 @@ impl Leases {
             return Err(Refusal::LeaseExists);
         }
         self.all.insert(id, Lease { ttl_ms, ends_at, keys: BTreeSet::new() });
-        self.ends.insert((ends_at, id));
+        let is_new = self.ends.insert((ends_at, id));
+        assert!(is_new, "the new lease {id} already has an expiry");
         Ok(())
     }
 
@@ -173,6 +175,7 @@ impl Leases {
             lease.ends_at = now.saturating_add(lease.ttl_ms).saturating_add(GRACE_MS);
             self.ends.insert((lease.ends_at, id));
         }
+        assert_eq!(self.ends.len(), self.all.len(), "a takeover must fix every expiry");
         self.term = term;
     }
 
@@ -246,6 +249,7 @@ impl Leases {
         let was_scheduled = self.ends.remove(&(lease.ends_at, id)) || self.timers().remove(id);
         assert!(was_scheduled, "lease {id} has no scheduled expiry");
         self.key_bytes -= lease.keys.iter().map(|key| key.len() as u64 + KEY_OVERHEAD).sum::<u64>();
+        assert!(!self.is_empty() || self.key_bytes == 0, "keys are counted without a lease");
         Some(lease)
     }
 

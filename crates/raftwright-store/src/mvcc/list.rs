@@ -174,6 +174,7 @@ impl<T: Keyed> SortedList<T> {
 
     /// Inserts an item into a list that is not full.
     fn insert_without_split(&mut self, at: usize, item: T) {
+        assert!(self.items.len() < LIST_MAX, "a full list must be split first");
         let key = item.key();
         let keeps_prefix = self.items.len() > T::SKIP + 1 && key.starts_with(&self.shared);
         if keeps_prefix {

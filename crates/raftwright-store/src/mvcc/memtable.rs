@@ -210,6 +210,7 @@ impl Memtable {
         below: Option<Replaced>,
         is_history: bool,
     ) -> Option<Replaced> {
+        assert!(deletion.is_deleted(), "a deletion needs a tombstone");
         let before = self.current.remove(deletion.key());
         self.add_change(deletion, before, below, is_history)
     }

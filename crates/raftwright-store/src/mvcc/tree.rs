@@ -194,6 +194,7 @@ impl Tree {
         while let TreeNode::Inner(branches) = &*self.root
             && let [only] = branches.items()
         {
+            assert_eq!(only.len, self.len, "the only branch must count all records");
             self.root = Arc::clone(&only.node);
         }
         Some(removed)
@@ -300,6 +301,7 @@ fn merge_with_neighbour(branches: &mut SortedList<Branch>, small: usize) {
         _ => unreachable!("all leaves have the same depth"),
     }
     one.len += other.len;
+    assert_eq!(one.len, one.node.len(), "a merge changed the number of records");
     branches.remove(left + 1);
 }
 

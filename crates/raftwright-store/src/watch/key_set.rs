@@ -29,6 +29,9 @@ impl KeySet {
                 _ => merged.push((first, end)),
             }
         }
+        let is_disjoint =
+            merged.is_sorted_by(|(_, end), (next, _)| end.as_ref().is_some_and(|end| end < next));
+        assert!(is_disjoint, "merged ranges must not touch");
         Self(merged.into())
     }
 

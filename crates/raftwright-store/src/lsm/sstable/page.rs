@@ -247,6 +247,7 @@ impl PageBuilder {
     /// Appends the entry count, and returns the encoded page. Call [`Self::clear`] before pushing
     /// again. Until then, [`Self::last_key`] still works.
     pub(super) fn finish(&mut self) -> &[u8] {
+        assert!(self.len > 0, "an empty page could not be read back");
         self.bytes.extend_from_slice(&(self.len as u32).to_le_bytes());
         &self.bytes
     }

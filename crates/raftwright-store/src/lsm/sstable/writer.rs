@@ -121,6 +121,10 @@ impl SsTableWriter {
             self.close_page(height)?;
             height += 1;
         }
+        assert_eq!(
+            self.levels[height].page.weight, self.metadata.weight,
+            "the root must sum all weights"
+        );
         let root = self.write_page(height)?;
         let metadata = TableMetadata { height: height as u8, root, ..self.metadata };
         let Some(file) = self.file else { return Ok(None) };
