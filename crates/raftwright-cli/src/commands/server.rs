@@ -18,7 +18,6 @@ mod stdin;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
 use std::{process, thread};
 
 use raftwright_service::{Config, Hooks, PeerAuth, Service, StopHandle};
@@ -38,10 +37,6 @@ use notices::Notices;
 /// The default limit on the output of the `print` message when standard output is a terminal, in
 /// bytes.
 pub const PRINT_BYTES_ON_TERMINAL: u64 = 4096;
-
-/// How long to wait for the final error to be written before exiting anyway. Standard error may be
-/// blocked.
-const LAST_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The settings that apply to the server's process, as opposed to the server's own [`Config`].
 pub(crate) struct ServerProcess {
@@ -162,7 +157,7 @@ fn exit_with_problem(problem: Problem, log: Log) -> Result<(), Problem> {
         return Err(problem);
     }
     // Exit even if standard error is blocked. The exit code still reports the failure.
-    let _reported_or_late = wait.recv_timeout(LAST_ERROR_TIMEOUT);
+    let _reported_or_late = wait.recv_timeout(notices::FLUSH_TIMEOUT);
     process::exit(problem.exit.code().into())
 }
 

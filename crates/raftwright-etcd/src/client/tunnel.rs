@@ -40,12 +40,13 @@ use crate::messages::{
     SendResponse, SnapshotResponse,
 };
 use crate::method::Method;
+use crate::services::maintenance::snapshot::KEEP_ALIVE_INTERVAL;
 use crate::status::Code;
 use crate::{MEMBER_CLIENT_URLS, locked};
 
 /// Timeout for each part of a snapshot download. It is long because the server scans all its
 /// records before it sends the first part.
-const PART_TIMEOUT: Duration = Duration::from_secs(60);
+const PART_TIMEOUT: Duration = KEEP_ALIVE_INTERVAL.saturating_mul(6);
 
 /// How long to wait for a member's own URL before another member is asked about it as well. This
 /// must leave time within the 1.5 s that a client allows for its first attempt to connect.

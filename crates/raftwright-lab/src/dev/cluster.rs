@@ -28,7 +28,7 @@ use super::show::{KEYS, show_started_cluster};
 /// Maximum time until a new cluster has its first leader.
 const READY_MAX: Duration = Duration::from_secs(20);
 /// Timeout of each of the two requests that add a server.
-const ADD_MAX: Duration = Duration::from_secs(30);
+pub(super) const ADD_MAX: Duration = Duration::from_secs(30);
 /// How long servers may take to exit before they are killed.
 const END_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of servers; more would not be useful for local experiments.

@@ -13,6 +13,7 @@ use raftwright_cli::local_cluster;
 use raftwright_cli::output::{self, Printer, Table, with_format_version};
 use serde_json::{Value, json};
 
+use super::cluster::ADD_MAX;
 use super::cluster_dir;
 use super::control::ServerName;
 
@@ -63,8 +64,8 @@ pub(crate) struct DevServer {
     which: DevWhich,
 }
 
-/// The timeout for a response. Adding a member takes longest.
-const ANSWER_MAX: Duration = Duration::from_secs(90);
+/// The timeout for a response. Adding a member takes longest, because it needs two requests.
+const ANSWER_MAX: Duration = ADD_MAX.saturating_mul(3);
 
 impl DevCommand {
     pub(super) fn run(&self, output: &Printer) -> Result<(), Problem> {

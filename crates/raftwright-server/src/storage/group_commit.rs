@@ -29,8 +29,8 @@ use crate::replica::Compaction;
 /// attestation, because every write also records that the previous batch was synced.
 const ATTEST_AFTER_MS: u64 = 1000;
 
-/// Delay before retrying a batch that failed because the disk was full, in milliseconds.
-const NO_SPACE_RETRY_MS: u64 = 500;
+/// Delay before retrying a log write that failed because the disk was full, in milliseconds.
+pub const NO_SPACE_RETRY_MS: u64 = 500;
 
 /// A deadline that is always in the past.
 const IMMEDIATELY: Time = Time(0);

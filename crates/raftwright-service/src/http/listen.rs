@@ -22,10 +22,9 @@ const BACKLOG: i32 = 4096;
 /// TCP keepalive settings. A connection may be idle for days, so after this much idle time the
 /// kernel starts probing whether the client is still there.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A client is considered dead if it acknowledges neither keepalive probes nor data for this long.
-const DEAD_AFTER: Duration = Duration::from_secs(60);
+const DEAD_AFTER: Duration = KEEPALIVE_IDLE.saturating_mul(2);
 
 /// An address to serve HTTP on: `HOST:PORT`, `:PORT`, a URL, or `unix:PATH`.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display, derive_more::From)]
@@ -314,7 +313,7 @@ impl Listener {
                 let (stream, mut peer) = listener.accept().await?;
                 peer.set_ip(peer.ip().to_canonical());
                 let probes =
-                    TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
+                    TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_IDLE / 3);
                 let socket = SockRef::from(&stream);
                 // These calls fail only if the connection is already closed, which the first read
                 // will detect.

@@ -21,8 +21,8 @@ use tokio::sync::{mpsc, oneshot};
 use crate::batch::{Call, Submission, next_id};
 use crate::clients::pending::Pending;
 
-/// Default timeout for the operations of a node handle.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Default timeout for the operations of a node handle or a client.
+pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The client ID that the application itself uses on its own node.
 pub(crate) const PROGRAM: u64 = 1;

@@ -13,7 +13,7 @@ use raftwright_protocol::{Address, Answer, Consistency, ReadAnswer, Request, Wai
 use tokio::sync::mpsc;
 
 use crate::batch::Submission;
-use crate::clients::admin::{Admin, Served, take};
+use crate::clients::admin::{Admin, DEFAULT_TIMEOUT, Served, take};
 use crate::clients::driver::Driver;
 use crate::clients::encoding::response_of_applied;
 use crate::clients::pending::Pending;
@@ -65,7 +65,7 @@ pub struct ClientOptions {
 impl Default for ClientOptions {
     fn default() -> Self {
         Self {
-            timeout: Duration::from_secs(5),
+            timeout: DEFAULT_TIMEOUT,
             one_shot: false,
             fail_fast: false,
             notices: None,

@@ -36,7 +36,7 @@ use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
 
 /// Additional time for a handshake with peer certificates, which may have to resolve the host names
 /// in the certificate. Each unresponsive name server adds 5 s to a lookup.
-const LOOKUPS_MAX: Duration = Duration::from_secs(25);
+pub(super) const LOOKUPS_MAX: Duration = Duration::from_secs(25);
 
 /// Maximum number of concurrent handshakes per remote IP address. Further connections wait.
 const HANDSHAKES_MAX: usize = 32;

@@ -27,8 +27,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::net::dial;
 use crate::net::handshake_socket::HandshakeSocket;
-use crate::net::handshake_threads::{ACCEPT_RETRY, RuntimeThread};
-use crate::net::transport::Transport;
+use crate::net::handshake_threads::{ACCEPT_RETRY, LOOKUPS_MAX, RuntimeThread};
+use crate::net::transport::{HANDSHAKE_MAX, Transport};
 use crate::runtime::listen::ListenAddress;
 use crate::security::policy::Security;
 use crate::{Builder, Failure};
@@ -41,7 +41,7 @@ const CONNECT_MAX: Duration = Duration::from_secs(2);
 
 /// An exchange is aborted after this long without progress. The timeout is generous because a
 /// handshake may have to wait for several unresponsive name servers.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = HANDSHAKE_MAX.saturating_add(LOOKUPS_MAX);
 
 /// Maximum number of concurrent inbound connections.
 const CONNECTIONS_MAX: usize = 256;

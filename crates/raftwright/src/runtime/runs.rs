@@ -27,6 +27,7 @@ use raftwright_server::replica::{Halt, Limits, Machine, initial_membership, read
 use raftwright_server::server::startup::{Answers, Decision, decide};
 use raftwright_server::server::{Joining, LogSpace, Member, Next, Server, Start};
 use raftwright_server::storage::database::load_state;
+use raftwright_server::storage::group_commit::NO_SPACE_RETRY_MS;
 use raftwright_server::storage::repair::{Damage, continue_after_state};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -41,9 +42,6 @@ use crate::workers::snapshots::{SnapshotThreads, make_room_at_startup};
 use crate::workers::wal::Wal;
 use crate::workers::{helper, host};
 use crate::{Failure, FailureClass};
-
-/// Delay between attempts to open the log while the disk is full.
-const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 
 /// State that is passed from one run of the server to the next.
 struct CarryOver {
@@ -265,7 +263,7 @@ async fn open_log(context: &mut NodeContext, dir: &mut DataDir) -> Result<Option
             }
             other => return Ok(Some(other?)),
         }
-        if context.unless_stopped(sleep(NO_SPACE_RETRY)).await.is_none() {
+        if context.unless_stopped(sleep(Duration::from_millis(NO_SPACE_RETRY_MS))).await.is_none() {
             return Ok(None);
         }
     }

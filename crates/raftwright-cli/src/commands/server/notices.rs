@@ -22,8 +22,8 @@ use crate::host::machine::spawn_thread;
 /// The capacity of the queue. Messages that do not fit are counted and dropped.
 const WAITING_MAX: usize = 1024;
 
-/// How long to wait for the queue to drain at exit. Standard error may be blocked.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for the last messages to be written at exit. Standard error may be blocked.
+pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The sending side of the log queue. It is also the `tracing` subscriber that receives the node's
 /// events.

@@ -33,7 +33,7 @@ const BLOB_BYTES: usize = 64 * 1024;
 
 /// How often an empty response is sent during the layout pass. For a large store that pass takes
 /// minutes, and clients disconnect from a server that stays silent.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum number of snapshots that are sent concurrently. Each snapshot occupies a thread and pins
 /// an old state in memory.
