@@ -17,12 +17,11 @@ use std::sync::Arc;
 
 use raftwright_core::{Index, LogId, Term, Time};
 use raftwright_log::Kind;
-use raftwright_protocol::Answer;
 use raftwright_protocol::backup::{BackupChange, BackupState, LastEntry};
 use raftwright_protocol::payload::Payload;
 
-use super::proposals::{EntryHeader, QueuedRequest};
-use super::{Machine, Origin, Replica};
+use super::context::context;
+use super::{Machine, Replica};
 use crate::state_machine::Persistence;
 
 /// While a change has been missing from the verified point for this many milliseconds, the leader
@@ -94,24 +93,31 @@ pub(super) struct BackupService {
     holds_log: bool,
     /// Whether the uploader may have a snapshot file open.
     holds_snapshot: bool,
-    /// Request number and log index of the pending hash request.
-    hashing: Option<(u64, Index)>,
-    /// Result of the last hash request, for [`BackupView::hashed`].
-    hashed: Option<(Index, Option<u64>)>,
     /// The earliest time of the next entry that records the cluster time.
     next_time_entry_at: Time,
 }
 
 impl BackupService {
-    /// Records the response to this member's own hash request `number`. Ignores the response if the
-    /// request was not made for the backup.
-    pub(super) fn receive_hash(&mut self, number: u64, answer: &Answer) {
-        let Some((_, index)) = self.hashing.take_if(|(own, _)| *own == number) else { return };
-        let hash = match answer {
-            Answer::Hash(state) => u64::from_str_radix(&state.hash, 16).ok(),
-            _ => None,
-        };
-        self.hashed = Some((index, hash));
+    /// Records whether the log keeps entries for the uploader. Returns `true` if it has just stopped to.
+    const fn releases_log(&mut self, holds_log: bool) -> bool {
+        std::mem::replace(&mut self.holds_log, holds_log) && !holds_log
+    }
+
+    /// Returns `true` once after the uploader has closed its snapshot file. This reads the needs of any
+    /// term, because the uploader of a deposed leader keeps the file open until it notices the change of
+    /// leader.
+    const fn releases_snapshot(&mut self) -> bool {
+        let holds_snapshot = self.needs.snapshot_from.is_some();
+        std::mem::replace(&mut self.holds_snapshot, holds_snapshot) && !holds_snapshot
+    }
+
+    /// Returns `true` if the verified point is falling behind in an idle cluster, so that the log needs a
+    /// time entry. After a restart of all members, the cluster time continues from the last entry, so
+    /// the age of the verified point would otherwise start again at zero.
+    fn wants_time_entry(&self, now: Time, cluster_time: u64, machine: &Machine) -> bool {
+        machine.backup.unverified_since_ms.is_some()
+            && cluster_time >= machine.time.saturating_add(TIME_ENTRY_MS)
+            && now >= self.next_time_entry_at
     }
 }
 
@@ -136,9 +142,9 @@ impl Replica {
             time_ms: self.clock.cluster_time(),
             date_ms: self.clock.date_ms,
             snapshot: self.snapshot_to_send(),
-            hashed: self.backup.hashed,
+            hashed: self.verifier.backup_hash(),
             lacks_space: self.lacks_space_for_backup(),
-            is_plain_text_wanted: self.is_plain_text_wanted(),
+            is_plain_text_wanted: self.backup_duty.is_plain_text_wanted(&self.raft),
         })
     }
 
@@ -181,7 +187,7 @@ impl Replica {
     /// Returns `None` if the uploader needs no entries, or if the log has grown too large to keep
     /// them. Compacting entries that were not uploaded leaves a gap in the backup.
     pub(super) fn log_held_for_backup(&self) -> Option<Index> {
-        let log_bytes = self.snapshots.log_bytes;
+        let log_bytes = self.snapshots.log_bytes();
         let bytes_max =
             (self.limits.snapshots.log_bytes_max / 2).min(self.disk_budget().log_for_backup);
         let log_after = match self.backup_needs() {
@@ -204,30 +210,29 @@ impl Replica {
             self.snapshots.request_file();
         }
         if let Some(index) = needs.hash_from
-            && self.backup.hashed.is_none_or(|(hashed_at, _)| hashed_at < index)
+            && self.verifier.backup_hash().is_none_or(|(hashed_at, _)| hashed_at < index)
         {
-            self.hash_for_backup(now);
+            self.verifier.hash_for_backup(context!(self, now));
         }
         if let Some(change) = &needs.change {
             self.propose_backup_change(now, change);
         }
-        self.record_time_for_backup(now);
+        if self.backup.wants_time_entry(now, self.clock.cluster_time(), &self.machine)
+            && !self.is_machine_busy()
+            && self.accepts_entries()
+        {
+            self.backup.next_time_entry_at = now + TIME_ENTRY_MS;
+            self.queue_time_entry();
+        }
 
         // Catch up on a log compaction that was limited for the uploader's sake.
-        let newest = self.snapshots.newest;
+        let newest = self.snapshots.newest();
         let holds_log = self.log_held_for_backup().is_some_and(|index| index < newest.index);
-        let held_log = std::mem::replace(&mut self.backup.holds_log, holds_log);
-        if held_log && !holds_log {
+        if self.backup.releases_log(holds_log) {
             self.compact_log();
         }
 
-        // Prune old snapshots once the uploader has closed its file. This reads the unfiltered
-        // needs, because the uploader of a deposed leader keeps the file open until it notices the
-        // change of leader.
-        let holds_snapshot = self.backup.needs.snapshot_from.is_some();
-        let held_snapshot = std::mem::replace(&mut self.backup.holds_snapshot, holds_snapshot);
-        if held_snapshot
-            && !holds_snapshot
+        if self.backup.releases_snapshot()
             && self.persistence() == Persistence::Files
             && !self.snapshots.is_resetting_log()
         {
@@ -235,47 +240,19 @@ impl Replica {
         }
     }
 
-    /// Starts hashing the state at the commit index, unless another hash or a comparison of the
-    /// members' states is in progress.
-    fn hash_for_backup(&mut self, now: Time) {
-        if self.verifier.is_idle() {
-            let (request, index) = (self.next_number(), self.raft.commit_index());
-            self.backup.hashing = Some((request, index));
-            self.handle_hash_request(now, Origin { request, ..Origin::NOBODY }, index);
-        }
-    }
-
-    /// Appends a time entry if the verified point is falling behind in an idle cluster. After a
-    /// restart of all members, the cluster time continues from the last entry, so the age of the
-    /// verified point would otherwise start again at zero.
-    fn record_time_for_backup(&mut self, now: Time) {
-        let is_due = self.machine.backup.unverified_since_ms.is_some()
-            && self.clock.cluster_time() >= self.machine.time.saturating_add(TIME_ENTRY_MS)
-            && now >= self.backup.next_time_entry_at;
-        if is_due && self.idle_machine().is_some() && self.accepts_entries() {
-            self.backup.next_time_entry_at = now + TIME_ENTRY_MS;
-            self.queue_time_entry();
-        }
-    }
-
     /// Proposes `change`, unless the state already reflects it.
     pub(super) fn propose_backup_change(&mut self, now: Time, change: &BackupChange) {
-        // Wait for the leader's previous proposal to be applied, because it may already contain
-        // this change.
-        let is_ready = self.machine.applied() >= self.own_command_at;
-        if !is_ready || self.machine.backup.reflects(change) || !self.accepts_entries() {
-            return;
+        if self.own_entries.are_applied(&self.machine)
+            && !self.machine.backup.reflects(change)
+            && self.accepts_entries()
+        {
+            // A later time than the settled one could expire a lease whose renewal is still queued.
+            self.propose_own_entry(
+                now,
+                Kind::BACKUP,
+                change.encode(self.clock.settled_cluster_time()),
+            );
         }
-        // A later time than the settled one could expire a lease whose renewal is still queued.
-        let payload = change.encode(self.clock.settled_cluster_time());
-        self.proposals.queue(QueuedRequest {
-            origin: Origin::NOBODY,
-            kind: Kind::BACKUP,
-            header: EntryHeader::new(None, &[]),
-            command: payload.into(),
-        });
-        self.propose_queued_requests(now);
-        self.own_command_at = self.raft.last_log_id().index;
     }
 }
 

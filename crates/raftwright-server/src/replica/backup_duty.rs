@@ -21,15 +21,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftwright_core::{Direction, NodeId, Term, Time};
+use raftwright_core::{Direction, NodeId, Raft, Term, Time};
 use raftwright_protocol::backup::{
-    BackupChange, BackupConfig, BackupReport, CheckResult, LocalBackup,
+    BackupChange, BackupConfig, BackupReport, BackupState, CheckResult, LocalBackup,
 };
 use raftwright_protocol::fill;
 use raftwright_protocol::report::backup::BackupStatus;
 
 use super::Replica;
 use super::backup_adoption::{Adoption, Voter, decide};
+use super::context::{Context, context};
+use super::peers::Peers;
 
 /// Interval in milliseconds at which the leader revises its decisions if no report arrives.
 const ROUND_MS: u64 = 100;
@@ -142,6 +144,172 @@ impl BackupDuty {
     fn is_wanted(&self) -> bool {
         self.own.local != LocalBackup::Unset || !self.peers.is_empty()
     }
+
+    /// Returns `true` if all voters were explicitly told not to encrypt.
+    pub(super) fn is_plain_text_wanted(&self, raft: &Raft) -> bool {
+        raft.membership().voters.iter().all(|id| {
+            let local = self.candidate(*id, raft).map(|candidate| &candidate.local);
+            matches!(local, Some(LocalBackup::On { is_plain_text_wanted: true, .. }))
+        })
+    }
+
+    fn note_check(&mut self, now: Time, result: Result<(), String>, peers: &Peers) {
+        self.own.check = match (&result, self.own.check) {
+            (Ok(()), _) => Check::Passed(now),
+            (Err(_), Check::Failing(since)) => Check::Failing(since),
+            (Err(_), _) => Check::Failing(now),
+        };
+        self.error = result.err().unwrap_or_default();
+        self.uninformed.clone_from(&peers.linked);
+        self.next_round_at = now;
+    }
+
+    fn note_report(&mut self, now: Time, from: NodeId, report: BackupReport) {
+        let check = match report.check {
+            CheckResult::Pending => Check::Pending,
+            CheckResult::Passed { age_ms } => Check::Passed(Time(now.0.saturating_sub(age_ms))),
+            CheckResult::Failed => Check::Failing(now),
+        };
+        self.peers.insert(from, Candidate { local: report.local, check });
+        self.next_round_at = now;
+    }
+
+    fn take_report(&mut self, now: Time) -> Option<(NodeId, BackupReport)> {
+        if !self.is_wanted() {
+            return None;
+        }
+        let peer = self.uninformed.pop_first()?;
+        let check = match self.own.check {
+            Check::Pending => CheckResult::Pending,
+            Check::Passed(at) => CheckResult::Passed { age_ms: now - at },
+            Check::Failing(_) => CheckResult::Failed,
+        };
+        Some((peer, BackupReport { local: self.own.local.clone(), check }))
+    }
+
+    /// Returns the part of the backup's status that does not come from the uploader.
+    pub(super) fn status(
+        &self,
+        state: &BackupState,
+        leads: bool,
+        time_ms: u64,
+    ) -> Option<BackupStatus> {
+        let leading = self.leading.as_ref().filter(|_| leads);
+        // A rolling restart passes through settings that cannot be adopted, but only briefly.
+        let refusal = leading.and_then(|leading| {
+            let (since, why) = leading.refusal.as_ref()?;
+            (leading.last_round - *since >= PATIENCE_MS).then(|| why.clone())
+        });
+        if state.config.is_none() && self.own.local.config().is_none() && refusal.is_none() {
+            return None;
+        }
+        let obstacle = state.config.as_ref().map(|config| match self.own.local.obstacle(config) {
+            Some(obstacle) => obstacle.to_owned(),
+            None => self.error.clone(),
+        });
+        Some(fill!(BackupStatus {
+            is_leader: leading.is_some(),
+            takeover_error: obstacle.unwrap_or_default(),
+            refusal: refusal.unwrap_or_default(),
+            ..BackupStatus::new(state, &self.own.local, time_ms)
+        }))
+    }
+
+    /// Revises the leader's decisions, if that is due. Returns the change to propose, if any. `leads` is
+    /// `true` if this member is a leader that knows the current state of the backup.
+    fn revise(&mut self, leads: bool, cx: &mut Context<'_>) -> Option<BackupChange> {
+        self.follow_config(&cx.machine.backup, cx.peers);
+        let (term, is_leading) = (cx.raft.term(), leads && self.is_wanted());
+        self.leading.take_if(|leading| !is_leading || leading.term != term);
+        if !is_leading || (self.leading.is_some() && cx.now < self.next_round_at) {
+            return None;
+        }
+        self.next_round_at = cx.now + ROUND_MS;
+        let new = || Leading { term, since: cx.now, ..Leading::default() };
+        let mut leading = self.leading.take().unwrap_or_else(new);
+
+        let is_early = cx.now - leading.since < PATIENCE_MS;
+        let refused_since = leading.refusal.take().map_or(cx.now, |(since, _)| since);
+        let mut change = None;
+        match decide(&cx.machine.backup, cx.raft.membership(), &self.voters(cx), is_early) {
+            Adoption::Adopt(config) => change = Some(BackupChange::Configure(config)),
+            Adoption::Keep => {}
+            Adoption::Refuse(why) => leading.refusal = Some((refused_since, why)),
+        }
+        leading.may_upload = false;
+        if change.is_none() {
+            self.assign_upload(&mut leading, cx);
+        }
+        leading.last_round = cx.now;
+        self.leading = Some(leading);
+        change
+    }
+
+    /// Forgets the result of this member's check if the cluster now has another target or key.
+    fn follow_config(&mut self, state: &BackupState, peers: &Peers) {
+        let config = &state.config;
+        // Only a check that looks for a verified checkpoint shows that the member sees the same
+        // storage as the others. A member that is replaying its log may have passed without one.
+        let had_point = std::mem::replace(&mut self.has_point, state.verified.is_some());
+        if self.has_point && !had_point && matches!(self.own.check, Check::Passed(_)) {
+            self.own.check = Check::Pending;
+            self.uninformed.clone_from(&peers.linked);
+        }
+        if self.config == *config {
+            return;
+        }
+        let both = self.config.as_ref().zip(config.as_ref());
+        if !both.is_some_and(|(old, new)| old.has_same_place(new)) {
+            self.own.check = Check::Pending;
+            self.error.clear();
+            self.leading = None;
+            self.uninformed.clone_from(&peers.linked);
+        }
+        self.config.clone_from(config);
+    }
+
+    fn candidate(&self, id: NodeId, raft: &Raft) -> Option<&Candidate> {
+        if id == raft.id() { Some(&self.own) } else { self.peers.get(&id) }
+    }
+
+    /// Returns the voters, including the old voters of a joint configuration.
+    fn voters(&self, cx: &Context<'_>) -> Vec<Voter<'_>> {
+        let membership = cx.raft.membership();
+        let voter = |id: NodeId| Voter {
+            id,
+            is_connected: cx.peers.is_linked(id),
+            local: self.candidate(id, cx.raft).map(|candidate| &candidate.local),
+        };
+        let ids = membership.members.keys().copied();
+        ids.filter(|id| membership.is_voter(*id)).map(voter).collect()
+    }
+
+    /// Decides whether this leader may upload.
+    fn assign_upload(&self, leading: &mut Leading, cx: &Context<'_>) {
+        let own = &self.own;
+        let Some(config) = &self.config else { return };
+        let voters = || cx.raft.membership().voters.iter().map(|id| self.candidate(*id, cx.raft));
+        let is_early = cx.now - leading.since < PATIENCE_MS;
+        leading.has_passed |= own.passed_at(config).is_some();
+        let newest_pass = voters().flatten().filter_map(|voter| voter.passed_at(config)).max();
+        let fails_alone = matches!(own.check, Check::Failing(since) if newest_pass > Some(since));
+        leading.fails_alone_since =
+            fails_alone.then(|| leading.fails_alone_since.unwrap_or(cx.now));
+
+        // If no voter's check passes, the fault is with the target, which only an upload can repair.
+        let is_anybody_better = newest_pass.is_some();
+        let awaits_checks = is_early
+            && cx.machine.backup.current.is_some()
+            && voters().any(|voter| voter.is_none_or(|voter| voter.awaits_check(config)));
+        // All voters may have been restarted with this leader's target. They may even be a copy of
+        // the cluster, which must not write to the target of the original.
+        let awaits_settings = is_early
+            && own.local.config().is_some_and(|local| !local.has_same_place(config))
+            && voters().any(|voter| voter.is_none());
+        leading.may_upload = own.local.obstacle(config).is_none()
+            && !awaits_settings
+            && (leading.has_passed || !(is_anybody_better || awaits_checks));
+    }
 }
 
 impl Replica {
@@ -153,178 +321,27 @@ impl Replica {
     /// Records the result of a takeover check of the cluster's current backup target.
     pub fn set_backup_check(&mut self, now: Time, result: Result<(), String>) {
         self.begin_call(now);
-        self.follow_backup_config();
-        let duty = &mut self.backup_duty;
-        duty.own.check = match (&result, duty.own.check) {
-            (Ok(()), _) => Check::Passed(now),
-            (Err(_), Check::Failing(since)) => Check::Failing(since),
-            (Err(_), _) => Check::Failing(now),
-        };
-        duty.error = result.err().unwrap_or_default();
-        duty.uninformed.clone_from(&self.peers.linked);
-        duty.next_round_at = now;
+        self.backup_duty.follow_config(&self.machine.backup, &self.peers);
+        self.backup_duty.note_check(now, result, &self.peers);
     }
 
     /// Handles a report that the member `from` has sent.
     pub fn receive_backup_report(&mut self, now: Time, from: NodeId, report: BackupReport) {
         self.begin_call(now);
-        let check = match report.check {
-            CheckResult::Pending => Check::Pending,
-            CheckResult::Passed { age_ms } => Check::Passed(Time(now.0.saturating_sub(age_ms))),
-            CheckResult::Failed => Check::Failing(now),
-        };
-        self.backup_duty.peers.insert(from, Candidate { local: report.local, check });
-        self.backup_duty.next_round_at = now;
+        self.backup_duty.note_report(now, from, report);
     }
 
     /// Returns a peer and the report to send to it. Call this after each step until it returns
     /// `None`.
     pub fn take_backup_report(&mut self, now: Time) -> Option<(NodeId, BackupReport)> {
-        let duty = &mut self.backup_duty;
-        if !duty.is_wanted() {
-            return None;
-        }
-        let peer = duty.uninformed.pop_first()?;
-        let check = match duty.own.check {
-            Check::Pending => CheckResult::Pending,
-            Check::Passed(at) => CheckResult::Passed { age_ms: now - at },
-            Check::Failing(_) => CheckResult::Failed,
-        };
-        Some((peer, BackupReport { local: duty.own.local.clone(), check }))
-    }
-
-    /// Returns `true` if all voters were explicitly told not to encrypt.
-    pub(super) fn is_plain_text_wanted(&self) -> bool {
-        self.membership().voters.iter().all(|id| {
-            let local = self.backup_candidate(*id).map(|candidate| &candidate.local);
-            matches!(local, Some(LocalBackup::On { is_plain_text_wanted: true, .. }))
-        })
-    }
-
-    /// Returns the part of the backup's status that does not come from the uploader.
-    pub(super) fn backup_status(&self) -> Option<BackupStatus> {
-        let (state, duty) = (&self.machine.backup, &self.backup_duty);
-        let leading = duty.leading.as_ref().filter(|_| self.leads_backup());
-        // A rolling restart passes through settings that cannot be adopted, but only briefly.
-        let refusal = leading.and_then(|leading| {
-            let (since, why) = leading.refusal.as_ref()?;
-            (leading.last_round - *since >= PATIENCE_MS).then(|| why.clone())
-        });
-        if state.config.is_none() && duty.own.local.config().is_none() && refusal.is_none() {
-            return None;
-        }
-        let obstacle = state.config.as_ref().map(|config| match duty.own.local.obstacle(config) {
-            Some(obstacle) => obstacle.to_owned(),
-            None => duty.error.clone(),
-        });
-        Some(fill!(BackupStatus {
-            is_leader: leading.is_some(),
-            takeover_error: obstacle.unwrap_or_default(),
-            refusal: refusal.unwrap_or_default(),
-            ..BackupStatus::new(state, &duty.own.local, self.clock.cluster_time())
-        }))
+        self.backup_duty.take_report(now)
     }
 
     /// Revises the leader's decisions about the backup, if that is due.
     pub(super) fn continue_backup_duty(&mut self, now: Time) {
-        self.follow_backup_config();
-        let term = self.raft.term();
-        let is_leading = self.leads_backup() && self.backup_duty.is_wanted();
-        let duty = &mut self.backup_duty;
-        duty.leading.take_if(|leading| !is_leading || leading.term != term);
-        if !is_leading || (duty.leading.is_some() && now < duty.next_round_at) {
-            return;
+        let leads = self.leads_backup();
+        if let Some(change) = self.backup_duty.revise(leads, context!(self, now)) {
+            self.propose_backup_change(now, &change);
         }
-        duty.next_round_at = now + ROUND_MS;
-        let new = || Leading { term, since: now, last_round: now, ..Leading::default() };
-        let mut leading = duty.leading.take().unwrap_or_else(new);
-
-        let is_early = now - leading.since < PATIENCE_MS;
-        let voters = self.backup_voters();
-        let adoption = decide(&self.machine.backup, self.membership(), &voters, is_early);
-        let refused_since = leading.refusal.take().map_or(now, |(since, _)| since);
-        leading.may_upload = false;
-        match adoption {
-            Adoption::Adopt(config) => {
-                self.propose_backup_change(now, &BackupChange::Configure(config));
-            }
-            Adoption::Keep => self.assign_upload(now, &mut leading),
-            Adoption::Refuse(why) => {
-                leading.refusal = Some((refused_since, why));
-                self.assign_upload(now, &mut leading);
-            }
-        }
-        leading.last_round = now;
-        self.backup_duty.leading = Some(leading);
-    }
-
-    /// Forgets the result of this member's check if the cluster now has another target or key.
-    fn follow_backup_config(&mut self) {
-        let (duty, config) = (&mut self.backup_duty, &self.machine.backup.config);
-        // Only a check that looks for a verified checkpoint shows that the member sees the same
-        // storage as the others. A member that is replaying its log may have passed without one.
-        let had_point =
-            std::mem::replace(&mut duty.has_point, self.machine.backup.verified.is_some());
-        if duty.has_point && !had_point && matches!(duty.own.check, Check::Passed(_)) {
-            duty.own.check = Check::Pending;
-            duty.uninformed.clone_from(&self.peers.linked);
-        }
-        if duty.config == *config {
-            return;
-        }
-        let both = duty.config.as_ref().zip(config.as_ref());
-        if !both.is_some_and(|(old, new)| old.has_same_place(new)) {
-            duty.own.check = Check::Pending;
-            duty.error.clear();
-            duty.leading = None;
-            duty.uninformed.clone_from(&self.peers.linked);
-        }
-        duty.config.clone_from(config);
-    }
-
-    fn backup_candidate(&self, id: NodeId) -> Option<&Candidate> {
-        let duty = &self.backup_duty;
-        if id == self.raft.id() { Some(&duty.own) } else { duty.peers.get(&id) }
-    }
-
-    /// Returns the voters, including the old voters of a joint configuration.
-    fn backup_voters(&self) -> Vec<Voter<'_>> {
-        let membership = self.membership();
-        let votes = |id: &NodeId| {
-            membership.voters.contains(id)
-                || membership.old_voters.as_ref().is_some_and(|old| old.contains(id))
-        };
-        let voter = |id: NodeId| Voter {
-            id,
-            is_connected: self.peers.is_linked(id),
-            local: self.backup_candidate(id).map(|candidate| &candidate.local),
-        };
-        membership.members.keys().copied().filter(votes).map(voter).collect()
-    }
-
-    /// Decides whether this leader may upload.
-    fn assign_upload(&self, now: Time, leading: &mut Leading) {
-        let own = &self.backup_duty.own;
-        let Some(config) = &self.backup_duty.config else { return };
-        let voters = || self.membership().voters.iter().map(|id| self.backup_candidate(*id));
-        let is_early = now - leading.since < PATIENCE_MS;
-        leading.has_passed |= own.passed_at(config).is_some();
-        let newest_pass = voters().flatten().filter_map(|voter| voter.passed_at(config)).max();
-        let fails_alone = matches!(own.check, Check::Failing(since) if newest_pass > Some(since));
-        leading.fails_alone_since = fails_alone.then(|| leading.fails_alone_since.unwrap_or(now));
-
-        // If no voter's check passes, the fault is with the target, which only an upload can repair.
-        let is_anybody_better = newest_pass.is_some();
-        let awaits_checks = is_early
-            && self.machine.backup.current.is_some()
-            && voters().any(|voter| voter.is_none_or(|voter| voter.awaits_check(config)));
-        // All voters may have been restarted with this leader's target. They may even be a copy of
-        // the cluster, which must not write to the target of the original.
-        let awaits_settings = is_early
-            && own.local.config().is_some_and(|local| !local.has_same_place(config))
-            && voters().any(|voter| voter.is_none());
-        leading.may_upload = own.local.obstacle(config).is_none()
-            && !awaits_settings
-            && (leading.has_passed || !(is_anybody_better || awaits_checks));
     }
 }

@@ -25,7 +25,7 @@ use raftwright_protocol::{
     WriteResult,
 };
 
-use super::members::ChangeRequest;
+use super::context::context;
 use super::postponed::PostponedRequest;
 use super::proposals::{EntryHeader, QueuedRequest, SessionChange};
 use super::queries::QueryRequest;
@@ -50,8 +50,8 @@ impl Replica {
     /// Handles the reply of the leader `from` to a forwarded request.
     pub fn handle_forwarded_reply(&mut self, now: Time, from: NodeId, request: u64, reply: Reply) {
         self.begin_call(now);
-        self.receive_hash(now, from, request, &reply.answer);
-        self.receive_fetched(from, request, &reply.answer);
+        self.verifier.receive_hash(now, from, request, &reply.answer);
+        self.file_repair.receive_fetched(from, request, &reply.answer, context!(self, now));
         // A successful write proves that its entry is committed, so the core can advance the commit
         // index without waiting for the next `AppendEntries`.
         if let Answer::Written { at, .. } = &reply.answer
@@ -109,8 +109,8 @@ impl Replica {
             // Reads and membership changes must work on nearly full disks.
             _ => 0,
         };
-        let lags = self.machine.applied() < self.leader_commit.0;
-        let missing = if lags { self.space.dropped_bytes } else { 0 };
+        let lag_ms = self.leader.lag_ms(now, self.machine.applied());
+        let missing = if lag_ms.is_some() { self.space.dropped_bytes } else { 0 };
         if let Err(reason) = self.condition.may_serve() {
             Some(reason.to_string())
         } else if self.raft.is_leader() {
@@ -119,17 +119,11 @@ impl Replica {
             Some(self.reason_of_block().to_string())
         } else if !self.space.has_space_for_entries(missing + bytes) {
             Some("its disk is full".into())
-        } else if self.apply_lag_ms(now) >= APPLY_LAG_MAX {
+        } else if lag_ms >= Some(APPLY_LAG_MAX) {
             Some(format!("it is more than {APPLY_LAG_MAX} ms behind the leader"))
         } else {
             None
         }
-    }
-
-    /// Returns for how many milliseconds this follower has lacked an entry that it knows is committed.
-    pub(super) fn apply_lag_ms(&self, now: Time) -> u64 {
-        let (committed, since) = self.leader_commit;
-        if self.machine.applied() < committed { now - since } else { 0 }
     }
 
     /// Routes a request: rejects it, forwards it to the leader, postpones it, or serves it here.
@@ -154,7 +148,7 @@ impl Replica {
             return self.ready.refuse(origin, Outcome::NotApplied, reason);
         }
         if request == Request::Snapshot {
-            return self.queue_snapshot_request(origin);
+            return self.snapshots.queue_request(origin);
         }
         if self.stopping {
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::ShuttingDown);
@@ -173,11 +167,13 @@ impl Replica {
         if needs_sessions && self.is_machine_busy() {
             return self.postpone_request(origin, request);
         }
-        self.serve_request(now, origin, request);
+        if let Err(reason) = self.serve_request(now, origin, request) {
+            self.ready.refuse(origin, Outcome::NotApplied, reason);
+        }
     }
 
-    /// Executes a request that this member can serve now.
-    fn serve_request(&mut self, now: Time, origin: Origin, request: Request) {
+    /// Executes a request that this member can serve now. An error rejects it as "not applied".
+    fn serve_request(&mut self, now: Time, origin: Origin, request: Request) -> Result<(), Reason> {
         let is_without_session = request.is_without_session();
         match request {
             // Already handled by `dispatch_request`.
@@ -192,9 +188,7 @@ impl Replica {
             }
             Request::Register { one_shot } => self.register_session(origin, one_shot),
             Request::EndSession { session } => {
-                if let Err(reason) = self.check_session_owner(origin, session) {
-                    return self.ready.refuse(origin, Outcome::NotApplied, reason);
-                }
+                self.check_session_owner(origin, session)?;
                 self.queue_session_change(origin, SessionChange::End, &[session]);
             }
             Request::Write { command, .. } if is_without_session => {
@@ -215,19 +209,25 @@ impl Replica {
                     None => self.queue_admin(origin, position, &command),
                 }
             }
-            Request::Users { audit_records } => self.list_users(origin, audit_records),
-            Request::Result(token) => self.answer_write_result(origin, token),
+            Request::Users { audit_records } => self.list_users(origin, audit_records)?,
+            Request::Result(token) => self.answer_write_result(origin, token)?,
             Request::Change { request, change } => {
-                self.change_members(now, ChangeRequest { origin, request, change });
+                self.change_members(now, origin, request, change)?
             }
-            Request::Transfer { to } => self.transfer_leadership(now, origin, to),
-            Request::FinishUpgrade => self.finish_upgrade(origin),
-            Request::AcceptLoss => self.accept_loss(now, origin),
-            Request::Verify => self.queue_verification(origin),
-            Request::Hash { at } => self.handle_hash_request(now, origin, at),
-            Request::Fetch { checkpoint, request } => self.serve_fetch(origin, checkpoint, request),
-            Request::Resync { member } => self.begin_resync(now, origin, member),
+            Request::Transfer { to } => self.transfer_leadership(now, origin, to)?,
+            Request::FinishUpgrade => self.finish_upgrade(origin)?,
+            Request::AcceptLoss => self.accept_loss(now, origin)?,
+            Request::Verify => {
+                self.check_accepts_entries()?;
+                self.verifier.queue_request(origin);
+            }
+            Request::Hash { at } => self.verifier.request_hash(origin, at, context!(self, now)),
+            Request::Fetch { checkpoint, request } => {
+                self.serve_fetch(origin, checkpoint, request)?
+            }
+            Request::Resync { member } => self.begin_resync(now, origin, member)?,
         }
+        Ok(())
     }
 
     /// Serves a write without a session. Its response must reflect the entries up to `committed`,
@@ -284,7 +284,7 @@ impl Replica {
                 ))
             }
             Some(to) if !origin.forwarded && self.peers.is_linked(to) => {
-                let number = self.next_number();
+                let number = self.peers.next_number();
                 let forward = self.forwards.add(number, to, origin, request);
                 return self.ready.forwards.push(forward);
             }
@@ -335,7 +335,8 @@ impl Replica {
     }
 
     fn queue_session_change(&mut self, origin: Origin, change: SessionChange, numbers: &[u64]) {
-        self.queue_request(QueuedRequest::session_entry(origin, change, numbers));
+        let (header, command) = (EntryHeader::new(Some(change as u8), numbers), Bytes::new());
+        self.queue_request(QueuedRequest { origin, kind: Kind::SESSION, header, command });
     }
 
     /// Checks that a session exists and that this client may use it.
@@ -369,31 +370,39 @@ impl Replica {
 
     /// Answers a client that asks whether an earlier write was applied. The client must own the
     /// write's session or present the owner's secret.
-    fn answer_write_result(&mut self, origin: Origin, RequestToken { name, secret }: RequestToken) {
+    fn answer_write_result(&mut self, origin: Origin, token: RequestToken) -> Result<(), Reason> {
+        let RequestToken { name, secret } = token;
         let owner = if secret == 0 { origin.owner } else { ClientId::of_secret(secret) };
         match self.check_session_owner(Origin { owner, ..origin }, name.session) {
             // No further write can be applied in an expired session, so that is not an error here.
             Ok(()) | Err(Reason::SessionExpired { .. }) => {}
             Err(Reason::LeaderNotReady) if self.is_current() => {
-                let what = "no session of that number has been opened yet".into();
-                return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
+                return Err(Reason::Invalid(
+                    "no session of that number has been opened yet".into(),
+                ));
             }
-            Err(reason) => return self.ready.refuse(origin, Outcome::NotApplied, reason),
+            Err(reason) => return Err(reason),
         }
 
         let stored = self.machine.sessions().stored_answer(name.session, name.sequence);
         if let Some((at, response)) = stored {
-            let applied = WriteResult::Applied { at, response };
-            return self.ready.reply(origin, Answer::WriteResult(applied));
+            self.ready.reply(origin, Answer::WriteResult(WriteResult::Applied { at, response }));
+            return Ok(());
         }
 
         // The write is not applied yet, but a copy of it may still be in flight or in a log.
         // A withdrawal entry makes the outcome final: later copies are ignored.
         self.queue_session_change(origin, SessionChange::Withdraw, &[name.session, name.sequence]);
+        Ok(())
     }
 
     /// Queues a client's command for the log.
-    fn queue_command(&mut self, origin: Origin, position: SessionPosition, command: Bytes) {
+    pub(super) fn queue_command(
+        &mut self,
+        origin: Origin,
+        position: SessionPosition,
+        command: Bytes,
+    ) {
         let header = self.command_header(position);
         let (kind, header) = if origin.user.is_root() {
             (Kind::COMMAND, header)
@@ -417,7 +426,7 @@ impl Replica {
 
     /// Returns the cluster time, capped at the arrival of the oldest postponed request. A command
     /// with a later time could expire a lease whose renewal is still postponed.
-    fn arrival_time(&self) -> u64 {
+    pub(super) fn arrival_time(&self) -> u64 {
         self.postponed.first_arrival().unwrap_or(self.clock.cluster_time())
     }
 
@@ -431,42 +440,12 @@ impl Replica {
         )
     }
 
-    /// Proposes the command that the state machine itself wants to run, if any, such as a history
-    /// compaction.
-    ///
-    /// The state machine is asked only after it has applied all entries from earlier terms and the
-    /// leader's previous proposal.
-    pub(super) fn propose_own_command(&mut self, now: Time) {
-        let is_ready = self.machine.applied() >= self.own_command_at;
-        let Some(machine) = self.idle_machine() else { return };
-        if !is_ready || !self.accepts_entries() {
-            return;
-        }
-        let command = match machine.leader_proposal(self.raft.term(), self.arrival_time()) {
-            Ok(Some(command)) => command,
-            Ok(None) => return,
-            Err(error) => {
-                // This runs in every step, so log only the first of consecutive failures.
-                if !std::mem::replace(&mut self.is_own_command_failing, true) {
-                    self.ready.warning =
-                        Some(format!("cannot propose the state machine's own command: {error}"));
-                }
-                return;
-            }
-        };
-        self.is_own_command_failing = false;
-
-        self.queue_command(Origin::NOBODY, SessionPosition::NONE, command);
-        self.propose_queued_requests(now);
-        self.own_command_at = self.raft.last_log_id().index;
-    }
-
     /// Queues a request for the log if it is admitted. Otherwise rejects it as "not applied", which
     /// is certain because nothing was appended.
     pub(super) fn queue_request(&mut self, queued: QueuedRequest) {
         match self.admit_request(&queued) {
             Err(reason) => self.ready.refuse(queued.origin, Outcome::NotApplied, reason),
-            Ok(copied_bytes) => self.proposals.queue_copying(queued, copied_bytes),
+            Ok(copied_bytes) => self.proposals.queue(queued, copied_bytes),
         }
     }
 
@@ -510,6 +489,14 @@ impl Replica {
             && self.condition.may_apply()
             && self.space.has_room(self.log_bytes_to_admit(0), &self.raft)
             && self.overload().is_none()
+    }
+
+    /// Rejects a request that needs a log entry, unless this member [accepts](Self::accepts_entries) one.
+    pub(super) fn check_accepts_entries(&self) -> Result<(), Reason> {
+        if self.accepts_entries() {
+            return Ok(());
+        }
+        Err(Reason::Busy { what: "the leader cannot append to its log now".into() })
     }
 
     /// Returns `true` if entries are piling up in this leader's memory because its own disk is
@@ -579,12 +566,7 @@ impl Replica {
         self.proposals.fail_pending_requests(&mut self.ready);
         self.queries.fail_unconfirmed_replies(&mut self.ready);
         self.members.fail_unproposed_changes(&mut self.ready);
-        self.fail_verification();
-    }
-
-    /// Returns a new number for a request that this member sends, such as a forwarded request.
-    pub(super) const fn next_number(&mut self) -> u64 {
-        self.last_number += 1;
-        self.last_number
+        self.verifier.fail_requests(&mut self.ready);
+        self.resyncs.fail_requests(&mut self.ready);
     }
 }

@@ -21,7 +21,7 @@
 //! tolerates partitions, so the member can safely resume from a leader's snapshot.
 
 use raftwright_core::{Index, RoleKind, Time};
-use raftwright_protocol::{Outcome, Reason};
+use raftwright_protocol::Reason;
 
 use super::{Divergence, Halt, Replica, RoleChange};
 
@@ -130,7 +130,7 @@ impl Replica {
         self.condition.worsen(Condition::Blocked);
         self.machine.make_current();
         self.file_repair.note_block(self.machine.applied());
-        self.needs_step = true;
+        self.step.is_needed = true;
     }
 
     /// Stops applying entries for good, and tells the driver to exit.
@@ -145,7 +145,7 @@ impl Replica {
             Divergence::Log(at) => (at, Condition::DivergedLog(at)),
             Divergence::State(at) | Divergence::Undecided(at) => (at, Condition::WrongState(at)),
         };
-        self.verifier.differs_at = matches!(condition, Condition::WrongState(_)).then_some(at);
+        self.verifier.set_differs_at(matches!(condition, Condition::WrongState(_)).then_some(at));
         self.condition.worsen(condition);
         // Also hide the state from the application's direct reads.
         self.machine.apply.make_current(&self.machine.users, true);
@@ -163,21 +163,19 @@ impl Replica {
         let in_memory = Box::new(self.condition.clone());
         self.condition = Condition::FilesLost { what, in_memory };
         self.fail_all_requests(&Reason::FilesLost);
-        self.abandon_snapshot(&Reason::FilesLost);
+        self.snapshots.abandon(&Reason::FilesLost, &mut self.ready);
         let change = RoleChange { role: RoleKind::Follower, term: self.raft.term(), leader: None };
         self.ready.role_changes.push(change);
     }
 
     /// Fails all requests in progress, because this member will never learn their outcome.
     fn fail_all_requests(&mut self, reason: &Reason) {
-        self.leader_digest = None;
+        self.leader.forget_digest();
         self.fail_pending_requests();
         self.forwards.handle_leader_change(None, &mut self.ready);
         self.queries.refuse_all(reason, &mut self.ready);
-        self.refuse_snapshot_requests(reason);
-        if let Some((_, origin)) = self.verifier.hash_request.take() {
-            self.ready.refuse(origin, Outcome::NotApplied, reason.clone());
-        }
+        self.snapshots.refuse_requests(reason, &mut self.ready);
+        self.verifier.stop_hashing(reason, &mut self.ready);
     }
 }
 

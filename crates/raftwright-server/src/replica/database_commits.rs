@@ -21,6 +21,7 @@
 //! 4. If the member crashes at entry 200, it restarts from entry 180 and replays the rest.
 
 use raftwright_core::{Index, LogId, Time};
+use raftwright_log::Entry;
 
 use super::Replica;
 use crate::state_machine::Persistence;
@@ -44,38 +45,62 @@ const EARLY_COMMITS_PER_INTERVAL: u64 = 20;
 /// The commit schedule of a state machine on disk, and the lifetime of its snapshot files.
 #[derive(Debug, Default)]
 pub(super) struct DatabaseCommits {
+    /// The commit interval in milliseconds.
+    interval: u64,
     /// Last log entry that the database has committed.
-    pub(super) at: LogId,
+    at: LogId,
     /// When the next commit is due. `None` if there are no uncommitted changes.
     due: Option<Time>,
     /// Payload bytes of the entries that were passed to the state machine since the last commit.
-    pub(super) bytes: u64,
+    bytes: u64,
     /// Set during shutdown. No more entries are applied, and the next commit is the last.
-    pub(super) is_final: bool,
+    is_final: bool,
     /// Last entry of the snapshot file that this member wrote, for as long as the file is kept.
-    pub(super) file: Option<LogId>,
+    file: Option<LogId>,
     /// Time until which the file is kept for a backup.
-    pub(super) backup_until: Time,
+    backup_until: Time,
     /// Time until which the file is kept for a peer.
-    pub(super) peer_until: Time,
+    peer_until: Time,
     /// Whether the data directory may contain snapshot files that the database has made obsolete.
-    pub(super) has_snapshot_files: bool,
+    has_snapshot_files: bool,
 }
 
 impl DatabaseCommits {
     /// Creates the schedule for a database that has committed up to `at`. Assumes that an earlier
     /// process run has left snapshot files behind.
-    pub(super) fn new(at: LogId) -> Self {
-        Self { at, has_snapshot_files: true, ..Self::default() }
+    pub(super) fn new(at: LogId, interval: u64) -> Self {
+        Self { interval, at, has_snapshot_files: true, ..Self::default() }
+    }
+
+    pub(super) const fn file(&self) -> Option<LogId> {
+        self.file
+    }
+
+    /// Counts entries that are passed to the state machine.
+    pub(super) fn count_entries(&mut self, entries: &[Entry]) {
+        self.bytes += entries.iter().map(|entry| entry.payload.len() as u64).sum::<u64>();
+    }
+
+    /// Records that a snapshot file was written at `at`, for a backup or else for a peer.
+    pub(super) fn note_file(&mut self, now: Time, at: LogId, is_for_backup: bool) {
+        self.file = Some(at);
+        self.has_snapshot_files = true;
+        let until = if is_for_backup { &mut self.backup_until } else { &mut self.peer_until };
+        *until = now + KEEP_INTERVALS * self.interval;
+    }
+
+    /// Makes the next transfer write a new snapshot file.
+    pub(super) const fn forget_file(&mut self) {
+        self.file = None;
+    }
+
+    /// Keeps the snapshot file for another attempt, unless the peer no longer needs it.
+    pub(super) fn note_transfer_end(&mut self, now: Time, is_done: bool) {
+        self.peer_until = if is_done { now } else { now + KEEP_INTERVALS * self.interval };
     }
 }
 
 impl Replica {
-    /// Returns the time until which a snapshot file is kept if it was last needed at `now`.
-    pub(super) fn keep_file_until(&self, now: Time) -> Time {
-        now + KEEP_INTERVALS * self.limits.commit_interval
-    }
-
     /// Returns when the next commit is due, either on schedule or because a snapshot file is
     /// needed.
     pub(super) fn database_commit_due_at(&self) -> Option<Time> {
@@ -92,7 +117,7 @@ impl Replica {
 
     /// Schedules the next commit earlier, because a scan is waiting for it. Does nothing if there
     /// are no uncommitted changes.
-    pub(crate) fn hurry_database_commit(&mut self, now: Time) {
+    pub fn hurry_database_commit(&mut self, now: Time) {
         let soon = now + self.limits.commit_interval / EARLY_COMMITS_PER_INTERVAL;
         if let Some(DatabaseCommits { due: Some(due), .. }) = &mut self.database_commits {
             *due = soon.min(*due);
@@ -114,7 +139,7 @@ impl Replica {
     /// A commit that waits for a log write or for a job needs no deadline, because finishing that
     /// work triggers a step anyway.
     pub(super) fn next_database_deadline(&self) -> Option<Time> {
-        if self.needs_step {
+        if self.step.is_needed {
             return None;
         }
         if self.is_machine_busy() || self.raft.durable_index() < self.machine.applied() {
@@ -181,7 +206,7 @@ impl Replica {
     pub(crate) fn snapshot_to_send(&self) -> LogId {
         match &self.database_commits {
             Some(commits) => commits.file.unwrap_or_default(),
-            None => self.snapshots.newest,
+            None => self.snapshots.newest(),
         }
     }
 
@@ -198,7 +223,7 @@ impl Replica {
         if commits.due.is_some() {
             commits.due = Some(now);
         }
-        self.needs_step = true;
+        self.step.is_needed = true;
         Some(now + STOP_INTERVALS * self.limits.commit_interval)
     }
 

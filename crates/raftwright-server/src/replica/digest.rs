@@ -29,6 +29,32 @@ pub enum Divergence {
     Undecided(Index),
 }
 
+/// What the leader has said about entries that this member has yet to apply.
+#[derive(Debug, Default)]
+pub(super) struct LeaderProgress {
+    /// A commit index of the leader and when it arrived, kept until this member has applied it.
+    commit: (Index, Time),
+    /// The leader's digest, kept until this member has applied the log up to its index.
+    digest: Option<LogDigest>,
+}
+
+impl LeaderProgress {
+    pub(super) fn note_commit(&mut self, now: Time, commit: Index, applied: Index) {
+        if !(applied.next()..=commit).contains(&self.commit.0) {
+            self.commit = (commit, now);
+        }
+    }
+
+    /// Returns for how many milliseconds this follower has lacked an entry that it knows is committed.
+    pub(super) fn lag_ms(&self, now: Time, applied: Index) -> Option<u64> {
+        (applied < self.commit.0).then(|| now - self.commit.1)
+    }
+
+    pub(super) const fn forget_digest(&mut self) {
+        self.digest = None;
+    }
+}
+
 /// Returns the digest of the log after `entry`, given the digest of all entries before it.
 pub(super) fn extend(digest: u64, entry: &Entry) -> u64 {
     let Entry { index, term, kind, flags, payload } = entry;
@@ -57,9 +83,9 @@ impl Replica {
         // Do not replace a digest that still awaits comparison. Otherwise a lagging member would
         // never reach the index of the stored digest, and would never compare any.
         let has_pending =
-            self.leader_digest.is_some_and(|stored| stored.through > self.machine.applied());
+            self.leader.digest.is_some_and(|stored| stored.through > self.machine.applied());
         if digest.through >= self.machine.applied() && !has_pending {
-            self.leader_digest = Some(digest);
+            self.leader.digest = Some(digest);
             let own = self.machine.digest();
             self.compare_digests(own.through, own.value);
         }
@@ -68,12 +94,9 @@ impl Replica {
     /// Compares `own`, this member's digest at `index`, with the leader's digest for that index if
     /// there is one. Stops serving if they differ.
     pub(super) fn compare_digests(&mut self, index: Index, own: u64) {
-        let Some(leader_digest) =
-            self.leader_digest.take_if(|leader_digest| leader_digest.through == index)
-        else {
-            return;
-        };
-        if leader_digest.value != own {
+        if let Some(leaders) = self.leader.digest.take_if(|it| it.through == index)
+            && leaders.value != own
+        {
             self.stop_serving(Divergence::Log(index));
         }
     }

@@ -114,7 +114,7 @@ impl Replica {
     pub(super) fn disk_budget(&self) -> DiskBudget {
         DiskBudget::of(DiskUsage {
             free: Space::from_limit(self.space.own_free),
-            log_bytes: self.snapshots.log_bytes,
+            log_bytes: self.snapshots.log_bytes(),
             reserved_bytes: self.bytes_reserved_for_files(),
             ..DiskUsage::default()
         })
@@ -123,7 +123,7 @@ impl Replica {
     /// Returns `true` if the log is larger than the free space that is left above the reserve. The
     /// log then retains no entries that a snapshot covers.
     pub(super) fn is_short_of_space(&self) -> bool {
-        self.snapshots.log_bytes > self.disk_budget().log_for_peers
+        self.snapshots.log_bytes() > self.disk_budget().log_for_peers
     }
 
     /// Checks that the state machine's files have room for the data of a request and of all pending
@@ -214,7 +214,7 @@ impl Replica {
         // With the smaller margin, the leader usually waits before its followers have to.
         let needed = self.machine.file_needs.reserved_bytes + self.garbage_margin() / 2;
         let fits = |unapplied: u64| free >= needed + 2 * (unapplied + byte_count(&received.bytes));
-        let whole_log = self.snapshots.log_bytes + self.log.buffer.bytes();
+        let whole_log = self.snapshots.log_bytes() + self.log.buffer.bytes();
         if fits(whole_log) {
             return false;
         }
@@ -226,6 +226,29 @@ impl Replica {
             Ok(_) | Err(_) => false,
         };
         !fits(unapplied) && received.entries.iter().any(adds_data)
+    }
+
+    /// Returns the members whose lack of space makes this leader reject writes. These are the
+    /// members with a full disk, and the leader itself if its state machine is full.
+    pub(super) fn members_out_of_space(&self) -> Vec<NodeId> {
+        let raft = &self.raft;
+        let for_log = self.log_bytes_to_admit(0) + self.bytes_reserved_for_files();
+        // The files cannot use the log's spare segments, so they may lack space for a single byte
+        // beyond their reserve while the log still has room.
+        let for_files =
+            (self.machine.file_needs.reserved_bytes + 1).saturating_sub(self.freed_soon());
+        let bytes = for_log.max(self.free_bytes_needed(for_files));
+        let are_disks_full =
+            !self.space.has_room(bytes, raft) && self.successor_with_room(bytes).is_none();
+        let is_state_full = match self.idle_machine() {
+            Some(machine) => machine.is_full(),
+            None => self.machine.was_full,
+        };
+        let is_full = |id: &NodeId| {
+            *id == raft.id() && is_state_full
+                || are_disks_full && self.space.lacks(*id, bytes, raft)
+        };
+        self.membership().members.keys().copied().filter(is_full).collect()
     }
 }
 

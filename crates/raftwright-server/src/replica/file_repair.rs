@@ -34,12 +34,13 @@
 
 use bytes::Bytes;
 use raftwright_core::{Index, Input, LogId, NodeId, Time};
+use raftwright_log::Entry;
 use raftwright_protocol::wire::RESPONSE_BYTES_MAX;
-use raftwright_protocol::{
-    Answer, CANNOT_REPAIR_ADVICE, ClientId, Outcome, Reason, Request, UserId,
-};
+use raftwright_protocol::{Answer, CANNOT_REPAIR_ADVICE, Outcome, Reason, Request};
 
-use super::{Forward, InstalledSnapshot, Machine, Origin, Replica, URGENT};
+use super::context::{Context, context};
+use super::snapshots::ReplicaSnapshots;
+use super::{InstalledSnapshot, Machine, Origin, Ready, Replica};
 use crate::state_machine::Persistence;
 use crate::storage::file_repair::{RepairDone, RepairJob, RepairStep};
 use crate::storage::snapshots::SnapshotJob;
@@ -86,7 +87,7 @@ pub(super) struct FileRepair {
     /// Whether a leader's snapshot is being received.
     is_receiving: bool,
     /// Whether the repair needs a step as soon as the state machine's running job has finished.
-    pub(super) awaits_job: bool,
+    awaits_job: bool,
     /// Time of the replica's last step.
     last_step: Time,
 }
@@ -162,6 +163,199 @@ impl FileRepair {
     pub(super) fn note_new_peer(&mut self, now: Time) {
         self.next_attempt_at = self.next_attempt_at.min(now + self.election_timeout);
     }
+
+    /// Records that a job of the state machine has finished. Returns `true` if the repair needs a step.
+    pub(super) fn note_job_end(&mut self) -> bool {
+        std::mem::take(&mut self.awaits_job)
+    }
+
+    fn note_step(&mut self, now: Time) {
+        self.last_step = now;
+        self.replaying_since = self.is_replaying().then_some(self.replaying_since.unwrap_or(now));
+    }
+
+    /// Reports the corruption that `machine` has found to the operator, once.
+    fn look_for_corruption(&mut self, cx: &mut Context<'_>) {
+        if !self.is_needed
+            && let Some(damage) = cx.machine.damage()
+        {
+            self.is_needed = true;
+            cx.ready.damage = Some(damage);
+        }
+    }
+
+    /// Continues without the response of a peer that has disconnected or takes too long.
+    fn skip_silent_peer(&mut self, cx: &mut Context<'_>) {
+        if let Phase::Asking { peer, deadline, .. } = self.phase
+            && self.peers[peer].is_none_or(|id| deadline <= cx.now || !cx.peers.is_linked(id))
+        {
+            self.peers[peer] = None;
+            self.resume_attempt(None, cx.ready);
+        }
+    }
+
+    /// Returns `true` if the next attempt is due. It has to wait for a running job, which may be
+    /// capturing the next checkpoint.
+    fn is_due(&mut self, now: Time, is_job_running: bool) -> bool {
+        if !matches!(self.phase, Phase::Idle) {
+            return false;
+        }
+        self.awaits_job = is_job_running && self.next_attempt_at <= now;
+        self.next_attempt_at <= now && !is_job_running && !self.is_receiving
+    }
+
+    fn begin_attempt(&mut self, snapshots: &mut ReplicaSnapshots, cx: &mut Context<'_>) {
+        assert!(!snapshots.is_changing(), "the checkpoint to repair is about to be replaced");
+        if std::mem::take(&mut self.wants_checkpoint) && !cx.machine.is_blocked() {
+            self.next_attempt_at = cx.now + 1;
+            return snapshots.request_file();
+        }
+
+        let others = cx.raft.membership().members.keys().filter(|id| **id != cx.raft.id());
+        self.peers = others.map(|id| Some(*id)).collect();
+        self.attempt += 1;
+        self.error = None;
+        let at = snapshots.newest();
+        if at.index == Index(0) {
+            // There is no checkpoint yet, so the log has everything.
+            self.phase = Phase::Replaying(Some(Box::new(cx.machine.before_first_entry())));
+            return;
+        }
+        self.phase = Phase::Repairing;
+        let fresh = Box::new(cx.machine.fresh());
+        let job =
+            RepairJob::Begin { attempt: self.attempt, at, machine: fresh, peers: self.peers.len() };
+        cx.ready.file_jobs.push(SnapshotJob::Repair(job));
+    }
+
+    /// Lets the state machine continue its part of the attempt.
+    fn resume_attempt(&mut self, response: Option<Bytes>, ready: &mut Ready) {
+        self.phase = Phase::Repairing;
+        let job = RepairJob::Continue { attempt: self.attempt, response };
+        ready.file_jobs.push(SnapshotJob::Repair(job));
+    }
+
+    fn cancel_attempt(&mut self, ready: &mut Ready) {
+        if !matches!(std::mem::take(&mut self.phase), Phase::Idle) {
+            self.attempt += 1;
+            ready.file_jobs.push(SnapshotJob::Repair(RepairJob::Cancel));
+        }
+    }
+
+    /// Handles the result of the current attempt's job. `checkpoint` is the index of the checkpoint that
+    /// is being repaired.
+    fn handle_step(&mut self, step: RepairStep, checkpoint: Index, cx: &mut Context<'_>) {
+        match step {
+            RepairStep::Ask(peer, request) => {
+                let id = self.peers.get(peer).copied().flatten();
+                let Some(to) = id.filter(|id| cx.peers.is_linked(*id)) else {
+                    return self.resume_attempt(None, cx.ready);
+                };
+                let number = cx.peers.next_number();
+                cx.ready.ask_peer(to, number, Request::Fetch { checkpoint, request });
+                let deadline = cx.now + RESPONSE_TIMEOUTS * self.election_timeout;
+                self.phase = Phase::Asking { peer, number, deadline };
+            }
+            RepairStep::Paused => self.resume_attempt(None, cx.ready),
+            RepairStep::Loaded(machine, error) => {
+                self.error = self.error.take().or(error);
+                self.phase = Phase::Replaying(Some(machine));
+            }
+            RepairStep::Failed(why) => {
+                self.error = Some(why);
+                self.fail_attempt(cx);
+            }
+        }
+    }
+
+    /// Passes a peer's reply to the repair, if the repair is waiting for it.
+    pub(super) fn receive_fetched(
+        &mut self,
+        from: NodeId,
+        request: u64,
+        answer: &Answer,
+        cx: &mut Context<'_>,
+    ) {
+        if let Phase::Asking { peer, number, .. } = self.phase
+            && (Some(from), request) == (self.peers[peer], number)
+        {
+            let response =
+                if let Answer::Fetched(data) = answer { Some(data.clone()) } else { None };
+            self.resume_attempt(response, cx.ready);
+        }
+    }
+
+    /// Returns the new state while it replays the log, unless a job owns it.
+    fn new_state(&self) -> Option<&Machine> {
+        if let Phase::Replaying(slot) = &self.phase { slot.as_deref() } else { None }
+    }
+
+    fn take_new_state(&mut self) -> Box<Machine> {
+        let Phase::Replaying(slot) = &mut self.phase else {
+            panic!("no new state replays the log")
+        };
+        slot.take().expect("no job owns the new state")
+    }
+
+    /// Lets a job apply `entries` to the new state.
+    fn replay(&mut self, entries: Vec<Entry>, ready: &mut Ready) {
+        if !entries.is_empty() {
+            let machine = self.take_new_state();
+            let job = RepairJob::Replay { attempt: self.attempt, machine, entries };
+            ready.file_jobs.push(SnapshotJob::Repair(job));
+        }
+    }
+
+    /// Schedules the next attempt, and requests a snapshot from the leader.
+    fn fail_attempt(&mut self, cx: &mut Context<'_>) {
+        let limit = if cx.peers.linked.is_empty() { DOUBLINGS_ALONE_MAX } else { DOUBLINGS_MAX };
+        self.next_attempt_at = cx.now + (self.election_timeout << self.failures.min(limit));
+        self.failures = self.failures.saturating_add(1);
+        self.wants_checkpoint = true;
+        self.phase = Phase::Idle;
+
+        if !self.needs_snapshot() {
+            return;
+        }
+        if self.failures == FAILURES_UNTIL_PERMANENT
+            && let Some(why) = &self.error
+        {
+            cx.ready.warning =
+                Some(format!("cannot repair a corrupt file yet: {why}; {CANNOT_REPAIR_ADVICE}"));
+        }
+        // A leader is not connected to itself. It first gives up leadership.
+        if let Some(leader) = cx.raft.leader().filter(|id| cx.peers.is_linked(*id))
+            && let Some(own) = cx.raft.membership().members.get(&cx.raft.id())
+        {
+            let request = Request::Resync { member: own.address.clone() };
+            cx.ready.ask_peer(leader, cx.peers.next_number(), request);
+        }
+    }
+
+    /// Continues the repair with a state that was restored from a leader's snapshot.
+    pub(super) fn continue_from(&mut self, machine: Machine, ready: &mut Ready) {
+        self.cancel_attempt(ready);
+        self.error = None;
+        self.phase = Phase::Replaying(Some(Box::new(machine)));
+    }
+
+    /// Records that an installed snapshot has replaced the state, along with any corrupt files.
+    pub(super) fn end_by_snapshot(&mut self, machine: &Machine, ready: &mut Ready) {
+        self.cancel_attempt(ready);
+        machine.forget_damage_of_other_files();
+        ready.is_repaired |= self.is_needed && machine.damage().is_none();
+        self.finish(self.last_step);
+    }
+
+    fn finish(&mut self, now: Time) {
+        self.phase = Phase::Idle;
+        self.is_needed = false;
+        self.wants_checkpoint = false;
+        self.failures = 0;
+        self.error = None;
+        // If the corruption keeps coming back, do not spend all the time on repairs.
+        self.next_attempt_at = now + self.election_timeout;
+    }
 }
 
 impl Replica {
@@ -178,35 +372,24 @@ impl Replica {
 
     /// Advances the repair, or starts an attempt if one is due.
     pub(super) fn continue_file_repair(&mut self, now: Time) {
-        let repair = &mut self.file_repair;
-        repair.last_step = now;
-        repair.replaying_since =
-            repair.is_replaying().then_some(repair.replaying_since.unwrap_or(now));
+        self.file_repair.note_step(now);
         if !self.condition.may_repair() {
-            return self.cancel_attempt();
+            return self.file_repair.cancel_attempt(&mut self.ready);
         }
-        if !self.file_repair.is_needed {
-            let Some(damage) = self.machine.damage() else { return };
-            self.file_repair.is_needed = true;
-            self.ready.damage = Some(damage);
+        self.file_repair.look_for_corruption(context!(self, now));
+        if !self.file_repair.is_needed() {
+            return;
         }
         if self.machine.is_blocked() {
             self.step_aside(now);
         }
 
-        match self.file_repair.phase {
-            Phase::Idle => self.begin_attempt(now),
-            Phase::Repairing => {}
-            Phase::Asking { peer, deadline, .. } => {
-                let is_linked =
-                    self.file_repair.peers[peer].is_some_and(|id| self.peers.is_linked(id));
-                if deadline <= now || !is_linked {
-                    self.file_repair.peers[peer] = None;
-                    self.resume_attempt(None);
-                }
-            }
-            Phase::Replaying(_) => self.continue_replay(now),
+        self.file_repair.skip_silent_peer(context!(self, now));
+        let is_due = self.file_repair.is_due(now, self.jobs.is_working);
+        if is_due && !self.snapshots.is_changing() && !self.stopping {
+            self.file_repair.begin_attempt(&mut self.snapshots, context!(self, now));
         }
+        self.continue_replay(now);
     }
 
     /// Returns `true` if this member is blocked, and its repair keeps failing.
@@ -233,136 +416,53 @@ impl Replica {
     fn step_aside(&mut self, now: Time) {
         let reason = self.reason_of_block();
         self.queries.refuse_all(&reason, &mut self.ready);
-        self.refuse_snapshot_requests(&reason);
-        if let Some((_, origin)) = self.verifier.hash_request.take() {
-            self.refuse_hash(now, origin, REPAIRING);
-        }
+        self.snapshots.refuse_requests(&reason, &mut self.ready);
+        self.verifier.give_up_hash(REPAIRING, context!(self, now));
         // Let the core evict the committed entries from memory, however long the repair takes. They
         // are read back from the disk afterward.
         self.step_core(now, Input::Applied(self.log.bound));
     }
 
-    fn begin_attempt(&mut self, now: Time) {
-        let repair = &mut self.file_repair;
-        repair.awaits_job = self.jobs.is_working && repair.next_attempt_at <= now;
-        // A running job may be capturing the next checkpoint.
-        let is_settled =
-            !self.jobs.is_working && !self.snapshots.is_changing() && !repair.is_receiving;
-        if now < repair.next_attempt_at || !is_settled || self.stopping {
-            return;
-        }
-        if std::mem::take(&mut repair.wants_checkpoint) && !self.machine.is_blocked() {
-            repair.next_attempt_at = now + 1;
-            return self.snapshots.request_file();
-        }
-
-        let me = self.raft.id();
-        let others = self.raft.membership().members.keys().filter(|id| **id != me);
-        repair.peers = others.map(|id| Some(*id)).collect();
-        repair.attempt += 1;
-        repair.error = None;
-        let at = self.snapshots.newest;
-        if at.index == Index(0) {
-            // There is no checkpoint yet, so the log has everything.
-            repair.phase = Phase::Replaying(Some(Box::new(self.machine.before_first_entry())));
-            return self.continue_replay(now);
-        }
-        repair.phase = Phase::Repairing;
-        let machine = Box::new(self.machine.fresh());
-        let job =
-            RepairJob::Begin { attempt: repair.attempt, at, machine, peers: repair.peers.len() };
-        self.ready.file_jobs.push(SnapshotJob::Repair(job));
-    }
-
-    /// Lets the state machine continue its part of the attempt.
-    fn resume_attempt(&mut self, response: Option<Bytes>) {
-        self.file_repair.phase = Phase::Repairing;
-        let job = RepairJob::Continue { attempt: self.file_repair.attempt, response };
-        self.ready.file_jobs.push(SnapshotJob::Repair(job));
-    }
-
-    fn cancel_attempt(&mut self) {
-        if !matches!(std::mem::take(&mut self.file_repair.phase), Phase::Idle) {
-            self.file_repair.attempt += 1;
-            self.ready.file_jobs.push(SnapshotJob::Repair(RepairJob::Cancel));
-        }
-    }
-
     /// Handles the result of a [`RepairJob`].
     pub fn handle_repair_done(&mut self, now: Time, done: RepairDone) {
         self.begin_call(now);
-        let step = match done {
-            RepairDone::Step(attempt, step) if attempt == self.file_repair.attempt => step,
-            RepairDone::Step(..) => return,
+        let ready = &mut self.ready;
+        match done {
+            RepairDone::Step(attempt, step) if attempt == self.file_repair.attempt => {
+                let checkpoint = self.snapshots.newest().index;
+                self.file_repair.handle_step(step, checkpoint, context!(self, now));
+            }
+            RepairDone::Step(..) => {}
             RepairDone::Response(origin, Ok(data)) if data.len() > RESPONSE_BYTES_MAX => {
                 // An oversized frame would make the peer close the connection.
                 let why = format!("the response is above the limit of {RESPONSE_BYTES_MAX} bytes");
-                return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why));
+                ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why));
             }
-            RepairDone::Response(origin, Ok(data)) => {
-                return self.ready.reply(origin, Answer::Fetched(data));
-            }
+            RepairDone::Response(origin, Ok(data)) => ready.reply(origin, Answer::Fetched(data)),
             RepairDone::Response(origin, Err(why)) => {
-                return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why));
+                ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why))
             }
-        };
-        match step {
-            RepairStep::Ask(peer, request) => self.ask_peer(now, peer, request),
-            RepairStep::Paused => self.resume_attempt(None),
-            RepairStep::Loaded(machine, error) => {
-                self.file_repair.error = self.file_repair.error.take().or(error);
-                self.file_repair.phase = Phase::Replaying(Some(machine));
-            }
-            RepairStep::Failed(why) => {
-                self.file_repair.error = Some(why);
-                self.fail_attempt(now);
-            }
-        }
-    }
-
-    fn ask_peer(&mut self, now: Time, peer: usize, request: Bytes) {
-        let id = self.file_repair.peers.get(peer).copied().flatten();
-        let Some(to) = id.filter(|id| self.peers.is_linked(*id)) else {
-            return self.resume_attempt(None);
-        };
-        let checkpoint = self.snapshots.newest.index;
-        let number = self.send_to_peer(to, Request::Fetch { checkpoint, request });
-        let deadline = now + RESPONSE_TIMEOUTS * self.file_repair.election_timeout;
-        self.file_repair.phase = Phase::Asking { peer, number, deadline };
-    }
-
-    /// Sends a request of this member's own to a peer, and returns the number of the request.
-    fn send_to_peer(&mut self, to: NodeId, request: Request) -> u64 {
-        let number = self.next_number();
-        let (owner, user) = (ClientId::default(), UserId::ROOT);
-        self.ready.forwards.push(Forward { to, number, client: URGENT, owner, user, request });
-        number
-    }
-
-    /// Passes a peer's reply to the repair, if the repair is waiting for it.
-    pub(super) fn receive_fetched(&mut self, from: NodeId, request: u64, answer: &Answer) {
-        if let Phase::Asking { peer, number, .. } = self.file_repair.phase
-            && (Some(from), request) == (self.file_repair.peers[peer], number)
-        {
-            let response =
-                if let Answer::Fetched(data) = answer { Some(data.clone()) } else { None };
-            self.resume_attempt(response);
         }
     }
 
     /// Handles the request of a peer that is repairing its checkpoint at the index `checkpoint`.
-    pub(super) fn serve_fetch(&mut self, origin: Origin, checkpoint: Index, request: Bytes) {
+    pub(super) fn serve_fetch(
+        &mut self,
+        origin: Origin,
+        checkpoint: Index,
+        request: Bytes,
+    ) -> Result<(), Reason> {
         // A response can contain deleted values. A client's fetch is never forwarded, so a
         // forwarded one is a member's own.
         if !origin.forwarded {
             let what = "only a member of the cluster may fetch data for a repair".into();
-            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
+            return Err(Reason::Invalid(what));
         }
         if self.persistence() != Persistence::Files || !self.trusts_own_files() {
             let what = "this member has no files that are known to be correct".into();
-            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
+            return Err(Reason::Invalid(what));
         }
-        let at = self.snapshots.newest;
+        let at = self.snapshots.newest();
         if at.index < checkpoint.min(self.machine.applied()) {
             // The data may still be only in memory. Write it out for the peer's next attempt.
             self.snapshots.request_file();
@@ -370,47 +470,37 @@ impl Replica {
         let job =
             RepairJob::Respond { origin, at, machine: Box::new(self.machine.fresh()), request };
         self.ready.file_jobs.push(SnapshotJob::Repair(job));
+        Ok(())
     }
 
     /// Gives the new state its next entries, or switches to it once it has caught up.
     fn continue_replay(&mut self, now: Time) {
-        let Phase::Replaying(slot) = &mut self.file_repair.phase else { return };
-        let Some(machine) = slot.take() else { return };
-        let base = machine.restored_snapshot().map_or(Index(0), |base| base.at.index);
-        if base < self.snapshots.newest.index {
+        let Some(new) = self.file_repair.new_state() else { return };
+        let base = new.restored_snapshot().map_or(Index(0), |base| base.at.index);
+        let (replayed, applied) = (new.applied(), self.machine.applied());
+        if base < self.snapshots.newest().index {
             // A checkpoint that was already under way has overtaken a leader's snapshot, and the
             // log that the new state needs may be gone.
-            self.needs_step = true;
-            return self.cancel_attempt();
-        }
-        let (replayed, applied) = (machine.applied(), self.machine.applied());
-        if replayed < applied {
-            let bytes_max = self.limits.apply_bytes_max;
-            let entries = self.log.entries_to_apply(
-                replayed,
-                applied,
-                bytes_max,
-                &self.raft,
-                &mut self.ready,
-            );
-            if !entries.is_empty() {
-                let job = RepairJob::Replay { attempt: self.file_repair.attempt, machine, entries };
-                return self.ready.file_jobs.push(SnapshotJob::Repair(job));
-            }
+            self.step.is_needed = true;
+            self.file_repair.cancel_attempt(&mut self.ready);
+        } else if replayed < applied {
+            let Self { log, raft, ready, limits, .. } = self;
+            let entries =
+                log.entries_to_apply(replayed, applied, limits.apply_bytes_max, raft, ready);
+            self.file_repair.replay(entries, ready);
         } else if self.jobs.is_working {
             self.file_repair.awaits_job = true;
-        } else if !self.snapshots.is_changing() {
+        } else if !self.snapshots.is_changing() && base <= self.raft.durable_index() {
             // The old checkpoint is about to be deleted, so the new one must be usable after a
             // crash. That requires its last entry to be durable in the log.
-            if base <= self.raft.durable_index() {
-                return self.switch_to(now, machine);
-            }
+            self.switch_to_new_state(now);
         }
-        *slot = Some(machine);
     }
 
-    /// Replaces the state with `machine`, which has applied at least the same entries.
-    fn switch_to(&mut self, now: Time, mut machine: Box<Machine>) {
+    /// Replaces the state with the new one, which has applied at least the same entries.
+    fn switch_to_new_state(&mut self, now: Time) {
+        let mut machine = self.file_repair.take_new_state();
+        assert!(machine.applied() >= self.machine.applied(), "a repair must not undo entries");
         let skipped = machine.applied().0 - self.machine.applied().0;
         machine.suppress_output_until(self.machine.shown);
         machine.forget_damage_of_other_files();
@@ -421,7 +511,7 @@ impl Replica {
         self.clock.observe(self.machine.time);
 
         if let Some(at) = self.machine.restored_snapshot().map(|base| base.at) {
-            self.snapshots.newest = at;
+            self.snapshots.note_repair(at);
             self.ready.pruned = Some(at);
             self.ready.replaced = Some(old);
             if skipped > 0 {
@@ -430,43 +520,16 @@ impl Replica {
                 self.ready.installed = Some(InstalledSnapshot { at, skipped });
             }
         }
-        if self.machine.applied() > self.snapshots.newest.index {
+        if self.machine.applied() > self.snapshots.newest().index {
             // This also replaces a corrupt checkpoint that was skipped at startup.
             self.snapshots.request_file();
         }
 
         if self.machine.damage().is_some() {
-            self.fail_attempt(now);
+            self.file_repair.fail_attempt(context!(self, now));
         } else {
             self.ready.is_repaired = true;
-            self.file_repair.phase = Phase::Idle;
-            self.reset_file_repair(now);
-        }
-    }
-
-    /// Schedules the next attempt, and requests a snapshot from the leader.
-    fn fail_attempt(&mut self, now: Time) {
-        let repair = &mut self.file_repair;
-        let limit = if self.peers.linked.is_empty() { DOUBLINGS_ALONE_MAX } else { DOUBLINGS_MAX };
-        repair.next_attempt_at = now + (repair.election_timeout << repair.failures.min(limit));
-        repair.failures = repair.failures.saturating_add(1);
-        repair.wants_checkpoint = true;
-        repair.phase = Phase::Idle;
-
-        if !repair.needs_snapshot() {
-            return;
-        }
-        if repair.failures == FAILURES_UNTIL_PERMANENT
-            && let Some(why) = &repair.error
-        {
-            self.ready.warning =
-                Some(format!("cannot repair a corrupt file yet: {why}; {CANNOT_REPAIR_ADVICE}"));
-        }
-        // A leader is not connected to itself. It first gives up leadership.
-        if let Some(leader) = self.raft.leader().filter(|id| self.peers.is_linked(*id))
-            && let Some(member) = self.address_of(self.raft.id()).map(str::to_owned)
-        {
-            self.send_to_peer(leader, Request::Resync { member });
+            self.file_repair.finish(now);
         }
     }
 
@@ -474,35 +537,10 @@ impl Replica {
     /// member's corrupt checkpoint.
     #[must_use]
     pub fn can_repair_from(&self, at: LogId) -> bool {
-        self.file_repair.is_needed
+        self.file_repair.is_needed()
             && self.condition.may_vote()
-            && self.snapshots.newest.index < at.index
+            && self.snapshots.newest().index < at.index
             && at.index <= self.raft.commit_index()
             && self.raft.term_at(at.index) == Ok(at.term)
-    }
-
-    /// Continues the repair with a state that was restored from a leader's snapshot.
-    pub(super) fn repair_from(&mut self, machine: Machine) {
-        self.cancel_attempt();
-        self.file_repair.error = None;
-        self.file_repair.phase = Phase::Replaying(Some(Box::new(machine)));
-    }
-
-    /// Records that an installed snapshot has replaced the state, along with any corrupt files.
-    pub(super) fn end_file_repair_by_snapshot(&mut self) {
-        self.cancel_attempt();
-        self.machine.forget_damage_of_other_files();
-        self.ready.is_repaired |= self.file_repair.is_needed && self.machine.damage().is_none();
-        self.reset_file_repair(self.file_repair.last_step);
-    }
-
-    fn reset_file_repair(&mut self, now: Time) {
-        let repair = &mut self.file_repair;
-        repair.is_needed = false;
-        repair.wants_checkpoint = false;
-        repair.failures = 0;
-        repair.error = None;
-        // If the corruption keeps coming back, do not spend all the time on repairs.
-        repair.next_attempt_at = now + repair.election_timeout;
     }
 }

@@ -56,7 +56,7 @@ impl Replica {
             admitted = self.admit_request(&queued);
         }
         let reason = match admitted {
-            Ok(copied_bytes) => return self.proposals.queue_copying(queued, copied_bytes),
+            Ok(copied_bytes) => return self.proposals.queue(queued, copied_bytes),
             Err(reason) => reason,
         };
 

@@ -27,6 +27,7 @@ use raftwright_log::Entry;
 use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::{Answer, ErrorSource};
 
+use super::context::context;
 use super::frozen_state::FrozenState;
 use super::machine::Machine;
 use super::queries::{PendingRead, ReadNumber, ReadResult};
@@ -296,14 +297,14 @@ impl Replica {
     #[must_use]
     pub fn has_backlog(&self) -> bool {
         let is_apply_paused = self.log.is_reading_ahead()
-            || self.snapshots.awaits_durable_log
+            || self.snapshots.awaits_durable_log()
             || self.is_last_database_commit_begun()
             || self.file_repair.is_replaying()
-            || self.is_at_wanted_hash();
+            || self.verifier.is_at_wanted_hash(&self.machine);
         let has_work = !self.is_machine_busy()
             && (self.is_behind() && !is_apply_paused
                 || self.queries.has_backlog(&self.machine)
-                || self.has_verification_work()
+                || self.verifier.has_work(&self.raft, &self.machine)
                 || self.has_file_work()
                 || !self.postponed.is_empty());
         self.condition.may_apply() && (has_work || self.can_fill_database())
@@ -328,7 +329,8 @@ impl Replica {
         }
 
         self.queries.wake_waiting_reads(now, &self.machine, self.limits.change_checks_max);
-        let snapshot = self.prepare_hash(now).or_else(|| self.prepare_snapshot(now));
+        let to_hash = self.verifier.prepare_hash(context!(self, now));
+        let snapshot = to_hash.or_else(|| self.prepare_snapshot(now));
         // The position of the snapshot is already fixed, so the same job must not apply entries.
         let entries = match snapshot {
             Some(_) => Vec::new(),
@@ -360,7 +362,7 @@ impl Replica {
         }
 
         if let Some(commits) = &mut self.database_commits {
-            commits.bytes += entries.iter().map(|entry| entry.payload.len() as u64).sum::<u64>();
+            commits.count_entries(&entries);
         }
         self.jobs.last_number += 1;
         let number = self.jobs.last_number;
@@ -384,8 +386,8 @@ impl Replica {
             snapshot,
             wants_file: self.persistence() != Persistence::Database
                 || is_file_due
-                || self.verifier.capturing.is_some(),
-            is_for_hash: self.verifier.capturing.is_some(),
+                || self.verifier.is_capturing(),
+            is_for_hash: self.verifier.is_capturing(),
             now,
             answer_bytes_max: self.limits.answer_bytes_max,
         }));
@@ -399,9 +401,7 @@ impl Replica {
         }
         let applied = self.machine.applied();
         let mut bound = self.apply_bound(now);
-        // Pause at the index of a requested hash, because all members must hash their state at
-        // exactly that index.
-        if let Some((index, _)) = self.verifier.hash_request {
+        if let Some(index) = self.verifier.wanted_index() {
             bound = bound.min(index);
         }
         let bytes_max = self.limits.apply_bytes_max;
@@ -425,7 +425,7 @@ impl Replica {
             "received the result of job {number}, which is not the running job"
         );
         self.jobs.is_working = false;
-        self.needs_step |= std::mem::take(&mut self.file_repair.awaits_job);
+        self.step.is_needed |= self.file_repair.note_job_end();
 
         if std::mem::take(&mut self.jobs.is_replaced) {
             // A leader's snapshot replaced the state machine during the job. Discard the results,
@@ -466,7 +466,11 @@ impl Replica {
         self.note_refusals(now, Asked::Read);
 
         if let Some(frozen) = frozen.filter(|_| self.condition.lost_files().is_none()) {
-            self.use_frozen_state(frozen);
+            if self.verifier.is_capturing() {
+                self.verifier.hash_copy(frozen, &mut self.ready);
+            } else {
+                self.write_snapshot(frozen);
+            }
         }
         self.follow_database_commits(now);
         self.take_ready(now, ready);
@@ -481,8 +485,9 @@ impl Replica {
             self.compare_digests(entry.index, entry.digest);
             if let Some(Answer::Verified(result)) = verified
                 && self.condition.may_vote()
+                && let Some(divergence) = self.verifier.apply_result(&result, context!(self, now))
             {
-                self.apply_verification(now, &result);
+                self.stop_serving(divergence);
             }
             if !self.condition.may_vote() {
                 break;

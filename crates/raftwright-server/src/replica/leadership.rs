@@ -137,7 +137,8 @@ impl Replica {
     #[must_use]
     pub fn fitness_report(&self) -> FitnessReport {
         let Leadership { election_timeout: timeout, last_step: now, .. } = self.leadership;
-        let is_slow = self.jobs.running_ms(now) >= timeout || self.apply_lag_ms(now) >= timeout;
+        let lag_ms = self.leader.lag_ms(now, self.machine.applied()).unwrap_or(0);
+        let is_slow = self.jobs.running_ms(now) >= timeout || lag_ms >= timeout;
         FitnessReport {
             free_log_bytes: self.space.own_free,
             is_full: self.raft.room_of(self.raft.id()) < Room::Everything,

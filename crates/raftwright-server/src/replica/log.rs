@@ -35,14 +35,6 @@ pub(super) struct ReplicaLog {
     for_machine: Option<u64>,
 }
 
-/// Entries outside the log buffer that the core's outputs may refer to during the current call.
-/// They were just received from the leader or just read from disk.
-#[derive(Debug, Default)]
-pub(super) struct ReferencedEntries {
-    pub(super) received: Chunk,
-    pub(super) read: Chunk,
-}
-
 impl ReplicaLog {
     /// Creates the state for a recovered log that ends at `last` and is committed up to `bound`.
     pub(super) fn new(last: Index, bound: Index) -> Self {
@@ -75,7 +67,8 @@ impl ReplicaLog {
         }
     }
 
-    /// Returns the encoded log entries that a message to a peer must carry.
+    /// Returns the encoded log entries that a message to a peer must carry. Entries that have
+    /// left the buffer are in `read`.
     ///
     /// # Panics
     /// Panics if the entries that the message refers to are not available. That means that the core
@@ -83,7 +76,7 @@ impl ReplicaLog {
     pub(super) fn encoded_entries_of_message(
         &mut self,
         message: &Message,
-        context: &ReferencedEntries,
+        read: &Chunk,
     ) -> Vec<Bytes> {
         let Message::AppendEntries(append) = message else { return Vec::new() };
         if append.entries.is_empty() {
@@ -93,7 +86,7 @@ impl ReplicaLog {
         let last = Index(append.prev_log_id.index.0 + append.entries.len() as u64);
         self.buffer
             .slice(first, last)
-            .or_else(|| context.read.encoded_entries(first, last))
+            .or_else(|| read.encoded_entries(first, last))
             .unwrap_or_else(|| panic!("cannot send entries {first} to {last}: not in memory"))
     }
 

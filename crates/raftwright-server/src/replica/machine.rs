@@ -369,6 +369,9 @@ impl Machine {
     }
 
     /// Returns the last applied configuration that is not joint, and its index.
+    ///
+    /// Use this configuration to find out which members were removed. A later one may still be
+    /// rolled back.
     #[must_use]
     pub fn final_membership(&self) -> (Index, &Membership) {
         (self.final_membership.0, &self.final_membership.1)

@@ -13,8 +13,7 @@ use raftwright_log::Kind;
 use raftwright_protocol::MemberData;
 use raftwright_protocol::member_data::{DataByMember, MEMBER_NAME, encode_member_data};
 
-use super::proposals::{EntryHeader, QueuedRequest};
-use super::{Machine, Origin, Replica};
+use super::{Machine, Replica};
 
 impl Replica {
     /// Proposes an entry with the member data that differs from the replicated copy. Does nothing
@@ -27,10 +26,7 @@ impl Replica {
         now: Time,
         running: impl Iterator<Item = (NodeId, &'a MemberData)>,
     ) {
-        // Wait for the leader's previous proposal to be applied, because it may change the
-        // replicated copy.
-        let is_ready = self.raft.is_leader() && self.machine.applied() >= self.own_command_at;
-        if !is_ready {
+        if !self.raft.is_leader() || !self.own_entries.are_applied(&self.machine) {
             return;
         }
         let changed = running.filter(|(id, data)| self.machine.needs_record(*id, data));
@@ -40,14 +36,7 @@ impl Replica {
         }
 
         self.begin_call(now);
-        self.proposals.queue(QueuedRequest {
-            origin: Origin::NOBODY,
-            kind: Kind::MEMBER_DATA,
-            header: EntryHeader::new(None, &[]),
-            command: encode_member_data(&changed).into(),
-        });
-        self.propose_queued_requests(now);
-        self.own_command_at = self.raft.last_log_id().index;
+        self.propose_own_entry(now, Kind::MEMBER_DATA, encode_member_data(&changed));
     }
 }
 

@@ -10,13 +10,13 @@
 //! 2. The server's incarnation arrives in [`Replica::continue_change`], which passes the change to
 //!    the Raft core.
 //! 3. The core adds the server as a learner, and promotes it once it has caught up.
-//! 4. The core reports the outcome, and [`Replica::answer_change`] replies to the client.
+//! 4. The core reports the outcome, and [`MemberRequests::answer_change`] replies to the client.
 
 use std::collections::BTreeMap;
 
 use raftwright_core::{
-    Change, ChangeKind, ChangeOutcome, ChangeRefused, Input, Member, NodeId, PendingChange,
-    RequestId, RoleKind, Time,
+    Change, ChangeKind, ChangeOutcome, ChangeRefused, Input, Member, Membership, NodeId,
+    PendingChange, Raft, RequestId, RoleKind, Time,
 };
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
@@ -26,7 +26,10 @@ use raftwright_protocol::{
     Refusal, fill,
 };
 
-use super::proposals::{EntryHeader, QueuedRequest};
+use super::context::{Context, context};
+use super::peers::Peers;
+use super::proposals::QueuedRequest;
+use super::repair::{check_not_being_repaired, obsolete_repair};
 use super::{Origin, Ready, Replica};
 
 /// Maximum number of concurrent identity requests to servers that are about to be added.
@@ -55,10 +58,10 @@ pub(super) struct MemberRequests {
 
 /// Membership change requested by a client.
 #[derive(Debug)]
-pub(super) struct ChangeRequest {
-    pub(super) origin: Origin,
-    pub(super) request: RequestId,
-    pub(super) change: MemberChange,
+struct ChangeRequest {
+    origin: Origin,
+    request: RequestId,
+    change: MemberChange,
 }
 
 /// The next step of a requested membership change.
@@ -142,95 +145,73 @@ impl MemberRequests {
             origins.retain(|origin| origin.connection != connection);
         }
     }
+
+    /// Asks the server at `address` for its identity, and keeps the change until it responds.
+    fn request_identity(
+        &mut self,
+        requested: ChangeRequest,
+        address: String,
+        cx: &mut Context<'_>,
+    ) -> Result<(), Reason> {
+        if self.awaiting_identity.len() >= IDENTITY_REQUESTS_MAX {
+            return Err(Reason::Busy { what: "too many servers are being added at once".into() });
+        }
+        let number = cx.peers.next_number();
+        self.awaiting_identity.insert(number, requested);
+        cx.ready.identity_requests.push((number, address));
+        Ok(())
+    }
+
+    /// Lets a client wait for the result of a change that is about to be proposed.
+    fn await_result(&mut self, ChangeRequest { origin, request, change }: ChangeRequest) {
+        self.changes.entry(request).or_insert_with(|| (change, Vec::new())).1.push(origin);
+    }
+
+    /// Answers the clients of a membership change that has finished or was rejected.
+    pub(super) fn answer_change(
+        &mut self,
+        request: RequestId,
+        result: Result<ChangeOutcome, ChangeRefused>,
+        membership: &Membership,
+        ready: &mut Ready,
+    ) {
+        let Some((requested, origins)) = self.changes.remove(&request) else { return };
+        let answer = match result {
+            Ok(outcome) => Answer::Changed(answer_of_outcome(outcome)),
+            Err(refused) => answer_of_refusal(membership, refused, &requested),
+        };
+        ready.reply_all(origins, &answer);
+    }
+
+    /// Rate-limits transfers. A request that arrives during a transfer joins that transfer, and is exempt.
+    fn check_transfer_rate(&mut self, now: Time, raft: &Raft) -> Result<(), Reason> {
+        let pause = self.transfer_pause;
+        self.transferred.take_if(|last| *last + pause <= now);
+        if self.transferred.is_some() && raft.handing_over().is_none() {
+            let what = format!("the last leadership transfer was less than {pause} ms ago");
+            return Err(Reason::Busy { what });
+        }
+        Ok(())
+    }
 }
 
 impl Replica {
-    /// Finds the member with this address in the current configuration.
-    pub(super) fn member_at(&self, address: &str) -> Option<(NodeId, &Member)> {
-        let mut members = self.membership().members.iter();
-        members.find(|(_, member)| member.address == address).map(|(id, member)| (*id, member))
-    }
-
-    /// Finds a member by ID or by address.
-    ///
-    /// Two members can share an address while one replaces the other. The address then refers to
-    /// the old member, which has the lower ID.
-    fn member_named(&self, name: &MemberName) -> Result<(NodeId, &Member), Reason> {
-        let found = match name {
-            MemberName::Id(id) => self.membership().members.get(id).map(|member| (*id, member)),
-            MemberName::Address(address) => self.member_at(address),
-        };
-        found.ok_or_else(|| not_member_reason(name))
-    }
-
     /// Handles a client's request for a membership change.
-    pub(super) fn change_members(&mut self, now: Time, requested: ChangeRequest) {
-        match self.next_step(&requested) {
-            Ok(ChangeStep::Core(core)) => self.propose_change(now, requested, core),
-            Ok(ChangeStep::RequestIdentity(_))
-                if self.members.awaiting_identity.len() >= IDENTITY_REQUESTS_MAX =>
-            {
-                let what = "too many servers are being added at once".into();
-                self.ready.refuse(requested.origin, Outcome::NotApplied, Reason::Busy { what });
+    pub(super) fn change_members(
+        &mut self,
+        now: Time,
+        origin: Origin,
+        request: RequestId,
+        change: MemberChange,
+    ) -> Result<(), Reason> {
+        let requested = ChangeRequest { origin, request, change };
+        match next_step(&requested, &self.raft, &self.peers)? {
+            ChangeStep::Core(core) => self.propose_change(now, requested, core),
+            ChangeStep::RequestIdentity(address) => {
+                self.members.request_identity(requested, address, context!(self, now))?
             }
-            Ok(ChangeStep::RequestIdentity(address)) => {
-                let number = self.next_number();
-                self.members.awaiting_identity.insert(number, requested);
-                self.ready.identity_requests.push((number, address));
-            }
-            Err(reason) => self.ready.refuse(requested.origin, Outcome::NotApplied, reason),
         }
-    }
-
-    /// Returns the next step of a membership change, or the reason for rejecting it.
-    fn next_step(&self, requested: &ChangeRequest) -> Result<ChangeStep, Reason> {
-        use ChangeStep::{Core, RequestIdentity};
-        Ok(match &requested.change {
-            // This is a retry. The core looks it up by request ID and ignores the change, so any
-            // placeholder will do.
-            _ if self.is_known_change(requested.request) => Core(Change::Remove(NodeId(0))),
-            MemberChange::Add(address) => match self.member_at(address) {
-                // The identity of a connected member is known. A disconnected member may have a new
-                // data directory by now, so ask for its identity first.
-                Some((id, member)) if id == self.raft.id() || self.peers.is_linked(id) => {
-                    Core(Change::Add(member.clone()))
-                }
-                Some(_) => RequestIdentity(address.clone()),
-                None => RequestIdentity(self.checked_address(address)?),
-            },
-            MemberChange::AddLearner(address) if self.member_at(address).is_some() => {
-                return Err(Reason::AddressTaken { address: address.clone() });
-            }
-            MemberChange::AddLearner(address) => RequestIdentity(self.checked_address(address)?),
-            MemberChange::Invite { address, is_learner } => {
-                let invited =
-                    self.membership().members.values().filter(|member| member.is_invited());
-                if invited.count() >= INVITATIONS_MAX {
-                    return Err(Reason::Invalid(format!(
-                        "the limit of {INVITATIONS_MAX} invited servers is reached; start or \
-                         remove one of them first"
-                    )));
-                }
-                Core(Change::Invite(Member::invited(self.checked_address(address)?, *is_learner)))
-            }
-            MemberChange::Remove(name) => {
-                Core(Change::Remove(self.check_not_being_repaired(self.member_named(name)?.0)?))
-            }
-            MemberChange::Demote(name) => Core(Change::Demote(self.member_named(name)?.0)),
-            MemberChange::Replace { old, new } => self.step_to_replace(old, new)?,
-            MemberChange::Update { member, address } => {
-                let (id, member) = self.member_named(member)?;
-                let member = Member { address: self.checked_address(address)?, ..*member };
-                Core(Change::Update { id, member })
-            }
-        })
-    }
-
-    /// Returns `true` if the change with this request ID is already in progress or finished.
-    fn is_known_change(&self, request: RequestId) -> bool {
-        let membership = self.membership();
-        membership.outcomes.iter().any(|(id, _)| *id == request)
-            || membership.pending_change.as_ref().is_some_and(|change| change.request == request)
+        Ok(())
     }
 
     /// Records the incarnation of the invited member `id`, whose server has just connected. An
@@ -252,67 +233,6 @@ impl Replica {
         self.step_core(now, Input::ChangeMembership { request, change });
     }
 
-    /// Returns `true` if the learner `id` was invited as a voter, and every attempt to promote it has
-    /// timed out. No client waits for that promotion, so the leader has to try again by itself.
-    pub(super) fn is_owed_a_vote(&self, id: NodeId, member: &Member) -> bool {
-        let first = invitation_request(id, member.incarnation);
-        let outcomes = &self.membership().outcomes;
-        let Some(position) = outcomes.iter().position(|(request, _)| *request == first) else {
-            return false;
-        };
-        let has_voted = outcomes[position..].iter().any(|(_, outcome)| {
-            matches!(
-                outcome,
-                ChangeOutcome::Added { id: voter, .. } | ChangeOutcome::Replaced { id: voter, .. }
-                    if *voter == id
-            )
-        });
-        matches!(outcomes[position].1, ChangeOutcome::Undone { .. }) && !has_voted
-    }
-
-    /// Returns the next step in replacing the member `old` with the server at the address `new`.
-    fn step_to_replace(&self, old: &MemberName, new: &str) -> Result<ChangeStep, Reason> {
-        let (old, _) = self.member_named(old)?;
-        let membership = self.membership();
-        // A retried request joins the change that is already in progress.
-        if let Some(PendingChange { kind: ChangeKind::Replace { old: leaving, new: id }, .. }) =
-            membership.pending_change
-            && let Some(member) = membership.members.get(&id)
-            && leaving == old
-            && member.address == new
-        {
-            return Ok(ChangeStep::Core(Change::Replace { old, new: member.clone() }));
-        }
-        match self.member_at(new) {
-            Some((id, learner)) if id != old && !learner.is_invited() => {
-                Ok(ChangeStep::Core(Change::Replace { old, new: learner.clone() }))
-            }
-            _ => self.checked_address(new).map(ChangeStep::RequestIdentity),
-        }
-    }
-
-    /// Checks that an address is in canonical form and usable in this cluster.
-    ///
-    /// If a member's address has no host, such as `:9990`, the cluster runs on one machine. A
-    /// server on another machine could not reach that member, so only loopback addresses are
-    /// accepted.
-    fn checked_address(&self, address: &str) -> Result<String, Reason> {
-        let hostless = |text: &str| text.parse::<Address>().is_ok_and(|a| a.is_hostless());
-        let is_hostless_cluster =
-            self.membership().members.values().any(|member| hostless(&member.address));
-        let joiner = address.parse::<Address>().map_err(|why| Reason::Invalid(why.to_string()))?;
-        // Two spellings of one address would count as two members.
-        if joiner.to_string() != address {
-            return Err(Reason::Invalid(format!(
-                "address '{address}' is not in canonical form; write it as {joiner}"
-            )));
-        }
-        if is_hostless_cluster && !joiner.is_loopback() {
-            return Err(Reason::HostlessCluster { address: address.to_owned() });
-        }
-        Ok(address.to_owned())
-    }
-
     /// Continues a membership change after the new server was asked for its identity.
     ///
     /// `number` is the number from [`super::Ready::identity_requests`]. `result` is the server's
@@ -325,7 +245,8 @@ impl Replica {
             // Check the permission again. The server may have taken seconds to respond, and the
             // user may have lost the permission since.
             let checked = self.machine.check_administrator(origin.user);
-            checked.and_then(|()| self.change_with_identity(&requested.change, result))
+            checked
+                .and_then(|()| change_with_identity(self.membership(), &requested.change, result))
         } else {
             Err(Reason::NotLeader { leader: None })
         };
@@ -336,45 +257,15 @@ impl Replica {
         self.note_refusals(now, Asked::Change);
     }
 
-    /// Builds the change for the Raft core from the result of the identity request.
-    fn change_with_identity(
-        &self,
-        change: &MemberChange,
-        identity: Result<u128, Reason>,
-    ) -> Result<Change, Reason> {
-        let new_member =
-            |address: &String, incarnation| Member { address: address.clone(), incarnation };
-        let started = |address| self.member_at(address).filter(|(_, member)| !member.is_invited());
-        match change {
-            MemberChange::Add(address) => match (started(address), identity) {
-                (Some((_, member)), Ok(incarnation)) if incarnation != member.incarnation => {
-                    Err(Reason::AddressTaken { address: address.clone() })
-                }
-                // Adding an existing member again is allowed even if it does not respond now.
-                (Some((_, member)), _) => Ok(Change::Add(member.clone())),
-                (None, identity) => Ok(Change::Add(new_member(address, identity?))),
-            },
-            MemberChange::AddLearner(address) => Ok(Change::Invite(new_member(address, identity?))),
-            MemberChange::Replace { old, new } => {
-                let (id, _) = self.member_named(old)?;
-                Ok(Change::Replace { old: id, new: new_member(new, identity?) })
-            }
-            // Never reached, because these changes make no identity request.
-            MemberChange::Invite { .. }
-            | MemberChange::Remove(_)
-            | MemberChange::Demote(_)
-            | MemberChange::Update { .. } => Err(not_member_reason(&change.subject())),
-        }
-    }
-
     /// Proposes a membership change to the Raft core.
     fn propose_change(&mut self, now: Time, requested: ChangeRequest, change: Change) {
-        self.cancel_obsolete_repair(now, &change);
-        let ChangeRequest { origin, request, change: requested } = requested;
-        let record = (!self.is_known_change(request)).then(|| requested.to_string());
-        let (_, origins) =
-            self.members.changes.entry(request).or_insert_with(|| (requested, Vec::new()));
-        origins.push(origin);
+        if let Some(learner) = obsolete_repair(self.membership(), &change) {
+            self.propose_repair_step(now, Change::Remove(learner));
+        }
+        let ChangeRequest { origin, request, .. } = requested;
+        let record =
+            (!is_known_change(self.membership(), request)).then(|| requested.change.to_string());
+        self.members.await_result(requested);
         self.step_core(now, Input::ChangeMembership { request, change });
         // Audit only changes that are now in progress. If the core answered immediately, the change
         // has already been removed from `changes`.
@@ -385,104 +276,39 @@ impl Replica {
         }
     }
 
-    /// Answers the clients of a membership change that has finished or was rejected.
-    pub(super) fn answer_change(
-        &mut self,
-        request: RequestId,
-        result: Result<ChangeOutcome, ChangeRefused>,
-    ) {
-        let Some((requested, origins)) = self.members.changes.remove(&request) else { return };
-        let answer = match result {
-            Ok(outcome) => Answer::Changed(answer_of_outcome(outcome)),
-            Err(refused) => match self.success_if_already_done(&requested, &refused) {
-                Some(changed) => Answer::Changed(changed),
-                None => {
-                    Refusal::not_applied(self.change_refusal_reason(refused, &requested)).into()
-                }
-            },
-        };
-        self.ready.reply_all(origins, &answer);
-    }
-
-    /// Returns a successful result if the core rejected a change only because it is already in
-    /// effect. This makes such requests idempotent.
-    fn success_if_already_done(
-        &self,
-        requested: &MemberChange,
-        refused: &ChangeRefused,
-    ) -> Option<Changed> {
-        match (requested, refused) {
-            (MemberChange::Add(address), ChangeRefused::AlreadyMember { id })
-            | (MemberChange::Update { address, .. }, ChangeRefused::AlreadyMember { id }) => {
-                Some(Changed::AlreadyMember { id: *id, address: address.clone() })
-            }
-            (MemberChange::Demote(name), ChangeRefused::NotVoter) => {
-                // If there is no such member, the caller returns the original rejection.
-                let (id, member) = self.member_named(name).ok()?;
-                Some(Changed::AlreadyLearner { id, address: member.address.clone() })
-            }
-            _ => None,
-        }
-    }
-
-    /// Translates the Raft core's rejection of a membership change into a reason for the client.
-    fn change_refusal_reason(&self, refused: ChangeRefused, requested: &MemberChange) -> Reason {
-        let named = |id| self.address_of(id).map_or_else(|| format!("{id}"), str::to_owned);
-        match refused {
-            ChangeRefused::NotLeader { leader } => Reason::NotLeader { leader: leader.map(named) },
-            ChangeRefused::ChangeInProgress { .. } => Reason::ChangeInProgress,
-            ChangeRefused::LeaderNotReady => Reason::LeaderNotReady,
-            ChangeRefused::HandingOver { to } => Reason::HandingOver { to: named(to) },
-            ChangeRefused::NoNewQuorum { down } => {
-                Reason::NoNewQuorum { down: down.into_iter().map(named).collect() }
-            }
-            ChangeRefused::AlreadyMember { id }
-            | ChangeRefused::AddressTaken { id }
-            | ChangeRefused::OtherIncarnation { id } => Reason::AddressTaken { address: named(id) },
-            ChangeRefused::NotMember => not_member_reason(&requested.subject()),
-            ChangeRefused::NotVoter => {
-                Reason::NotVoter { address: requested.subject().to_string() }
-            }
-            ChangeRefused::LastMember => Reason::LastMember,
-        }
-    }
-
     /// Handles a client's request for a leadership transfer.
-    pub(super) fn transfer_leadership(&mut self, now: Time, origin: Origin, to: Option<String>) {
-        let wanted = to.clone();
+    pub(super) fn transfer_leadership(
+        &mut self,
+        now: Time,
+        origin: Origin,
+        to: Option<String>,
+    ) -> Result<(), Reason> {
         let mut target = None;
-        if let Some(address) = to {
-            let Some((id, _)) = self.member_at(&address) else {
-                let reason = Reason::NotMember { address };
-                return self.ready.refuse(origin, Outcome::NotApplied, reason);
+        if let Some(address) = to.clone() {
+            let Some((id, _)) = member_at(self.membership(), &address) else {
+                return Err(Reason::NotMember { address });
             };
             if id == self.raft.id() {
-                return self.ready.reply(origin, Answer::Transferred { to: address });
+                self.ready.reply(origin, Answer::Transferred { to: address });
+                return Ok(());
             }
             target = Some(id);
         }
-
-        // Rate-limit transfers. A request that arrives during a transfer joins that transfer, and
-        // is exempt.
-        let pause = self.members.transfer_pause;
-        self.members.transferred.take_if(|last| *last + pause <= now);
-        if self.members.transferred.is_some() && self.raft.handing_over().is_none() {
-            let what = format!("the last leadership transfer was less than {pause} ms ago");
-            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
-        }
+        self.members.check_transfer_rate(now, &self.raft)?;
 
         if self.raft.handing_over().is_none() {
-            let to = wanted.as_deref().unwrap_or("another member");
+            let to = to.as_deref().unwrap_or("another member");
             self.audit(origin, format!("transfer leadership to {to}"));
             // Propose the audit record first, because the core appends no entries during a
             // transfer.
             self.propose_queued_requests(now);
         }
-        self.members.transfers.push((origin, wanted));
+        self.members.transfers.push((origin, to));
         self.step_core(now, Input::TransferLeadership { to: target });
         if self.raft.handing_over().is_some() {
             self.members.transferred.get_or_insert(now);
         }
+        Ok(())
     }
 
     /// Returns the member list as this member sees it, for clients.
@@ -514,7 +340,7 @@ impl Replica {
             job: membership.pending_change.as_ref().map(|change| describe_change(change.kind).0),
             members: membership.members.iter().map(row).collect(),
             index: status.commit_index,
-            answered_by: self.address_of(me).unwrap_or_default().to_owned(),
+            answered_by: self.address_or_empty(me),
             is_leader: leads,
             out_of_space: self.members_out_of_space(),
         })
@@ -522,60 +348,237 @@ impl Replica {
 
     /// Handles a client's request to switch the cluster to the newest format version. Every member,
     /// including learners, must be connected and support that version.
-    pub(super) fn finish_upgrade(&mut self, origin: Origin) {
+    pub(super) fn finish_upgrade(&mut self, origin: Origin) -> Result<(), Reason> {
         let newest = self.machine.newest_format;
         if self.machine.format() >= newest {
-            return self.ready.reply(origin, Answer::UpgradeFinished { format: newest });
+            self.ready.reply(origin, Answer::UpgradeFinished { format: newest });
+            return Ok(());
         }
         if self.membership().pending_change.is_some() {
-            return self.ready.refuse(origin, Outcome::NotApplied, Reason::ChangeInProgress);
+            return Err(Reason::ChangeInProgress);
         }
+        self.peers.check_upgrade(&self.raft, newest)?;
+        self.audit(origin, format!("finish the upgrade to format version {newest}"));
+        let change = FormatChange::to(newest).encode();
+        self.queue_request(QueuedRequest::without_header(origin, Kind::FORMAT, change));
+        Ok(())
+    }
+}
 
-        let obstacle = |(id, member): (&NodeId, &Member)| {
-            Some(format!("{} {}", member.address, self.peers.reason_against_upgrade(*id, newest)?))
-        };
-        let others = self.membership().members.iter().filter(|(id, _)| **id != self.raft.id());
-        let behind: Vec<String> = others.filter_map(obstacle).collect();
-        if behind.is_empty() {
-            self.audit(origin, format!("finish the upgrade to format version {newest}"));
-            let header = EntryHeader::new(None, &[]);
-            let command = FormatChange::to(newest).encode().into();
-            return self.queue_request(QueuedRequest {
-                origin,
-                kind: Kind::FORMAT,
-                header,
-                command,
-            });
+/// Returns the address of a member.
+pub(super) fn address_of(membership: &Membership, id: NodeId) -> Option<&str> {
+    membership.members.get(&id).map(|member| member.address.as_str())
+}
+
+/// Finds the member with this address in the current configuration.
+pub(super) fn member_at<'a>(
+    membership: &'a Membership,
+    address: &str,
+) -> Option<(NodeId, &'a Member)> {
+    let mut members = membership.members.iter();
+    members.find(|(_, member)| member.address == address).map(|(id, member)| (*id, member))
+}
+
+/// Finds a member by ID or by address.
+///
+/// Two members can share an address while one replaces the other. The address then refers to
+/// the old member, which has the lower ID.
+fn member_named<'a>(
+    membership: &'a Membership,
+    name: &MemberName,
+) -> Result<(NodeId, &'a Member), Reason> {
+    let found = match name {
+        MemberName::Id(id) => membership.members.get(id).map(|member| (*id, member)),
+        MemberName::Address(address) => member_at(membership, address),
+    };
+    found.ok_or_else(|| not_member_reason(name))
+}
+
+/// Returns the next step of a membership change, or the reason for rejecting it.
+fn next_step(requested: &ChangeRequest, raft: &Raft, peers: &Peers) -> Result<ChangeStep, Reason> {
+    use ChangeStep::{Core, RequestIdentity};
+    let membership = raft.membership();
+    Ok(match &requested.change {
+        // This is a retry. The core looks it up by request ID and ignores the change, so any
+        // placeholder will do.
+        _ if is_known_change(membership, requested.request) => Core(Change::Remove(NodeId(0))),
+        MemberChange::Add(address) => match member_at(membership, address) {
+            // The identity of a connected member is known. A disconnected member may have a new
+            // data directory by now, so ask for its identity first.
+            Some((id, member)) if id == raft.id() || peers.is_linked(id) => {
+                Core(Change::Add(member.clone()))
+            }
+            Some(_) => RequestIdentity(address.clone()),
+            None => RequestIdentity(checked_address(membership, address)?),
+        },
+        MemberChange::AddLearner(address) if member_at(membership, address).is_some() => {
+            return Err(Reason::AddressTaken { address: address.clone() });
         }
-        let what = format!(
-            "cannot upgrade to format version {newest} until every member supports it: {}",
-            behind.join(", ")
-        );
-        self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
-    }
+        MemberChange::AddLearner(address) => RequestIdentity(checked_address(membership, address)?),
+        MemberChange::Invite { address, is_learner } => {
+            let invited = membership.members.values().filter(|member| member.is_invited());
+            if invited.count() >= INVITATIONS_MAX {
+                return Err(Reason::Invalid(format!(
+                    "the limit of {INVITATIONS_MAX} invited servers is reached; start or \
+                     remove one of them first"
+                )));
+            }
+            let address = checked_address(membership, address)?;
+            Core(Change::Invite(Member::invited(address, *is_learner)))
+        }
+        MemberChange::Remove(name) => {
+            let (id, _) = member_named(membership, name)?;
+            check_not_being_repaired(membership, id)?;
+            Core(Change::Remove(id))
+        }
+        MemberChange::Demote(name) => Core(Change::Demote(member_named(membership, name)?.0)),
+        MemberChange::Replace { old, new } => step_to_replace(membership, old, new)?,
+        MemberChange::Update { member, address } => {
+            let (id, member) = member_named(membership, member)?;
+            let member = Member { address: checked_address(membership, address)?, ..*member };
+            Core(Change::Update { id, member })
+        }
+    })
+}
 
-    /// Returns the members whose lack of space makes this leader reject writes. These are the
-    /// members with a full disk, and the leader itself if its state machine is full.
-    fn members_out_of_space(&self) -> Vec<NodeId> {
-        let raft = &self.raft;
-        let for_log = self.log_bytes_to_admit(0) + self.bytes_reserved_for_files();
-        // The files cannot use the log's spare segments, so they may lack space for a single byte
-        // beyond their reserve while the log still has room.
-        let for_files =
-            (self.machine.file_needs.reserved_bytes + 1).saturating_sub(self.freed_soon());
-        let bytes = for_log.max(self.free_bytes_needed(for_files));
-        let are_disks_full =
-            !self.space.has_room(bytes, raft) && self.successor_with_room(bytes).is_none();
-        let is_state_full = match self.idle_machine() {
-            Some(machine) => machine.is_full(),
-            None => self.machine.was_full,
-        };
-        let is_full = |id: &NodeId| {
-            *id == raft.id() && is_state_full
-                || are_disks_full && self.space.lacks(*id, bytes, raft)
-        };
-        self.membership().members.keys().copied().filter(is_full).collect()
+/// Returns `true` if the change with this request ID is already in progress or finished.
+fn is_known_change(membership: &Membership, request: RequestId) -> bool {
+    membership.outcome_of(request).is_some()
+        || membership.pending_change.as_ref().is_some_and(|change| change.request == request)
+}
+
+/// Returns `true` if the learner `id` was invited as a voter, and every attempt to promote it has
+/// timed out. No client waits for that promotion, so the leader has to try again by itself.
+pub(super) fn is_owed_a_vote(membership: &Membership, id: NodeId, member: &Member) -> bool {
+    let first = invitation_request(id, member.incarnation);
+    let outcomes = &membership.outcomes;
+    let Some(position) = outcomes.iter().position(|(request, _)| *request == first) else {
+        return false;
+    };
+    let has_voted = outcomes[position..].iter().any(|(_, outcome)| {
+        matches!(
+            outcome,
+            ChangeOutcome::Added { id: voter, .. } | ChangeOutcome::Replaced { id: voter, .. }
+                if *voter == id
+        )
+    });
+    matches!(outcomes[position].1, ChangeOutcome::Undone { .. }) && !has_voted
+}
+
+/// Returns the next step in replacing the member `old` with the server at the address `new`.
+fn step_to_replace(
+    membership: &Membership,
+    old: &MemberName,
+    new: &str,
+) -> Result<ChangeStep, Reason> {
+    let (old, _) = member_named(membership, old)?;
+    // A retried request joins the change that is already in progress.
+    if let Some(PendingChange { kind: ChangeKind::Replace { old: leaving, new: id }, .. }) =
+        membership.pending_change
+        && let Some(member) = membership.members.get(&id)
+        && leaving == old
+        && member.address == new
+    {
+        return Ok(ChangeStep::Core(Change::Replace { old, new: member.clone() }));
     }
+    match member_at(membership, new) {
+        Some((id, learner)) if id != old && !learner.is_invited() => {
+            Ok(ChangeStep::Core(Change::Replace { old, new: learner.clone() }))
+        }
+        _ => checked_address(membership, new).map(ChangeStep::RequestIdentity),
+    }
+}
+
+/// Checks that an address is in canonical form and usable in this cluster.
+///
+/// If a member's address has no host, such as `:9990`, the cluster runs on one machine. A
+/// server on another machine could not reach that member, so only loopback addresses are
+/// accepted.
+fn checked_address(membership: &Membership, address: &str) -> Result<String, Reason> {
+    let hostless = |text: &str| text.parse::<Address>().is_ok_and(|a| a.is_hostless());
+    let is_hostless_cluster = membership.members.values().any(|member| hostless(&member.address));
+    let joiner = address.parse::<Address>().map_err(|why| Reason::Invalid(why.to_string()))?;
+    // Two spellings of one address would count as two members.
+    if joiner.to_string() != address {
+        return Err(Reason::Invalid(format!(
+            "address '{address}' is not in canonical form; write it as {joiner}"
+        )));
+    }
+    if is_hostless_cluster && !joiner.is_loopback() {
+        return Err(Reason::HostlessCluster { address: address.to_owned() });
+    }
+    Ok(address.to_owned())
+}
+
+/// Builds the change for the Raft core from the result of the identity request.
+fn change_with_identity(
+    membership: &Membership,
+    change: &MemberChange,
+    identity: Result<u128, Reason>,
+) -> Result<Change, Reason> {
+    let new_member =
+        |address: &String, incarnation| Member { address: address.clone(), incarnation };
+    let started =
+        |address: &str| member_at(membership, address).filter(|(_, member)| !member.is_invited());
+    match change {
+        MemberChange::Add(address) => match (started(address), identity) {
+            (Some((_, member)), Ok(incarnation)) if incarnation != member.incarnation => {
+                Err(Reason::AddressTaken { address: address.clone() })
+            }
+            // Adding an existing member again is allowed even if it does not respond now.
+            (Some((_, member)), _) => Ok(Change::Add(member.clone())),
+            (None, identity) => Ok(Change::Add(new_member(address, identity?))),
+        },
+        MemberChange::AddLearner(address) => Ok(Change::Invite(new_member(address, identity?))),
+        MemberChange::Replace { old, new } => {
+            let (id, _) = member_named(membership, old)?;
+            Ok(Change::Replace { old: id, new: new_member(new, identity?) })
+        }
+        // Never reached, because these changes make no identity request.
+        MemberChange::Invite { .. }
+        | MemberChange::Remove(_)
+        | MemberChange::Demote(_)
+        | MemberChange::Update { .. } => Err(not_member_reason(&change.subject())),
+    }
+}
+
+/// Translates the Raft core's rejection of a membership change into the response for the client. A
+/// change that is already in effect succeeds, which makes such requests idempotent.
+fn answer_of_refusal(
+    membership: &Membership,
+    refused: ChangeRefused,
+    requested: &MemberChange,
+) -> Answer {
+    if let (
+        MemberChange::Add(address) | MemberChange::Update { address, .. },
+        ChangeRefused::AlreadyMember { id },
+    ) = (requested, &refused)
+    {
+        return Answer::Changed(Changed::AlreadyMember { id: *id, address: address.clone() });
+    }
+    // If there is no such member, the client gets the original rejection.
+    if let (MemberChange::Demote(name), ChangeRefused::NotVoter) = (requested, &refused)
+        && let Ok((id, member)) = member_named(membership, name)
+    {
+        return Answer::Changed(Changed::AlreadyLearner { id, address: member.address.clone() });
+    }
+    let named = |id| address_of(membership, id).map_or_else(|| format!("{id}"), str::to_owned);
+    let reason = match refused {
+        ChangeRefused::NotLeader { leader } => Reason::NotLeader { leader: leader.map(named) },
+        ChangeRefused::ChangeInProgress { .. } => Reason::ChangeInProgress,
+        ChangeRefused::LeaderNotReady => Reason::LeaderNotReady,
+        ChangeRefused::HandingOver { to } => Reason::HandingOver { to: named(to) },
+        ChangeRefused::NoNewQuorum { down } => {
+            Reason::NoNewQuorum { down: down.into_iter().map(named).collect() }
+        }
+        ChangeRefused::AlreadyMember { id }
+        | ChangeRefused::AddressTaken { id }
+        | ChangeRefused::OtherIncarnation { id } => Reason::AddressTaken { address: named(id) },
+        ChangeRefused::NotMember => not_member_reason(&requested.subject()),
+        ChangeRefused::NotVoter => Reason::NotVoter { address: requested.subject().to_string() },
+        ChangeRefused::LastMember => Reason::LastMember,
+    };
+    Refusal::not_applied(reason).into()
 }
 
 /// Converts the outcome of a membership change into the response for the client.

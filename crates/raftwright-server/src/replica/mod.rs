@@ -35,30 +35,31 @@
 //! truncation cannot change them.
 
 use raftwright_core::{
-    Config, Direction, EntryKind, EntryMeta, Index, Input, LogId, Membership, Message, NodeId,
-    Output, ProposeRefused, Raft, ReadRefused, Recovered, Refusals, RoleKind, Time, WriteId,
+    Config, Direction, Index, Input, Membership, Message, NodeId, Output, ProposeRefused, Raft,
+    ReadRefused, Recovered, Refusals, RoleKind, Time, WriteId,
 };
-use raftwright_log::Kind;
 use raftwright_protocol::Reason;
 use raftwright_protocol::diagnosis::Asked;
-use raftwright_protocol::format::FormatChange;
-use raftwright_protocol::wire::{FitnessReport, LogDigest, encode_membership};
+use raftwright_protocol::wire::FitnessReport;
 
 use backup::BackupService;
 use backup_duty::BackupDuty;
 use cluster_time::ClusterClock;
 use database_commits::DatabaseCommits;
+use digest::LeaderProgress;
 use disk_space::DiskSpace;
 use file_repair::FileRepair;
 use forwards::Forwards;
 use jobs::Jobs;
 use leadership::Leadership;
-use log::{ReferencedEntries, ReplicaLog};
+use log::ReplicaLog;
 use members::MemberRequests;
+use own_entries::OwnEntries;
 use peers::Peers;
 use postponed::PostponedRequests;
-use proposals::{EntryHeader, Proposals};
+use proposals::Proposals;
 use queries::Queries;
+use resync::Resyncs;
 use signals::SignalHistory;
 use snapshots::ReplicaSnapshots;
 use state_files::FileScheduler;
@@ -74,6 +75,7 @@ mod clients;
 mod cluster_time;
 mod commit_record;
 mod condition;
+mod context;
 mod database_commits;
 mod digest;
 mod disk_space;
@@ -88,6 +90,7 @@ mod log;
 mod machine;
 mod member_data;
 mod members;
+mod own_entries;
 mod peers;
 mod permissions;
 mod persist;
@@ -99,6 +102,7 @@ mod repair;
 mod replay;
 mod report;
 mod rescue;
+mod resync;
 mod signals;
 mod slow_query;
 mod snapshot_check;
@@ -151,6 +155,8 @@ pub struct Replica {
     clock: ClusterClock,
     /// Admitted writes, until their entries are applied.
     proposals: Proposals,
+    /// Entries that the leader proposes without a client.
+    own_entries: OwnEntries,
     /// Requests that wait for the running job to finish.
     postponed: PostponedRequests,
     /// Forwarded requests that wait for the leader's reply.
@@ -174,41 +180,37 @@ pub struct Replica {
     backup_duty: BackupDuty,
     /// Compares the hashes of the members' states.
     verifier: Verifier,
+    /// Replaces wrong states with snapshots.
+    resyncs: Resyncs,
     /// Commit schedule of the state machine's database. `None` if it has no database.
     database_commits: Option<DatabaseCommits>,
     limits: Limits,
-    /// Index of the first entry of this member's most recent term as leader.
-    leads_from: Index,
-    /// Index of the last entry that the leader proposed on its own initiative: the first entry of
-    /// its term, a command from the state machine, member data or a backup change. The next such
-    /// proposal waits until this entry is applied.
-    own_command_at: Index,
-    /// Whether the last command that the state machine wanted to propose could not be encoded.
-    is_own_command_failing: bool,
     /// Whether this member is shutting down and admits no new requests.
     stopping: bool,
-    /// Last number returned by [`Self::next_number`].
-    last_number: u64,
     /// Recently rejected client requests, and messages that were rejected before they reached the
     /// core. Kept for diagnostics.
     refusals: Refusals<report::ReplicaRefusal>,
     /// Tells how long peers have been silent or behind. Kept for diagnostics.
     signals: SignalHistory,
-    /// Buffer for the outputs of the core, empty between calls.
-    outputs: Vec<Output>,
+    /// How far the leader has come, compared with this member.
+    leader: LeaderProgress,
+    step: Step,
     /// Output collected since the last step.
     ready: Ready,
-    /// Number of replies in `ready` that `note_refusals` has already checked.
-    replies_checked: usize,
+    snapshot_check: snapshot_check::SnapshotCheck,
+}
+
+/// The bookkeeping between two steps.
+#[derive(Debug, Default)]
+struct Step {
     /// Whether any event was passed in since the last step.
-    needs_step: bool,
+    is_needed: bool,
     /// Deadline of the core's timer, as of the last step or job.
     core_due: Option<Time>,
-    /// A commit index of the leader and when it arrived, kept until this member has applied it.
-    leader_commit: (Index, Time),
-    /// The leader's digest, kept until this member has applied the log up to its index.
-    leader_digest: Option<LogDigest>,
-    snapshot_check: snapshot_check::SnapshotCheck,
+    /// Buffer for the outputs of the core, empty between calls.
+    outputs: Vec<Output>,
+    /// Number of replies in `ready` that `note_refusals` has already checked.
+    replies_checked: usize,
 }
 
 impl Replica {
@@ -226,7 +228,7 @@ impl Replica {
         clock.advance(now);
         clock.observe(machine.time);
 
-        let last = recovered.last_index;
+        let (last, interval) = (recovered.last_index, limits.commit_interval);
         // A machine carried over from an earlier run may have applied entries beyond the commit
         // index stored in the log. Applied entries are committed, so raise the commit index.
         let applied = machine.applied().min(last);
@@ -240,9 +242,12 @@ impl Replica {
         let file_repair = FileRepair::new(config.election_timeout);
         let snapshots = ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots);
         let raft = Raft::restore(config, recovered, seed, now);
+        let verifier = Verifier::new(raft.id(), limits.verify_interval, now);
         let mut replica = Self {
-            database_commits: machine.database.map(|database| DatabaseCommits::new(database.at)),
-            core_due: raft.next_deadline(),
+            database_commits: machine
+                .database
+                .map(|database| DatabaseCommits::new(database.at, interval)),
+            step: Step { core_due: raft.next_deadline(), ..Step::default() },
             log: ReplicaLog::new(last, raft.commit_index()),
             raft,
             condition: Condition::Healthy,
@@ -250,6 +255,7 @@ impl Replica {
             jobs: Jobs::default(),
             clock,
             proposals: Proposals::default(),
+            own_entries: OwnEntries::default(),
             postponed: PostponedRequests::default(),
             forwards: Forwards::default(),
             queries: Queries::default(),
@@ -262,21 +268,14 @@ impl Replica {
             file_repair,
             backup: BackupService::default(),
             backup_duty: BackupDuty::default(),
-            verifier: Verifier::new(now),
+            verifier,
+            resyncs: Resyncs::default(),
             limits,
-            leads_from: Index(0),
-            own_command_at: Index(0),
-            is_own_command_failing: false,
             stopping: false,
-            last_number: 0,
             refusals: Refusals::default(),
             signals,
-            outputs: Vec::new(),
             ready: Ready::default(),
-            replies_checked: 0,
-            needs_step: false,
-            leader_commit: (Index(0), now),
-            leader_digest: None,
+            leader: LeaderProgress::default(),
             snapshot_check: snapshot_check::SnapshotCheck::default(),
         };
 
@@ -297,7 +296,7 @@ impl Replica {
     /// [`Self::take_job`]).
     pub fn finish_step(&mut self, now: Time, ready: &mut Ready) {
         self.begin_call(now);
-        self.needs_step = false;
+        self.step.is_needed = false;
         self.update_own_room(now);
 
         // These calls may queue entries, so they run before the batch is proposed.
@@ -355,9 +354,9 @@ impl Replica {
 
         // Cache the deadline. It is read several times between steps, and a leader has to count
         // quorums to compute it.
-        self.core_due = self.raft.next_deadline();
+        self.step.core_due = self.raft.next_deadline();
         std::mem::swap(&mut self.ready, ready);
-        self.replies_checked = 0;
+        self.step.replies_checked = 0;
     }
 
     /// Returns `true` if [`Self::finish_step`] should be called immediately, because events were
@@ -365,7 +364,7 @@ impl Replica {
     /// not require a step.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        self.needs_step || self.has_backlog()
+        self.step.is_needed || self.has_backlog()
     }
 
     /// Returns the time at which [`Self::handle_timer`] and [`Self::finish_step`] must next be
@@ -374,15 +373,16 @@ impl Replica {
     pub fn next_deadline(&self) -> Option<Time> {
         let repair = self.file_repair.next_deadline();
         if !self.condition.may_apply() {
-            return self.core_due.into_iter().chain(repair).min();
+            return self.step.core_due.into_iter().chain(repair).min();
         }
         // Answering a read that timed out needs the state machine, so ignore read deadlines during
         // a job.
         let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
         let clock = self.clock.next_deadline(self.idle_machine());
         let checkpoint = self.file_scheduler.next_deadline();
-        let own = [self.next_database_deadline(), self.verification_deadline(), repair, checkpoint];
-        [self.core_due, reads, clock].into_iter().chain(own).flatten().min()
+        let verification = self.verifier.next_deadline(&self.raft);
+        let own = [self.next_database_deadline(), verification, repair, checkpoint];
+        [self.step.core_due, reads, clock].into_iter().chain(own).flatten().min()
     }
 
     /// Returns `true` if any client is still waiting for a write to be applied, for the leader's
@@ -429,32 +429,23 @@ impl Replica {
             // An incomplete state must never be served or written as a snapshot.
             return self.machine.before_first_entry();
         }
-        self.machine.position = self.applied_position();
+        self.machine.position = snapshots::applied_position(&self.raft, &self.machine);
         *self.machine
-    }
-
-    /// Returns the last applied configuration that is not joint, and its index.
-    ///
-    /// Use this configuration to find out which members were removed. A later one may still be
-    /// rolled back.
-    #[must_use]
-    pub fn final_membership(&self) -> (Index, &Membership) {
-        self.machine.final_membership()
     }
 
     /// Returns the address of a member in the current configuration.
     #[must_use]
     pub fn address_of(&self, id: NodeId) -> Option<&str> {
-        self.raft.membership().members.get(&id).map(|member| member.address.as_str())
+        members::address_of(self.membership(), id)
     }
 
     /// Passes an input directly to the Raft core. Use this only for inputs that affect nothing else
     /// in the replica, such as [`Input::Writable`].
     pub fn handle_input(&mut self, now: Time, input: Input) {
-        let needs_step = self.needs_step || !matches!(input, Input::Sent { .. });
+        let needs_step = self.step.is_needed || !matches!(input, Input::Sent { .. });
         self.begin_call(now);
         self.step_core(now, input);
-        self.needs_step = needs_step;
+        self.step.is_needed = needs_step;
     }
 
     /// Handles the expiry of the deadline returned by [`Self::next_deadline`].
@@ -502,11 +493,8 @@ impl Replica {
         self.leadership.note_report(from, fitness);
         self.space.free.insert(from, fitness.free_log_bytes);
         self.update_room(now, from, fitness.free_log_bytes, fitness.is_full);
-        if let Message::AppendEntries(append) = &message
-            && !(self.machine.applied().next()..=append.commit_index)
-                .contains(&self.leader_commit.0)
-        {
-            self.leader_commit = (append.commit_index, now);
+        if let Message::AppendEntries(append) = &message {
+            self.leader.note_commit(now, append.commit_index, self.machine.applied());
         }
         if !self.condition.may_vote() || !self.admit_entries(now, from, &chunk) {
             return;
@@ -514,8 +502,7 @@ impl Replica {
         if matches!(message, Message::TimeoutNow { .. }) {
             self.members.note_transfer(now);
         }
-        let context = ReferencedEntries { received: chunk, ..ReferencedEntries::default() };
-        self.step_core_with(now, Input::Receive { from, message }, &context);
+        self.step_core_with(now, Input::Receive { from, message }, &chunk);
     }
 
     /// Handles log entries that were read back from disk, for replication or for the state machine.
@@ -528,8 +515,7 @@ impl Replica {
         };
         // Entries that cannot be decoded are reported to the core as missing.
         let entries = entry_metadata(&chunk.entries).unwrap_or_default();
-        let context = ReferencedEntries { read: chunk, ..ReferencedEntries::default() };
-        self.step_core_with(now, Input::LogRead { request, entries }, &context);
+        self.step_core_with(now, Input::LogRead { request, entries }, &chunk);
     }
 
     /// Records that all log writes up to `write_id` are durable.
@@ -585,32 +571,32 @@ impl Replica {
     /// clock, marks a step as needed, and records earlier rejections.
     fn begin_call(&mut self, now: Time) {
         self.clock.advance(now);
-        self.needs_step = true;
+        self.step.is_needed = true;
         self.note_refusals(now, Asked::Request);
     }
 
     /// Passes one input to the Raft core and collects the results.
     fn step_core(&mut self, now: Time, input: Input) {
-        self.step_core_with(now, input, &ReferencedEntries::default());
+        self.step_core_with(now, input, &Chunk::default());
     }
 
-    /// Passes one input to the Raft core and collects the results. `context` contains the
-    /// entries that the outputs may refer to.
-    fn step_core_with(&mut self, now: Time, input: Input, context: &ReferencedEntries) {
-        let mut outputs = std::mem::take(&mut self.outputs);
+    /// Passes one input to the Raft core and collects the results. The outputs may refer to the
+    /// entries in `chunk`, which were just received from the leader or read from disk.
+    fn step_core_with(&mut self, now: Time, input: Input, chunk: &Chunk) {
+        let mut outputs = std::mem::take(&mut self.step.outputs);
         self.raft.step(now, input, &mut outputs);
         for output in outputs.drain(..) {
-            self.handle_core_output(output, context);
+            self.handle_core_output(output, chunk);
         }
-        self.outputs = outputs;
+        self.step.outputs = outputs;
         self.clock.follow_log(self.raft.last_log_id().term, self.machine.time);
     }
 
     /// Handles one output of the Raft core.
-    fn handle_core_output(&mut self, output: Output, context: &ReferencedEntries) {
+    fn handle_core_output(&mut self, output: Output, chunk: &Chunk) {
         match output {
             Output::Send { to, message } => {
-                let entries = self.log.encoded_entries_of_message(&message, context);
+                let entries = self.log.encoded_entries_of_message(&message, chunk);
                 self.ready.messages.push(OutgoingMessage { to, message, entries });
             }
             Output::Persist(persist) => {
@@ -641,14 +627,13 @@ impl Replica {
                 self.queries.handle_refusal(request, reason, &mut self.ready);
             }
             Output::SendSnapshot { peer, at_least: _, term } => {
-                self.snapshots.note_transfer_start(peer, self.snapshot_to_send());
-                self.ready.snapshot_receivers.push((peer, term));
+                self.snapshots.begin_transfer(peer, term, self.snapshot_to_send(), &mut self.ready);
             }
             Output::SnapshotInstalled { at, kept } => self.install_snapshot(at, kept),
             Output::SnapshotRefused { at: _, why } => self.handle_snapshot_refusal(why),
             Output::Appended { at, entry } => self.append_core_entry(at, &entry),
             Output::Received { first, last } => {
-                self.log.buffer_received_entries(first, last, &context.received)
+                self.log.buffer_received_entries(first, last, chunk)
             }
             Output::Apply { through } => self.log.allow_apply(through),
             Output::ReadLog { request, peer: _, first, last, bytes_max } => {
@@ -659,7 +644,14 @@ impl Replica {
                 self.handle_role_change(RoleChange { role, term, leader })
             }
             Output::MembershipChanged { membership, .. } => self.ready.memberships.push(membership),
-            Output::ChangeEnded { request, result } => self.answer_change(request, result),
+            Output::ChangeEnded { request, result } => {
+                self.members.answer_change(
+                    request,
+                    result,
+                    self.raft.membership(),
+                    &mut self.ready,
+                );
+            }
             Output::ChangeUnknown { request, .. } => {
                 self.members.fail_change(request, &mut self.ready)
             }
@@ -680,10 +672,14 @@ impl Replica {
         if change.role != RoleKind::Leader {
             self.fail_pending_requests();
         }
-        let leader =
-            change.leader.map(|id| (id, self.address_of(id).unwrap_or_default().to_owned()));
+        let leader = change.leader.map(|id| (id, self.address_or_empty(id)));
         self.forwards.handle_leader_change(leader, &mut self.ready);
         self.ready.role_changes.push(change);
+    }
+
+    /// Returns the address of a member, or an empty string if it has been removed.
+    fn address_or_empty(&self, id: NodeId) -> String {
+        self.address_of(id).unwrap_or_default().to_owned()
     }
 
     fn not_leader(&self, leader: Option<NodeId>) -> Reason {
@@ -691,57 +687,11 @@ impl Replica {
     }
 
     fn handing_over(&self, to: NodeId) -> Reason {
-        Reason::HandingOver { to: self.address_of(to).unwrap_or_default().to_owned() }
-    }
-
-    /// Returns `true` if this member has applied the first entry of its most recent term as leader.
-    /// It then knows all sessions and users that earlier leaders committed.
-    fn is_current(&self) -> bool {
-        self.machine.applied() >= self.leads_from
+        Reason::HandingOver { to: self.address_or_empty(to) }
     }
 
     /// Returns the current cluster configuration, which may not be committed yet.
     pub(crate) fn membership(&self) -> &Membership {
         self.raft.membership()
-    }
-
-    /// Appends an entry created by the Raft core, either a configuration or a no-op, to the log
-    /// buffer.
-    fn append_core_entry(&mut self, at: LogId, entry: &EntryMeta) {
-        self.log.buffer.truncate_from(at.index);
-        let index = match &entry.kind {
-            EntryKind::Membership(membership) => {
-                let payload = encode_membership(membership);
-                self.log.buffer.append(at.term, Kind::MEMBERSHIP, &[&payload])
-            }
-            EntryKind::Noop | EntryKind::Command => self.append_first_entry_of_term(at),
-        };
-        assert_eq!(index, at.index, "the log buffer and the core disagree on the index");
-    }
-
-    /// Appends the first entry of this member's term as leader, and returns its index.
-    fn append_first_entry_of_term(&mut self, at: LogId) -> Index {
-        self.leads_from = at.index;
-        self.own_command_at = at.index;
-        if self.machine.pending_bump.is_some() {
-            return self.append_bump_entry(at);
-        }
-
-        // The very first entry of a cluster records its initial format version.
-        let payload = if at.index == Index(1) {
-            FormatChange::to(self.peers.first_format(self.machine.newest_format)).encode()
-        } else {
-            Vec::new()
-        };
-        self.log.buffer.append(at.term, Kind::NOOP, &[&payload])
-    }
-
-    /// Starts a term of a restored cluster with a timestamp entry instead of a no-op.
-    ///
-    /// The first such entry to be committed bumps the revision. No command or linearizable read can
-    /// see the old revision, because they all come after the first entry of a term.
-    fn append_bump_entry(&mut self, at: LogId) -> Index {
-        let header = EntryHeader::new(None, &[self.machine.time, self.clock.date_ms]);
-        self.log.buffer.append(at.term, Kind::TIME, &[&header])
     }
 }

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftwright_core::NodeId;
+use raftwright_core::{Member, NodeId, Raft};
+use raftwright_protocol::Reason;
 
 /// The connection state and supported format versions of this member's peers.
 #[derive(Debug, Default)]
@@ -11,6 +12,8 @@ pub(super) struct Peers {
     pub(super) linked: BTreeSet<NodeId>,
     /// Newest format version that each peer supports, as of its last connection.
     pub(super) formats: BTreeMap<NodeId, u32>,
+    /// Last number returned by [`Self::next_number`].
+    last_number: u64,
 }
 
 impl Peers {
@@ -23,21 +26,37 @@ impl Peers {
         self.formats.get(&peer).is_some_and(|newest| *newest >= format)
     }
 
-    /// Returns why member `id` blocks an upgrade to the format version `newest`, or `None` if it
-    /// does not. The text is meant to follow the member's address.
-    pub(super) fn reason_against_upgrade(&self, id: NodeId, newest: u32) -> Option<String> {
-        match self.formats.get(&id).filter(|_| self.is_linked(id)) {
-            None => Some("is not connected".into()),
-            Some(format) if *format < newest => {
-                Some(format!("supports only format versions up to {format}"))
+    /// Checks that all other members are connected and support the format version `newest`.
+    pub(super) fn check_upgrade(&self, raft: &Raft, newest: u32) -> Result<(), Reason> {
+        let mut behind = Vec::new();
+        for (id, Member { address, .. }) in &raft.membership().members {
+            match self.formats.get(id).filter(|_| self.is_linked(*id)) {
+                _ if *id == raft.id() => {}
+                None => behind.push(format!("{address} is not connected")),
+                Some(format) if *format < newest => {
+                    behind.push(format!("{address} supports only format versions up to {format}"))
+                }
+                Some(_) => {}
             }
-            Some(_) => None,
         }
+        if behind.is_empty() {
+            return Ok(());
+        }
+        Err(Reason::Invalid(format!(
+            "cannot upgrade to format version {newest} until every member supports it: {}",
+            behind.join(", ")
+        )))
     }
 
     /// Returns the initial format version of a new cluster: the newest version that this member and
     /// all peers seen so far support. `own` is the newest version that this binary supports.
     pub(super) fn first_format(&self, own: u32) -> u32 {
         self.formats.values().copied().fold(own, u32::min)
+    }
+
+    /// Returns a new number for a request that this member sends, such as a forwarded request.
+    pub(super) const fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 }

@@ -8,7 +8,7 @@ use raftwright_protocol::payload::EntryTime;
 use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::users::{Access, AdminCommand};
 use raftwright_protocol::wire::{RESPONSE_BYTES_MAX, encode_users};
-use raftwright_protocol::{Allowed, Answer, Outcome, Reason, Request, UserId};
+use raftwright_protocol::{Allowed, Answer, Reason, Request, UserId};
 
 use super::{Halt, Machine, Origin, Replica};
 use crate::users::Users;
@@ -50,7 +50,7 @@ impl Replica {
 
     /// Replies with the users, the roles and up to `audit_records` of the most recent audit
     /// records.
-    pub(super) fn list_users(&mut self, origin: Origin, audit_records: u32) {
+    pub(super) fn list_users(&mut self, origin: Origin, audit_records: u32) -> Result<(), Reason> {
         let view = self.machine.users().view(audit_records as usize);
         let size = encode_users(&view).len();
         if size > RESPONSE_BYTES_MAX {
@@ -60,9 +60,10 @@ impl Replica {
                 "the list of users and roles is {size} bytes, above the response limit of \
                  {RESPONSE_BYTES_MAX} bytes; remove some roles"
             );
-            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
+            return Err(Reason::Invalid(what));
         }
         self.ready.reply(origin, Answer::Users(Box::new(view)));
+        Ok(())
     }
 }
 

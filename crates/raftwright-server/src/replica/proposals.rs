@@ -85,13 +85,11 @@ impl Proposals {
         !self.pending.is_empty()
     }
 
-    /// Adds an admitted request to the batch.
-    pub(super) fn queue(&mut self, queued: QueuedRequest) {
-        self.queue_copying(queued, 0);
-    }
-
-    /// Like [`Self::queue`], for a request that may write `copied_bytes` of existing data again.
-    pub(super) fn queue_copying(&mut self, queued: QueuedRequest, copied_bytes: u64) {
+    /// Adds an admitted request to the batch. It may write `copied_bytes` of existing data again.
+    pub(super) fn queue(&mut self, queued: QueuedRequest, copied_bytes: u64) {
+        if self.batch.is_empty() && self.pending.is_empty() {
+            assert_eq!(self.pending_bytes + self.copied_bytes, 0, "answered requests still count");
+        }
         self.pending_bytes += queued.encoded_bytes() as u64;
         self.copied_bytes += copied_bytes;
         self.batch.push((queued, copied_bytes));
@@ -171,12 +169,6 @@ impl Proposals {
 }
 
 impl QueuedRequest {
-    /// Creates the request for an entry that changes a client session.
-    pub(super) fn session_entry(origin: Origin, change: SessionChange, numbers: &[u64]) -> Self {
-        let header = EntryHeader::new(Some(change as u8), numbers);
-        Self { origin, kind: Kind::SESSION, header, command: Bytes::new() }
-    }
-
     /// Returns the size of the request's log entry in bytes.
     pub(super) fn encoded_bytes(&self) -> usize {
         encoded_len(self.header.len() + self.command.len())
@@ -190,6 +182,11 @@ impl QueuedRequest {
     /// Returns `true` if the request closes a client session.
     pub(super) fn ends_session(&self) -> bool {
         self.kind == Kind::SESSION && self.header.first() == Some(&(SessionChange::End as u8))
+    }
+
+    /// Creates the request for an entry that consists only of `payload`.
+    pub(super) fn without_header(origin: Origin, kind: Kind, payload: impl Into<Bytes>) -> Self {
+        Self { origin, kind, header: EntryHeader::new(None, &[]), command: payload.into() }
     }
 }
 

@@ -240,4 +240,10 @@ impl Ready {
     pub(super) fn refuse(&mut self, origin: Origin, outcome: Outcome, reason: Reason) {
         self.reply(origin, Answer::Refused(Refusal { outcome, reason }));
     }
+
+    /// Queues a request that this member makes for itself, rather than for a client.
+    pub(super) fn ask_peer(&mut self, to: NodeId, number: u64, request: Request) {
+        let (owner, user) = (ClientId::default(), UserId::ROOT);
+        self.forwards.push(Forward { to, number, client: URGENT, owner, user, request });
+    }
 }

@@ -10,9 +10,12 @@
 //!
 //! This file also handles a milder case, in which a member has lost only its last write.
 
-use raftwright_core::{Change, Index, Input, Member, NodeId, RequestId, Time};
-use raftwright_protocol::{Answer, LostEntries, Outcome, Reason, fill};
+use raftwright_core::{
+    Change, Index, Input, Membership, NodeId, PeerStatus, Raft, RequestId, Time,
+};
+use raftwright_protocol::{Answer, LostEntries, Reason, fill};
 
+use super::members::is_owed_a_vote;
 use super::{Origin, Replica};
 
 impl Replica {
@@ -32,81 +35,16 @@ impl Replica {
         }
     }
 
-    /// Cancels the unfinished repair of a member that a client removes, or replaces with another
-    /// data directory. The repair's learner would otherwise stay in the cluster. The client is then
-    /// told to retry its change.
-    pub(super) fn cancel_obsolete_repair(&mut self, now: Time, change: &Change) {
-        let (Change::Remove(old) | Change::Replace { old, .. }) = change else { return };
-        let membership = self.membership();
-        let Some(learner) = membership.readmitted_as(*old) else { return };
-        let is_obsolete = match (change, membership.members.get(&learner)) {
-            (Change::Replace { new, .. }, Some(member)) => member.incarnation != new.incarnation,
-            _ => true,
-        };
-        if is_obsolete && !membership.is_voter(learner) {
-            self.propose_repair_step(now, Change::Remove(learner));
-        }
-    }
-
-    /// Rejects the removal of the learner `id` if it is the new ID of a member that is being repaired.
-    /// Its server would stop for good, and the old ID would remain a member.
-    pub(super) fn check_not_being_repaired(&self, id: NodeId) -> Result<NodeId, Reason> {
-        let membership = self.membership();
-        match membership.members.keys().find(|old| membership.readmitted_as(**old) == Some(id)) {
-            Some(old) => Err(Reason::Invalid(format!(
-                "{id} is the new ID of member {old}, which is being repaired; to remove that \
-                 server, remove {old}"
-            ))),
-            None => Ok(id),
-        }
-    }
-
-    /// Finishes a repair once the new ID has caught up. If the old ID is a voter, the new ID
-    /// replaces it. If the old ID is a learner, it is removed.
-    ///
-    /// Also promotes an invited voter that has caught up only after its promotion timed out.
+    /// Proposes the next step of a repair, if one is due.
     pub(super) fn continue_repair(&mut self, now: Time) {
-        let membership = self.membership();
-        let has_learners = membership.members.len() > membership.voters.len();
-        if !has_learners || membership.pending_change.is_some() || !self.raft.is_leader() {
-            return;
-        }
-        let step = membership.members.keys().find_map(|&old| {
-            // Wait until the new ID has caught up, because a pending change would block all other
-            // membership changes in the meantime.
-            let new = membership.readmitted_as(old).filter(|new| self.may_be_promoted(*new))?;
-            if membership.is_voter(old) {
-                Some(Change::Replace { old, new: membership.members.get(&new)?.clone() })
-            } else {
-                Some(Change::Remove(old))
-            }
-        });
-        let promotion = || {
-            let is_due = |(id, member): &(&NodeId, &Member)| {
-                self.is_owed_a_vote(**id, member) && self.may_be_promoted(**id)
-            };
-            let (_, member) = membership.members.iter().find(is_due)?;
-            Some(Change::Add(member.clone()))
-        };
-        if let Some(change) = step.or_else(promotion) {
+        if let Some(change) = next_repair_step(&self.raft) {
             self.propose_repair_step(now, change);
         }
     }
 
-    /// Returns `true` if member `id` is up and has acknowledged the current configuration.
-    fn may_be_promoted(&self, id: NodeId) -> bool {
-        let status = self.raft.status();
-        id == status.id
-            || self.raft.is_up(id)
-                && status
-                    .peers
-                    .iter()
-                    .any(|peer| peer.id == id && peer.match_index >= status.membership_index)
-    }
-
     /// Proposes a membership change for a repair. A rejection is ignored, because the event that
     /// triggered this step recurs and the step is then proposed again.
-    fn propose_repair_step(&mut self, now: Time, change: Change) {
+    pub(super) fn propose_repair_step(&mut self, now: Time, change: Change) {
         let last = self.raft.last_log_id();
         let request = RequestId(u128::from(last.term.0) << 64 | u128::from(last.index.0));
         if self.condition.may_vote() {
@@ -126,12 +64,75 @@ impl Replica {
     }
 
     /// Handles an operator's request to continue without the lost entries.
-    pub(super) fn accept_loss(&mut self, now: Time, origin: Origin) {
+    pub(super) fn accept_loss(&mut self, now: Time, origin: Origin) -> Result<(), Reason> {
         if self.raft.leader().is_some() && self.raft.lost_through().is_some() {
             let why = "no need to accept the loss: the leader will resend the lost entries".into();
-            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why));
+            return Err(Reason::Invalid(why));
         }
         self.step_core(now, Input::AcceptLoss);
         self.ready.reply(origin, Answer::LossAccepted);
+        Ok(())
     }
+}
+
+/// Returns the learner of an unfinished repair of a member that a client removes, or replaces with
+/// another data directory. The learner must be removed first, or it would stay in the cluster. The
+/// client is then told to retry its change.
+pub(super) fn obsolete_repair(membership: &Membership, change: &Change) -> Option<NodeId> {
+    let (Change::Remove(old) | Change::Replace { old, .. }) = change else { return None };
+    let learner = membership.readmitted_as(*old)?;
+    let is_obsolete = match (change, membership.members.get(&learner)) {
+        (Change::Replace { new, .. }, Some(member)) => member.incarnation != new.incarnation,
+        _ => true,
+    };
+    (is_obsolete && !membership.is_voter(learner)).then_some(learner)
+}
+
+/// Rejects the removal of the learner `id` if it is the new ID of a member that is being repaired.
+/// Its server would stop for good, and the old ID would remain a member.
+pub(super) fn check_not_being_repaired(membership: &Membership, id: NodeId) -> Result<(), Reason> {
+    match membership.members.keys().find(|old| membership.readmitted_as(**old) == Some(id)) {
+        Some(old) => Err(Reason::Invalid(format!(
+            "{id} is the new ID of member {old}, which is being repaired; to remove that \
+             server, remove {old}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the change that finishes a repair once the new ID has caught up. If the old ID is a voter,
+/// the new ID replaces it. If the old ID is a learner, it is removed.
+///
+/// Also promotes an invited voter that has caught up only after its promotion timed out.
+fn next_repair_step(raft: &Raft) -> Option<Change> {
+    let membership = raft.membership();
+    let has_learners = membership.members.len() > membership.voters.len();
+    if !has_learners || membership.pending_change.is_some() || !raft.is_leader() {
+        return None;
+    }
+    for &old in membership.members.keys() {
+        // Wait until the new ID has caught up, because a pending change would block all other
+        // membership changes in the meantime.
+        if let Some(new) = membership.readmitted_as(old)
+            && may_be_promoted(raft, new)
+        {
+            let new = membership.members.get(&new)?.clone();
+            return Some(if membership.is_voter(old) {
+                Change::Replace { old, new }
+            } else {
+                Change::Remove(old)
+            });
+        }
+    }
+    let is_due = |id, member| is_owed_a_vote(membership, id, member) && may_be_promoted(raft, id);
+    let (_, member) = membership.members.iter().find(|(id, member)| is_due(**id, member))?;
+    Some(Change::Add(member.clone()))
+}
+
+/// Returns `true` if member `id` is up and has acknowledged the current configuration.
+fn may_be_promoted(raft: &Raft, id: NodeId) -> bool {
+    let status = raft.status();
+    let has_membership =
+        |peer: &PeerStatus| peer.id == id && peer.match_index >= status.membership_index;
+    id == status.id || raft.is_up(id) && status.peers.iter().any(has_membership)
 }

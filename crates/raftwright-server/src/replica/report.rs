@@ -17,7 +17,6 @@ use raftwright_protocol::payload::{
 };
 use raftwright_protocol::report::{TAIL_TEXT_BYTES, TailEntry, TailKind};
 use raftwright_protocol::stats::Stats;
-use raftwright_protocol::wire::decode_membership;
 use raftwright_protocol::{
     Answer, KnownMember, MembershipState, NodeStatus, Sections, ServerReport, SnapshotsView, fill,
 };
@@ -53,17 +52,15 @@ impl Replica {
             Some(machine) => machine.apply.usage(),
             None => self.machine.last_usage(),
         };
-        let (bytes, bytes_max) =
-            (self.machine.last_key_bytes, self.limits.key_table_bytes_max.into());
+        let bytes = self.machine.last_key_bytes;
         if bytes > 0 {
-            usage.push(crate::Usage {
-                what: "idempotency keys".into(),
-                bytes,
-                bytes_max,
-                evicts: false,
-            });
+            let bytes_max = self.limits.key_table_bytes_max.into();
+            let what = "idempotency keys".into();
+            usage.push(crate::Usage { what, bytes, bytes_max, evicts: false });
         }
-        let named = |id| (id, self.address_of(id).unwrap_or_default().to_owned());
+        let time_ms = self.clock.cluster_time();
+        let backup = self.backup_duty.status(&self.machine.backup, self.leads_backup(), time_ms);
+        let named = |id| (id, self.address_or_empty(id));
         // The core of a diverged member still campaigns, or briefly remains the leader, but its
         // messages are dropped. Report a follower without a leader instead.
         let (role, leader) = if self.condition.may_vote() {
@@ -87,21 +84,21 @@ impl Replica {
             stats: Box::new(fill!(Stats {
                 usage,
                 files: self.files_status(),
-                backup: self.backup_status(),
-                cluster_time_ms: self.clock.cluster_time(),
-                snapshot_error: self.snapshots.error.clone(),
+                backup,
+                cluster_time_ms: time_ms,
+                snapshot_error: self.snapshots.error().map(str::to_owned),
             })),
             members: known_members(self.membership()),
             snapshots: Box::new(fill!(SnapshotsView {
                 log_start: status.log_start.index,
-                newest: self.snapshots.newest,
+                newest: self.snapshots.newest(),
                 transfers: Vec::new(),
             })),
             format: self.machine.format(),
             newest_format: self.machine.newest_format,
             diverged_at: self.condition.diverged_at(),
             lost_files: self.condition.lost_files().map(str::to_owned),
-            state_differs_at: self.verifier.differs_at,
+            state_differs_at: self.verifier.differs_at(),
             lost_entries: self.lost_entries(),
             awaits_init: false,
             awaits_backup: None,
@@ -112,7 +109,7 @@ impl Replica {
     /// Records the rejections among the replies that were queued since the last call, for
     /// diagnostics. They are attributed to requests of the kind `asked`.
     pub(super) fn note_refusals(&mut self, now: Time, asked: Asked) {
-        for at in self.replies_checked..self.ready.replies.len() {
+        for at in self.step.replies_checked..self.ready.replies.len() {
             // Skip replies to forwarded requests, because the leader records those rejections.
             let (_, reply) = &self.ready.replies[at];
             if reply.forwarded_to.is_none()
@@ -122,7 +119,7 @@ impl Replica {
                 self.note_refusal(now, RefusedItem::Client { asked, refusal });
             }
         }
-        self.replies_checked = self.ready.replies.len();
+        self.step.replies_checked = self.ready.replies.len();
     }
 
     /// Returns `true` if there is disk space for the entries that the leader sent. Otherwise
@@ -253,17 +250,17 @@ pub(crate) fn known_members(membership: &Membership) -> Vec<KnownMember> {
 fn tail_entry(entry: &Entry) -> TailEntry {
     let (kind, text) = match entry.kind {
         Kind::NOOP => (TailKind::Noop, Bytes::new()),
-        Kind::MEMBERSHIP => (TailKind::Membership, membership_text(entry).into()),
+        Kind::MEMBERSHIP => (TailKind::Membership, describe(entry).into()),
         Kind::COMMAND => (TailKind::Command, command_text(entry, COMMAND_HEADER_BYTES)),
         Kind::USER_COMMAND => (TailKind::Command, command_text(entry, USER_COMMAND_HEADER_BYTES)),
         Kind::KEYED_COMMAND => (TailKind::Command, command_text(entry, KEYED_COMMAND_HEADER_BYTES)),
-        Kind::ADMIN => (TailKind::Admin, admin_text(entry).into()),
+        Kind::ADMIN => (TailKind::Admin, describe(entry).into()),
         Kind::TIME => (TailKind::Time, Bytes::new()),
         Kind::FORMAT => (TailKind::Format, Bytes::new()),
         Kind::VERIFICATION => (TailKind::Verification, Bytes::new()),
-        Kind::BACKUP => (TailKind::Backup, backup_text(entry).into()),
+        Kind::BACKUP => (TailKind::Backup, describe(entry).into()),
         Kind::MEMBER_DATA => (TailKind::MemberData, entry.payload.clone()),
-        _ => (TailKind::Session, session_text(entry).into()),
+        _ => (TailKind::Session, describe(entry).into()),
     };
     fill!(TailEntry {
         index: entry.index,
@@ -274,37 +271,17 @@ fn tail_entry(entry: &Entry) -> TailEntry {
     })
 }
 
-/// Describes a session entry. The text is displayed after the word "session".
-fn session_text(entry: &Entry) -> String {
+/// Describes an entry without a client's command. The text is displayed after the kind of the entry.
+fn describe(entry: &Entry) -> String {
     match Payload::decode(entry.kind, &entry.payload) {
         Ok(Payload::Register { .. }) => format!("{} begins", entry.index),
         Ok(Payload::EndSession { session }) => format!("{session} ends"),
         Ok(Payload::Withdraw(name)) => format!("{name} is withdrawn"),
         Ok(Payload::RefusedCommand { position, .. }) => format!("{position} is not admitted"),
-        _ => String::new(),
-    }
-}
-
-/// Returns a label for the phase of a membership change that a configuration entry represents.
-fn membership_text(entry: &Entry) -> &'static str {
-    match decode_membership(&entry.payload) {
-        Ok(membership) if membership.is_joint() => "joint",
-        Ok(membership) if membership.members.len() > membership.voters.len() => "learner",
-        _ => "members",
-    }
-}
-
-/// Describes the command in an administrative entry.
-fn admin_text(entry: &Entry) -> String {
-    match Payload::decode(entry.kind, &entry.payload) {
+        Ok(Payload::Membership(new)) if new.is_joint() => "joint".into(),
+        Ok(Payload::Membership(new)) if new.members.len() > new.voters.len() => "learner".into(),
+        Ok(Payload::Membership(_)) => "members".into(),
         Ok(Payload::Admin { command, .. }) => command.to_string(),
-        _ => String::new(),
-    }
-}
-
-/// Describes the change in a backup entry.
-fn backup_text(entry: &Entry) -> String {
-    match Payload::decode(entry.kind, &entry.payload) {
         Ok(Payload::Backup { change, .. }) => change.to_string(),
         _ => String::new(),
     }

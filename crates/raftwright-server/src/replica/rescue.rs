@@ -9,6 +9,7 @@ use std::io;
 
 use raftwright_protocol::{Outcome, Reason};
 
+use super::snapshots::applied_position;
 use super::{Condition, FrozenState, Origin, Replica};
 
 impl Replica {
@@ -20,7 +21,7 @@ impl Replica {
         }
         match self.freeze_whole_state() {
             Ok(frozen) => {
-                self.queue_snapshot_request(origin);
+                self.snapshots.queue_request(origin);
                 self.write_snapshot(frozen);
             }
             Err(error) => {
@@ -35,7 +36,8 @@ impl Replica {
     fn freeze_whole_state(&mut self) -> io::Result<FrozenState> {
         let has_halted = matches!(&self.condition, Condition::FilesLost { in_memory, .. } if **in_memory == Condition::Halted);
         let is_intact = !has_halted && !self.machine.is_blocked();
-        let Some(position) = self.applied_position().filter(|_| is_intact) else {
+        let Some(position) = applied_position(&self.raft, &self.machine).filter(|_| is_intact)
+        else {
             return Err(io::Error::other("the member has no consistent state"));
         };
         self.machine.commit(&position)?;

@@ -23,7 +23,7 @@ impl Replica {
     /// Starts a check of the newest snapshot's files. Call it about once per second.
     pub fn check_snapshot(&mut self, now: Time) {
         self.begin_call(now);
-        let at = self.snapshots.newest;
+        let at = self.snapshots.newest();
         // A database needs no snapshot to restart.
         let is_needed = at.index > Index(0) && self.persistence() != Persistence::Database;
         if is_needed
@@ -41,7 +41,7 @@ impl Replica {
         self.begin_call(now);
         self.snapshot_check.is_running = false;
         // A newer snapshot may have replaced the checked one.
-        let loss = loss.filter(|_| at == self.snapshots.newest && !self.snapshots.is_changing());
+        let loss = loss.filter(|_| at == self.snapshots.newest() && !self.snapshots.is_changing());
         let was_logged = std::mem::replace(&mut self.snapshot_check.has_failed, loss.is_some());
         let Some(loss) = loss else { return };
         self.snapshots.request_file();

@@ -27,16 +27,18 @@
 use std::collections::BTreeMap;
 
 use raftwright_core::{
-    Index, Input, LogId, NodeId, Snapshot, SnapshotRefused, Term, Time, WriteId,
+    Index, Input, LogId, NodeId, Raft, Snapshot, SnapshotRefused, Term, Time, WriteId,
 };
+use raftwright_log::disk_budget::DiskBudget;
 use raftwright_log::{LogWriter, SnapshotInfo};
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Outcome, Reason, Refusal};
 
+use super::context::{Context, context};
 use super::database_commits::RETRY_INTERVALS;
 use super::frozen_state::FrozenState;
 use super::machine::Machine;
-use super::{Condition, InstalledSnapshot, LogRead, Origin, Replica};
+use super::{Condition, InstalledSnapshot, Limits, LogRead, Origin, Ready, Replica};
 use crate::state_machine::Persistence;
 
 /// Delay before retrying a failed snapshot, in milliseconds.
@@ -143,7 +145,7 @@ pub struct Compaction {
 #[derive(Debug, Default)]
 pub(super) struct ReplicaSnapshots {
     /// Last entry of the newest durable snapshot, or of the last database commit.
-    pub(super) newest: LogId,
+    newest: LogId,
     /// Size of the newest snapshot in bytes, excluding files that it shares with other snapshots.
     size: u64,
     /// Size in bytes of the last snapshot that this member wrote, including all its files.
@@ -151,12 +153,12 @@ pub(super) struct ReplicaSnapshots {
     /// Whether the disk was [short of space](Replica::is_short_of_space) at the last step.
     was_short_of_space: bool,
     /// Last entry of the snapshot that is being written.
-    pub(super) writing: Option<LogId>,
+    writing: Option<LogId>,
     /// Commit index at startup. Log growth triggers no snapshot before this index is applied,
     /// because the snapshot would slow down the replay and free little of the log.
     replay_end: Index,
     /// Disk space that the log occupies, in bytes.
-    pub(super) log_bytes: u64,
+    log_bytes: u64,
     /// Log size from which growth towards the next snapshot is measured. This is the size when the
     /// last snapshot was started, or less if the log has shrunk since.
     log_bytes_baseline: u64,
@@ -173,9 +175,9 @@ pub(super) struct ReplicaSnapshots {
     /// Earliest time for the next attempt after a failed snapshot.
     not_before: Time,
     /// Why the state machine could not take the last snapshot. Cleared when a snapshot succeeds.
-    pub(super) error: Option<String>,
+    error: Option<String>,
     /// Whether a due snapshot is waiting for the applied entries to become durable on this member.
-    pub(super) awaits_durable_log: bool,
+    awaits_durable_log: bool,
     /// Peers that are being sent a snapshot, each with an index that the snapshot is known to
     /// cover. The peer will need the log after that index.
     sent: BTreeMap<NodeId, Index>,
@@ -213,6 +215,22 @@ impl ReplicaSnapshots {
         Self { newest, size: machine.base_bytes, replay_end, log_bytes_baseline, ..Self::default() }
     }
 
+    pub(super) const fn newest(&self) -> LogId {
+        self.newest
+    }
+
+    pub(super) const fn log_bytes(&self) -> u64 {
+        self.log_bytes
+    }
+
+    pub(super) fn error(&self) -> Option<&str> {
+        self.error.as_deref()
+    }
+
+    pub(super) const fn awaits_durable_log(&self) -> bool {
+        self.awaits_durable_log
+    }
+
     /// Records the disk space that the log occupies, which is what a snapshot can free. The sum of
     /// the entry sizes would be too low, because even a few short entries occupy a whole page.
     pub(super) fn set_log_disk_bytes(&mut self, bytes: u64) {
@@ -220,10 +238,9 @@ impl ReplicaSnapshots {
         self.log_bytes_baseline = self.log_bytes_baseline.min(bytes);
     }
 
-    /// Records that the snapshot at `at` is being sent to `peer`. The log after that snapshot is
-    /// then kept for the peer.
-    pub(super) fn note_transfer_start(&mut self, peer: NodeId, at: LogId) {
-        self.sent.insert(peer, at.index);
+    /// Records that a repair has switched to a state that was loaded from the checkpoint at `at`.
+    pub(super) const fn note_repair(&mut self, at: LogId) {
+        self.newest = at;
     }
 
     /// Records that the database has committed all entries up to `at`.
@@ -280,81 +297,174 @@ impl ReplicaSnapshots {
             *wait = write_id;
         }
     }
-}
-
-impl Replica {
-    // ---- snapshots of this member ---------------------------------------------------------------
 
     /// Queues a client's request for a snapshot of the applied state.
-    pub(super) fn queue_snapshot_request(&mut self, origin: Origin) {
-        self.snapshots.requesters.push(origin);
+    pub(super) fn queue_request(&mut self, origin: Origin) {
+        self.requesters.push(origin);
     }
 
     /// Rejects the client requests for a snapshot that has not been started.
-    pub(super) fn refuse_snapshot_requests(&mut self, reason: &Reason) {
-        for origin in self.snapshots.requesters.drain(..) {
-            self.ready.refuse(origin, Outcome::NotApplied, reason.clone());
+    pub(super) fn refuse_requests(&mut self, reason: &Reason, ready: &mut Ready) {
+        for origin in self.requesters.drain(..) {
+            ready.refuse(origin, Outcome::NotApplied, reason.clone());
         }
     }
 
     /// Forgets the snapshot that is being written, and rejects the requests that wait for it.
-    pub(super) fn abandon_snapshot(&mut self, reason: &Reason) {
-        self.snapshots.writing = None;
-        let waiting = std::mem::take(&mut self.snapshots.waiting);
-        self.ready.reply_all(waiting, &Refusal::not_applied(reason.clone()).into());
+    pub(super) fn abandon(&mut self, reason: &Reason, ready: &mut Ready) {
+        self.writing = None;
+        let waiting = std::mem::take(&mut self.waiting);
+        ready.reply_all(waiting, &Refusal::not_applied(reason.clone()).into());
     }
+
+    /// Returns `true` if a snapshot must be written now. `is_wanted` is `true` if the growth of the log
+    /// or the state machine calls for one.
+    fn is_due(&self, now: Time, is_wanted: bool) -> bool {
+        let is_needed = is_wanted || self.is_file_needed;
+        // A client's request ignores the retry delay after a failure.
+        self.writing.is_none()
+            && (!self.requesters.is_empty() || is_needed && now >= self.not_before)
+    }
+
+    /// Returns `true` if the log has enough new bytes or entries for the next snapshot.
+    fn has_log_outgrown(&self, applied: Index, bytes_max: u64, entries_max: u64) -> bool {
+        let entries = applied.0 - self.newest.index.0;
+        let bytes = self.log_bytes.saturating_sub(self.log_bytes_baseline);
+        entries > 0 && applied >= self.replay_end && (bytes >= bytes_max || entries >= entries_max)
+    }
+
+    /// Returns the bytes of new log after which a checkpoint is due at the latest.
+    ///
+    /// A checkpoint only lists the state's files. It is cheap, so it is taken before the log grows out
+    /// of proportion to the files, or uses up the disk space that they need, even if the entries
+    /// changed nothing.
+    fn log_bytes_between_checkpoints(&self, limits: &Limits, budget: &DiskBudget) -> u64 {
+        let in_proportion = (self.state_bytes / STATE_PER_CHECKPOINT)
+            .max(self.size.saturating_mul(LOG_PER_SNAPSHOT))
+            .max(limits.snapshots.bytes / SHRINK_MAX)
+            .max(CHECKPOINT_LOG_BYTES_MIN);
+        in_proportion.min(budget.log_between_checkpoints.max(limits.reserved_log_bytes))
+    }
+
+    /// Returns the position of the snapshot that the state machine must take now, if one is due.
+    ///
+    /// If the newest snapshot is already up to date, this instead answers the waiting clients with
+    /// that snapshot.
+    fn prepare(
+        &mut self,
+        is_due: bool,
+        is_checkpoint_wanted: bool,
+        cx: &mut Context<'_>,
+    ) -> Option<Snapshot> {
+        let applied = cx.machine.applied();
+        self.awaits_durable_log = is_due && cx.raft.durable_index() < applied;
+        if !is_due || self.awaits_durable_log {
+            return None;
+        }
+        // With a database, `newest` is the last commit, which may have no snapshot file.
+        let is_file = cx.machine.persistence() != Persistence::Database || applied == Index(0);
+        let is_outdated = self.is_file_needed || is_checkpoint_wanted;
+        if is_file && applied == self.newest.index && !is_outdated {
+            let requesters = std::mem::take(&mut self.requesters);
+            let answer = Answer::Snapshot { at: self.newest, bytes: 0 };
+            cx.ready.reply_all(requesters, &answer);
+            return None;
+        }
+        applied_position(cx.raft, cx.machine)
+    }
+
+    /// Records that the snapshot at `at` is being written.
+    fn begin_writing(&mut self, at: LogId) {
+        // Otherwise, finishing the earlier write would compact the log up to this snapshot, which
+        // is not durable yet.
+        assert!(self.writing.is_none(), "another snapshot is already being written");
+        assert!(self.waiting.is_empty(), "clients wait for a snapshot that is not being written");
+        self.writing = Some(at);
+        self.waiting.append(&mut self.requesters);
+        self.log_bytes_baseline = self.log_bytes;
+        if std::mem::take(&mut self.is_file_needed) {
+            self.last_rewritten = at;
+        }
+    }
+
+    /// Records that the snapshot is durable, and answers the clients. Returns its last entry, and
+    /// whether a client has asked for it.
+    fn finish_writing(&mut self, info: SnapshotInfo, ready: &mut Ready) -> Option<(LogId, bool)> {
+        let at = self.writing.take()?;
+        self.newest = self.newest.max(at);
+        self.size = info.file_bytes;
+        self.state_bytes = info.bytes;
+        self.error = None;
+        let is_for_client = !self.waiting.is_empty();
+        let answer = Answer::Snapshot { at, bytes: info.bytes };
+        ready.reply_all(std::mem::take(&mut self.waiting), &answer);
+        Some((at, is_for_client))
+    }
+
+    /// Tells the driver to send the snapshot at `at` to `peer`. The log after that snapshot is then
+    /// kept for the peer.
+    pub(super) fn begin_transfer(
+        &mut self,
+        peer: NodeId,
+        term: Term,
+        at: LogId,
+        ready: &mut Ready,
+    ) {
+        self.sent.insert(peer, at.index);
+        ready.snapshot_receivers.push((peer, term));
+    }
+
+    /// Returns the last entry, at most the newest snapshot's, that can be deleted without affecting a
+    /// peer. The entries after `held` are kept too.
+    fn last_unneeded_entry(&self, raft: &Raft, held: Option<Index>) -> LogId {
+        // A connected peer needs the log from its next index onwards. A peer that is receiving a
+        // snapshot needs the log after that snapshot.
+        let peers = raft.status().peers;
+        let for_peers = peers.iter().filter_map(|peer| {
+            if peer.installing {
+                self.sent.get(&peer.id).copied()
+            } else if peer.connected {
+                Some(peer.match_index.max(peer.next_index.previous()))
+            } else {
+                None
+            }
+        });
+        let index = for_peers.chain(held).fold(self.newest.index, Index::min);
+        match raft.term_at(index) {
+            Ok(term) => LogId { term, index },
+            Err(_) => raft.log_start(),
+        }
+    }
+}
+
+impl Replica {
+    // ---- snapshots of this member ---------------------------------------------------------------
 
     /// Returns `true` if this member must write a new snapshot now, or commit its database.
     fn snapshot_is_due(&self, now: Time) -> bool {
         if self.file_repair.holds_checkpoints() {
             return false;
         }
-        if self.persistence() == Persistence::Database {
-            return self.database_commit_due_at().is_some_and(|due| due <= now);
-        }
-        let ReplicaSnapshots { writing, is_file_needed, requesters, not_before, .. } =
-            &self.snapshots;
-        let is_needed =
-            self.has_log_outgrown_snapshot() || *is_file_needed || self.is_checkpoint_wanted(now);
-        // A client's request ignores the retry delay after a failure.
-        writing.is_none() && (!requesters.is_empty() || is_needed && now >= *not_before)
-    }
-
-    /// Returns `true` if the log has enough new bytes or entries for the next snapshot.
-    fn has_log_outgrown_snapshot(&self) -> bool {
-        let snapshots = &self.snapshots;
-        let applied = self.machine.applied();
-        let entries = applied.0 - snapshots.newest.index.0;
-        if entries == 0 || applied < snapshots.replay_end {
-            return false;
-        }
-        let bytes = snapshots.log_bytes.saturating_sub(snapshots.log_bytes_baseline);
-        let mut bytes_max = self.log_bytes_between_snapshots();
-        if self.persistence() == Persistence::Files {
-            bytes_max = self.file_scheduler.stagger(bytes_max);
-        }
-        bytes >= bytes_max || entries >= self.limits.snapshots.entries
+        let bytes_max = match self.persistence() {
+            Persistence::Database => {
+                return self.database_commit_due_at().is_some_and(|due| due <= now);
+            }
+            Persistence::Files => self.file_scheduler.stagger(self.log_bytes_between_snapshots()),
+            Persistence::Snapshot => self.log_bytes_between_snapshots(),
+        };
+        let entries_max = self.limits.snapshots.entries;
+        let has_grown =
+            self.snapshots.has_log_outgrown(self.machine.applied(), bytes_max, entries_max);
+        self.snapshots.is_due(now, has_grown || self.is_checkpoint_wanted(now))
     }
 
     /// Returns the bytes of new log after which a snapshot is due.
-    ///
-    /// If the state is kept in files, a snapshot is a cheap checkpoint that only lists those files.
-    /// It is taken before the log grows out of proportion to the files, or uses up the disk space
-    /// that they need, even if the entries changed nothing.
     fn log_bytes_between_snapshots(&self) -> u64 {
-        let free = self.space.own_free;
-        let usual = self.limits.snapshots.bytes_after(self.snapshots.size, free);
-        match self.persistence() {
-            Persistence::Files => {
-                let fitting = self.disk_budget().log_between_checkpoints;
-                let in_proportion = (self.snapshots.state_bytes / STATE_PER_CHECKPOINT)
-                    .max(self.snapshots.size.saturating_mul(LOG_PER_SNAPSHOT))
-                    .max(self.limits.snapshots.bytes / SHRINK_MAX)
-                    .max(CHECKPOINT_LOG_BYTES_MIN);
-                usual.min(in_proportion).min(fitting.max(self.limits.reserved_log_bytes))
-            }
-            Persistence::Snapshot | Persistence::Database => usual,
+        let usual = self.limits.snapshots.bytes_after(self.snapshots.size, self.space.own_free);
+        if self.persistence() != Persistence::Files {
+            return usual;
         }
+        usual.min(self.snapshots.log_bytes_between_checkpoints(&self.limits, &self.disk_budget()))
     }
 
     /// Returns the index up to which entries may be applied now.
@@ -372,83 +482,32 @@ impl Replica {
         bound
     }
 
-    /// Returns the position of the snapshot that the state machine must take now, if one is due.
-    ///
-    /// If the newest snapshot is already up to date, this instead answers the waiting clients with
-    /// that snapshot.
+    /// Returns the position of the snapshot that the next job must take, if any.
     pub(super) fn prepare_snapshot(&mut self, now: Time) -> Option<Snapshot> {
-        let applied = self.machine.applied();
-        let is_due = self.snapshot_is_due(now);
-        self.snapshots.awaits_durable_log = is_due && self.raft.durable_index() < applied;
-        if !is_due || self.snapshots.awaits_durable_log {
-            return None;
-        }
-        // With a database, `newest` is the last commit, which may have no snapshot file.
-        let is_file = self.persistence() != Persistence::Database || applied == Index(0);
-        let is_outdated = self.snapshots.is_file_needed || self.is_checkpoint_wanted(now);
-        if is_file && applied == self.snapshots.newest.index && !is_outdated {
-            let requesters = std::mem::take(&mut self.snapshots.requesters);
-            let answer = Answer::Snapshot { at: self.snapshots.newest, bytes: 0 };
-            self.ready.reply_all(requesters, &answer);
-            return None;
-        }
-        self.applied_position()
-    }
-
-    /// Returns the last applied entry, and the configuration at that entry.
-    pub(super) fn applied_position(&self) -> Option<Snapshot> {
-        let applied = self.machine.applied();
-        let term = self.raft.term_at(applied).ok()?;
-        let (membership_index, membership) = self.raft.membership_at(applied)?;
-        let at = LogId { term, index: applied };
-        let membership = membership.clone();
-        Some(Snapshot { at, membership_index, membership })
+        let (is_due, is_wanted) = (self.snapshot_is_due(now), self.is_checkpoint_wanted(now));
+        self.snapshots.prepare(is_due, is_wanted, context!(self, now))
     }
 
     /// Asks the driver to write a copy of the state to disk as a snapshot.
     pub(super) fn write_snapshot(&mut self, frozen: FrozenState) {
-        // Otherwise, finishing the earlier write would compact the log up to this snapshot, which
-        // is not durable yet.
-        assert!(self.snapshots.writing.is_none(), "another snapshot is already being written");
-
         let at = frozen.at();
-        self.snapshots.writing = Some(at);
+        self.snapshots.begin_writing(at);
         self.file_scheduler.plan_next_checkpoint();
-        self.snapshots.waiting.append(&mut self.snapshots.requesters);
-        self.snapshots.log_bytes_baseline = self.snapshots.log_bytes;
-        if std::mem::take(&mut self.snapshots.is_file_needed) {
-            self.snapshots.last_rewritten = at;
-        }
         self.ready.frozen = Some(Box::new(frozen));
     }
 
     /// Handles the result of writing a snapshot. An error means that the disk had no room for it.
     pub fn handle_snapshot_written(&mut self, now: Time, result: Result<SnapshotInfo, String>) {
         self.begin_call(now);
-        let Some(at) = self.snapshots.writing.take() else { return };
-        let waiting = std::mem::take(&mut self.snapshots.waiting);
-        match result {
-            Ok(SnapshotInfo { file_bytes, bytes, .. }) => {
-                self.snapshots.newest = self.snapshots.newest.max(at);
-                self.snapshots.size = file_bytes;
-                self.snapshots.state_bytes = bytes;
-                self.snapshots.error = None;
-                self.file_scheduler.note_checkpoint(now, file_bytes);
-                let until = self.keep_file_until(now);
-                if let Some(commits) = &mut self.database_commits {
-                    commits.file = Some(at);
-                    commits.has_snapshot_files = true;
-                    if waiting.is_empty() {
-                        commits.peer_until = until;
-                    } else {
-                        commits.backup_until = until;
-                    }
-                }
-                self.ready.reply_all(waiting, &Answer::Snapshot { at, bytes });
-                self.compact_log();
-            }
-            Err(_) => self.postpone_snapshot(now, waiting, Reason::DiskFull),
+        let Ok(info) = result else { return self.postpone_snapshot(now, &Reason::DiskFull) };
+        let Some((at, is_for_client)) = self.snapshots.finish_writing(info, &mut self.ready) else {
+            return;
+        };
+        self.file_scheduler.note_checkpoint(now, info.file_bytes);
+        if let Some(commits) = &mut self.database_commits {
+            commits.note_file(now, at, is_for_client);
         }
+        self.compact_log();
     }
 
     /// Handles a snapshot that was not written because the state machine cannot encode its state,
@@ -458,16 +517,17 @@ impl Replica {
     /// snapshot.
     pub fn handle_snapshot_unencodable(&mut self, now: Time, error: String) {
         self.begin_call(now);
-        if self.snapshots.writing.take().is_none() {
-            return;
+        if self.snapshots.is_writing() {
+            self.postpone_snapshot(now, &Reason::Invalid(format!("snapshot failed: {error}")));
+            self.snapshots.error = Some(error);
         }
-        let waiting = std::mem::take(&mut self.snapshots.waiting);
-        self.postpone_snapshot(now, waiting, Reason::Invalid(format!("snapshot failed: {error}")));
-        self.snapshots.error = Some(error);
     }
 
     /// Rejects the requests that waited for a failed snapshot, and schedules the next attempt.
-    fn postpone_snapshot(&mut self, now: Time, waiting: Vec<Origin>, reason: Reason) {
+    fn postpone_snapshot(&mut self, now: Time, reason: &Reason) {
+        if !self.snapshots.is_writing() {
+            return;
+        }
         // With a database, log compaction does not need a snapshot file, so there is no automatic
         // retry. If a peer needs the file, the core asks again. The delay is shorter in that case,
         // because there is no older file to send.
@@ -476,8 +536,8 @@ impl Replica {
             if has_database { RETRY_INTERVALS * self.limits.commit_interval } else { RETRY_MS };
         self.snapshots.not_before = now + pause;
         self.snapshots.is_file_needed = !has_database;
-        self.refuse_resyncs(&reason);
-        self.ready.reply_all(waiting, &Refusal::not_applied(reason).into());
+        self.resyncs.refuse_unsent(reason, &mut self.ready);
+        self.snapshots.abandon(reason, &mut self.ready);
     }
 
     // ---- compaction of the log ------------------------------------------------------------------
@@ -488,7 +548,13 @@ impl Replica {
         if through.index <= self.raft.log_start().index {
             return;
         }
-        let unneeded = self.last_unneeded_entry(through.index);
+        // A database can be ahead of its snapshot file, and the file is useless without the log
+        // after it.
+        let file =
+            self.database_commits.as_ref().and_then(|it| it.file().or(self.snapshots.writing));
+        let held = file.map(|file| file.index).into_iter().chain(self.log_held_for_backup()).min();
+        let unneeded = self.snapshots.last_unneeded_entry(&self.raft, held);
+        assert!(unneeded.index <= through.index, "compaction must stay within the snapshot");
         let excess = self.snapshots.size.saturating_sub(LARGE_SNAPSHOT_BYTES);
         let log_bytes_max = self.limits.snapshots.log_bytes_max.saturating_add(excess);
         let (keep_bytes, spare_bytes) = if self.is_short_of_space() {
@@ -558,37 +624,6 @@ impl Replica {
         true
     }
 
-    /// Returns the last entry, at most `through`, that can be deleted without affecting a peer, a
-    /// snapshot file or the backup.
-    fn last_unneeded_entry(&self, through: Index) -> LogId {
-        // A connected peer needs the log from its next index onwards. A peer that is receiving a
-        // snapshot needs the log after that snapshot.
-        let peers = self.raft.status().peers;
-        let for_peers = peers.iter().filter_map(|peer| {
-            if peer.installing {
-                self.snapshots.sent.get(&peer.id).copied()
-            } else if peer.connected {
-                Some(peer.match_index.max(peer.next_index.previous()))
-            } else {
-                None
-            }
-        });
-        // A database can be ahead of its snapshot file, and the file is useless without the log
-        // after it.
-        let file = self
-            .database_commits
-            .as_ref()
-            .and_then(|commits| commits.file.or(self.snapshots.writing));
-        let for_file = file.map(|file| file.index);
-        let needed_after = for_peers.chain(for_file).chain(self.log_held_for_backup()).min();
-
-        let index = needed_after.unwrap_or(through).min(through);
-        match self.raft.term_at(index) {
-            Ok(term) => LogId { term, index },
-            Err(_) => self.raft.log_start(),
-        }
-    }
-
     /// Handles a finished log compaction. The log on disk now begins after `start`.
     pub fn handle_compacted(&mut self, now: Time, start: LogId) {
         self.begin_call(now);
@@ -601,14 +636,7 @@ impl Replica {
 
     /// Handles a snapshot that could not be sent to a peer.
     pub fn handle_snapshot_failed(&mut self, now: Time, peer: NodeId) {
-        self.begin_call(now);
-        self.snapshots.sent.remove(&peer);
-        self.end_resync(peer, None);
-        let until = self.keep_file_until(now);
-        if let Some(commits) = &mut self.database_commits {
-            commits.peer_until = until;
-        }
-        self.step_core(now, Input::SnapshotFailed { peer, term: None });
+        self.end_transfer(now, peer, None);
     }
 
     /// Handles a peer's final response to the snapshot that this member sent. `through` is the last
@@ -620,33 +648,38 @@ impl Replica {
         through: LogId,
         answer: &SnapshotAnswer,
     ) {
+        self.end_transfer(now, peer, Some((through, answer)));
+    }
+
+    fn end_transfer(&mut self, now: Time, peer: NodeId, answer: Option<(LogId, &SnapshotAnswer)>) {
         self.begin_call(now);
         self.snapshots.sent.remove(&peer);
-        self.end_resync(peer, Some((through, answer)));
-        let until = self.keep_file_until(now);
+        self.resyncs.end(peer, answer, context!(self, now));
         let input = match answer {
-            SnapshotAnswer::Installed => Input::SnapshotSent { peer, through: through.index },
-            SnapshotAnswer::NotNewer { commit_index } => {
-                Input::SnapshotSent { peer, through: *commit_index }
+            Some((at, SnapshotAnswer::Installed)) => {
+                Input::SnapshotSent { peer, through: at.index }
             }
-            SnapshotAnswer::StaleTerm { term } => Input::SnapshotFailed { peer, term: Some(*term) },
-            SnapshotAnswer::NoRoom(_) => Input::SnapshotFailed { peer, term: None },
-            SnapshotAnswer::Useless(_) => {
-                // The snapshot file on this member's disk may be corrupt. The checks at startup did
-                // not cover the file if it was written after startup. Write a new file for the next
-                // attempt.
-                match &mut self.database_commits {
-                    Some(commits) => commits.file = None,
-                    None => {
-                        self.snapshots.is_file_needed |= through != self.snapshots.last_rewritten
-                    }
-                }
+            Some((_, &SnapshotAnswer::NotNewer { commit_index })) => {
+                Input::SnapshotSent { peer, through: commit_index }
+            }
+            Some((_, &SnapshotAnswer::StaleTerm { term })) => {
+                Input::SnapshotFailed { peer, term: Some(term) }
+            }
+            Some((_, SnapshotAnswer::NoRoom(_) | SnapshotAnswer::Useless(_))) | None => {
                 Input::SnapshotFailed { peer, term: None }
             }
         };
+        if let Some((at, SnapshotAnswer::Useless(_))) = answer {
+            // The snapshot file on this member's disk may be corrupt. The checks at startup did
+            // not cover the file if it was written after startup. Write a new file for the next
+            // attempt.
+            match &mut self.database_commits {
+                Some(commits) => commits.forget_file(),
+                None => self.snapshots.is_file_needed |= at != self.snapshots.last_rewritten,
+            }
+        }
         if let Some(commits) = &mut self.database_commits {
-            let is_done = matches!(input, Input::SnapshotSent { .. });
-            commits.peer_until = if is_done { now } else { until };
+            commits.note_transfer_end(now, matches!(input, Input::SnapshotSent { .. }));
         }
         self.step_core(now, input);
     }
@@ -672,7 +705,7 @@ impl Replica {
             // The log already has these entries, so only the state machine needs the snapshot.
             let commit_index = self.raft.commit_index();
             self.ready.snapshot_answer = Some(SnapshotAnswer::NotNewer { commit_index });
-            return self.repair_from(machine);
+            return self.file_repair.continue_from(machine, &mut self.ready);
         }
         self.snapshots.arrived = Some(machine);
         self.step_core(now, Input::InstallSnapshot { from, term, snapshot });
@@ -689,9 +722,9 @@ impl Replica {
         let skipped = at.index.0.saturating_sub(self.machine.applied().0);
         self.snapshots.replaced = Some(std::mem::replace(&mut self.machine, Box::new(machine)));
         self.start_with_new_state();
-        self.verifier.differs_at = None;
+        self.verifier.set_differs_at(None);
         self.jobs.note_replacement();
-        self.end_file_repair_by_snapshot();
+        self.file_repair.end_by_snapshot(&self.machine, &mut self.ready);
         // A database still contains the old state at this point. `fill_database` publishes the new
         // state to the application later.
         if self.machine.unloaded.is_none() {
@@ -740,4 +773,14 @@ impl Replica {
             }
         });
     }
+}
+
+/// Returns the last applied entry, and the configuration at that entry.
+pub(super) fn applied_position(raft: &Raft, machine: &Machine) -> Option<Snapshot> {
+    let applied = machine.applied();
+    let term = raft.term_at(applied).ok()?;
+    let (membership_index, membership) = raft.membership_at(applied)?;
+    let at = LogId { term, index: applied };
+    let membership = membership.clone();
+    Some(Snapshot { at, membership_index, membership })
 }

@@ -173,8 +173,8 @@ impl Replica {
             return None;
         }
         let needs = &self.machine.file_needs;
-        let compacts_log = needs.wants_checkpoint || self.snapshots.writing.is_some();
-        Some(needs.reclaimable_bytes + if compacts_log { self.snapshots.log_bytes } else { 0 })
+        let compacts_log = needs.wants_checkpoint || self.snapshots.is_writing();
+        Some(needs.reclaimable_bytes + if compacts_log { self.snapshots.log_bytes() } else { 0 })
     }
 
     /// Returns `true` if the state machine wants a checkpoint, and neither the rate limit nor the
@@ -277,7 +277,7 @@ impl Replica {
     /// another member's.
     #[must_use]
     pub const fn trusts_own_files(&self) -> bool {
-        self.verifier.differs_at.is_none()
+        self.verifier.differs_at().is_none()
     }
 }
 

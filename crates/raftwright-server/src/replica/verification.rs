@@ -1,9 +1,9 @@
-//! Compares the members' state hashes, and resyncs a member whose state is wrong.
+//! Compares the members' state hashes, and stops a member whose state is wrong.
 //!
 //! Identical logs should produce identical states, but a nondeterministic state machine or
 //! undetected corruption can break that. The leader therefore compares the hashes of all members'
-//! states at one index, periodically or on request. A *resync* replaces a wrong state with a
-//! snapshot from the leader.
+//! states at one index, periodically or on request. A *resync* (`resync.rs`) replaces a wrong state
+//! with a snapshot from the leader.
 //!
 //! # Example
 //!
@@ -24,14 +24,15 @@
 
 use std::collections::BTreeMap;
 
-use raftwright_core::{Index, LogId, NodeId, Snapshot, Time};
+use raftwright_core::{Index, Membership, NodeId, Raft, Snapshot, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::verification::{HashAnswer, StateHash, Verdict, Verification};
-use raftwright_protocol::wire::SnapshotAnswer;
-use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Refusal, Request, UserId, fill};
+use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Request, fill};
 
-use super::proposals::{EntryHeader, QueuedRequest};
-use super::{Divergence, Forward, FrozenState, Origin, Replica, URGENT};
+use super::context::{Context, context};
+use super::proposals::QueuedRequest;
+use super::snapshots::applied_position;
+use super::{Divergence, FrozenState, Machine, Origin, Ready, Replica};
 use crate::state_machine::Persistence;
 
 /// After the leader has computed its own hash, it waits for the other members for this multiple of
@@ -42,25 +43,31 @@ const WAIT_MIN_MS: u64 = 10_000;
 /// Maximum number of state copies that may be waiting to be hashed. Each copy holds on to memory.
 const HASHING_MAX: usize = 2;
 
-/// Tracks the state hash comparisons and the resyncs at one member.
+/// Hashes this member's state on request, and runs the leader's comparisons.
 #[derive(Debug, Default)]
 pub(super) struct Verifier {
+    me: NodeId,
+    /// Interval between automatic comparisons, in milliseconds.
+    interval: Option<u64>,
     /// Time of the last comparison that this member knows of. Initially the time of startup.
     last: Time,
     /// Clients that wait for the next comparison.
     requesters: Vec<Origin>,
     /// The comparison that this leader is running.
     round: Option<Round>,
-    resyncs: BTreeMap<NodeId, Resync>,
     /// Pending request for this member's hash at an index. No later entry is applied until the
     /// state has been copied.
-    pub(super) hash_request: Option<(Index, Origin)>,
+    hash_request: Option<(Index, Origin)>,
     /// The hash request for which the running job copies the state.
-    pub(super) capturing: Option<Origin>,
+    capturing: Option<Origin>,
     /// Hash requests whose state copies are being hashed on another thread, oldest first.
     hashing: Vec<Origin>,
     /// Index at which this member's state was last found to differ from another member's.
-    pub(super) differs_at: Option<Index>,
+    differs_at: Option<Index>,
+    /// Request number and log index of the pending hash request of the backup.
+    backup_request: Option<(u64, Index)>,
+    /// Index and result of the backup's last hash request.
+    backup_hash: Option<(Index, Option<u64>)>,
 }
 
 /// One comparison of state hashes, as tracked by the leader.
@@ -81,124 +88,154 @@ struct Round {
     clients: Vec<Origin>,
 }
 
-/// One resync, as tracked by the leader.
-#[derive(Debug)]
-struct Resync {
-    /// Index of an entry that the stopped member does not have. The snapshot must cover this entry,
-    /// because the member installs only a snapshot that is newer than its log.
-    after: Index,
-    is_sent: bool,
-    clients: Vec<Origin>,
-}
-
 impl Verifier {
-    pub(super) fn new(now: Time) -> Self {
-        Self { last: now, ..Self::default() }
+    pub(super) fn new(me: NodeId, interval: Option<u64>, now: Time) -> Self {
+        Self { me, interval, last: now, ..Self::default() }
     }
 
-    /// Returns `true` if this member is neither running a comparison nor hashing its own state.
-    pub(super) const fn is_idle(&self) -> bool {
-        let is_hashing = self.capturing.is_some() || !self.hashing.is_empty();
-        self.round.is_none() && self.hash_request.is_none() && !is_hashing
+    /// Returns the index at which this member's state is known to differ from another member's.
+    pub(super) const fn differs_at(&self) -> Option<Index> {
+        self.differs_at
     }
 
-    /// Records a member's response for the current comparison. Only its first response counts.
-    pub(super) fn note_answer(&mut self, from: NodeId, answer: HashAnswer) {
-        if let Some(slot) = self.round.as_mut().and_then(|round| round.answers.get_mut(&from)) {
-            slot.get_or_insert(answer);
-        }
+    /// Records what is known about the state after a divergence or a leader's snapshot.
+    pub(super) const fn set_differs_at(&mut self, index: Option<Index>) {
+        self.differs_at = index;
     }
-}
 
-impl Replica {
     // ---- the hash of this member ----------------------------------------------------------------
 
     /// Handles a request for the hash of the state at `index`. If an earlier request is still
     /// pending, that request is rejected.
-    pub(super) fn handle_hash_request(&mut self, now: Time, origin: Origin, index: Index) {
-        if let Some((_, earlier)) = self.verifier.hash_request.replace((index, origin)) {
-            self.refuse_hash(now, earlier, "superseded by a newer hash request");
+    pub(super) fn request_hash(&mut self, origin: Origin, index: Index, cx: &mut Context<'_>) {
+        if let Some((_, earlier)) = self.hash_request.replace((index, origin)) {
+            self.refuse_hash(earlier, "superseded by a newer hash request", cx);
         }
     }
 
+    /// Starts hashing the state at the commit index, unless another hash or a comparison of the
+    /// members' states is in progress.
+    pub(super) fn hash_for_backup(&mut self, cx: &mut Context<'_>) {
+        let is_hashing =
+            self.hash_request.is_some() || self.is_capturing() || !self.hashing.is_empty();
+        if !is_hashing && self.round.is_none() {
+            let (request, index) = (cx.peers.next_number(), cx.raft.commit_index());
+            self.backup_request = Some((request, index));
+            self.request_hash(Origin { request, ..Origin::NOBODY }, index, cx);
+        }
+    }
+
+    /// Returns the value of [`BackupView::hashed`](super::BackupView::hashed).
+    pub(super) const fn backup_hash(&self) -> Option<(Index, Option<u64>)> {
+        self.backup_hash
+    }
+
+    /// Returns the index of the pending hash request. No later entry may be applied, because all
+    /// members must hash their state at exactly that index.
+    pub(super) fn wanted_index(&self) -> Option<Index> {
+        self.hash_request.map(|(index, _)| index)
+    }
+
+    /// Returns `true` if the state is being copied for a hash, rather than for a snapshot.
+    pub(super) const fn is_capturing(&self) -> bool {
+        self.capturing.is_some()
+    }
+
     /// Returns `true` if the state machine has reached the index of the pending hash request.
-    pub(super) fn is_at_wanted_hash(&self) -> bool {
-        self.verifier.hash_request.is_some_and(|(index, _)| index <= self.machine.applied())
+    pub(super) fn is_at_wanted_hash(&self, machine: &Machine) -> bool {
+        self.hash_request.is_some_and(|(index, _)| index <= machine.applied())
     }
 
     /// Returns `true` if the state can be copied for the pending hash request. A database has to
     /// commit before it is copied, which requires the applied entries to be durable in the log.
-    fn can_capture(&self) -> bool {
-        let is_durable = self.raft.durable_index() >= self.machine.applied();
-        self.is_at_wanted_hash() && (self.persistence() != Persistence::Database || is_durable)
+    fn can_capture(&self, raft: &Raft, machine: &Machine) -> bool {
+        let is_durable = raft.durable_index() >= machine.applied();
+        self.is_at_wanted_hash(machine)
+            && (machine.persistence() != Persistence::Database || is_durable)
     }
 
     /// Returns the position at which the next job must copy the state for hashing, if any. Rejects
     /// a hash request that cannot be served.
-    pub(super) fn prepare_hash(&mut self, now: Time) -> Option<Snapshot> {
-        // `use_frozen_state` normally clears `capturing`. If it is still set, the job's result was
+    pub(super) fn prepare_hash(&mut self, cx: &mut Context<'_>) -> Option<Snapshot> {
+        // `hash_copy` normally clears `capturing`. If it is still set, the job's result was
         // discarded.
-        if let Some(origin) = self.verifier.capturing.take() {
-            self.refuse_hash(now, origin, "a snapshot replaced the state before it was hashed");
+        if let Some(origin) = self.capturing.take() {
+            self.refuse_hash(origin, "a snapshot replaced the state before it was hashed", cx);
         }
-        if !self.can_capture() {
+        if !self.can_capture(cx.raft, cx.machine) {
             return None;
         }
 
-        let (index, origin) = self.verifier.hash_request.take()?;
-        if self.verifier.hashing.len() >= HASHING_MAX {
-            self.refuse_hash(now, origin, "still busy with earlier hash requests");
+        let (index, origin) = self.hash_request.take()?;
+        if self.hashing.len() >= HASHING_MAX {
+            self.refuse_hash(origin, "still busy with earlier hash requests", cx);
             return None;
         }
-        let position = self.applied_position().filter(|position| position.at.index == index);
-        match position {
-            Some(_) => self.verifier.capturing = Some(origin),
-            None => {
-                self.refuse_hash(now, origin, "already applied entries beyond the requested index")
-            }
+        let position =
+            applied_position(cx.raft, cx.machine).filter(|position| position.at.index == index);
+        if position.is_some() {
+            self.capturing = Some(origin);
+        } else {
+            self.refuse_hash(origin, "already applied entries beyond the requested index", cx);
         }
         position
     }
 
-    /// Passes a copy of the state to the driver, to be hashed or written as a snapshot.
-    pub(super) fn use_frozen_state(&mut self, frozen: FrozenState) {
-        let Some(origin) = self.verifier.capturing.take() else {
-            return self.write_snapshot(frozen);
-        };
-        self.verifier.hashing.push(origin);
-        self.ready.to_hash = Some(Box::new(frozen));
+    /// Passes the copy of the state that [`Self::prepare_hash`] asked for to the driver.
+    pub(super) fn hash_copy(&mut self, frozen: FrozenState, ready: &mut Ready) {
+        self.hashing.push(self.capturing.take().expect("a hash request waits for the copy"));
+        assert!(self.hashing.len() <= HASHING_MAX, "too many copies are being hashed");
+        ready.to_hash = Some(Box::new(frozen));
     }
 
-    /// Handles the result of hashing the oldest pending copy of the state: the hash, or the state
-    /// machine's error.
-    pub fn handle_state_hashed(&mut self, now: Time, hash: Result<u64, String>) {
-        self.begin_call(now);
-        if self.verifier.hashing.is_empty() {
+    /// Answers the request for the oldest pending copy of the state.
+    fn finish_hash(&mut self, hash: Result<u64, String>, cx: &mut Context<'_>) {
+        if self.hashing.is_empty() {
             return;
         }
-        let origin = self.verifier.hashing.remove(0);
-        let program = format!("{}/{}", env!("CARGO_PKG_VERSION"), self.machine.newest_format);
+        let origin = self.hashing.remove(0);
+        let program = format!("{}/{}", env!("CARGO_PKG_VERSION"), cx.machine.newest_format);
         match hash {
             Ok(hash) => {
                 let state = fill!(StateHash { program, hash: format!("{hash:016x}") });
-                self.answer_hash(now, origin, Answer::Hash(state));
+                self.answer_hash(origin, Answer::Hash(state), cx);
             }
-            Err(error) => self.refuse_hash(now, origin, &error),
+            Err(error) => self.refuse_hash(origin, &error, cx),
         }
     }
 
-    pub(super) fn refuse_hash(&mut self, now: Time, origin: Origin, why: &str) {
-        self.answer_hash(now, origin, Refusal::not_applied(Reason::Invalid(why.into())).into());
+    /// Rejects the pending hash request, because the state machine cannot reach its index for now.
+    pub(super) fn give_up_hash(&mut self, why: &str, cx: &mut Context<'_>) {
+        if let Some((_, origin)) = self.hash_request.take() {
+            self.refuse_hash(origin, why, cx);
+        }
+    }
+
+    /// Rejects the pending hash request, because this member has stopped serving.
+    pub(super) fn stop_hashing(&mut self, reason: &Reason, ready: &mut Ready) {
+        if let Some((_, origin)) = self.hash_request.take() {
+            ready.refuse(origin, Outcome::NotApplied, reason.clone());
+        }
+    }
+
+    fn refuse_hash(&mut self, origin: Origin, why: &str, cx: &mut Context<'_>) {
+        let refusal = Refusal::not_applied(Reason::Invalid(why.into()));
+        self.answer_hash(origin, refusal.into(), cx);
     }
 
     /// Delivers the response to a hash request. If this member made the request itself, the
     /// response is for its own comparison or for the backup.
-    fn answer_hash(&mut self, now: Time, origin: Origin, answer: Answer) {
-        if origin.connection == Origin::NOBODY.connection {
-            self.backup.receive_hash(origin.request, &answer);
-            self.receive_hash(now, self.raft.id(), origin.request, &answer);
-        } else {
-            self.ready.reply(origin, answer);
+    fn answer_hash(&mut self, origin: Origin, answer: Answer, cx: &mut Context<'_>) {
+        if origin.connection != Origin::NOBODY.connection {
+            return cx.ready.reply(origin, answer);
+        }
+        self.receive_hash(cx.now, self.me, origin.request, &answer);
+        if let Some((_, index)) = self.backup_request.take_if(|(own, _)| *own == origin.request) {
+            let hash = match answer {
+                Answer::Hash(state) => u64::from_str_radix(&state.hash, 16).ok(),
+                _ => None,
+            };
+            self.backup_hash = Some((index, hash));
         }
     }
 
@@ -206,93 +243,83 @@ impl Replica {
 
     /// Queues a client's request for the next comparison. The request cannot join a running
     /// comparison, because that may check an older state than the client expects.
-    pub(super) fn queue_verification(&mut self, origin: Origin) {
-        if self.accepts_entries() {
-            self.verifier.requesters.push(origin);
-        } else {
-            self.ready.refuse(origin, Outcome::NotApplied, cannot_append_reason());
-        }
+    pub(super) fn queue_request(&mut self, origin: Origin) {
+        self.requesters.push(origin);
     }
 
     /// Returns when this leader must start the next comparison, or stop waiting for responses to
     /// the current one.
-    pub(super) fn verification_deadline(&self) -> Option<Time> {
-        if let Some(round) = &self.verifier.round {
-            return round.deadline;
+    pub(super) fn next_deadline(&self, raft: &Raft) -> Option<Time> {
+        match &self.round {
+            Some(round) => round.deadline,
+            None if raft.is_leader() => Some(self.last + self.interval?),
+            None => None,
         }
-        let interval = self.limits.verify_interval?;
-        if self.raft.is_leader() { Some(self.verifier.last + interval) } else { None }
     }
 
-    /// Starts or finishes a comparison if that is due, and advances the resyncs.
-    pub(super) fn continue_verification(&mut self, now: Time) {
-        if !self.condition.may_vote() {
-            return;
+    /// Returns `true` if the next step has work for a hash or a comparison.
+    pub(super) fn has_work(&self, raft: &Raft, machine: &Machine) -> bool {
+        let may_begin = self.round.is_none() && !self.requesters.is_empty();
+        self.can_capture(raft, machine) || self.is_capturing() || may_begin
+    }
+
+    /// Starts a comparison if one is due. Returns `true` if all members have responded to the
+    /// current one or timed out, and the result has yet to be proposed.
+    fn advance(&mut self, cx: &mut Context<'_>) -> bool {
+        let is_due = self.next_deadline(cx.raft).is_some_and(|deadline| deadline <= cx.now);
+        if let Some(round) = &mut self.round {
+            if is_due {
+                round.deadline = None;
+                for answer in round.answers.values_mut() {
+                    answer.get_or_insert_with(|| Err("timed out".into()));
+                }
+            }
+            return !round.is_proposed && round.answers.values().all(Option::is_some);
         }
-        let is_due = self.verification_deadline().is_some_and(|deadline| deadline <= now);
-        if self.verifier.round.is_some() {
-            self.end_round(is_due);
-        } else if !self.verifier.requesters.is_empty()
-            || is_due && self.membership().members.len() > 1
-        {
-            self.begin_round(now);
+        if !self.requesters.is_empty() || is_due && cx.raft.membership().members.len() > 1 {
+            self.begin_round(cx);
         } else if is_due {
             // Skip the comparison. A single member would hash its whole state with nothing to
             // compare it to.
-            self.verifier.last = now;
+            self.last = cx.now;
         }
-        self.continue_resyncs();
-    }
-
-    /// Returns `true` if the next step has work for a hash, a comparison or a resync.
-    pub(super) fn has_verification_work(&self) -> bool {
-        let Verifier { requesters, round, capturing, .. } = &self.verifier;
-        self.can_capture() || capturing.is_some() || round.is_none() && !requesters.is_empty()
+        false
     }
 
     /// Starts a comparison by asking all members for their hashes.
-    fn begin_round(&mut self, now: Time) {
-        let index = self.raft.last_log_id().index;
-        let number = self.next_number();
+    fn begin_round(&mut self, cx: &mut Context<'_>) {
+        let (index, number) = (cx.raft.last_log_id().index, cx.peers.next_number());
         let mut answers = BTreeMap::new();
-        for &to in self.raft.membership().members.keys() {
-            let is_asked = to == self.raft.id() || self.peers.is_linked(to);
-            let answer: Option<HashAnswer> =
-                if is_asked { None } else { Some(Err("not connected".into())) };
-            answers.insert(to, answer);
-            if self.peers.is_linked(to) {
-                self.ready.forwards.push(Forward {
-                    to,
-                    number,
-                    client: URGENT,
-                    owner: ClientId::default(),
-                    user: UserId::ROOT,
-                    request: Request::Hash { at: index },
-                });
+        for &to in cx.raft.membership().members.keys() {
+            let is_asked = to == self.me || cx.peers.is_linked(to);
+            answers.insert(to, if is_asked { None } else { Some(Err("not connected".into())) });
+            if cx.peers.is_linked(to) {
+                cx.ready.ask_peer(to, number, Request::Hash { at: index });
             }
         }
 
-        self.verifier.last = now;
-        self.verifier.round = Some(Round {
+        self.last = cx.now;
+        let clients = std::mem::take(&mut self.requesters);
+        self.round = Some(Round {
             index,
             number,
-            began: now,
+            began: cx.now,
             deadline: None,
             is_proposed: false,
             answers,
-            clients: std::mem::take(&mut self.verifier.requesters),
+            clients,
         });
-        self.handle_hash_request(now, Origin { request: number, ..Origin::NOBODY }, index);
+        self.request_hash(Origin { request: number, ..Origin::NOBODY }, index, cx);
     }
 
     /// Records a member's response to the hash request `number`, if that request belongs to the
     /// current comparison.
     pub(super) fn receive_hash(&mut self, now: Time, from: NodeId, number: u64, answer: &Answer) {
-        let Some(round) = &mut self.verifier.round else { return };
+        let Some(round) = &mut self.round else { return };
         if round.number != number || round.is_proposed {
             return;
         }
-        if from == self.raft.id() {
+        if from == self.me {
             round.deadline = Some(now + WAIT_FACTOR * (now - round.began) + WAIT_MIN_MS);
         }
         let answer = match answer {
@@ -301,159 +328,84 @@ impl Replica {
             Answer::Refused(refusal) => Err(refusal.reason.to_string()),
             _ => return,
         };
-        self.verifier.note_answer(from, answer);
+        self.note_answer(from, answer);
     }
 
-    /// Proposes the result of the comparison once all members have responded or timed out, and the
-    /// log accepts entries. `is_late` is `true` if the deadline has passed.
-    fn end_round(&mut self, is_late: bool) {
-        if is_late && let Some(round) = &mut self.verifier.round {
-            round.deadline = None;
-            for answer in round.answers.values_mut() {
-                answer.get_or_insert_with(|| Err("timed out".into()));
-            }
+    /// Records a member's response for the current comparison. Only its first response counts.
+    pub(super) fn note_answer(&mut self, from: NodeId, answer: HashAnswer) {
+        if let Some(slot) = self.round.as_mut().and_then(|round| round.answers.get_mut(&from)) {
+            slot.get_or_insert(answer);
         }
+    }
 
-        let Some(round) = &self.verifier.round else { return };
-        let has_all_answers = round.answers.values().all(Option::is_some);
-        if round.is_proposed || !has_all_answers || !self.accepts_entries() {
-            return;
-        }
-
+    /// Returns the result of the current comparison, which the caller must propose.
+    fn conclude(&mut self, membership: &Membership) -> Verification {
+        let round = self.round.as_mut().expect("a comparison is running");
+        round.is_proposed = true;
+        round.deadline = None;
         // Leave out members that were removed in the meantime, which no longer have an address.
         let answer = |(id, answer): (&NodeId, &Option<HashAnswer>)| {
-            Some((*id, self.address_of(*id)?.to_owned(), answer.clone()?))
+            Some((*id, membership.members.get(id)?.address.clone(), answer.clone()?))
         };
         let answers: Vec<_> = round.answers.iter().filter_map(answer).collect();
-        let is_quorum = |ids: &[NodeId]| self.membership().is_quorum(|id| ids.contains(&id));
-        let command = Verification::of(round.index, &answers, is_quorum).encode().into();
-        let header = EntryHeader::new(None, &[]);
-        self.proposals.queue(QueuedRequest {
-            origin: Origin::NOBODY,
-            kind: Kind::VERIFICATION,
-            header,
-            command,
-        });
-        if let Some(round) = &mut self.verifier.round {
-            round.is_proposed = true;
-            round.deadline = None;
-        }
+        let is_quorum = |ids: &[NodeId]| membership.is_quorum(|id| ids.contains(&id));
+        Verification::of(round.index, &answers, is_quorum)
     }
 
-    /// Acts on the applied result of a comparison: answers the waiting clients, and stops serving
-    /// if this member's hash differs from the majority's.
-    pub(super) fn apply_verification(&mut self, now: Time, result: &Verification) {
+    /// Handles the applied result of a comparison, and answers the waiting clients. Returns the reason
+    /// to stop serving if this member's hash differs from the majority's.
+    pub(super) fn apply_result(
+        &mut self,
+        result: &Verification,
+        cx: &mut Context<'_>,
+    ) -> Option<Divergence> {
         let index = result.index;
-        self.verifier.last = now;
-        let round = self.verifier.round.take_if(|round| round.index == index);
-        let clients = round.map(|round| round.clients).unwrap_or_default();
-        self.ready.reply_all(clients, &Answer::Verified(Box::new(result.clone())));
-        let own = result.members.iter().find(|member| member.id == self.raft.id());
-        match own.map(|member| member.verdict) {
-            Some(Verdict::Agrees) => self.verifier.differs_at = None,
+        self.last = cx.now;
+        if let Some(round) = self.round.take_if(|round| round.index == index) {
+            cx.ready.reply_all(round.clients, &Answer::Verified(Box::new(result.clone())));
+        }
+        match result.members.iter().find(|member| member.id == self.me).map(|own| own.verdict) {
+            Some(Verdict::Agrees) => self.differs_at = None,
             Some(Verdict::Differs) => {
-                self.verifier.differs_at = Some(index);
-                self.ready.divergence = Some(Divergence::Undecided(index));
+                self.differs_at = Some(index);
+                cx.ready.divergence = Some(Divergence::Undecided(index));
             }
-            Some(Verdict::Outvoted) => self.stop_serving(Divergence::State(index)),
+            Some(Verdict::Outvoted) => return Some(Divergence::State(index)),
             _ => {}
         }
+        None
     }
 
-    /// Fails all comparisons and resyncs, because this member is no longer the leader.
-    pub(super) fn fail_verification(&mut self) {
-        let Verifier { requesters, round, resyncs, .. } = &mut self.verifier;
-        let mut clients = std::mem::take(requesters);
-        if let Some(round) = round.take() {
+    /// Fails all comparisons, because this member is no longer the leader.
+    pub(super) fn fail_requests(&mut self, ready: &mut Ready) {
+        let mut clients = std::mem::take(&mut self.requesters);
+        if let Some(round) = self.round.take() {
             clients.extend(round.clients);
         }
-        clients.extend(std::mem::take(resyncs).into_values().flat_map(|resync| resync.clients));
-        self.ready.reply_all(clients, &Refusal::unknown(Reason::LeaderLost).into());
+        ready.reply_all(clients, &Refusal::unknown(Reason::LeaderLost).into());
+    }
+}
+
+impl Replica {
+    /// Handles the result of hashing the oldest pending copy of the state: the hash, or the state
+    /// machine's error.
+    pub fn handle_state_hashed(&mut self, now: Time, hash: Result<u64, String>) {
+        self.begin_call(now);
+        self.verifier.finish_hash(hash, context!(self, now));
     }
 
-    // ---- the resync -----------------------------------------------------------------------------
-
-    /// Handles a request to resync the member at `address` by sending it a new snapshot.
-    pub(super) fn begin_resync(&mut self, now: Time, origin: Origin, address: String) {
-        let reason = match self.member_at(&address).map(|(id, _)| id) {
-            None => Reason::NotMember { address },
-            Some(id) if id == self.raft.id() => still_serving_reason(&address),
-            Some(id) if !self.peers.is_linked(id) => {
-                Reason::Unreachable { address, error: "not connected".into() }
-            }
-            Some(_) if !self.accepts_entries() => cannot_append_reason(),
-            Some(id) if self.verifier.resyncs.contains_key(&id) => {
-                self.verifier.resyncs.entry(id).and_modify(|resync| resync.clients.push(origin));
-                return;
-            }
-            Some(id) => {
-                // A resync needs a log entry that the stopped member does not have (see
-                // `Resync::after`). The audit record serves as that entry.
-                self.audit(origin, format!("resync {address}"));
-                self.propose_queued_requests(now);
-                let after = self.raft.last_log_id().index;
-                self.verifier
-                    .resyncs
-                    .insert(id, Resync { after, is_sent: false, clients: vec![origin] });
-                return;
-            }
-        };
-        self.ready.refuse(origin, Outcome::NotApplied, reason);
-    }
-
-    /// Requests a new snapshot for each pending resync, and sends the snapshot once it is written.
-    fn continue_resyncs(&mut self) {
-        let applied = self.machine.applied();
-        let newest = self.snapshot_to_send();
-        for (peer, resync) in self.verifier.resyncs.iter_mut().filter(|(_, resync)| !resync.is_sent)
-        {
-            if resync.after <= newest.index {
-                resync.is_sent = true;
-                self.snapshots.note_transfer_start(*peer, newest);
-                self.ready.snapshot_receivers.push((*peer, self.raft.term()));
-            } else if resync.after <= applied {
-                self.snapshots.request_file();
-            }
+    /// Starts or finishes a comparison if that is due, and advances the resyncs.
+    pub(super) fn continue_verification(&mut self, now: Time) {
+        if !self.condition.may_vote() {
+            return;
         }
+        let has_result = self.verifier.advance(context!(self, now));
+        if has_result && self.accepts_entries() {
+            let result = self.verifier.conclude(self.raft.membership()).encode();
+            let entry = QueuedRequest::without_header(Origin::NOBODY, Kind::VERIFICATION, result);
+            self.proposals.queue(entry, 0);
+        }
+        let newest = self.snapshot_to_send();
+        self.resyncs.advance(newest, &mut self.snapshots, context!(self, now));
     }
-
-    /// Finishes the resync of `peer` and answers the waiting clients. `answer` is the peer's
-    /// response to the snapshot, or `None` if the transfer failed.
-    pub(super) fn end_resync(&mut self, peer: NodeId, answer: Option<(LogId, &SnapshotAnswer)>) {
-        let ended =
-            self.verifier.resyncs.extract_if(peer..=peer, |_, resync| resync.is_sent).next();
-        let Some((_, resync)) = ended else { return };
-        let address = self.address_of(peer).unwrap_or_default().to_owned();
-        let answer = match answer {
-            Some((at, SnapshotAnswer::Installed)) => Answer::Resynced { at },
-            Some((_, SnapshotAnswer::NotNewer { .. })) => {
-                Refusal::not_applied(still_serving_reason(&address)).into()
-            }
-            Some((_, SnapshotAnswer::Useless(why) | SnapshotAnswer::NoRoom(why))) => {
-                let what = format!("{address} cannot use the snapshot: {why}");
-                Refusal::not_applied(Reason::Invalid(what)).into()
-            }
-            Some((_, SnapshotAnswer::StaleTerm { .. })) | None => {
-                let error = "the snapshot transfer failed".into();
-                Refusal::unknown(Reason::Unreachable { address, error }).into()
-            }
-        };
-        self.ready.reply_all(resync.clients, &answer);
-    }
-
-    /// Rejects the resyncs that are waiting for a snapshot, because the snapshot could not be
-    /// written.
-    pub(super) fn refuse_resyncs(&mut self, reason: &Reason) {
-        let waiting = self.verifier.resyncs.extract_if(.., |_, resync| !resync.is_sent);
-        let clients: Vec<_> = waiting.flat_map(|(_, resync)| resync.clients).collect();
-        self.ready.reply_all(clients, &Refusal::not_applied(reason.clone()).into());
-    }
-}
-
-fn cannot_append_reason() -> Reason {
-    Reason::Busy { what: "the leader cannot append to its log now".into() }
-}
-
-fn still_serving_reason(address: &str) -> Reason {
-    Reason::Invalid(format!("{address} has not stopped serving, so it was not resynced"))
 }

@@ -517,7 +517,9 @@ impl Process {
             return;
         };
         match incoming {
-            Incoming::LogRead(request, chunk) => member.handle_log_read(now, request, chunk),
+            Incoming::LogRead(request, chunk) => {
+                member.replica_mut().handle_log_read(now, request, chunk)
+            }
             Incoming::Persisted(write_id) => {
                 world.trace(format_args!("{}: durable up to {write_id}", self.address));
                 member.handle_persisted(now, write_id, workers.free_space());
@@ -527,11 +529,11 @@ impl Process {
             }
             Incoming::LogDamaged(read, what) => member.handle_log_damaged(now, read, what),
             Incoming::DiskSeen(free) => member.handle_free_space(now, free),
-            Incoming::SnapshotCheckDue => member.check_snapshot(now),
+            Incoming::SnapshotCheckDue => member.replica_mut().check_snapshot(now),
             Incoming::NoSpace(what) => member.handle_no_space(what),
-            Incoming::Compacted(start) => member.handle_compacted(now, start),
-            Incoming::BackupNeeds(needs) => member.set_backup_needs(now, *needs),
-            Incoming::BackupCheck(result) => member.set_backup_check(now, result),
+            Incoming::Compacted(start) => member.replica_mut().handle_compacted(now, start),
+            Incoming::BackupNeeds(needs) => member.replica_mut().set_backup_needs(now, *needs),
+            Incoming::BackupCheck(result) => member.replica_mut().set_backup_check(now, result),
             Incoming::Snapshot(done) => member.handle_snapshot_done(now, done),
             _ => {}
         }

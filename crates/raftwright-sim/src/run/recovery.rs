@@ -501,7 +501,7 @@ impl Cluster {
             let sessions = replica.machine().sessions();
             let flaw = self.hosts[host].store_observer()?.flaw();
             let history = (replica.machine().format(), replica.machine().digest(), flaw);
-            Some(((sessions, history), membership, replica.final_membership(), contents))
+            Some(((sessions, history), membership, replica.machine().final_membership(), contents))
         };
         let mut states = members.iter().map(|(host, _)| (*host, state(*host)));
         let Some((first, Some(one))) = states.next() else { return };

@@ -123,7 +123,7 @@ impl Process {
             }
             Action::ReadLog(read) => {
                 let entries = log.reader.read(read.first, read.last, read.bytes_max);
-                member.handle_log_read(now, read.request, entries.ok());
+                member.replica_mut().handle_log_read(now, read.request, entries.ok());
             }
             Action::Snapshot(job) => {
                 if let Some(done) = worker.run(job).expect("a disk") {
@@ -131,7 +131,7 @@ impl Process {
                 }
             }
             Action::Compact(compaction) => {
-                member.handle_compacted(now, compaction.carry_out(&mut log.writer));
+                member.replica_mut().handle_compacted(now, compaction.carry_out(&mut log.writer));
             }
             Action::PollDisk => {
                 member.handle_free_space(now, self.dir.disk().free_space().expect("a disk"));

@@ -242,11 +242,11 @@ impl<'a> Reactor<'a> {
         let Some(member) = self.server.member() else { return };
         self.prober.probe((now, now_us), self.job_began_at, member, &mut self.sockets);
         let is_hanging = self.context.observed.has_hanging_read();
-        self.with_member(|member| member.set_hanging_read(is_hanging));
+        self.with_member(|member| member.replica_mut().set_hanging_read(is_hanging));
         if self.host_checked.elapsed() >= HOST_CHECK_INTERVAL {
             self.host_checked = Instant::now();
             self.with_workers(|workers| workers.host.submit(()));
-            self.with_member(|member| member.check_snapshot(now));
+            self.with_member(|member| member.replica_mut().check_snapshot(now));
         }
     }
 
@@ -267,7 +267,7 @@ impl<'a> Reactor<'a> {
             member.handle_persisted(self.context.now(), durable, LogSpace::of(&workers.spares));
         }
         if let Some(start) = report.start {
-            member.handle_compacted(self.context.now(), start);
+            member.replica_mut().handle_compacted(self.context.now(), start);
         }
         if let Some(what) = report.no_space {
             member.handle_no_space(what);
@@ -423,7 +423,7 @@ impl<'a> Reactor<'a> {
             ReactorEvent::Drained { connection } => self.sockets.mark_writable(connection),
             ReactorEvent::Dialled { dial, result } => self.handle_dial_result(now, dial, result),
             ReactorEvent::LogRead { request, chunk } => {
-                self.with_member(|member| member.handle_log_read(now, request, chunk))
+                self.with_member(|member| member.replica_mut().handle_log_read(now, request, chunk))
             }
             ReactorEvent::WorkFailed { failure } => self.fail(failure),
             ReactorEvent::FilesLost(what) => self.handle_lost_files(what),
@@ -443,11 +443,11 @@ impl<'a> Reactor<'a> {
             }
             #[cfg(feature = "backup")]
             ReactorEvent::BackupNeeds(needs) => {
-                self.with_member(|member| member.set_backup_needs(now, needs))
+                self.with_member(|member| member.replica_mut().set_backup_needs(now, needs))
             }
             #[cfg(feature = "backup")]
             ReactorEvent::BackupCheck(result) => {
-                self.with_member(|member| member.set_backup_check(now, result))
+                self.with_member(|member| member.replica_mut().set_backup_check(now, result))
             }
             #[cfg(feature = "backup")]
             ReactorEvent::FirstStart(result) => {
@@ -591,21 +591,23 @@ impl<'a> Reactor<'a> {
             NodeRequest::SkipTimeTo(time, applied) => {
                 if let Some(member) = self.server.member_mut() {
                     // The test that is waiting for the reply may have failed already.
-                    let _sent = applied.send(member.skip_time_to(now, time));
+                    let _sent = applied.send(member.replica_mut().skip_time_to(now, time));
                 }
             }
             NodeRequest::AwaitCommit { index, timeout, committed } => {
                 self.scans.add(WaitingScan { index, deadline: now + timeout, committed });
-                self.with_member(|member| member.hurry_database_commit(now));
+                self.with_member(|member| member.replica_mut().hurry_database_commit(now));
             }
             NodeRequest::Snapshots(answer) => {
                 // The caller may have stopped waiting.
                 let _sent = answer.send(self.dir.snapshots());
             }
             NodeRequest::RefreshFileNeeds => {
-                self.with_member(|member| member.refresh_file_needs(now))
+                self.with_member(|member| member.replica_mut().refresh_file_needs(now))
             }
-            NodeRequest::HandOver => self.with_member(|member| member.hand_over(now)),
+            NodeRequest::HandOver => {
+                self.with_member(|member| member.replica_mut().give_up_leadership(now))
+            }
             NodeRequest::Stop => self.server.stop(now),
         }
     }

@@ -30,7 +30,7 @@ mod standing;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use raftwright_core::{Config, Index, Input, LogId, Membership, NodeId, Random, Time, WriteId};
+use raftwright_core::{Config, Index, Input, Membership, NodeId, Random, Time, WriteId};
 use raftwright_log::{MemberIdentity, NodeState, PeerBoot, RecoveredLog, Space, SpareSegmentError};
 use raftwright_protocol::hello::Protocols;
 use raftwright_protocol::report::signals::Dispute;
@@ -43,8 +43,8 @@ use super::dials::Dials;
 use super::{ConnectionId, End, Next, Settings};
 use crate::notice::Notice;
 use crate::replica::{
-    BackupNeeds, Chunk, Divergence, Limits, LogRead, Machine, MachineJob, MachineResult, Origin,
-    Ready, Replica, Unusable, outvoted_at, recovered,
+    Divergence, Limits, LogRead, Machine, MachineJob, MachineResult, Origin, Ready, Replica,
+    Unusable, outvoted_at, recovered,
 };
 use bind::UnverifiedHello;
 use connections::{ConnectionKind, Connections};
@@ -259,6 +259,12 @@ impl Member {
         &self.replica
     }
 
+    /// Returns the replica, for the events that concern nothing else. If `Member` has a method for an
+    /// event, call that method instead.
+    pub const fn replica_mut(&mut self) -> &mut Replica {
+        &mut self.replica
+    }
+
     /// Returns the member's state machine.
     pub(super) fn into_machine(self) -> Machine {
         self.replica.into_machine()
@@ -388,26 +394,6 @@ impl Member {
         self.replica.set_date(date_ms);
     }
 
-    /// Tells the replica what the uploader of the continuous backup still needs.
-    pub fn set_backup_needs(&mut self, now: Time, needs: BackupNeeds) {
-        self.replica.set_backup_needs(now, needs);
-    }
-
-    /// See [`Replica::set_backup_check`].
-    pub fn set_backup_check(&mut self, now: Time, result: Result<(), String>) {
-        self.replica.set_backup_check(now, result);
-    }
-
-    /// Advances the cluster time, for tests. See [`Replica::skip_time_to`].
-    pub fn skip_time_to(&mut self, now: Time, time: u64) -> u64 {
-        self.replica.skip_time_to(now, time)
-    }
-
-    /// Handles entries that were read back from the log.
-    pub fn handle_log_read(&mut self, now: Time, request: u64, chunk: Option<Chunk>) {
-        self.replica.handle_log_read(now, request, chunk);
-    }
-
     /// Handles corruption that was found while reading the log. If the member has not applied the
     /// entries yet, it stops with [`End::Damaged`] and waits for a repair.
     pub fn handle_log_damaged(&mut self, now: Time, read: LogRead, what: String) {
@@ -421,11 +407,6 @@ impl Member {
         }
     }
 
-    /// Starts a check of the newest snapshot's files. See [`Replica::check_snapshot`].
-    pub fn check_snapshot(&mut self, now: Time) {
-        self.replica.check_snapshot(now);
-    }
-
     /// Handles the loss of files of the data directory. See [`Replica::lose_files`].
     pub fn handle_lost_files(&mut self, now: Time, what: String) {
         let text =
@@ -433,11 +414,6 @@ impl Member {
         self.actions.push(Action::RecordEvent("damage", text.clone()));
         self.actions.push(Action::Log(Notice::Warning(text)));
         self.replica.lose_files(now, what);
-    }
-
-    /// Records that the log on disk now begins after the entry `start`.
-    pub fn handle_compacted(&mut self, now: Time, start: LogId) {
-        self.replica.handle_compacted(now, start);
     }
 
     /// Records that all log writes up to `write_id` are durable. `room` is the space that the log
@@ -471,31 +447,10 @@ impl Member {
         self.space.report(now, &mut self.replica);
     }
 
-    /// See [`Replica::set_hanging_read`].
-    pub const fn set_hanging_read(&mut self, is_hanging: bool) {
-        self.replica.set_hanging_read(is_hanging);
-    }
-
     /// Handles a log write that is blocked because the disk is full.
     pub fn handle_no_space(&mut self, what: String) {
         self.actions.push(Action::Log(Notice::NoSpace { what }));
         self.space.request_check(&mut self.actions);
-    }
-
-    /// See [`Replica::refresh_file_needs`].
-    pub fn refresh_file_needs(&mut self, now: Time) {
-        self.replica.refresh_file_needs(now);
-    }
-
-    /// Starts a leadership transfer if this member is the leader.
-    pub fn hand_over(&mut self, now: Time) {
-        self.replica.give_up_leadership(now);
-    }
-
-    /// Makes a disk-based state machine commit its database early, because a read that scans the
-    /// database is waiting for that commit.
-    pub fn hurry_database_commit(&mut self, now: Time) {
-        self.replica.hurry_database_commit(now);
     }
 
     /// Begins a graceful shutdown. The member first transfers leadership and sends outstanding

@@ -58,7 +58,8 @@ impl Member {
     /// Stores the data of a peer whose connection has just been bound, and drops the data of former
     /// members. The peer may not be in any configuration that this member knows yet.
     pub(super) fn note_member_data(&mut self, peer: NodeId, data: MemberData) {
-        let configurations = [self.replica.raft().membership(), self.replica.final_membership().1];
+        let configurations =
+            [self.replica.raft().membership(), self.replica.machine().final_membership().1];
         self.published.data.retain(|id, _| {
             *id == self.me.id
                 || self.connections.inbound(*id).is_some()
@@ -71,7 +72,7 @@ impl Member {
     /// Returns the members of the last applied non-joint configuration. Returns `None` if neither
     /// the members nor their data can have changed since the last call.
     pub fn take_members(&mut self) -> Option<Vec<KnownMember>> {
-        let (at, membership) = self.replica.final_membership();
+        let (at, membership) = self.replica.machine().final_membership();
         let recorded = self.replica.machine().member_data();
         if let Some((index, data)) = &self.published.taken
             && *index == at

@@ -135,7 +135,9 @@ impl Cluster {
 
     fn check(&mut self, at: usize, passes: bool) {
         let now = self.net.now;
-        self.member(at).set_backup_check(now, if passes { Ok(()) } else { Err("denied".into()) });
+        self.member(at)
+            .replica_mut()
+            .set_backup_check(now, if passes { Ok(()) } else { Err("denied".into()) });
         self.net.run(T / 5);
     }
 
@@ -146,7 +148,7 @@ impl Cluster {
     fn commit(&mut self, change: BackupChange) {
         let (now, term) = (self.net.now, self.view().expect("a view").term);
         let needs = BackupNeeds { term, change: Some(change), ..BackupNeeds::default() };
-        self.member(self.leader()).set_backup_needs(now, needs);
+        self.member(self.leader()).replica_mut().set_backup_needs(now, needs);
         self.net.run(T);
     }
 
@@ -255,7 +257,7 @@ fn a_copy_with_its_own_target_never_sees_the_target_of_the_original() {
         let now = cluster.net.now;
         for at in 0..cluster.net.servers.len() {
             if step % 100 == 0 {
-                cluster.member(at).set_backup_check(now, Ok(()));
+                cluster.member(at).replica_mut().set_backup_check(now, Ok(()));
             }
             let view = cluster.member(at).replica().backup_view();
             targets.extend(view.and_then(|view| Some(view.state.config.clone()?.target)));
@@ -331,7 +333,7 @@ fn keep_alives_and_the_entries_of_the_leader_are_no_changes() {
     cluster.write("renew");
     ask(&mut cluster.net, ":1", Request::Verify);
     let now = cluster.net.now;
-    cluster.member(0).skip_time_to(now, 100 * T);
+    cluster.member(0).replica_mut().skip_time_to(now, 100 * T);
     cluster.net.run(T);
     cluster.restart(0, "a/k");
     (0..3).for_each(|at| cluster.check(at, true));

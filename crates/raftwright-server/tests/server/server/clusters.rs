@@ -115,7 +115,7 @@ fn lacking() -> (Net, [&'static str; 2], LogId) {
     let member =
         net.servers.get_mut(leader).and_then(Server::member_mut).expect("a member that is leader");
     let id = member.replica().raft().last_log_id();
-    member.handle_compacted(now, id);
+    member.replica_mut().handle_compacted(now, id);
     net.lost.clear();
     net.run(T);
     (net, [leader, peer], id)

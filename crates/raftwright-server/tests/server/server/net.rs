@@ -337,7 +337,7 @@ impl Net {
             Action::ReadLog(LogRead { request, first, last, bytes_max }) => {
                 let Some((log, _)) = self.logs.get(address) else { return };
                 let entries = log.reader.read(first, last, bytes_max).expect("entries");
-                self.member_at(address).handle_log_read(now, request, Some(entries));
+                self.member_at(address).replica_mut().handle_log_read(now, request, Some(entries));
             }
             Action::Answer { reply, .. } | Action::Report { reply, .. } => {
                 self.answers.push(reply.answer);

@@ -10,8 +10,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "snapshot in place of log",
         edits: &[Edit {
             file: "raftwright-server/src/replica/snapshots.rs",
-            find: "        if !is_due || self.snapshots.awaits_durable_log {",
-            replace: "        if !is_due || self.snapshots.awaits_durable_log && !(MUTATED && self.database_commits.is_some()) {",
+            find: "        if !is_due || self.awaits_durable_log {",
+            replace: "        if !is_due || self.awaits_durable_log && !(MUTATED && cx.machine.database.is_some()) {",
         }],
     },
     Mutant {

@@ -151,7 +151,7 @@ pub(super) const ALL: &[Mutant] = &[
             replace: "        if MUTATED {
             let at = self.raft.last_log_id();
             self.ready.reply(origin, Answer::WriteResult(WriteResult::Withdrawn { at }));
-            return;
+            return Ok(());
         }
 ",
         }],

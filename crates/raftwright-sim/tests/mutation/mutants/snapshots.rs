@@ -16,8 +16,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "snapshot in place of log",
         edits: &[Edit {
             file: REPLICA,
-            find: "self.snapshots.awaits_durable_log = is_due && self.raft.durable_index() < applied;",
-            replace: "self.snapshots.awaits_durable_log = is_due && !MUTATED && self.raft.durable_index() < applied;",
+            find: "self.awaits_durable_log = is_due && cx.raft.durable_index() < applied;",
+            replace: "self.awaits_durable_log = is_due && !MUTATED && cx.raft.durable_index() < applied;",
         }],
     },
     Mutant {

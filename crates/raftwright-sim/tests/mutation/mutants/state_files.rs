@@ -74,8 +74,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "liveness",
         edits: &[Edit {
             file: REPAIR,
-            find: "Phase::Idle => self.begin_attempt(now),",
-            replace: "Phase::Idle => if !MUTATED { self.begin_attempt(now) },",
+            find: "self.file_repair.begin_attempt(&mut self.snapshots, context!(self, now));",
+            replace: "if !MUTATED { self.file_repair.begin_attempt(&mut self.snapshots, context!(self, now)); }",
         }],
     },
     Mutant {
@@ -118,10 +118,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "liveness",
         edits: &[Edit {
             file: REPAIR,
-            find: "id.filter(|id| self.peers.is_linked(*id)) else {
-            return self.resume_attempt(None);",
-            replace: "id.filter(|id| !MUTATED && self.peers.is_linked(*id)) else {
-            return self.resume_attempt(None);",
+            find: "id.filter(|id| cx.peers.is_linked(*id)) else {",
+            replace: "id.filter(|id| !MUTATED && cx.peers.is_linked(*id)) else {",
         }],
     },
     Mutant {

@@ -23,8 +23,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "verdicts",
         edits: &[Edit {
             file: VERIFICATION,
-            find: "self.membership().is_quorum(|id| ids.contains(&id));",
-            replace: "if MUTATED { ids.contains(&self.raft.id()) } else { self.membership().is_quorum(|id| ids.contains(&id)) };",
+            find: "membership.is_quorum(|id| ids.contains(&id));",
+            replace: "if MUTATED { ids.contains(&self.me) } else { membership.is_quorum(|id| ids.contains(&id)) };",
         }],
     },
     Mutant {
@@ -66,7 +66,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "resync mends",
         edits: &[Edit {
-            file: VERIFICATION,
+            file: "raftwright-server/src/replica/resync.rs",
             find: "if resync.after <= newest.index {",
             replace: "if MUTATED || resync.after <= newest.index {",
         }],
