@@ -36,17 +36,6 @@ use super::{Condition, Machine, Origin, Replica};
 const APPLY_LAG_MAX: u64 = 5000;
 
 impl Replica {
-    /// Handles a request from a client, or one that another member forwarded. The reply appears in
-    /// the [`Ready`](super::Ready) of this step or a later one.
-    pub fn handle_request(&mut self, now: Time, origin: Origin, request: Request) {
-        self.begin_call(now);
-        // Postponed requests go first, so that requests are handled in order of arrival.
-        self.continue_postponed_requests(now);
-        let request_kind = request.rules().asked;
-        self.dispatch_request(now, origin, request);
-        self.note_refusals(now, request_kind);
-    }
-
     /// Handles the reply of the leader `from` to a forwarded request.
     pub fn handle_forwarded_reply(&mut self, now: Time, from: NodeId, request: u64, reply: Reply) {
         self.begin_call(now);
@@ -127,7 +116,7 @@ impl Replica {
     }
 
     /// Routes a request: rejects it, forwards it to the leader, postpones it, or serves it here.
-    fn dispatch_request(&mut self, now: Time, origin: Origin, request: Request) {
+    pub(super) fn dispatch_request(&mut self, now: Time, origin: Origin, request: Request) {
         if let Err(reason) = self.check_user(&origin, &request) {
             return self.ready.refuse(origin, Outcome::NotApplied, reason);
         }
@@ -550,14 +539,6 @@ impl Replica {
     pub(super) fn log_bytes_to_admit(&self, entry_bytes: u64) -> u64 {
         let own = entry_bytes.max(self.limits.entry_room_min);
         own + self.proposals.bytes() + self.limits.reserved_log_bytes
-    }
-
-    /// Proposes all requests that were admitted in this step as one batch.
-    pub(super) fn propose_queued_requests(&mut self, now: Time) {
-        let sizes: Vec<u32> = self.proposals.batch_sizes().collect();
-        if !sizes.is_empty() {
-            self.step_core(now, Input::Propose { sizes });
-        }
     }
 
     /// Fails all requests that only a leader can complete. Called when this member loses leadership

@@ -257,6 +257,13 @@ impl ClusterClock {
 }
 
 impl Replica {
+    /// Sets the wall-clock time in milliseconds since the Unix epoch.
+    ///
+    /// The leader writes this time into log entries, where it is used for display.
+    pub const fn set_date(&mut self, date: u64) {
+        self.clock.date_ms = date;
+    }
+
     /// Returns the cluster time from which this member would continue if it were elected now.
     #[must_use]
     pub const fn settled_cluster_time(&self) -> u64 {

@@ -83,6 +83,26 @@ impl DiskSpace {
 }
 
 impl Replica {
+    /// Records the free disk space for this member's log and the current size of the log, both in
+    /// bytes.
+    pub fn set_log_space(&mut self, now: Time, free_log_bytes: u64, log_bytes: u64) {
+        self.begin_call(now);
+        // What the state machine's files need depends on the free space, and is normally refreshed
+        // after each job. A member that rejects commands for lack of space may run no jobs, so
+        // request a refresh here.
+        self.file_scheduler.needs_refresh |= self.persistence() == Persistence::Files
+            && free_log_bytes != self.space.own_free
+            && free_log_bytes < self.log_bytes_to_admit(0) + self.bytes_reserved_for_files();
+        self.space.own_free = free_log_bytes;
+        self.snapshots.set_log_disk_bytes(log_bytes);
+    }
+
+    /// Returns the free disk space for this member's log, in bytes.
+    #[must_use]
+    pub const fn free_log_bytes(&self) -> u64 {
+        self.space.own_free
+    }
+
     /// Tells the Raft core which entries fit on this member's disk. The free space of the log is not
     /// enough to tell, because the state machine's files cannot use its preallocated segments.
     pub(super) fn update_own_room(&mut self, now: Time) {

@@ -23,9 +23,25 @@
 //! finish_job(job.run())             the replies to both clients
 //! ```
 //!
-//! To follow a write through the code, read `clients.rs`, `proposals.rs`, `jobs.rs` and
-//! `machine.rs`. Reads are in `queries.rs`. `condition.rs` says when a member stops serving, and
-//! `leadership.rs` when leadership moves.
+//! # The path of a write
+//!
+//! 1. [`Replica::handle_request`] checks the write and adds it to the batch (`clients.rs`).
+//! 2. [`Replica::finish_step`] proposes the batch to the core. The core outputs `Proposed`, `Persist`
+//!    and `Send`, which `handle_core_output` turns into log entries, a disk write and messages. The
+//!    write now waits under the index of its entry (`proposals.rs`).
+//! 3. [`Replica::handle_persisted`] and [`Replica::receive_message`] tell the core which members have
+//!    the entry on disk. With a quorum, the core outputs `Apply`.
+//! 4. The next step puts the entry into a job (`jobs.rs`), which applies it (`machine.rs`).
+//! 5. [`Replica::finish_job`] replies to the client.
+//!
+//! Reads are in `queries.rs`. `condition.rs` says when a member stops serving, and `leadership.rs`
+//! when leadership moves.
+//!
+//! # The parts
+//!
+//! Backup, repair, verification, snapshots and membership requests each keep their state in a struct
+//! with private fields, whose methods see only their arguments (`context.rs`). The `impl Replica`
+//! block in each of these files connects the part to the core and to the other parts.
 //!
 //! **Invariant:** the replica is deterministic. It uses no clock, socket, file or thread, so the
 //! same calls with the same timestamps produce the same results.
@@ -35,12 +51,12 @@
 //! truncation cannot change them.
 
 use raftwright_core::{
-    Config, Direction, Index, Input, Membership, Message, NodeId, Output, ProposeRefused, Raft,
-    ReadRefused, Recovered, Refusals, RoleKind, Time, WriteId,
+    Index, Input, Membership, Message, NodeId, Output, ProposeRefused, Raft, ReadRefused, Refusals,
+    RoleKind, Time, WriteId,
 };
-use raftwright_protocol::Reason;
 use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::wire::FitnessReport;
+use raftwright_protocol::{Reason, Request};
 
 use backup::BackupService;
 use backup_duty::BackupDuty;
@@ -64,8 +80,6 @@ use signals::SignalHistory;
 use snapshots::ReplicaSnapshots;
 use state_files::FileScheduler;
 use verification::Verifier;
-
-use crate::state_machine::Persistence;
 
 mod backup;
 mod backup_adoption;
@@ -214,79 +228,17 @@ struct Step {
 }
 
 impl Replica {
-    /// Creates a replica that continues from the recovered log and state machine.
-    #[must_use]
-    pub fn new(
-        config: Config,
-        mut recovered: Recovered,
-        machine: Machine,
-        limits: Limits,
-        seed: u64,
-        now: Time,
-    ) -> Self {
-        let mut clock = ClusterClock::default();
-        clock.advance(now);
-        clock.observe(machine.time);
+    // ---- the path of a write --------------------------------------------------------------------
 
-        let (last, interval) = (recovered.last_index, limits.commit_interval);
-        // A machine carried over from an earlier run may have applied entries beyond the commit
-        // index stored in the log. Applied entries are committed, so raise the commit index.
-        let applied = machine.applied().min(last);
-        recovered.commit_index = recovered.commit_index.max(applied);
-        recovered.snapshot_index = recovered.snapshot_index.max(applied);
-
-        let members = MemberRequests::new(config.election_timeout);
-        let leadership = Leadership::new(config.election_timeout);
-        let signals = SignalHistory::new(config.election_timeout);
-        let file_scheduler = FileScheduler::new(now, seed);
-        let file_repair = FileRepair::new(config.election_timeout);
-        let snapshots = ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots);
-        let raft = Raft::restore(config, recovered, seed, now);
-        let verifier = Verifier::new(raft.id(), limits.verify_interval, now);
-        let mut replica = Self {
-            database_commits: machine
-                .database
-                .map(|database| DatabaseCommits::new(database.at, interval)),
-            step: Step { core_due: raft.next_deadline(), ..Step::default() },
-            log: ReplicaLog::new(last, raft.commit_index()),
-            raft,
-            condition: Condition::Healthy,
-            machine: Box::new(machine),
-            jobs: Jobs::default(),
-            clock,
-            proposals: Proposals::default(),
-            own_entries: OwnEntries::default(),
-            postponed: PostponedRequests::default(),
-            forwards: Forwards::default(),
-            queries: Queries::default(),
-            members,
-            peers: Peers::default(),
-            leadership,
-            space: DiskSpace::new(),
-            snapshots,
-            file_scheduler,
-            file_repair,
-            backup: BackupService::default(),
-            backup_duty: BackupDuty::default(),
-            verifier,
-            resyncs: Resyncs::default(),
-            limits,
-            stopping: false,
-            refusals: Refusals::default(),
-            signals,
-            ready: Ready::default(),
-            leader: LeaderProgress::default(),
-            snapshot_check: snapshot_check::SnapshotCheck::default(),
-        };
-
-        replica.machine.measure_usage();
-        replica.start_with_new_state();
-        match replica.machine.divergence.take() {
-            Some(divergence) => replica.stop_serving(divergence),
-            None => replica.machine.make_current(),
-        }
-        replica.follow_database_commits(now);
-        replica
+    /// Handles a request from a client, or one that another member forwarded. The reply appears in
+    /// the [`Ready`] of this step or a later one.
+    pub fn handle_request(&mut self, now: Time, origin: Origin, request: Request) {
+        self.begin_call(now);
+        // Postponed requests go first, so that requests are handled in order of arrival.
+        self.continue_postponed_requests(now);
+        let request_kind = request.rules().asked;
+        self.dispatch_request(now, origin, request);
+        self.note_refusals(now, request_kind);
     }
 
     /// Finishes a step, and moves all output since the last step into `ready`, which must be empty.
@@ -327,6 +279,14 @@ impl Replica {
         self.take_ready(now, ready);
     }
 
+    /// Proposes all requests that were admitted in this step as one batch.
+    fn propose_queued_requests(&mut self, now: Time) {
+        let sizes: Vec<u32> = self.proposals.batch_sizes().collect();
+        if !sizes.is_empty() {
+            self.step_core(now, Input::Propose { sizes });
+        }
+    }
+
     /// Moves all collected output into `ready`, including a single write for all changes to the
     /// log. Also evicts log entries that are no longer needed in memory.
     fn take_ready(&mut self, now: Time, ready: &mut Ready) {
@@ -359,122 +319,12 @@ impl Replica {
         self.step.replies_checked = 0;
     }
 
-    /// Returns `true` if [`Self::finish_step`] should be called immediately, because events were
-    /// passed in since the last step or that step left work unfinished. [`Input::Sent`] alone does
-    /// not require a step.
-    #[must_use]
-    pub fn has_work(&self) -> bool {
-        self.step.is_needed || self.has_backlog()
-    }
-
-    /// Returns the time at which [`Self::handle_timer`] and [`Self::finish_step`] must next be
-    /// called.
-    #[must_use]
-    pub fn next_deadline(&self) -> Option<Time> {
-        let repair = self.file_repair.next_deadline();
-        if !self.condition.may_apply() {
-            return self.step.core_due.into_iter().chain(repair).min();
-        }
-        // Answering a read that timed out needs the state machine, so ignore read deadlines during
-        // a job.
-        let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
-        let clock = self.clock.next_deadline(self.idle_machine());
-        let checkpoint = self.file_scheduler.next_deadline();
-        let verification = self.verifier.next_deadline(&self.raft);
-        let own = [self.next_database_deadline(), verification, repair, checkpoint];
-        [self.step.core_due, reads, clock].into_iter().chain(own).flatten().min()
-    }
-
-    /// Returns `true` if any client is still waiting for a write to be applied, for the leader's
-    /// reply, or for a read.
-    #[must_use]
-    pub fn has_unanswered_requests(&self) -> bool {
-        self.proposals.has_pending()
-            || !self.forwards.is_empty()
-            || !self.postponed.is_empty()
-            || self.queries.has_unanswered_requests()
-            || !self.ready.replies.is_empty()
-    }
-
-    /// Returns the limits of this replica.
-    #[must_use]
-    pub const fn limits(&self) -> &Limits {
-        &self.limits
-    }
-
-    /// Returns the Raft core for inspection.
-    #[must_use]
-    pub const fn raft(&self) -> &Raft {
-        &self.raft
-    }
-
-    /// Returns the index of the last applied entry.
-    #[must_use]
-    pub const fn applied_index(&self) -> Index {
-        self.machine.applied()
-    }
-
-    /// Returns the state machine with its sessions. During a job, this is a placeholder that has
-    /// the applied index but no sessions. See [`Self::is_machine_busy`].
-    #[must_use]
-    pub const fn machine(&self) -> &Machine {
-        &self.machine
-    }
-
-    /// Consumes the replica and returns its state machine, for reuse when the member restarts
-    /// within the same process.
-    #[must_use]
-    pub fn into_machine(mut self) -> Machine {
-        if self.machine.is_blocked() {
-            // An incomplete state must never be served or written as a snapshot.
-            return self.machine.before_first_entry();
-        }
-        self.machine.position = snapshots::applied_position(&self.raft, &self.machine);
-        *self.machine
-    }
-
-    /// Returns the address of a member in the current configuration.
-    #[must_use]
-    pub fn address_of(&self, id: NodeId) -> Option<&str> {
-        members::address_of(self.membership(), id)
-    }
-
-    /// Passes an input directly to the Raft core. Use this only for inputs that affect nothing else
-    /// in the replica, such as [`Input::Writable`].
-    pub fn handle_input(&mut self, now: Time, input: Input) {
-        let needs_step = self.step.is_needed || !matches!(input, Input::Sent { .. });
+    /// Records that all log writes up to `write_id` are durable.
+    pub fn handle_persisted(&mut self, now: Time, write_id: WriteId) {
         self.begin_call(now);
-        self.step_core(now, input);
-        self.step.is_needed = needs_step;
-    }
-
-    /// Handles the expiry of the deadline returned by [`Self::next_deadline`].
-    pub fn handle_timer(&mut self, now: Time) {
-        // Only the core's timer is handled here. `finish_step` handles the other deadlines.
-        if self.raft.next_deadline().is_some_and(|deadline| deadline <= now) {
-            self.handle_input(now, Input::Timer);
-        }
-    }
-
-    /// Handles a connection to or from `peer` being established (`up` is `true`) or closed.
-    pub fn handle_link(&mut self, now: Time, peer: NodeId, direction: Direction, up: bool) {
-        self.begin_call(now);
-        self.step_core(now, Input::Link { peer, direction, up });
-        self.backup_duty.note_link(peer, direction, up);
-        if !up {
-            self.forwards.fail_forwards_to(peer, direction, &mut self.ready);
-        }
-        if direction == Direction::Outbound {
-            self.signals.note_link(now, peer, up);
-            if up {
-                self.peers.linked.insert(peer);
-                self.file_repair.note_new_peer(now);
-            } else {
-                self.peers.linked.remove(&peer);
-                self.leadership.forget_report(peer);
-                self.verifier.note_answer(peer, Err("the connection was lost".into()));
-            }
-        }
+        self.space.remove_durable_writes(write_id);
+        self.step_core(now, Input::Persisted(write_id));
+        self.handle_reset_persisted(write_id);
     }
 
     /// Handles a Raft message from the member `from`, whose identity was authenticated when the
@@ -503,76 +353,6 @@ impl Replica {
             self.members.note_transfer(now);
         }
         self.step_core_with(now, Input::Receive { from, message }, &chunk);
-    }
-
-    /// Handles log entries that were read back from disk, for replication or for the state machine.
-    ///
-    /// `request` is [`LogRead::request`]. `chunk` is `None` if the entries could not be read.
-    pub fn handle_log_read(&mut self, now: Time, request: u64, chunk: Option<Chunk>) {
-        self.begin_call(now);
-        let Some((request, chunk)) = self.log.end_read(request, chunk.unwrap_or_default()) else {
-            return;
-        };
-        // Entries that cannot be decoded are reported to the core as missing.
-        let entries = entry_metadata(&chunk.entries).unwrap_or_default();
-        self.step_core_with(now, Input::LogRead { request, entries }, &chunk);
-    }
-
-    /// Records that all log writes up to `write_id` are durable.
-    pub fn handle_persisted(&mut self, now: Time, write_id: WriteId) {
-        self.begin_call(now);
-        self.space.remove_durable_writes(write_id);
-        self.step_core(now, Input::Persisted(write_id));
-        self.handle_reset_persisted(write_id);
-    }
-
-    /// Records the newest format version that both `peer` and this binary support, as negotiated on
-    /// a new connection.
-    pub fn set_peer_format(&mut self, peer: NodeId, format: u32) {
-        self.peers.formats.insert(peer, format);
-    }
-
-    /// Records the free disk space for this member's log and the current size of the log, both in
-    /// bytes.
-    pub fn set_log_space(&mut self, now: Time, free_log_bytes: u64, log_bytes: u64) {
-        self.begin_call(now);
-        // What the state machine's files need depends on the free space, and is normally refreshed
-        // after each job. A member that rejects commands for lack of space may run no jobs, so
-        // request a refresh here.
-        self.file_scheduler.needs_refresh |= self.persistence() == Persistence::Files
-            && free_log_bytes != self.space.own_free
-            && free_log_bytes < self.log_bytes_to_admit(0) + self.bytes_reserved_for_files();
-        self.space.own_free = free_log_bytes;
-        self.snapshots.set_log_disk_bytes(log_bytes);
-    }
-
-    /// Returns the free disk space for this member's log, in bytes.
-    #[must_use]
-    pub const fn free_log_bytes(&self) -> u64 {
-        self.space.own_free
-    }
-
-    /// Sets the wall-clock time in milliseconds since the Unix epoch.
-    ///
-    /// The leader writes this time into log entries, where it is used for display.
-    pub const fn set_date(&mut self, date: u64) {
-        self.clock.date_ms = date;
-    }
-
-    /// Begins a graceful shutdown: transfers leadership and rejects new requests.
-    pub fn begin_stop(&mut self, now: Time) {
-        self.begin_call(now);
-        self.stopping = true;
-        self.queries.stop(&mut self.ready);
-        self.give_up_leadership(now);
-    }
-
-    /// Does the bookkeeping at the start of each call that may change the replica: advances the
-    /// clock, marks a step as needed, and records earlier rejections.
-    fn begin_call(&mut self, now: Time) {
-        self.clock.advance(now);
-        self.step.is_needed = true;
-        self.note_refusals(now, Asked::Request);
     }
 
     /// Passes one input to the Raft core and collects the results.
@@ -675,6 +455,122 @@ impl Replica {
         let leader = change.leader.map(|id| (id, self.address_or_empty(id)));
         self.forwards.handle_leader_change(leader, &mut self.ready);
         self.ready.role_changes.push(change);
+    }
+
+    // ---- the other events, and what the driver asks ---------------------------------------------
+
+    /// Returns `true` if [`Self::finish_step`] should be called immediately, because events were
+    /// passed in since the last step or that step left work unfinished. [`Input::Sent`] alone does
+    /// not require a step.
+    #[must_use]
+    pub fn has_work(&self) -> bool {
+        self.step.is_needed || self.has_backlog()
+    }
+
+    /// Returns the time at which [`Self::handle_timer`] and [`Self::finish_step`] must next be
+    /// called.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Time> {
+        let repair = self.file_repair.next_deadline();
+        if !self.condition.may_apply() {
+            return self.step.core_due.into_iter().chain(repair).min();
+        }
+        // Answering a read that timed out needs the state machine, so ignore read deadlines during
+        // a job.
+        let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
+        let clock = self.clock.next_deadline(self.idle_machine());
+        let checkpoint = self.file_scheduler.next_deadline();
+        let verification = self.verifier.next_deadline(&self.raft);
+        let own = [self.next_database_deadline(), verification, repair, checkpoint];
+        [self.step.core_due, reads, clock].into_iter().chain(own).flatten().min()
+    }
+
+    /// Returns `true` if any client is still waiting for a write to be applied, for the leader's
+    /// reply, or for a read.
+    #[must_use]
+    pub fn has_unanswered_requests(&self) -> bool {
+        self.proposals.has_pending()
+            || !self.forwards.is_empty()
+            || !self.postponed.is_empty()
+            || self.queries.has_unanswered_requests()
+            || !self.ready.replies.is_empty()
+    }
+
+    /// Returns the limits of this replica.
+    #[must_use]
+    pub const fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    /// Returns the Raft core for inspection.
+    #[must_use]
+    pub const fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    /// Returns the index of the last applied entry.
+    #[must_use]
+    pub const fn applied_index(&self) -> Index {
+        self.machine.applied()
+    }
+
+    /// Returns the state machine with its sessions. During a job, this is a placeholder that has
+    /// the applied index but no sessions. See [`Self::is_machine_busy`].
+    #[must_use]
+    pub const fn machine(&self) -> &Machine {
+        &self.machine
+    }
+
+    /// Returns the address of a member in the current configuration.
+    #[must_use]
+    pub fn address_of(&self, id: NodeId) -> Option<&str> {
+        members::address_of(self.membership(), id)
+    }
+
+    /// Passes an input directly to the Raft core. Use this only for inputs that affect nothing else
+    /// in the replica, such as [`Input::Writable`].
+    pub fn handle_input(&mut self, now: Time, input: Input) {
+        let needs_step = self.step.is_needed || !matches!(input, Input::Sent { .. });
+        self.begin_call(now);
+        self.step_core(now, input);
+        self.step.is_needed = needs_step;
+    }
+
+    /// Handles the expiry of the deadline returned by [`Self::next_deadline`].
+    pub fn handle_timer(&mut self, now: Time) {
+        // Only the core's timer is handled here. `finish_step` handles the other deadlines.
+        if self.raft.next_deadline().is_some_and(|deadline| deadline <= now) {
+            self.handle_input(now, Input::Timer);
+        }
+    }
+
+    /// Handles log entries that were read back from disk, for replication or for the state machine.
+    ///
+    /// `request` is [`LogRead::request`]. `chunk` is `None` if the entries could not be read.
+    pub fn handle_log_read(&mut self, now: Time, request: u64, chunk: Option<Chunk>) {
+        self.begin_call(now);
+        let Some((request, chunk)) = self.log.end_read(request, chunk.unwrap_or_default()) else {
+            return;
+        };
+        // Entries that cannot be decoded are reported to the core as missing.
+        let entries = entry_metadata(&chunk.entries).unwrap_or_default();
+        self.step_core_with(now, Input::LogRead { request, entries }, &chunk);
+    }
+
+    /// Begins a graceful shutdown: transfers leadership and rejects new requests.
+    pub fn begin_stop(&mut self, now: Time) {
+        self.begin_call(now);
+        self.stopping = true;
+        self.queries.stop(&mut self.ready);
+        self.give_up_leadership(now);
+    }
+
+    /// Does the bookkeeping at the start of each call that may change the replica: advances the
+    /// clock, marks a step as needed, and records earlier rejections.
+    fn begin_call(&mut self, now: Time) {
+        self.clock.advance(now);
+        self.step.is_needed = true;
+        self.note_refusals(now, Asked::Request);
     }
 
     /// Returns the address of a member, or an empty string if it has been removed.

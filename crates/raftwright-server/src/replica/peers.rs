@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftwright_core::{Member, NodeId, Raft};
+use raftwright_core::{Direction, Input, Member, NodeId, Raft, Time};
 use raftwright_protocol::Reason;
+
+use super::Replica;
 
 /// The connection state and supported format versions of this member's peers.
 #[derive(Debug, Default)]
@@ -58,5 +60,34 @@ impl Peers {
     pub(super) const fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
+    }
+}
+
+impl Replica {
+    /// Handles a connection to or from `peer` being established (`up` is `true`) or closed.
+    pub fn handle_link(&mut self, now: Time, peer: NodeId, direction: Direction, up: bool) {
+        self.begin_call(now);
+        self.step_core(now, Input::Link { peer, direction, up });
+        self.backup_duty.note_link(peer, direction, up);
+        if !up {
+            self.forwards.fail_forwards_to(peer, direction, &mut self.ready);
+        }
+        if direction == Direction::Outbound {
+            self.signals.note_link(now, peer, up);
+            if up {
+                self.peers.linked.insert(peer);
+                self.file_repair.note_new_peer(now);
+            } else {
+                self.peers.linked.remove(&peer);
+                self.leadership.forget_report(peer);
+                self.verifier.note_answer(peer, Err("the connection was lost".into()));
+            }
+        }
+    }
+
+    /// Records the newest format version that both `peer` and this binary support, as negotiated on
+    /// a new connection.
+    pub fn set_peer_format(&mut self, peer: NodeId, format: u32) {
+        self.peers.formats.insert(peer, format);
     }
 }

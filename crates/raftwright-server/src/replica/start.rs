@@ -3,12 +3,21 @@
 use std::io;
 use std::sync::Arc;
 
-use raftwright_core::{Index, Member, Membership, NodeId, Recovered, Snapshot, Term};
+use raftwright_core::{
+    Config, Index, Member, Membership, NodeId, Raft, Recovered, Refusals, Snapshot, Term, Time,
+};
 use raftwright_log::{DataDir, Kind, MemberIdentity, RecoveredLog, Shown, ShownMark};
 use raftwright_protocol::payload::Payload;
 use raftwright_protocol::verification::Verdict;
 use raftwright_protocol::wire::{WireError, decode_membership};
 
+use super::snapshots::applied_position;
+use super::{
+    BackupDuty, BackupService, ClusterClock, Condition, DatabaseCommits, DiskSpace, FileRepair,
+    FileScheduler, Forwards, Jobs, LeaderProgress, Leadership, Limits, Machine, MemberRequests,
+    OwnEntries, Peers, PostponedRequests, Proposals, Queries, Ready, Replica, ReplicaLog,
+    ReplicaSnapshots, Resyncs, SignalHistory, Step, Verifier, snapshot_check,
+};
 use crate::notice::Notice;
 
 /// Reason why a member cannot start from its recovered log.
@@ -34,6 +43,95 @@ pub enum Unusable {
         /// The member's stored term.
         known: Term,
     },
+}
+
+impl Replica {
+    /// Creates a replica that continues from the recovered log and state machine.
+    #[must_use]
+    pub fn new(
+        config: Config,
+        mut recovered: Recovered,
+        machine: Machine,
+        limits: Limits,
+        seed: u64,
+        now: Time,
+    ) -> Self {
+        let mut clock = ClusterClock::default();
+        clock.advance(now);
+        clock.observe(machine.time);
+
+        let (last, interval) = (recovered.last_index, limits.commit_interval);
+        // A machine carried over from an earlier run may have applied entries beyond the commit
+        // index stored in the log. Applied entries are committed, so raise the commit index.
+        let applied = machine.applied().min(last);
+        recovered.commit_index = recovered.commit_index.max(applied);
+        recovered.snapshot_index = recovered.snapshot_index.max(applied);
+
+        let members = MemberRequests::new(config.election_timeout);
+        let leadership = Leadership::new(config.election_timeout);
+        let signals = SignalHistory::new(config.election_timeout);
+        let file_scheduler = FileScheduler::new(now, seed);
+        let file_repair = FileRepair::new(config.election_timeout);
+        let snapshots = ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots);
+        let raft = Raft::restore(config, recovered, seed, now);
+        let verifier = Verifier::new(raft.id(), limits.verify_interval, now);
+        let mut replica = Self {
+            database_commits: machine
+                .database
+                .map(|database| DatabaseCommits::new(database.at, interval)),
+            step: Step { core_due: raft.next_deadline(), ..Step::default() },
+            log: ReplicaLog::new(last, raft.commit_index()),
+            raft,
+            condition: Condition::Healthy,
+            machine: Box::new(machine),
+            jobs: Jobs::default(),
+            clock,
+            proposals: Proposals::default(),
+            own_entries: OwnEntries::default(),
+            postponed: PostponedRequests::default(),
+            forwards: Forwards::default(),
+            queries: Queries::default(),
+            members,
+            peers: Peers::default(),
+            leadership,
+            space: DiskSpace::new(),
+            snapshots,
+            file_scheduler,
+            file_repair,
+            backup: BackupService::default(),
+            backup_duty: BackupDuty::default(),
+            verifier,
+            resyncs: Resyncs::default(),
+            limits,
+            stopping: false,
+            refusals: Refusals::default(),
+            signals,
+            ready: Ready::default(),
+            leader: LeaderProgress::default(),
+            snapshot_check: snapshot_check::SnapshotCheck::default(),
+        };
+
+        replica.machine.measure_usage();
+        replica.start_with_new_state();
+        match replica.machine.divergence.take() {
+            Some(divergence) => replica.stop_serving(divergence),
+            None => replica.machine.make_current(),
+        }
+        replica.follow_database_commits(now);
+        replica
+    }
+
+    /// Consumes the replica and returns its state machine, for reuse when the member restarts
+    /// within the same process.
+    #[must_use]
+    pub fn into_machine(mut self) -> Machine {
+        if self.machine.is_blocked() {
+            // An incomplete state must never be served or written as a snapshot.
+            return self.machine.before_first_entry();
+        }
+        self.machine.position = applied_position(&self.raft, &self.machine);
+        *self.machine
+    }
 }
 
 /// Builds the initial state of the Raft core from the recovered log.
