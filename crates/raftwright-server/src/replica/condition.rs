@@ -15,7 +15,8 @@
 //! ```
 //!
 //! A member that *relays* answers no request from its own state, but forwards requests to the leader.
-//! A new cause only moves a member down this table.
+//! A new cause only moves a member down this table. A member that has both halted and diverged has
+//! the restrictions of both, until its process exits.
 //!
 //! A member that may not vote neither sends nor receives Raft messages, as if it were partitioned. Raft
 //! tolerates partitions, so the member can safely resume from a leader's snapshot.
@@ -38,6 +39,9 @@ pub enum Condition {
     WrongState(Index),
     /// The log differs from the leader's at this committed index.
     DivergedLog(Index),
+    /// The member has both halted and diverged at this index. Its state may contain half of a command,
+    /// so a resync must not revive it.
+    HaltedAndDiverged(Index),
     /// The member would forget its votes and acknowledgments at its next restart.
     FilesLost {
         /// Describes what was lost.
@@ -67,8 +71,21 @@ impl Condition {
     pub const fn may_serve(&self) -> Result<(), Reason> {
         match self {
             Self::Healthy | Self::Blocked | Self::Halted => Ok(()),
-            Self::WrongState(at) | Self::DivergedLog(at) => Err(Reason::Diverged { at: *at }),
+            Self::WrongState(at) | Self::DivergedLog(at) | Self::HaltedAndDiverged(at) => {
+                Err(Reason::Diverged { at: *at })
+            }
             Self::FilesLost { .. } => Err(Reason::FilesLost),
+        }
+    }
+
+    /// Checks that the member may install a leader's snapshot, and otherwise says why not.
+    pub(super) const fn may_install_snapshot(&self) -> Result<(), &'static str> {
+        match self {
+            Self::Healthy | Self::Blocked | Self::Halted | Self::WrongState(_) => Ok(()),
+            // The snapshot would discard entries that exist only here, and the operator may need them.
+            Self::DivergedLog(_) => Err("its log has diverged from the leader's"),
+            Self::HaltedAndDiverged(_) => Err("it has halted, because it could not apply an entry"),
+            Self::FilesLost { .. } => Err("files of its data directory are gone"),
         }
     }
 
@@ -82,7 +99,7 @@ impl Condition {
     pub fn diverged_at(&self) -> Option<Index> {
         match self {
             Self::Healthy | Self::Blocked | Self::Halted => None,
-            Self::WrongState(at) | Self::DivergedLog(at) => Some(*at),
+            Self::WrongState(at) | Self::DivergedLog(at) | Self::HaltedAndDiverged(at) => Some(*at),
             Self::FilesLost { in_memory, .. } => in_memory.diverged_at(),
         }
     }
@@ -96,10 +113,22 @@ impl Condition {
         }
     }
 
-    fn worsen(&mut self, to: Self) {
+    /// Returns `true` if the member has halted, whatever else has happened to it.
+    pub(super) fn has_halted(&self) -> bool {
         match self {
-            Self::FilesLost { in_memory, .. } => in_memory.worsen(to),
-            _ => *self = to.max(self.clone()),
+            Self::FilesLost { in_memory, .. } => in_memory.has_halted(),
+            _ => matches!(self, Self::Halted | Self::HaltedAndDiverged(_)),
+        }
+    }
+
+    fn worsen(&mut self, to: Self) {
+        if let Self::FilesLost { in_memory, .. } = self {
+            return in_memory.worsen(to);
+        }
+        let has_halted = self.has_halted() || to.has_halted();
+        *self = to.max(self.clone());
+        if has_halted && let Some(at) = self.diverged_at() {
+            *self = Self::HaltedAndDiverged(at);
         }
     }
 }
@@ -181,13 +210,27 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use super::Condition::{Blocked, DivergedLog, FilesLost, Halted, Healthy, WrongState};
+    use super::Condition::{
+        Blocked, DivergedLog, FilesLost, Halted, HaltedAndDiverged, Healthy, WrongState,
+    };
     use super::Index;
+
+    #[test]
+    fn a_member_that_halts_and_diverges_has_the_restrictions_of_both() {
+        let wrong = WrongState(Index(7));
+        for (mut condition, cause) in [(Halted, wrong.clone()), (wrong, Halted)] {
+            condition.worsen(cause);
+            assert_eq!(condition, HaltedAndDiverged(Index(7)));
+            assert!(condition.has_halted() && !condition.may_vote());
+            assert!(condition.may_serve().is_err());
+            assert!(condition.may_install_snapshot().is_err(), "a resync would revive it");
+        }
+    }
 
     #[test]
     fn a_milder_cause_does_not_return_a_member_to_the_quorum() {
         let mut condition = Healthy;
-        for cause in [WrongState(Index(7)), Blocked, Halted] {
+        for cause in [WrongState(Index(7)), Blocked] {
             condition.worsen(cause);
             assert_eq!(condition, WrongState(Index(7)));
         }

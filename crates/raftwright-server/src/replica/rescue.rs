@@ -10,7 +10,7 @@ use std::io;
 use raftwright_protocol::{Outcome, Reason};
 
 use super::snapshots::applied_position;
-use super::{Condition, FrozenState, Origin, Replica};
+use super::{FrozenState, Origin, Replica};
 
 impl Replica {
     /// Handles a client's request for a snapshot after the loss.
@@ -34,8 +34,7 @@ impl Replica {
     /// Captures the state in a form that lists no files. This runs outside of a job, because a
     /// member that is out of service has no heartbeats that it could delay.
     fn freeze_whole_state(&mut self) -> io::Result<FrozenState> {
-        let has_halted = matches!(&self.condition, Condition::FilesLost { in_memory, .. } if **in_memory == Condition::Halted);
-        let is_intact = !has_halted && !self.machine.is_blocked();
+        let is_intact = !self.condition.has_halted() && !self.machine.is_blocked();
         let Some(position) = applied_position(&self.raft, &self.machine).filter(|_| is_intact)
         else {
             return Err(io::Error::other("the member has no consistent state"));

@@ -38,7 +38,7 @@ use super::context::{Context, context};
 use super::database_commits::RETRY_INTERVALS;
 use super::frozen_state::FrozenState;
 use super::machine::Machine;
-use super::{Condition, InstalledSnapshot, Limits, LogRead, Origin, Ready, Replica};
+use super::{InstalledSnapshot, Limits, LogRead, Origin, Ready, Replica};
 use crate::state_machine::Persistence;
 
 /// Delay before retrying a failed snapshot, in milliseconds.
@@ -693,11 +693,8 @@ impl Replica {
     /// is restored later, once the log durably continues from the snapshot.
     pub fn receive_snapshot(&mut self, now: Time, from: NodeId, term: Term, machine: Machine) {
         self.begin_call(now);
-        if let Condition::DivergedLog(_) | Condition::FilesLost { .. } = self.condition {
-            // The logs have diverged. Installing the snapshot would discard entries that exist only
-            // here, and the operator may need them.
-            let answer = SnapshotAnswer::Useless("its log has diverged from the leader's".into());
-            self.ready.snapshot_answer = Some(answer);
+        if let Err(why) = self.condition.may_install_snapshot() {
+            self.ready.snapshot_answer = Some(SnapshotAnswer::Useless(why.into()));
             return;
         }
         let Some(snapshot) = machine.restored_snapshot().cloned() else { return };

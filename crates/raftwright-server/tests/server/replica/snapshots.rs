@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, Input, LogId, NodeId, Term};
 use raftwright_log::{Kind, ListedFile, RealDisk, SnapshotInfo, Snapshots, StateFiles, Writing};
 use raftwright_protocol::stats::{Stats, complete_status};
-use raftwright_protocol::wire::SnapshotAnswer;
+use raftwright_protocol::wire::{LogDigest, SnapshotAnswer};
 use raftwright_protocol::{Answer, Consistency, ProblemKind, Reason, Refusal, Request, fill};
 use raftwright_server::replica::{Compaction, InstalledSnapshot, Limits, Machine, SnapshotLimits};
 use raftwright_server::storage::file_repair::{RepairDone, RepairStep};
@@ -758,4 +758,36 @@ fn a_snapshot_that_is_refused_changes_nothing() {
         assert_eq!(fixture.replica.applied_index(), applied);
         assert_eq!(fixture.replica.raft().last_log_id(), last);
     }
+}
+
+fn lose_files() -> Call {
+    call(|replica, now| replica.lose_files(now, "wal was deleted".into()))
+}
+
+#[test]
+fn a_member_that_has_halted_and_diverged_refuses_to_rescue_its_state() {
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    fixture.ask(write(session, 1, b"panic"));
+    fixture.persisted();
+    fixture.matched(N3, 3);
+    assert!(fixture.find(|ready| ready.halt.clone()).is_some());
+    let own = fixture.replica.digest().expect("a halted member still votes");
+    let other = LogDigest { value: !own.value, ..own };
+    fixture.step(vec![call(move |replica, now| replica.receive_digest(now, Term(2), other))]);
+    fixture.step(vec![lose_files()]);
+    assert_eq!(fixture.replica.status().diverged_at, Some(own.through));
+
+    let origin = fixture.ask(Request::Snapshot);
+    let why = "snapshot failed: the member has no consistent state";
+    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::Invalid(why.into())));
+}
+
+#[test]
+fn a_member_that_has_lost_files_rejects_a_snapshot_for_that_reason() {
+    let mut fixture = Fixture::new();
+    let arrival = call(|replica, now| replica.receive_snapshot(now, N2, Term(2), machine()));
+    fixture.step(vec![lose_files(), arrival]);
+    let why = "files of its data directory are gone".into();
+    assert_eq!(fixture.verdict(), Some(SnapshotAnswer::Useless(why)));
 }
