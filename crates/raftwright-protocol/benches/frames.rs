@@ -52,7 +52,14 @@ fn appends(criterion: &mut Criterion) {
     for count in [1, 64, 1024] {
         let (message, entries) = append(count);
         let mut group = criterion.benchmark_group(format!("append of {count}"));
-        let encode = || encode_message(&message, &entries, FitnessReport::healthy(1 << 30), None);
+        let encode = || {
+            encode_message(
+                &message,
+                &entries,
+                FitnessReport { free_log_bytes: 1 << 30, ..FitnessReport::default() },
+                None,
+            )
+        };
         group.bench_function("encode", |bencher| bencher.iter(|| black_box(encode())));
         let bytes = bytes_of(&encode());
         group.bench_function("decode", |bencher| bencher.iter(|| decode(black_box(&bytes))));

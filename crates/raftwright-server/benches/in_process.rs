@@ -145,7 +145,13 @@ impl Cluster {
             let decoded = entries.iter().map(|bytes| decode_entries(bytes).expect("ours"));
             let chunk = Chunk { entries: decoded.flatten().collect(), bytes: entries };
             let to = &mut self.replicas[to.0 as usize - 1];
-            to.receive_message(NOW, id, message, chunk, FitnessReport::healthy(u64::MAX));
+            to.receive_message(
+                NOW,
+                id,
+                message,
+                chunk,
+                FitnessReport { free_log_bytes: u64::MAX, ..FitnessReport::default() },
+            );
         }
         if let Some((write_id, _)) = write.take() {
             self.replicas[at].handle_persisted(NOW, write_id);

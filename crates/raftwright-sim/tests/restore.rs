@@ -252,7 +252,7 @@ impl Cluster {
                 from,
                 message,
                 chunk,
-                FitnessReport::healthy(u64::MAX),
+                FitnessReport { free_log_bytes: u64::MAX, ..FitnessReport::default() },
             );
         }
         if let Some(request) = request {

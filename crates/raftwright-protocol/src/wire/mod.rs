@@ -232,14 +232,6 @@ pub struct FitnessReport {
     pub is_corrupt: bool,
 }
 
-impl FitnessReport {
-    /// Returns the report of a healthy member with this much space for its log.
-    #[must_use]
-    pub const fn healthy(free_log_bytes: u64) -> Self {
-        Self { free_log_bytes, is_full: false, is_stuck: false, is_corrupt: false }
-    }
-}
-
 /// A Raft message between members, together with the sender's fitness and a digest of its log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerMessage {

@@ -66,7 +66,11 @@ pub(crate) fn initial_members() -> Vec<InitialMember> {
 
 pub(crate) fn whole(message: Message) -> Frame {
     let content = PeerContent::Whole(message);
-    Frame::Message(PeerMessage { fitness: FitnessReport::healthy(1 << 30), content, digest: None })
+    Frame::Message(PeerMessage {
+        fitness: FitnessReport { free_log_bytes: 1 << 30, ..FitnessReport::default() },
+        content,
+        digest: None,
+    })
 }
 
 pub(crate) fn vote_refused(refusal: VoteRefusal) -> Frame {
@@ -106,7 +110,11 @@ fn append_in(round: u64) -> Frame {
         count: 1,
     };
     let content = PeerContent::Append(head, Bytes::from_static(&ENTRY));
-    Frame::Message(PeerMessage { fitness: FitnessReport::healthy(1 << 30), content, digest: None })
+    Frame::Message(PeerMessage {
+        fitness: FitnessReport { free_log_bytes: 1 << 30, ..FitnessReport::default() },
+        content,
+        digest: None,
+    })
 }
 
 fn hello_reasons() -> Vec<HelloReason> {

@@ -68,8 +68,8 @@ pub(super) struct Leadership {
     election_timeout: u64,
     /// The time of the replica's last step.
     last_step: Time,
-    /// The last report of each connected peer.
-    reports: BTreeMap<NodeId, FitnessReport>,
+    /// The fitness that each connected peer has last reported, apart from its free space.
+    reports: BTreeMap<NodeId, Fitness>,
     has_hanging_read: bool,
     /// The free space that a write has lacked in this step, in bytes.
     wanted_bytes: u64,
@@ -100,7 +100,14 @@ impl Leadership {
     }
 
     pub(super) fn note_report(&mut self, from: NodeId, report: FitnessReport) {
-        self.reports.insert(from, report);
+        let fitness = if report.is_stuck {
+            Fitness::Stuck
+        } else if report.is_corrupt {
+            Fitness::Corrupt
+        } else {
+            Fitness::Fit
+        };
+        self.reports.insert(from, fitness);
     }
 
     /// Forgets the report of a peer that has disconnected, because it may return in another state.
@@ -234,27 +241,22 @@ impl Replica {
     fn candidates(&self, wanted_bytes: u64) -> Vec<Candidate> {
         let reports = &self.leadership.reports;
         let bytes = wanted_bytes.max(self.log_bytes_to_admit(0));
-        let has_room = |id| reports.get(&id).is_some_and(|it| it.free_log_bytes >= bytes);
+        let has_room = |id| reports.contains_key(&id) && !self.space.lacks(id, bytes, &self.raft);
         // A leader cannot commit anything unless a quorum has room.
         let is_me = |id| id == self.raft.id() && self.space.own_free >= bytes;
         let quorum_has_room = self.membership().is_quorum(|id| has_room(id) || is_me(id));
 
         let mut candidates = Vec::new();
         for &id in self.membership().voters.iter().filter(|id| self.peers.is_linked(**id)) {
-            let Some(report) = reports.get(&id) else { continue };
-            let fitness = if report.is_stuck {
-                Fitness::Stuck
-            } else if !has_room(id) || !quorum_has_room {
-                Fitness::Full
-            } else if report.is_corrupt {
-                Fitness::Corrupt
-            } else if !self.backup_duty.could_upload(id) {
-                Fitness::NoBackup
-            } else {
-                Fitness::Fit
-            };
+            let Some(mut fitness) = reports.get(&id).copied() else { continue };
+            if !has_room(id) || !quorum_has_room {
+                fitness = fitness.min(Fitness::Full);
+            }
+            if !self.backup_duty.could_upload(id) {
+                fitness = fitness.min(Fitness::NoBackup);
+            }
             let (is_up, is_tried) = (self.raft.is_up(id), self.leadership.tried.contains(&id));
-            let free_bytes = report.free_log_bytes;
+            let free_bytes = self.space.free.get(&id).copied().unwrap_or(0);
             candidates.push(Candidate { id, fitness, is_up, is_tried, free_bytes });
         }
         candidates

@@ -79,7 +79,12 @@ pub(crate) fn false_message_for(
         Message::AppendEntries(append) if !append.entries.is_empty() => encode_entries(append),
         _ => Vec::new(),
     };
-    Some(encode_message(&forged, &entries, FitnessReport::healthy(free_log_bytes), None))
+    Some(encode_message(
+        &forged,
+        &entries,
+        FitnessReport { free_log_bytes, ..FitnessReport::default() },
+        None,
+    ))
 }
 
 /// Decodes a frame that contains a Raft message. Returns `None` for any other frame.

@@ -2,7 +2,7 @@
 //! send, log writes, replies and notices.
 
 use raftwright_core::{Index, Membership, Message, NodeId, Time};
-use raftwright_protocol::wire::{FitnessReport, Frame, encode_message};
+use raftwright_protocol::wire::{Frame, encode_message};
 use raftwright_protocol::{Answer, Reason, Refusal, Reply};
 
 use super::{Action, Connections, End, Member, events};
@@ -183,9 +183,7 @@ impl Member {
         let Some(id) = link(&self.connections, *to) else { return };
         self.elections.record_vote(*to, message, &mut self.actions);
         let digest = self.replica.digest();
-        let free_log_bytes = self.space.free_log_bytes();
-        let fitness = FitnessReport { free_log_bytes, ..self.replica.fitness_report() };
-        let frame = encode_message(message, entries, fitness, digest);
+        let frame = encode_message(message, entries, self.replica.fitness_report(), digest);
         let entry_range = match message {
             Message::AppendEntries(append) if !append.entries.is_empty() => {
                 let prev = append.prev_log_id.index;

@@ -79,7 +79,7 @@ impl DiskMonitor {
 
     /// Returns how many more bytes the log can hold: the space in existing segments plus the free
     /// disk space. Returns `u64::MAX` if the free disk space is unknown.
-    pub(super) const fn free_log_bytes(&self) -> u64 {
+    const fn free_log_bytes(&self) -> u64 {
         let disk = if self.full { 0 } else { self.disk_free.as_limit() };
         self.room.spare_bytes.saturating_add(disk)
     }

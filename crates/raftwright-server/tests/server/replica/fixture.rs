@@ -287,7 +287,7 @@ impl Fixture {
                     from,
                     message,
                     Chunk::default(),
-                    FitnessReport::healthy(free_log_bytes),
+                    FitnessReport { free_log_bytes, ..FitnessReport::default() },
                 );
             })]);
         }
@@ -401,7 +401,13 @@ pub(crate) fn asked_by(origin: Origin, request: Request) -> Call {
 
 fn heard(from: NodeId, message: Message, chunk: Chunk) -> Call {
     call(move |replica, now| {
-        replica.receive_message(now, from, message, chunk, FitnessReport::healthy(u64::MAX))
+        replica.receive_message(
+            now,
+            from,
+            message,
+            chunk,
+            FitnessReport { free_log_bytes: u64::MAX, ..FitnessReport::default() },
+        )
     })
 }
 

@@ -6,7 +6,7 @@ use raftwright_log::{Kind, encoded_len};
 use raftwright_protocol::{Answer, Reason, Refusal, Request};
 use raftwright_server::replica::Limits;
 
-use super::fixture::{Fixture, N1, N2, N3, space, write};
+use super::fixture::{Fixture, N1, N2, N3, link, space, write};
 
 #[test]
 fn a_leader_accepts_only_writes_that_a_quorum_can_store() {
@@ -118,4 +118,20 @@ fn the_leader_names_the_full_disks_exactly_while_it_refuses_writes() {
             fixture.answer(origin) == Some(Refusal::not_applied(Reason::DiskFull).into());
         assert_eq!(is_refused, !full.is_empty());
     }
+}
+
+#[test]
+fn a_disconnected_peer_stays_full_but_is_no_successor() {
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    fixture.peers_have(10, 10);
+    fixture.step(vec![link(N3, false)]);
+    let origin = fixture.ask(write(session, 1, b"a"));
+    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::DiskFull));
+
+    fixture.peers_have(1 << 30, 1 << 30);
+    fixture.step(vec![link(N3, false), space(10)]);
+    assert_eq!(fixture.replica.fitness_report().free_log_bytes, 10);
+    let origin = fixture.ask(write(session, 2, b"a"));
+    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::DiskFull));
 }
