@@ -6,10 +6,11 @@
 
 use raftwright_core::{EntryKind, EntryMeta, Index, LogId, Time};
 use raftwright_log::Kind;
+use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::format::FormatChange;
 use raftwright_protocol::wire::encode_membership;
 
-use super::proposals::{EntryHeader, QueuedRequest, SessionPosition};
+use super::proposals::{EntryHeader, QueuedRequest};
 use super::{Machine, Origin, Replica};
 
 /// The positions of this member's own entries in its most recent term as leader.
