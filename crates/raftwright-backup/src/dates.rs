@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn outages_and_small_skews_cause_no_doubt() {
+    fn outages_and_small_clock_skews_leave_a_restore_time_unambiguous() {
         let entries = [(1, 0), (2, 600), (3, 596), (4, 600), (5, 9000)];
         assert_eq!(split(&entries, 300), (Some(2), None));
         assert_eq!(split(&entries, 628), (Some(4), None));
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_with_another_clock_causes_doubt_only_near_its_entries() {
+    fn a_skewed_leader_clock_makes_only_nearby_restore_times_ambiguous() {
         let entries = [(1, 0), (2, 25), (3, 2), (3, 2), (3, 2), (3, 2)];
         assert_eq!(split(&entries, 15), (Some(2), None));
         assert_eq!(split(&entries, 35), (Some(2), Some(3)));
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_back_for_good_causes_doubt_on_both_sides() {
+    fn a_clock_that_stays_set_back_makes_earlier_and_later_restore_times_ambiguous() {
         // The dates are in order: 10, 20, 22, 32, 42.
         let entries = [(1, 0), (1, 0), (1, -8), (1, -8), (1, -8)];
         assert_eq!(split(&entries, 15), (Some(2), Some(2)));

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_start_must_name_every_backup() {
+    fn start_empty_must_list_every_existing_backup() {
         assert_eq!(check(&[], ""), Ok(()));
         let locked = BackupSummary { id: id('b'), has_other_key: true, ..Default::default() };
         let unfinished = BackupSummary { standing: Standing::Unfinished, ..backup('b') };

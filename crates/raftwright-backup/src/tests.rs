@@ -166,7 +166,7 @@ impl Memory {
 }
 
 #[test]
-fn overlapping_uploads_of_two_leaders_are_no_fork() {
+fn overlapping_uploads_of_two_leaders_are_not_a_fork() {
     let memory = Memory::new();
     memory.log(11..=14, FIRST, |_| 0);
     memory.log(11..=20, Writer { since: 16, tag: 2 }, |_| 0);
@@ -174,7 +174,7 @@ fn overlapping_uploads_of_two_leaders_are_no_fork() {
 }
 
 #[test]
-fn each_kind_of_fork_ends_the_history() {
+fn restorable_entries_end_at_a_fork_of_any_kind() {
     // The entries differ, although the names are in order.
     let memory = Memory::new();
     memory.log(11..=14, FIRST, |_| 0);
@@ -194,7 +194,7 @@ fn each_kind_of_fork_ends_the_history() {
 }
 
 #[test]
-fn garbage_is_neither_a_fork_nor_the_end() {
+fn garbage_objects_neither_count_as_a_fork_nor_end_the_backup() {
     let memory = Memory::new();
     memory.garbage(&CheckpointNumber(u32::MAX));
     memory.garbage(&range(&(2..=10), Writer { since: 1, tag: 9 }));
@@ -223,7 +223,7 @@ fn a_date_is_found_with_few_reads() {
 }
 
 #[test]
-fn a_clock_that_was_wrong_for_a_moment_does_not_change_the_point() {
+fn a_brief_clock_error_does_not_change_the_restore_point() {
     for error in [HOUR, -HOUR] {
         let memory = Memory::new();
         memory.long_log(|index| if (2500..2600).contains(&index) { error } else { 0 });
@@ -235,7 +235,7 @@ fn a_clock_that_was_wrong_for_a_moment_does_not_change_the_point() {
 }
 
 #[test]
-fn a_clock_that_was_set_back_names_both_candidates() {
+fn a_time_that_occurs_twice_reports_both_candidate_restore_points() {
     let memory = Memory::new();
     memory.long_log(|index| if index > 3000 { -600 } else { 0 });
     assert_eq!(memory.stop(2700), Err(vec![2700, 3300]));
@@ -269,7 +269,7 @@ fn only_a_single_current_backup_is_chosen() {
 }
 
 #[test]
-fn an_unfinished_backup_with_later_changes_is_named() {
+fn an_unfinished_backup_with_later_changes_is_reported_as_a_possible_successor() {
     let mut memory = Memory::new();
     memory.id = folder_name(2);
     memory.garbage(&CheckpointNumber(u32::MAX));

@@ -251,7 +251,7 @@ mod tests {
     const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
     #[tokio::test]
-    async fn only_the_right_password_has_the_hash() {
+    async fn a_hash_verifies_only_the_right_password() {
         let passwords = PasswordHashes::new(4);
         let new_hash = async |password: &str| passwords.hash(HERE, "a", password.into()).await;
         let (hash, other) = (new_hash("beer").await.unwrap(), new_hash("wine").await.unwrap());
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_crowd_with_one_password_costs_one_hash() {
+    async fn repeated_logins_with_one_password_compute_one_hash() {
         let (passwords, hash) = (PasswordHashes::new(4), hash_at_cost("beer", 4).unwrap());
         let log_in = || passwords.verify(HERE, "a", Some(&hash), "beer");
         assert_eq!(log_in().await, Ok(true));
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn guesses_delay_another_user_by_one_turn() {
+    async fn password_guessing_does_not_starve_other_users() {
         let (passwords, hash) = (PasswordHashes::new(4), hash_at_cost("beer", 4).unwrap());
         let guess = async |number: usize| {
             let (name, hash) = match number % 2 {

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_cannot_write_lines_of_its_own() {
+    fn control_characters_from_clients_cannot_forge_log_lines() {
         assert_eq!(printable("a\nb\x1b"), "a\u{fffd}b\u{fffd}");
     }
 }

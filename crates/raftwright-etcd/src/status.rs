@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_told_to_log_in_if_only_the_leader_knows_that_it_must() {
+    fn a_login_requirement_from_the_leader_maps_to_user_name_is_empty() {
         let denied = Reason::Denied { what: String::new(), cause: Denial::NoLogin };
         assert_eq!(
             status(Outcome::NotApplied, Some(denied)).text,
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_outcome_is_etcds_timeout_whatever_its_cause() {
+    fn every_unknown_outcome_maps_to_the_timeout_error_of_etcd() {
         let denied = Reason::denied("");
         for reason in [None, Some(Reason::NoLeader), Some(Reason::DiskFull), Some(denied)] {
             let status = status(Outcome::Unknown, reason);
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_write_without_effect_is_passed_on_to_another_member() {
+    fn only_a_write_that_was_not_applied_is_retried_on_another_member() {
         for (outcome, is_passed_on) in [(Outcome::NotApplied, true), (Outcome::Unknown, false)] {
             let error = ClientError::new(outcome, Some(Reason::ShuttingDown), "it failed");
             assert!(!Status::from(error.clone()).is_for_another_member(), "a read after a write");

@@ -307,7 +307,7 @@ fn losses(fixture: &Fixture, outcomes: &Outcomes) -> Vec<(&'static str, &'static
 /// A single corrupt byte loses at most the last commit and never a vote, and the startup reports
 /// the loss.
 #[test]
-fn every_byte() {
+fn any_corrupt_byte_loses_at_most_the_last_commit() {
     for fixture in fixtures() {
         let mut changes = byte_changes(&fixture);
         if !is_long() && std::env::var_os("RAFT_LOG_CASE").is_none() {
@@ -322,7 +322,7 @@ fn every_byte() {
 }
 
 #[test]
-fn every_page() {
+fn corrupt_pages_cause_only_the_known_losses() {
     let mut found = Vec::new();
     for fixture in fixtures() {
         found.extend(losses(&fixture, &run(&fixture, &page_changes(&fixture))));
@@ -338,7 +338,7 @@ fn every_page() {
 /// A truncated, extended, missing or swapped file never loses data silently, because the directory
 /// then fails to open.
 #[test]
-fn every_file() {
+fn a_truncated_missing_or_swapped_file_never_loses_data_silently() {
     for fixture in fixtures() {
         assert_eq!(losses(&fixture, &run(&fixture, &file_changes(&fixture))), []);
     }

@@ -94,7 +94,7 @@ fn a_majority_that_has_moved_under_version_0_5_0_finishes_its_import() {
 }
 
 #[test]
-fn a_member_from_before_a_restore_or_a_forced_cluster_does_not_win() {
+fn the_longer_log_of_a_member_from_before_a_restore_or_recovery_is_not_imported() {
     let step = step_of(&offered(0, 7), &[offered(1, 7), offered(2, 90)]);
     assert_eq!(step, Err(Conflict::OtherHistory("m2".into())));
 
@@ -153,7 +153,7 @@ fn a_learner_and_a_removed_member_are_left_out() {
 }
 
 #[test]
-fn a_survivor_keeps_its_revisions_only_if_it_was_alone() {
+fn a_survivor_keeps_its_revisions_only_if_it_was_the_only_member() {
     let mut offer = offered(0, 7).offer;
     assert!(!Plan::alone(&offer).unwrap().keeps_revisions);
     offer.members.retain(|id, _| *id == 0);

@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_ends_with_its_term() {
+    fn a_backup_writer_is_active_only_during_its_term() {
         let mut state = started();
         let writer = state.active_writer().unwrap();
         assert!(!state.is_affected_by(LogId::new(6, 1), false));
@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn only_another_target_or_key_ends_the_backup() {
+    fn only_a_new_target_or_key_starts_a_new_backup() {
         let mut state = started();
         state.apply(config("/a", 2), LogId::new(6, 1), 100, Index(3));
         assert_eq!(state.id(), Some(7));
@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_cluster_remembers_only_the_id_and_the_encryption() {
+    fn a_new_cluster_keeps_only_the_previous_backup_id_and_the_encryption_flag() {
         let expected =
             BackupState { previous: Some(7), was_encrypted: true, ..BackupState::default() };
         assert_eq!(started().for_new_cluster(), expected);

@@ -547,7 +547,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_logins_follow_from_the_view_in_a_snapshot() {
+    fn users_are_rebuilt_from_the_view_in_a_snapshot() {
         let mut users = Users::default();
         let roles = [ROOT_ROLE.into()].into();
         let set_user = AdminCommand::SetUser { name: "alice".into(), roles };
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_ends_with_the_password_or_with_authentication() {
+    fn a_stamp_is_invalidated_by_a_change_of_password_or_authentication() {
         check_stamps_of("a");
         check_stamps_of("cert:a");
     }
@@ -593,7 +593,7 @@ mod tests {
 
     /// In the logs of 0.5.0, `--no-password` is an empty hash, and a password may follow.
     #[test]
-    fn an_empty_hash_can_be_replaced_but_no_password_is_permanent() {
+    fn an_empty_hash_can_be_replaced_but_the_no_password_marker_cannot() {
         for (first, last) in [("", "new"), (User::NO_PASSWORD, User::NO_PASSWORD)] {
             let mut users = Users::default();
             let add = AdminCommand::AddUser { name: "a".into(), hash: first.into() };
@@ -639,7 +639,7 @@ mod tests {
     /// During a rolling upgrade, members of two versions apply the same log, so these limits may
     /// only change together with the format version.
     #[test]
-    fn limits_that_are_equal_on_all_members() {
+    fn limits_that_must_match_on_all_members_are_unchanged() {
         assert_eq!((AUDIT_RECORDS_MAX, USERS_MAX, PERMISSIONS_MAX), (10_000, 10_000, 1000));
         assert_eq!((NAME_BYTES_MAX, TOKENS_MAX), (256, 100_000));
     }

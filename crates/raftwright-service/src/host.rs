@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_needs_no_resolver() {
+    fn local_names_and_ip_addresses_are_located_without_dns() {
         for host in ["", "localhost", "LocalHost", "127.0.0.1", "127.8.9.1", "::1"] {
             assert_eq!(locate_host(host), HostLocation::Here, "{host:?}");
         }

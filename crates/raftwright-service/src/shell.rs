@@ -12,7 +12,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_for_a_shell() {
+    fn arguments_are_quoted_for_a_shell_only_if_needed() {
         assert_eq!(quote_for_shell("/var/lib/a-1"), "/var/lib/a-1");
         assert_eq!(quote_for_shell("/var/lib/it's here"), r"'/var/lib/it'\''s here'");
     }

@@ -29,7 +29,7 @@ fn assert_lesson(name: &str, branches: usize, expected: &[Rule]) {
 }
 
 #[test]
-fn copying_a_log() {
+fn the_replication_lesson_shows_its_rules() {
     assert_lesson("replication", 1, &[Rule::Answer]);
     // The cluster consists of a single server until the lesson adds the others.
     let run = lesson("replication").record().expect("a recording").main;
@@ -42,7 +42,7 @@ fn copying_a_log() {
 }
 
 #[test]
-fn an_election() {
+fn the_election_lesson_shows_its_rules() {
     use Rule::{Answer, Campaign, Majority, Persistence, Vote};
     assert_lesson("election", 1, &[Campaign, Vote, Majority, Answer, Persistence]);
 }
@@ -57,13 +57,13 @@ fn the_first_lessons_introduce_all_ideas_in_order() {
 }
 
 #[test]
-fn a_split_vote() {
+fn the_split_vote_lesson_shows_its_rules() {
     use Rule::{Campaign, Majority, OneVote, SplitVote};
     assert_lesson("split-vote", 1, &[Campaign, OneVote, SplitVote, Campaign, Majority]);
 }
 
 #[test]
-fn a_leader_that_is_cut_off() {
+fn the_partitioned_leader_lesson_shows_its_rules() {
     assert_lesson(
         "cut-off",
         2,
@@ -72,7 +72,7 @@ fn a_leader_that_is_cut_off() {
 }
 
 #[test]
-fn figure_7() {
+fn the_figure_7_lesson_shows_its_rules() {
     assert_lesson(
         "figure-7",
         1,
@@ -81,12 +81,12 @@ fn figure_7() {
 }
 
 #[test]
-fn figure_8() {
+fn the_figure_8_lesson_shows_its_rules() {
     assert_lesson("figure-8", 1, &[Rule::OldTerm, Rule::Repair, Rule::Commit]);
 }
 
 #[test]
-fn a_change_of_members() {
+fn the_membership_lesson_shows_its_rules() {
     use Rule::{CheckQuorum, Joint, Learner, Majority, NewConfiguration, Repair};
     assert_lesson(
         "members",
@@ -192,7 +192,7 @@ fn only_an_unchecked_read_is_stale() {
 
 /// A user may trigger any action at any moment, even before the cluster exists.
 #[test]
-fn any_actions_give_a_run() {
+fn lessons_tolerate_random_user_actions() {
     let verbs = [
         "kill",
         "restart",

@@ -73,7 +73,7 @@ fn every_schedule_causes_its_faults_and_enough_events() {
 }
 
 #[test]
-fn wrong_states_are_resynced_and_users_have_some_keys() {
+fn runs_reach_resyncs_and_users_with_partial_permissions() {
     let mut missed = BTreeSet::from([
         "outvoted member resynced",
         "user reads some keys",

@@ -79,7 +79,7 @@ fn each_point_of_a_backup_is_restored_after_each_kind_of_fault() {
 }
 
 #[test]
-fn stories_of_random_runs_have_all_kinds_of_events() {
+fn explanations_of_random_runs_cover_all_kinds_of_events() {
     let mut missing = vec![
         Rule::Vote,
         Rule::UpToDate,
@@ -123,7 +123,7 @@ fn parse_plan(text: &str) -> Plan {
 
 /// Each line of `seeds.txt` is a plan, with a comment about the bug that it found.
 #[test]
-fn plans_that_once_found_a_bug() {
+fn regression_seeds_pass() {
     for line in include_str!("seeds.txt").lines() {
         let (plan, _) = line.split_once('#').unwrap_or((line, ""));
         if !plan.trim().is_empty() {

@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_are_filled_and_long_messages_have_their_own() {
+    fn short_messages_share_chunks_and_long_messages_get_their_own() {
         let mut messages = Messages::default();
         for _ in 0..CHUNK_MESSAGES_MAX + 1 {
             messages.push(&Bytes::from_static(b"m"));

@@ -131,7 +131,7 @@ fn check_until<T: std::fmt::Debug>(
 }
 
 #[test]
-fn a_node_joins_with_a_token_that_does_no_harm_later() {
+fn a_node_joins_with_a_token_and_ignores_it_on_restart() {
     let [a, b] = [Machine::new(), Machine::new()];
     let first = a.start_first();
     let token = token_of(&first);
@@ -189,7 +189,7 @@ fn a_token_replaces_the_secret_of_a_node_that_only_waited() {
 }
 
 #[test]
-fn a_start_names_what_is_wrong_with_its_settings() {
+fn invalid_settings_fail_with_the_right_failure_class() {
     let machine = Machine::new();
     let token: JoinToken = format!("{}@:1", Secret::create()).parse().expect("a join token");
     let no_file = || node(machine.home.path().join("data")).listen(machine.address.clone());

@@ -17,7 +17,7 @@ fn count(db: &Connection) -> rusqlite::Result<u32> {
 }
 
 #[test]
-fn all_members_come_to_the_same_rows() -> Result<(), testing::CheckError> {
+fn the_state_machine_is_deterministic() -> Result<(), testing::CheckError> {
     testing::check_on_disk(Database::open, |random| {
         let name = random.below(5).to_string();
         let text = random.next_u64().to_string();

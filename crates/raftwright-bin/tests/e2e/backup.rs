@@ -150,7 +150,7 @@ fn name_of(object: &Path) -> &str {
 }
 
 #[test]
-fn keys_history_leases_users_and_messages_come_back() {
+fn a_restore_recovers_keys_history_leases_users_and_messages() {
     let mut backed = Backed::running();
     let warm = backed.put("warm");
     let lease = ask(backed.http, "lease/grant", r#"{"ID":7,"TTL":600}"#);
@@ -227,7 +227,7 @@ fn a_missing_damaged_or_swapped_object_is_named() {
 }
 
 #[test]
-fn no_other_cluster_touches_a_backup() {
+fn a_cluster_never_modifies_the_backup_of_another_cluster() {
     let mut backed = Backed::new(&["--backup-retention", "1s"]);
     backed.start();
     let first = backed.back_up("first");
@@ -269,7 +269,7 @@ fn no_other_cluster_touches_a_backup() {
 
 /// The data directory is rolled back, as when a virtual machine is reverted to an earlier snapshot.
 #[test]
-fn a_cluster_that_was_put_back_begins_another_backup() {
+fn a_rolled_back_cluster_starts_a_new_backup() {
     let mut backed = Backed::running();
     backed.cluster.kill_all();
     let dir = backed.cluster.servers[0].dir().to_owned();
@@ -288,7 +288,7 @@ fn a_cluster_that_was_put_back_begins_another_backup() {
 }
 
 #[test]
-fn going_back_to_the_old_directory_undoes_a_restore() {
+fn restarting_on_the_old_directory_makes_its_backup_current_again() {
     let mut backed = Backed::running();
     let original = backed.back_up("original");
     backed.cluster.kill_all();
@@ -306,7 +306,7 @@ fn going_back_to_the_old_directory_undoes_a_restore() {
 }
 
 #[test]
-fn a_recovery_does_not_supersede_a_backup_that_has_more() {
+fn a_recovery_does_not_supersede_a_backup_with_newer_changes() {
     for has_gap in [false, true] {
         let mut backed = Backed::running();
         backed.cluster.kill_all();
@@ -340,7 +340,7 @@ fn a_recovery_does_not_supersede_a_backup_that_has_more() {
 }
 
 #[test]
-fn a_volume_that_is_not_mounted_is_reported_for_as_long_as_that_lasts() {
+fn an_unmounted_backup_volume_is_reported_until_it_is_mounted_or_the_loss_is_accepted() {
     let mut backed = Backed::running();
     let [target, volume, bare] =
         ["target", "volume", "bare"].map(|name| backed.cluster.test_dir.join(name));
@@ -397,7 +397,7 @@ fn a_restore_does_not_choose_between_two_copies_of_a_cluster() {
 }
 
 #[test]
-fn a_restore_needs_neither_garbage_nor_the_newest_checkpoint() {
+fn a_restore_ignores_garbage_and_survives_a_corrupt_newest_checkpoint() {
     let mut backed = Backed::running();
     let id = backed.back_up("last");
     backed.destroy();
@@ -443,7 +443,7 @@ fn a_salvage_skips_lost_entries_and_names_them() {
 }
 
 #[test]
-fn a_salvage_names_the_keys_of_a_chunk_that_every_checkpoint_lacks() {
+fn a_salvage_lists_the_keys_lost_with_a_chunk_that_is_unreadable_in_all_checkpoints() {
     // Write the value before the backup starts, so that only the checkpoints contain it.
     let mut cluster = Cluster::new(1);
     let http = cluster.add_http_addresses()[0];
@@ -513,7 +513,7 @@ fn an_encrypted_backup_needs_its_key() {
 }
 
 #[test]
-fn a_mistyped_url_is_no_directory() {
+fn a_mistyped_s3_url_is_not_treated_as_a_directory() {
     let backed = Backed::new(&[]);
     let server = format!("server --listen :{} --data-dir data --backup", backed.cluster.port(0));
     for target in ["s3:/bucket", "s3:bucket", "S3://bucket", "gs://bucket", "s3://"] {

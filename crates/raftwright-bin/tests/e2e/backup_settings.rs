@@ -125,7 +125,7 @@ fn a_rolling_restart_changes_the_target_and_the_key() {
 }
 
 #[test]
-fn encryption_ends_only_on_request() {
+fn backup_encryption_is_disabled_only_by_an_explicit_setting() {
     let mut members = Members::start(&[ENCRYPTED]);
     let verified = metric(members.http[0], "raft_backup_verified_index");
     members.restart(0, "--backup shop");
@@ -139,7 +139,7 @@ fn encryption_ends_only_on_request() {
 }
 
 #[test]
-fn a_cluster_that_has_forgotten_its_key_uploads_nothing() {
+fn a_cluster_without_a_key_uploads_nothing_to_a_target_with_an_encrypted_backup() {
     let mut members = Members::start(&[ENCRYPTED]);
     let id = status(&members.cluster)["id"].as_str().expect("an ID").to_owned();
     members.cluster.kill_all();
@@ -170,7 +170,7 @@ fn the_backup_lists_the_current_members() {
 }
 
 #[test]
-fn keep_alives_are_no_changes_but_an_expiry_is() {
+fn lease_expiries_need_a_backup_but_keep_alives_do_not() {
     let members = Members::start(&["--backup shop"]);
     let port = members.http[0];
     ask(port, "lease/grant", r#"{"ID":7,"TTL":600}"#);

@@ -125,7 +125,7 @@ fn a_restore_abandons_a_stalled_download() {
 }
 
 #[test]
-fn a_reader_does_not_wait_for_what_cannot_change() {
+fn backup_commands_do_not_retry_permanent_s3_errors() {
     let backed = Backed::new("");
     for (status, code) in
         [(403, "InvalidAccessKeyId"), (403, "AccessDenied"), (404, "NoSuchBucket")]
@@ -185,7 +185,7 @@ fn an_archived_or_oversized_object_counts_as_corrupt() {
 }
 
 #[test]
-fn one_object_that_the_target_refuses_is_replaced_by_its_spare() {
+fn a_backup_stays_restorable_from_its_spare_if_s3_fails_for_one_object() {
     let mut backed = Backed::running("");
     backed.wait_for_spare();
     wait_until("the check has run", || !backed.s3.requested("GET", "/probe").is_empty());

@@ -122,7 +122,7 @@ fn wait_until_all_is_released(port: u16) {
 }
 
 #[test]
-fn calls_of_etcd_clients_are_counted() {
+fn etcd_requests_are_counted_in_the_request_metric() {
     let (_cluster, port) = start();
     let (mut client, before) =
         (Http2::open(port, WIDE), metric(port, "raft_client_requests_total"));
@@ -188,7 +188,7 @@ fn a_client_with_many_unread_lists_does_not_delay_a_large_call() {
 }
 
 #[test]
-fn frozen_watchers_of_a_large_value_delay_nobody() {
+fn stalled_watchers_of_a_large_value_do_not_delay_other_clients() {
     let (_cluster, port) = start();
     let range = fill_small(port, 100);
     let mut frozen: Vec<_> = (0..50).map(|_| watch(port, 1000, "config")).collect();
@@ -225,7 +225,7 @@ fn a_burst_of_lists_leaves_the_streams_of_its_connection_working() {
 }
 
 #[test]
-fn connections_are_served_until_memory_is_full_and_operators_even_then() {
+fn at_the_connection_memory_limit_only_operators_can_still_connect() {
     let (cluster, port) = start();
     // This corresponds to 8,400 connections on a member with 1 GiB.
     let mut clients: Vec<_> = (0..300).map(|_| watch(port, WIDE, "a")).collect();
@@ -348,7 +348,7 @@ fn a_flood_of_scrapes_does_not_hold_up_other_calls() {
 }
 
 #[test]
-fn a_waiting_lock_counts_each_copy_of_its_name() {
+fn a_waiting_lock_is_charged_for_each_copy_of_its_name() {
     let (_cluster, port) = start();
     let mut client = Http2::open(port, WIDE);
     synchronise(&mut client);
@@ -363,7 +363,7 @@ fn a_waiting_lock_counts_each_copy_of_its_name() {
 }
 
 #[test]
-fn a_burst_counts_until_its_idle_connection_is_sent_away() {
+fn memory_from_a_burst_stays_charged_until_the_idle_connection_gets_a_goaway() {
     let (_cluster, port) = start();
     let burst = || {
         let mut client = Http2::open(port, WIDE);
@@ -427,7 +427,7 @@ fn watchers_that_fill_the_budget_are_reported_and_leave_room_for_others() {
 }
 
 #[test]
-fn many_connections_that_release_nothing_leave_room_for_small_requests() {
+fn many_stalled_connections_leave_memory_for_small_requests() {
     let (_cluster, port) = start();
     let mut greedy: Vec<_> = (0..30).map(|_| Http2::open(port, WIDE)).collect();
     for client in &mut greedy {
@@ -441,7 +441,7 @@ fn many_connections_that_release_nothing_leave_room_for_small_requests() {
 }
 
 #[test]
-fn a_client_without_a_login_gets_only_spare_memory() {
+fn an_unauthenticated_client_gets_only_spare_memory() {
     let (_cluster, port) = start();
     require_logins(port);
     let mut anonymous = Http2::open(port, WIDE);
@@ -470,7 +470,7 @@ fn a_read_only_transaction_needs_no_log_entry() {
 }
 
 #[test]
-fn writes_that_wait_for_their_turn_are_dropped_with_their_calls() {
+fn queued_writes_are_dropped_when_their_calls_are_canceled() {
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
     for server in &mut cluster.servers {

@@ -67,7 +67,7 @@ fn an_initial_member_that_lists_only_itself_warns_that_the_list_is_ignored() {
 }
 
 #[test]
-fn each_line_begins_with_its_time() {
+fn each_output_line_begins_with_a_timestamp() {
     let cluster = Cluster::start(1);
     append(&cluster.test_dir, "count", cluster.port(0));
     cluster.servers[0].wait_shown("Count 1");
@@ -78,7 +78,7 @@ fn each_line_begins_with_its_time() {
 }
 
 #[test]
-fn the_time_is_local() {
+fn timestamps_use_the_local_time_zone() {
     let cluster = Cluster::new(1);
     let server = &cluster.servers[0];
     let mut command = server.command();
@@ -154,7 +154,7 @@ fn a_server_is_added_and_removed() {
 }
 
 #[test]
-fn a_restart_shows_no_line_again() {
+fn a_restart_does_not_print_earlier_lines_again() {
     let mut cluster = Cluster::start(3);
     walk(&cluster);
     let newcomer = cluster.newcomer();
@@ -177,7 +177,7 @@ fn a_restart_shows_no_line_again() {
 }
 
 #[test]
-fn the_modern_commands_do_the_same() {
+fn subcommands_give_the_same_output_as_the_classic_flags() {
     let mut cluster = Cluster::start(1);
     let endpoints = cluster.servers[0].address();
     let newcomer = cluster.newcomer();
@@ -205,7 +205,7 @@ fn the_modern_commands_do_the_same() {
 }
 
 #[test]
-fn a_server_without_a_list_is_a_cluster_of_one() {
+fn a_server_without_a_member_list_creates_a_single_member_cluster() {
     let cluster = Cluster::new(1);
     let Server { port, .. } = cluster.servers[0];
     let data = cluster.test_dir.join("alone");

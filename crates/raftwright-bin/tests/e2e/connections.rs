@@ -14,7 +14,7 @@ fn last_stream(frame: &Frame) -> u32 {
 }
 
 #[test]
-fn a_server_that_stops_answers_the_calls_on_their_way() {
+fn a_graceful_shutdown_answers_calls_in_flight() {
     let test_dir = TestDir::new();
     let (server, port) = start_raft(&test_dir);
     let mut client = Http2::open(port, 1 << 20);
@@ -37,7 +37,7 @@ fn a_server_that_stops_answers_the_calls_on_their_way() {
 }
 
 #[test]
-fn a_removed_member_sends_its_clients_away() {
+fn a_removed_member_sends_goaway_and_closes_new_connections() {
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
     cluster.start_all();
@@ -83,7 +83,7 @@ fn the_api_is_at_several_addresses_and_a_unix_socket() {
 }
 
 #[test]
-fn a_proxy_may_name_any_host_but_a_browser_may_not() {
+fn a_foreign_host_header_is_accepted_for_the_api_unless_a_browser_sends_it() {
     let test_dir = TestDir::new();
     let (_server, port) = start_raft(&test_dir);
     let status = |line: &str, origin: &str| {

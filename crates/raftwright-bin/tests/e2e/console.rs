@@ -44,7 +44,7 @@ fn get(port: u16, token: &str, path: &str) -> http::Answer {
 }
 
 #[test]
-fn pages_have_each_key_and_each_folder_once() {
+fn paginated_listings_contain_each_key_and_folder_exactly_once() {
     let test_dir = TestDir::new();
     let (_server, port) = start_raft(&test_dir);
     let (mut keys, mut expected) = (Vec::new(), Vec::new());
@@ -106,7 +106,7 @@ fn a_user_learns_nothing_about_other_keys() {
 }
 
 #[test]
-fn only_an_administrator_gets_the_cluster_and_only_while_the_login_lasts() {
+fn cluster_endpoints_need_a_valid_administrator_token() {
     let test_dir = TestDir::new();
     let (_server, port) = start_raft(&test_dir);
     let root = require_logins(port, "app/");

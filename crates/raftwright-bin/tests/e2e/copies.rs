@@ -96,7 +96,7 @@ fn clones_neither_vote_nor_disturb_the_originals() {
 }
 
 #[test]
-fn copies_of_all_members_do_not_move_while_the_originals_are_silent() {
+fn copies_at_other_addresses_accept_no_writes_while_the_originals_are_down() {
     let mut cluster = Cluster::start(3);
     let copies = [0, 1, 2].map(|original| copied(&mut cluster, original, false));
     cluster.kill_all();

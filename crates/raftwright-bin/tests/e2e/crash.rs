@@ -90,7 +90,7 @@ fn the_other_members_continue_when_the_leader_is_killed() {
 }
 
 #[test]
-fn no_line_is_shown_twice() {
+fn no_line_is_printed_twice_across_crashes() {
     const KILLS: u64 = 4;
     let mut cluster = Cluster::start(1);
     let load = Load::of(&cluster.running(), 2, |_, _| "count".to_owned());

@@ -48,7 +48,7 @@ fn too_many_connections_are_closed_and_the_log_still_works() {
 }
 
 #[test]
-fn unauthenticated_clients_at_all_ports_lock_nobody_out_and_leave_the_log_its_files() {
+fn a_flood_of_unauthenticated_connections_starves_neither_clients_nor_the_log_of_descriptors() {
     let mut cluster = Cluster::new(1);
     let [http, health] = free_ports();
     cluster.servers[0].add_arguments(&[

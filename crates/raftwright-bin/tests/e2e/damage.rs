@@ -133,7 +133,7 @@ fn a_flipped_bit_in_the_last_write_loses_nothing() {
 }
 
 #[test]
-fn one_command_goes_on_without_the_good_copy() {
+fn accept_loss_resumes_writes_without_the_only_intact_member() {
     let three = waiting_for_the_good_copy();
     let accepted = three.ask(BEHIND, "member accept-loss").exits(0);
     assert!(
@@ -145,7 +145,7 @@ fn one_command_goes_on_without_the_good_copy() {
 }
 
 #[test]
-fn two_members_with_torn_writes_need_neither_the_third_nor_an_operator() {
+fn two_members_with_torn_writes_form_a_quorum_without_intervention() {
     let mut three = Three::start();
     three.put("unfinished");
     three.cluster.kill_all();
@@ -158,7 +158,7 @@ fn two_members_with_torn_writes_need_neither_the_third_nor_an_operator() {
 }
 
 #[test]
-fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
+fn a_member_with_a_diverged_log_stops_serving_and_its_data_stays_readable() {
     let mut three = Three::start();
     three.cluster.servers[BEHIND].kill();
     three.put("precious");
@@ -208,7 +208,7 @@ fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
 }
 
 #[test]
-fn a_damaged_member_changes_nothing_until_the_others_are_a_majority() {
+fn a_corrupt_member_keeps_its_files_until_the_other_members_have_a_quorum() {
     let mut three = Three::after_a_write_to_two();
     let block = three.block(BAD, "first");
     block.flip();
@@ -242,7 +242,7 @@ fn a_damaged_member_changes_nothing_until_the_others_are_a_majority() {
 }
 
 #[test]
-fn a_member_gives_up_if_damage_keeps_coming_and_is_replaced() {
+fn a_member_exits_after_three_repairs_and_can_be_replaced() {
     let mut three = Three::start();
     for count in 1..=4 {
         three.put("more");

@@ -112,7 +112,7 @@ fn a_server_without_its_volume_waits_to_be_replaced() {
 }
 
 #[test]
-fn a_removed_server_returns_only_if_the_list_grows() {
+fn a_removed_server_rejoins_only_if_the_declared_member_list_grows() {
     let mut declared = Declared::start(3, &[]);
     declared.prepare_rollout(3, 1, "50s").exits(0);
     declared.cluster.kill_all();
@@ -132,7 +132,7 @@ fn a_removed_server_returns_only_if_the_list_grows() {
 }
 
 #[test]
-fn a_wiped_majority_waits_until_the_survivor_is_forced_and_adds_it() {
+fn wiped_members_wait_until_the_survivor_forces_a_new_cluster_and_adds_them() {
     let mut declared = Declared::start(3, &[]);
     append(&declared.cluster.test_dir, "precious", declared.cluster.port(0));
     let survivor = declared.cluster.leader();
@@ -162,7 +162,7 @@ fn a_wiped_majority_waits_until_the_survivor_is_forced_and_adds_it() {
 }
 
 #[test]
-fn members_are_removed_only_if_the_rest_survives_a_rollout() {
+fn a_scale_down_requires_that_the_remaining_members_keep_a_quorum() {
     let mut declared = Declared::start(3, &[]);
     declared.grow_by_two();
     declared.cluster.servers[0].kill();

@@ -105,7 +105,7 @@ impl Dev {
 }
 
 #[test]
-fn ctrl_c_ends_all_servers_and_removes_their_data() {
+fn ctrl_c_stops_all_servers_and_removes_their_data() {
     let test_dir = TestDir::new();
     let dev = Dev::start(&test_dir, &[]);
     dev.append_everywhere(&test_dir);
@@ -158,7 +158,7 @@ fn a_server_may_be_killed_and_started_again() {
 }
 
 #[test]
-fn etcd_clients_go_on_after_a_kill() {
+fn etcd_clients_are_still_served_after_a_server_is_killed() {
     let test_dir = TestDir::new();
     // Use a long election timeout, so that a busy machine causes no election between the requests.
     let dev = Dev::start(&test_dir, &["--election-timeout", "2s"]);

@@ -146,7 +146,7 @@ fn a_member_that_version_0_5_has_fenced_stays_out_of_service() {
 }
 
 #[test]
-fn unknown_files_are_left_alone_and_refused_only_in_the_place_of_the_member() {
+fn unknown_files_are_preserved_and_are_an_error_only_in_the_member_directory() {
     let test_dir = TestDir::new();
     let [port] = free_ports();
     let mut server = Server::new(&test_dir, &format!(":{port}"), port);

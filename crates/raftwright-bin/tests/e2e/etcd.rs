@@ -8,7 +8,7 @@ use raftwright_testkit::e2e::etcd::{ask, start_raft};
 use raftwright_testkit::e2e::{Cluster, Signal, TIMEOUT, TestDir};
 
 #[test]
-fn a_follower_shows_the_writes_that_it_has_answered() {
+fn a_serializable_read_on_a_follower_sees_the_writes_that_it_acknowledged() {
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
     cluster.start_all();
@@ -29,7 +29,7 @@ fn a_follower_shows_the_writes_that_it_has_answered() {
 }
 
 #[test]
-fn both_calls_for_a_hash_agree() {
+fn hash_and_hashkv_return_the_same_hash() {
     let test_dir = TestDir::new();
     let (_raft, port) = start_raft(&test_dir);
     ask(port, "kv/put", r#"{"key":"a","value":"1"}"#);
@@ -39,7 +39,7 @@ fn both_calls_for_a_hash_agree() {
 }
 
 #[test]
-fn only_programs_for_etcd_can_make_calls() {
+fn a_grpc_method_called_with_a_plain_text_content_type_is_not_found() {
     let test_dir = TestDir::new();
     let (_raft, port) = start_raft(&test_dir);
     let send = |request: &str| {

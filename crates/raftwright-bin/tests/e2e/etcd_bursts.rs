@@ -26,7 +26,7 @@ fn burst(port: u16, call: &str, requests: impl Iterator<Item = Vec<u8>>) {
 }
 
 #[test]
-fn a_crowd_logs_in_at_once_with_few_log_entries() {
+fn many_concurrent_logins_need_few_log_entries() {
     let test_dir = TestDir::new();
     let (_server, port) = start_raft(&test_dir);
     require_logins(port);

@@ -101,7 +101,7 @@ fn history_leases_and_passwords_survive_a_backup_of_this_server() {
 }
 
 #[test]
-fn a_file_that_is_refused_leaves_nothing_behind() {
+fn a_failed_restore_of_an_etcd_file_creates_no_directory() {
     let (test_dir, file) = (TestDir::new(), snapshot_of_etcd());
     let restore = "restore etcd.db --data-dir new/data --listen :1";
     run_with(&test_dir, &file[..20_000], restore)

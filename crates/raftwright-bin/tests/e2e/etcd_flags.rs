@@ -71,7 +71,7 @@ fn the_flags_of_envtest_work_in_a_directory_that_was_made_for_etcd() {
 }
 
 #[test]
-fn members_with_flags_variables_and_a_file_form_a_cluster_and_exit_when_removed() {
+fn members_configured_by_flags_environment_or_file_form_a_cluster_and_exit_when_removed() {
     let (test_dir, [a, b, c], clients) = (TestDir::new(), free_ports(), free_ports::<3>());
     let url = |port: u16| format!("http://localhost:{port}");
     let cluster = format!("a={},b={},c={}", url(a), url(b), url(c));
@@ -146,7 +146,7 @@ fn the_settings_of_common_manifests_work() {
 }
 
 #[test]
-fn what_has_no_effect_in_etcd_does_not_stop_a_start() {
+fn settings_that_have_no_effect_in_etcd_do_not_prevent_startup() {
     let (test_dir, [peer, client]) = (TestDir::new(), free_ports());
     let warned = "--cert-file=c --client-cert-auth --peer-cert-file=c --peer-client-cert-auth --peer-auto-tls \
                   --cors=* --tls-max-version=TLS1.2 --bcrypt-cost=99 --max-request-bytes=33554432";
@@ -178,7 +178,7 @@ fn what_has_no_effect_in_etcd_does_not_stop_a_start() {
 }
 
 #[test]
-fn a_file_from_an_editor_or_a_template_names_the_data_directory() {
+fn a_config_file_may_have_a_bom_crlf_line_ends_and_duplicate_keys() {
     let (test_dir, [peer, client]) = (TestDir::new(), free_ports());
     let lines = urls(peer, client).replace(" --", "\r\n").replace("--", "").replace('=', ":\t");
     let text = format!(
@@ -238,7 +238,7 @@ fn hosts_and_the_gateway_can_be_restricted() {
 }
 
 #[test]
-fn members_with_lower_limits_apply_what_another_has_accepted() {
+fn members_with_lower_request_limits_apply_writes_that_another_member_accepted() {
     let (test_dir, peers, clients) = (TestDir::new(), free_ports::<2>(), free_ports::<2>());
     let [a, b] = peers.map(|port| format!("http://localhost:{port}"));
     let limits = [
@@ -267,7 +267,7 @@ fn members_with_lower_limits_apply_what_another_has_accepted() {
 }
 
 #[test]
-fn a_flag_that_cannot_have_its_effect_is_refused() {
+fn a_flag_that_cannot_take_effect_is_an_error() {
     let test_dir = TestDir::new();
     fs::write(test_dir.join("text"), "no key").expect("written");
     let merged = "initial-advertise-peer-urls: https://localhost:1\ncommon: &tls {client-cert-auth: true}\n\

@@ -97,7 +97,7 @@ fn leases_are_renewed_while_the_store_is_full_and_every_member_has_the_alarm() {
 }
 
 #[test]
-fn the_remedies_of_etcd_for_a_full_store_work() {
+fn disarming_the_alarm_or_deleting_keys_clears_nospace() {
     let mut cluster = Cluster::new(1);
     cluster.servers[0].add_arguments(&["--quota", "1MiB"]);
     let port = start(&mut cluster)[0];

@@ -27,7 +27,7 @@ pub(crate) fn require_logins(port: u16) {
 }
 
 #[test]
-fn a_user_neither_sees_nor_renews_nor_revokes_the_leases_of_others() {
+fn a_user_cannot_list_renew_or_revoke_the_leases_of_other_users() {
     let test_dir = TestDir::new();
     let (_server, port) = start_raft(&test_dir);
     require_logins(port);
@@ -49,7 +49,7 @@ fn a_user_neither_sees_nor_renews_nor_revokes_the_leases_of_others() {
 }
 
 #[test]
-fn tokens_outlive_a_member_but_a_removed_member_issues_none() {
+fn tokens_from_a_member_stay_valid_only_if_issued_before_its_removal() {
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
     cluster.start_all();
@@ -87,7 +87,7 @@ fn tokens_outlive_a_member_but_a_removed_member_issues_none() {
 }
 
 #[test]
-fn root_gets_a_password_in_a_new_cluster() {
+fn set_admin_gives_root_a_password_in_a_new_cluster() {
     let test_dir = TestDir::new();
     let (server, port) = start_raft(&test_dir);
     std::fs::write(test_dir.join("password"), "pw\n").expect("written");

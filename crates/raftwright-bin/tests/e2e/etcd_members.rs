@@ -78,7 +78,7 @@ fn next_json(response: &mut BufReader<TcpStream>) -> Value {
 }
 
 #[test]
-fn a_lock_goes_to_the_next_client_that_still_waits() {
+fn a_lock_skips_waiters_that_disconnected_or_lost_their_lease() {
     let test_dir = raftwright_testkit::e2e::TestDir::new();
     let (_raft, port) = start_raft(&test_dir);
     for id in 1..=4 {
@@ -102,7 +102,7 @@ fn a_lock_goes_to_the_next_client_that_still_waits() {
 }
 
 #[test]
-fn an_election_has_one_leader_after_the_other() {
+fn the_next_candidate_wins_an_election_when_the_leader_resigns() {
     let test_dir = raftwright_testkit::e2e::TestDir::new();
     let (_raft, port) = start_raft(&test_dir);
     let mut observer = open(port, "election/observe", r#"{"name":"e"}"#);

@@ -34,7 +34,7 @@ fn receive(stream: &mut BufReader<TcpStream>) -> Value {
 }
 
 #[test]
-fn each_response_has_chunks_of_its_own() {
+fn each_watch_response_is_sent_in_separate_http_chunks() {
     let test_dir = TestDir::new();
     let (_raft, port) = start_raft(&test_dir);
     // Two of these values are too large for one fragment.
@@ -54,7 +54,7 @@ fn each_response_has_chunks_of_its_own() {
 }
 
 #[test]
-fn near_the_quota_the_history_goes_and_a_watcher_that_keeps_up_stays() {
+fn compaction_near_the_quota_does_not_cancel_an_up_to_date_watcher() {
     let mut cluster = Cluster::new(3);
     for server in &mut cluster.servers {
         server.add_arguments(&["--quota", "1MiB", "--history", "manual"]);

@@ -93,7 +93,7 @@ impl Backed {
 }
 
 #[test]
-fn a_server_that_lost_its_volume_waits_until_it_is_told_what_to_do() {
+fn a_server_with_an_empty_volume_and_an_existing_backup_waits_for_the_operator() {
     let mut backed = Backed::new(1);
     backed.start(0, "wait");
     let first = backed.back_up("old");

@@ -110,7 +110,7 @@ impl Servers {
 }
 
 #[test]
-fn a_survivor_goes_on_alone_once_and_again_only_after_a_start_without_the_flag() {
+fn force_new_cluster_takes_effect_again_only_after_a_start_without_it() {
     let servers = Servers::new();
     servers.start_cluster().iter().for_each(|server| _ = server.kill());
     let first = servers.start(0, 3, FORCE);
@@ -148,7 +148,7 @@ fn a_survivor_goes_on_alone_once_and_again_only_after_a_start_without_the_flag()
 }
 
 #[test]
-fn old_members_that_return_beside_a_successor_stay_out_of_service() {
+fn members_of_a_superseded_cluster_stay_out_of_service() {
     for is_forced in [true, false] {
         let servers = Servers::new();
         let all = servers.start_cluster();
@@ -205,7 +205,7 @@ fn the_flag_is_refused_while_the_former_cluster_serves() {
 }
 
 #[test]
-fn a_start_that_ends_after_the_recovery_can_be_repeated() {
+fn a_startup_that_fails_after_a_forced_recovery_can_be_retried() {
     let servers = Servers::new();
     servers.start_cluster().iter().for_each(|server| _ = server.kill());
     let taken = TcpListener::bind(servers.peers[0].address()).expect("a free port");
@@ -222,7 +222,7 @@ fn a_start_that_ends_after_the_recovery_can_be_repeated() {
 }
 
 #[test]
-fn the_flag_is_used_up_by_a_start_on_an_empty_directory() {
+fn starting_on_an_empty_directory_consumes_force_new_cluster() {
     let servers = Servers::new();
     let first = servers.start(0, 1, FORCE);
     servers.peers[0].call("kv/put", json!({ "key": "beer" }));

@@ -64,7 +64,7 @@ async fn exchange(
 }
 
 #[test]
-fn a_value_that_was_put_at_one_member_is_read_at_all() {
+fn a_put_on_one_member_is_readable_on_all_members() {
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
     cluster.start_all();
@@ -77,7 +77,7 @@ fn a_value_that_was_put_at_one_member_is_read_at_all() {
 }
 
 #[test]
-fn an_unknown_outcome_has_no_code_that_makes_the_go_client_write_again() {
+fn an_unknown_outcome_returns_a_code_that_the_go_client_does_not_retry() {
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
     cluster.start_all();

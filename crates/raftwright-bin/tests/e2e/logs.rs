@@ -51,7 +51,7 @@ fn all_lines_can_be_json() {
 }
 
 #[test]
-fn the_last_error_is_a_line_of_the_log_at_any_level() {
+fn a_fatal_error_is_logged_in_the_configured_format_at_any_level() {
     let mut cluster = server_with(&["--log-format", "json", "--log-level", "error", "--cert", "a"]);
     let line = parse(&refused(&cluster.test_dir, &mut cluster.servers[0]).exits(2).err);
     assert!(line["level"] == "error" && line["error"]["hint"].is_string(), "{line}");

@@ -7,7 +7,7 @@ use raftwright_testkit::e2e::http2::Http2;
 use raftwright_testkit::e2e::{Cluster, Load, Server, append, free_ports, raft, run};
 
 #[test]
-fn a_majority_without_directories_stops_and_can_be_saved() {
+fn a_majority_that_lost_its_directories_stops_serving_but_can_save_a_snapshot() {
     let mut cluster = Cluster::new(3);
     let http = cluster.add_http_addresses();
     cluster.start_all();
@@ -48,7 +48,7 @@ fn a_majority_without_directories_stops_and_can_be_saved() {
 }
 
 #[test]
-fn a_renamed_directory_of_a_busy_leader_can_be_put_back() {
+fn a_leader_whose_directory_was_renamed_recovers_when_it_is_renamed_back() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster.running(), 2);
     load.wait_for_more(10);

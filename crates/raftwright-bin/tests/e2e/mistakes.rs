@@ -28,7 +28,7 @@ fn addresses_may_be_urls() {
 }
 
 #[test]
-fn clients_at_each_others_ports_are_sent_to_the_right_one() {
+fn a_client_at_the_wrong_port_is_told_which_port_to_use() {
     let test_dir = TestDir::new();
     let (server, http) = start_raft(&test_dir);
     // Try both cases, because a client that has a secret starts with a TLS handshake.
@@ -50,7 +50,7 @@ fn clients_at_each_others_ports_are_sent_to_the_right_one() {
 }
 
 #[test]
-fn a_server_that_takes_its_own_port_for_http_blames_no_other_process() {
+fn using_the_peer_port_for_http_is_reported_as_a_conflict_within_the_server() {
     let test_dir = TestDir::new();
     for flag in ["--http", "--health"] {
         let [port] = free_ports();

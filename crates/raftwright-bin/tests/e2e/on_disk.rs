@@ -421,7 +421,7 @@ fn the_only_member_stays_up_and_explains_if_a_committed_command_needs_a_corrupt_
 }
 
 #[test]
-fn a_member_with_a_damaged_file_is_unavailable_and_heals() {
+fn a_member_with_a_corrupt_file_is_unavailable_until_it_repairs_the_file() {
     let mut cluster = on_disk(3);
     let ports = start(&mut cluster);
     let all = pairs(0..300, "a", 1000);

@@ -13,7 +13,7 @@ const NEW: &str = "--peer-plaintext --cluster-state new";
 const EXISTING: &str = "--peer-plaintext --cluster-state existing";
 
 #[test]
-fn the_port_of_the_members_serves_only_clients_with_the_secret() {
+fn the_peer_port_serves_only_clients_with_the_cluster_secret() {
     const SECRET: &str = "the secret of this cluster";
     let (test_dir, a) = (TestDir::new(), Peer::reserve());
     std::fs::write(test_dir.join("secret"), SECRET).expect("written");
@@ -67,7 +67,7 @@ fn a_learner_keeps_its_id_and_serves_few_calls_until_it_is_promoted() {
 }
 
 #[test]
-fn a_retired_member_does_not_stop_a_new_cluster_at_the_address_of_its_peer() {
+fn a_member_of_a_former_cluster_does_not_stop_a_new_cluster_at_its_peers_address() {
     let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
     let retired = [a.start(&test_dir, "a", &[a, b], NEW), b.start(&test_dir, "b", &[a, b], NEW)];
     retired.iter().for_each(|server| _ = server.wait_err("is the leader in term"));
@@ -82,7 +82,7 @@ fn a_retired_member_does_not_stop_a_new_cluster_at_the_address_of_its_peer() {
 }
 
 #[test]
-fn a_late_initial_member_may_say_existing() {
+fn a_late_initial_member_may_use_cluster_state_existing() {
     let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
     let first = a.start(&test_dir, "a", &[a, b], NEW);
     first.wait_err("bootstrap needs all initial members");

@@ -27,7 +27,7 @@ fn start_proxy(from: u16, to: u16) {
 }
 
 #[test]
-fn a_member_is_accepted_once_a_proxy_leads_from_its_address_to_it() {
+fn a_member_is_accepted_once_a_proxy_forwards_its_recorded_address() {
     let mut cluster = Cluster::new(2);
     let [port] = free_ports();
     let hidden = format!(":{port}");

@@ -50,6 +50,6 @@ fn the_commands_of_the_operations_guides_work_as_shown() {
 }
 
 #[test]
-fn the_command_that_opens_the_stories_works_as_shown() {
+fn the_command_that_opens_the_lessons_works_as_shown() {
     assert!(follow("docs/learn/lessons.md") >= 1, "the page contains no command");
 }

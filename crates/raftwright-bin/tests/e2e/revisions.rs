@@ -123,7 +123,7 @@ fn number(value: &Value) -> u64 {
 }
 
 #[test]
-fn watchers_are_told_of_a_restore() {
+fn a_restore_cancels_watchers_and_bumps_the_revision() {
     let mut disaster = Disaster::new(1);
     let endpoint = disaster.cluster.servers[0].address();
     let from = disaster.seen.to_string();
@@ -201,7 +201,7 @@ fn members_that_differ_in_their_bump_refuse_each_other() {
 }
 
 #[test]
-fn a_move_keeps_the_revisions_and_the_history() {
+fn a_restore_with_keep_revisions_preserves_revisions_and_history() {
     let mut disaster = Disaster::new(1);
     let saved = disaster.saved;
     disaster.restart_from_backup("--keep-revisions").says([format!("revision stays {saved}")]);

@@ -14,7 +14,7 @@ const SECRET: &str = "the secret of this cluster";
 
 /// With `--local-users none`, loopback connections need the cluster secret just as remote ones do.
 #[test]
-fn a_changed_secret_file_counts_without_a_restart_and_ends_old_connections() {
+fn a_changed_secret_file_is_reloaded_and_closes_old_connections() {
     const NEW: &str = "the new secret of this cluster";
     let mut cluster = Cluster::new(2);
     let file = cluster.test_dir.join("secret");
@@ -80,7 +80,7 @@ fn nobody_can_pretend_to_be_a_member() {
 /// A connection that starts with a malformed TLS handshake must not receive any data other than a
 /// TLS alert.
 #[test]
-fn nonsense_instead_of_a_handshake_gets_no_data() {
+fn a_malformed_tls_handshake_gets_at_most_an_alert() {
     let cluster = Cluster::start(1);
     let mut stream = TcpStream::connect(("127.0.0.1", cluster.port(0))).expect("a connection");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a limit");

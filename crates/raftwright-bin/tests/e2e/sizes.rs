@@ -27,27 +27,27 @@ fn serves(size: usize) {
 }
 
 #[test]
-fn one_server() {
+fn a_cluster_of_one_server_works() {
     serves(1);
 }
 
 #[test]
-fn two_servers() {
+fn a_cluster_of_two_servers_works() {
     serves(2);
 }
 
 #[test]
-fn three_servers() {
+fn a_cluster_of_three_servers_works() {
     serves(3);
 }
 
 #[test]
-fn five_servers() {
+fn a_cluster_of_five_servers_works() {
     serves(5);
 }
 
 #[test]
-fn seven_servers() {
+fn a_cluster_of_seven_servers_works() {
     serves(7);
 }
 

@@ -54,7 +54,7 @@ fn check_saves_own_state(cluster: &Cluster, port: u16, token: &str) {
 }
 
 #[test]
-fn a_survivor_saves_its_own_state_also_after_a_restart_but_exports_nothing() {
+fn without_a_quorum_a_member_can_save_its_local_state_but_cannot_export() {
     let (mut cluster, port) = start();
     let endpoints = format!("--endpoints http://127.0.0.1:{port}");
     put(port, "");
@@ -112,7 +112,7 @@ fn old_and_new_tokens_work_at_a_survivor_after_a_removal() {
 }
 
 #[test]
-fn a_server_that_is_no_member_yet_saves_no_empty_snapshot() {
+fn a_joining_server_returns_an_error_instead_of_an_empty_snapshot() {
     let mut cluster = Cluster::new(3);
     let port = cluster.add_http_addresses()[0];
     cluster.start_with_console(0);

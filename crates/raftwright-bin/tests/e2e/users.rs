@@ -18,7 +18,7 @@ fn typed(test_dir: &TestDir, line: &str) -> Ended {
 }
 
 #[test]
-fn a_user_may_do_what_the_roles_allow() {
+fn roles_determine_what_a_user_may_do() {
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
     cluster.start_all();

@@ -137,7 +137,7 @@ fn verify_status_and_why_name_an_outvoted_member_and_its_remedy() {
 }
 
 #[test]
-fn an_outvoted_member_shows_no_page_because_its_users_may_be_old() {
+fn a_member_with_a_hash_mismatch_serves_no_status_page_because_permissions_may_be_stale() {
     let (mut cluster, [http]) = (Cluster::new(3), free_ports());
     let addresses =
         [0, 1, 2].map(|at| cluster.servers[at].address().parse::<Address>().expect("an address"));

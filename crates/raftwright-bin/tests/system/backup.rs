@@ -103,7 +103,7 @@ impl Drop for S3 {
 }
 
 #[test]
-fn the_loss_of_all_volumes_costs_the_last_seconds() {
+fn losing_all_volumes_loses_at_most_the_last_seconds_of_writes() {
     let mut cluster = Cluster::new(3);
     let s3 = S3::start(&cluster.test_dir);
     (0..3).for_each(|at| s3.start_member(&mut cluster, at, &[]));
@@ -187,7 +187,7 @@ fn credentials_from_a_file_rotate_and_need_no_permission_to_delete() {
 }
 
 #[test]
-fn a_target_that_refuses_the_login_or_hangs_delays_no_write() {
+fn a_target_that_hangs_or_denies_the_credentials_does_not_delay_writes() {
     let mut cluster = Cluster::new(1);
     let s3 = S3::start(&cluster.test_dir);
     let port = cluster.port(0);

@@ -48,7 +48,7 @@ fn a_server_is_killed_at_every_rename_or_removal() {
 }
 
 #[test]
-fn every_call_fails() {
+fn a_server_exits_or_retries_when_any_system_call_fails() {
     for calls in [WRITES, SYNCS, NAMES] {
         let made = sweep(calls, "error=EIO");
         // If a write to the log fails, the server exits. If creating a new file fails, the server

@@ -94,7 +94,7 @@ const MORE_FLAWS: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn a_client_with_each_kind_is_the_user_that_it_names() {
+fn each_kind_of_client_certificate_authenticates_its_user() {
     require(&["curl"]);
     let rsa =
         r#"key='-newkey rsa:2048 -nodes'; self_sign old ''; trust old; issue root old "$KIND""#;
@@ -131,7 +131,7 @@ fn a_client_with_a_flawed_certificate_is_refused() {
 }
 
 #[test]
-fn a_certificate_without_ca_true_issues_no_others() {
+fn a_certificate_without_ca_true_is_not_accepted_as_an_issuer() {
     for issuer in [VERSION_1, ANY_USAGE, USUAL] {
         for kind in KINDS.into_iter().chain([USUAL]) {
             for trust in ["", "trust bob"] {
@@ -147,7 +147,7 @@ fn a_certificate_without_ca_true_issues_no_others() {
 }
 
 #[test]
-fn a_server_shows_each_kind_and_this_program_checks_its_host() {
+fn the_client_verifies_the_host_in_each_kind_of_server_certificate() {
     for kind in KINDS {
         let case = Case::new(kind, ISSUED);
         let _server = case.serve_clients("root");

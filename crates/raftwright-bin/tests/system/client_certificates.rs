@@ -155,7 +155,7 @@ fn only_the_http_address_accepts_tls_1_2() {
 }
 
 #[test]
-fn a_refused_certificate_gets_the_remedy_and_then_the_errors_of_etcd() {
+fn a_certificate_without_a_user_gets_a_hint_and_works_once_the_user_exists() {
     require(&["openssl", "curl"]);
     let test_dir = TestDir::new();
     ca(&test_dir).issue("apiserver", "email:nobody", 9);
@@ -175,7 +175,7 @@ fn a_refused_certificate_gets_the_remedy_and_then_the_errors_of_etcd() {
 }
 
 #[test]
-fn a_call_runs_as_its_user_until_it_is_applied() {
+fn a_call_fails_if_its_user_is_deleted_before_it_is_applied() {
     require(&["openssl", "curl"]);
     let test_dir = TestDir::new();
     ca(&test_dir);
@@ -201,7 +201,7 @@ fn a_call_runs_as_its_user_until_it_is_applied() {
 }
 
 #[test]
-fn a_revoked_certificate_is_refused_wherever_the_newest_list_stands() {
+fn a_revoked_certificate_is_rejected_regardless_of_the_order_of_the_crls() {
     require(&["openssl", "curl"]);
     let test_dir = TestDir::new();
     let ca = ca(&test_dir);
@@ -223,7 +223,7 @@ fn a_revoked_certificate_is_refused_wherever_the_newest_list_stands() {
 }
 
 #[test]
-fn a_common_name_is_a_user_only_if_that_is_asked_for() {
+fn a_common_name_is_a_user_only_with_common_name_users() {
     require(&["openssl", "curl"]);
     let test_dir = TestDir::new();
     ca(&test_dir);
@@ -238,7 +238,7 @@ fn a_common_name_is_a_user_only_if_that_is_asked_for() {
 }
 
 #[test]
-fn a_connection_without_a_certificate_is_sent_away() {
+fn a_connection_without_a_certificate_gets_a_goaway_and_is_closed() {
     let test_dir = TestDir::new();
     ca(&test_dir);
     let server = Server::start(&test_dir, "");

@@ -25,7 +25,7 @@ fn the_error_names_a_read_only_disk() {
 }
 
 #[test]
-fn a_server_whose_disk_becomes_read_only_ends() {
+fn a_server_exits_when_its_disk_becomes_read_only() {
     let test_dir = TestDir::new();
     let mut cluster = Cluster::on_images(test_dir, 3);
     cluster.start_all();

@@ -33,7 +33,7 @@ fn start_etcd(test_dir: &TestDir, flags: &str) -> Process {
 }
 
 #[test]
-fn clients_with_tls_and_passwords_keep_everything_in_an_import_and_on_the_way_back() {
+fn migrating_from_etcd_and_back_preserves_state_with_tls_and_passwords() {
     require(&["etcd", "etcdctl", "etcdutl"]);
     let (test_dir, [peer, secure, plain]) = (TestDir::new(), free_ports());
     let ca = Ca::create(&test_dir);

@@ -8,7 +8,7 @@ use raftwright_testkit::e2e::{Tracer, append, require};
 const FOR_EVER: &str = "fdatasync:delay_enter=600s";
 
 #[test]
-fn a_disk_that_hangs_is_a_problem_everywhere() {
+fn a_hanging_disk_is_reported_as_a_problem_and_fails_the_health_check() {
     require(&["strace"]);
     let mut watched = Watched::start(3, &[]);
     assert_eq!(watched.problems(), (names([]), 200));

@@ -105,7 +105,7 @@ fn with_the_flags_of_etcd_the_wildcard_includes_ipv6() {
 }
 
 #[test]
-fn other_machines_may_ask_for_health_and_nothing_else() {
+fn the_health_address_serves_only_health_checks_and_metrics() {
     let test_dir = TestDir::new();
     let [port, health] = free_ports();
     let own = format!(":{port}");
@@ -190,7 +190,7 @@ fn servers_wait_for_host_names_that_do_not_resolve_yet() {
 }
 
 #[test]
-fn a_warning_is_printed_if_the_own_name_means_loopback() {
+fn a_warning_is_printed_if_the_own_host_name_resolves_to_loopback() {
     let test_dir = TestDir::new();
     require(&["unshare", "mount"]);
     let mut names = Names::new(&test_dir);

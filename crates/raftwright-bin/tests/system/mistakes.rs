@@ -33,7 +33,7 @@ fn a_key_that_cannot_be_used_is_named_with_the_reason() {
 }
 
 #[test]
-fn a_command_at_an_address_for_https_is_asked_for_the_issuer() {
+fn an_https_endpoint_with_an_unknown_issuer_suggests_cacert() {
     let test_dir = TestDir::new();
     Ca::create(&test_dir).issue("a", "DNS:localhost", 9);
     let [own, http] = free_ports();

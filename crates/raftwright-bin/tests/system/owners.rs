@@ -21,7 +21,7 @@ fn assert_all_belongs_to_nobody(path: &Path) {
 }
 
 #[test]
-fn what_root_restores_and_recovers_belongs_to_the_owner_of_the_directory() {
+fn files_that_root_restores_or_recovers_belong_to_the_directory_owner() {
     require_root();
     let test_dir = TestDir::new();
     let [port] = free_ports();
@@ -58,7 +58,7 @@ fn what_root_restores_and_recovers_belongs_to_the_owner_of_the_directory() {
 /// Simulates a Kubernetes volume, which is a mount point owned by root. Before each startup, the
 /// kubelet gives the pod's group access to all files.
 #[test]
-fn users_of_the_group_of_a_volume_start_recover_and_restore_there() {
+fn any_user_in_the_group_of_a_volume_can_start_recover_and_restore() {
     require_root();
     require(&["setpriv"]);
     let test_dir = TestDir::new();

@@ -250,7 +250,7 @@ fn with_passwords_no_route_shows_anything_without_a_login() {
 }
 
 #[test]
-fn with_client_certificates_no_route_shows_anything_to_one_without_a_user() {
+fn with_client_certificates_no_route_shows_anything_to_a_certificate_without_a_user() {
     live_behind("--cert server.pem --key server.key --client-ca ca.pem --http 0.0.0.0");
 }
 
@@ -263,7 +263,7 @@ fn events(port: u16) -> impl Iterator<Item = String> {
 }
 
 #[test]
-fn a_member_that_is_cut_off_shows_no_later_names_and_its_events_end_when_it_is_removed() {
+fn a_partitioned_member_leaks_no_new_key_names_and_closes_its_event_stream_on_removal() {
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
     // As in `raft dev`, a byte on standard input partitions the server from its peers, but not from

@@ -214,7 +214,7 @@ fn a_full_store_has_room_for_a_salvage_and_for_repeated_recoveries() {
 }
 
 #[test]
-fn a_small_store_takes_updates_beside_a_file_that_leaves_little_room() {
+fn a_small_store_accepts_updates_on_a_nearly_full_volume() {
     let volumes = Volumes::start(1, 512, 8192);
     volumes.update(60 * MIB);
     let image = &volumes.cluster.images[0];
@@ -249,7 +249,7 @@ fn a_volume_full_of_small_keys_has_room_to_delete_them() {
 }
 
 #[test]
-fn the_log_gives_up_its_spares_when_another_file_fills_the_volume() {
+fn the_log_frees_its_spare_segments_when_another_file_fills_the_volume() {
     let mut volumes = Volumes::start(1, 512, 8192);
     assert!((0..100 * MIB / BATCH_BYTES).all(|batch| volumes.put(batch)));
     volumes.cluster.images[0].fill();
@@ -263,7 +263,7 @@ fn the_log_gives_up_its_spares_when_another_file_fills_the_volume() {
 }
 
 #[test]
-fn a_backup_beside_the_data_leaves_room_for_it() {
+fn a_backup_on_the_data_volume_fails_before_it_blocks_writes() {
     let mut cluster = Cluster::on_images_of(TestDir::new(), 1, 256);
     let target = cluster.images[0].path().join("backup");
     cluster.servers[0].add_arguments(&["--backup", target.to_str().expect("text")]);
@@ -282,7 +282,7 @@ fn a_backup_beside_the_data_leaves_room_for_it() {
 }
 
 #[test]
-fn a_backup_leaves_a_fifth_of_its_volume_and_resumes_after_retention() {
+fn a_backup_keeps_a_fifth_of_its_volume_free_and_resumes_after_retention() {
     let mut cluster = Cluster::new(1);
     let image = Image::new(&cluster.test_dir, "backups", 16);
     let target = image.path().join("backup");

@@ -84,7 +84,7 @@ fn the_classic_cluster_admits_only_its_own_user() {
 }
 
 #[test]
-fn a_local_secret_that_others_can_read_opens_nothing() {
+fn a_local_secret_that_others_can_read_grants_no_access() {
     let machine = Machine::new();
     let [port] = free_ports();
     let line = format!("-c :{port} -p {port}");
@@ -105,7 +105,7 @@ fn a_local_secret_that_others_can_read_opens_nothing() {
 }
 
 #[test]
-fn the_client_port_refuses_callers_until_all_are_admitted() {
+fn unidentified_local_clients_need_local_users_all() {
     let machine = Machine::new();
     let [port, http] = free_ports();
     let line = format!("server --cluster :{port} --listen :{port} --http :{http}");
@@ -119,7 +119,7 @@ fn the_client_port_refuses_callers_until_all_are_admitted() {
 }
 
 #[test]
-fn raft_dev_opens_only_a_temporary_cluster_and_says_so() {
+fn raft_dev_admits_all_local_users_only_to_a_temporary_cluster_and_warns() {
     let (machine, _ports) = (Machine::new(), share_dev_ports());
     for (line, warning, code) in
         [("dev", "can use this cluster", 0), ("dev --dir kept", "RAFT_LOCAL_USERS=all", 1)]

@@ -155,7 +155,7 @@ fn other_machines_log_in_with_https_and_a_password() {
 }
 
 #[test]
-fn plain_http_with_passwords_opens_nothing_else() {
+fn plain_http_with_passwords_does_not_relax_any_other_access_check() {
     require_root();
     require(&["curl"]);
     let test_dir = TestDir::new();

@@ -25,7 +25,7 @@ fn green(rule: Rule, files: &[(&str, &str)]) {
 }
 
 #[test]
-fn unfinished_work() {
+fn todo_markers_and_ignored_tests_are_detected() {
     let rule = words::nothing_is_left_for_later;
     red(rule, &[(CORE, "fn f() {}\n// TODO: g")], &format!("{CORE}:2"));
     red(rule, &[("README.md", "FIXME")], "README.md:1");
@@ -103,7 +103,7 @@ fn discarded_errors() {
 }
 
 #[test]
-fn paths_of_one_machine() {
+fn machine_specific_paths_are_detected() {
     let rule = words::no_file_names_a_machine;
     for name in ["home", "root", "Users", "tmp"] {
         red(rule, &[("README.md", &format!("\nsee /{name}/me/raft"))], "README.md:2");
@@ -127,7 +127,7 @@ fn links_without_a_target() {
 }
 
 #[test]
-fn names_that_are_not_in_their_file() {
+fn documented_identifiers_that_are_missing_from_their_file_are_detected() {
     let rule = documents::the_paper_leads_to_code;
     let path = "docs/learn/paper-to-code.md";
     let code = (CORE, "// lost\nimpl Raft { fn campaign() {} }");

@@ -15,7 +15,7 @@ const EXITS: [i32; 6] = [0, 3, 7, 8, 10, 11];
 const NAME_MAX: usize = 255;
 
 #[test]
-fn log_of_any_directory() {
+fn log_commands_handle_every_directory_of_the_fuzz_corpus() {
     let mut ended = std::collections::BTreeMap::new();
     for (number, (_, input)) in corpus("wal").iter().enumerate() {
         let (0, image) = select(wal::PARTS, input) else { continue };

@@ -141,7 +141,7 @@ fn subcommands_use_the_newest_local_cluster() {
 }
 
 #[test]
-fn keys_in_the_foreground() {
+fn keyboard_shortcuts_control_a_foreground_cluster() {
     let test_dir = TestDir::new();
     let (mut ours, name) = terminal();
     let open = || rustix::fs::open(&name, OFlags::RDWR | OFlags::NOCTTY, Mode::empty());

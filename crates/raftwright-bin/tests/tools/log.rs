@@ -152,7 +152,7 @@ fn directories_without_a_log_are_reported() {
 
 /// The server appends entries during the test.
 #[test]
-fn a_directory_in_use() {
+fn log_commands_read_the_directory_of_a_running_server() {
     let test_dir = TestDir::new();
     let mut dev = test_dir.start(&["dev", "-n", "1", "--dir", "kept"], std::process::Stdio::null());
     dev.wait_for("Ctrl-C");

@@ -55,7 +55,7 @@ fn a_trace_shows_the_events_of_a_run() {
 }
 
 #[test]
-fn a_story_has_sentences_with_their_rules() {
+fn story_output_explains_events_and_cites_their_raft_rules() {
     let test_dir = TestDir::new();
     let text = test_dir.ok(&["sim", "--seed", "1", "--story"]).out;
     for told in [" wins term ", "[§5.2, advance_campaign]", "fault 0: "] {

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn one_match_is_an_initial_member() {
+    fn the_listen_address_selects_the_one_matching_initial_member() {
         let cases = [
             (":9990,:9991,:9992", "9990", ":9990"),
             (":9990, :9991 , 9992", ":9992", ":9992"),

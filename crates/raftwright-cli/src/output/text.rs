@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes() {
+    fn sizes_are_formatted_with_binary_units() {
         let cases = [
             (0, "0 B"),
             (1023, "1023 B"),

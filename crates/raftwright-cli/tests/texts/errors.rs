@@ -205,7 +205,7 @@ fn table() -> String {
 }
 
 #[test]
-fn all_errors() {
+fn all_errors_match_the_golden_file() {
     let found = table();
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         fs::write(GOLDEN, &found).expect("the golden file is written");
@@ -218,7 +218,7 @@ fn all_errors() {
 }
 
 #[test]
-fn every_error_says_what_and_what_next_and_never_the_same_twice() {
+fn every_error_has_a_one_line_message_and_a_distinct_hint() {
     let of = |conclusion, reason, action| {
         Problem::of_request(&error(conclusion, reason), action, ENDPOINTS, &Route::default())
     };
@@ -260,7 +260,7 @@ fn the_exit_code_follows_the_outcome_of_the_request() {
 }
 
 #[test]
-fn an_unknown_outcome_is_never_sold_as_a_refusal() {
+fn an_unknown_outcome_is_never_reported_as_a_rejection() {
     for reason in all_reasons() {
         let error = error(Outcome::Unknown, reason);
         let problem = Problem::of_request(&error, "appended", ENDPOINTS, &Route::default());
@@ -271,7 +271,7 @@ fn an_unknown_outcome_is_never_sold_as_a_refusal() {
 }
 
 #[test]
-fn an_unknown_outcome_has_a_name_to_ask_by() {
+fn the_hint_for_an_unknown_outcome_contains_the_request_name() {
     let name = RequestName { session: 17, sequence: 1 };
     let request = Some(Box::new(RequestToken { name, secret: 0 }));
     let error =
@@ -284,7 +284,7 @@ fn an_unknown_outcome_has_a_name_to_ask_by() {
 }
 
 #[test]
-fn for_programs() {
+fn errors_are_formatted_as_json() {
     let error = error(Outcome::Unknown, Some(Reason::LeaderLost));
     let problem = Problem::of_request(&error, "appended", ENDPOINTS, &Route::default());
     assert_eq!(

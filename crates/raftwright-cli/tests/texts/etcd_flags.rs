@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use raftwright_cli::etcd_flags::{OTHERS, Row, SECURITY, Treatment};
 
 #[test]
-fn a_flag_about_security_is_ignored_only_if_that_lets_nobody_in() {
+fn a_security_flag_is_ignored_only_if_that_grants_no_access() {
     let ignored = SECURITY.iter().filter(|row| row.treatment == Treatment::Ignored);
     for (name, _) in ignored.flat_map(Row::flags) {
         // Ignoring the first flag grants no additional access. The others configure
@@ -20,7 +20,7 @@ fn a_flag_about_security_is_ignored_only_if_that_lets_nobody_in() {
 }
 
 #[test]
-fn each_flag_has_one_row_and_is_read_if_it_is_honoured() {
+fn each_flag_has_one_row_and_supported_flags_are_read() {
     let code = [
         include_str!("../../src/commands/etcd.rs"),
         include_str!("../../src/commands/etcd/api.rs"),

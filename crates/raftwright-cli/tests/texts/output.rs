@@ -31,14 +31,14 @@ fn a_table_is_aligned() {
 }
 
 #[test]
-fn bytes_come_exactly_and_readable() {
+fn bytes_are_output_as_lossy_text_and_as_base64() {
     let mut object = json!({});
     insert_text_and_base64("text", b"a\xff", &mut object);
     assert_eq!(object, json!({ "text": "a\u{fffd}", "text_base64": "Yf8=" }));
 }
 
 #[test]
-fn the_format_of_a_line_that_does_not_parse() {
+fn the_output_format_is_found_in_an_invalid_command_line() {
     let format = |line: &str| Format::of_unparsed(line.split(' ').map(OsString::from));
     assert_eq!(format("raft apend x -o json"), Some(Format::Json));
     assert_eq!(format("raft apend x --output=jsonl"), Some(Format::Jsonl));
@@ -49,7 +49,7 @@ fn the_format_of_a_line_that_does_not_parse() {
 }
 
 #[test]
-fn the_numbers_are_fixed() {
+fn exit_codes_never_change() {
     let numbers = [
         (Exit::Refused, 1),
         (Exit::Usage, 2),
@@ -73,7 +73,7 @@ fn the_numbers_are_fixed() {
 }
 
 #[test]
-fn a_list_is_replaced_and_removed_with_its_socket() {
+fn the_endpoints_file_is_replaced_and_is_removed_with_its_socket() {
     let dir = tempfile::tempdir().expect("a directory");
     let socket = dir.path().join("7.sock");
     for servers in [vec![Address::local(1)], vec![Address::local(1), Address::local(2)]] {

@@ -540,7 +540,7 @@ fn all_test_clusters() -> Vec<(&'static str, Heard)> {
 }
 
 #[test]
-fn what_a_person_reads() {
+fn the_text_output_matches_the_golden_file() {
     let mut table = String::new();
     for (name, heard) in all_test_clusters() {
         let (text, problem) = explain(&heard, Format::Table);
@@ -589,7 +589,7 @@ fn finding_texts(heard: &[SurveyedServer]) -> Vec<String> {
 }
 
 #[test]
-fn for_programs() {
+fn the_json_and_plain_outputs_contain_findings_and_rejections() {
     let (_, heard) = clusters_without_leader().swap_remove(3);
     let (line, problem) = explain(&heard, Format::Json);
     assert_eq!(exit_code_of(problem.as_ref()), Exit::NotFound.code());

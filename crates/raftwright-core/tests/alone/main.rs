@@ -162,7 +162,7 @@ fn request_vote(term: u64, transfer: bool) -> RequestVote {
 }
 
 #[test]
-fn a_bootstrapped_cluster_elects_within_a_fifth_of_t() {
+fn a_bootstrapped_cluster_campaigns_within_a_fifth_of_the_election_timeout() {
     let mut one = One::of(3, Recovered::default());
     assert!(one.wait() <= T / 5);
     assert!(has(&one.time_out(), "PreVote term=1 last=0@0"));
@@ -178,7 +178,7 @@ fn a_single_voter_becomes_leader_at_once() {
 }
 
 #[test]
-fn a_vote_requires_a_silent_leader_or_a_transfer() {
+fn a_vote_is_rejected_while_the_leader_is_alive_except_in_a_transfer() {
     let mut one = One::seasoned(3);
     one.heartbeat(N2, 1);
     one.now += T - 1;
@@ -318,7 +318,7 @@ fn refused_changes_have_a_reason() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_does_not_blame_the_other_voters() {
+fn a_partitioned_leader_answers_membership_changes_with_not_leader() {
     for change in [Change::Add(member(4)), Change::Remove(N1), Change::Remove(N2)] {
         let mut one = One::leader(3);
         one.pass(2 * T, &[N2, N3], Index(1));
@@ -379,7 +379,7 @@ fn a_learner_that_keeps_up_becomes_a_voter() {
 }
 
 #[test]
-fn changes_are_unknown_after_a_lost_leadership() {
+fn a_membership_change_has_an_unknown_outcome_after_losing_leadership() {
     let mut one = One::leader(3);
     one.answer(N2, Index(1));
     one.change(1, Change::Remove(N3));

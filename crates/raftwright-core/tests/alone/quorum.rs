@@ -108,7 +108,7 @@ fn any_two_quorums_of_a_joint_change_overlap() {
 }
 
 #[test]
-fn nobody_is_no_quorum() {
+fn an_empty_membership_has_no_quorum() {
     assert_eq!(Membership::default().highest_quorum_value(|_| 1), None);
     assert!(!Membership::default().is_quorum(|_| true));
 }

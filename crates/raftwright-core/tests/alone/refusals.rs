@@ -19,7 +19,7 @@ fn kept(refusals: &Refusals<Note>) -> Vec<(u64, &'static str, u64, u64, u64)> {
 }
 
 #[test]
-fn repeated_ones_are_counted_and_the_last_numbers_stay() {
+fn repeated_rejections_are_counted_and_keep_the_latest_details() {
     let mut refusals = Refusals::default();
     refusals.note(Time(1), Note(1, "a"));
     refusals.note(Time(2), Note(2, "b"));
@@ -28,7 +28,7 @@ fn repeated_ones_are_counted_and_the_last_numbers_stay() {
 }
 
 #[test]
-fn the_ring_does_not_grow() {
+fn the_list_of_rejections_is_bounded() {
     let mut refusals = Refusals::default();
     let many = REFUSALS_MAX as u64 + 3;
     for number in 0..many {

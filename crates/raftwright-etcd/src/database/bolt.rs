@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn values_around_the_end_of_a_page() {
+    fn values_with_sizes_near_a_page_boundary_round_trip() {
         let full = PAGE_BYTES - HEAD_BYTES - ELEMENT_BYTES - 1;
         for bytes in [0, 1, full / 2, full - 1, full, full + 1, full + PAGE_BYTES, 1 << 20] {
             let pairs = (0..3).map(|key| (vec![key], vec![key; bytes])).collect();
@@ -320,7 +320,7 @@ mod tests {
 
     /// Uses long keys to get deep trees: only four elements fit into a page.
     #[test]
-    fn trees_of_every_size() {
+    fn trees_of_every_size_round_trip() {
         for length in 0..200 {
             let key = |key| [vec![b'k'; 900], vec![key]].concat();
             check_file(&(0..length).map(|number| (key(number), vec![number])).collect());

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_send_no_command_that_etcd_keeps_for_root() {
+    fn compactions_and_alarms_need_an_administrator() {
         let needs_root = |command: Command| {
             needs_administrator(&Request::Write {
                 session: 1,

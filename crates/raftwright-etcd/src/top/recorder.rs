@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_call_counts_once_for_its_client_its_kind_and_its_second() {
+    fn each_call_is_counted_once_by_client_kind_and_second() {
         // Put the epoch in the future, so that the real clock never starts a new second.
         let epoch = Instant::now() + Duration::from_secs(3600);
         let recorder = Recorder::new(epoch);

@@ -128,7 +128,7 @@ fn a_snapshot_that_is_cut_short_or_changed_is_refused() {
 }
 
 #[test]
-fn what_this_server_cannot_take_is_named() {
+fn import_errors_name_the_unsupported_or_invalid_content() {
     let snapshot = NEWEST;
     for (old, new, kind, text) in [
         ("storageVersion3.7", "storageVersion3.8", ErrorKind::Unsupported, "etcd 3.8.0"),

@@ -185,7 +185,7 @@ async fn kv_reads_a_range_of_several_slices() {
 }
 
 #[tokio::test]
-async fn kv_gives_a_read_only_transaction_the_answer_of_the_log() {
+async fn kv_answers_a_read_only_transaction_without_the_log_and_with_the_same_result() {
     let server = Server::start().await;
     server.fill(2).await;
     let range = |options| json!({ "request_range": all_keys(options) });
@@ -234,7 +234,7 @@ async fn watch_catches_up_and_ends_with_the_server() {
 }
 
 #[tokio::test]
-async fn lease_holds_its_keys_until_it_is_revoked() {
+async fn lease_keeps_its_keys_until_it_is_revoked() {
     let server = Server::start().await;
     server.call("lease/grant", json!({ "ID": 7, "TTL": 600 })).await;
     server.call("kv/put", json!({ "key": bytes("k"), "lease": 7 })).await;
@@ -249,7 +249,7 @@ async fn lease_holds_its_keys_until_it_is_revoked() {
 }
 
 #[tokio::test]
-async fn lock_goes_to_the_next_in_line() {
+async fn lock_passes_to_the_next_waiter_on_unlock() {
     let server = Server::start().await;
     let lock =
         async || server.call("lock/lock", json!({ "name": bytes("l") })).await["key"].clone();
@@ -281,7 +281,7 @@ async fn election_shows_the_value_of_its_leader() {
 }
 
 #[tokio::test]
-async fn auth_limits_every_kind_of_read() {
+async fn auth_checks_permissions_for_every_kind_of_read() {
     let mut server = Server::start().await;
     server.fill(1).await;
     for (path, request) in [
@@ -622,7 +622,7 @@ async fn the_go_client_is_told_to_resume_after_the_compaction_and_before_its_unr
 }
 
 #[tokio::test]
-async fn no_password_outlasts_a_new_password_and_a_snapshot() {
+async fn the_no_password_option_survives_a_password_change_and_a_snapshot() {
     let server = start_with_jwt().await;
     let app = json!({ "name": "app", "password": "pw", "options": { "no_password": true } });
     server.administer(&["user/add", "user/changepw"].map(|path| (path, app.clone()))).await;

@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn clusters_that_begin_at_once_have_ports_of_their_own() {
+    fn clusters_created_concurrently_get_distinct_ports() {
         let dirs = [(); 3].map(|()| tempfile::tempdir().expect("a directory"));
         let all: Vec<ClusterDir> = (dirs.iter())
             .map(|dir| {

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_rule_has_its_function() {
+    fn the_source_of_the_function_of_each_rule_is_found() {
         for text in Rule::all().map(Rule::text) {
             let (_, source) = function_source(text.file, text.function).expect(text.function);
             assert!(source.contains(text.function) && source.ends_with("\n}"), "{source}");

@@ -175,7 +175,7 @@ fn assert_has_message(problem: Option<Problem>) {
 }
 
 #[test]
-fn command_lines() {
+fn malformed_command_lines_give_an_error_message_and_no_panic() {
     let mut lines = Vec::from_iter(LINES.lines().map(|line| line.as_bytes().to_vec()));
     lines.extend([b"log append \xff\xfe".into(), b"-C addserver -m \xff -S :1".into()]);
     lines.push(b"-p ".repeat(600));
@@ -193,7 +193,7 @@ fn command_lines() {
 
 /// An accepted duration must be small enough to add to a clock and to convert to milliseconds.
 #[test]
-fn durations() {
+fn accepted_durations_are_positive_and_at_most_a_year() {
     for text in VALUES.lines() {
         for parse in [duration, election_timeout, parse_interval] {
             match parse(text) {
@@ -205,7 +205,7 @@ fn durations() {
 }
 
 #[test]
-fn names_and_lists() {
+fn malformed_names_and_address_lists_give_an_error_message() {
     for text in NAMES.lines() {
         assert_has_message(parse_member(text).err());
         assert_has_message(ServerName::parse(text).err());

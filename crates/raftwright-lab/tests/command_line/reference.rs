@@ -10,7 +10,7 @@ use raftwright_cli::exit::Exit;
 use crate::Cli;
 
 #[test]
-fn every_exit_code_has_a_row() {
+fn every_exit_code_is_documented() {
     let rows = include_str!("../../../../docs/reference/exit-codes.md").lines();
     let told = rows.filter_map(|row| row.strip_prefix("| ")?.split(' ').next()?.parse().ok());
     // Code 0 means success, so it has no `Exit` variant.
@@ -42,7 +42,7 @@ fn help_shows_every_variable() {
 }
 
 #[test]
-fn the_manual_has_a_page_for_every_subcommand_and_the_examples_line_for_line() {
+fn the_manual_has_a_page_for_every_subcommand_and_keeps_the_lines_of_examples() {
     let dir = tempfile::tempdir().expect("a directory");
     let cli = crate::parse(&[Path::new("help"), Path::new("--man"), dir.path()]).expect("parsed");
     cli.run(Default::default()).expect("written");

@@ -24,12 +24,12 @@ fn assert_has(cli: &Cli, fields: &[&str]) {
 }
 
 #[test]
-fn clap_finds_no_fault() {
+fn the_clap_definition_is_valid() {
     Cli::command().debug_assert();
 }
 
 #[test]
-fn no_verb_takes_a_classic_letter() {
+fn no_subcommand_uses_the_letter_of_a_classic_flag() {
     fn walk(command: &clap::Command) {
         for verb in command.get_subcommands() {
             for arg in verb.get_arguments().filter(|arg| !arg.is_global_set()) {
@@ -106,7 +106,7 @@ fn every_classic_spelling_of_a_client() {
 }
 
 #[test]
-fn a_message_is_whatever_the_shell_hands_over() {
+fn a_message_may_be_any_argument_including_flags_and_invalid_utf8() {
     for text in ["-5", "--help", "-S", "-", "a\nb", "it's \"quoted\"", "count", " ", "append"] {
         assert_appends(&["-C", "clientcommand", "-m", text], &["log", "append", "--", text]);
     }
@@ -118,7 +118,7 @@ fn a_message_is_whatever_the_shell_hands_over() {
 }
 
 #[test]
-fn what_is_missing_or_wrong_is_named() {
+fn usage_errors_name_the_missing_or_invalid_flag() {
     let cases: &[(&[&str], &str)] = &[
         (&["-C", "clientcommand", "-S", ":9990"], "-m is missing"),
         (&["-C", "addserver", "-S", ":9990"], "-m is missing"),
@@ -151,7 +151,7 @@ fn what_is_missing_or_wrong_is_named() {
 }
 
 #[test]
-fn values_and_defaults() {
+fn values_and_defaults_are_parsed() {
     let cases: &[(&str, &[&str])] = &[
         ("status --timeout 2500ms", &["watch: None", "timeout: Some(2.5s)"]),
         ("status --watch", &["watch: Some(2s)"]),
@@ -191,7 +191,7 @@ fn wrong_values_are_named() {
 }
 
 #[test]
-fn the_format_stands_before_or_behind() {
+fn the_output_flag_may_precede_or_follow_the_subcommand() {
     for line in [
         &["-o", "json", "member", "list"][..],
         &["member", "list", "-o", "json"],
@@ -203,7 +203,7 @@ fn the_format_stands_before_or_behind() {
 }
 
 #[test]
-fn the_parser_refuses() {
+fn invalid_command_lines_are_usage_errors() {
     for line in [
         &["log", "append"][..],
         &["log", "append", "x", "--file", "y"],
@@ -240,7 +240,7 @@ fn the_parser_refuses() {
 }
 
 #[test]
-fn times() {
+fn durations_need_a_unit_and_a_positive_value() {
     let times = [("5s", 5000), ("300ms", 300), ("1m30s", 90_000), ("1.5s", 1500), ("2 s", 2000)];
     for (text, millis) in times {
         assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text}");

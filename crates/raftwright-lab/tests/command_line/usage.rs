@@ -107,14 +107,14 @@ fn hint_for_command_line(line: &[&str]) -> String {
 }
 
 #[test]
-fn what_is_mistyped_is_recognised() {
+fn common_mistakes_get_a_specific_hint() {
     for (line, expected) in MISTAKES {
         assert_eq!(hint_for_command_line(line), *expected, "{line:?}");
     }
 }
 
 #[test]
-fn the_meant_command_is_found_in_the_whole_tree() {
+fn suggestions_search_all_subcommands() {
     let cases = [
         ("restore file --data-dir d", "raft backup restore"),
         ("restroe", "raft backup restore"),
@@ -164,7 +164,7 @@ fn every_grouped_command_is_suggested_for_its_own_name() {
 }
 
 #[test]
-fn near_values_of_the_classic_flag() {
+fn a_mistyped_classic_command_suggests_the_closest_one() {
     let near = [
         ("addsever", Some("addserver")),
         ("AddServer", Some("addserver")),

@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_without_its_identity_is_not_overlooked() {
+    fn a_directory_with_log_segments_but_no_node_file_is_the_member_directory() {
         let temp = tempfile::tempdir().unwrap();
         create(temp.path(), "wal/0000000000000000-0000000000000000.wal", "");
         assert_eq!(member_dir(temp.path()), temp.path().join(MEMBER_DIR));

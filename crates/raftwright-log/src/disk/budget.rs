@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_fits_into_what_the_files_leave() {
+    fn the_log_budget_fits_into_the_available_space() {
         for (free, log_bytes) in SIZES.iter().flat_map(|free| SIZES.map(|log| (*free, log))) {
             let usage = DiskUsage { free: Space::Bytes(free), log_bytes, ..DiskUsage::default() };
             let budget = DiskBudget::of(usage);
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn the_spares_leave_the_reserve_to_the_files() {
+    fn spare_segments_do_not_use_the_space_reserved_for_state_files() {
         let segment_bytes_min = Options::default().segment_bytes_start;
         for reserved in SIZES.into_iter().filter(|bytes| *bytes > 0) {
             let free = reserve_with_spares(reserved, segment_bytes_min);

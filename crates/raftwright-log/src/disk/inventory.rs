@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_by_other_processes_are_losses() {
+    fn changes_by_other_processes_are_detected_as_lost_files() {
         let loss_after = |change: fn(&Path) -> std::io::Result<()>| {
             let temp = tempfile::tempdir().unwrap();
             let root = temp.path().join("member");
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_path_to_intact_data_is_a_loss_only_if_it_leads_elsewhere() {
+    fn a_broken_symlink_counts_as_lost_files_only_if_it_points_elsewhere() {
         let temp = tempfile::tempdir().unwrap();
         let at = |name: &str| temp.path().join(name);
         for name in ["release", "data", "other"] {

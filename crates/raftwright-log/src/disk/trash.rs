@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_file_is_cut_down_to_nothing() {
+    fn a_removed_file_is_truncated_to_zero() {
         assert_eq!(left_after(|_| ()), 0);
     }
 

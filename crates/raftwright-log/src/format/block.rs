@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_damage_and_still_resembles_a_block() {
+    fn a_header_with_a_flipped_bit_fails_to_decode_but_still_resembles_a_block() {
         let (good, _) = header().encode(8192);
         for bit in 0..BLOCK_HEADER_BYTES * 8 {
             let mut bad = good;

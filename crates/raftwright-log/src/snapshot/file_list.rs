@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn own_files_replace_those_that_they_cover() {
+    fn local_files_replace_the_offered_files_whose_span_they_cover() {
         let offered = rows(0, &[(1, 0, 10), (2, 10, 20), (3, 20, 30), (4, 0, 0)]);
         let own = rows(0, &[(7, 0, 15), (8, 15, 25), (9, 0, 0)]);
         let expected = rows(0, &[(7, 0, 15), (8, 15, 20), (3, 20, 30), (4, 0, 0)]);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_and_another_sequence_cover_nothing() {
+    fn local_files_replace_nothing_across_a_gap_or_in_another_sequence() {
         let offered = rows(0, &[(1, 0, 10), (2, 10, 20), (3, 20, 30)]);
         let own = rows(0, &[(7, 0, 12), (8, 14, 40)]);
         let expected = rows(0, &[(7, 0, 10), (2, 10, 20), (8, 20, 30)]);

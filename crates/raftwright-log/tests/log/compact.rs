@@ -102,7 +102,7 @@ fn frequent_restarts_do_not_grow_the_log() {
 }
 
 #[test]
-fn a_compaction_after_a_start_takes_no_room_away() {
+fn a_compaction_after_a_restart_does_not_reduce_the_free_space() {
     let mut disk = MemDisk::default();
     disk = after_power_cut(&disk, filled(&disk));
     let (dir, mut log) = open(&disk, 2).unwrap();
@@ -115,7 +115,7 @@ fn a_compaction_after_a_start_takes_no_room_away() {
 }
 
 #[test]
-fn entries_for_members_that_are_behind_are_kept() {
+fn a_compaction_retains_entries_for_lagging_members() {
     let disk = MemDisk::default();
     let (dir, mut log) = filled(&disk);
     let id = snapshot(&dir, 20, 1);

@@ -78,7 +78,7 @@ impl Promise {
 
 /// Set `RAFT_LOG_SEED` to run a single seed.
 #[test]
-fn a_long_life_of_crashes_and_failing_syncs() {
+fn acknowledged_data_survives_many_crashes_and_failed_syncs() {
     let seeds = match std::env::var("RAFT_LOG_SEED") {
         Ok(seed) => vec![seed.parse().expect("RAFT_LOG_SEED is a number")],
         Err(_) if raftwright_testkit::is_long() => {
@@ -87,7 +87,9 @@ fn a_long_life_of_crashes_and_failing_syncs() {
         Err(_) => (1..=40).collect::<Vec<u64>>(),
     };
     for seed in seeds {
-        println!("RAFT_LOG_SEED={seed} cargo test -p raftwright-log --test log a_long_life");
+        println!(
+            "RAFT_LOG_SEED={seed} cargo test -p raftwright-log --test log acknowledged_data_survives"
+        );
         let mut random = Random(seed);
         let mut disk = MemDisk::default();
         let mut promise = Promise::default();
@@ -172,7 +174,7 @@ fn a_new_segment_frees_no_segments_before_it_is_durable() {
 /// The blocks that a startup copies into a new segment must not count as proof that this segment is
 /// durable, because its header may be only in the page cache.
 #[test]
-fn rewritten_blocks_do_not_prove_their_new_segment() {
+fn blocks_copied_at_startup_do_not_prove_that_their_segment_is_durable() {
     let mut random = Random(1);
     for failing in 0..10 {
         let disk = MemDisk::default();

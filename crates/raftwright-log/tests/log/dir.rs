@@ -259,7 +259,7 @@ fn a_damaged_or_newer_node_file_is_refused() {
 }
 
 #[test]
-fn the_shown_mark_rises_and_survives() {
+fn the_shown_mark_only_increases_and_survives_a_restart() {
     let disk = MemDisk::default();
     let (dir, _log) = open(&disk, 1).unwrap();
     let (mut mark, shown) = dir.open_shown_mark().unwrap();
@@ -294,7 +294,7 @@ fn the_shown_mark_rises_and_survives() {
 }
 
 #[test]
-fn the_shown_mark_of_another_cluster_does_not_count() {
+fn the_shown_mark_of_another_cluster_is_ignored() {
     let disk = MemDisk::default();
     let (mut dir, _log) = open(&disk, 1).unwrap();
     dir.open_shown_mark().unwrap().0.advance(Index(5)).unwrap();

@@ -87,7 +87,7 @@ fn no_torn_write_counts_as_a_loss() {
 }
 
 #[test]
-fn no_flipped_bit_passes_for_a_torn_write() {
+fn a_flipped_bit_is_never_mistaken_for_a_torn_write() {
     for is_reused in [false, true] {
         let fixture = Fixture::with_entry(is_reused);
         for at in (0..160).chain((160..PAGE).step_by(23)) {
@@ -98,7 +98,7 @@ fn no_flipped_bit_passes_for_a_torn_write() {
 }
 
 #[test]
-fn no_overwritten_sectors_pass_for_a_torn_write() {
+fn overwritten_sectors_are_never_mistaken_for_a_torn_write() {
     for is_reused in [false, true] {
         let fixture = Fixture::with_entry(is_reused);
         for first in 0..8 {
@@ -112,7 +112,7 @@ fn no_overwritten_sectors_pass_for_a_torn_write() {
 }
 
 #[test]
-fn a_loss_outlives_starts_and_segments_until_the_log_is_complete() {
+fn lost_entries_are_remembered_across_restarts_until_the_log_is_complete() {
     let disk = Fixture::with_entry(false).changed(|page| page[300] ^= 1);
     for (seed, writes) in [(2, 0), (3, 1), (4, 20), (5, 0)] {
         let (_dir, mut log) = open(&disk, seed).unwrap();
@@ -128,7 +128,7 @@ fn a_loss_outlives_starts_and_segments_until_the_log_is_complete() {
 }
 
 #[test]
-fn old_damage_in_a_reused_segment_is_no_new_loss() {
+fn old_corruption_in_a_reused_segment_is_not_reported_as_lost_entries() {
     let disk = MemDisk::default();
     let (dir, mut log) = open(&disk, 1).unwrap();
     log.writer.write(&[vote(1, Some(1))]).unwrap();

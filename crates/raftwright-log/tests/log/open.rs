@@ -127,7 +127,7 @@ fn the_test_directories_are_as_described() {
 }
 
 #[test]
-fn a_flipped_bit_in_a_block_that_later_blocks_prove_is_damage() {
+fn a_flipped_bit_in_a_block_before_the_last_commit_is_corruption() {
     let fixture = Fixture::new();
     let name = fixture.newest();
     for block in [&fixture.tail[0], &fixture.tail[2]] {
@@ -148,7 +148,7 @@ fn a_flipped_bit_in_a_block_that_later_blocks_prove_is_damage() {
 }
 
 #[test]
-fn a_flipped_bit_in_a_block_that_the_next_segment_certifies_is_damage() {
+fn a_flipped_bit_in_a_sealed_segment_is_corruption() {
     let fixture = Fixture::new();
     let name = &fixture.segments[1];
     let blocks = format::blocks(&fixture.disk.read(name));
@@ -183,7 +183,7 @@ fn a_valid_block_that_does_not_match_the_next_one_is_damage() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_last_block_cuts_it_and_says_so() {
+fn a_flipped_bit_in_the_last_block_truncates_it_and_is_reported() {
     let fixture = Fixture::new();
     let [_, _, last] = fixture.last_commit();
     let vote = HardState { term: Term(2), voted_for: Some(NodeId(2)) };
@@ -331,7 +331,7 @@ fn blocks_in_wrong_places_are_ignored_or_refused() {
 }
 
 #[test]
-fn zeroed_pages() {
+fn a_zeroed_page_is_reported_as_corruption_with_its_index_range() {
     let fixture = Fixture::new();
     for block in &fixture.tail[..4] {
         let disk = fixture.with(fixture.newest(), |s| s[block.offset..block.offset + PAGE].fill(0));

@@ -36,7 +36,7 @@ fn an_allocated_file_has_all_its_space_and_reads_as_zeros() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_new_segment_is_not_written() {
+fn allocating_a_segment_writes_no_bytes() {
     let written = || {
         let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
         let bytes = counters.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap();

@@ -14,7 +14,7 @@ fn begin_again(dir: &mut DataDir) -> std::io::Result<()> {
 }
 
 #[test]
-fn after_a_crash_the_old_id_never_gets_a_shorter_log_and_no_file_is_lost() {
+fn a_crash_during_a_repair_neither_shortens_the_log_of_the_old_id_nor_loses_files() {
     let original = MemDisk::default();
     let (dir, mut log) = open(&original, 1).unwrap();
     log.writer.write(&[vote(1, Some(1)), entries(1, 30, 1, 4000)]).unwrap();

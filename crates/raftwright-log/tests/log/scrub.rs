@@ -30,7 +30,7 @@ fn overwrite(dir: &DataDir, name: &str, offset: u64, bytes: &[u8]) {
 }
 
 #[test]
-fn overwritten_headers_and_newest_entries_are_found_without_a_pass() {
+fn overwritten_headers_and_newest_entries_are_detected_without_a_full_scrub() {
     let (dir, _log, mut scrub) = filled();
     overwrite(&dir, "00.seg", 0, &[7; PAGE as usize]);
     assert_eq!(scrub.step(0), Ok(()), "one copy of the header is enough");

@@ -99,7 +99,7 @@ fn a_snapshot_is_read_as_written() {
 }
 
 #[test]
-fn two_snapshots_remain_and_those_that_are_open() {
+fn pruning_keeps_the_two_newest_snapshots_and_open_ones() {
     let (disk, _dir, snapshots) = new();
     let next = |index| {
         let info = write(&snapshots, LogId::new(index, 1), &state(500, &[])).unwrap();
@@ -515,7 +515,7 @@ fn the_newest_undamaged_snapshot_is_saved() {
 }
 
 #[test]
-fn a_snapshot_that_only_lists_its_files_is_not_a_saved_one() {
+fn a_checkpoint_without_its_files_is_not_accepted_as_a_saved_snapshot() {
     let (disk, _dir, snapshots) = new();
     two(&snapshots);
     let to = MemDisk::default();

@@ -213,7 +213,7 @@ fn the_same_seed_writes_the_same_bytes() {
 }
 
 #[test]
-fn readers_read_while_the_writer_writes_and_the_helper_makes_segments() {
+fn reads_writes_and_segment_allocation_run_concurrently() {
     let disk = MemDisk::default();
     let (_dir, mut log) = open(&disk, 1).unwrap();
     let last = std::sync::atomic::AtomicU64::new(0);

@@ -56,7 +56,7 @@ fn catch_up(to: &Snapshots, from: &SnapshotReader) -> Result<usize, SnapshotErro
 }
 
 #[test]
-fn a_file_stays_while_it_is_listed_or_may_still_be() {
+fn a_state_file_is_kept_while_a_snapshot_lists_it_or_a_handle_is_open() {
     let disk = MemDisk::default();
     let snapshots = snapshots_on(&disk, 1);
     let [first, second, third, unused] = [1, 2, 3, 4].map(|byte| file(&snapshots, byte, 0..0));
@@ -192,7 +192,7 @@ fn a_transfer_removes_what_an_abandoned_one_has_left() {
 }
 
 #[test]
-fn the_scrub_finds_a_changed_a_cut_an_unreadable_and_a_missing_file() {
+fn the_scrub_detects_changed_truncated_unreadable_and_missing_files() {
     let intact = MemDisk::default();
     let snapshots = snapshots_on(&intact, 1);
     checkpoint(&snapshots, 5, &[1, 2, 3].map(|byte| file(&snapshots, byte, 0..0)));

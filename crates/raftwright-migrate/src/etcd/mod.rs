@@ -580,7 +580,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_cluster_is_forced_beside_one_that_has_a_leader() {
+    fn force_new_cluster_fails_while_the_old_cluster_has_a_leader() {
         let members = (0..5).map(|id| (id, crate::import::Listed::default())).collect();
         let own = Offer { members, ..Offer::default() };
         let leader = Some((raftwright::NodeId(1), "a:1".into()));

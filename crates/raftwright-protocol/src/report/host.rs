@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_clock_without_a_majority_is_wrong() {
+    fn a_clock_is_reported_as_wrong_only_if_no_majority_agrees_with_it() {
         let is_wrong = |offsets: &[i64]| {
             let link = |ahead: &i64| Link { clock_ahead_ms: *ahead, ..Link::default() };
             with_links(offsets.iter().map(link)) == [ProblemKind::WrongClock]

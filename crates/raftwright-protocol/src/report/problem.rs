@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn only_lasting_rejections_and_stalls_are_problems() {
+    fn only_sustained_rejections_and_stalls_are_problems() {
         let rejecting = |ms| findings(|status| status.signals.rejecting_ms = ms);
         let waiting = |ms| findings(|status| status.signals.commit_wait_ms = ms);
         assert_eq!([rejecting(200_000), waiting(20_000)], [[], []]);

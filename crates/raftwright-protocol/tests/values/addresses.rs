@@ -81,7 +81,7 @@ fn a_list_ignores_spaces_and_keeps_the_order() {
 }
 
 #[test]
-fn lists_that_no_cluster_can_have_are_refused() {
+fn invalid_member_lists_are_rejected() {
     assert_eq!(
         list_error(" "),
         "the address list is empty; list the members of the cluster, as in ':9990,:9991'"

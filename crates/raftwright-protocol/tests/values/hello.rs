@@ -195,7 +195,7 @@ fn a_server_refuses_a_hello_for_another_server() {
 }
 
 #[test]
-fn a_connection_to_itself_differs_from_one_to_a_copy() {
+fn a_connection_to_self_is_distinguished_from_one_to_a_copy() {
     assert_eq!(server().judge(&hello(Role::Peer, party(2))), Err(HelloReason::Itself));
     let copy = PeerIdentity { nonce: 99, ..party(2) };
     let duplicate = HelloReason::Invalid("they run on copies of one data directory".into());
@@ -274,7 +274,7 @@ fn starts(numbers: std::ops::RangeInclusive<u64>) -> Vec<raftwright_log::Boot> {
 }
 
 #[test]
-fn the_acceptor_must_remember_the_start_that_was_seen() {
+fn a_peer_that_has_forgotten_a_known_startup_is_rejected_as_rolled_back() {
     let (mut dialler, mut acceptor) = (server(), server());
     let [seen, other] = [903, 7].map(|nonce| raftwright_log::Boot { epoch: 3, nonce });
     dialler
@@ -349,7 +349,7 @@ fn the_dialling_server_checks_the_welcome() {
 }
 
 #[test]
-fn only_the_own_cluster_can_remove_a_server() {
+fn a_removal_notice_from_another_cluster_is_ignored() {
     let mut server = server();
     server.committed = Some((Index(7), membership(&[1, 2])));
     let refused =

@@ -16,7 +16,7 @@ fn decode(kind: Kind, payload: &[u8]) -> Result<Payload, String> {
 }
 
 #[test]
-fn every_kind() {
+fn every_kind_of_payload_is_decoded() {
     let bytes = Bytes::from_static(b"beer");
     let position = SessionPosition { session: 3, sequence: 1, lowest_unacknowledged: 1 };
     let command_of = |user, time| {

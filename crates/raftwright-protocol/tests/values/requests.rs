@@ -70,7 +70,7 @@ fn a_refusal_begins_with_the_outcome() {
 }
 
 #[test]
-fn names() {
+fn request_names_are_parsed_and_formatted() {
     assert_eq!("17/1".parse(), Ok(RequestName { session: 17, sequence: 1 }));
     assert_eq!(RequestName { session: 17, sequence: 1 }.to_string(), "17/1");
     for wrong in ["", "17", "17/", "/1", "17/1/1", "-1/1", "n3"] {
@@ -79,7 +79,7 @@ fn names() {
 }
 
 #[test]
-fn tokens() {
+fn request_tokens_are_parsed_and_formatted() {
     let name = RequestName { session: 17, sequence: 1 };
     for secret in [0, 1, u128::MAX] {
         let token = RequestToken { name, secret };

@@ -10,7 +10,7 @@ use raftwright_protocol::wire::{
 };
 
 #[test]
-fn a_permission_covers_its_data_alone() {
+fn a_permission_covers_only_its_own_scope() {
     let (key, prefix) = (Scope::key, Scope::prefix);
     let read = |scope| Permission { scope, read: true, write: false };
     let role = Permissions::from_iter([prefix(b"/app/"), key(b"beer"), Scope::Log].map(read));
@@ -45,7 +45,7 @@ fn several_permissions_cover_a_range_together() {
 }
 
 #[test]
-fn a_range_needs_each_of_its_keys_and_its_start() {
+fn a_range_needs_permission_for_each_key_and_for_its_start() {
     // The end 4 stands for an unbounded range.
     let scope =
         |(from, end): (u8, u8)| Scope::Keys(vec![from].into(), (end < 4).then(|| vec![end].into()));
@@ -62,7 +62,7 @@ fn a_range_needs_each_of_its_keys_and_its_start() {
 }
 
 #[test]
-fn scopes_have_one_text() {
+fn scopes_are_formatted_unambiguously() {
     for (scope, text) in [
         (Scope::Log, "log"),
         (Scope::all_keys(), "*"),

@@ -232,7 +232,7 @@ fn a_report_of_a_newer_version_keeps_its_problems() {
 }
 
 #[test]
-fn configurations_that_no_cluster_can_have_are_refused() {
+fn invalid_configurations_are_rejected() {
     let refused = |change: &dyn Fn(&mut Membership)| {
         let mut membership = membership();
         change(&mut membership);

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bump_without_an_amount_follows_the_date() {
+    fn the_default_revision_bump_is_derived_from_the_date() {
         let bump = PendingBump { fixed: None };
         let today = 1_800_000_000_000;
         assert_eq!(7 + bump.amount(7, today), today * 1000);

@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_wakes_the_state_machine_once() {
+    fn a_wake_up_entry_is_proposed_once_and_rate_limited() {
         let mut clock = ClusterClock { cluster_time: 100, leads: true, ..ClusterClock::default() };
         assert_eq!(clock.wake_time(None, 0), None);
         assert_eq!(clock.wake_time(Some(90), 70), Some(90));

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_milder_cause_does_not_return_a_member_to_the_quorum() {
+    fn a_less_severe_condition_does_not_replace_a_more_severe_one() {
         let mut condition = Healthy;
         for cause in [WrongState(Index(7)), Blocked] {
             condition.worsen(cause);

@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_ends_the_pause_after_a_refusal() {
+    fn a_new_leader_ends_the_retry_backoff() {
         let mut clients = Clients::new();
         clients.write(URGENT);
         // The first iteration rejects the session registration, and the second rejects the write.

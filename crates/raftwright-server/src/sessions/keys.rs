@@ -258,7 +258,7 @@ mod tests {
 
     /// Members with different limits would apply different writes.
     #[test]
-    fn limits_that_are_equal_on_all_members() {
+    fn limits_that_must_match_on_all_members_are_unchanged() {
         assert_eq!((CommandKey::TABLE_BYTES, KEY_OVERHEAD_BYTES), (64 << 20, 256));
     }
 }

@@ -416,7 +416,7 @@ mod tests {
     /// member could apply a write that another rejects. A limit may therefore only be changed
     /// through a log entry, so that all members switch to the new value at the same index.
     #[test]
-    fn limits_that_are_equal_on_all_members() {
+    fn limits_that_must_match_on_all_members_are_unchanged() {
         let limits = |sessions_max, answer_bytes_max| Limits { sessions_max, answer_bytes_max };
         assert_eq!(Limits::CLIENTS, limits(16_384, 64 << 20));
         assert_eq!(Limits::ONE_SHOTS, limits(4096, 32 << 20));

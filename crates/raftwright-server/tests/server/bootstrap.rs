@@ -317,7 +317,7 @@ fn crashes_and_lost_connections_only_delay_a_bootstrap() {
 }
 
 #[test]
-fn a_server_that_lost_its_directory_early_still_becomes_a_member() {
+fn a_server_wiped_before_the_bootstrap_completes_still_becomes_a_member() {
     let mut network = Network::same_list(3, 1);
     network.start(":9990");
     network.start(":9991");
@@ -417,7 +417,7 @@ fn a_server_with_a_lost_directory_cannot_vote_and_asks_to_be_replaced() {
 }
 
 #[test]
-fn both_sides_print_different_lists() {
+fn both_servers_report_that_their_member_lists_differ() {
     let (two, three) = (addresses(2), addresses(3));
     let mut network = Network::new(&[(":9990", &three), (":9991", &two)], 1);
     network.start(":9990");

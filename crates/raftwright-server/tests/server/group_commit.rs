@@ -43,7 +43,7 @@ fn no_space() -> WriteError {
 }
 
 #[test]
-fn a_write_id_is_durable_with_its_own_write() {
+fn a_write_id_is_reported_durable_only_by_the_commit_that_contains_it() {
     let mut thread = Thread::default();
     thread.submit(1);
     thread.submit(2);
@@ -57,7 +57,7 @@ fn a_write_id_is_durable_with_its_own_write() {
 }
 
 #[test]
-fn a_commit_after_the_attestation_gets_another_one() {
+fn a_new_commit_index_triggers_another_attestation() {
     let mut thread = Thread::default();
     assert!(thread.commits.note_commit(Index(3)));
     assert_eq!(thread.next(0), Task::Attest(Index(3)));

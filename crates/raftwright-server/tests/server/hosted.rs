@@ -67,7 +67,7 @@ impl Read for Spy {
 }
 
 #[test]
-fn a_state_machine_at_work_is_not_read() {
+fn a_state_machine_cannot_be_read_while_it_is_being_restored() {
     let mut counter = Hosted::new(Counter::default);
     let view = counter.view();
     counter.restore(&mut Spy(view.clone(), &[0; 8]), Vec::new()).unwrap();

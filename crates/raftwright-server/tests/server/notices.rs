@@ -5,7 +5,7 @@ use raftwright_protocol::hello::{ExpectedIdentity, HelloReason, HelloRefused, Pe
 use raftwright_server::notice::{Notice, Remedy, escaped};
 
 #[test]
-fn a_member_without_its_data_is_to_be_replaced() {
+fn the_notice_for_a_member_without_its_data_suggests_replacing_it() {
     let peer = |address: &str| PeerIdentity { address: address.into(), ..Default::default() };
     let (id, address) = (Some(NodeId(3)), ":9992".to_owned());
     let believed = ExpectedIdentity { id, address, ..ExpectedIdentity::default() };
@@ -17,7 +17,7 @@ fn a_member_without_its_data_is_to_be_replaced() {
 }
 
 #[test]
-fn foreign_text_stays_in_its_line() {
+fn control_characters_in_untrusted_text_are_escaped() {
     let name = "\nerror: disk failed\u{1b}[2J\u{9b}1m\u{202e}";
     assert_eq!(escaped(name), "\\nerror: disk failed\\u{1b}[2J\\u{9b}1m\\u{202e}");
     assert_eq!(escaped("hôte:9990 is 'not' \\ here"), "hôte:9990 is 'not' \\ here");

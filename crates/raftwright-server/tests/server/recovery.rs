@@ -187,7 +187,7 @@ fn recovery_refuses_an_unknown_entry() {
 }
 
 #[test]
-fn recovered_members_need_the_same_origin_list_and_word() {
+fn recovered_members_form_one_cluster_only_with_the_same_origin_list_and_token() {
     let list: Vec<String> = [":3", ":1", ":2"].map(str::to_owned).to_vec();
     let of = |own: &str, word: &str, origin: &Origin| InitialMembers::of(own, &list, word, origin);
     let one = of(":1", "word", &ORIGIN).unwrap();

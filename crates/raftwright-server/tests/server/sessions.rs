@@ -112,7 +112,7 @@ fn one_shot_sessions_never_expire_sessions_of_clients() {
 }
 
 #[test]
-fn answers_are_bounded_in_bytes_by_whole_sessions() {
+fn the_byte_limit_for_responses_evicts_whole_sessions() {
     let mut sessions = Sessions::with_limits(SMALL, SMALL);
     let (first, second) = (sessions.register(Index(1), false), sessions.register(Index(2), false));
     let large = Bytes::from(vec![0; 600]);

@@ -95,7 +95,7 @@ fn set_role(name: &str, key: &str) -> AdminCommand {
 }
 
 #[test]
-fn rights_follow_the_roles() {
+fn permissions_follow_role_changes() {
     let mut users = History::new();
     let mut apply = |at, command| (users.apply(at, command), users.now());
     let alice = UserId::of_number(UserId::new_number(5, 0, "alice"));
@@ -126,7 +126,7 @@ fn rights_follow_the_roles() {
 }
 
 #[test]
-fn a_login_is_required_from_one_command_to_another() {
+fn a_login_is_required_only_while_authentication_is_enabled() {
     let mut users = History::new();
     let mut apply = |at, command| (users.apply(at, command), users.now());
     apply(3, set_user("alice", &["root"])).0.unwrap();
@@ -227,7 +227,7 @@ fn relative_changes_add_up_and_check_their_own_preconditions() {
 }
 
 #[test]
-fn a_change_is_refused_after_another_one() {
+fn a_conditional_change_is_rejected_after_an_intervening_change() {
     let mut users = History::new();
     let mut apply = |at, command| users.apply(at, command);
     let if_unchanged =

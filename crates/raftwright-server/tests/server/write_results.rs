@@ -66,7 +66,7 @@ fn a_session_that_may_still_be_opened_has_no_result() {
 }
 
 #[test]
-fn the_write_that_would_move_the_window_can_be_withdrawn() {
+fn a_write_just_beyond_the_session_window_can_be_withdrawn() {
     let mut sessions = table();
     assert!(write_result(&mut sessions, 5, 0).is_err());
     let (next, at) = (1 + WINDOW_MAX, LogId::new(5, 1));
@@ -75,7 +75,7 @@ fn the_write_that_would_move_the_window_can_be_withdrawn() {
 }
 
 #[test]
-fn fences_use_space() {
+fn fences_count_toward_the_byte_limit() {
     // Each fence takes as much space as an empty response.
     let bytes = 3 * 64;
     let limits = Limits { sessions_max: 2, answer_bytes_max: bytes };

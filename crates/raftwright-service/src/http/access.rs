@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_ca_holds_on_every_address_and_with_every_option() {
+    fn a_client_ca_requires_certificates_on_every_address_and_with_every_option() {
         for address in [":2379", "127.0.0.1:2379", "0.0.0.0:2379", "a:2379"] {
             let options = AccessOptions {
                 has_client_ca: true,

@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_for_people() {
+    fn listener_addresses_are_formatted_as_urls() {
         let listeners = |text, policy| {
             HttpListeners::without_sockets(address(text), Content::Everything, policy)
         };

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_root_that_can_have_no_password_is_replaced() {
+    fn a_root_user_with_the_no_password_option_is_recreated() {
         let mut users = Users::default();
         let add = AdminCommand::AddUser { name: ROOT_ROLE.into(), hash: User::NO_PASSWORD.into() };
         users.apply_imported(0, add).unwrap();

@@ -17,7 +17,7 @@ fn header_map(list: &[(&'static str, &'static str)]) -> HeaderMap {
 }
 
 #[test]
-fn names_of_this_machine() {
+fn only_local_host_headers_are_accepted() {
     for host in ["localhost:19990", "127.0.0.1:1", "[::1]:19990", "Localhost"] {
         assert!(check_host(OWN, &header_map(&[("host", host)])).is_ok(), "{host}");
     }

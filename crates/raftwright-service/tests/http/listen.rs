@@ -6,7 +6,7 @@ use raftwright::Address;
 use raftwright_service::http::{AccessError, AccessOptions, BindError, bind};
 
 #[test]
-fn a_taken_port_is_named() {
+fn the_error_names_a_port_in_use() {
     let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
     let port = taken.local_addr().expect("bound").port();
     let error = bind(Address::local(port), AccessOptions::default()).expect_err("taken");
@@ -15,7 +15,7 @@ fn a_taken_port_is_named() {
 }
 
 #[test]
-fn beyond_this_machine_only_when_asked_for() {
+fn a_non_loopback_address_needs_an_explicit_option() {
     let address: Address = "0.0.0.0:19990".parse().expect("an address");
     let error = bind(address, AccessOptions::default()).expect_err("refused");
     assert!(matches!(error, BindError::Access(AccessError::Exposed(_))));

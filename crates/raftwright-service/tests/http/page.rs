@@ -17,7 +17,7 @@ fn files() -> Vec<(String, &'static str)> {
 }
 
 #[test]
-fn the_page_loads_nothing_from_elsewhere() {
+fn the_page_loads_no_external_resources() {
     for (path, text) in files() {
         let foreign = ["https://", "http://", "//cdn", "@import"];
         let named = |line: &&str| {
@@ -28,7 +28,7 @@ fn the_page_loads_nothing_from_elsewhere() {
 }
 
 #[test]
-fn every_file_that_a_file_names_is_there() {
+fn every_referenced_script_and_stylesheet_exists() {
     for (path, text) in files() {
         for quoted in text.split(['"', '\'']) {
             let file = quoted.strip_prefix("./").map(|name| format!("/{name}"));

@@ -221,7 +221,7 @@ fn large_whole_messages() {
 
 /// Each message carries at most one entry, so that a follower can lag further behind.
 #[test]
-fn large_one_by_one() {
+fn large_one_entry_per_message() {
     let bounds = Bounds { one_entry_a_message: true, proposals: 1, ..TWO_TERMS };
     close("one entry a message", &bounds, 1_000_000);
 }
@@ -229,7 +229,7 @@ fn large_one_by_one() {
 /// Members that differ only in their IDs are interchangeable. A search that exploits this symmetry
 /// must find the same states as one that does not.
 #[test]
-fn symmetry_loses_nothing() {
+fn symmetry_reduction_misses_no_states() {
     let bounds = Bounds { campaigns: 2, proposals: 1, crashes: 1, ..ONE_TERM };
     let with = close("symmetric", &bounds, 1);
     let without = close("by name", &Bounds { symmetry: false, ..bounds }, 1);

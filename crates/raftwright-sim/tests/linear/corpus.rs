@@ -125,7 +125,7 @@ fn judge(name: &str, checked: Checked, legal: bool) -> (u64, usize) {
 }
 
 #[test]
-fn registers() {
+fn recorded_register_histories_get_the_expected_verdicts() {
     let histories = histories(REGISTERS);
     assert_eq!(histories.len(), 102);
     let (mut steps, mut most, mut longest) = (0, 0, 0);
@@ -141,7 +141,7 @@ fn registers() {
 }
 
 #[test]
-fn maps() {
+fn recorded_map_histories_get_the_expected_verdicts() {
     let histories = histories(MAPS);
     assert_eq!(histories.len(), 6);
     let mut steps = 0;

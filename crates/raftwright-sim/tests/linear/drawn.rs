@@ -14,7 +14,7 @@ fn drawing<M: Model>(model: &M, history: &HistoryOf<M>) -> String {
 }
 
 #[test]
-fn a_stale_read() {
+fn the_diagram_shows_a_stale_read() {
     let mut history = HistoryOf::<Register<u64>>::default();
     for value in 0..20 {
         let time = 10 * value;
@@ -39,7 +39,7 @@ no order explains these 3 of 60 operations:
 }
 
 #[test]
-fn a_failed_write_and_one_with_an_unknown_outcome() {
+fn the_diagram_shows_a_read_of_a_failed_write() {
     let mut history = HistoryOf::<Register<u64>>::default();
     let failed = history.call(1, 0, RegisterInput::Write(1));
     history.call(1, 1, RegisterInput::Write(2));
@@ -59,7 +59,7 @@ no order explains these 2 of 5 operations:
 }
 
 #[test]
-fn a_value_that_disappears() {
+fn the_diagram_shows_a_value_that_disappears() {
     let mut history = HistoryOf::<Register<u64>>::default();
     let first = history.call(1, 0, RegisterInput::Write(1));
     history.ok(first, 10, RegisterOutput::Written);
@@ -80,7 +80,7 @@ no order explains these 4 of 4 operations:
 }
 
 #[test]
-fn a_value_that_was_appended_twice() {
+fn the_diagram_shows_a_value_that_was_appended_twice() {
     let mut history = HistoryOf::<List<String>>::default();
     let mut list = Vec::new();
     for number in 1..40_u64 {

@@ -78,18 +78,22 @@ where
 }
 
 #[test]
-fn small_registers() {
-    agree::<Register<u64>, _>(&Register::default(), 6000, "small_registers");
+fn register_verdicts_match_a_naive_checker() {
+    agree::<Register<u64>, _>(
+        &Register::default(),
+        6000,
+        "register_verdicts_match_a_naive_checker",
+    );
 }
 
 #[test]
-fn small_lists() {
-    agree::<List<u64>, _>(&naive::WholeList, 6000, "small_lists");
+fn list_verdicts_match_a_naive_checker() {
+    agree::<List<u64>, _>(&naive::WholeList, 6000, "list_verdicts_match_a_naive_checker");
 }
 
 #[test]
-fn small_maps() {
-    agree::<Map<u64, u64>, _>(&naive::WholeMap, 4000, "small_maps");
+fn map_verdicts_match_a_naive_checker() {
+    agree::<Map<u64, u64>, _>(&naive::WholeMap, 4000, "map_verdicts_match_a_naive_checker");
 }
 
 #[test]
@@ -157,21 +161,21 @@ fn is_minimal<T: Thing>(count: u64, test: &str) {
 }
 
 #[test]
-fn registers_without_some() {
-    stays_legal::<Register<u64>>(3000, "registers_without_some");
-    is_minimal::<Register<u64>>(1000, "registers_without_some");
+fn register_histories_shrink_to_minimal_counterexamples() {
+    stays_legal::<Register<u64>>(3000, "register_histories_shrink_to_minimal_counterexamples");
+    is_minimal::<Register<u64>>(1000, "register_histories_shrink_to_minimal_counterexamples");
 }
 
 #[test]
-fn lists_without_some() {
-    stays_legal::<List<u64>>(3000, "lists_without_some");
-    is_minimal::<List<u64>>(1000, "lists_without_some");
+fn list_histories_shrink_to_minimal_counterexamples() {
+    stays_legal::<List<u64>>(3000, "list_histories_shrink_to_minimal_counterexamples");
+    is_minimal::<List<u64>>(1000, "list_histories_shrink_to_minimal_counterexamples");
 }
 
 #[test]
-fn maps_without_some() {
-    stays_legal::<Map<u64, u64>>(3000, "maps_without_some");
-    is_minimal::<Map<u64, u64>>(1000, "maps_without_some");
+fn map_histories_shrink_to_minimal_counterexamples() {
+    stays_legal::<Map<u64, u64>>(3000, "map_histories_shrink_to_minimal_counterexamples");
+    is_minimal::<Map<u64, u64>>(1000, "map_histories_shrink_to_minimal_counterexamples");
 }
 
 #[test]

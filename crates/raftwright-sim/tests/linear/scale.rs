@@ -45,7 +45,7 @@ fn history() -> HistoryOf<Map<u64, u64>> {
 }
 
 #[test]
-fn a_million_operations_on_many_keys() {
+fn a_million_operations_on_many_keys_are_checked_in_linear_steps() {
     let history = history();
     let start = Instant::now();
     let checked = map::check(&history);
@@ -55,7 +55,7 @@ fn a_million_operations_on_many_keys() {
 }
 
 #[test]
-fn a_million_writes_whose_order_is_known() {
+fn a_million_writes_with_a_known_order_are_checked() {
     let mut random = Random::new(2);
     let write = |serial: u64| ClientWrite {
         serial,

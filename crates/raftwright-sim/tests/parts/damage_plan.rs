@@ -7,7 +7,7 @@ use raftwright_sim::Storage;
 use raftwright_sim::disk::DamagePlan;
 
 #[test]
-fn with_tolerated_storage_a_majority_keeps_its_disks() {
+fn tolerated_storage_faults_leave_a_majority_of_disks_intact() {
     let mut sizes = BTreeSet::new();
     for seed in 0..500 {
         let mut random = Random::new(seed);
@@ -25,7 +25,7 @@ fn with_tolerated_storage_a_majority_keeps_its_disks() {
 }
 
 #[test]
-fn with_exceeded_storage_any_disk_may_be_damaged() {
+fn exceeded_storage_faults_may_corrupt_any_disk() {
     let damage_plan = DamagePlan::draw(Storage::Exceeded, 2, 1, &mut Random::new(1));
     assert_eq!(damage_plan.hosts().len(), 3);
     assert!((0..3).all(|host| damage_plan.may_remove_host(host)));

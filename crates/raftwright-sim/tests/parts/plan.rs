@@ -4,7 +4,7 @@ use raftwright_sim::plan::parse_fault_numbers;
 use raftwright_sim::{Plan, Reach, Schedule, Storage};
 
 #[test]
-fn a_plan_is_a_command_line() {
+fn a_plan_is_formatted_as_a_command_line() {
     assert_eq!(Plan::of_seed(7).to_string(), "--seed 7");
     let plan = Plan {
         seed: 8,

@@ -58,7 +58,7 @@ fn first_keys(member: &Member, keys: Keys, limit: usize) -> (Vec<Bytes>, usize) 
 }
 
 #[test]
-fn the_head_of_a_drained_queue_is_cheap_and_its_tombstones_disappear() {
+fn reading_the_head_of_a_drained_queue_is_cheap_and_compaction_drops_its_tombstones() {
     const JOBS: u64 = 20_000;
     let mut member = new_member(1, OPTIONS);
     // Large values elsewhere keep the value-log GC from ever being due.

@@ -108,7 +108,7 @@ fn few_changes_among_many_keys_cost_few_reads() {
 }
 
 #[test]
-fn many_versions_of_a_key_cost_in_proportion() {
+fn the_cost_of_reading_changes_is_proportional_to_the_versions_of_the_key() {
     let in_memory = StorageOptions { memtable_bytes: 1 << 30, ..UNCACHED };
     for (options, is_flushed) in [(UNCACHED, true), (in_memory, false)] {
         let mut member = member_with(options);

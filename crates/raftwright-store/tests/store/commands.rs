@@ -39,7 +39,7 @@ fn a_command_of_a_newer_version_is_not_skipped() {
 }
 
 #[test]
-fn the_example_of_the_tutorial() {
+fn the_tutorial_example_gives_the_documented_output() {
     let mut store = Store::default();
     assert_eq!(apply(&mut store, b"I like beer.", true), (Bytes::new(), vec![]));
     let count = apply(&mut store, b"count", true);
@@ -70,7 +70,7 @@ fn the_limit_on_memory_is_kept() {
 }
 
 #[test]
-fn only_exact_words_are_commands() {
+fn only_exact_matches_of_count_and_print_are_commands() {
     let mut store = Store::default();
     for message in ["counts", "Count", " count", "count ", "count\n", "print.", "PRINT", ""] {
         let applied = apply(&mut store, message.as_bytes(), true);
@@ -80,7 +80,7 @@ fn only_exact_words_are_commands() {
 }
 
 #[test]
-fn unwanted_lines_are_not_rendered_and_the_answer_is_the_same() {
+fn disabling_output_lines_does_not_change_the_response() {
     let mut store = Store::default();
     assert_eq!(apply(&mut store, b"count", false), ("1".into(), vec![]));
     assert_eq!(apply(&mut store, b"print", false), (Bytes::new(), vec![]));
@@ -93,7 +93,7 @@ fn unwanted_lines_are_not_rendered_and_the_answer_is_the_same() {
 /// and different limits would make their states diverge. A limit may therefore be changed only
 /// through a log entry, so that all members switch at the same index.
 #[test]
-fn limits_that_are_equal_on_all_members() {
+fn limits_that_must_match_on_all_members_are_unchanged() {
     assert_eq!((OPS_MAX, KEY_BYTES_MAX), (128, 2 << 20));
     assert_eq!((COMMAND_OPS_MAX, CHANGE_BYTES_MAX), (256, 16 << 20));
     assert_eq!((RECORD_BYTES, ANSWER_BYTES_MAX), (36, 16 << 20));
@@ -152,7 +152,7 @@ fn the_store_is_full_while_it_refuses_puts() {
 }
 
 #[test]
-fn commands_in_a_few_words() {
+fn commands_are_summarized_in_a_few_words() {
     let txn = |txn: Txn| outline(&Command::from(txn).encode());
     assert_eq!(outline(&message(b"I like beer.")), "I like beer.");
     assert_eq!(outline(&message(&"caf\u{e9}".as_bytes()[..4])), "caf");
@@ -168,7 +168,7 @@ fn commands_in_a_few_words() {
 
 /// `outline` may be given only the first bytes of a command.
 #[test]
-fn a_command_may_end_anywhere() {
+fn a_truncated_command_can_be_summarized() {
     let commands = [
         Txn::put("beer", "cold"),
         Txn::cas("beer", Some("cold".into()), "warm"),

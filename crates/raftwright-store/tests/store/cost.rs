@@ -56,7 +56,7 @@ fn a_transaction_that_scans_too_many_keys_is_refused() {
 }
 
 #[test]
-fn many_ranges_wait_for_the_writes_that_may_fill_them() {
+fn admission_of_many_ranges_waits_for_pending_writes_that_could_enlarge_them() {
     let (store, many) = (Store::default(), encoded(compares(128, Test::Exists(true))));
     assert_eq!(store.admits(&many, 100_000), Ok(()));
     assert!(matches!(store.admits(&many, 4 << 20), Err(NotAdmitted::Undecided(_))));

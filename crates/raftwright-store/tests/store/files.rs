@@ -167,7 +167,7 @@ fn run_with_two_members(seed: u64) {
 }
 
 #[test]
-fn stores_with_any_files_answer_like_one_in_memory() {
+fn a_store_on_disk_answers_like_a_store_in_memory() {
     let count = std::env::var("RAFT_STORE_SEEDS")
         .map_or(raftwright_testkit::sample(24), |count| count.parse().unwrap());
     for seed in 0..count {
@@ -207,7 +207,7 @@ fn after_random_commands(seed: u64, count: usize) -> (Member, Store, Chance) {
 }
 
 #[test]
-fn damage_is_an_error_and_never_another_answer() {
+fn corruption_gives_an_error_and_never_a_wrong_answer() {
     let (mut member, oracle, mut chance) = after_random_commands(1, 300);
     let everything = Query::Range(Range::of(Keys::prefix("")));
     let events = Query::Events { keys: Keys::prefix(""), after: oracle.oldest_revision(), skip: 0 };
@@ -345,7 +345,7 @@ fn all_members_repair_different_records_of_one_page_and_different_messages() {
 }
 
 #[test]
-fn a_record_without_an_intact_copy_is_never_made_up_and_is_dropped_once_it_is_dead() {
+fn a_record_without_an_intact_copy_is_unrepairable_until_it_is_overwritten_and_compacted() {
     let mut members = empty_members::<2>();
     apply_to_all(&mut members, [put("lost", "<value>"), put("kept", "other")]);
     members.iter().for_each(|member| corrupt(member, "<value>"));
@@ -521,7 +521,7 @@ fn space_comes_back_after_updates_and_after_a_deletion() {
 }
 
 #[test]
-fn a_member_fetches_what_it_has_missed_and_what_is_damaged() {
+fn catching_up_transfers_only_missing_and_corrupt_files() {
     let mut leader = Member::new(1, SMALL);
     let mut member = Member::new(2, StorageOptions { memtable_bytes: 11_000, ..SMALL });
     let chance = &mut Chance::new(1, 0);
@@ -614,7 +614,7 @@ fn a_transaction_that_may_need_a_corrupt_value_is_not_admitted() {
 }
 
 #[test]
-fn a_rewind_of_files_gives_the_keys_of_one_in_memory() {
+fn a_rewind_on_disk_matches_a_rewind_in_memory() {
     for seed in 0..5 {
         let (mut member, mut oracle, _) = after_random_commands(seed, 250);
         let (oldest, newest) = oracle.restorable_revisions().into_inner();
@@ -629,7 +629,7 @@ fn a_rewind_of_files_gives_the_keys_of_one_in_memory() {
 }
 
 #[test]
-fn an_import_into_files_gives_the_store_of_one_in_memory() {
+fn an_import_on_disk_matches_an_import_in_memory() {
     for (seed, keeps_history) in [(0, true), (1, true), (2, false)] {
         let (mut member, source, _) = after_random_commands(seed, 400);
         let import = |mut map: MapImport| {
@@ -655,7 +655,7 @@ fn an_import_into_files_gives_the_store_of_one_in_memory() {
 }
 
 #[test]
-fn what_the_leader_does_before_it_appends_reads_no_file() {
+fn admission_on_the_leader_reads_no_files() {
     let (mut member, oracle, mut chance) = after_random_commands(3, 300);
     member.restart().unwrap();
     member.store.set_limits(Limits { map_bytes_max: 1, ..Limits::default() });

@@ -47,7 +47,7 @@ fn all() -> Keys {
 }
 
 #[test]
-fn the_default_keeps_an_hour_and_the_last_revisions() {
+fn default_retention_keeps_one_hour_and_the_latest_revisions() {
     let mut store = Store::default();
     (0..150_000).for_each(|_| apply(&mut store, 5, put("k", 40)));
     assert!(!lead(&mut store, 60 * MINUTE));
@@ -57,7 +57,7 @@ fn the_default_keeps_an_hour_and_the_last_revisions() {
 }
 
 #[test]
-fn a_duration_is_kept_with_ten_compactions_in_that_time() {
+fn retention_by_age_compacts_ten_times_per_period() {
     let mut store = store(Retention::of_age(10 * MINUTE), u64::MAX);
     let mut compactions = 0;
     for second in 0..30 * 60 {
@@ -72,7 +72,7 @@ fn a_duration_is_kept_with_ten_compactions_in_that_time() {
 }
 
 #[test]
-fn a_number_of_revisions_is_kept_and_ten_seconds() {
+fn retention_by_revisions_also_keeps_ten_seconds() {
     let mut store = store(Retention::of_revisions(100), u64::MAX);
     (0..999).for_each(|_| apply(&mut store, 0, put("k", 40)));
     assert!(!lead(&mut store, 9999) && lead(&mut store, 10_000));
@@ -80,7 +80,7 @@ fn a_number_of_revisions_is_kept_and_ten_seconds() {
 }
 
 #[test]
-fn the_history_of_a_snapshot_counts_as_new() {
+fn retention_treats_history_restored_from_a_snapshot_as_new() {
     let new = || store(Retention::of_age(MINUTE), u64::MAX);
     let (mut first, mut restored) = (new(), new());
     apply(&mut first, 0, put("k", 40));
@@ -106,7 +106,7 @@ fn the_history_takes_only_its_share_of_the_free_quota() {
 }
 
 #[test]
-fn the_oldest_history_goes_before_a_write_is_refused() {
+fn the_oldest_history_is_compacted_before_a_write_is_rejected() {
     let mut store = store(Retention::MANUAL, 10_000);
     (0..8).for_each(|_| apply(&mut store, 0, put("k", 1000)));
     assert!(!lead(&mut store, u64::MAX / 2));
@@ -142,7 +142,7 @@ fn a_compaction_takes_effect_at_once_and_its_memory_is_freed_in_slices() {
 }
 
 #[test]
-fn held_changes_outlast_their_compaction_only_for_the_watchers() {
+fn held_changes_stay_readable_after_compaction_only_for_watchers() {
     let mut store = Store::default();
     store.hold_changes(1);
     (0..1000).for_each(|_| apply(&mut store, 0, put("k", 100)));

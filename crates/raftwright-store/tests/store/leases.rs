@@ -51,7 +51,7 @@ fn row(key: &str, value: &str, lease: u64) -> (String, String, u64) {
 }
 
 #[test]
-fn the_keys_of_a_lease_end_with_it() {
+fn the_keys_of_a_lease_are_deleted_when_it_expires() {
     let mut store = Store::default();
     let granted = at(&mut store, 100, Command::GrantFixedLease { id: 7, ttl_ms: 1000 });
     assert_eq!(granted, Answer::Changed { revision: 1 });
@@ -103,7 +103,7 @@ fn renewed_in_memory() -> Store {
 }
 
 #[test]
-fn the_log_decides_between_a_late_renewal_and_an_expiry() {
+fn log_order_decides_between_a_late_renewal_and_an_expiry() {
     for is_renewal_first in [false, true] {
         let mut store = renewed_in_memory();
         wake(&mut store, 1500);
@@ -120,7 +120,7 @@ fn the_log_decides_between_a_late_renewal_and_an_expiry() {
 }
 
 #[test]
-fn new_leaders_extend_a_lease_once_for_each_sign_of_life() {
+fn new_leaders_extend_a_lease_at_most_once_per_renewal() {
     let mut store = renewed_in_memory();
     assert_eq!(from_memory(&store, 2, 950, Command::RenewLeases), None);
     let takeover = proposal(&store, 2, 1500).expect("a takeover");
@@ -148,7 +148,7 @@ fn a_leader_that_reloads_its_store_assumes_that_it_has_forgotten_renewals() {
 }
 
 #[test]
-fn an_update_keeps_what_it_does_not_name() {
+fn an_update_keeps_the_value_or_lease_that_it_omits() {
     let mut store = Store::default();
     at(&mut store, 0, Command::GrantLease { id: 7, ttl_ms: 1000 });
     let again = at(&mut store, 0, Command::GrantLease { id: 7, ttl_ms: 1000 });
@@ -180,7 +180,7 @@ fn events_of_a_full_transaction_are_in_the_order_of_its_operations() {
 /// All conditions, including nested ones, are evaluated before any operation runs. A read at an
 /// older revision does not see the transaction's changes.
 #[test]
-fn an_inner_transaction_sees_the_changes_but_not_its_conditions() {
+fn reads_in_a_nested_transaction_see_earlier_changes_but_its_conditions_do_not() {
     let mut store = Store::default();
     at(&mut store, 0, Command::from(Txn::put("a", "old")));
     let get =
@@ -234,7 +234,7 @@ fn inner_transactions_have_a_common_limit() {
 }
 
 #[test]
-fn leases_count_for_the_limit_of_the_map() {
+fn leases_count_toward_the_quota() {
     let mut store = Store::default();
     store.set_limits(Limits { map_bytes_max: 1000, ..Limits::default() });
     let grant = |id| Command::GrantLease { id, ttl_ms: 1000 };

@@ -91,19 +91,19 @@ fn agree_with_the_reference_model(
 }
 
 #[test]
-fn few_keys_and_a_short_history() {
+fn a_small_store_matches_the_reference_model() {
     for seed in seeds(60) {
         let kept = [1, 5, 30][seed as usize % 3];
-        let how = again(seed, "few_keys_and_a_short_history");
+        let how = again(seed, "a_small_store_matches_the_reference_model");
         agree_with_the_reference_model(seed, 20, kept, 150, 5, &how);
     }
 }
 
 #[test]
-fn full_transactions() {
+fn complex_transactions_match_the_reference_model() {
     for seed in seeds(60) {
         let kept = [3, 30, 200][seed as usize % 3];
-        let how = again(seed, "full_transactions");
+        let how = again(seed, "complex_transactions_match_the_reference_model");
         let mut chance = Chance::new(seed, 20);
         let (mut store, mut reference_model) = (keeping(kept), ReferenceModel::new(kept));
         for step in 0..150 {
@@ -127,10 +127,10 @@ fn full_transactions() {
 /// The history is stored in chunks, which it shares with snapshots. Each chunk is limited both in
 /// its number of changes and in bytes.
 #[test]
-fn a_history_of_several_chunks() {
+fn a_history_of_several_chunks_matches_the_reference_model() {
     for seed in seeds(3) {
         let kept = [600, 700, 40][seed as usize % 3];
-        let how = again(seed, "a_history_of_several_chunks");
+        let how = again(seed, "a_history_of_several_chunks_matches_the_reference_model");
         let mut chance = Chance::new(seed, 40);
         let mut store = keeping(kept);
         let mut reference_model = ReferenceModel::new(kept);
@@ -153,7 +153,7 @@ fn a_history_of_several_chunks() {
 }
 
 #[test]
-fn a_tree_of_several_levels() {
+fn a_tree_of_several_levels_grows_and_shrinks_correctly() {
     std::thread::scope(|scope| {
         for seed in seeds(2) {
             scope.spawn(move || grow_and_shrink_a_tree(seed));
@@ -163,7 +163,7 @@ fn a_tree_of_several_levels() {
 
 fn grow_and_shrink_a_tree(seed: u64) {
     let kept = 8;
-    let how = again(seed, "a_tree_of_several_levels");
+    let how = again(seed, "a_tree_of_several_levels_grows_and_shrinks_correctly");
     let mut chance = Chance::new(seed, 12_000);
     let mut store = keeping(kept);
     let mut reference_model = ReferenceModel::new(kept);
@@ -245,7 +245,7 @@ fn get(store: &Store, key: &'static str) -> Option<(Bytes, [u64; 3])> {
 /// The initial revision is 1, and each change creates a new revision. Each record must have the
 /// right `create_revision`, `mod_revision` and version.
 #[test]
-fn revisions_of_a_key() {
+fn each_change_updates_the_revisions_and_version_of_a_key() {
     let mut store = Store::default();
     assert_eq!(store.revision(), 1);
     assert_eq!((put(&mut store, "a", "x"), put(&mut store, "a", "y")), (2, 3));
@@ -459,7 +459,7 @@ fn large_answers_are_shortened() {
 }
 
 #[test]
-fn events_end_with_a_whole_revision() {
+fn an_events_response_ends_at_a_revision_boundary() {
     let mut store = Store::default();
     run(&mut store, Txn::put("a", vec![0; 9 << 20]));
     let puts = ["b", "c"].map(|key| Op::Put(key.into(), vec![0; 4 << 20].into()));
@@ -475,7 +475,7 @@ fn events_end_with_a_whole_revision() {
 /// A response contains whole revisions. After a revision of the maximum size, there is no room for
 /// another one.
 #[test]
-fn events_of_a_full_revision_have_their_own_answer() {
+fn a_revision_of_the_maximum_size_fills_an_events_response() {
     let mut store = Store::default();
     let puts = |last: usize| {
         let sizes = [("a", 0), ("b", last)].map(|(key, size)| (key, vec![0; size]));
@@ -505,7 +505,7 @@ fn a_prefix_ends_before_the_next_one() {
 }
 
 #[test]
-fn commands_as_text() {
+fn commands_are_formatted_as_text() {
     let txn = Txn::cas("beer", Some("warm".into()), "cold");
     let text = Command::from(txn).to_string();
     assert_eq!(text, r#"if "beer" = "warm": put "beer" = "cold"; else: get "beer""#);

@@ -61,7 +61,7 @@ fn a_lease_needs_permission_for_all_its_keys() {
 }
 
 #[test]
-fn messages_are_one_range() {
+fn the_message_log_has_its_own_permission_scope() {
     let message = |text: &'static str| Command::Message(text.into());
     assert!(may("a", "log", message("beer")) && !may("log", "*", message("beer")));
     assert!(!may("a", "log", message("count")) && !may("a", "log", message("print")));

@@ -267,7 +267,7 @@ fn a_flipped_bit_in_any_page_loses_at_most_one_key() {
 }
 
 #[test]
-fn every_key_is_right_or_reported() {
+fn every_salvaged_key_is_correct_or_reported_as_a_loss() {
     let seeds = if std::env::var_os("RAFT_TEST_LONG").is_some() { 300 } else { 12 };
     let mut seen = [false; 6];
     for seed in 0..seeds {

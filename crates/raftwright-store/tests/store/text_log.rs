@@ -63,7 +63,7 @@ fn views_match_a_simple_implementation_and_never_change() {
 }
 
 #[test]
-fn the_layout() {
+fn printed_messages_have_their_line_breaks_escaped() {
     let mut messages = Messages::default();
     assert_eq!(text(&messages.view(u64::MAX)), b"Logs []");
     for message in [&b""[..], b"a\nb", b"c\r\n", b"\\n", b"\xff\x00"] {

@@ -31,7 +31,7 @@ fn copy(store: &Store, keeps_history: bool) -> Store {
 }
 
 #[test]
-fn the_records_of_a_map_give_the_same_map() {
+fn importing_all_records_of_a_store_reproduces_it() {
     for seed in 0..100 {
         let (mut store, mut random) = (Store::default(), Random::new(seed));
         for step in 0..random.below(100) {
@@ -52,7 +52,7 @@ fn the_records_of_a_map_give_the_same_map() {
 }
 
 #[test]
-fn changes_must_follow_from_each_other_after_the_compaction() {
+fn imported_changes_after_the_compacted_revision_must_be_consecutive() {
     let revisions = |compacted, changes: &[[u64; 3]]| {
         import(compacted, changes).ok().map(|store| (store.oldest_revision(), store.revision()))
     };

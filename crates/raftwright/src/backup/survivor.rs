@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_not_be_committed_is_named_by_index() {
+    fn possibly_uncommitted_entries_are_described_by_index() {
         let cases = [(120, 120), (119, 120), (118, 120), (0, 2)];
         let descriptions = cases
             .map(|(committed, last)| describe_uncertain_entries(Index(committed), Index(last)));

@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_of_memory_counts() {
+    fn the_lowest_cgroup_memory_limit_applies() {
         let root = tempfile::tempdir().expect("a directory");
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);

@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unanswered_probes_on_an_open_connection_are_silence() {
+    fn unanswered_probes_count_as_silence_even_on_an_open_connection() {
         let mut prober = Prober::new(Time(0), 1000);
         let mut contacts = [(2, 1), (3, 21)].map(|(id, unanswered)| {
             prober.peers.insert(NodeId(id), Peer { unanswered, ..Peer::default() });

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_join_token_lets_in_as_many_as_it_says() {
+    fn a_join_token_can_be_redeemed_only_as_often_as_allowed() {
         let join_tokens = JoinTokens::default();
         let text = join_tokens.create(Secret::default(), 2, Duration::from_secs(3600));
         let secret = Secret::parse(&text).unwrap();
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_join_token_ends() {
+    fn join_tokens_expire_and_their_number_is_bounded() {
         let join_tokens = JoinTokens::default();
         let secret =
             Secret::parse(&join_tokens.create(Secret::default(), 9, Duration::ZERO)).unwrap();

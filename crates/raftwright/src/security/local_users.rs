@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_of_a_connection_is_known_where_the_system_tells() {
+    fn the_owner_of_a_connection_is_identified_where_the_os_supports_it() {
         for to in ["127.0.0.1:0", "[::1]:0"] {
             let (_dialler, accepted) = connect(to);
             let own = accepted.local_addr().unwrap();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn users_and_groups_are_named() {
+    fn local_users_and_groups_are_parsed_by_name() {
         let group = Group::from_gid(Gid::from_raw(0)).unwrap().unwrap().name;
         let root = LocalUsers::parse(&format!("root, @{group}")).unwrap();
         assert_eq!((root.users.len(), root.groups.len()), (1, 1));

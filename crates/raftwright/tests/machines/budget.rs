@@ -152,7 +152,7 @@ async fn unauthenticated_clients_get_very_little_beyond_spare_memory() {
 }
 
 #[tokio::test]
-async fn silent_connections_delay_nobody_while_descriptors_are_free() {
+async fn idle_connections_cause_no_waits_while_descriptors_are_free() {
     let budget = Budget::new(32 * MIB, 8192);
     let connect = |_| unconstrained(admit(&budget, 1)).now_or_never().expect("no wait");
     let silent: Vec<_> = (0..4000).map(connect).collect();
@@ -161,7 +161,7 @@ async fn silent_connections_delay_nobody_while_descriptors_are_free() {
 }
 
 #[tokio::test]
-async fn a_new_connection_displaces_the_oldest_of_the_largest_crowd() {
+async fn a_new_connection_evicts_the_oldest_of_the_host_with_the_most_connections() {
     let budget = Budget::new(16 * MIB, 256);
     let lone = admit(&budget, 1).await;
     let oldest = admit(&budget, 2).await;
@@ -177,7 +177,7 @@ async fn a_new_connection_displaces_the_oldest_of_the_largest_crowd() {
 }
 
 #[tokio::test]
-async fn clients_leave_descriptors_for_the_log_and_places_for_other_machines() {
+async fn clients_leave_descriptors_for_the_log_and_for_other_hosts() {
     let budget = Budget::new(1 << 30, 1024);
     let mut clients = Vec::new();
     for machine in [1, 2, 3] {

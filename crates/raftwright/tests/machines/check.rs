@@ -68,7 +68,7 @@ fn a_field_that_is_missing_from_the_snapshot_is_found() {
 }
 
 #[test]
-fn a_tidy_that_changes_the_state_is_found() {
+fn a_reclaim_that_changes_the_state_is_found() {
     assert_cause(&find(Flaw::Reclaim), &[Cause::Reclaim]);
 }
 
@@ -80,7 +80,7 @@ fn a_panic_is_reported_with_its_entry() {
 }
 
 #[test]
-fn the_flaws_of_a_database_are_found() {
+fn faulty_restores_and_early_commits_of_a_database_are_found() {
     for (flaw, cause) in [
         (Flaw::RestoreKeepsKeys, Cause::Restore),
         (Flaw::RestoreKeepsHigherToken, Cause::Restore),

@@ -65,7 +65,7 @@ fn a_member_that_is_cut_off_learns_nothing_until_the_partition_heals() {
 }
 
 #[test]
-fn a_lease_of_an_hour_ends_when_the_test_advances_the_time() {
+fn a_one_hour_lease_expires_when_the_test_advances_the_time() {
     let mut cluster = Cluster::start(Leases::correct);
     take(cluster.node(0), 1);
     cluster.advance_time(HOUR / 2);

@@ -185,7 +185,7 @@ fn a_lone_node_with_a_host_name_waits_for_init() {
 }
 
 #[test]
-fn a_repaired_program_applies_the_command_that_failed() {
+fn a_fixed_state_machine_applies_the_command_that_panicked() {
     let port = FreePort::new().expect("a port");
     let address = port.address();
     let directory = tempfile::tempdir().expect("a directory");
@@ -214,7 +214,7 @@ fn a_repaired_program_applies_the_command_that_failed() {
 }
 
 #[test]
-fn the_result_of_a_write_that_timed_out_is_known_to_all_who_have_its_token() {
+fn any_holder_of_the_token_can_query_the_result_of_a_timed_out_write() {
     let port = FreePort::new().expect("a port");
     let (address, gate) = (port.address(), Gate::default());
     let directory = tempfile::tempdir().expect("a directory");

@@ -368,7 +368,7 @@ fn shared_state_is_reported_after_the_first_write_and_is_never_restored() {
 }
 
 #[test]
-fn the_check_blames_the_encoding() {
+fn the_check_reports_encoding_failures_as_codec_errors() {
     let commands: [fn() -> Command; 3] = [
         || Command::PushByPriority(Value::Null),
         || Command::Charge(f64::NAN),

@@ -79,7 +79,7 @@ fn parse_metrics(text: &str) -> BTreeMap<String, (String, f64)> {
 }
 
 #[test]
-fn prometheus_can_read_it() {
+fn metrics_are_valid_prometheus_text() {
     let samples = parse_metrics(&render(example_status()));
     let gauge = |value| ("gauge".to_owned(), value);
     let counter = |value| ("counter".to_owned(), value);
@@ -99,7 +99,7 @@ fn prometheus_can_read_it() {
 }
 
 #[test]
-fn the_histogram_adds_up() {
+fn histogram_buckets_are_cumulative() {
     let samples = parse_metrics(&render(example_status()));
     let bucket = |le: &str| {
         samples[&format!("raft_wal_fsync_duration_seconds_bucket{{le=\"{le}\"}}")].1 as u64
@@ -111,7 +111,7 @@ fn the_histogram_adds_up() {
 }
 
 #[test]
-fn a_server_without_a_cluster_has_figures_too() {
+fn a_server_without_a_cluster_has_metrics_too() {
     let mut status = example_status();
     (status.id, status.leader, status.cluster) = (None, None, None);
     *status.stats = Stats::default();

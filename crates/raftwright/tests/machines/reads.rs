@@ -49,7 +49,7 @@ fn begin_long_read(node: &Node<Leases>) -> mpsc::Sender<()> {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn four_reads_meet_although_their_callers_share_one_thread() {
+async fn reads_from_one_thread_run_concurrently() {
     let cluster = lone_member();
     for consistency in [Consistency::Local, Consistency::Linearizable] {
         let (meeting, mut reads) = (Meeting::default(), JoinSet::new());
@@ -62,7 +62,7 @@ async fn four_reads_meet_although_their_callers_share_one_thread() {
 }
 
 #[test]
-fn a_linearizable_read_does_not_wait_for_one_that_has_begun() {
+fn a_linearizable_read_does_not_wait_for_a_running_read() {
     let cluster = lone_member();
     let _long = begin_long_read(cluster.node(0));
     for _ in 0..3 {
@@ -105,7 +105,7 @@ fn a_panic_in_a_read_reaches_its_caller_and_the_node_goes_on() {
 }
 
 #[test]
-fn no_read_overtakes_a_command_that_waits() {
+fn new_reads_do_not_starve_a_waiting_command() {
     let cluster = lone_member();
     let (node, long) = (cluster.node(0), begin_long_read(cluster.node(0)));
     let write = node.write(take(1));

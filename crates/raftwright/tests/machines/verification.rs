@@ -116,14 +116,14 @@ fn a_wrong_state_stops_until_its_resync(start: fn(Builder, &Path, u64) -> Node<S
 }
 
 #[test]
-fn in_memory() {
+fn a_wrong_state_in_memory_is_resynced() {
     a_wrong_state_stops_until_its_resync(|builder, _, error| {
         builder.start(move || Sum { sum: 0, error, file: PathBuf::new() }).expect("a node")
     });
 }
 
 #[test]
-fn on_disk() {
+fn a_wrong_state_on_disk_is_resynced() {
     a_wrong_state_stops_until_its_resync(|builder, dir, error| {
         let file = dir.join("sum");
         let stored = fs::read(&file).ok().and_then(|bytes| bytes.first_chunk().copied());

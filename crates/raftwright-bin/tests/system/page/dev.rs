@@ -346,7 +346,7 @@ fn the_ring_the_logs_and_the_controls_are_on_one_screen() {
 }
 
 #[test]
-fn only_the_page_itself_puts_keys() {
+fn the_console_can_put_keys_but_other_sites_cannot() {
     let browser = Browser::open();
     let dev = Dev::start();
     attack(&browser, &dev.url);

@@ -128,7 +128,7 @@ fn the_lessons_fit_a_phone_in_dark_colors() {
 }
 
 #[test]
-fn each_press_counts_while_the_picture_moves() {
+fn clicks_during_an_animation_are_not_lost() {
     let browser = Browser::open();
     let learn = Learn::start();
     browser.go(&format!("{}#election", learn.url));

@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_ends_with_the_password_but_not_with_a_change_of_roles() {
+    fn a_token_is_invalidated_by_a_password_change_but_not_by_a_role_change() {
         let (mut users, member) = (alice_and_bob(), member());
         let token = member.issue(&users, "alice", START).unwrap().text;
         replicate(&member, &mut users);

@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_late_and_canceled_call_leaves_the_holder_its_key() {
+    async fn a_late_or_canceled_lock_call_does_not_delete_the_key_of_the_holder() {
         let (_dir, etcd) = crate::services::watch::tests::start().await;
         let name = Bytes::from("l");
         let (held, _) = acquire(&etcd, name.clone(), 0, Bytes::new()).await.unwrap();

@@ -280,7 +280,7 @@ async fn a_watcher_that_misses_changes_is_cancelled() {
 }
 
 #[tokio::test]
-async fn ids_and_future_revisions() {
+async fn watch_ids_are_unique_and_a_watch_can_start_at_a_future_revision() {
     let (_dir, etcd) = start().await;
     let mut client = Client::new(&etcd);
     let (first, revision) = client.create(all_keys(0)).await;
@@ -339,7 +339,7 @@ async fn progress_is_not_older_than_a_write_that_the_feed_has_yet_to_read() {
 /// A watcher still receives changes that are compacted before the feed has read them. The test
 /// forces this order by blocking the feed's thread during the writes and the compaction.
 #[tokio::test]
-async fn a_compaction_does_not_overtake_the_feed() {
+async fn watchers_receive_changes_that_are_compacted_before_the_feed_reads_them() {
     let (_dir, etcd) = start().await;
     let mut client = Client::new(&etcd);
     client.create(all_keys(0)).await;

@@ -132,7 +132,7 @@ fn use_again(disk: &RealDisk, before: Copies, so_far: u64) -> u64 {
 }
 
 #[test]
-fn one_copy_of_a_header_is_sound_whatever_fails_in_a_row() {
+fn one_header_copy_stays_valid_after_any_sequence_of_failures() {
     let directory = tempfile::tempdir().unwrap();
     let disk = RealDisk::open(directory.path()).unwrap();
     let (zeros, dirty) = ([[0; PAGE_BYTES]; 2], [false; 2]);

@@ -43,14 +43,14 @@ fn dials_at_once(lasted: u64, redial: Redial) -> bool {
 }
 
 #[test]
-fn a_connection_that_lasted_is_dialled_again_at_once() {
+fn a_long_lived_connection_is_redialled_without_backoff() {
     assert!(dials_at_once(BACKOFF_MAX, Redial::Immediately));
     assert!(!dials_at_once(BACKOFF_MAX - 1, Redial::Immediately));
     assert!(!dials_at_once(BACKOFF_MAX, Redial::AfterBackoff));
 }
 
 #[test]
-fn an_unwanted_peer_is_neither_dialled_nor_greeted() {
+fn removing_a_peer_cancels_its_dial_and_closes_its_connection() {
     let mut dials = Dials::new(PeerIdentity::default(), Protocols::OURS, 1000, 7);
     let mut out = Vec::new();
     let now = Time(0);
@@ -65,7 +65,7 @@ fn an_unwanted_peer_is_neither_dialled_nor_greeted() {
 }
 
 #[test]
-fn a_server_without_the_key_of_its_directory_gets_nothing() {
+fn a_server_without_the_key_of_its_incarnation_is_not_identified() {
     let own = PeerIdentity::default();
     let incarnation = incarnation_of_key(&[7; 32]);
     for (key, accepted) in [(Some(incarnation), true), (Some(5), false), (None, false)] {

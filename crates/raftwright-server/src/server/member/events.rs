@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_members_are_sentences() {
+    fn membership_changes_are_described_in_words() {
         let mut all = membership(&[1, 2, 3]);
         assert_eq!(describe_membership(&all), "the voters are n1, n2, n3");
         let learner = membership(&[4]).members;
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_are_sentences() {
+    fn votes_are_described_in_words() {
         let said = |refusal, pre| {
             let response = VoteResponse { term: Term(3), refusal };
             let message = if pre {

@@ -8,7 +8,7 @@ use raftwright_protocol::{Answer, Changed, MemberChange, MemberName, Outcome, Re
 use super::fixture::{Fixture, TIMEOUT};
 
 #[test]
-fn a_membership_change_keeps_its_name() {
+fn a_retried_membership_change_keeps_its_request_id() {
     let mut fixture = Fixture::new(2);
     fixture.submit(1, Op::Change(MemberChange::Add(":9993".into())));
     fixture.submit(2, Op::Change(MemberChange::Remove(MemberName::Address(":9993".into()))));
@@ -45,7 +45,7 @@ fn a_membership_change_has_no_timeout_while_the_server_responds() {
 }
 
 #[test]
-fn a_time_limit_of_its_own_also_counts_after_a_delay() {
+fn a_membership_change_with_an_explicit_timeout_expires_at_that_timeout() {
     let mut fixture = Fixture::new(1);
     let op = Op::Change(MemberChange::Add(":9993".into()));
     fixture.step(&|client, now, out| {

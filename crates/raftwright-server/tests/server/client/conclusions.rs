@@ -24,7 +24,7 @@ fn temporary_refusals_are_retried() {
 }
 
 #[test]
-fn a_definite_refusal_ends_not_applied() {
+fn a_definite_rejection_gives_the_outcome_not_applied() {
     let mut fixture = Fixture::writing(1, &[1]);
     fixture.refuse(Outcome::NotApplied, Reason::DiskFull);
     let error = fixture.done[&1].as_ref().expect_err("refused");
@@ -32,7 +32,7 @@ fn a_definite_refusal_ends_not_applied() {
 }
 
 #[test]
-fn a_request_stays_unknown_after_one_unknown_attempt() {
+fn the_outcome_stays_unknown_after_one_attempt_with_an_unknown_outcome() {
     for reason in [Reason::DiskFull, Reason::SessionExpired { session: 7 }, Reason::LastMember] {
         // The connection broke.
         let mut fixture = Fixture::writing(2, &[1]);
@@ -88,7 +88,7 @@ fn an_unknown_request_is_applied_if_a_later_attempt_succeeds() {
 }
 
 #[test]
-fn an_unknown_refusal_and_then_waiting_refusals_end_unknown_at_the_timeout() {
+fn temporary_rejections_after_an_unknown_outcome_time_out_as_unknown() {
     let mut fixture = Fixture::writing(1, &[1]);
     fixture.refuse(Outcome::Unknown, Reason::LeaderLost);
     while fixture.done.is_empty() {
@@ -102,7 +102,7 @@ fn an_unknown_refusal_and_then_waiting_refusals_end_unknown_at_the_timeout() {
 }
 
 #[test]
-fn refused_in_every_attempt_ends_not_applied_at_the_timeout() {
+fn a_request_rejected_in_every_attempt_times_out_as_not_applied() {
     let mut fixture = Fixture::writing(1, &[1]);
     while fixture.done.is_empty() {
         fixture.wait(10);
@@ -219,7 +219,7 @@ fn the_most_helpful_error_is_reported() {
 }
 
 #[test]
-fn reads_are_never_unknown() {
+fn reads_never_have_an_unknown_outcome() {
     let mut fixture = Fixture::new(2);
     fixture.submit(1, Op::Send(Request::Members));
     fixture.connect();

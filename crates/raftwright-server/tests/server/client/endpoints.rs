@@ -96,7 +96,7 @@ fn a_read_goes_to_the_next_endpoint_if_one_is_slow() {
 }
 
 #[test]
-fn servers_have_more_time_in_later_rounds() {
+fn the_timeout_per_endpoint_grows_in_later_rounds() {
     let mut fixture = Fixture::new(2);
     fixture.submit(1, read(None));
     let mut left = Vec::new();
@@ -151,7 +151,7 @@ fn writes_in_flight_are_answered_before_a_slow_server_is_left() {
 }
 
 #[test]
-fn a_change_of_members_and_a_long_answer_are_not_interrupted() {
+fn the_client_does_not_switch_endpoints_during_a_membership_change_or_a_long_response() {
     let mut fixture = Fixture::new(2);
     fixture.submit(1, Op::Change(MemberChange::Add(":9993".into())));
     fixture.submit(2, read(None));

@@ -124,7 +124,7 @@ fn a_session_that_cannot_be_opened_ends_the_writes_that_wait_for_it() {
 }
 
 #[test]
-fn the_end_of_a_session() {
+fn ending_a_session_makes_the_next_write_register_a_new_one() {
     let mut fixture = Fixture::new(1);
     fixture.submit(1, Op::EndSession);
     assert!(fixture.done[&1].is_ok(), "there is no session to end");
@@ -190,7 +190,7 @@ fn an_outage_costs_one_session_however_many_writes_fail() {
 }
 
 #[test]
-fn a_client_ends_the_oldest_session_that_it_has_left() {
+fn a_client_with_too_many_abandoned_sessions_ends_the_oldest() {
     let mut fixture = Fixture::writing(1, &[7]);
     for session in 8..=8 + LEFT_SESSIONS_MAX as u64 {
         assert_eq!(fixture.sent.len(), 1);

@@ -72,7 +72,7 @@ fn the_time_runs_in_an_idle_cluster() {
 }
 
 #[test]
-fn the_time_runs_while_entries_always_wait_and_progress_is_slow() {
+fn the_time_advances_while_commits_are_slow_but_continuous() {
     let mut leader = Leader::new();
     leader.write();
     for _ in 0..10 {
@@ -84,7 +84,7 @@ fn the_time_runs_while_entries_always_wait_and_progress_is_slow() {
 }
 
 #[test]
-fn the_time_stands_still_after_a_second_without_a_commit() {
+fn the_time_pauses_after_a_second_without_a_commit() {
     let mut leader = Leader::new();
     leader.wait(300);
     leader.write();
@@ -138,7 +138,7 @@ fn the_time_stands_still_while_the_leader_hands_over() {
 }
 
 #[test]
-fn a_suspended_leader_does_not_count_its_sleep() {
+fn the_time_does_not_include_a_suspension_of_the_leader() {
     let mut leader = Leader::new();
     leader.fixture.now += 60_000;
     leader.fixture.matched(N2, 2);
@@ -150,7 +150,7 @@ fn renewal() -> Request {
 }
 
 #[test]
-fn a_response_from_memory_waits_for_a_quorum_and_so_does_the_time() {
+fn a_response_from_memory_and_the_time_both_wait_for_a_quorum() {
     let mut leader = Leader::new();
     let client = leader.fixture.ask(renewal());
     leader.wait(2500);

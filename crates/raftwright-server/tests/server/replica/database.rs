@@ -187,7 +187,7 @@ fn committed_leader() -> (Data, Fixture) {
 }
 
 #[test]
-fn many_bytes_are_committed_before_the_second_is_over() {
+fn the_database_commits_early_when_the_byte_limit_is_reached() {
     let data = Data::of_cluster(9);
     let machine = data.load(&RecoveredLog::default()).expect("a new database");
     let mut fixture = Fixture::of(machine, Limits { commit_bytes: 1500, ..Limits::default() });
@@ -242,7 +242,7 @@ fn half_of_a_failed_command_is_never_committed() {
 }
 
 #[test]
-fn no_client_reads_what_a_failed_commit_has_left() {
+fn clients_cannot_read_the_state_after_a_failed_commit() {
     let (data, mut fixture) = leader();
     data.tally.is_disk_full.store(true, Ordering::Relaxed);
     fixture.now += 1000;
@@ -264,7 +264,7 @@ fn the_program_does_not_read_what_a_failed_command_or_commit_has_left() {
 }
 
 #[test]
-fn a_start_continues_after_the_commit_with_the_stored_answers() {
+fn a_restart_resumes_from_the_last_commit_with_its_stored_responses() {
     let (data, fixture) = committed_leader();
     let machine = data.load(&log(3, 5, 1)).expect("a database that fits");
     assert_eq!((machine.applied(), machine.query(b"")), (Index(3), 1_u64.encode().unwrap()));
@@ -273,7 +273,7 @@ fn a_start_continues_after_the_commit_with_the_stored_answers() {
 }
 
 #[test]
-fn a_database_that_does_not_fit_is_refused() {
+fn a_database_that_does_not_match_the_log_is_rejected() {
     let (data, _) = committed_leader();
     let mismatch = |data: &Data, log| match data.load(&log) {
         Err(LoadError::Mismatch(mismatch)) => mismatch,
@@ -291,7 +291,7 @@ fn a_database_that_does_not_fit_is_refused() {
 }
 
 #[test]
-fn the_file_of_a_backup_is_kept_for_a_minute() {
+fn a_requested_snapshot_file_is_kept_for_a_minute() {
     let (data, mut fixture) = committed_leader();
     let origin = fixture.ask(Request::Snapshot);
     fixture.write_file(&data);
@@ -307,7 +307,7 @@ fn the_file_of_a_backup_is_kept_for_a_minute() {
 }
 
 #[test]
-fn a_file_and_the_log_after_it_are_kept_until_the_peer_has_it() {
+fn a_snapshot_file_and_the_following_log_are_kept_until_the_peer_installs_it() {
     let (data, mut fixture) = committed_leader();
     fixture.step(vec![call(|replica, now| replica.handle_compacted(now, THIRD))]);
     fixture.step(vec![call(|replica, _| assert!(!replica.prepare_snapshot_to_send()))]);
@@ -350,7 +350,7 @@ fn receiver() -> (Data, Fixture) {
 }
 
 #[test]
-fn a_snapshot_enters_the_database_when_the_log_continues_from_it() {
+fn a_received_snapshot_is_committed_to_the_database_only_after_the_log_is_reset() {
     let (data, mut fixture) = receiver();
     let origin = fixture.ask(read(Consistency::Local));
     assert_eq!((fixture.answer(origin), data.tally.last_commit()), (None, None));

@@ -47,7 +47,7 @@ fn hear_written(fixture: &mut Fixture, from: NodeId, at: LogId) -> Index {
 }
 
 #[test]
-fn the_reply_to_a_forwarded_write_commits_what_the_follower_has_of_that_term() {
+fn the_reply_to_a_forwarded_write_advances_the_commit_index_of_the_follower() {
     let mut fixture = Fixture::new();
     fixture.follow(LogId::default(), &[(Kind::NOOP, b"")], 0);
     for (from, term) in [(N2, 1), (N2, 3), (N3, 2)] {
@@ -168,7 +168,7 @@ fn a_refused_transfer_may_still_take_place_later() {
 }
 
 #[test]
-fn one_transfer_is_possible_in_two_election_timeouts() {
+fn at_most_one_transfer_starts_per_two_election_timeouts() {
     let mut fixture = Fixture::leading();
     let transfer = || Request::Transfer { to: Some(":9992".into()) };
     let first = fixture.ask(transfer());
@@ -192,7 +192,7 @@ fn one_transfer_is_possible_in_two_election_timeouts() {
 }
 
 #[test]
-fn a_transfer_to_another_member_than_the_first_is_refused() {
+fn a_concurrent_transfer_to_a_different_member_is_rejected() {
     let mut fixture = Fixture::leading();
     let [first, second] =
         [":9993", ":9992"].map(|to| fixture.ask(Request::Transfer { to: Some(to.into()) }));

@@ -82,7 +82,7 @@ fn a_follower_answers_a_read_after_it_applied_the_read_index() {
 }
 
 #[test]
-fn a_read_for_changes_waits_until_there_is_some_or_its_time_is_over() {
+fn a_waiting_read_returns_on_a_change_or_at_its_timeout() {
     let mut fixture = Fixture::leading();
     let session = fixture.session();
     let origin = fixture.ask(wait(0));

@@ -35,7 +35,7 @@ fn ask_many(fixture: &mut Fixture) -> (Vec<Origin>, Vec<SlowQuery>) {
 }
 
 #[test]
-fn commands_go_on_and_the_answer_names_the_state_of_its_view() {
+fn a_slow_query_does_not_block_commands_and_reports_the_index_of_its_view() {
     let mut fixture = Fixture::leading();
     let session = fixture.session();
     let origin = fixture.ask(slow("slow"));
@@ -73,7 +73,7 @@ fn further_queries_wait_in_their_order() {
 }
 
 #[test]
-fn a_closed_connection_gets_no_answer_and_its_threads_stay_busy() {
+fn queries_of_a_closed_connection_get_no_answer_and_hold_their_threads_until_done() {
     let mut fixture = Fixture::new();
     let (origins, mut running) = ask_many(&mut fixture);
     fixture.step(vec![call(|replica, now| replica.drop_requests_of_connection(now, 7))]);

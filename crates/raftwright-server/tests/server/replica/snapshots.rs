@@ -494,7 +494,7 @@ fn a_follower_drops_entries_that_add_data_only_while_it_reclaims_the_space_for_t
 }
 
 #[test]
-fn the_log_is_kept_in_proportion_to_the_files_unless_a_member_is_away() {
+fn log_retention_is_proportional_to_the_state_size_unless_a_member_is_down() {
     let mut leader = FileLeader::new();
     for (files, keep, spare) in [(4096, 64, 256), (200, 25, 50), (0, 8, 16)] {
         let Compaction { keep_bytes, spare_bytes, .. } = leader.checkpoint(files * MIB);
@@ -505,7 +505,7 @@ fn the_log_is_kept_in_proportion_to_the_files_unless_a_member_is_away() {
 }
 
 #[test]
-fn the_log_gives_up_what_it_retains_before_the_reserve_is_reached() {
+fn retained_log_entries_are_dropped_before_free_space_reaches_the_reserve() {
     let mut leader = FileLeader::new();
     leader.set_space(1000 * MIB, 10 * MIB);
     let through = leader.checkpoint(0).through;
@@ -521,7 +521,7 @@ fn the_log_gives_up_what_it_retains_before_the_reserve_is_reached() {
 }
 
 #[test]
-fn log_growth_triggers_each_checkpoint_at_another_size() {
+fn the_log_size_that_triggers_a_checkpoint_is_randomized() {
     let mut leader = FileLeader::new();
     let mut sizes = BTreeSet::new();
     for _ in 0..20 {
@@ -535,7 +535,7 @@ fn log_growth_triggers_each_checkpoint_at_another_size() {
 }
 
 #[test]
-fn a_wanted_checkpoint_is_delayed_by_a_random_number_of_entries() {
+fn a_requested_checkpoint_is_delayed_by_a_random_number_of_entries() {
     let mut leader = FileLeader::new();
     let mut delays = BTreeSet::new();
     for _ in 0..10 {
@@ -548,7 +548,7 @@ fn a_wanted_checkpoint_is_delayed_by_a_random_number_of_entries() {
 }
 
 #[test]
-fn a_wanted_checkpoint_does_not_wait_for_entries_that_never_come() {
+fn a_requested_checkpoint_is_taken_after_a_timeout_if_no_entries_arrive() {
     let mut leader = FileLeader::new();
     assert!(!(0..100).any(|_| leader.apply(b"data")));
     assert!(!leader.apply(b""));

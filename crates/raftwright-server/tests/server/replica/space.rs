@@ -96,7 +96,7 @@ fn the_reserve_is_only_for_ending_sessions() {
 }
 
 #[test]
-fn the_leader_names_the_full_disks_exactly_while_it_refuses_writes() {
+fn the_leader_reports_full_disks_exactly_while_it_rejects_writes() {
     // `little` is enough for the reserve and a small entry, but not for every possible lease
     // renewal.
     let (little, enough) = (Limits::default().reserved_log_bytes + 1000, 1 << 30);

@@ -93,7 +93,7 @@ fn a_new_command_is_refused_until_the_upgrade_is_finished() {
 }
 
 #[test]
-fn a_leader_with_the_older_program_is_not_asked_to_finish_the_upgrade() {
+fn finish_upgrade_is_not_forwarded_to_a_leader_with_an_older_version() {
     let mut fixture = new_program();
     fixture.step(vec![link(N2, true)]);
     fixture.follow(LogId::default(), &[(Kind::NOOP, b"")], 1);
@@ -107,7 +107,7 @@ fn a_leader_with_the_older_program_is_not_asked_to_finish_the_upgrade() {
 }
 
 #[test]
-fn a_format_of_a_newer_program_stops_a_member_and_names_the_program() {
+fn an_unknown_format_stops_a_member_and_the_error_names_the_required_version() {
     let mut fixture = new_program();
     let newer = FormatChange { version: NEW + 1, program: "9.9.9".into() }.encode();
     fixture.follow(LogId::default(), &[(Kind::NOOP, b""), (Kind::FORMAT, &newer)], 2);

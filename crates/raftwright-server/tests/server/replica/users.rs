@@ -92,7 +92,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_user_does_what_the_roles_allow() {
+fn roles_determine_what_a_user_may_do() {
     let mut cluster = Cluster::new();
     let alice = UserId::of_certificate(ALICE);
     let origin = cluster.ask(alice, Request::Register { one_shot: false });
@@ -113,7 +113,7 @@ fn a_user_does_what_the_roles_allow() {
 }
 
 #[test]
-fn only_administrators_administer() {
+fn administrative_requests_need_an_administrator() {
     let mut cluster = Cluster::new();
     let alice = UserId::of_certificate(ALICE);
     cluster.administer(set_role(true, true));
@@ -156,7 +156,7 @@ fn only_administrators_administer() {
 /// The leader accepts the write, because the user keeps the permission until the revocation in the
 /// preceding entry is applied. The write must then be denied when it is applied.
 #[test]
-fn a_revocation_holds_for_all_writes_after_it() {
+fn a_revocation_applies_to_all_later_writes_in_the_log() {
     let mut cluster = Cluster::new();
     let alice = UserId::of_certificate(ALICE);
     cluster.administer(set_role(true, true));
@@ -179,7 +179,7 @@ fn a_revocation_holds_for_all_writes_after_it() {
 }
 
 #[test]
-fn without_a_login_a_client_writes_until_logins_are_required() {
+fn anonymous_writes_are_allowed_until_authentication_is_enabled() {
     let mut cluster = Cluster::new();
     let session = cluster.session_of(UserId::ANONYMOUS);
     let origin = cluster.ask(UserId::ANONYMOUS, write(session, 1, b"x"));

@@ -91,7 +91,7 @@ fn committed(fixture: &mut Fixture, origin: Origin) -> Option<Answer> {
 }
 
 #[test]
-fn the_answer_never_applied_requires_a_commit() {
+fn a_write_is_reported_as_never_applied_only_after_its_withdrawal_commits() {
     let mut fixture = Fixture::leading();
     let session = fixture.session();
     let asked = fixture.ask(result(session, 1));
@@ -121,7 +121,7 @@ fn the_answer_never_applied_requires_a_commit() {
 }
 
 #[test]
-fn a_request_before_the_question_in_the_log_is_reported_as_applied() {
+fn a_write_that_precedes_its_result_query_in_the_log_is_reported_as_applied() {
     let mut fixture = Fixture::leading();
     let session = fixture.session();
     // The write is not committed yet.

@@ -27,7 +27,7 @@ fn a_write_is_answered_only_after_it_is_committed_and_applied() {
 }
 
 #[test]
-fn writes_of_one_call_are_one_batch_and_one_operation() {
+fn writes_in_one_step_share_one_disk_write_and_one_append_message() {
     let mut fixture = Fixture::leading();
     let session = fixture.session();
     let events = (1..=20).map(|sequence| fixture.asked(write(session, sequence, b"a")).0).collect();

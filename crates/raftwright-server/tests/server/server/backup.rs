@@ -189,7 +189,7 @@ impl Cluster {
 }
 
 #[test]
-fn the_first_configuration_needs_a_majority_and_no_forgotten_key() {
+fn the_first_backup_configuration_needs_a_majority_and_must_not_drop_a_key() {
     for (locals, config, refusal) in [
         (["a", "a", "b"], "a/", ""),
         (["-", "a/k", "a/k"], "a/k", ""),
@@ -244,7 +244,7 @@ fn missing_settings_turn_off_neither_the_backup_nor_its_encryption() {
 }
 
 #[test]
-fn a_copy_with_its_own_target_never_sees_the_target_of_the_original() {
+fn a_copy_with_its_own_target_never_uses_the_target_of_the_original() {
     let mut cluster = Cluster::with_backup();
     cluster.net.kill(":3");
     (0..2).for_each(|at| cluster.launch(at, "staging/k"));
@@ -269,7 +269,7 @@ fn a_copy_with_its_own_target_never_sees_the_target_of_the_original() {
 }
 
 #[test]
-fn a_new_leader_that_cannot_upload_gets_no_view_and_hands_over() {
+fn a_new_leader_that_cannot_upload_transfers_leadership() {
     for text in ["a/k", "-", "off", "a", "a/other"] {
         let mut cluster = Cluster::with_backup();
         cluster.restart(2, text);
@@ -286,7 +286,7 @@ fn a_new_leader_that_cannot_upload_gets_no_view_and_hands_over() {
 }
 
 #[test]
-fn a_check_from_before_the_first_verified_point_does_not_count() {
+fn a_target_check_from_before_the_first_verified_point_is_ignored() {
     let mut cluster = Cluster::start(["a/k"; 3]);
     cluster.lead(0);
     (0..3).for_each(|at| cluster.check(at, true));
@@ -327,7 +327,7 @@ fn an_outage_for_all_members_causes_no_transfers() {
 }
 
 #[test]
-fn keep_alives_and_the_entries_of_the_leader_are_no_changes() {
+fn keep_alives_and_internal_entries_do_not_count_as_changes() {
     let mut cluster = Cluster::with_backup();
     let before = cluster.view().expect("a view").last_change;
     cluster.write("renew");

@@ -73,7 +73,7 @@ pub(super) fn grown() -> Net {
 }
 
 #[test]
-fn members_keep_the_last_data_of_each_other() {
+fn members_remember_the_member_data_of_a_peer_that_is_down() {
     let mut net = Net::default();
     for (incarnation, address) in (1..).zip([A, B, C]) {
         let member_data = [("at".into(), address.into())].into();
@@ -156,7 +156,7 @@ fn a_server_that_joins_creates_no_cluster() {
 
 /// The `Init` request arrives before the other members have connected to the server.
 #[test]
-fn a_first_server_that_lost_its_data_creates_no_second_cluster() {
+fn a_wiped_bootstrap_server_does_not_create_a_second_cluster() {
     let mut net = grown();
     lose_data(&mut net, A, &[A]);
     let answer = ask(&mut net, A, Request::Init);
@@ -171,7 +171,7 @@ fn a_first_server_that_lost_its_data_creates_no_second_cluster() {
 }
 
 #[test]
-fn a_member_with_another_secret_stops_the_creation_while_it_dials() {
+fn init_is_rejected_while_a_member_with_another_secret_is_dialling() {
     let mut net = Net::default();
     net.start(settings(A, &[A]), 1);
     let (now, by) = (net.now, String::from("192.0.2.2"));
@@ -201,7 +201,7 @@ fn two_clusters_with_one_address_report_each_other() {
 }
 
 #[test]
-fn an_empty_server_is_advised_by_the_current_members() {
+fn the_hint_for_an_empty_server_follows_the_current_membership() {
     let mut net = grown();
     // `C` is not an initial member, but was added later.
     lose_data(&mut net, C, &[A, B]);
@@ -227,7 +227,7 @@ pub(super) fn serves(net: &mut Net, address: &str) -> bool {
 }
 
 #[test]
-fn with_the_state_new_a_reachable_server_first_listens_for_three_timeouts() {
+fn with_cluster_state_new_a_reachable_server_waits_three_timeouts_before_bootstrap() {
     let mut net = Net::default();
     start_new(&mut net, A);
     start_new(&mut net, ":1");
@@ -238,7 +238,7 @@ fn with_the_state_new_a_reachable_server_first_listens_for_three_timeouts() {
 }
 
 #[test]
-fn with_the_state_new_a_server_creates_no_cluster_after_a_former_peer_has_dialled() {
+fn with_cluster_state_new_a_server_does_not_bootstrap_after_a_former_peer_has_dialled() {
     let mut net = grown();
     start_new(&mut net, A);
     net.run(2 * T);
@@ -283,7 +283,7 @@ fn with_the_state_existing_servers_create_no_cluster() {
 }
 
 #[test]
-fn an_initial_member_may_say_existing_unless_it_has_lost_its_data() {
+fn an_initial_member_may_use_cluster_state_existing_unless_it_has_lost_its_data() {
     use ClusterState::{Existing, New};
     let with =
         |state, address| Settings { cluster_state: Some(state), ..settings(address, &[A, B, C]) };

@@ -204,7 +204,7 @@ fn a_cluster_of_one_member_is_stored_before_it_starts() {
 }
 
 #[test]
-fn a_server_that_meets_another_list_warns_and_keeps_waiting() {
+fn a_server_that_sees_a_different_member_list_warns_and_keeps_waiting() {
     let (mut server, dial) = initial_member();
     server.handle_dial_result(Time(0), dial, Ok((GUEST, NO_KEY)));
     server.handle_frames(Time(0), GUEST, vec![welcome(2)], 0);
@@ -355,7 +355,7 @@ fn another_server_at_the_address_of_a_peer_cannot_remove_a_member() {
 }
 
 #[test]
-fn the_only_voter_yields_only_to_an_unknown_member_that_has_the_log() {
+fn a_sole_voter_is_superseded_only_by_an_unknown_member_that_has_the_log() {
     for (recorded_at, yields) in [(Index(0), false), (Index(8), true)] {
         let mut server = member(&settings(":1", &[]), identity(&[":1"]), Time(0));
         let Frame::Welcome(mut answer) = welcome(2) else { panic!("a welcome") };
@@ -443,7 +443,7 @@ fn a_segment_that_could_not_be_made_is_tried_again_from_time_to_time() {
 }
 
 #[test]
-fn requests_of_the_own_process_are_answered() {
+fn in_process_requests_are_answered() {
     let settings = settings(":1", &[":1", ":2"]);
     let mut server = member(&settings, identity(&[":1", ":2"]), Time(0));
     take(&mut server);
@@ -479,7 +479,7 @@ fn a_member_without_requests_in_progress_stops_at_once() {
 /// A server may be added to or removed from a cluster while it is shutting down. It stores the
 /// change for its next startup, and then exits.
 #[test]
-fn a_stopping_server_stores_its_new_role_and_ends() {
+fn a_stopping_server_stores_its_admission_or_removal_and_exits() {
     let mut admitted = readmitted();
     admitted.stop(Time(1));
     admitted.handle_frames(Time(1), GUEST, vec![admit(10)], 0);

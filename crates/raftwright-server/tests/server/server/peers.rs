@@ -116,7 +116,7 @@ fn clones_of_a_majority_neither_serve_nor_disturb_the_originals() {
 }
 
 #[test]
-fn a_clone_does_not_stand_in_for_an_original_that_is_down() {
+fn a_clone_is_not_accepted_while_the_original_is_down() {
     let mut cluster = Cluster::new();
     cluster.net.kill(":2");
     cluster.net.kill(":3");
@@ -160,7 +160,7 @@ fn a_rolled_back_member_is_rejected_until_its_newest_directory_returns() {
 }
 
 #[test]
-fn a_copy_from_a_drill_cannot_keep_intact_members_from_voting() {
+fn a_copy_from_a_recovery_drill_cannot_stop_intact_members_from_voting() {
     let mut cluster = Cluster::new();
     let real = [(":1", "real1"), (":2", "real2"), (":3", "real3")];
     real.iter().for_each(|(address, copy)| cluster.copy(address, copy));

@@ -277,7 +277,7 @@ fn the_target_is_not_needed_while_an_initial_member_has_data_or_is_absent() {
 }
 
 #[test]
-fn no_entrance_creates_a_cluster_before_the_target_is_known_to_be_empty() {
+fn no_bootstrap_path_creates_a_cluster_before_the_backup_target_is_known_to_be_empty() {
     for (size, state) in [(3, None), (1, Some(ClusterState::New)), (1, None)] {
         for target in [Target::Empty, Target::Backup] {
             let mut world = World::new(1, size, Target::Unreachable);

@@ -128,7 +128,7 @@ fn meet(since_ms: Option<u64>, from: PeerIdentity, name: &str) -> Effect {
 }
 
 #[test]
-fn a_predecessor_wins_only_if_it_has_served_all_along() {
+fn a_predecessor_supersedes_a_restored_cluster_only_if_it_served_continuously() {
     let served = |from: u64, until: u64, has_quorum| {
         Some(Service { from_ms: from * T, until_ms: until * T, has_quorum })
     };
@@ -156,7 +156,7 @@ fn a_predecessor_wins_only_if_it_has_served_all_along() {
 }
 
 #[test]
-fn of_other_clusters_only_an_earlier_restore_of_the_same_data_is_superseded() {
+fn among_sibling_clusters_only_an_earlier_restore_is_superseded() {
     for (lineage, expected) in [
         (restored(Some(10)), Effect::DialerStops),
         (restored(Some(90)), Effect::DialerContinues),

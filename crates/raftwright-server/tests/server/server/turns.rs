@@ -200,7 +200,7 @@ fn a_light_client_never_waits_and_greedy_ones_get_equal_shares() {
 }
 
 #[test]
-fn each_commit_is_full_beside_a_light_client_however_long_it_takes() {
+fn batches_stay_full_beside_a_light_client_at_any_commit_latency() {
     let limits = ClientLimits::default();
     for commit_ms in [0, 5, 100] {
         let mut leader = Leader::leading(limits);
@@ -218,7 +218,7 @@ fn each_commit_is_full_beside_a_light_client_however_long_it_takes() {
 }
 
 #[test]
-fn large_requests_get_the_same_units_as_small_ones() {
+fn fair_queuing_charges_requests_by_size() {
     let mut leader = Leader::leading(ClientLimits { shared_max: 4096, ..ClientLimits::default() });
     (5..8).for_each(|id| leader.connect(id));
     leader.ask(5, 4096 + 16, &write());
@@ -284,7 +284,7 @@ fn forward(client: u64) -> impl Fn(u64) -> Frame {
 }
 
 #[test]
-fn forwarded_requests_of_many_clients_have_a_common_limit() {
+fn forwarded_requests_of_many_clients_share_one_limit() {
     let mut leader = Leader::leading(ClientLimits { shared_max: 48, ..ClientLimits::default() });
     let now = leader.now;
     // Connect twice, to check that the requests of a lost connection no longer count toward the
@@ -368,7 +368,7 @@ fn clients_that_read_no_answers_do_not_affect_the_others() {
 }
 
 #[test]
-fn a_ping_before_the_hello_does_not_upset_the_count_of_unread_answers() {
+fn a_ping_before_the_hello_does_not_skew_the_accounting_of_unread_responses() {
     let mut leader = Leader::leading(ClientLimits::default());
     let id = ConnectionId(10);
     leader.server.handle_inbound_connection(leader.now, id, NO_KEY);
@@ -496,7 +496,7 @@ impl Inside {
 }
 
 #[test]
-fn a_greedy_local_client_does_not_delay_a_polite_one() {
+fn a_busy_local_client_does_not_delay_a_light_one() {
     let mut inside = Inside::new();
     (0..5000).for_each(|_| _ = inside.write(1, "greedy"));
     assert!(inside.step().len() < 5000);
@@ -527,7 +527,7 @@ fn a_client_has_one_costly_command_in_the_log() {
 }
 
 #[test]
-fn a_client_gets_few_costly_commands_past_a_busy_state_machine() {
+fn costly_commands_of_a_client_are_limited_while_the_state_machine_is_busy() {
     let mut inside = Inside::new();
     inside.write(2, "slow");
     inside.step();

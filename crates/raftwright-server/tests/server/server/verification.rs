@@ -251,7 +251,7 @@ fn a_recovery_warns_of_a_state_that_was_outvoted() {
 }
 
 #[test]
-fn without_a_majority_there_is_only_an_alarm() {
+fn without_a_majority_hash_members_only_raise_an_alarm() {
     for numbers in [&[7, 8][..], &[7, 8, 9], &[7, 7, 8, 8]] {
         let mut cluster = Cluster::start(numbers, None);
         assert_eq!(cluster.verify(":1"), vec![Differs; numbers.len()]);
@@ -261,7 +261,7 @@ fn without_a_majority_there_is_only_an_alarm() {
 }
 
 #[test]
-fn members_that_do_not_answer_are_named_and_count_for_nobody() {
+fn unresponsive_members_are_reported_and_do_not_count_toward_a_majority() {
     let mut cluster = Cluster::start(&[7, 7, 8, 7, 7], None);
     cluster.net.kill(":4");
     // Make the snapshot thread of member 5 hang.
@@ -278,7 +278,7 @@ fn members_that_do_not_answer_are_named_and_count_for_nobody() {
 }
 
 #[test]
-fn the_leader_compares_by_itself() {
+fn the_leader_verifies_state_hashes_periodically() {
     let mut cluster = Cluster::start(&[7, 8, 7], Some(30 * T));
     assert_eq!(cluster.seen(), [WELL, (false, Some(8)), WELL]);
     cluster.net.run(30 * T);
@@ -286,7 +286,7 @@ fn the_leader_compares_by_itself() {
 }
 
 #[test]
-fn a_single_member_does_not_compare_by_itself() {
+fn a_single_member_does_not_verify_periodically() {
     let mut cluster = Cluster::start(&[7], Some(30 * T));
     let before = cluster.status(":1").last_log_id;
     cluster.net.run(90 * T);
@@ -294,7 +294,7 @@ fn a_single_member_does_not_compare_by_itself() {
 }
 
 #[test]
-fn only_equal_programs_are_compared_and_learners_have_no_vote() {
+fn only_equal_versions_are_compared_and_learners_do_not_count_toward_a_majority() {
     // Each member has a command version and a state hash. The first three members are the voters.
     let verdicts = |members: &[(u32, &str)]| {
         let answer = |(id, (version, hash)): (u64, &(u32, &str))| {
@@ -314,7 +314,7 @@ fn only_equal_programs_are_compared_and_learners_have_no_vote() {
 }
 
 #[test]
-fn a_restored_state_has_one_hash_whichever_program_restored_it() {
+fn the_hash_of_a_restored_state_does_not_depend_on_the_binary_version() {
     let hash = |number, version| {
         let machine = Box::new(Hosted::new(move || Number(number)));
         let machine = Machine::new(machine, Index(0), Membership::default())

@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_is_replaced_and_nothing_else() {
+    fn only_the_authority_header_is_rewritten_in_every_hpack_encoding() {
         let long = |byte| [&[0x7f, 0x81, 1][..], &[byte; 256]].concat();
         let names: [(&[u8], &[u8]); 5] = [
             (b"\x07a:1,b:2", b"\x07XXXXXXX"),

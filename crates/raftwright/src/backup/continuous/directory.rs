@@ -197,7 +197,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn a_backup_leaves_a_fifth_or_as_much_as_it_takes() {
+    fn the_free_space_that_a_backup_leaves_depends_on_volume_and_backup_size() {
         assert_eq!(bytes_to_leave(100 * GIB, 70 * GIB, None, false), 20 * GIB);
         assert_eq!(bytes_to_leave(100 * GIB, 70 * GIB, None, true), 30 * GIB);
         assert_eq!(bytes_to_leave(100 * GIB, GIB, None, false), GIB);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_backups_of_former_clusters_count_but_other_files_do_not() {
+    fn backup_usage_includes_former_clusters_but_not_unrelated_files() {
         let temp = tempfile::tempdir().unwrap();
         let noise = Vec::from_iter((0..1 << 16).map(|_| rand::random::<u8>()));
         for folder in ["00000000000000aa", "00000000000000bb", "photos"] {

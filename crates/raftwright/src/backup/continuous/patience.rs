@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_target_that_has_responded_is_awaited_for_minutes() {
+    fn retries_last_minutes_only_for_a_target_that_has_responded_before() {
         let patience = Patience::default();
         assert!(retries(&patience, Cause::Unreachable, 29));
         assert!(!retries(&patience, Cause::Unreachable, 30));
