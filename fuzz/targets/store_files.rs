@@ -284,7 +284,7 @@ mod tests {
     /// If both entries of each inner page point to the same child, a file of a few kilobytes appears to
     /// contain 2^60 entries.
     #[test]
-    fn a_table_whose_pointers_share_pages_is_damage() {
+    fn a_table_whose_pointers_share_pages_is_corruption() {
         let intact = intact_checkpoint();
         let run = intact.files.iter().find(|it| it.span.is_none()).unwrap();
         for (keys, what) in [(b"bb", "a page is malformed"), (b"ab", "an SSTable is not in order")]

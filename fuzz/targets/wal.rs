@@ -150,7 +150,7 @@ fn look(disk: &Arc<dyn Disk>) -> Result<Inspection, InspectError> {
 fn agree(looked: &Result<Inspection, InspectError>, opened: &Result<(DataDir, Log), OpenError>) {
     match (looked, opened) {
         (Ok(looked), Ok((_, log))) => {
-            assert!(looked.damages.is_empty(), "{:?}", looked.damages);
+            assert!(looked.corruptions.is_empty(), "{:?}", looked.corruptions);
             // An inspection does not read `STARTS`, whereas a startup recreates it if it is
             // corrupt.
             let mut started = RecoveredLog { boot: looked.log.boot, ..log.recovered.clone() };
@@ -158,7 +158,7 @@ fn agree(looked: &Result<Inspection, InspectError>, opened: &Result<(DataDir, Lo
             assert_eq!(looked.log, started);
         }
         (Ok(looked), Err(refused)) if looked.removed_at.is_none() => {
-            let first = looked.damages.first().map(ToString::to_string);
+            let first = looked.corruptions.first().map(ToString::to_string);
             assert_eq!(first, Some(refused.to_string()));
         }
         // If `NODE` is missing, a startup reports unknown files, whereas an inspection reports the

@@ -126,7 +126,7 @@ impl<T: Target> Folder<'_, T> {
         let body = self.read(&number).await?;
         match Manifest::decode(body) {
             Ok(manifest) if (1..1 << 63).contains(&manifest.index) => Ok(manifest),
-            _ => Err(Error::damaged(&self.name_of(&number), "it is not a valid manifest")),
+            _ => Err(Error::corrupt(&self.name_of(&number), "it is not a valid manifest")),
         }
     }
 
@@ -144,7 +144,7 @@ impl<T: Target> Folder<'_, T> {
         let mut body = self.read(&range).await?;
         match LogHeader::decode_length_delimited(&mut body) {
             Ok(header) => Ok((header, body)),
-            Err(error) => Err(Error::damaged(&self.name_of(&range), error)),
+            Err(error) => Err(Error::corrupt(&self.name_of(&range), error)),
         }
     }
 
@@ -155,10 +155,10 @@ impl<T: Target> Folder<'_, T> {
     ) -> Result<(LogHeader, Vec<Entry>), Error> {
         let name = self.name_of(&range);
         let (header, body) = self.log_object(range).await?;
-        let entries = decode_entries(&body).map_err(|error| Error::damaged(&name, error))?;
+        let entries = decode_entries(&body).map_err(|error| Error::corrupt(&name, error))?;
         let found = entries.first().zip(entries.last());
         if found.map(|(first, last)| (first.index, last.index)) != Some((range.first, range.last)) {
-            return Err(Error::damaged(&name, "its entries do not match the range in its name"));
+            return Err(Error::corrupt(&name, "its entries do not match the range in its name"));
         }
         Ok((header, entries))
     }

@@ -86,7 +86,7 @@ pub enum Error {
     Missing(String),
     /// An object is corrupt: its contents differ from what was written under its name.
     #[error("the object {name} is corrupt: {why}")]
-    Damaged {
+    Corrupt {
         /// Name of the object.
         name: String,
         /// What is wrong with the object.
@@ -127,15 +127,15 @@ impl Error {
     /// other objects may be able to provide the same data.
     const fn object(&self) -> Option<&String> {
         match self {
-            Self::Missing(name) | Self::Damaged { name, .. } | Self::OtherKey { name, .. } => {
+            Self::Missing(name) | Self::Corrupt { name, .. } | Self::OtherKey { name, .. } => {
                 Some(name)
             }
             _ => None,
         }
     }
 
-    fn damaged(name: &str, why: impl ToString) -> Self {
-        Self::Damaged { name: name.into(), why: why.to_string() }
+    fn corrupt(name: &str, why: impl ToString) -> Self {
+        Self::Corrupt { name: name.into(), why: why.to_string() }
     }
 
     /// Returns a function that wraps a local error in the message "cannot {doing}: {error}".

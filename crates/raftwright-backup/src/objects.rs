@@ -32,7 +32,7 @@ pub(crate) fn seal(name: &str, body: &[&[u8]]) -> Bytes {
 
 /// Verifies an object that was read under `name`, and returns its body.
 pub(crate) fn open(name: &str, object: &Bytes) -> Result<Bytes, Error> {
-    let corrupt = || Error::damaged(name, "checksum mismatch; the object was modified or renamed");
+    let corrupt = || Error::corrupt(name, "checksum mismatch; the object was modified or renamed");
     let Some((contents, stored)) = object.split_last_chunk::<8>() else { return Err(corrupt()) };
     if u64::from_le_bytes(*stored) != checksum(name, contents) {
         return Err(corrupt());

@@ -454,7 +454,7 @@ impl<'a, T: Target> Restore<'a, T> {
             let name = self.survey.folder.name_of(&number);
             match error.kind() {
                 std::io::ErrorKind::Unsupported => Error::Unsupported(format!("{name}: {error}")),
-                std::io::ErrorKind::InvalidData => Error::damaged(&name, error),
+                std::io::ErrorKind::InvalidData => Error::corrupt(&name, error),
                 _ => Error::cannot("load the checkpoint")(error),
             }
         })?;
@@ -593,7 +593,7 @@ impl<'a, T: Target> Restore<'a, T> {
             && header.digest.is_some_and(|digest| digest != state.replay.digest_after(entries))
         {
             let why = "its log has diverged from the log in the preceding objects";
-            let faults = vec![Error::damaged(&self.survey.folder.name_of(range), why)];
+            let faults = vec![Error::corrupt(&self.survey.folder.name_of(range), why)];
             // It is unknown where the two logs diverged, so only the checkpoint is certain to
             // belong to a single history.
             return Err(RestoreError::Incomplete { faults, last_good: Some(state.checkpoint) });

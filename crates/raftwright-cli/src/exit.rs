@@ -25,7 +25,7 @@ pub enum Exit {
     /// Access was denied.
     Denied = 6,
     /// The data is corrupt, or the state machine failed.
-    Damaged = 7,
+    Corrupt = 7,
     /// A write or an fsync failed, the server cannot listen on its address, or a thread panicked.
     Io = 8,
     /// Another process has locked the data directory.
@@ -69,7 +69,7 @@ impl Exit {
     pub(crate) const fn of_server(class: FailureClass) -> Self {
         match class {
             // A restart would fail in the same way.
-            FailureClass::Damaged | FailureClass::StateMachine => Self::Damaged,
+            FailureClass::Corrupt | FailureClass::StateMachine => Self::Corrupt,
             FailureClass::JoinToken => Self::Denied,
             FailureClass::Disk
             | FailureClass::Directory
@@ -92,7 +92,7 @@ impl Exit {
     /// Returns the exit code for a data directory or log that cannot be read.
     pub(crate) const fn of_log(error: &OpenError) -> Self {
         match error {
-            OpenError::Damaged { .. } => Self::Damaged,
+            OpenError::Corrupt { .. } => Self::Corrupt,
             OpenError::Io { .. } | OpenError::NoSpace { .. } => Self::Io,
             OpenError::Locked { .. } => Self::Locked,
             OpenError::ForeignFiles { .. }
@@ -115,7 +115,7 @@ impl Exit {
             Self::NotSent | Self::Usage => "nothing_sent",
             Self::Unknown | Self::Interrupted => "unknown",
             Self::DataLost => "applied",
-            Self::Damaged | Self::Io | Self::Locked | Self::Identity | Self::UnknownFormat => {
+            Self::Corrupt | Self::Io | Self::Locked | Self::Identity | Self::UnknownFormat => {
                 "failed"
             }
         }

@@ -28,7 +28,7 @@
 //! | `up` | which members a membership change can rely on |
 //! | `reads` | linearizable reads (thesis 6.4) |
 //! | `snapshots` | log compaction (thesis, chapter 5) |
-//! | `damage`, `slowness` | corrupt and slow disks, which the paper does not cover |
+//! | `corruption`, `slowness` | corrupt and slow disks, which the paper does not cover |
 //!
 //! `state/` contains the data structures that the rules work on, and `interface/` contains the
 //! inputs, outputs and messages.

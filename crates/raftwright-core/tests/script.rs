@@ -36,7 +36,7 @@ macro_rules! scripts {
 }
 
 scripts! {
-    damage: accepted_loss, alone, lost_entries, readmission, unknown_end;
+    corruption: accepted_loss, alone, lost_entries, readmission, unknown_end;
     election: basic, candidate_yields, check_quorum,
         cluster_of_five, cluster_of_one, cluster_of_seven, cluster_of_two, first_start,
         granting_redraws_fast_deadline, heartbeats, higher_term_deposes,

@@ -15,7 +15,7 @@ pub enum OpenError {
     /// Data that was durable is corrupt or missing. The log is never silently truncated to fix
     /// this, because the truncated part could contain acknowledged writes.
     #[error("{}: corrupt at byte {offset}: {what}{}", file.display(), affected_indexes(*first, *last))]
-    Damaged {
+    Corrupt {
         /// The corrupt file.
         file: PathBuf,
         /// Byte offset of the corruption, or 0 if it affects the whole file.
@@ -101,9 +101,9 @@ pub(crate) fn io_error(
 }
 
 /// Returns the error for corruption that affects the file `name` as a whole.
-pub(crate) fn damage_error(disk: &dyn Disk, name: &str, what: impl Into<String>) -> OpenError {
+pub(crate) fn corruption_error(disk: &dyn Disk, name: &str, what: impl Into<String>) -> OpenError {
     let (file, what) = (disk.path(name), what.into());
-    OpenError::Damaged { file, offset: 0, what, first: None, last: None }
+    OpenError::Corrupt { file, offset: 0, what, first: None, last: None }
 }
 
 /// A data directory or a snapshot was written for a different state machine than the one that this
@@ -187,7 +187,7 @@ pub enum ReadError {
 pub enum SnapshotError {
     /// The data on disk is corrupt.
     #[error("{}: corrupt at byte {offset}: {what}", file.display())]
-    Damaged {
+    Corrupt {
         /// The corrupt file.
         file: PathBuf,
         /// Byte offset of the corruption, or 0 if it affects the whole file.

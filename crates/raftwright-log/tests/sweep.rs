@@ -19,9 +19,9 @@ use raftwright_log::{
 use raftwright_testkit::log::{MemDisk, holder};
 
 use raftwright_testkit::is_long;
-use raftwright_testkit::log::damage::change::{Change, file_changes, page_changes};
-use raftwright_testkit::log::damage::fixture::{Fixture, fixtures, options};
-use raftwright_testkit::log::damage::layout::{Expected, shown};
+use raftwright_testkit::log::corruption::change::{Change, file_changes, page_changes};
+use raftwright_testkit::log::corruption::fixture::{Fixture, fixtures, options};
+use raftwright_testkit::log::corruption::layout::{Expected, shown};
 use raftwright_testkit::log::format::PAGE;
 use raftwright_testkit::log::model::Model;
 
@@ -83,11 +83,11 @@ fn open(image: &MemDisk) -> Result<(DataDir, Log), OpenError> {
 fn look(image: &MemDisk) -> Result<(RecoveredLog, Shown), String> {
     let disk: Arc<dyn Disk> = Arc::new(image.clone());
     match inspect(&disk, &mut |_| {}) {
-        Ok(found) if found.damages.is_empty() => {
+        Ok(found) if found.corruptions.is_empty() => {
             assert_eq!(found.cut.is_some(), found.log.is_tail_cut);
             Ok((found.log, found.shown))
         }
-        Ok(found) => Err(found.damages[0].to_string()),
+        Ok(found) => Err(found.corruptions[0].to_string()),
         Err(InspectError::Refused(refusal)) => Err(refusal.to_string()),
         Err(error) => Err(error.to_string()),
     }
@@ -129,7 +129,7 @@ fn try_case(fixture: &Fixture, change: &Change, image: &MemDisk) -> &'static str
 }
 
 fn check_refusal(refusal: &OpenError, expected: &Expected) {
-    let OpenError::Damaged { file, offset, first, last, .. } = refusal else {
+    let OpenError::Corrupt { file, offset, first, last, .. } = refusal else {
         panic!("{refusal}");
     };
     let Expected::Refused { files, offset: at, first: from, last: to } = expected else {

@@ -16,8 +16,8 @@ use raftwright_log::{
 };
 
 use raftwright_testkit::is_long;
-use raftwright_testkit::log::damage::change::samples;
-use raftwright_testkit::log::damage::fixture::fixtures;
+use raftwright_testkit::log::corruption::change::samples;
+use raftwright_testkit::log::corruption::fixture::fixtures;
 use raftwright_testkit::log::model::{Model, entries, vote};
 use raftwright_testkit::log::{Crash, MemDisk, Random, open, state_file};
 use raftwright_testkit::system::require;
@@ -136,7 +136,7 @@ fn told(inspection: &Inspection) -> String {
 
 /// Returns the name of the file that an error refers to.
 fn named(error: &OpenError) -> String {
-    let (OpenError::Damaged { file, .. }
+    let (OpenError::Corrupt { file, .. }
     | OpenError::OtherIdentity { file, .. }
     | OpenError::UnknownFormat { file, .. }) = error
     else {
@@ -150,7 +150,9 @@ fn named(error: &OpenError) -> String {
 fn compare(script: &mut Script, dir: &Path, case: &str) -> bool {
     let (out, err) = script.read(dir);
     let refusal = match look(dir) {
-        Ok(mut inspection) if !inspection.damages.is_empty() => inspection.damages.remove(0),
+        Ok(mut inspection) if !inspection.corruptions.is_empty() => {
+            inspection.corruptions.remove(0)
+        }
         Ok(inspection) => {
             assert_eq!((&*out, &*err), (&*told(&inspection), ""), "{case}");
             return true;
@@ -265,7 +267,7 @@ fn both_readers_agree_on_random_directories() {
 }
 
 #[test]
-fn both_readers_refuse_damaged_directories() {
+fn both_readers_refuse_corrupt_directories() {
     for fixture in fixtures().iter().step_by(2) {
         let changes = samples(fixture, if is_long() { 2 } else { 18 });
         let make = |at: usize| {

@@ -77,7 +77,7 @@ pub enum Notice {
         "{_0}; this member will not serve requests, vote or modify its files until a leader \
          repairs it"
     )]
-    Damaged(String),
+    Corrupt(String),
     /// This member's last log write is corrupt, and it may have contained entries that the member
     /// acknowledged.
     #[display(

@@ -200,7 +200,7 @@ probes! {
         "a server restarted from a snapshot and the entries after it",
     SnapshotUnused "snapshot not used"
         "a server skipped a corrupt snapshot at startup and used an older one, or none",
-    SnapshotDamaged "snapshot damaged" "all or part of a snapshot was corrupted",
+    SnapshotCorrupt "snapshot damaged" "all or part of a snapshot was corrupted",
     SnapshotBeside "snapshot written beside damage"
         "a member wrote an intact snapshot although an older one was corrupt",
     RefusedNoSnapshot "refused disk: no snapshot is left"
@@ -388,7 +388,7 @@ probes! {
     SegmentsReused "own segments reused"
         "a member reused its own files and downloaded only part of the leader's checkpoint",
     Scrubbed "files scrubbed" "a member read through its files to check them for corruption",
-    FileDamageFound "state file damaged"
+    FileCorruptionFound "state file damaged"
         "a member found that a file of its store was corrupt or unreadable",
     ReadUnreadable "read refused as unreadable" "a client's read failed because of a corrupt file",
     BlockedByFile "member blocked by a file"
@@ -419,22 +419,22 @@ probes! {
     SegmentGone "segment gone" "a WAL segment file disappeared",
     SegmentReplaced "segment replaced"
         "a WAL segment was replaced with another segment from the same or a different server",
-    BodyDamaged "block body damaged"
+    BodyCorrupted "block body damaged"
         "the body of a WAL block that has later blocks after it was corrupted",
-    HeaderDamaged "block header damaged" "the header of a WAL block was corrupted",
-    SegmentDamaged "segment header damaged"
+    HeaderCorrupted "block header damaged" "the header of a WAL block was corrupted",
+    SegmentCorrupted "segment header damaged"
         "one or both copies of a WAL segment's header were corrupted",
-    UnusedDamaged "unused space damaged" "unused space in a WAL segment was corrupted",
-    NewestDamaged "newest commit damaged"
+    UnusedCorrupted "unused space damaged" "unused space in a WAL segment was corrupted",
+    NewestCorrupted "newest commit damaged"
         "the last write to the WAL was corrupted before a later block proved it durable",
     NewestForgotten "newest commit forgotten"
         "a server started without the entries of its corrupt last write",
-    NodeDamaged "NODE damaged" "the file that stores the server's identity was corrupted",
-    WholeSegmentDamaged "whole segment damaged" "a whole WAL segment was removed or replaced",
-    MarkDamaged "shown mark damaged"
+    NodeCorrupted "NODE damaged" "the file that stores the server's identity was corrupted",
+    WholeSegmentCorrupted "whole segment damaged" "a whole WAL segment was removed or replaced",
+    MarkCorrupted "shown mark damaged"
         "one or both copies of the last printed index in the file SHOWN were corrupted",
     MarkLost "shown mark lost" "a server lost track of which lines it had printed",
-    CopyDamaged "damage found in a copy"
+    CopyCorrupt "damage found in a copy"
         "a checker found corruption in a copy of a disk, taken as after a power loss",
     RefusedIdentity "refused disk: NODE is damaged"
         "a server refused to start because its identity file was corrupt",

@@ -122,8 +122,8 @@ impl Process {
         let hosted = Hosted::new(Store::default);
         let view = hosted.view();
         let mut machine = empty_machine(hosted, initial_membership(&me));
-        let damaged = load_state(&log.recovered, &log.snapshots, &mut machine).expect("a snapshot");
-        assert!(damaged.is_empty(), "{damaged:?}");
+        let corrupt = load_state(&log.recovered, &log.snapshots, &mut machine).expect("a snapshot");
+        assert!(corrupt.is_empty(), "{corrupt:?}");
         let start = recovered(&me, &log.recovered, machine.restored_snapshot()).expect("a start");
         let mut replica =
             Replica::new(Config::new(me.id), start, machine, Limits::default(), seed, now);

@@ -44,7 +44,7 @@ fn run_plan(plan: &Plan, traced: bool) -> RunReport {
 /// Corrupts more disks than a cluster can survive. Each server must either reject its corrupt disk
 /// or work correctly.
 #[test]
-fn damage_beyond_repair_is_refused() {
+fn corruption_beyond_repair_is_refused() {
     let long = env::var_os("RAFT_TEST_LONG").is_some();
     let runs = number("RAFT_SIM_RUNS").unwrap_or(if long { 2000 } else { 15 });
     let mut refused = 0;

@@ -35,7 +35,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::StorageOptions;
 use crate::messages::Messages;
-use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
+use crate::snapshot_codec::{SnapshotReader, corruption_error, write_piece};
 
 /// The [sequence number](Span::sequence) that identifies message files. The key-value store uses
 /// lower sequence numbers, so its files sort before the message files.
@@ -69,7 +69,7 @@ pub fn has_messages(listed: &ListedFile) -> bool {
 
 impl MessageFile {
     fn is_corrupt(&self) -> bool {
-        self.written.get().is_some_and(|listed| listed.file.is_damaged())
+        self.written.get().is_some_and(|listed| listed.file.is_corrupt())
     }
 }
 
@@ -257,11 +257,11 @@ impl Read for UnverifiedReader<'_> {
 /// for a snapshot from another member, and narrows the span to fit.
 fn read_file(listed: &ListedFile, messages: &mut Messages) -> io::Result<()> {
     let (Some(span), Ok(label)) = (listed.span, listed.label[..].try_into()) else {
-        return Err(damage_error("the label of a message file is malformed"));
+        return Err(corruption_error("the label of a message file is malformed"));
     };
     let first = u64::from_le_bytes(label);
     if span.start != messages.count().into() || first > messages.count() {
-        return Err(damage_error("the message files have a gap or overlap"));
+        return Err(corruption_error("the message files have a gap or overlap"));
     }
 
     let mut input = BufReader::with_capacity(BUFFER_BYTES, listed.file.reader());
@@ -274,7 +274,7 @@ fn read_file(listed: &ListedFile, messages: &mut Messages) -> io::Result<()> {
             Ok(message) => messages.push(&message),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 let what = format!("the file ends before message {position}");
-                return Err(listed.file.report_damage(listed.file.bytes(), &what));
+                return Err(listed.file.report_corruption(listed.file.bytes(), &what));
             }
             Err(error) => return Err(error),
         }

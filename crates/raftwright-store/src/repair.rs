@@ -18,7 +18,7 @@ use crate::lsm::{Fetch, Storage, TreeCheckpoint};
 use crate::message_files::{MessageFileWriter, has_messages, intact_messages, stored_messages};
 use crate::mvcc::open_for_repair;
 use crate::snapshot::CHECKPOINT_FORMAT;
-use crate::snapshot_codec::{SnapshotReader, damage_error};
+use crate::snapshot_codec::{SnapshotReader, corruption_error};
 
 /// Approximate size limit of a request or a response, in bytes. It is small enough to cross a link
 /// of 1 Mbit/s well within the time that a member waits for a response.
@@ -156,7 +156,7 @@ impl Checkpoint {
         dir: &StateFiles,
         peers: &RepairPeers,
     ) -> io::Result<ListedFile> {
-        let span = old.span.ok_or_else(|| damage_error("a message file has no span"))?;
+        let span = old.span.ok_or_else(|| corruption_error("a message file has no span"))?;
         let end = span.end as u64;
         let mut writer = MessageFileWriter::new(dir, span.start as u64)?;
         while writer.positions.end < end {
@@ -177,7 +177,7 @@ impl Checkpoint {
         let mut error = self.tree.repair(&dir, &peers).await.err();
         let mut files = self.tree.list();
         for old in &self.message_files {
-            let new = if old.file.is_damaged() {
+            let new = if old.file.is_corrupt() {
                 self.repair_messages(old, &dir, &peers).await
             } else {
                 Ok(old.clone())

@@ -31,7 +31,7 @@ use crate::lsm::Storage;
 use crate::message_files::{MessageFiles, has_messages};
 use crate::messages::Messages;
 use crate::mvcc::{CheckpointFiles, MapView, MvccMap};
-use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
+use crate::snapshot_codec::{SnapshotReader, corruption_error, write_piece};
 use crate::{Store, former_standby};
 
 /// First byte of a full snapshot.
@@ -129,7 +129,7 @@ pub(crate) fn read_snapshot(
         return Err(io::Error::new(io::ErrorKind::Unsupported, what));
     }
     if format == FORMAT && !files.is_empty() {
-        return Err(damage_error("a full snapshot must not list any files"));
+        return Err(corruption_error("a full snapshot must not list any files"));
     }
 
     let (files_with_messages, map_files) = files.into_iter().partition(has_messages);
@@ -137,7 +137,7 @@ pub(crate) fn read_snapshot(
     let expected = from.u64()?;
     if expected != messages.count() {
         let what = format!("expected {expected} messages in files, but found {}", messages.count());
-        return Err(damage_error(&what));
+        return Err(corruption_error(&what));
     }
     for _ in 0..from.u64()? {
         messages.push(&Bytes::copy_from_slice(from.piece()?));
@@ -169,7 +169,7 @@ pub(crate) fn read_after_messages(
     }
     for _ in 0..timed_count {
         if !map.leases.start_timer(from.u64()?) {
-            return Err(damage_error("a timer has no lease of its own"));
+            return Err(corruption_error("a timer has no lease of its own"));
         }
     }
     from.end()?;

@@ -10,7 +10,7 @@ pub(crate) fn write_piece(to: &mut dyn Write, piece: &[u8]) -> io::Result<()> {
 }
 
 /// Creates the error for data that is corrupt or is not a snapshot of the store.
-pub(crate) fn damage_error(what: &str) -> io::Error {
+pub(crate) fn corruption_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the store's snapshot is corrupt: {what}"))
 }
 
@@ -53,7 +53,7 @@ impl<R: Read> SnapshotReader<R> {
     pub(crate) fn end(&mut self) -> io::Result<()> {
         match self.input.read(&mut [0])? {
             0 => Ok(()),
-            _ => Err(damage_error("unexpected data after the end")),
+            _ => Err(corruption_error("unexpected data after the end")),
         }
     }
 }

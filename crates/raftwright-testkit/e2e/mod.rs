@@ -7,7 +7,7 @@ pub mod backup;
 mod ca;
 mod client;
 mod cluster;
-pub mod damage;
+pub mod corruption;
 pub mod documents;
 pub mod etcd;
 pub mod health;

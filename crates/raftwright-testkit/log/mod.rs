@@ -1,6 +1,6 @@
 //! An in-memory disk that can lose or corrupt data, and helpers for tests that run the log on it.
 
-pub mod damage;
+pub mod corruption;
 pub mod format;
 pub mod model;
 
@@ -248,7 +248,7 @@ impl MemDisk {
         inner.inodes[at] = Inode { cached: bytes.clone(), durable: bytes, ..Inode::default() };
     }
 
-    pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
+    pub fn corrupt(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut bytes = self.read(name);
         change(&mut bytes);
         self.put(name, bytes);

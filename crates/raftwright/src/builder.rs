@@ -651,7 +651,7 @@ impl From<OpenError> for Failure {
                 );
                 return Self::new(FailureClass::Locked, what).with_source(error);
             }
-            OpenError::Damaged { .. } => FailureClass::Damaged,
+            OpenError::Corrupt { .. } => FailureClass::Corrupt,
             OpenError::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied => {
                 FailureClass::Directory
             }
@@ -680,8 +680,8 @@ impl From<SnapshotError> for Failure {
                 FailureClass::StateMachine
             }
             SnapshotError::OtherStateMachine(_) => FailureClass::OtherStateMachine,
-            SnapshotError::Damaged { .. } | SnapshotError::OtherCluster { .. } => {
-                FailureClass::Damaged
+            SnapshotError::Corrupt { .. } | SnapshotError::OtherCluster { .. } => {
+                FailureClass::Corrupt
             }
         };
         Self::from_error(class, error)
@@ -706,7 +706,7 @@ impl From<Unusable> for Failure {
     fn from(error: Unusable) -> Self {
         let class = match &error {
             Unusable::Membership { .. } => FailureClass::UnknownFormat,
-            Unusable::LostTerm { .. } => FailureClass::Damaged,
+            Unusable::LostTerm { .. } => FailureClass::Corrupt,
         };
         Self::from_error(class, error)
     }

@@ -54,7 +54,7 @@ pub(crate) enum ReactorEvent {
     /// Entries that were read back from the log.
     LogRead { request: u64, chunk: Option<Chunk> },
     /// Entries could not be read back because the log is corrupt. The string gives the location.
-    LogDamaged(LogRead, String),
+    LogCorrupt(LogRead, String),
     /// Files of the data directory were deleted or replaced. The string describes the loss.
     FilesLost(String),
     /// The result of saving the state of a member that has lost files.

@@ -219,7 +219,7 @@ pub enum FailureClass {
     /// The node cannot listen on its address. The value is the kind of I/O error.
     Address(io::ErrorKind),
     /// The data is corrupt. Restarting does not help.
-    Damaged,
+    Corrupt,
     /// The data directory cannot be created or opened, or the process lacks permission to access
     /// its files.
     Directory,

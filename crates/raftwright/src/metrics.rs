@@ -56,7 +56,7 @@ fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         "Whether this member stopped serving because its log or state diverged: 1 or 0.",
         u8::from(status.diverged_at.is_some()),
     );
-    add_damage_metrics(status, page);
+    add_corruption_metrics(status, page);
     page.gauge(
         "conflicting_clusters",
         "Number of other clusters that claim the address of this member or of one of its peers.",
@@ -98,14 +98,14 @@ fn add_health_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     page.gauges("finding", help, series.into_iter().map(|labels| (labels, 1)));
 }
 
-fn add_damage_metrics(status: &NodeStatus, page: &mut MetricsPage) {
-    let is_damaged = status.damage.is_some()
+fn add_corruption_metrics(status: &NodeStatus, page: &mut MetricsPage) {
+    let is_corrupt = status.corruption.is_some()
         || status.lost_entries.is_some()
         || status.signals.corrupt_file.is_some();
     page.gauge(
         "damaged",
         "Whether this member has corrupt files or lost entries and awaits a leader: 1 or 0.",
-        u8::from(is_damaged),
+        u8::from(is_corrupt),
     );
     page.gauge(
         "repairs",

@@ -58,7 +58,7 @@ pub(crate) fn emit(notice: &Notice) {
         Notice::Outvoted { address, .. } => {
             error!(target: "raft", remedy = "resync", server = address, "{text}")
         }
-        Notice::NoSpace { .. } | Notice::Damaged(_) | Notice::LostEntries(_) => {
+        Notice::NoSpace { .. } | Notice::Corrupt(_) | Notice::LostEntries(_) => {
             error!(target: "raft", "{text}")
         }
     }

@@ -150,11 +150,11 @@ fn errors_of_unknown_connections_are_reported_once() {
 /// A member stores a term before it stores any entry of that term. If the stored term is missing,
 /// the member has also lost its vote, so the log is corrupt.
 #[test]
-fn entries_of_an_unknown_term_are_reported_as_damage() {
+fn entries_of_an_unknown_term_are_reported_as_corruption() {
     let place = Place::new(14);
     place.write_log(&[encode_entry(Index(1), Term(3), Kind::NOOP, &[])]);
     let running = place.start(Duration::from_millis(500));
     let failure = block_on(running.node.ended()).expect_err("a damaged log");
-    assert_eq!(failure.class, FailureClass::Damaged, "{failure}");
+    assert_eq!(failure.class, FailureClass::Corrupt, "{failure}");
     assert!(failure.what.contains("entries from term 3"), "{failure}");
 }

@@ -134,7 +134,7 @@ impl<M: Member> Upload<'_, M> {
         if object.digest.zip(header.digest).is_some_and(|(own, stored)| own != stored) {
             drop(catalog);
             let why = "it contains other entries than this leader has uploaded";
-            self.note_bad_log_object(range, Error::damaged(&self.folder.name_of(&range), why));
+            self.note_bad_log_object(range, Error::corrupt(&self.folder.name_of(&range), why));
             return Ok(0);
         }
         object.status = LogStatus::Intact(Some(VerifiedPoint {

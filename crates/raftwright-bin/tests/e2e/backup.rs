@@ -204,16 +204,16 @@ fn a_restore_goes_back_to_a_time_or_a_revision() {
 }
 
 #[test]
-fn a_missing_damaged_or_swapped_object_is_named() {
+fn a_missing_corrupt_or_swapped_object_is_named() {
     let mut backed = Backed::running();
     let [.., id] = ["good", "lost", "later"].map(|message| backed.back_up(message));
     backed.destroy();
     let [.., other, object, _] = &backed.objects(&id, "log")[..] else { panic!("too few") };
     let name = name_of(object);
 
-    let mut damaged = fs::read(object).expect("read");
-    damaged[20] ^= 1;
-    for bytes in [damaged, Vec::new(), fs::read(other).expect("read")] {
+    let mut corrupt = fs::read(object).expect("read");
+    corrupt[20] ^= 1;
+    for bytes in [corrupt, Vec::new(), fs::read(other).expect("read")] {
         fs::write(object, bytes).expect("written");
         backed.run("backup verify target").exits(7).says([name]);
         backed.restore("").exits(7).says([name, "--to-index", "--salvage"]);

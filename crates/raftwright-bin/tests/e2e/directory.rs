@@ -200,7 +200,7 @@ fn a_semicolon_in_the_path_does_not_change_the_error() {
 }
 
 #[test]
-fn damage_in_the_middle_of_the_log_stops_the_server() {
+fn corruption_in_the_middle_of_the_log_stops_the_server() {
     let mut cluster = Cluster::start(1);
     for count in 0..20 {
         append(
@@ -216,14 +216,14 @@ fn damage_in_the_middle_of_the_log_stops_the_server() {
     let (file, bytes, at) = (files.iter())
         .find_map(|(file, bytes)| finds(bytes).map(|at| (file, bytes, at)))
         .expect("the message is in a file");
-    let mut damaged = bytes.clone();
-    damaged[at + 12] ^= 0x01;
-    fs::write(file, &damaged).expect("written");
+    let mut corrupt = bytes.clone();
+    corrupt[at + 12] ^= 0x01;
+    fs::write(file, &corrupt).expect("written");
 
     let name = file.file_name().expect("a name").to_string_lossy().into_owned();
     let ended = refused(&cluster.test_dir, &mut cluster.servers[0]).exits(7).says([&*name]);
     assert!(names_offset_near(&ended.err, at), "byte {at} was changed: {}", ended.err);
-    assert!(contents(cluster.servers[0].dir()).contains(&(file.clone(), damaged)), "touched");
+    assert!(contents(cluster.servers[0].dir()).contains(&(file.clone(), corrupt)), "touched");
     fs::write(file, bytes).expect("written");
     cluster.start_all();
     append(&cluster.test_dir, "count", cluster.port(0));

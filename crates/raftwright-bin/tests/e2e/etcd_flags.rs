@@ -313,7 +313,7 @@ fn a_flag_that_cannot_take_effect_is_an_error() {
 }
 
 #[test]
-fn a_damaged_data_directory_of_etcd_is_left_as_it_is() {
+fn a_corrupt_data_directory_of_etcd_is_left_as_it_is() {
     let (test_dir, [port]) = (TestDir::new(), free_ports());
     let dir = test_dir.join("old");
     fs::create_dir_all(dir.join("member/snap")).expect("created");

@@ -134,7 +134,7 @@ fn restart(cluster: &mut Cluster, member: usize, port: u16) {
 }
 
 /// Corrupts the first occurrence of `text` in a file. Returns `true` if it changed the file.
-fn damage(file: &Path, text: &str) -> bool {
+fn corrupt(file: &Path, text: &str) -> bool {
     let Ok(bytes) = fs::read(file) else { return false };
     let Some(at) = bytes.windows(text.len()).position(|it| it == text.as_bytes()) else {
         return false;
@@ -143,10 +143,10 @@ fn damage(file: &Path, text: &str) -> bool {
     file.and_then(|file| file.write_all_at(b"?", at as u64)).is_ok()
 }
 
-pub(crate) fn damage_value(cluster: &Cluster, member: usize, text: &str) {
+pub(crate) fn corrupt_value(cluster: &Cluster, member: usize, text: &str) {
     let files = fs::read_dir(cluster.servers[member].dir().join("member/snap")).expect("a folder");
     let files: Vec<PathBuf> = files.map(|file| file.expect("a name").path()).collect();
-    assert!(files.iter().filter(|file| damage(file, text)).count() > 0, "no file has {text}");
+    assert!(files.iter().filter(|file| corrupt(file, text)).count() > 0, "no file has {text}");
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn backups_and_a_recovery_have_the_keys_of_the_files() {
     command(&cluster, "backup inspect own.snap").exits(0);
     // This value fills a page and is never read, so only a check of the whole file can detect that
     // it is corrupt.
-    assert!(damage(&cluster.test_dir.join("own.snap"), "<dead0>"));
+    assert!(corrupt(&cluster.test_dir.join("own.snap"), "<dead0>"));
     command(&cluster, "backup inspect own.snap").exits(7);
     command(&cluster, "backup restore own.snap --data-dir other --listen :1").exits(7);
 }
@@ -329,12 +329,12 @@ fn offline_commands_read_more_files_than_they_may_open() {
 }
 
 #[test]
-fn a_damaged_value_is_an_error_and_ends_a_response_that_has_begun() {
+fn a_corrupt_value_is_an_error_and_ends_a_response_that_has_begun() {
     let mut cluster = on_disk(1);
     let port = start(&mut cluster)[0];
     put_all(port, &pairs(0..100, "a", 20_000), 0);
     restart(&mut cluster, 0, port);
-    damage_value(&cluster, 0, "<a90>");
+    corrupt_value(&cluster, 0, "<a90>");
     assert_eq!(ask(port, "kv/range", r#"{"key":"key/00090"}"#)["code"], 14);
     let mut json = String::new();
     let mut response = open(port, "kv/range", r#"{"key":"key/","range_end":"key0"}"#);
@@ -355,7 +355,7 @@ fn the_only_member_reports_a_corrupt_value_and_restarts_with_the_other_keys() {
     let all = pairs(0..300, "a", 20_000);
     put_all(port, &all, 0);
     restart(&mut cluster, 0, port);
-    damage_value(&cluster, 0, "<a90>");
+    corrupt_value(&cluster, 0, "<a90>");
     // No client reads the value, so the scrub has to find it.
     cluster.servers[0].process().wait_err("reads of this data fail on this member");
     wait_until("it is reported", || at_member(&cluster, 0, "why").out.contains("corrupt file"));
@@ -374,7 +374,7 @@ fn the_only_member_rejects_what_needs_a_corrupt_value_and_serves_the_rest() {
     let port = start(&mut cluster)[0];
     put_all(port, &pairs(0..100, "a", 20_000), 0);
     restart(&mut cluster, 0, port);
-    damage_value(&cluster, 0, "<a90>");
+    corrupt_value(&cluster, 0, "<a90>");
     assert_eq!(ask(port, "kv/range", r#"{"key":"key/00090"}"#)["code"], 14);
     cluster.servers[0].process().wait_err("cannot repair a corrupt file yet");
 
@@ -407,7 +407,7 @@ fn the_only_member_stays_up_and_explains_if_a_committed_command_needs_a_corrupt_
     let swap = r#"{"key":"key/00090","value":"x","prev_kv":true}"#;
     assert!(ask(port, "kv/put", swap)["error"].is_null());
     cluster.servers[0].kill();
-    damage_value(&cluster, 0, "<a90>");
+    corrupt_value(&cluster, 0, "<a90>");
     cluster.servers[0].start(&cluster.test_dir).wait_err("cannot repair a corrupt file yet");
 
     for path in ["kv/put", "kv/range"] {
@@ -429,7 +429,7 @@ fn a_member_with_a_corrupt_file_is_unavailable_until_it_repairs_the_file() {
     let bad = cluster.follower();
     assert!(list(ports[bad], json!({})) == all);
     restart(&mut cluster, bad, ports[bad]);
-    damage_value(&cluster, bad, "<a150>");
+    corrupt_value(&cluster, bad, "<a150>");
 
     let read = || ask(ports[bad], "kv/range", r#"{"key":"key/00150"}"#);
     assert_eq!(read()["code"], 14);
@@ -461,7 +461,7 @@ fn members_that_all_have_a_corrupt_value_start_and_repair_each_other() {
         cluster.servers[member].kill();
     }
     for member in 0..3 {
-        damage_value(&cluster, member, &format!("<a{member}>"));
+        corrupt_value(&cluster, member, &format!("<a{member}>"));
         cluster.servers[member].start(&cluster.test_dir);
     }
     for port in ports {

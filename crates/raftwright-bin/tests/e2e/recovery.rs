@@ -237,9 +237,9 @@ fn errors_of_save_and_restore_name_the_cause() {
     restore(test_dir, &file, &new, &several).exits(2).says(["--token"]);
     let other = ["--listen", ":7003", "--cluster", ":7000,:7001,:7002", "--token", "x"];
     restore(test_dir, &file, &new, &other).exits(2).says(["is not one of --cluster"]);
-    let mut damaged = before;
-    damaged[200] ^= 1;
-    fs::write(&file, damaged).expect("written");
+    let mut corrupt = before;
+    corrupt[200] ^= 1;
+    fs::write(&file, corrupt).expect("written");
     restore(test_dir, &file, &new, &alone).exits(7).says(["corrupt at byte", "another copy"]);
     run(test_dir, raft(["backup", "inspect", text(&file)])).exits(7).shows_nothing();
     fs::write(&file, "I like beer.").expect("written");

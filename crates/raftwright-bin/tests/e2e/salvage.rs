@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use raftwright_testkit::e2e::damage::Block;
+use raftwright_testkit::e2e::corruption::Block;
 use raftwright_testkit::e2e::etcd::ask;
 use raftwright_testkit::e2e::leases::{start, wait_until};
 use raftwright_testkit::e2e::{Cluster, Ended};
 
-use crate::on_disk::{Pairs, at_member, command, damage_value, list, on_disk, pairs, put_all};
+use crate::on_disk::{Pairs, at_member, command, corrupt_value, list, on_disk, pairs, put_all};
 
 /// Returns a stopped member whose log is compacted, its HTTP port and its keys. The last ten keys
 /// are only in the log.
@@ -85,7 +85,7 @@ fn serves(cluster: &mut Cluster, port: u16, expected: &[(String, String)]) {
 #[test]
 fn a_corrupt_value_costs_one_key_and_the_original_is_untouched() {
     let (mut cluster, port, mut all) = stopped_member();
-    damage_value(&cluster, 0, "<a90>");
+    corrupt_value(&cluster, 0, "<a90>");
     let dir = cluster.servers[0].dir().display().to_string();
     command(&cluster, &format!("backup save {dir} saved")).exits(7).says(["raft backup salvage"]);
 

@@ -8,7 +8,7 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use raftwright_testkit::e2e::damage::Block;
+use raftwright_testkit::e2e::corruption::Block;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::logins::{ask, log_in, require_logins};
 use raftwright_testkit::e2e::peers::Peer;

@@ -12,7 +12,7 @@ use raftwright_log::disk_budget::{DiskBudget, DiskUsage, Volume};
 use raftwright_protocol::fill;
 use raftwright_store::{Answer, Command, Keys, Op, Txn};
 use raftwright_testkit::e2e::backup::{status, wait_for_error, wait_for_index};
-use raftwright_testkit::e2e::damage::Block;
+use raftwright_testkit::e2e::corruption::Block;
 use raftwright_testkit::e2e::health::{assert_healthy_but_for_load, get, wait_for_metric};
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{

@@ -16,7 +16,7 @@ fn text(path: &Path) -> &str {
 }
 
 /// Copies the checked-in data directory, flips one bit in the copy, and returns its path.
-fn damaged(test_dir: &TestDir, name: &str, file: &str, at: usize) -> String {
+fn corrupt(test_dir: &TestDir, name: &str, file: &str, at: usize) -> String {
     let dir = test_dir.path(name);
     copy_dir(&golden(), &dir);
     let path = dir.join(file);
@@ -88,12 +88,12 @@ fn both_json_formats_have_the_same_fields() {
 }
 
 #[test]
-fn damage_is_reported_and_a_torn_end_is_not_an_error() {
+fn corruption_is_reported_and_a_torn_end_is_not_an_error() {
     let test_dir = TestDir::new();
     // Corrupt the header, and then the body, of block 7. Later blocks prove that this block was
     // durable.
     for (name, at) in [("header", 3 * PAGE + 40), ("body", 3 * PAGE + 1000)] {
-        let dir = damaged(&test_dir, name, "wal/01.seg", at);
+        let dir = corrupt(&test_dir, name, "wal/01.seg", at);
         let before = fs::read(Path::new(&dir).join("wal/01.seg")).expect("read");
         let done = test_dir.run(&["log", "verify", &dir]);
         assert_eq!(done.code, Some(7));
@@ -118,7 +118,7 @@ fn damage_is_reported_and_a_torn_end_is_not_an_error() {
         assert!(dump.out.lines().any(|line| line.starts_with("10\t2\tcommand")));
         assert_eq!(fs::read(Path::new(&dir).join("wal/01.seg")).expect("read"), before);
     }
-    let dir = damaged(&test_dir, "last", "wal/03.seg", 6 * PAGE + 40);
+    let dir = corrupt(&test_dir, "last", "wal/03.seg", 6 * PAGE + 40);
     assert_eq!(test_dir.run(&["log", "verify", &dir]).code, Some(7));
     let dir = text(&kept("torn")).to_owned();
     let done = test_dir.ok(&["log", "verify", &dir]);
@@ -126,11 +126,11 @@ fn damage_is_reported_and_a_torn_end_is_not_an_error() {
     assert!(done.err.contains("incomplete last write: "));
     let entries = test_dir.ok(&["log", "dump", &dir, "-o", "jsonl"]);
     assert!(entries.err.contains("incomplete last write: "), "{}", entries.err);
-    let dir = damaged(&test_dir, "headers", "wal/03.seg", 100);
+    let dir = corrupt(&test_dir, "headers", "wal/03.seg", 100);
     let object = test_dir.json(&["log", "verify", &dir, "-o", "json"]);
     let copies = serde_json::json!([{ "file": format!("{dir}/wal/03.seg"), "offset": 0 }]);
     assert_eq!((&object["intact"], &object["damaged_copies"]), (&true.into(), &copies));
-    let dir = damaged(&test_dir, "node", "NODE", 30);
+    let dir = corrupt(&test_dir, "node", "NODE", 30);
     assert_eq!(test_dir.run(&["log", "stat", &dir]).code, Some(7));
 }
 

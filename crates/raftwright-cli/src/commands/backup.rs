@@ -144,7 +144,7 @@ fn list(location: &str, access: &AccessArgs, output: &Printer) -> Result<(), Pro
     let faults: usize = summaries.iter().map(|summary| summary.faults.len()).sum();
     if faults > 0 {
         let what = format!("{} found", format_count(faults, "fault"));
-        return Err(Problem::failed_check(Exit::Damaged, what).hint(
+        return Err(Problem::failed_check(Exit::Corrupt, what).hint(
             "if the cluster is running, its leader uploads a new checkpoint within minutes; to \
              test a restore, run raft backup verify",
         ));

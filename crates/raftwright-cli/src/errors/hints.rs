@@ -219,7 +219,7 @@ pub(super) fn hint_after_server_failure(
             "choose a separate file for the secret of this cluster: --secret-file FILE"
         }
         FailureClass::Address(error) => return hint_cannot_listen(error, address.port(), route),
-        FailureClass::Damaged => return hint_after_damage(address, others, route),
+        FailureClass::Corrupt => return hint_after_corruption(address, others, route),
         FailureClass::Directory => {
             "check the directory's owner and permissions, or use another directory with --data-dir"
         }
@@ -295,7 +295,7 @@ fn hint_cannot_listen(error: io::ErrorKind, port: u16, route: &Route) -> String 
 
 /// Returns the hint for a server whose data is corrupt. If there are other members, they still have
 /// the data, so the server can rejoin with an empty directory.
-fn hint_after_damage(address: &Address, others: &[Address], route: &Route) -> String {
+fn hint_after_corruption(address: &Address, others: &[Address], route: &Route) -> String {
     if others.is_empty() {
         return "keep the data directory and do not restart the server: no other server has this \
                 data. Restore the file from its original disk, or restore a backup. Otherwise, \
@@ -314,11 +314,11 @@ fn hint_after_damage(address: &Address, others: &[Address], route: &Route) -> St
 /// Returns the hint for a data directory that cannot be read.
 pub(super) fn hint_unreadable_dir(error: &OpenError) -> &'static str {
     match error {
-        OpenError::Damaged { file, .. } if file.ends_with("NODE") => {
+        OpenError::Corrupt { file, .. } if file.ends_with("NODE") => {
             "check the disk. A start does not repair this file, so replace the member. If no other \
              member has the data, run: raft backup salvage DIR --data-dir NEW_DIR --listen ADDRESS"
         }
-        OpenError::Damaged { .. } => {
+        OpenError::Corrupt { .. } => {
             "check the disk. If a majority of the members is healthy, starting this member repairs \
              it. Otherwise, restore the file from its original disk"
         }

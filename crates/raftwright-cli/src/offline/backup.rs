@@ -332,7 +332,7 @@ impl Selection {
                 Some(older) => format!("This backup continues --backup-id {older}; {list}"),
                 None => list,
             },
-            _ if matches!(failure.class, FailureClass::Refused | FailureClass::Damaged) => {
+            _ if matches!(failure.class, FailureClass::Refused | FailureClass::Corrupt) => {
                 last_good
             }
             _ if failure.what.starts_with("s3://") => return target_problem(failure),

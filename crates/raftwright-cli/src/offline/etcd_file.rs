@@ -65,7 +65,7 @@ pub(crate) fn read_etcd_file(
 pub(crate) fn import_problem(path: &Path, error: &io::Error) -> Problem {
     let (exit, what, hint) = match error.kind() {
         ErrorKind::InvalidData => (
-            Exit::Damaged,
+            Exit::Corrupt,
             "is corrupt",
             "use another copy, or take a new snapshot, preferably from another member: etcdctl \
              snapshot save FILE",

@@ -109,7 +109,7 @@ impl From<Failure> for Problem {
     fn from(Failure { class, what, .. }: Failure) -> Self {
         let problem = Self::new(Exit::of_server(class), what);
         let hint = match class {
-            FailureClass::Damaged => {
+            FailureClass::Corrupt => {
                 "use another copy of the snapshot; to list the snapshots in a data directory: \
                  raft backup ls DIR"
             }
@@ -149,8 +149,8 @@ pub(crate) fn load_whole_log(dir: &Path) -> Result<Machine, Problem> {
     let snapshots = open_snapshots(dir)?;
     OtherStateMachine::check(dir.into(), inspection.state_machine.as_deref(), Store::NAME)
         .map_err(|other| snapshot_problem(other.into()))?;
-    if let Some(damage) = inspection.damages.drain(..).next() {
-        return Err(Failure::from(damage).into());
+    if let Some(corruption) = inspection.corruptions.drain(..).next() {
+        return Err(Failure::from(corruption).into());
     }
     if inspection.removed_at.is_some() {
         return Err(Problem::new(Exit::Identity, "this member was removed from the cluster"));

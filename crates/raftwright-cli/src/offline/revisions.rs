@@ -57,7 +57,7 @@ impl RevisionArgs {
         let left_out = store.rewind(revision).map_err(|error| {
             if let ReadError::Failed(why) = error {
                 return Problem::new(
-                    Exit::Damaged,
+                    Exit::Corrupt,
                     format!("cannot rewind to revision {revision}: {why}"),
                 );
             }

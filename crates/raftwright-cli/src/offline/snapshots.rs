@@ -67,7 +67,7 @@ pub(crate) fn describe_intact_snapshots(inspection: &Inspection) -> String {
 }
 
 /// Returns a message for each corrupt snapshot, which includes whether data is lost.
-pub(crate) fn describe_damaged_snapshots(inspection: &Inspection) -> Vec<String> {
+pub(crate) fn describe_corrupt_snapshots(inspection: &Inspection) -> Vec<String> {
     let mut messages = Vec::new();
     for row in &inspection.snapshots {
         if let Some(fault) = &row.fault {
@@ -78,20 +78,20 @@ pub(crate) fn describe_damaged_snapshots(inspection: &Inspection) -> Vec<String>
     messages
 }
 
-fn describe_consequence(inspection: &Inspection, damaged: &InspectedSnapshot) -> String {
+fn describe_consequence(inspection: &Inspection, corrupt: &InspectedSnapshot) -> String {
     let serving = inspection.snapshots.iter().find(|row| row.is_usable());
     match serving {
-        _ if !damaged.held => "It was never installed, and nothing depends on it".into(),
+        _ if !corrupt.held => "It was never installed, and nothing depends on it".into(),
         // This snapshot refers to state files, which snapshots share. Taking a new snapshot would
         // not help, because it would refer to the same corrupt file.
-        _ if damaged.lists_files && (serving.is_some() || inspection.log.start.index.0 == 0) => {
+        _ if corrupt.lists_files && (serving.is_some() || inspection.log.start.index.0 == 0) => {
             format!(
                 "No data is lost yet, but the server may load this snapshot at startup. Stop the \
                  server and remove {}, so that the state is rebuilt from the log",
-                damaged.file.display()
+                corrupt.file.display()
             )
         }
-        _ if damaged.lists_files => {
+        _ if corrupt.lists_files => {
             "The server cannot read this data. If the other members have a quorum, it fetches the \
              data from them; otherwise, restore a backup"
                 .into()
@@ -112,12 +112,12 @@ fn describe_consequence(inspection: &Inspection, damaged: &InspectedSnapshot) ->
 /// Returns an error if any snapshot is corrupt. Call this only if the log is intact. The server can
 /// then still start, but the disk may be failing.
 pub(crate) fn check_snapshots_intact(inspection: &Inspection) -> Result<(), Problem> {
-    let damaged = inspection.snapshots.iter().filter(|row| row.fault.is_some()).count();
-    if damaged == 0 {
+    let corrupt = inspection.snapshots.iter().filter(|row| row.fault.is_some()).count();
+    if corrupt == 0 {
         return Ok(());
     }
     let of = text::format_count(inspection.snapshots.len(), "snapshot");
-    let what = format!("corrupt: {damaged} of {of}; the log is intact, and a server can start");
+    let what = format!("corrupt: {corrupt} of {of}; the log is intact, and a server can start");
     Err(Problem::failed_check(Exit::NotFound, what)
         .hint("check the disk, then take a new snapshot: raft backup snapshot"))
 }

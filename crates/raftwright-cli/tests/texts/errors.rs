@@ -140,7 +140,7 @@ fn failures() -> Vec<Failure> {
         FailureClass::Address(io::ErrorKind::AddrNotAvailable),
         FailureClass::Address(io::ErrorKind::PermissionDenied),
         FailureClass::Address(io::ErrorKind::Other),
-        FailureClass::Damaged,
+        FailureClass::Corrupt,
         FailureClass::Directory,
         FailureClass::Disk,
         FailureClass::Locked,
@@ -199,8 +199,8 @@ fn table() -> String {
     for failure in failures() {
         add(format!("server, {:?}", failure.class), &of_server(&failure, &[":9990"]));
     }
-    let damaged = Failure::new(FailureClass::Damaged, "it failed");
-    add("server, Damaged, no other members".into(), &of_server(&damaged, &[]));
+    let corrupt = Failure::new(FailureClass::Corrupt, "it failed");
+    add("server, Corrupt, no other members".into(), &of_server(&corrupt, &[]));
     table
 }
 

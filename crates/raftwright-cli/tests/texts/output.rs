@@ -57,7 +57,7 @@ fn exit_codes_never_change() {
         (Exit::NotSent, 4),
         (Exit::Unknown, 5),
         (Exit::Denied, 6),
-        (Exit::Damaged, 7),
+        (Exit::Corrupt, 7),
         (Exit::Io, 8),
         (Exit::Locked, 9),
         (Exit::Identity, 10),

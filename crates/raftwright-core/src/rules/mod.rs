@@ -2,7 +2,7 @@
 //! crate documentation maps each module to its source.
 
 pub(crate) mod change;
-mod damage;
+mod corruption;
 pub(crate) mod election;
 pub(crate) mod following;
 pub(crate) mod invariants;

@@ -12,7 +12,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 
 use super::bolt::{BRANCH, BUCKET_BYTES, ELEMENT_BYTES, FORMAT, HEAD_BYTES, LEAF, fnv};
-use super::damaged;
+use super::corrupt;
 
 /// Size of the part of a meta page that its checksum covers.
 const META_BYTES: usize = 56;
@@ -60,7 +60,7 @@ struct Meta {
 
 /// Decodes a little-endian integer of `length` bytes at offset `at`.
 fn number(bytes: &[u8], at: usize, length: usize) -> io::Result<u64> {
-    let bytes = bytes.get(at..at + length).ok_or_else(|| damaged("a page is too short"))?;
+    let bytes = bytes.get(at..at + length).ok_or_else(|| corrupt("a page is too short"))?;
     Ok(bytes.iter().rfold(0, |number, byte| number << 8 | u64::from(*byte)))
 }
 
@@ -85,7 +85,7 @@ fn elements(page: &Bytes, has_buckets: bool) -> io::Result<(Vec<(Bytes, Bytes)>,
     let kind = number(page, 8, 2)? as u16;
     let count = number(page, 10, 2)? as usize;
     if kind != LEAF && (kind != BRANCH || count == 0) {
-        return Err(damaged(format!("invalid tree page (kind {kind}, {count} elements)")));
+        return Err(corrupt(format!("invalid tree page (kind {kind}, {count} elements)")));
     }
 
     let mut pairs = Vec::new();
@@ -102,7 +102,7 @@ fn elements(page: &Bytes, has_buckets: bool) -> io::Result<(Vec<(Bytes, Bytes)>,
         // value ends. This check also detects a corrupt element count, which would otherwise hide
         // elements.
         if at + distance != key_at || end > page.len() || is_bucket != usize::from(has_buckets) {
-            return Err(damaged("an element does not fit into its page"));
+            return Err(corrupt("an element does not fit into its page"));
         }
         let value = if kind == LEAF { value_at..end } else { at + 8..at + ELEMENT_BYTES };
         pairs.push((page.slice(key_at..value_at), page.slice(value)));
@@ -125,7 +125,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
         let end = reader.file_bytes - rest;
         let hash = FileHash { hash: reader.hash(end)?, is_checked: rest != 0 };
         if hash.is_checked && reader.read(end, rest)? != hash.hash {
-            return Err(damaged("the hash at the end of the file does not match its content"));
+            return Err(corrupt("the hash at the end of the file does not match its content"));
         }
         Ok((reader.with_buckets(&meta)?, hash))
     }
@@ -166,7 +166,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
         let rest = file_bytes % page_bytes;
         if pages > file_bytes / page_bytes || (rest != 0 && rest != HASH_BYTES) {
             let needed = pages.saturating_mul(page_bytes);
-            return Err(damaged(format!(
+            return Err(corrupt(format!(
                 "the file is truncated or has trailing data: its size is {file_bytes} bytes, but \
                  its pages need {needed} bytes"
             )));
@@ -224,7 +224,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
             }
             for (key, value) in pairs {
                 if last_key >= key {
-                    return Err(damaged("the keys of a bucket are out of order"));
+                    return Err(corrupt("the keys of a bucket are out of order"));
                 }
                 last_key = key.clone();
                 visit(key, value)?;
@@ -232,7 +232,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
             let Some(page) = waiting.pop() else { return Ok(()) };
             (pairs, is_leaf) = elements(&self.read_page(page?)?, has_buckets)?;
             if pairs.is_empty() {
-                return Err(damaged("a page is empty"));
+                return Err(corrupt("a page is empty"));
             }
         }
     }
@@ -243,7 +243,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
         let page_bytes = number(&meta, 8, 4)?;
         let is_intact = number(&meta, META_BYTES, 8)? == fnv(&meta.slice(..META_BYTES));
         if !is_intact || version != u64::from(FORMAT[1]) || page_bytes < 512 {
-            return Err(damaged(format!(
+            return Err(corrupt(format!(
                 "the meta page at offset {at} has an invalid checksum or format"
             )));
         }
@@ -264,7 +264,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
             Some(pages) if number(&head, 0, 8)? == page && !pages.contains(&true) => {
                 pages.fill(true)
             }
-            _ => return Err(damaged(format!("page {page} is missing or is used twice"))),
+            _ => return Err(corrupt(format!("page {page} is missing or is used twice"))),
         }
         self.read(at, count * self.page_bytes)
     }
@@ -280,7 +280,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
 
     fn read(&mut self, at: u64, length: u64) -> io::Result<Bytes> {
         if at.saturating_add(length) > self.file_bytes {
-            return Err(damaged(format!(
+            return Err(corrupt(format!(
                 "the file is truncated: cannot read {length} bytes at offset {at}"
             )));
         }

@@ -11,7 +11,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use super::damaged;
+use super::corrupt;
 use super::import::Database;
 use super::members::{Members, StoredMember};
 use super::replay::{Alarms, LogTail, in_entry};
@@ -166,7 +166,7 @@ fn tail_after(wal: &Wal, applied: u64) -> io::Result<LogTail> {
     let entries = Vec::from_iter(wal.entries.iter().filter(|it| it.index > applied).cloned());
     // The indexes ascend, so counting them is enough.
     if entries.len() as u64 != wal.last_index.saturating_sub(applied) {
-        return Err(damaged(format!(
+        return Err(corrupt(format!(
             "the database ends at log index {applied}, but the WAL lacks some of the entries from \
              there to index {}",
             wal.last_index

@@ -17,7 +17,7 @@ use super::bolt_reader::BoltReader;
 pub use super::bolt_reader::{FileHash, is_database};
 use super::members::StoredMember;
 use super::replay::{Alarms, Auth, LogTail, Replay};
-use super::{AUTH_ENABLED, CLUSTER_ID, COMPACTIONS, DELETION, damaged};
+use super::{AUTH_ENABLED, CLUSTER_ID, COMPACTIONS, DELETION, corrupt};
 use crate::convert::permission_of;
 use crate::messages::auth_permission::Type;
 use crate::messages::{
@@ -98,7 +98,7 @@ impl<'a, R: Read + Seek> Database<'a, R> {
 
     fn of_reader(mut reader: BoltReader<'a, R>) -> io::Result<Self> {
         if !reader.has("key") || !reader.has("meta") {
-            return Err(damaged("the file is a bbolt database, but it lacks etcd's buckets"));
+            return Err(corrupt("the file is a bbolt database, but it lacks etcd's buckets"));
         }
         let meta = read_meta(&mut reader)?;
         let (file, tail) = (FileHash::default(), LogTail::default());
@@ -230,7 +230,7 @@ impl<'a, R: Read + Seek> Database<'a, R> {
                     map.add_change(&key, &value, meta)
                 }
                 DELETION => map.add_change(&key, b"", RecordMeta::deleted_at(revision)),
-                _ => Err(damaged(format!("a change at revision {revision} is malformed"))),
+                _ => Err(corrupt(format!("a change at revision {revision} is malformed"))),
             }
         })?;
         Ok(bumped_to)
@@ -241,7 +241,7 @@ impl<'a, R: Read + Seek> Database<'a, R> {
 /// which may be a tombstone marker.
 fn split_revision(bytes: &[u8]) -> io::Result<(u64, &[u8])> {
     let split = bytes.split_at_checked(REVISION_BYTES);
-    let (mut revision, rest) = split.ok_or_else(|| damaged("an encoded revision is too short"))?;
+    let (mut revision, rest) = split.ok_or_else(|| corrupt("an encoded revision is too short"))?;
     Ok((revision.get_u64(), rest))
 }
 
@@ -263,10 +263,10 @@ fn read_meta(reader: &mut BoltReader<'_, impl Read + Seek>) -> io::Result<MetaBu
         } else if key == "consistent_index" {
             meta.consistent_index = (&value[..])
                 .try_get_u64()
-                .map_err(|_| damaged("the value of consistent_index is too short"))?;
+                .map_err(|_| corrupt("the value of consistent_index is too short"))?;
         } else if key == CLUSTER_ID {
             meta.cluster =
-                (&value[..]).try_get_u128().map_err(|_| damaged("the cluster ID is too short"))?;
+                (&value[..]).try_get_u128().map_err(|_| corrupt("the cluster ID is too short"))?;
         } else if key == "storageVersion" && !VERSIONS.iter().any(|known| value == known) {
             let what = format!("it has the storage format of etcd {}", value.escape_ascii());
             return Err(io::Error::new(ErrorKind::Unsupported, what));
@@ -295,12 +295,12 @@ fn read_auth(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io::
     let mut revision = 1;
     reader.visit("auth", |key, mut value| {
         if key == "authRevision" {
-            revision = value.try_get_u64().map_err(|_| damaged("authRevision is too short"))?;
+            revision = value.try_get_u64().map_err(|_| corrupt("authRevision is too short"))?;
         }
         match (key == AUTH_ENABLED, &*value) {
             (true, [1]) => auth_enabled_at = Some(raftwright_protocol::Index(0)),
             (true, [0]) | (false, _) => {}
-            (true, _) => return Err(damaged("the value of authEnabled is neither 0 nor 1")),
+            (true, _) => return Err(corrupt("the value of authEnabled is neither 0 nor 1")),
         }
         Ok(())
     })?;

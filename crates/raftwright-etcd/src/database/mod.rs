@@ -54,6 +54,6 @@ const AUTH_ENABLED: &str = "authEnabled";
 const DELETION: &[u8] = b"t";
 
 /// Returns the error for a corrupt file.
-fn damaged(what: impl Into<String>) -> io::Error {
+fn corrupt(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }

@@ -27,7 +27,7 @@ use raftwright::frontend::Users;
 use raftwright_protocol::users::{AdminCommand, Permissions, ROOT_ROLE};
 use raftwright_store::{Command, MapImport, Txn, permits_leases, permits_txn};
 
-use super::damaged;
+use super::corrupt;
 use super::request::{Request, as_txn, decode_request};
 use crate::messages::alarm_request::AlarmAction;
 use crate::messages::compare::{CompareResult, CompareTarget};
@@ -235,7 +235,7 @@ impl Replay {
     fn convert(&self, mut request: TxnRequest) -> io::Result<Txn> {
         self.simplify_reads(&mut request)?;
         // etcd validates a request before it logs it.
-        txn_of(&request).map_err(|status| damaged(status.text.to_string()))
+        txn_of(&request).map_err(|status| corrupt(status.text.to_string()))
     }
 
     /// Reduces each read to its only effect: the transaction fails if the read's revision is
@@ -299,7 +299,7 @@ impl Replay {
     fn change_users(&mut self, index: u64, method: Method, body: Bytes) -> io::Result<()> {
         let above_limit = |why: String| io::Error::new(ErrorKind::InvalidInput, why);
         let passwords = password_of(method, body.clone());
-        let (password, hashed) = passwords.map_err(|status| damaged(status.text.to_string()))?;
+        let (password, hashed) = passwords.map_err(|status| corrupt(status.text.to_string()))?;
         let hash = if hashed.is_empty() && !password.is_empty() {
             // etcd 3.4 logs the password itself. All members must arrive at the same hash.
             let salt = (u128::from(self.origin) << 64 | u128::from(index)).to_be_bytes();

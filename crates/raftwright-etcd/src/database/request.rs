@@ -10,7 +10,7 @@ use bytes::{Buf, Bytes};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
-use super::damaged;
+use super::corrupt;
 use crate::messages::request_op::Request as Operation;
 use crate::messages::{
     AlarmRequest, CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest, RequestOp, TxnRequest,
@@ -82,7 +82,7 @@ fn next_field(rest: &mut Bytes) -> io::Result<(u32, Bytes)> {
     }
     let length = decode_varint(rest)?;
     if length > rest.remaining() as u64 {
-        return Err(damaged("the request is truncated"));
+        return Err(corrupt("the request is truncated"));
     }
     Ok((field, rest.split_to(length as usize)))
 }

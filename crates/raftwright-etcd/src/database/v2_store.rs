@@ -13,7 +13,7 @@ use bytes::Bytes;
 use prost::Message;
 use serde::Deserialize;
 
-use super::damaged;
+use super::corrupt;
 use super::members::StoredMember;
 use crate::messages::{SnapContent, SnapFile, WalV2Request};
 
@@ -45,7 +45,7 @@ impl V2Store {
     pub(super) fn decode(file: Bytes) -> io::Result<Self> {
         let SnapFile { crc, data } = SnapFile::decode(file)?;
         if crc != crc32c::crc32c(&data) {
-            return Err(damaged("the file does not match its checksum"));
+            return Err(corrupt("the file does not match its checksum"));
         }
         let Tree { root } = serde_json::from_slice(&SnapContent::decode(data)?.store)?;
 

@@ -18,7 +18,7 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use prost::Message;
 
-use super::damaged;
+use super::corrupt;
 use super::request::{ENTRY_NORMAL, is_v2};
 use crate::messages::wal_record::Type;
 use crate::messages::{WalEntry, WalMetadata, WalRecord, WalSnapshot};
@@ -85,7 +85,7 @@ impl Wal {
                 None if is_last && (!is_complete || has_unwritten_sector(&frame, offset)) => {
                     return Ok(());
                 }
-                None => return Err(damaged(format!("the record at offset {offset} is corrupt"))),
+                None => return Err(corrupt(format!("the record at offset {offset} is corrupt"))),
             }
             offset += LENGTH_BYTES + padded;
         }

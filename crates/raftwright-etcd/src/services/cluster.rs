@@ -171,7 +171,7 @@ fn describe(etcd: &Etcd, member: &KnownMember) -> Member {
 /// Returns this member's local view of the member list.
 async fn members(etcd: &Etcd) -> Result<Vec<Member>, Status> {
     let status = etcd.node.status().await?;
-    if status.damage.is_some() {
+    if status.corruption.is_some() {
         // A member with corrupt files may have only an outdated member list, and no users.
         return Err(Status::starting());
     }

@@ -283,7 +283,7 @@ impl Etcd {
     /// # Errors
     /// Returns a human-readable reason if the check fails.
     pub async fn check(&self, name: &str, status: &NodeStatus) -> Result<(), String> {
-        let stopped = [ProblemKind::Diverged, ProblemKind::Damaged, ProblemKind::FilesLost];
+        let stopped = [ProblemKind::Diverged, ProblemKind::Corrupt, ProblemKind::FilesLost];
         match (name, stopped.into_iter().find_map(|kind| status.stats.problem(kind))) {
             ("data_corruption", Some(problem)) => Err(problem.to_string()),
             ("non_learner", _) if is_learner(status) => {

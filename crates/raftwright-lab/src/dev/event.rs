@@ -69,7 +69,7 @@ impl ServerExit {
 
     /// Returns the error for a local cluster that cannot start because this server has exited.
     pub(super) fn problem(&self) -> Problem {
-        let exits = [Exit::Usage, Exit::Damaged, Exit::Locked, Exit::Identity, Exit::UnknownFormat];
+        let exits = [Exit::Usage, Exit::Corrupt, Exit::Locked, Exit::Identity, Exit::UnknownFormat];
         let same = exits.into_iter().find(|exit| self.code == Some(exit.code().into()));
         let what = format!("the server {} exited: {}", self.address, self.how);
         Problem::new(same.unwrap_or(Exit::Io), what).hint("see its output above")

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::{NODE_NAME, damaged, read_node};
+use super::{NODE_NAME, corrupt, read_node};
 use crate::disk::{Disk, RealDisk, write_file};
 use crate::error::{OpenError, io_error};
 use crate::format::segment::{WAL_DIR, segment_number};
@@ -223,7 +223,7 @@ pub fn superseded_files(member: &Path) -> io::Result<Vec<PathBuf>> {
     for entry in fs::read_dir(member)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let is_kept = name == BEFORE_RECOVERY || name.starts_with(damaged::PREFIX);
+        let is_kept = name == BEFORE_RECOVERY || name.starts_with(corrupt::PREFIX);
         if !is_kept || !entry.file_type()?.is_dir() {
             continue;
         }

@@ -4,7 +4,7 @@
 //! Each directory has an *incarnation*, a 128-bit number that is assigned when the directory is
 //! created and never changes. It is stored in the file `NODE`.
 
-pub(crate) mod damaged;
+pub(crate) mod corrupt;
 pub(crate) mod forced;
 pub mod layout;
 pub(crate) mod node_file;
@@ -18,7 +18,7 @@ use raftwright_core::Index;
 use crate::dir::node_file::{NodeFile, NodeFileError, NodeState, can_be_address};
 use crate::dir::shown::{SHOWN_NAME, SHOWN_TEMPORARY_NAME, Shown, ShownMark};
 use crate::disk::{Disk, DiskFile, read_file, write_file};
-use crate::error::{OpenError, OtherStateMachine, damage_error, io_error, is_full};
+use crate::error::{OpenError, OtherStateMachine, corruption_error, io_error, is_full};
 use crate::format::segment::{WAL_DIR, segment_number};
 use crate::nonces::NonceGenerator;
 use crate::recover::starts::{STARTS_NAME, STARTS_TEMPORARY_NAME};
@@ -250,7 +250,7 @@ impl DataDir {
             epoch: self.node.epoch,
             has_database: self.node.has_database,
         };
-        damaged::refuse_interrupted_repair(&*self.disk, identity.id)?;
+        corrupt::refuse_interrupted_repair(&*self.disk, identity.id)?;
         let diverged_at =
             self.diverged_at().map_err(io_error(&*self.disk, DIVERGED_NAME, "read"))?;
         let mut log = open_log(Arc::clone(&self.disk), owner, options, snapshots)?;
@@ -354,7 +354,7 @@ fn refuse_older_node(disk: &dyn Disk, node: &NodeFile) -> Result<(), OpenError> 
 fn refuse_used_log(disk: &dyn Disk, finding: &str) -> Result<(), OpenError> {
     let Some(segment) = any_segment_used(disk)? else { return Ok(()) };
     let what = format!("{finding}, although {} contains a log", segment.display());
-    Err(damage_error(disk, NODE_NAME, what))
+    Err(corruption_error(disk, NODE_NAME, what))
 }
 
 /// Takes the lock on the directory, and writes `holder` into the lock file.
@@ -395,7 +395,7 @@ fn read_node(disk: &dyn Disk) -> Result<NodeFile, OpenError> {
     let text =
         read_file(disk, NODE_NAME, NODE_BYTES_MAX).map_err(io_error(disk, NODE_NAME, "read"))?;
     NodeFile::decode(&text).map_err(|error| match error {
-        NodeFileError::Damaged(what) => damage_error(disk, NODE_NAME, what),
+        NodeFileError::Corrupt(what) => corruption_error(disk, NODE_NAME, what),
         NodeFileError::UnknownFormat(version) => {
             OpenError::UnknownFormat { file: disk.path(NODE_NAME), version }
         }

@@ -130,7 +130,7 @@ pub(crate) struct NodeFile {
 /// Reason why the file `NODE` cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NodeFileError {
-    Damaged(String),
+    Corrupt(String),
     UnknownFormat(String),
 }
 
@@ -193,17 +193,17 @@ impl NodeFile {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, NodeFileError> {
-        let damaged = |what: &str| NodeFileError::Damaged(what.to_owned());
-        let text = std::str::from_utf8(bytes).map_err(|_| damaged("not valid UTF-8"))?;
+        let corrupt = |what: &str| NodeFileError::Corrupt(what.to_owned());
+        let text = std::str::from_utf8(bytes).map_err(|_| corrupt("not valid UTF-8"))?;
         let body_len =
-            text.rfind("checksum ").ok_or_else(|| damaged("the checksum line is missing"))?;
+            text.rfind("checksum ").ok_or_else(|| corrupt("the checksum line is missing"))?;
         let (body, last) = text.split_at(body_len);
         if last != format!("checksum {:08x}\n", crc32c::crc32c(body.as_bytes())) {
-            return Err(damaged("checksum mismatch"));
+            return Err(corrupt("checksum mismatch"));
         }
         let mut lines = NodeFileLines { lines: body.lines().peekable() };
         if lines.lines.next() != Some(TITLE) {
-            return Err(damaged("the first line is not the expected title"));
+            return Err(corrupt("the first line is not the expected title"));
         }
         let format: u64 = lines.number("format")?;
         if format != FORMAT {
@@ -212,7 +212,7 @@ impl NodeFile {
 
         let state_machine = match lines.optional_value("state-machine") {
             Some(name) => {
-                Some(check_state_machine_name(name).map_err(|why| damaged(&why.to_string()))?)
+                Some(check_state_machine_name(name).map_err(|why| corrupt(&why.to_string()))?)
             }
             None => None,
         };
@@ -226,15 +226,15 @@ impl NodeFile {
                 let identity = lines.identity(incarnation)?;
                 NodeState::Removed(identity, Index(lines.number("removed-at")?))
             }
-            _ => return Err(damaged("unknown state")),
+            _ => return Err(corrupt("unknown state")),
         };
         let epoch = lines.number("epoch")?;
         if epoch >= NUMBER_MAX {
-            return Err(damaged("the boot epoch is out of range"));
+            return Err(corrupt("the boot epoch is out of range"));
         }
         match lines.lines.next() {
             None => Ok(Self { state_machine, has_database, state, epoch }),
-            Some(line) => Err(NodeFileError::Damaged(format!("unexpected line {line:?}"))),
+            Some(line) => Err(NodeFileError::Corrupt(format!("unexpected line {line:?}"))),
         }
     }
 }
@@ -253,12 +253,12 @@ impl<'a> NodeFileLines<'a> {
 
     fn value(&mut self, key: &str) -> Result<&'a str, NodeFileError> {
         self.optional_value(key)
-            .ok_or_else(|| NodeFileError::Damaged(format!("the \"{key}\" line is missing")))
+            .ok_or_else(|| NodeFileError::Corrupt(format!("the \"{key}\" line is missing")))
     }
 
     fn number(&mut self, key: &str) -> Result<u64, NodeFileError> {
         let value = self.value(key)?;
-        value.parse().map_err(|_| NodeFileError::Damaged(format!("invalid {key} {value:?}")))
+        value.parse().map_err(|_| NodeFileError::Corrupt(format!("invalid {key} {value:?}")))
     }
 
     fn hex(&mut self, key: &str) -> Result<u128, NodeFileError> {
@@ -269,14 +269,14 @@ impl<'a> NodeFileLines<'a> {
         let cluster = self.hex("cluster")?;
         let id = NodeId(self.number("node")?);
         if id.0 == 0 || id.0 >= NUMBER_MAX {
-            return Err(NodeFileError::Damaged(format!("member ID {id} is out of range")));
+            return Err(NodeFileError::Corrupt(format!("member ID {id} is out of range")));
         }
         let address = self.value("address").and_then(check_read_address)?;
         let mut initial_members = Vec::new();
         while let Some(value) = self.optional_value("founder") {
             let Some((incarnation, address)) = value.split_once(' ') else {
                 let what = format!("the \"founder\" line {value:?} has no address");
-                return Err(NodeFileError::Damaged(what));
+                return Err(NodeFileError::Corrupt(what));
             };
             initial_members.push(InitialMember {
                 address: check_read_address(address)?,
@@ -284,7 +284,7 @@ impl<'a> NodeFileLines<'a> {
             });
         }
         if initial_members.is_empty() {
-            return Err(NodeFileError::Damaged("the \"founder\" line is missing".to_owned()));
+            return Err(NodeFileError::Corrupt("the \"founder\" line is missing".to_owned()));
         }
         let lineage = self.lineage()?;
         Ok(MemberIdentity { incarnation, cluster, id, address, initial_members, lineage })
@@ -296,7 +296,7 @@ impl<'a> NodeFileLines<'a> {
             lineage.predecessors.push(hex(value)?);
         }
         if let Some(value) = self.optional_value("in-service-since") {
-            let invalid = |_| NodeFileError::Damaged(format!("invalid date {value:?}"));
+            let invalid = |_| NodeFileError::Corrupt(format!("invalid date {value:?}"));
             lineage.since_ms = Some(value.parse().map_err(invalid)?);
         }
         lineage.superseded_by = self.optional_value("superseded-by").map(hex).transpose()?;
@@ -306,12 +306,12 @@ impl<'a> NodeFileLines<'a> {
 
 fn hex(value: &str) -> Result<u128, NodeFileError> {
     u128::from_str_radix(value, 16)
-        .map_err(|_| NodeFileError::Damaged(format!("invalid hexadecimal number {value:?}")))
+        .map_err(|_| NodeFileError::Corrupt(format!("invalid hexadecimal number {value:?}")))
 }
 
 /// Validates an address that was read from `NODE`, so that encoding the file again cannot fail.
 fn check_read_address(value: &str) -> Result<String, NodeFileError> {
-    check_address(value).map_err(|error| NodeFileError::Damaged(error.to_string()))
+    check_address(value).map_err(|error| NodeFileError::Corrupt(error.to_string()))
 }
 
 fn check_state_machine_name(name: &str) -> io::Result<String> {
@@ -371,13 +371,13 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_damage() {
+    fn every_flipped_bit_and_every_cut_is_corruption() {
         let text = named(NodeState::Member(identity()), 3).encode().unwrap();
         for bit in 0..text.len() * 8 {
             let mut bad = text.clone().into_bytes();
             bad[bit / 8] ^= 1 << (bit % 8);
             let error = NodeFile::decode(&bad);
-            assert!(matches!(error, Err(NodeFileError::Damaged(_))), "bit {bit}: {error:?}");
+            assert!(matches!(error, Err(NodeFileError::Corrupt(_))), "bit {bit}: {error:?}");
         }
         for length in 0..text.len() {
             assert!(
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn the_error_shows_damaged_lines_as_escaped_text() {
+    fn the_error_shows_corrupt_lines_as_escaped_text() {
         let good = named(NodeState::Member(identity()), 7);
         let text = good.encode().unwrap();
         for (from, to) in [
@@ -399,7 +399,7 @@ mod tests {
             let (body, _) = text.split_once("checksum ").unwrap();
             let body = body.replace(from, to);
             let bad = format!("{body}checksum {:08x}\n", crc32c::crc32c(body.as_bytes()));
-            let Err(NodeFileError::Damaged(what)) = NodeFile::decode(bad.as_bytes()) else {
+            let Err(NodeFileError::Corrupt(what)) = NodeFile::decode(bad.as_bytes()) else {
                 panic!("{bad:?}")
             };
             assert!(what.contains("\\u{1b}") && !what.contains('\u{1b}'), "{what:?}");

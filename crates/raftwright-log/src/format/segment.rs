@@ -131,7 +131,7 @@ pub(crate) enum HeaderCopy {
     Valid(Box<SegmentHeader>),
     /// The page was never written.
     Zero,
-    Damaged,
+    Corrupt,
     UnknownFormat(String),
 }
 
@@ -221,7 +221,7 @@ impl SegmentHeader {
             return HeaderCopy::Zero;
         }
         if !page.starts_with(&MAGIC) || page_crc(page, offset) != le::u32_at(page, CRC_AT) {
-            return HeaderCopy::Damaged;
+            return HeaderCopy::Corrupt;
         }
         let (major, minor) = (le::u16_at(page, 8), le::u16_at(page, 10));
         if major != DISK_FORMAT {
@@ -235,7 +235,7 @@ impl SegmentHeader {
         }
         let at = |offset| le::u64_at(page, offset);
         let rows = usize::from(page[216]) * PEER_BYTES;
-        let Some(table) = page[PEERS_OFFSET..].get(..rows) else { return HeaderCopy::Damaged };
+        let Some(table) = page[PEERS_OFFSET..].get(..rows) else { return HeaderCopy::Corrupt };
         let voted_for = (page[160] != 0).then(|| NodeId(at(152)));
         HeaderCopy::Valid(Box::new(Self {
             cluster: le::u128_at(page, 32),
@@ -326,19 +326,19 @@ pub(crate) mod tests {
             matches!(SegmentHeader::decode(&page, 4096), HeaderCopy::Valid(h) if *h == header())
         );
         assert!(
-            matches!(SegmentHeader::decode(&page, 0), HeaderCopy::Damaged),
+            matches!(SegmentHeader::decode(&page, 0), HeaderCopy::Corrupt),
             "a misdirected copy"
         );
         assert!(matches!(SegmentHeader::decode(&[0; PAGE_BYTES], 0), HeaderCopy::Zero));
     }
 
     #[test]
-    fn every_flipped_bit_is_damage() {
+    fn every_flipped_bit_is_corruption() {
         let good = header().encode(0);
         for bit in 0..PAGE_BYTES * 8 {
             let mut bad = good;
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(SegmentHeader::decode(&bad, 0), HeaderCopy::Damaged), "bit {bit}");
+            assert!(matches!(SegmentHeader::decode(&bad, 0), HeaderCopy::Corrupt), "bit {bit}");
         }
     }
 

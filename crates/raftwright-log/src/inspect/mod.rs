@@ -22,12 +22,12 @@ use std::sync::Arc;
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use thiserror::Error;
 
-use crate::dir::damaged::refuse_interrupted_repair;
+use crate::dir::corrupt::refuse_interrupted_repair;
 use crate::dir::node_file::{InitialMember, MemberIdentity, NodeFile, NodeState};
 use crate::dir::read_node_file;
 use crate::dir::shown::{SHOWN_NAME, Shown, ShownMark};
 use crate::disk::{Disk, DiskFile};
-use crate::error::{OpenError, damage_error, io_error};
+use crate::error::{OpenError, corruption_error, io_error};
 use crate::format::block::{BlockHeader, Flags};
 use crate::format::entry::{Entry, decode_entries, decode_entry_header};
 use crate::format::segment::{
@@ -74,7 +74,7 @@ pub struct Inspection {
     /// The torn tail of the log, if any. If a server is running, this may be a write in progress.
     pub cut: Option<TornTail>,
     /// Corruption that would make a server refuse to open the log, in log order.
-    pub damages: Vec<OpenError>,
+    pub corruptions: Vec<OpenError>,
     disk: Arc<dyn Disk>,
     found: SegmentSet,
     catalog: Catalog,
@@ -97,7 +97,7 @@ pub struct InspectedSegment {
     pub base: u64,
     /// Offset of the corrupt header copy, if one of the two is corrupt. The other copy is used
     /// instead.
-    pub damaged_copy: Option<u64>,
+    pub corrupt_copy: Option<u64>,
     /// Valid blocks, as far as the segment is readable.
     pub blocks: Vec<InspectedBlock>,
     /// Position of the segment in the log, counted from the oldest segment.
@@ -230,15 +230,15 @@ fn inspect_once(
     let mut found = find_segments(&**disk, &owner)?;
     copy_newest_segment_to_memory(&**disk, &owner, &mut found)?;
     let mut replay = Replay::default();
-    let (segments, mut damages) = inspect_segments(&**disk, &found, &mut replay, progress);
+    let (segments, mut corruptions) = inspect_segments(&**disk, &found, &mut replay, progress);
     let boot = found.newest().map(|(_, header)| header.boot).unwrap_or_default();
 
     // Select the snapshots that a server would use, then describe all snapshots.
     let snapshots = Snapshots::new(Arc::clone(disk), cluster);
     let (usable, notes) = match select_snapshots_for_log(&snapshots, &**disk, &owner, &mut replay) {
         Ok(found) => found,
-        Err(damage) => {
-            damages.push(damage);
+        Err(corruption) => {
+            corruptions.push(corruption);
             (Vec::new(), Vec::new())
         }
     };
@@ -264,7 +264,7 @@ fn inspect_once(
         snapshots: inspected_snapshots,
         spares,
         cut: replay.cut,
-        damages,
+        corruptions,
         disk: Arc::clone(disk),
         catalog: replay.catalog,
         found,
@@ -275,7 +275,7 @@ fn inspect_once(
 fn infer_identity(disk: &dyn Disk) -> Result<FoundIdentity, InspectError> {
     let what = "the file is unreadable, and so are the headers of all log segments";
     let (cluster, incarnation) =
-        owner_of_segments(disk)?.ok_or_else(|| damage_error(disk, "NODE", what))?;
+        owner_of_segments(disk)?.ok_or_else(|| corruption_error(disk, "NODE", what))?;
     let address = String::from("unknown");
     let initial_members = vec![InitialMember { address: address.clone(), incarnation }];
     let identity = MemberIdentity {
@@ -332,11 +332,11 @@ impl Inspection {
             }
         }
         for segment in &self.segments {
-            if let Some(offset) = segment.damaged_copy {
+            if let Some(offset) = segment.corrupt_copy {
                 findings.push(format!("{:?}", (&segment.file, offset)));
             }
         }
-        findings.extend(self.damages.iter().map(ToString::to_string));
+        findings.extend(self.corruptions.iter().map(ToString::to_string));
         findings
     }
 }
@@ -365,7 +365,7 @@ impl SegmentContents<'_> {
     /// recycled its segment.
     fn missing_block_error(&self, block: &InspectedBlock) -> OpenError {
         let what = format!("block {} can no longer be read", block.number);
-        self.scan.damaged(block.offset, what, Some(block.first), None)
+        self.scan.corrupt(block.offset, what, Some(block.first), None)
     }
 }
 
@@ -377,7 +377,7 @@ fn inspect_segments(
     replay: &mut Replay,
     progress: &mut dyn FnMut(ReadProgress),
 ) -> (Vec<InspectedSegment>, Vec<OpenError>) {
-    let (mut segments, mut damages, mut done) = (Vec::new(), Vec::new(), 0);
+    let (mut segments, mut corruptions, mut done) = (Vec::new(), Vec::new(), 0);
     let total = found.segment_headers().map(|(file, _)| file.bytes).sum();
     let mut proven = found.newest().map_or(0, |(_, header)| header.synced_seq);
     for (position, (file, header)) in found.segment_headers().enumerate() {
@@ -389,8 +389,8 @@ fn inspect_segments(
         };
         match replay_segment(disk, found, position, replay, &mut watch) {
             Ok(tail) => proven = proven.max(tail.map_or(0, |tail| tail.proven_seq)),
-            Err(damage) => {
-                damages.push(damage);
+            Err(corruption) => {
+                corruptions.push(corruption);
                 if let Some((_, next)) = found.segment_headers().nth(position + 1) {
                     replay.resume_log_at(next);
                 }
@@ -405,7 +405,7 @@ fn inspect_segments(
             order: header.segment_seq,
             boot: header.boot,
             base: header.base_block_seq,
-            damaged_copy: found.damaged_copy(position),
+            corrupt_copy: found.corrupt_copy(position),
             blocks,
             position,
         });
@@ -413,7 +413,7 @@ fn inspect_segments(
     for block in segments.iter_mut().flat_map(|segment| &mut segment.blocks) {
         block.durable = block.number <= proven;
     }
-    (segments, damages)
+    (segments, corruptions)
 }
 
 fn inspect_block(offset: u64, block: &Block, last: LogId) -> InspectedBlock {
@@ -466,7 +466,7 @@ fn copy_newest_segment_to_memory(
     let order = |header: &Option<SegmentHeader>| header.as_ref().map(|header| header.segment_seq);
     if order(&frozen.header) != order(&segment.header) {
         let what = "the segment file was recycled while it was being read";
-        return Err(damage_error(disk, &name, what));
+        return Err(corruption_error(disk, &name, what));
     }
     *segment = frozen;
     Ok(())

@@ -53,7 +53,7 @@ impl Inspection {
 
     /// Reads all snapshots completely, and records any corruption in their
     /// [`InspectedSnapshot::fault`]. If the log is compacted and this leaves no usable snapshot, an
-    /// error is also added to [`Self::damages`].
+    /// error is also added to [`Self::corruptions`].
     pub fn read_snapshots(
         &mut self,
         progress: &mut dyn FnMut(ReadProgress),
@@ -69,7 +69,7 @@ impl Inspection {
         {
             let what = format!("no usable snapshot covers the compacted entries: {fault}");
             let (file, first, last) = (file.clone(), Some(Index(1)), Some(start));
-            self.damages.push(OpenError::Damaged { file, offset: 0, what, first, last });
+            self.corruptions.push(OpenError::Corrupt { file, offset: 0, what, first, last });
         }
         Ok(())
     }

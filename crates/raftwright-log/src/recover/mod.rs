@@ -39,7 +39,7 @@ use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId, Term};
 
 use crate::disk::{Disk, DiskFile};
-use crate::error::{OpenError, SnapshotError, damage_error, io_error};
+use crate::error::{OpenError, SnapshotError, corruption_error, io_error};
 use crate::format::block::BlockHeader;
 use crate::format::segment::{
     Boot, DATA_OFFSET, HeaderCopy, PAGE_BYTES, PeerBoot, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
@@ -134,7 +134,7 @@ pub(crate) struct FoundSegment {
     /// Offset of the header copy that may be torn on the disk.
     torn: u64,
     /// `true` if one of the two header copies is corrupt.
-    is_damaged: bool,
+    is_corrupt: bool,
 }
 
 /// All segment files on disk, and which of them form the log.
@@ -196,14 +196,14 @@ pub(crate) fn select_snapshots_for_log(
     let chosen = select_snapshots(snapshots, start, |index| replay.state.term_at(index));
     let (usable, notes) = chosen.map_err(|error| match error {
         SnapshotError::Io { doing, path, source } => OpenError::Io { doing, path, source },
-        other => damage_error(disk, SNAPSHOT_DIR, other.to_string()),
+        other => corruption_error(disk, SNAPSHOT_DIR, other.to_string()),
     })?;
     if usable.is_empty() && start.index > Index(0) && !owner.has_database {
         let why = if notes.is_empty() { "no snapshot was found".into() } else { notes.join("; ") };
         let what =
             format!("the log begins after entry {start}, but no usable snapshot covers it: {why}");
         let (file, first) = (disk.path(SNAPSHOT_DIR), Some(Index(1)));
-        return Err(OpenError::Damaged { file, offset: 0, what, first, last: Some(start.index) });
+        return Err(OpenError::Corrupt { file, offset: 0, what, first, last: Some(start.index) });
     }
     // The entries that a snapshot covers were committed.
     replay.state.observe_commit(usable.first().copied().unwrap_or_default().index);
@@ -262,9 +262,9 @@ impl SegmentSet {
 
     /// Returns the offset of the corrupt header copy of the segment at `position` in the chain, if
     /// one of its copies is corrupt.
-    pub(crate) fn damaged_copy(&self, position: usize) -> Option<u64> {
+    pub(crate) fn corrupt_copy(&self, position: usize) -> Option<u64> {
         let segment = self.segments.get(*self.chain.get(position)?)?;
-        segment.is_damaged.then_some(segment.torn)
+        segment.is_corrupt.then_some(segment.torn)
     }
 
     /// Returns the files that are not part of the log, in two lists. Files in the first list can be
@@ -312,7 +312,7 @@ pub(crate) fn replay_segment(
                  begins after entry {}",
                 header.last, newest.start
             );
-            return Err(damage_error(disk, &segment_name(file.number), what));
+            return Err(corruption_error(disk, &segment_name(file.number), what));
         }
         replay.begin_log_at(header);
     }
@@ -335,7 +335,7 @@ pub(crate) fn replay_segment(
         );
         let first = Some(replay.state.last().index.next());
         let file = disk.path(&segment_name(number));
-        return Err(OpenError::Damaged { file, offset: 0, what, first, last: None });
+        return Err(OpenError::Corrupt { file, offset: 0, what, first, last: None });
     }
     Ok(Some(tail))
 }
@@ -352,7 +352,7 @@ pub(crate) fn find_segments(disk: &dyn Disk, owner: &LogOwner) -> Result<Segment
         let Some(header) = &segment.header else { continue };
         if by_seq.insert(header.segment_seq, at).is_some() {
             let what = "another segment file has the same position in the log";
-            return Err(damage_error(disk, &segment_name(segment.file.number), what));
+            return Err(corruption_error(disk, &segment_name(segment.file.number), what));
         }
     }
 
@@ -366,7 +366,7 @@ pub(crate) fn find_segments(disk: &dyn Disk, owner: &LogOwner) -> Result<Segment
              reach epoch {epoch}",
             owner.epoch
         );
-        return Err(damage_error(disk, WAL_DIR, what));
+        return Err(corruption_error(disk, WAL_DIR, what));
     }
 
     let newest = by_seq.last_key_value().map_or(0, |(seq, _)| *seq);
@@ -378,12 +378,12 @@ pub(crate) fn find_segments(disk: &dyn Disk, owner: &LogOwner) -> Result<Segment
             && oldest.previous_segment_seq >= oldest.segment_seq
         {
             let what = "the segment names itself or a later segment as its predecessor";
-            return Err(damage_error(disk, &segment_name(oldest.number), what));
+            return Err(corruption_error(disk, &segment_name(oldest.number), what));
         }
         let what = format!("the segment with sequence number {seq} is missing");
         let first = chain.last().and_then(header).map_or(Index(0), |newest| newest.start.index);
         let (first, last) = (Some(first.next()), oldest.map(|oldest| oldest.last.index));
-        return Err(OpenError::Damaged { file: disk.path(WAL_DIR), offset: 0, what, first, last });
+        return Err(OpenError::Corrupt { file: disk.path(WAL_DIR), offset: 0, what, first, last });
     }
 
     let certain = chain.last().and_then(header).map_or(0, |newest| newest.previous_segment_seq);
@@ -451,7 +451,7 @@ pub(crate) fn load_and_check_segment(
     if !bytes.is_power_of_two() || !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&bytes) {
         let what =
             format!("invalid segment size of {bytes} bytes: the file was truncated or extended");
-        return Err(damage_error(disk, name, what));
+        return Err(corruption_error(disk, name, what));
     }
 
     let second_at = PAGE_BYTES as u64;
@@ -462,11 +462,11 @@ pub(crate) fn load_and_check_segment(
     // may be torn, because the page cache shows the new bytes whether or not their fsync succeeded
     // (rule R12).
     let torn = match (&first, &second) {
-        (HeaderCopy::Valid(_), HeaderCopy::Damaged) => second_at,
+        (HeaderCopy::Valid(_), HeaderCopy::Corrupt) => second_at,
         (HeaderCopy::Valid(a), HeaderCopy::Valid(b)) if a.segment_seq == b.segment_seq => second_at,
         _ => 0,
     };
-    let is_damaged = [&first, &second].iter().any(|copy| matches!(copy, HeaderCopy::Damaged));
+    let is_corrupt = [&first, &second].iter().any(|copy| matches!(copy, HeaderCopy::Corrupt));
 
     let file = SegmentFile { number, file, bytes };
     let header = match (first, second) {
@@ -489,16 +489,16 @@ pub(crate) fn load_and_check_segment(
         }
         (HeaderCopy::Valid(header), _) | (_, HeaderCopy::Valid(header)) => *header,
         // The file was never used, or a crash interrupted the write of its very first header.
-        (HeaderCopy::Zero | HeaderCopy::Damaged, HeaderCopy::Zero) => {
-            return Ok(FoundSegment { file, header: None, torn, is_damaged });
+        (HeaderCopy::Zero | HeaderCopy::Corrupt, HeaderCopy::Zero) => {
+            return Ok(FoundSegment { file, header: None, torn, is_corrupt });
         }
-        (_, HeaderCopy::Damaged) => {
+        (_, HeaderCopy::Corrupt) => {
             let what = "both copies of the segment's header are corrupt";
-            return Err(damage_error(disk, name, what));
+            return Err(corruption_error(disk, name, what));
         }
     };
     check_segment(disk, name, &file, &header, owner)?;
-    Ok(FoundSegment { file, header: Some(header), torn, is_damaged })
+    Ok(FoundSegment { file, header: Some(header), torn, is_corrupt })
 }
 
 /// Returns the salt of the first block in a segment file, or 0 if there is no valid block header.
@@ -525,17 +525,17 @@ fn check_segment(
     }
     if header.number != file.number {
         let what = format!("the segment was created as {}", segment_name(header.number));
-        return Err(damage_error(disk, name, what));
+        return Err(corruption_error(disk, name, what));
     }
     if header.segment_bytes != file.bytes {
         let what = format!(
             "the file has {} bytes, but its header says {}",
             file.bytes, header.segment_bytes
         );
-        return Err(damage_error(disk, name, what));
+        return Err(corruption_error(disk, name, what));
     }
     if !header.has_valid_numbers() || file.bytes <= DATA_OFFSET {
-        return Err(damage_error(disk, name, "the segment's header has inconsistent values"));
+        return Err(corruption_error(disk, name, "the segment's header has inconsistent values"));
     }
     Ok(())
 }
@@ -548,7 +548,7 @@ fn read_page(
 ) -> Result<[u8; PAGE_BYTES], OpenError> {
     let mut page = [0; PAGE_BYTES];
     if file.read_at(&mut page, offset).map_err(io_error(disk, name, "read"))? < PAGE_BYTES {
-        return Err(damage_error(disk, name, "the file is truncated"));
+        return Err(corruption_error(disk, name, "the file is truncated"));
     }
     Ok(page)
 }

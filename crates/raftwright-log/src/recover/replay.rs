@@ -118,7 +118,7 @@ impl Replay {
                 Ok(block) => {
                     let bytes = block.header.bytes();
                     if let Err(what) = self.apply_block(file.number, offset, &block) {
-                        return Err(scan.damaged(offset, what, Some(first), None));
+                        return Err(scan.corrupt(offset, what, Some(first), None));
                     }
                     watch(offset, &block, self.state.last());
                     offset += bytes;
@@ -132,12 +132,12 @@ impl Replay {
             );
             let end = Some(next.last.index.next());
             let (first, last) = self.find_affected_indexes(&mut scan, offset, &flaw, end)?;
-            return Err(scan.damaged(offset, what, first, last));
+            return Err(scan.corrupt(offset, what, first, last));
         }
         if self.chain != next.base_chain {
             let what =
                 format!("block {end_seq} differs from the block that the next segment expects");
-            return Err(scan.damaged(offset, what, Some(self.state.last().index), None));
+            return Err(scan.corrupt(offset, what, Some(self.state.last().index), None));
         }
         Ok(())
     }
@@ -160,7 +160,7 @@ impl Replay {
             let flaw = match scan.read_block_at(offset)? {
                 Ok(block) => {
                     if let Err(what) = self.apply_block(file.number, offset, &block) {
-                        return Err(scan.damaged(offset, what, Some(first), None));
+                        return Err(scan.corrupt(offset, what, Some(first), None));
                     }
                     let bytes = block.header.bytes();
                     tail.push_block(&block, offset, &self.state);
@@ -231,7 +231,7 @@ impl Replay {
         let follows = seq == self.last_seq && chain == self.chain;
         if !follows || header.last != self.state.last() || header.synced_seq < seq {
             let what = "the segment does not continue the previous segment";
-            return Err(scan.damaged(0, what, Some(self.state.last().index.next()), None));
+            return Err(scan.corrupt(0, what, Some(self.state.last().index.next()), None));
         }
         self.observe_hard_state(header.hard_state, header.synced_seq);
         self.state.observe_commit(header.commit_hint);
@@ -354,7 +354,7 @@ impl Replay {
         if proven >= seq {
             let what = format!("block {seq} was durable but is now invalid: {}", flaw.what);
             let (first, last) = self.find_affected_indexes(scan, offset, flaw, None)?;
-            return Err(scan.damaged(offset, what, first, last));
+            return Err(scan.corrupt(offset, what, first, last));
         }
 
         tail.proven_seq = proven;
@@ -371,7 +371,7 @@ impl Replay {
             Loss::Vote => {
                 let what = "two consecutive pages are corrupt, and may have held both copies of a \
                             vote";
-                return Err(scan.damaged(offset, what, Some(first), None));
+                return Err(scan.corrupt(offset, what, Some(first), None));
             }
         };
         let lost = lost.filter(|lost| lost.term.0 > 0 && *lost > self.state.last());

@@ -106,14 +106,14 @@ impl<'a> SegmentScan<'a> {
 
     /// Returns a corruption error for this segment file. `first` and `last` are the affected log
     /// indexes.
-    pub(crate) fn damaged(
+    pub(crate) fn corrupt(
         &self,
         offset: u64,
         what: impl Into<String>,
         first: Option<Index>,
         last: Option<Index>,
     ) -> OpenError {
-        OpenError::Damaged { file: self.path.clone(), offset, what: what.into(), first, last }
+        OpenError::Corrupt { file: self.path.clone(), offset, what: what.into(), first, last }
     }
 
     /// Returns the block header at `offset` and its checksum, if the header is valid and has this

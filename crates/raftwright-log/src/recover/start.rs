@@ -312,7 +312,7 @@ impl StartupState {
     fn changed_block_error(&self, old: &SegmentFile, at: &TailBlock) -> OpenError {
         let (file, offset) = (self.disk.path(&segment_name(old.number)), at.offset);
         let what = "the block changed while the log was being opened".to_owned();
-        OpenError::Damaged { file, offset, what, first: None, last: None }
+        OpenError::Corrupt { file, offset, what, first: None, last: None }
     }
 
     fn io_error(

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decodes_what_it_encodes_and_nothing_that_is_damaged() {
+    fn decodes_what_it_encodes_and_nothing_that_is_corrupt() {
         let starts = Starts::from([(1, 7), (2, u64::MAX), (900, 0)]);
         let text = encode(&starts);
         let lines = "raft starts\n1 0000000000000007\n2 ffffffffffffffff\n900 0000000000000000\n";

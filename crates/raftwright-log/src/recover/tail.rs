@@ -35,7 +35,7 @@ enum Page {
     /// The page was written, and is in the middle of a block.
     Body,
     /// The page was written, but its first sector is corrupt.
-    Damaged,
+    Corrupt,
 }
 
 /// Scans the segment from its first invalid block at `offset` up to the first torn block or
@@ -59,7 +59,7 @@ pub(super) fn find_loss(scan: &mut SegmentScan<'_>, mut offset: u64) -> Result<L
         match classify_page(scan, offset)? {
             Page::Unwritten => return Ok(loss),
             // The term and vote are written twice, to consecutive pages. Both copies may be lost.
-            Page::Damaged if previous == Some(Page::Damaged) => return Ok(Loss::Vote),
+            Page::Corrupt if previous == Some(Page::Corrupt) => return Ok(Loss::Vote),
             page => previous = Some(page),
         }
         loss = Loss::Entries(Index::MAX);
@@ -87,7 +87,7 @@ fn classify_page(scan: &mut SegmentScan<'_>, offset: u64) -> Result<Page, OpenEr
     let has_trace = sectors.contains(&Sector::Written)
         || BlockHeader::resembles_block(page, segment.segment_seq, segment.salt);
     if has_trace || sectors[1..].contains(&Sector::Unknown) {
-        return Ok(Page::Damaged);
+        return Ok(Page::Corrupt);
     }
     // A single corrupt sector in otherwise unused space.
     Ok(Page::Unwritten)

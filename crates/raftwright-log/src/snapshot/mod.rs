@@ -101,9 +101,9 @@ struct SnapshotDirectory {
     /// Generates the random names of state files.
     names: Mutex<NonceGenerator>,
     /// The state files that were found to be corrupt, each with a description of the corruption.
-    damaged: Mutex<BTreeMap<u64, String>>,
+    corrupt: Mutex<BTreeMap<u64, String>>,
     /// The state files that were ever found to be corrupt, and have not been downloaded again. A
-    /// file leaves `damaged` once the state does not use it, but it stays on disk as long as any
+    /// file leaves `corrupt` once the state does not use it, but it stays on disk as long as any
     /// snapshot lists it, such as a received one that could not be restored.
     not_reusable: Mutex<BTreeSet<u64>>,
     /// See [`StateFiles::free_space`].
@@ -187,7 +187,7 @@ impl Snapshots {
 
     /// Checks cheaply that a restart would find the snapshot `id`. Returns a description if its main
     /// file is missing or corrupt. A state file that is missing or truncated is recorded as
-    /// [corrupt](StateFiles::damage).
+    /// [corrupt](StateFiles::corruption).
     ///
     /// `skipped` counts the checks that have read only the ends of the main file. A larger file is
     /// read completely less often. One that contains the whole state is read only if it is small,
@@ -365,7 +365,7 @@ impl SnapshotDirectory {
             cluster,
             held: Mutex::default(),
             names: Mutex::new(NonceGenerator::new(None)),
-            damaged: Mutex::default(),
+            corrupt: Mutex::default(),
             not_reusable: Mutex::default(),
             free_space: Mutex::default(),
         }
@@ -376,8 +376,8 @@ impl SnapshotDirectory {
     }
 
     /// Records that a state file is corrupt, and returns `error` unchanged.
-    fn note_damage(&self, id: StateFileId, error: SnapshotError) -> SnapshotError {
-        locked(&self.damaged).entry(id.name).or_insert_with(|| error.to_string());
+    fn note_corruption(&self, id: StateFileId, error: SnapshotError) -> SnapshotError {
+        locked(&self.corrupt).entry(id.name).or_insert_with(|| error.to_string());
         locked(&self.not_reusable).insert(id.name);
         error
     }

@@ -68,7 +68,7 @@ impl SnapshotReader {
             for FileRow { id, .. } in &file_rows {
                 hold.add(id.file_name());
                 let Some(end) = bytes.checked_add(id.bytes) else {
-                    return Err(main.damaged(0, "the list of state files is invalid"));
+                    return Err(main.corrupt(0, "the list of state files is invalid"));
                 };
                 files.push((SentFile::State(*id), bytes, end));
                 bytes = end;
@@ -111,7 +111,7 @@ impl SnapshotReader {
                 file
             } else {
                 match StateFile::open(&self.store, *id) {
-                    Err(SnapshotError::Damaged { .. }) if allows_gaps => {
+                    Err(SnapshotError::Corrupt { .. }) if allows_gaps => {
                         StateFile::unopened(&self.store, *id)
                     }
                     opened => opened?,
@@ -150,7 +150,7 @@ impl SnapshotReader {
         }
         if own.len() as u64 != main.end.own_bytes {
             let what = "the length of the OWN sections does not match the end section";
-            return Err(main.damaged(0, what));
+            return Err(main.corrupt(0, what));
         }
         Ok(StateReader { left: main.end.state_bytes, main, own, ready: Bytes::new() })
     }
@@ -165,7 +165,7 @@ impl SnapshotReader {
         let file = self.path();
         match error.kind() {
             io::ErrorKind::InvalidData => match error.downcast() {
-                Ok(damage) => damage,
+                Ok(corruption) => corruption,
                 Err(source) => SnapshotError::Unusable { file, source },
             },
             io::ErrorKind::Unsupported | io::ErrorKind::UnexpectedEof => {
@@ -293,7 +293,7 @@ impl StateReader {
             }
             _ => {
                 let what = "the length of the STATE sections does not match the end section";
-                Err(self.main.damaged(0, what))
+                Err(self.main.corrupt(0, what))
             }
         }
     }
@@ -324,5 +324,5 @@ pub(super) fn read_file_rows(main: &mut SectionReader) -> Result<Vec<FileRow>, S
             embedded == rows.iter().try_fold(0_u64, |sum, row| sum.checked_add(row.id.bytes))
         }
     };
-    rows.filter(is_complete).ok_or_else(|| main.damaged(0, "the list of state files is invalid"))
+    rows.filter(is_complete).ok_or_else(|| main.corrupt(0, "the list of state files is invalid"))
 }

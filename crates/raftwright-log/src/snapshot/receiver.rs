@@ -164,7 +164,7 @@ impl SnapshotReceiver {
             reader.verify_own_file(&mut |_| {})?;
             if reader.info() == self.info { Ok(reader) } else { Err(self.other_snapshot_error()) }
         });
-        if let Err(error @ SnapshotError::Damaged { .. }) = verified {
+        if let Err(error @ SnapshotError::Corrupt { .. }) = verified {
             self.store.remove(&self.temporary)?;
             return Err(error);
         }
@@ -182,7 +182,7 @@ impl SnapshotReceiver {
         self.store.rename(name, &file_name(self.info.id))?;
         self.store.sync_names()?;
         // The new snapshot lists none of the files that were known to be corrupt.
-        locked(&self.store.damaged).clear();
+        locked(&self.store.corrupt).clear();
         Ok(self.info)
     }
 
@@ -209,7 +209,7 @@ impl SnapshotReceiver {
     fn other_snapshot_error(&self) -> SnapshotError {
         let file = self.store.disk.path(&self.temporary);
         let what = "the received data does not match the offered snapshot".into();
-        SnapshotError::Damaged { file, offset: 0, what }
+        SnapshotError::Corrupt { file, offset: 0, what }
     }
 
     /// Opens or creates the next snapshot file to be received.

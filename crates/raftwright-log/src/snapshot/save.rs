@@ -68,7 +68,7 @@ impl Snapshots {
         if main.embedded_bytes == Some(0) {
             let what = "it lists files that it does not contain; it is a snapshot from a data \
                         directory, not a saved snapshot";
-            return Err(main.damaged(0, what));
+            return Err(main.corrupt(0, what));
         }
         let snapshots = Self::new(disk, cluster);
         SnapshotReader::open(&snapshots.store, at, name.to_owned())

@@ -38,7 +38,7 @@ pub struct ScrubStep {
 
 impl Scrub {
     /// Verifies up to `bytes` more bytes. Corruption is reported through
-    /// [`StateFiles::damage`](super::StateFiles::damage), and other errors through
+    /// [`StateFiles::corruption`](super::StateFiles::corruption), and other errors through
     /// [`Self::take_error`].
     pub fn step(&mut self, snapshots: &Snapshots, bytes: u64) -> ScrubStep {
         let reader = open_newest(snapshots).unwrap_or_else(|error| {
@@ -65,7 +65,7 @@ impl Scrub {
             let file = match StateFile::open(&snapshots.store, id) {
                 Ok(file) => file,
                 // The file is missing, which has been recorded as corruption.
-                Err(SnapshotError::Damaged { .. }) => continue,
+                Err(SnapshotError::Corrupt { .. }) => continue,
                 Err(error) => {
                     self.skip(error);
                     continue;

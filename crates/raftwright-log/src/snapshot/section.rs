@@ -105,12 +105,12 @@ impl FileId {
 
     /// Decodes the header of a snapshot file. `of` supplies the path for error messages.
     fn decode(bytes: &[u8; HEADER_BYTES], of: &SectionReader) -> Result<Self, SnapshotError> {
-        let damaged = |what| Err(of.damaged(0, what));
+        let corrupt = |what| Err(of.corrupt(0, what));
         if !bytes.starts_with(&MAGIC) {
-            return damaged("invalid magic number: the file is not a snapshot, or is corrupt");
+            return corrupt("invalid magic number: the file is not a snapshot, or is corrupt");
         }
         if le::u32_at(bytes, 12) != le::crc_without(bytes, 12) {
-            return damaged("the header does not match its checksum");
+            return corrupt("the header does not match its checksum");
         }
         let (major, features) = (le::u16_at(bytes, 8), le::u64_at(bytes, 16));
         if major != DISK_FORMAT || features & !LISTS_FILES != 0 {
@@ -206,7 +206,7 @@ impl SectionReader {
         }
         if found.at != id.at {
             return Err(
-                reader.damaged(0, "the index and term in the header do not match the file name")
+                reader.corrupt(0, "the index and term in the header do not match the file name")
             );
         }
         reader.read_end()
@@ -221,7 +221,7 @@ impl SectionReader {
         let (reader, id) = Self::begin(disk, name)?;
         let (index, term) = (id.at.index.0, id.at.term.0);
         if index == 0 || index.max(term) >= NUMBER_MAX {
-            return Err(reader.damaged(0, "the snapshot's index or term is out of range"));
+            return Err(reader.corrupt(0, "the snapshot's index or term is out of range"));
         }
         Ok((reader.read_end()?, id))
     }
@@ -235,7 +235,7 @@ impl SectionReader {
         let mut reader =
             Self { file, embedded_bytes: None, path, bytes, end, offset, sections: 0, checksum: 0 };
         if bytes < (HEADER_BYTES + END_BYTES) as u64 {
-            return Err(reader.damaged(0, "the file is truncated"));
+            return Err(reader.corrupt(0, "the file is truncated"));
         }
         let mut header = [0; HEADER_BYTES];
         reader.read_exact(&mut header, 0)?;
@@ -244,7 +244,7 @@ impl SectionReader {
         reader.embedded_bytes = id.embedded_bytes;
         reader.offset = reader.offset.saturating_add(id.embedded_bytes.unwrap_or(0));
         if reader.offset > reader.end_section_offset() {
-            return Err(reader.damaged(0, "the file is truncated"));
+            return Err(reader.corrupt(0, "the file is truncated"));
         }
         Ok((reader, id))
     }
@@ -265,7 +265,7 @@ impl SectionReader {
         if at == self.end_section_offset() {
             if self.end.sections != self.sections || self.end.checksum != self.checksum {
                 return Err(
-                    self.damaged(at, "the end section does not match the sections before it")
+                    self.corrupt(at, "the end section does not match the sections before it")
                 );
             }
             return Ok(None);
@@ -283,7 +283,7 @@ impl SectionReader {
         while self.embedded_bytes.is_some() && self.offset < self.end_section_offset() {
             let mut head = [0; SECTION_HEADER_BYTES];
             self.read_exact(&mut head, self.offset)?;
-            let section = Section::decode(&head).map_err(|what| self.damaged(self.offset, what))?;
+            let section = Section::decode(&head).map_err(|what| self.corrupt(self.offset, what))?;
             if section.kind != SectionKind::Files {
                 break;
             }
@@ -298,21 +298,21 @@ impl SectionReader {
     fn read_section_at(&self, at: u64) -> Result<(Section, Vec<u8>), SnapshotError> {
         let mut head = [0; SECTION_HEADER_BYTES];
         self.read_exact(&mut head, at)?;
-        let section = Section::decode(&head).map_err(|what| self.damaged(at, what))?;
+        let section = Section::decode(&head).map_err(|what| self.corrupt(at, what))?;
         let body_at = at + SECTION_HEADER_BYTES as u64;
         if body_at + section.length as u64 > self.end_section_offset() {
-            return Err(self.damaged(at, "a section extends into the end section"));
+            return Err(self.corrupt(at, "a section extends into the end section"));
         }
         let mut body = vec![0; section.length];
         self.read_exact(&mut body, body_at)?;
         if crc32c::crc32c(&body) != section.body_crc {
-            return Err(self.damaged(at, "a section does not match its checksum"));
+            return Err(self.corrupt(at, "a section does not match its checksum"));
         }
         Ok((section, body))
     }
 
-    pub(super) fn damaged(&self, offset: u64, what: &str) -> SnapshotError {
-        SnapshotError::Damaged { file: self.path.clone(), offset, what: what.into() }
+    pub(super) fn corrupt(&self, offset: u64, what: &str) -> SnapshotError {
+        SnapshotError::Corrupt { file: self.path.clone(), offset, what: what.into() }
     }
 
     fn read_end(self) -> Result<Self, SnapshotError> {
@@ -327,7 +327,7 @@ impl SectionReader {
         {
             return Ok(Self { end, ..self });
         }
-        Err(self.damaged(at, "the end section is missing or invalid; the file may be truncated"))
+        Err(self.corrupt(at, "the end section is missing or invalid; the file may be truncated"))
     }
 
     fn read_exact(&self, buffer: &mut [u8], offset: u64) -> Result<(), SnapshotError> {
@@ -337,7 +337,7 @@ impl SectionReader {
             source,
         })?;
         if read < buffer.len() {
-            return Err(self.damaged(offset, "the file is truncated"));
+            return Err(self.corrupt(offset, "the file is truncated"));
         }
         Ok(())
     }

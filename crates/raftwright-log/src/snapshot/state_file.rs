@@ -128,7 +128,7 @@ impl StateFileId {
             Ok(_) | Err(_) => return,
         };
         let file = store.disk.path(&self.file_name());
-        store.note_damage(self, SnapshotError::Damaged { file, offset, what: what.into() });
+        store.note_corruption(self, SnapshotError::Corrupt { file, offset, what: what.into() });
     }
 }
 
@@ -201,14 +201,14 @@ impl StateFiles {
 
     /// Returns a description of the corruption if any of these files was found to be corrupt.
     #[must_use]
-    pub fn damage(&self) -> Option<String> {
-        locked(&self.store.damaged).values().next().cloned()
+    pub fn corruption(&self) -> Option<String> {
+        locked(&self.store.corrupt).values().next().cloned()
     }
 
     /// Forgets the corruption of all files except those with the given [names](StateFile::name).
     /// Call it after switching to a state that uses only those files.
-    pub fn forget_damage_except(&self, names: &[u64]) {
-        locked(&self.store.damaged).retain(|name, _| names.contains(name));
+    pub fn forget_corruption_except(&self, names: &[u64]) {
+        locked(&self.store.corrupt).retain(|name, _| names.contains(name));
     }
 }
 
@@ -330,8 +330,8 @@ impl StateFile {
         match handle.open() {
             Ok(file) => Ok(file),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let damage = self.damaged(0, MISSING);
-                handle.share().ok_or(damage)
+                let corruption = self.corrupt(0, MISSING);
+                handle.share().ok_or(corruption)
             }
             Err(source) => {
                 Err(SnapshotError::Io { doing: "open", path: self.path.clone(), source })
@@ -346,7 +346,7 @@ impl StateFile {
             Source::Open(file) => return Ok(Arc::clone(file)),
             Source::Scratch(file) => {
                 let file = locked(file).clone();
-                return file.ok_or_else(|| self.damaged(0, "the scratch file was discarded"));
+                return file.ok_or_else(|| self.corrupt(0, "the scratch file was discarded"));
             }
         };
         if let Some(file) = handle.cached() {
@@ -355,7 +355,7 @@ impl StateFile {
         self.open_by_name(handle).map_err(|error| match &error {
             SnapshotError::Io { source, .. } if lacks_descriptors(source) => error,
             // As after a failed read, only a repair can make the data available again.
-            _ => self.store.note_damage(self.id, error),
+            _ => self.store.note_corruption(self.id, error),
         })
     }
 
@@ -376,8 +376,9 @@ impl StateFile {
     ///
     /// # Errors
     /// If the range is beyond the end of the file, if the file is missing, or if the disk read
-    /// fails. These cases are recorded as [corruption](StateFiles::damage). The read also fails if
-    /// the process is [out of file descriptors](lacks_descriptors) and no state file can give one up.
+    /// fails. These cases are recorded as [corruption](StateFiles::corruption). The read also fails
+    /// if the process is [out of file descriptors](lacks_descriptors) and no state file can give
+    /// one up.
     pub fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         self.read_bytes(offset, length).map_err(SnapshotError::into_io)
     }
@@ -399,16 +400,16 @@ impl StateFile {
     }
 
     /// Returns `true` if a read or the [scrub](crate::Scrub) has found
-    /// [corruption](StateFiles::damage) in this file. It does no I/O.
+    /// [corruption](StateFiles::corruption) in this file. It does no I/O.
     #[must_use]
-    pub fn is_damaged(&self) -> bool {
-        locked(&self.store.damaged).contains_key(&self.id.name)
+    pub fn is_corrupt(&self) -> bool {
+        locked(&self.store.corrupt).contains_key(&self.id.name)
     }
 
     /// Returns a description of the corruption that was found in this file, if any.
     #[must_use]
-    pub fn damage(&self) -> Option<String> {
-        locked(&self.store.damaged).get(&self.id.name).cloned()
+    pub fn corruption(&self) -> Option<String> {
+        locked(&self.store.corrupt).get(&self.id.name).cloned()
     }
 
     /// Returns `true` if this file was opened or created in the directory `store`.
@@ -416,30 +417,31 @@ impl StateFile {
         Arc::ptr_eq(&self.store, store)
     }
 
-    /// Records [corruption](StateFiles::damage) that the state machine has detected in this file,
-    /// and returns it as an error.
+    /// Records [corruption](StateFiles::corruption) that the state machine has detected in this
+    /// file, and returns it as an error.
     #[must_use]
-    pub fn report_damage(&self, offset: u64, what: &str) -> io::Error {
-        self.damaged(offset, what).into_io()
+    pub fn report_corruption(&self, offset: u64, what: &str) -> io::Error {
+        self.corrupt(offset, what).into_io()
     }
 
-    fn damaged(&self, offset: u64, what: &str) -> SnapshotError {
-        let damage = SnapshotError::Damaged { file: self.path.clone(), offset, what: what.into() };
-        self.store.note_damage(self.id, damage)
+    fn corrupt(&self, offset: u64, what: &str) -> SnapshotError {
+        let corruption =
+            SnapshotError::Corrupt { file: self.path.clone(), offset, what: what.into() };
+        self.store.note_corruption(self.id, corruption)
     }
 
     pub(super) fn read_bytes(&self, offset: u64, length: usize) -> Result<Vec<u8>, SnapshotError> {
         if offset.checked_add(length as u64).is_none_or(|end| end > self.id.bytes) {
-            return Err(self.damaged(offset, "a read extends beyond the end of the file"));
+            return Err(self.corrupt(offset, "a read extends beyond the end of the file"));
         }
         let file = self.descriptor()?;
         let mut bytes = vec![0; length];
         match file.read_at(&mut bytes, self.base + offset) {
             Ok(read) if read == length => Ok(bytes),
-            Ok(_) => Err(self.damaged(offset, TRUNCATED)),
+            Ok(_) => Err(self.corrupt(offset, TRUNCATED)),
             Err(source) => {
                 let error = SnapshotError::Io { doing: "read", path: self.path.clone(), source };
-                Err(self.store.note_damage(self.id, error))
+                Err(self.store.note_corruption(self.id, error))
             }
         }
     }
@@ -455,7 +457,7 @@ impl StateFile {
         let bytes = self.read_bytes(checksum.offset, length as usize)?;
         checksum.add(&bytes);
         if checksum.contradicts(self.id) {
-            return Err(self.damaged(0, "the file does not match its checksum"));
+            return Err(self.corrupt(0, "the file does not match its checksum"));
         }
         Ok(bytes)
     }

@@ -51,7 +51,7 @@ pub(super) fn write_snapshot(
             match copy_into(store, file, &mut hold) {
                 // A file of this directory is missing, and stays listed until it is repaired.
                 // Failing instead would keep the log from ever being compacted.
-                Err(SnapshotError::Damaged { .. }) if file.belongs_to(store) => {}
+                Err(SnapshotError::Corrupt { .. }) if file.belongs_to(store) => {}
                 copied => copied?,
             }
             file.discard_if_scratch();
@@ -112,7 +112,7 @@ fn copy_into(
     match read {
         // A corrupt file of this directory was deleted while it was in use. A repair opens files by
         // name, and needs the intact parts.
-        Err(SnapshotError::Damaged { .. }) if file.belongs_to(store) => {
+        Err(SnapshotError::Corrupt { .. }) if file.belongs_to(store) => {
             copy.append(&file.read_unverified_chunk(offset)?).map_err(failed)?;
         }
         read => read?,

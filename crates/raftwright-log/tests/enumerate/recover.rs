@@ -75,8 +75,8 @@ pub fn start(disk: &Recorder, segment_bytes: u64, seed: u64) -> Result<Outcome, 
     // Inspect the disk before the startup changes it. The inspection and the startup must report
     // the same state.
     let inspection = inspect(&disk.shared(), &mut |_| {}).map_err(|error| refused(&error))?;
-    if let Some(damage) = inspection.damages.first() {
-        return Err(refused(damage));
+    if let Some(corruption) = inspection.corruptions.first() {
+        return Err(refused(corruption));
     }
     let looked = FoundLog::new(&dir, &inspection.log, inspected_entries(&inspection)?)?;
     if inspection.cut.is_some() != inspection.log.is_tail_cut {

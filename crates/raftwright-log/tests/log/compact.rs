@@ -36,9 +36,9 @@ fn recovered(disk: &MemDisk) -> RecoveredLog {
     log.recovered
 }
 
-fn damage(disk: &MemDisk) -> String {
+fn corruption(disk: &MemDisk) -> String {
     match open(&disk.fork(), 9).map(drop) {
-        Err(error @ OpenError::Damaged { .. }) => error.to_string(),
+        Err(error @ OpenError::Corrupt { .. }) => error.to_string(),
         other => panic!("{other:?}"),
     }
 }
@@ -235,7 +235,7 @@ fn an_empty_log_is_reset() {
 }
 
 #[test]
-fn a_gap_between_snapshot_and_log_is_damage() {
+fn a_gap_between_snapshot_and_log_is_corruption() {
     let disk = MemDisk::default();
     let (dir, mut log) = filled(&disk);
     let (older, id) = (snapshot(&dir, 14, 1), snapshot(&dir, 18, 1));
@@ -246,18 +246,18 @@ fn a_gap_between_snapshot_and_log_is_damage() {
 
     // The newest snapshot is corrupt, but the log reaches back to the older snapshot.
     let whole = disk.read("snap/18-1");
-    disk.damage("snap/18-1", |bytes| bytes.truncate(300));
+    disk.corrupt("snap/18-1", |bytes| bytes.truncate(300));
     let found = recovered(&disk);
     assert_eq!(found.snapshot, Some(older));
     assert!(found.notes.iter().any(|note| note.contains("snap/18-1: corrupt")), "{found:?}");
 
     disk.take_away("snap/14-1");
-    let what = damage(&disk);
+    let what = corruption(&disk);
     let gap = format!("/disk/snap: corrupt at byte 0: the log begins after entry {start}");
     assert!(what.starts_with(&gap), "{what}");
     assert!(what.contains("snap/18-1: corrupt at byte"), "{what}");
     disk.take_away("snap/18-1");
-    assert!(damage(&disk).contains("no usable snapshot covers it: no snapshot was found"));
+    assert!(corruption(&disk).contains("no usable snapshot covers it: no snapshot was found"));
     disk.put("snap/18-1", whole);
     assert_eq!(recovered(&disk).snapshot, Some(id));
 }

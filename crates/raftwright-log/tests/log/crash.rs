@@ -216,7 +216,7 @@ fn a_torn_copy_of_a_header_is_cleared_before_its_segment_is_used_again() {
     let node = before.read("NODE");
     drop(open(&before, 2).unwrap());
     before.put("NODE", node);
-    before.damage("wal/01.seg", |segment| {
+    before.corrupt("wal/01.seg", |segment| {
         format::flip(segment, format::PAGE);
         let attest = format::blocks(segment).last().unwrap().offset;
         segment[attest..].fill(0);

@@ -147,7 +147,7 @@ fn a_lack_of_descriptors_shrinks_the_cache_and_is_not_corruption() {
     assert!(lacks_descriptors(&files[0].file.read(0, 1).unwrap_err()));
     *disk.limit.lock().unwrap() = 1;
     read_all(&files);
-    assert_eq!(snapshots.state_files().damage(), None);
+    assert_eq!(snapshots.state_files().corruption(), None);
 }
 
 #[test]
@@ -159,11 +159,11 @@ fn a_deleted_file_is_corrupt_unless_it_is_open_and_then_it_stays_open() {
     };
     remove(files.last().unwrap());
     read_all(&files);
-    assert_eq!(snapshots.state_files().damage(), None);
+    assert_eq!(snapshots.state_files().corruption(), None);
 
     remove(&files[0]);
     assert!(files[0].file.read(0, 1).is_err());
-    assert!(files[0].file.damage().unwrap().contains("missing"));
+    assert!(files[0].file.corruption().unwrap().contains("missing"));
     assert!(snapshots.open(LogId::new(1, 1)).unwrap().state_files().is_err());
 }
 

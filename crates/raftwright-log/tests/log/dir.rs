@@ -237,17 +237,17 @@ fn an_empty_directory_becomes_private() {
 }
 
 #[test]
-fn a_damaged_or_newer_node_file_is_refused() {
+fn a_corrupt_or_newer_node_file_is_refused() {
     let disk = MemDisk::default();
     drop(open(&disk, 1).unwrap());
     let good = disk.read("NODE");
     for at in [0, 30, good.len() - 3] {
-        disk.damage("NODE", |text| text[at] ^= 1);
-        assert!(matches!(open(&disk, 2), Err(OpenError::Damaged { .. })));
+        disk.corrupt("NODE", |text| text[at] ^= 1);
+        assert!(matches!(open(&disk, 2), Err(OpenError::Corrupt { .. })));
         disk.put("NODE", good.clone());
     }
     disk.put("NODE", Vec::new());
-    assert!(matches!(open(&disk, 2), Err(OpenError::Damaged { .. })));
+    assert!(matches!(open(&disk, 2), Err(OpenError::Corrupt { .. })));
     let body = "raft data directory\nformat 7\n";
     let newer = format!("{body}checksum {:08x}\n", crc32c::crc32c(body.as_bytes()));
     disk.put("NODE", newer.into_bytes());
@@ -277,14 +277,14 @@ fn the_shown_mark_only_increases_and_survives_a_restart() {
     // is reported.
     for copy in [0, 4096] {
         let good = disk.read("SHOWN");
-        disk.damage("SHOWN", |bytes| bytes[copy + 35] ^= 1);
+        disk.corrupt("SHOWN", |bytes| bytes[copy + 35] ^= 1);
         let Shown::At(index) = dir.open_shown_mark().unwrap().1 else {
             panic!("one copy is sufficient")
         };
         assert!([Index(3), Index(4)].contains(&index));
         disk.put("SHOWN", good);
     }
-    disk.damage("SHOWN", |bytes| bytes.fill(7));
+    disk.corrupt("SHOWN", |bytes| bytes.fill(7));
     let (mut mark, shown) = dir.open_shown_mark().unwrap();
     assert_eq!(shown, Shown::Lost("SHOWN is corrupt".into()));
     mark.advance(Index(9)).unwrap();
@@ -307,7 +307,7 @@ fn the_shown_mark_of_another_cluster_is_ignored() {
 }
 
 #[test]
-fn a_damaged_block_is_never_returned() {
+fn a_corrupt_block_is_never_returned() {
     let disk = MemDisk::default();
     let (_dir, mut log) = open(&disk, 1).unwrap();
     log.writer.write(&[entries(1, 3, 1, 100)]).unwrap();
@@ -315,12 +315,12 @@ fn a_damaged_block_is_never_returned() {
     assert_eq!(reader.read(Index(2), Index(9), 1).unwrap().entries.len(), 1);
     assert!(reader.read(Index(4), Index(9), 1).is_err());
     for byte in [0, 40, 72, 128, 200] {
-        let damaged = disk.fork();
-        let (_dir, log) = open(&damaged, 2).unwrap();
-        let name = raftwright_testkit::log::format::segments(&damaged).pop().unwrap();
-        let blocks = raftwright_testkit::log::format::blocks(&damaged.read(&name));
+        let corrupted = disk.fork();
+        let (_dir, log) = open(&corrupted, 2).unwrap();
+        let name = raftwright_testkit::log::format::segments(&corrupted).pop().unwrap();
+        let blocks = raftwright_testkit::log::format::blocks(&corrupted.read(&name));
         let at = blocks.iter().find(|block| block.flags == 1).unwrap().offset;
-        damaged.damage(&name, |segment| segment[at + byte] ^= 4);
+        corrupted.corrupt(&name, |segment| segment[at + byte] ^= 4);
         assert!(log.reader.read(Index(1), Index(3), 1000).is_err(), "byte {byte}");
     }
 }

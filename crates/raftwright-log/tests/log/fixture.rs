@@ -85,7 +85,7 @@ fn torn(disk: &MemDisk) {
     writer.write(&[entries(1, 2, 1, 100)]).unwrap();
     writer.write(&[vote(2, Some(3)), entries(3, 1, 2, 5000)]).unwrap();
     let name = format::segments(disk).pop().unwrap();
-    disk.damage(&name, |segment| {
+    disk.corrupt(&name, |segment| {
         let last = format::blocks(segment).pop().unwrap();
         segment[last.offset + PAGE..last.offset + last.length].fill(0);
     });

@@ -56,7 +56,7 @@ fn the_directory_of_format_1_can_be_inspected() {
     assert_eq!(inspection.log.commit_hint, Index(5));
     assert_eq!(inspection.log.hard_state, HardState { term: Term(2), voted_for: None });
     assert_eq!(inspection.log.peers.len(), 2);
-    assert!(inspection.cut.is_none() && inspection.damages.is_empty());
+    assert!(inspection.cut.is_none() && inspection.corruptions.is_empty());
     let void = |(index, void, size)| (void, (index, size));
     let (void, counting): (Vec<_>, Vec<_>) =
         all_entries(&inspection).into_iter().map(void).partition(|(void, _)| *void);
@@ -90,7 +90,7 @@ fn directories_without_a_log_are_reported() {
     assert!(look(disk.shared()).is_ok());
     disk.take_away("NODE");
     let refused = look(disk.shared());
-    assert!(matches!(refused, Err(InspectError::Refused(OpenError::Damaged { .. }))));
+    assert!(matches!(refused, Err(InspectError::Refused(OpenError::Corrupt { .. }))));
 }
 
 /// An inspection and a startup must give the same result, whatever is corrupt.
@@ -111,7 +111,7 @@ fn an_inspection_agrees_with_a_start() {
             let names: Vec<String> =
                 disk.names().into_iter().filter(|name| name.ends_with(".seg")).collect();
             let name = &names[usize::try_from(random.below(names.len() as u64)).unwrap()];
-            disk.damage(name, |bytes| {
+            disk.corrupt(name, |bytes| {
                 let at = random.below(bytes.len() as u64);
                 flip(bytes, usize::try_from(at).unwrap());
             });
@@ -123,7 +123,7 @@ fn an_inspection_agrees_with_a_start() {
         }
         match (looked, open(&disk, 99)) {
             (Ok(looked), Ok((_, log))) => {
-                assert!(looked.damages.is_empty(), "seed {seed}: {:?}", looked.damages);
+                assert!(looked.corruptions.is_empty(), "seed {seed}: {:?}", looked.corruptions);
                 let mut recovered = looked.log.clone();
                 recovered.boot = log.recovered.boot;
                 assert_eq!(recovered, log.recovered, "seed {seed}");
@@ -131,7 +131,7 @@ fn an_inspection_agrees_with_a_start() {
                 assert_eq!(count as u64, recovered.last_index.0, "seed {seed}");
             }
             (Ok(looked), Err(refused)) => {
-                let first = looked.damages.first().map(ToString::to_string);
+                let first = looked.corruptions.first().map(ToString::to_string);
                 assert_eq!(first, Some(refused.to_string()), "seed {seed}");
             }
             (Err(InspectError::Refused(looked)), Err(refused)) => {
@@ -143,7 +143,7 @@ fn an_inspection_agrees_with_a_start() {
 }
 
 #[test]
-fn an_inspection_continues_after_damage() {
+fn an_inspection_continues_after_corruption() {
     let disk = MemDisk::default();
     let (_dir, mut log) = open(&disk, 1).unwrap();
     for index in 1..=40 {
@@ -154,14 +154,14 @@ fn an_inspection_continues_after_damage() {
     for segment in [0, 2] {
         let blocks = format::blocks(&disk.read(&segments[segment]));
         let place = blocks.into_iter().find(|block| block.flags == 1).unwrap();
-        disk.damage(&segments[segment], |bytes| bytes[place.offset + 8] ^= 1);
+        disk.corrupt(&segments[segment], |bytes| bytes[place.offset + 8] ^= 1);
     }
     let inspection = look(disk.shared()).unwrap();
     let files: Vec<_> = inspection
-        .damages
+        .corruptions
         .iter()
-        .map(|damage| match damage {
-            OpenError::Damaged { file, first: Some(_), .. } => file.clone(),
+        .map(|corruption| match corruption {
+            OpenError::Corrupt { file, first: Some(_), .. } => file.clone(),
             other => panic!("{other}"),
         })
         .collect();
@@ -173,7 +173,7 @@ fn an_inspection_continues_after_damage() {
 /// While a server is writing to the directory, an inspection must never report corruption, or a
 /// shorter log than the previous inspection.
 #[test]
-fn a_growing_log_is_not_reported_as_damaged() {
+fn a_growing_log_is_not_reported_as_corrupt() {
     let temp = tempfile::tempdir().unwrap();
     let mut dir = DataDir::open(Arc::new(RealDisk::open(temp.path()).unwrap()), holder()).unwrap();
     let incarnation = dir.identity().incarnation();
@@ -189,7 +189,7 @@ fn a_growing_log_is_not_reported_as_damaged() {
     loop {
         let done = writing.is_finished();
         let inspection = look(Arc::clone(&disk)).unwrap();
-        assert!(inspection.damages.is_empty(), "{:?}", inspection.damages);
+        assert!(inspection.corruptions.is_empty(), "{:?}", inspection.corruptions);
         assert!(inspection.last().index >= last, "{} after {last}", inspection.last());
         (last, looks) = (inspection.last().index, looks + 1);
         if done {

@@ -55,7 +55,7 @@ impl Fixture {
 
     fn changed(&self, change: impl FnOnce(&mut [u8])) -> MemDisk {
         let disk = self.disk.fork();
-        disk.damage(&self.segment, |bytes| change(&mut bytes[self.written.clone()]));
+        disk.corrupt(&self.segment, |bytes| change(&mut bytes[self.written.clone()]));
         disk
     }
 }
@@ -137,17 +137,17 @@ fn old_corruption_in_a_reused_segment_is_not_reported_as_lost_entries() {
         let old = format::segments(&disk).pop().unwrap();
         assert_eq!(open(&disk, seed).unwrap().1.recovered.lost_through, None);
         let end = format::blocks(&disk.read(&old)).pop().map(|it| it.offset + it.length).unwrap();
-        disk.damage(&old, |bytes| bytes[end..].fill(0x5a));
+        disk.corrupt(&old, |bytes| bytes[end..].fill(0x5a));
     }
 }
 
 #[test]
-fn a_vote_survives_one_damaged_copy_and_is_never_forgotten() {
+fn a_vote_survives_one_corrupt_copy_and_is_never_forgotten() {
     let fixture = Fixture::new(false, vote(2, Some(3)));
     for copy in [0, PAGE] {
         let log = start(&fixture.changed(|pages| pages[copy + 90] ^= 1));
         assert_eq!(log.hard_state.voted_for, Some(NodeId(3)));
     }
     let both = fixture.changed(|pages| pages.chunks_mut(PAGE).for_each(|page| page[90] ^= 1));
-    assert!(matches!(open(&both, 2), Err(OpenError::Damaged { .. })));
+    assert!(matches!(open(&both, 2), Err(OpenError::Corrupt { .. })));
 }

@@ -62,7 +62,7 @@ impl Fixture {
 
     fn with(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> MemDisk {
         let disk = self.disk.fork();
-        disk.damage(name, change);
+        disk.corrupt(name, change);
         disk
     }
 
@@ -91,7 +91,7 @@ impl Fixture {
 
 /// Checks that opening the directory fails with an error at this file and offset, and that no file
 /// changes.
-fn damaged(
+fn expect_corruption(
     disk: &MemDisk,
     name: &str,
     offset: usize,
@@ -102,7 +102,7 @@ fn damaged(
         Ok((_dir, log)) => panic!("{case}: opened with {:?}", log.recovered),
         Err(error) => error,
     };
-    let OpenError::Damaged { file, offset: at, first, last, .. } = &error else {
+    let OpenError::Corrupt { file, offset: at, first, last, .. } = &error else {
         panic!("{case}: {error}");
     };
     assert!(file.ends_with(name), "{case}: {error}");
@@ -135,14 +135,14 @@ fn a_flipped_bit_in_a_block_before_the_last_commit_is_corruption() {
             for byte in at..at + length {
                 let disk = fixture.with(name, |segment| flip(segment, block.offset + byte));
                 let case = format!("{field} byte {byte}");
-                let (first, last) = damaged(&disk, name, block.offset, &case);
+                let (first, last) = expect_corruption(&disk, name, block.offset, &case);
                 assert_eq!(first, Some(Index(block.first)), "{case}");
                 assert_eq!(last, Some(Index(block.first + block.count - 1)), "{case}");
             }
         }
         for byte in [128, 128 + 32, 128 + block.body - 1] {
             let disk = fixture.with(name, |segment| flip(segment, block.offset + byte));
-            damaged(&disk, name, block.offset, &format!("body byte {byte}"));
+            expect_corruption(&disk, name, block.offset, &format!("body byte {byte}"));
         }
     }
 }
@@ -156,7 +156,7 @@ fn a_flipped_bit_in_a_sealed_segment_is_corruption() {
     for block in [&blocks[0], &blocks[4], &blocks[blocks.len() - 2], &blocks[blocks.len() - 1]] {
         for (field, at, length) in BLOCK_FIELDS {
             let disk = fixture.with(name, |segment| flip(segment, block.offset + at + length - 1));
-            damaged(&disk, name, block.offset, field);
+            expect_corruption(&disk, name, block.offset, field);
         }
     }
 }
@@ -171,15 +171,15 @@ fn exchange(segment: &mut [u8], block: &BlockPlace) {
 }
 
 #[test]
-fn a_valid_block_that_does_not_match_the_next_one_is_damage() {
+fn a_valid_block_that_does_not_match_the_next_one_is_corruption() {
     let fixture = Fixture::new();
     let (name, block) = (fixture.newest(), &fixture.tail[2]);
     let disk = fixture.with(name, |segment| exchange(segment, block));
-    damaged(&disk, name, block.offset + block.length, "in the newest segment");
+    expect_corruption(&disk, name, block.offset + block.length, "in the newest segment");
     let name = &fixture.segments[1];
     let last = format::blocks(&fixture.disk.read(name)).pop().unwrap();
     let disk = fixture.with(name, |segment| exchange(segment, &last));
-    damaged(&disk, name, last.offset + last.length, "the last of a segment");
+    expect_corruption(&disk, name, last.offset + last.length, "the last of a segment");
 }
 
 #[test]
@@ -200,13 +200,13 @@ fn a_flipped_bit_in_the_last_block_truncates_it_and_is_reported() {
 }
 
 #[test]
-fn damage_of_an_attested_last_block_is_detected() {
+fn corruption_of_an_attested_last_block_is_detected() {
     let fixture = Fixture::attested();
     for block in fixture.last_commit() {
         for (field, at, length) in BLOCK_FIELDS {
             let disk = fixture
                 .with(fixture.newest(), |segment| flip(segment, block.offset + at + length - 1));
-            damaged(&disk, fixture.newest(), block.offset, field);
+            expect_corruption(&disk, fixture.newest(), block.offset, field);
         }
     }
     let attest = fixture.tail.last().unwrap();
@@ -215,7 +215,7 @@ fn damage_of_an_attested_last_block_is_detected() {
 }
 
 #[test]
-fn one_damaged_page_never_loses_a_vote() {
+fn one_corrupt_page_never_loses_a_vote() {
     let fixture = Fixture::new();
     let vote = HardState { term: Term(2), voted_for: Some(NodeId(2)) };
     let [one, two, _] = fixture.last_commit();
@@ -242,7 +242,7 @@ fn a_header_page_of_an_interrupted_start_is_ignored() {
     let kept = earlier.read("wal/00.seg");
     for page in [0, 4096] {
         let disk = disk.fork();
-        disk.damage("wal/00.seg", |segment| {
+        disk.corrupt("wal/00.seg", |segment| {
             segment[page..page + 4096].copy_from_slice(&kept[page..page + 4096])
         });
         let (_dir, log) = open(&disk, 3).unwrap();
@@ -263,7 +263,7 @@ fn one_valid_copy_of_a_header_is_sufficient() {
                 flip(segment, at);
                 flip(segment, PAGE + at);
             });
-            damaged(&disk, name, 0, field);
+            expect_corruption(&disk, name, 0, field);
         }
         let disk = fixture.with(name, |segment| segment[..PAGE].fill(0));
         fixture.whole(&disk, "first copy zeroed");
@@ -314,13 +314,13 @@ fn blocks_in_wrong_places_are_ignored_or_refused() {
     fixture.cut(&disk, fixture.last, true, "an own block behind the end");
     let other = fixture.tail[1].offset;
     let disk = fixture.with(name, |segment| segment.copy_within(own..own + PAGE, other));
-    damaged(&disk, name, other, "an own block over another");
+    expect_corruption(&disk, name, other, "an own block over another");
     let disk = fixture.with(name, |segment| {
         let page = segment[own..own + PAGE].to_vec();
         segment.copy_within(other..other + PAGE, own);
         segment[other..other + PAGE].copy_from_slice(&page);
     });
-    damaged(&disk, name, other, "two blocks swapped");
+    expect_corruption(&disk, name, other, "two blocks swapped");
     let [_, _, last] = fixture.last_commit();
     let disk = fixture.with(name, |segment| {
         let page = segment[last.offset + PAGE..last.offset + 2 * PAGE].to_vec();
@@ -335,7 +335,7 @@ fn a_zeroed_page_is_reported_as_corruption_with_its_index_range() {
     let fixture = Fixture::new();
     for block in &fixture.tail[..4] {
         let disk = fixture.with(fixture.newest(), |s| s[block.offset..block.offset + PAGE].fill(0));
-        let (first, last) = damaged(&disk, fixture.newest(), block.offset, "zeroed");
+        let (first, last) = expect_corruption(&disk, fixture.newest(), block.offset, "zeroed");
         assert_eq!(first, Some(Index(block.first)));
         assert_eq!(
             last,
@@ -351,21 +351,21 @@ fn missing_and_truncated_files_are_detected() {
     for name in &fixture.segments {
         for length in [0, 100, PAGE, 32 << 10, (64 << 10) - 1, (64 << 10) - PAGE] {
             let disk = fixture.with(name, |segment| segment.truncate(length));
-            damaged(&disk, name, 0, &format!("{name} cut to {length}"));
+            expect_corruption(&disk, name, 0, &format!("{name} cut to {length}"));
         }
     }
     for (at, name) in fixture.segments.iter().enumerate() {
         let disk = fixture.disk.fork();
         disk.take_away(name);
         let newest = at + 1 == fixture.segments.len();
-        damaged(&disk, if newest { name } else { "wal" }, 0, name);
+        expect_corruption(&disk, if newest { name } else { "wal" }, 0, name);
     }
     let disk = fixture.disk.fork();
     fixture.segments.iter().for_each(|name| disk.take_away(name));
-    damaged(&disk, "wal", 0, "all segments");
+    expect_corruption(&disk, "wal", 0, "all segments");
     let disk = fixture.disk.fork();
     disk.take_away("NODE");
-    damaged(&disk, "NODE", 0, "NODE");
+    expect_corruption(&disk, "NODE", 0, "NODE");
 }
 
 #[test]
@@ -375,7 +375,7 @@ fn a_missing_segment_of_the_last_start_is_detected() {
     let newest = format::segments(&fixture.disk).pop().unwrap();
     assert!(!fixture.segments.contains(&newest));
     fixture.disk.take_away(&newest);
-    damaged(&fixture.disk, "wal", 0, "the newest segment");
+    expect_corruption(&fixture.disk, "wal", 0, "the newest segment");
 }
 
 #[test]
@@ -383,7 +383,7 @@ fn a_copied_or_foreign_segment_is_refused() {
     let fixture = Fixture::new();
     let disk = fixture.disk.fork();
     disk.put("wal/07.seg", disk.read(&fixture.segments[0]));
-    damaged(&disk, "wal/07.seg", 0, "a copy");
+    expect_corruption(&disk, "wal/07.seg", 0, "a copy");
     let other = MemDisk::default();
     let mut dir = raftwright_log::DataDir::open_seeded(
         std::sync::Arc::new(other.clone()),

@@ -36,7 +36,7 @@ fn a_crash_during_a_repair_neither_shortens_the_log_of_the_old_id_nor_loses_file
                 }
                 match open(&disk.fork(), 2) {
                     Ok((_, log)) => assert_eq!(log.recovered.last_index, Index(30)),
-                    Err(error) => assert!(matches!(error, OpenError::Damaged { .. }), "{error}"),
+                    Err(error) => assert!(matches!(error, OpenError::Corrupt { .. }), "{error}"),
                 }
                 begin_again(&mut dir).unwrap();
             }

@@ -120,12 +120,12 @@ fn pruning_keeps_the_two_newest_snapshots_and_open_ones() {
 
 /// Pruning must keep everything that a newer or a received snapshot needs.
 #[test]
-fn pruning_keeps_newer_damaged_and_unfinished_snapshots() {
+fn pruning_keeps_newer_corrupt_and_unfinished_snapshots() {
     let (disk, _dir, snapshots) = new();
     for index in 1..=4 {
         write(&snapshots, LogId::new(index, 1), &state(10, &[])).unwrap();
     }
-    disk.damage("snap/2-1", |bytes| *bytes.last_mut().unwrap() ^= 1);
+    disk.corrupt("snap/2-1", |bytes| *bytes.last_mut().unwrap() ^= 1);
     let prune_meanwhile = |_: &mut dyn std::io::Write| {
         snapshots.prune(LogId::new(3, 1)).unwrap();
         assert_eq!(snapshots.list().unwrap().len(), 4, "2-1 may be damaged, so 1-1 is kept");
@@ -150,7 +150,7 @@ fn pruning_keeps_the_files_of_a_snapshot_that_cannot_be_read() {
         write(&snapshots, LogId::new(index, 1), &state).unwrap();
     }
     let newest = LogId::new(3, 1);
-    let flip_a_bit = || disk.damage("snap/3-1", |bytes| bytes[20] ^= 1);
+    let flip_a_bit = || disk.corrupt("snap/3-1", |bytes| bytes[20] ^= 1);
     flip_a_bit();
     assert!(snapshots.open(newest).is_err());
     snapshots.prune(newest).unwrap();
@@ -160,7 +160,7 @@ fn pruning_keeps_the_files_of_a_snapshot_that_cannot_be_read() {
 
 /// Every changed byte and every wrong length is detected.
 #[test]
-fn every_damaged_byte_is_detected() {
+fn every_corrupt_byte_is_detected() {
     let (disk, _dir, snapshots) = new();
     let (id, state) = (LogId::new(5, 2), state(40, &[60]));
     write(&snapshots, id, &state).unwrap();
@@ -174,7 +174,7 @@ fn every_damaged_byte_is_detected() {
         let whole = disk.read(&name);
         for at in 0..whole.len() {
             for bit in [1, 128] {
-                disk.damage(&name, |bytes| bytes[at] ^= bit);
+                disk.corrupt(&name, |bytes| bytes[at] ^= bit);
                 assert!(found().unwrap_err().contains(&name), "{name}: byte {at}");
                 disk.put(&name, whole[..at].to_vec());
                 assert!(found().unwrap_err().contains(&name), "{name}: cut at {at}");
@@ -283,7 +283,7 @@ fn a_snapshot_arrives_over_broken_connections_and_restarts() {
             let (_, target) = here.as_ref().unwrap();
             let pieces = 1 + random.below(8);
             let (received, bytes) = match send(&from, target, &mut random, pieces) {
-                Err(SnapshotError::Damaged { .. }) => (None, 0),
+                Err(SnapshotError::Corrupt { .. }) => (None, 0),
                 done => done.unwrap(),
             };
             sent += bytes;
@@ -311,7 +311,7 @@ fn a_snapshot_arrives_over_broken_connections_and_restarts() {
 }
 
 #[test]
-fn a_snapshot_damaged_during_the_transfer_is_refused() {
+fn a_snapshot_corrupted_during_the_transfer_is_refused() {
     let (_, _from_dir, source) = new();
     let state = state(300, &[200]);
     let id = LogId::new(5, 2);
@@ -490,19 +490,19 @@ fn every_changed_byte_of_a_saved_snapshot_is_detected() {
 }
 
 #[test]
-fn the_newest_undamaged_snapshot_is_saved() {
+fn the_newest_intact_snapshot_is_saved() {
     let (disk, _dir, snapshots) = new();
     let [(older, _), (newer, _)] = two(&snapshots);
     let to = MemDisk::default();
     // Corrupt the middle of the snapshot, and leave both ends intact.
-    disk.damage("snap/9-3", |bytes| bytes[300_000] ^= 1);
+    disk.corrupt("snap/9-3", |bytes| bytes[300_000] ^= 1);
     assert_eq!(save(&snapshots, &to).unwrap(), Some((older, 1)));
     assert_eq!(open_saved(&to).unwrap().info().id, older);
     to.take_away("kept.snap");
     let listed = snapshots.open(older).unwrap().state_files().unwrap();
-    disk.damage(&format!("snap/{:016x}.data", listed[0].file.name()), |bytes| bytes[5000] ^= 1);
+    disk.corrupt(&format!("snap/{:016x}.data", listed[0].file.name()), |bytes| bytes[5000] ^= 1);
     let error = save(&snapshots, &to).unwrap_err();
-    assert!(matches!(error, SnapshotError::Damaged { .. }), "{error}");
+    assert!(matches!(error, SnapshotError::Corrupt { .. }), "{error}");
     assert_eq!(to.names(), [""; 0], "no file remains after a failed save");
     let mut looked = snapshots.inspect_all(|id| id != newer).unwrap();
     assert_eq!(

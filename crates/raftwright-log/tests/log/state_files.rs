@@ -103,15 +103,15 @@ fn a_saved_snapshot_has_its_files_and_another_directory_copies_them() {
     let described = |it: &ListedFile| (it.file.name(), it.span, it.label.clone());
     assert!(restored.state_files().unwrap().iter().map(described).eq(files.iter().map(described)));
 
-    backup.damage("kept.snap", |bytes| bytes[FILE_BYTES + 500] ^= 1);
-    assert!(matches!(open_saved().verify(), Err(SnapshotError::Damaged { .. })));
+    backup.corrupt("kept.snap", |bytes| bytes[FILE_BYTES + 500] ^= 1);
+    assert!(matches!(open_saved().verify(), Err(SnapshotError::Corrupt { .. })));
     let copied = snapshots_on(&MemDisk::default(), 3).write(
         LogId::new(1, 1),
         b"own",
         open_saved().state_files().unwrap(),
         |_| Ok(()),
     );
-    assert!(matches!(copied, Err(SnapshotError::Damaged { .. })));
+    assert!(matches!(copied, Err(SnapshotError::Corrupt { .. })));
 }
 
 #[test]
@@ -160,10 +160,10 @@ fn a_transfer_does_not_reuse_a_corrupt_file_of_a_snapshot_that_was_never_install
     let member = snapshots_on(&disk, 2);
     let first = checkpoint(&leader, 9, &files);
     catch_up(&member, &first).unwrap();
-    disk.damage(&names(&disk)[0], |bytes| bytes[100] ^= 1);
+    disk.corrupt(&names(&disk)[0], |bytes| bytes[100] ^= 1);
     assert!(member.open(first.info().id).unwrap().verify().is_err());
     // The member's own state does not use the file, so there is nothing to repair.
-    member.state_files().forget_damage_except(&[]);
+    member.state_files().forget_corruption_except(&[]);
 
     for (index, downloaded) in [(10, FILE_BYTES), (11, 0)] {
         let offered = checkpoint(&leader, index, &files);
@@ -200,13 +200,13 @@ fn the_scrub_detects_changed_truncated_unreadable_and_missing_files() {
         let (snapshots, mut scrub) = (snapshots_on(disk, 2), Scrub::default());
         let steps = (0..100).take_while(|_| scrub.step(&snapshots, 700).has_more).count();
         assert!((8..=13).contains(&steps), "{steps} steps");
-        snapshots.state_files().damage()
+        snapshots.state_files().corruption()
     };
     assert_eq!(scrubbed(&intact.fork()), None);
 
     let faults: [fn(&MemDisk, &str); 4] = [
-        |disk, name| disk.damage(name, |bytes| bytes[100] ^= 1),
-        |disk, name| disk.damage(name, |bytes| bytes.truncate(2000)),
+        |disk, name| disk.corrupt(name, |bytes| bytes[100] ^= 1),
+        |disk, name| disk.corrupt(name, |bytes| bytes.truncate(2000)),
         |disk, name| disk.lose_sector(name, 2000),
         MemDisk::take_away,
     ];
@@ -214,7 +214,7 @@ fn the_scrub_detects_changed_truncated_unreadable_and_missing_files() {
         for fault in faults {
             let disk = intact.fork();
             fault(&disk, &name);
-            assert!(scrubbed(&disk).is_some_and(|damage| damage.contains(&name)), "{name}");
+            assert!(scrubbed(&disk).is_some_and(|corruption| corruption.contains(&name)), "{name}");
         }
     }
 }
@@ -239,12 +239,12 @@ fn the_check_finds_lost_files_and_a_deleted_file_stays_readable_while_it_is_open
     let files = [1, 2].map(|byte| file(&snapshots, byte, 0..0));
     let (id, reader) = (LogId::new(5, 1), checkpoint(&snapshots, 5, &files));
     let path = |at: usize| dir.path().join(format!("snap/{:016x}.data", files[at].file.name()));
-    assert_eq!((snapshots.check(id, &mut 0), snapshots.state_files().damage()), (None, None));
+    assert_eq!((snapshots.check(id, &mut 0), snapshots.state_files().corruption()), (None, None));
 
     std::fs::remove_file(path(0)).unwrap();
     std::fs::write(path(1), [2; 10]).unwrap();
     assert_eq!(snapshots.check(id, &mut 0), None);
-    assert!(files.iter().all(|listed| listed.file.is_damaged()));
+    assert!(files.iter().all(|listed| listed.file.is_corrupt()));
     assert_eq!(reader.state_files_despite_gaps().unwrap()[0].file.read(0, 1).unwrap(), [1]);
 
     std::fs::remove_file(dir.path().join("snap/5-1")).unwrap();
@@ -259,10 +259,10 @@ fn restarts_do_not_keep_the_scrub_from_any_file() {
     for name in names(&intact) {
         let is_found_in_one_step = |seed| {
             let disk = intact.fork();
-            disk.damage(&name, |bytes| bytes[100] ^= 1);
+            disk.corrupt(&name, |bytes| bytes[100] ^= 1);
             let snapshots = snapshots_on(&disk, seed);
             Scrub::default().step(&snapshots, FILE_BYTES as u64);
-            snapshots.state_files().damage().is_some()
+            snapshots.state_files().corruption().is_some()
         };
         assert!((2..200).any(is_found_in_one_step), "{name}");
     }

@@ -76,7 +76,9 @@ pub enum ProblemKind {
     /// The member's state hash differs from another member's, and no hash has a majority.
     StateDiffers,
     /// The member is not serving, because its log or its snapshots are corrupt.
-    Damaged,
+    #[serde(rename = "damaged")]
+    #[display("damaged")]
+    Corrupt,
     /// The member is not serving, because files of its data directory were deleted or replaced.
     FilesLost,
     /// The member's last log write is corrupt, and may have contained entries that the member
@@ -213,7 +215,7 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     };
 
     // Problems with the cluster and with the member's data.
-    if let Some((kind, summary, details)) = describe_damage(status) {
+    if let Some((kind, summary, details)) = describe_corruption(status) {
         add(kind, summary, &details);
     }
     if let Some((kind, summary, details)) = describe_corrupt_file(status) {
@@ -402,16 +404,16 @@ fn describe_disk_space(status: &NodeStatus) -> Option<(ProblemKind, &'static str
 }
 
 /// Returns the kind, summary and details of the problem if the member's files are corrupt or lost.
-fn describe_damage(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
+fn describe_corruption(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
     if let Some(lost) = &status.lost_files {
         let details = format!("{lost}; the member has stopped serving and voting");
         return Some((ProblemKind::FilesLost, "files lost", details));
     }
-    if let Some(damage) = &status.damage {
+    if let Some(corruption) = &status.corruption {
         let details = format!(
-            "{damage}; the member will not serve requests or vote until a leader repairs it"
+            "{corruption}; the member will not serve requests or vote until a leader repairs it"
         );
-        return Some((ProblemKind::Damaged, "corrupt", details));
+        return Some((ProblemKind::Corrupt, "corrupt", details));
     }
     let lost = status.lost_entries?;
     let details = format!(
@@ -427,7 +429,7 @@ fn describe_corrupt_file(status: &NodeStatus) -> Option<(ProblemKind, &'static s
     if status.signals.awaits_repair {
         let file = file.unwrap_or("a file of the state machine is corrupt");
         let details = format!("{file}; the member has stopped serving until it has an intact copy");
-        return Some((ProblemKind::Damaged, "corrupt file", details));
+        return Some((ProblemKind::Corrupt, "corrupt file", details));
     }
     let details = format!("{}; reads of this data fail on this member", file?);
     Some((ProblemKind::CorruptFile, "corrupt file", details))

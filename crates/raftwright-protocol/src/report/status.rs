@@ -134,7 +134,8 @@ pub struct NodeStatus {
     /// Describes corruption in the server's log or snapshots. If this is set, the server is not
     /// serving and is waiting for a leader to repair it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub damage: Option<String>,
+    #[serde(rename = "damage")]
+    pub corruption: Option<String>,
     /// Describes what was deleted or replaced in the data directory while the server was running. If
     /// this is set, the member neither serves nor votes, but its state can still be saved.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -235,7 +236,7 @@ impl NodeStatus {
     #[must_use]
     pub const fn is_out_of_service(&self) -> bool {
         self.diverged_at.is_some()
-            || self.damage.is_some()
+            || self.corruption.is_some()
             || self.lost_files.is_some()
             || self.is_superseded
     }
@@ -262,14 +263,14 @@ impl NodeStatus {
             MembershipState::Member if self.succession.is_some() => self.succession.clone(),
             MembershipState::Member => {
                 use crate::ProblemKind::{
-                    Damaged, DiskHangs, Diverged, FilesLost, ReadHangs, RolledBack, WrongAddress,
+                    Corrupt, DiskHangs, Diverged, FilesLost, ReadHangs, RolledBack, WrongAddress,
                 };
                 // A slow disk makes the member unavailable only after a long stall, because the
                 // other members' disks may be no faster.
                 let kinds: &[crate::ProblemKind] = if self.stats.log_write_ms > HUNG_DISK_MS {
-                    &[FilesLost, Damaged, Diverged, ReadHangs, DiskHangs]
+                    &[FilesLost, Corrupt, Diverged, ReadHangs, DiskHangs]
                 } else {
-                    &[FilesLost, Damaged, Diverged, ReadHangs]
+                    &[FilesLost, Corrupt, Diverged, ReadHangs]
                 };
                 // A member that only some of its peers reject may still have a leader.
                 let rejections =

@@ -112,14 +112,14 @@ impl Fields {
     }
 
     /// Returns the trailer if its CRC32C equals `crc`. Otherwise returns an error with the
-    /// description `damaged`.
+    /// description `corrupt`.
     pub(super) fn checked_trailer(
         self,
         trailer: Bytes,
         crc: u32,
-        damaged: &'static str,
+        corrupt: &'static str,
     ) -> Decoded<Bytes> {
-        if crc == crc32c::crc32c(&trailer) { Ok(trailer) } else { Err(self.invalid(damaged)) }
+        if crc == crc32c::crc32c(&trailer) { Ok(trailer) } else { Err(self.invalid(corrupt)) }
     }
 
     /// Decodes a JSON report from the trailer. IDs, terms and indexes validate their own ranges

@@ -24,8 +24,8 @@ use crate::request::{
 use crate::session::{ClientId, WriteResult};
 use crate::users::UserId;
 
-const DAMAGED_COMMAND: &str = "the command does not match its checksum";
-pub(super) const DAMAGED_RESPONSE: &str = "the response does not match its checksum";
+const CORRUPT_COMMAND: &str = "the command does not match its checksum";
+pub(super) const CORRUPT_RESPONSE: &str = "the response does not match its checksum";
 
 /// Encodes a request as a `Request` or `Forward` frame. `body` must already contain the request ID
 /// and, for a forwarded request, the original sender. A large command is not copied.
@@ -114,7 +114,7 @@ fn decode_ask(fields: Fields, ask: Ask, trailer: Bytes) -> Decoded<Request> {
             sequence: write.sequence,
             lowest_unacknowledged: write.lowest_unacknowledged,
             key: write.key.map(|key| key.validate(fields)).transpose()?,
-            command: fields.checked_trailer(trailer, write.command_crc, DAMAGED_COMMAND)?,
+            command: fields.checked_trailer(trailer, write.command_crc, CORRUPT_COMMAND)?,
         },
         Ask::EndSession(session) => Request::EndSession { session },
         Ask::Read(read) => read.validate(fields, trailer)?,
@@ -148,13 +148,13 @@ fn decode_ask(fields: Fields, ask: Ask, trailer: Bytes) -> Decoded<Request> {
         Ask::Hash(at) => Request::Hash { at: fields.index(at)? },
         Ask::Fetch(pb::Fetch { checkpoint, request_crc }) => Request::Fetch {
             checkpoint: fields.index(checkpoint)?,
-            request: fields.checked_trailer(trailer, request_crc, DAMAGED_COMMAND)?,
+            request: fields.checked_trailer(trailer, request_crc, CORRUPT_COMMAND)?,
         },
         Ask::Resync(member) => Request::Resync { member: fields.client_given_address(member)? },
         Ask::Result(token) => Request::Result(token.validate(fields)?),
         Ask::FinishUpgrade(Empty {}) => Request::FinishUpgrade,
         Ask::Administer(write) => {
-            let trailer = fields.checked_trailer(trailer, write.command_crc, DAMAGED_COMMAND)?;
+            let trailer = fields.checked_trailer(trailer, write.command_crc, CORRUPT_COMMAND)?;
             let command = decode_admin_command(&trailer);
             Request::Administer {
                 session: write.session,
@@ -243,11 +243,11 @@ pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decod
         AnswerVariant::Registered(session) => Answer::Registered { session },
         AnswerVariant::Written(pb::Written { at, response_crc }) => Answer::Written {
             at: fields.log_id(at)?,
-            response: fields.checked_trailer(trailer, response_crc, DAMAGED_RESPONSE)?,
+            response: fields.checked_trailer(trailer, response_crc, CORRUPT_RESPONSE)?,
         },
         AnswerVariant::SessionEnded(Empty {}) => Answer::SessionEnded,
         AnswerVariant::Read(pb::ReadAnswer { applied, version, stale, response_crc }) => {
-            let response = fields.checked_trailer(trailer, response_crc, DAMAGED_RESPONSE)?;
+            let response = fields.checked_trailer(trailer, response_crc, CORRUPT_RESPONSE)?;
             Answer::Read(ReadAnswer { response, applied: fields.index(applied)?, version, stale })
         }
         AnswerVariant::Members(crc) => Answer::Members(fields.report(trailer, crc)?),
@@ -262,8 +262,8 @@ pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decod
         }
         AnswerVariant::UpgradeFinished(format) => Answer::UpgradeFinished { format },
         AnswerVariant::Users(crc) => {
-            let damaged = "the user list does not match its checksum";
-            let trailer = fields.checked_trailer(trailer, crc, damaged)?;
+            let corrupt = "the user list does not match its checksum";
+            let trailer = fields.checked_trailer(trailer, crc, corrupt)?;
             let view = decode_users(&trailer).ok_or_else(|| unknown("user list format", 0))?;
             Answer::Users(Box::new(view))
         }
@@ -273,7 +273,7 @@ pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decod
         AnswerVariant::Verified(crc) => Answer::Verified(fields.report(trailer, crc)?),
         AnswerVariant::Hash(crc) => Answer::Hash(fields.report(trailer, crc)?),
         AnswerVariant::Fetched(crc) => {
-            Answer::Fetched(fields.checked_trailer(trailer, crc, DAMAGED_RESPONSE)?)
+            Answer::Fetched(fields.checked_trailer(trailer, crc, CORRUPT_RESPONSE)?)
         }
         AnswerVariant::LossAccepted(Empty {}) => Answer::LossAccepted,
         AnswerVariant::Resynced(at) => Answer::Resynced { at: fields.log_id(Some(at))? },
@@ -314,8 +314,8 @@ impl pb::Read {
     }
 
     fn validate(self, fields: Fields, query: Bytes) -> Decoded<Request> {
-        let damaged = "the query does not match its checksum";
-        let query = fields.checked_trailer(query, self.query_crc, damaged)?;
+        let corrupt = "the query does not match its checksum";
+        let query = fields.checked_trailer(query, self.query_crc, corrupt)?;
         let consistency = match self.consistency {
             1 => Consistency::Linearizable,
             2 => Consistency::Local,

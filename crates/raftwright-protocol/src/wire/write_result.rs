@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::body::{Decoded, Fields, encode_u128, unknown};
-use super::client::DAMAGED_RESPONSE;
+use super::client::CORRUPT_RESPONSE;
 use super::pb::{self};
 use crate::session::{RequestName, RequestToken, WriteResult};
 
@@ -38,7 +38,7 @@ impl From<&WriteResult> for pb::WriteResult {
 impl pb::WriteResult {
     pub(super) fn validate(self, fields: Fields, response: Bytes) -> Decoded<WriteResult> {
         if self.kind == 1 {
-            let response = fields.checked_trailer(response, self.response_crc, DAMAGED_RESPONSE)?;
+            let response = fields.checked_trailer(response, self.response_crc, CORRUPT_RESPONSE)?;
             return Ok(WriteResult::Applied { at: fields.log_id(self.at)?, response });
         }
         fields.no_trailer(&response)?;

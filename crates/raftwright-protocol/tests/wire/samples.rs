@@ -154,7 +154,7 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
     let client = Hello { role: Role::Client, from: PeerIdentity::default(), ..hello.clone() };
     let data = [("http".into(), ":80".into())].into();
     let from = PeerIdentity { state_machine: "counter".into(), data, ..party(1) };
-    let damaged = PeerIdentity { id: None, former_id: Some(NodeId(2)), ..party(2) };
+    let corrupt = PeerIdentity { id: None, former_id: Some(NodeId(2)), ..party(2) };
     let named = Hello { from, ..hello.clone() };
     let lineage =
         Lineage { predecessors: vec![0xc0, 0xbf], since_ms: Some(5), superseded_by: None };
@@ -168,7 +168,7 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
         ("hello with a state machine", Frame::Hello(named)),
         ("hello of a restored member", Frame::Hello(restored)),
         ("welcome", Frame::Welcome(welcome.clone())),
-        ("welcome of a damaged member", Frame::Welcome(Welcome { from: damaged, ..welcome })),
+        ("welcome of a damaged member", Frame::Welcome(Welcome { from: corrupt, ..welcome })),
     ];
     for reason in hello_reasons() {
         let refused = HelloRefused { reason, refuser: party(2), refused: party(1) };

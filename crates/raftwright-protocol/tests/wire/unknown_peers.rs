@@ -87,11 +87,11 @@ fn a_changed_bit_of_header_or_body_is_found() {
     for (name, frame) in all_frames() {
         let bytes = bytes_of(&frame);
         for bit in 0..frame.encode().head.len() * 8 {
-            let mut damaged = bytes.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
+            let mut corrupt = bytes.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
             // Even if the flipped bit increases the length, the decoder must fail instead of
             // waiting for more bytes.
-            assert!(decode(&damaged).is_err(), "{name}, bit {bit}");
+            assert!(decode(&corrupt).is_err(), "{name}, bit {bit}");
         }
     }
 }
@@ -103,19 +103,19 @@ fn a_changed_bit_of_a_command_is_found() {
         Request::Write { session: 7, sequence: 1, lowest_unacknowledged: 1, key: None, command };
     let bytes = bytes_of(&Frame::Request { id: 1, request });
     for bit in 0..32 {
-        let mut damaged = bytes.to_vec();
-        let at = damaged.len() - 1 - bit / 8;
-        damaged[at] ^= 1 << (bit % 8);
+        let mut corrupt = bytes.to_vec();
+        let at = corrupt.len() - 1 - bit / 8;
+        corrupt[at] ^= 1 << (bit % 8);
         let invalid = WireError::Invalid {
             kind: Kind::Request,
             what: "the command does not match its checksum",
         };
-        assert_eq!(decode(&damaged), Err(invalid));
+        assert_eq!(decode(&corrupt), Err(invalid));
     }
 }
 
 #[test]
-fn input_of_a_newer_version_is_distinguished_from_damage() {
+fn input_of_a_newer_version_is_distinguished_from_corruption() {
     let unsupported = |what, value| Err(WireError::Frame(FrameError::Unsupported { what, value }));
     assert_eq!(decode(&forged(99, 0, 0, &[], &[])), unsupported("kind", 99));
     assert_eq!(decode(&forged(11, 1, 0, &[], &[])), unsupported("flags", 1));

@@ -152,7 +152,8 @@ impl Replica {
     /// Handles a job of the state machine that has failed. The member is blocked until the next repair
     /// if a corrupt file can explain the failure. Otherwise it halts.
     pub(super) fn block_or_halt(&mut self, failure: Halt) {
-        if !matches!(failure, Halt::StateMachine(_, Some(_))) || self.machine.damage().is_none() {
+        if !matches!(failure, Halt::StateMachine(_, Some(_))) || self.machine.corruption().is_none()
+        {
             return self.halt(failure);
         }
         self.machine.blocked_by = Some(failure.to_string());

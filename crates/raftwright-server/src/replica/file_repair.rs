@@ -177,10 +177,10 @@ impl FileRepair {
     /// Reports the corruption that `machine` has found to the operator, once.
     fn look_for_corruption(&mut self, cx: &mut Context<'_>) {
         if !self.is_needed
-            && let Some(damage) = cx.machine.damage()
+            && let Some(corruption) = cx.machine.corruption()
         {
             self.is_needed = true;
-            cx.ready.damage = Some(damage);
+            cx.ready.corruption = Some(corruption);
         }
     }
 
@@ -342,8 +342,8 @@ impl FileRepair {
     /// Records that an installed snapshot has replaced the state, along with any corrupt files.
     pub(super) fn end_by_snapshot(&mut self, machine: &Machine, ready: &mut Ready) {
         self.cancel_attempt(ready);
-        machine.forget_damage_of_other_files();
-        ready.is_repaired |= self.is_needed && machine.damage().is_none();
+        machine.forget_corruption_of_other_files();
+        ready.is_repaired |= self.is_needed && machine.corruption().is_none();
         self.finish(self.last_step);
     }
 
@@ -503,7 +503,7 @@ impl Replica {
         assert!(machine.applied() >= self.machine.applied(), "a repair must not undo entries");
         let skipped = machine.applied().0 - self.machine.applied().0;
         machine.suppress_output_until(self.machine.shown);
-        machine.forget_damage_of_other_files();
+        machine.forget_corruption_of_other_files();
         machine.make_current();
         let old = std::mem::replace(&mut self.machine, machine);
         self.start_with_new_state();
@@ -525,7 +525,7 @@ impl Replica {
             self.snapshots.request_file();
         }
 
-        if self.machine.damage().is_some() {
+        if self.machine.corruption().is_some() {
             self.file_repair.fail_attempt(context!(self, now));
         } else {
             self.ready.is_repaired = true;

@@ -198,8 +198,8 @@ impl Machine {
 
     /// Returns a description of the corruption that was found in the state machine's files, if any.
     #[must_use]
-    pub fn damage(&self) -> Option<String> {
-        self.files.as_ref()?.damage().or_else(|| self.blocked_by.clone())
+    pub fn corruption(&self) -> Option<String> {
+        self.files.as_ref()?.corruption().or_else(|| self.blocked_by.clone())
     }
 
     /// Returns `true` if this state cannot be used until a corrupt file is repaired.
@@ -209,9 +209,9 @@ impl Machine {
     }
 
     /// Forgets the corruption of the files that this state does not use.
-    pub(super) fn forget_damage_of_other_files(&self) {
+    pub(super) fn forget_corruption_of_other_files(&self) {
         if let Some(files) = &self.files {
-            files.forget_damage_except(&self.base_files);
+            files.forget_corruption_except(&self.base_files);
         }
     }
 

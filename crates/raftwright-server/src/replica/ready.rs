@@ -120,7 +120,7 @@ pub struct Ready {
     /// - a query with [`super::Replica::handle_slow_answer`]
     pub file_jobs: Vec<crate::storage::snapshots::SnapshotJob>,
     /// Description of corruption that was found in one of the state machine's files.
-    pub damage: Option<String>,
+    pub corruption: Option<String>,
     /// Whether a repair has replaced the last file that was known to be corrupt.
     pub is_repaired: bool,
     /// The log now durably continues from this snapshot. Delete all older snapshots except one.

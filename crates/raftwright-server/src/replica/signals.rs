@@ -187,10 +187,10 @@ impl Replica {
     }
 
     fn corrupt_file(&self) -> Option<String> {
-        let damage = self.machine.damage()?;
+        let corruption = self.machine.corruption()?;
         Some(match self.repair_error() {
-            Some(why) => format!("{damage}; the last repair attempt failed: {why}"),
-            None => damage,
+            Some(why) => format!("{corruption}; the last repair attempt failed: {why}"),
+            None => corruption,
         })
     }
 

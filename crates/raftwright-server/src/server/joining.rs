@@ -42,7 +42,7 @@ use crate::notice::{Notice, Remedy};
 use crate::replica::{Origin, known_members};
 use crate::server::ConnectionId;
 use crate::server::bootstrap::{Bootstrap, Obstacle, Output};
-use crate::storage::repair::Damage;
+use crate::storage::repair::Corruption;
 
 /// Interval in milliseconds at which the server checks what it is waiting for, and logs any change.
 /// The first check comes one interval after startup.
@@ -63,7 +63,7 @@ pub struct Joining {
     bootstrap: Option<Bootstrap>,
     /// `None` unless the server is new and has a backup target.
     gate: Option<BackupGate>,
-    pub(super) damage: Option<Damage>,
+    pub(super) corruption: Option<Corruption>,
     connections: BTreeMap<ConnectionId, OpenConnection>,
     /// Dials to the other initial members. They are keyed by position in the list, because they
     /// have no node IDs yet.
@@ -178,7 +178,7 @@ impl Joining {
             membership_state,
             bootstrap,
             gate,
-            damage: None,
+            corruption: None,
             connections: BTreeMap::new(),
             dials,
             clusters: BTreeMap::new(),
@@ -194,10 +194,10 @@ impl Joining {
 
     /// Creates the server for a member with corrupt files, which waits for a leader to repair it.
     #[must_use]
-    pub fn damaged(settings: Settings, damage: Damage, seed: u64, now: Time) -> Self {
-        let mut joining = Self::new(settings, &NodeState::Member(damage.me.clone()), seed, now);
-        joining.actions.push(Action::Log(Notice::Damaged(damage.what.clone())));
-        joining.damage = Some(damage);
+    pub fn corrupt(settings: Settings, corruption: Corruption, seed: u64, now: Time) -> Self {
+        let mut joining = Self::new(settings, &NodeState::Member(corruption.me.clone()), seed, now);
+        joining.actions.push(Action::Log(Notice::Corrupt(corruption.what.clone())));
+        joining.corruption = Some(corruption);
         joining
     }
 
@@ -322,8 +322,8 @@ impl Joining {
             }
             Err(refused) => {
                 self.claims.note_hello(now, credential, hello);
-                if let Some(damage) = &mut self.damage {
-                    damage.has_peers |=
+                if let Some(corruption) = &mut self.corruption {
+                    corruption.has_peers |=
                         hello.role == Role::Peer && hello.from.cluster == self.own.cluster;
                 }
                 (RemoteRole::Closing, Frame::Refused(refused))
@@ -467,9 +467,9 @@ impl Joining {
             status.predecessors = name_predecessors(&me.lineage);
             status.membership_state = MembershipState::Member;
         }
-        if let Some(damage) = &self.damage {
-            status.members = known_members(&damage.membership);
-            status.damage = Some(damage.what.clone());
+        if let Some(corruption) = &self.corruption {
+            status.members = known_members(&corruption.membership);
+            status.corruption = Some(corruption.what.clone());
         }
         status
     }
@@ -711,8 +711,8 @@ impl Joining {
             initial_members,
             lineage,
         };
-        match self.damage.take() {
-            Some(Damage { me: old, .. }) => {
+        match self.corruption.take() {
+            Some(Corruption { me: old, .. }) => {
                 let what = format!(
                     "the leader is repairing this member under the new ID {id}; the corrupt files \
                      of {0} are kept in damaged-{0}; check the disk",
@@ -741,11 +741,11 @@ impl Joining {
         }
         self.collect_answers(now);
         // A repair needs peers. If none is known and none has dialed by now, waiting is pointless.
-        if let Some(damage) = &self.damage
-            && !damage.has_peers
+        if let Some(corruption) = &self.corruption
+            && !corruption.has_peers
             && self.answers.has_listened
         {
-            self.end.get_or_insert_with(|| End::Damaged(damage.what.clone()));
+            self.end.get_or_insert_with(|| End::Corrupt(corruption.what.clone()));
         }
         if self.end.is_none() {
             self.follow_decision();

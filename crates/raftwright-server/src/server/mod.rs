@@ -109,7 +109,7 @@ pub enum End {
     /// that its cluster has grown since this copy of the directory was made.
     Superseded(u128),
     /// The member's files are corrupt. The string describes the corruption.
-    Damaged(String),
+    Corrupt(String),
     /// The member cannot continue: the state machine failed, or a newer version wrote an entry.
     Halted(Halt),
 }
@@ -122,7 +122,7 @@ pub enum Next {
     /// Exit, because the state machine failed or a newer version wrote an entry.
     Halted(Halt),
     /// Exit, because the member's files are corrupt and it has no peer that could repair it.
-    Damaged(String),
+    Corrupt(String),
     /// Start a run that waits for a repair, because the member found corruption in its log. The
     /// string describes the corruption. Keep the state machine for the run that follows the repair.
     Repair(String, Box<Machine>),
@@ -329,7 +329,9 @@ impl Server {
     #[must_use]
     pub fn apply_obstacle(&self, now: Time, request: &Request) -> Option<String> {
         match self {
-            Self::Joining(joining) => joining.damage.as_ref().map(|_| "it awaits a repair".into()),
+            Self::Joining(joining) => {
+                joining.corruption.as_ref().map(|_| "it awaits a repair".into())
+            }
             Self::Member(member) => member.replica().apply_obstacle(now, request),
         }
     }
@@ -407,11 +409,11 @@ impl Server {
         match (end, self) {
             (End::Stopped, _) => Next::Stop(None),
             (End::Halted(why), _) => Next::Halted(why),
-            (End::Damaged(_), Self::Member(member)) if member.is_stopping() => Next::Stop(None),
-            (End::Damaged(what), Self::Member(member)) => {
+            (End::Corrupt(_), Self::Member(member)) if member.is_stopping() => Next::Stop(None),
+            (End::Corrupt(what), Self::Member(member)) => {
                 Next::Repair(what, Box::new(member.into_machine()))
             }
-            (End::Damaged(what), Self::Joining(_)) => Next::Damaged(what),
+            (End::Corrupt(what), Self::Joining(_)) => Next::Corrupt(what),
             (End::Removed(at), Self::Member(member)) => {
                 let state = NodeState::Removed(member.identity().clone(), at);
                 member.retire(state)

@@ -86,9 +86,9 @@ pub enum NotAdmitted {
     Undecided(String),
     /// The bytes are not a valid command for this state machine.
     Invalid(String),
-    /// The command may need data from a [corrupt file](crate::StateFile::report_damage). Clients
-    /// retry while the file is being repaired, and get a final error once several attempts have
-    /// failed.
+    /// The command may need data from a [corrupt file](crate::StateFile::report_corruption).
+    /// Clients retry while the file is being repaired, and get a final error once several attempts
+    /// have failed.
     Unreadable(String),
 }
 

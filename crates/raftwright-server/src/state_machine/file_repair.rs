@@ -29,7 +29,7 @@ pub trait StoredCheckpoint: Send {
     /// Fails if the request is invalid or this checkpoint does not have the data.
     fn respond(&self, request: &[u8]) -> io::Result<Bytes>;
 
-    /// Writes new files in `dir` to replace those that are [corrupt](crate::StateFile::is_damaged).
+    /// Writes new files in `dir` to replace those that are [corrupt](crate::StateFile::is_corrupt).
     /// The checkpoint must describe the same state with the new files as with the old ones.
     ///
     /// The future may await only the methods of `peers`.

@@ -21,7 +21,7 @@ use super::{Snapshot, StateMachine, StoredCheckpoint};
 /// - It deletes files that no checkpoint lists.
 /// - It sends another member only the files that the member is missing.
 /// - It scrubs the files, which means that it reads them in the background to detect corruption.
-/// - If a file is [reported as corrupt](crate::StateFile::report_damage), it
+/// - If a file is [reported as corrupt](crate::StateFile::report_corruption), it
 ///   [repairs](Self::open_checkpoint) the newest checkpoint and rebuilds the state from it.
 ///
 /// The files differ from member to member, so responses and the [state hash](Snapshot::hash) must

@@ -58,9 +58,9 @@ impl LoadError {
     /// Returns `true` if the error is caused by corruption in the data directory, which a repair
     /// can fix. `log` is the log that was recovered from that directory.
     #[must_use]
-    pub const fn is_damage(&self, log: &RecoveredLog) -> bool {
+    pub const fn is_corruption(&self, log: &RecoveredLog) -> bool {
         match self {
-            Self::Snapshot(SnapshotError::Damaged { .. }) => true,
+            Self::Snapshot(SnapshotError::Corrupt { .. }) => true,
             Self::Mismatch(Mismatch::Ahead(..) | Mismatch::OtherHistory(_)) => {
                 log.lost_through.is_some()
             }

@@ -33,7 +33,7 @@ const REPAIRS_MAX: usize = 3;
 /// Describes a member that cannot use its files because they are corrupt, and that is eligible for
 /// a repair.
 #[derive(Clone, Debug)]
-pub struct Damage {
+pub struct Corruption {
     pub(crate) me: MemberIdentity,
     /// A human-readable description of which file is corrupt and how.
     pub(crate) what: String,
@@ -68,7 +68,7 @@ pub enum NoRepair {
     Io(#[from] io::Error),
 }
 
-impl Damage {
+impl Corruption {
     /// Decides whether the member `me` should wait for a repair. `what` describes the corruption.
     /// This function does not modify the data directory.
     ///
@@ -164,7 +164,7 @@ fn make_state_durable(log: &Log, machine: &mut Machine) -> Result<Option<LogId>,
         match snapshots::write(&log.snapshots, &machine.freeze(position)?) {
             // The state's own files are corrupt too, or there is not enough disk space to copy
             // them. Start with an empty state instead.
-            Err(SnapshotError::Damaged { .. } | SnapshotError::NoSpace { .. }) => {
+            Err(SnapshotError::Corrupt { .. } | SnapshotError::NoSpace { .. }) => {
                 *machine = machine.fresh();
                 return Ok(None);
             }

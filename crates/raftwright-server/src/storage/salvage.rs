@@ -46,7 +46,7 @@ pub fn apply_readable_log(
     // An intact log that was never compacted contains everything, so no snapshot is needed.
     let has_first_entry = log.is_ok_and(|it| it.log.start.index == Index(0));
     let newest = ids.first().map_or(Index(0), |id| id.index);
-    let is_whole = log.is_ok_and(|it| it.damages.is_empty() && it.log.last_index >= newest);
+    let is_whole = log.is_ok_and(|it| it.corruptions.is_empty() && it.log.last_index >= newest);
     if !(has_first_entry && is_whole) {
         let mut faults = salvage.restore_newest(&ids, snapshots)?;
         if salvage.at.index == Index(0) && !has_first_entry {
@@ -88,7 +88,7 @@ impl Salvage {
                     (self.machine, self.at) = (machine, *id);
                     break;
                 }
-                Err(fault @ SnapshotError::Damaged { .. }) => faults.push(fault),
+                Err(fault @ SnapshotError::Corrupt { .. }) => faults.push(fault),
                 // Other errors, such as a full disk, are no reason to settle for an older state.
                 Err(error) => return Err(error),
             }
@@ -113,22 +113,22 @@ impl Salvage {
         let base = self.at.index;
         let total = log.last_index.0.saturating_sub(base.0);
         let mut show = |at: Index| progress(ReadProgress { done: at.0 - base.0, total });
-        let mut last_damage = None;
+        let mut last_corruption = None;
         for (position, segment) in inspection.segments.iter().enumerate() {
             if let ControlFlow::Break(why) = self.apply_segment(inspection, position, &mut show)? {
-                return Ok(Some(last_damage.map_or(why, ToString::to_string)));
+                return Ok(Some(last_corruption.map_or(why, ToString::to_string)));
             }
             // Corruption before the snapshot is harmless. After it, the unreadable blocks may even
             // have replaced entries that were just applied.
-            let damage = inspection.damages.iter().find(|damage| {
-                matches!(damage, OpenError::Damaged { file, .. } | OpenError::Io { path: file, .. }
+            let corruption = inspection.corruptions.iter().find(|corruption| {
+                matches!(corruption, OpenError::Corrupt { file, .. } | OpenError::Io { path: file, .. }
                     if *file == segment.file)
             });
             let is_last = position + 1 == inspection.segments.len();
-            if let Some(damage) = damage.filter(|_| self.at.index > base || is_last) {
-                return Ok(Some(damage.to_string()));
+            if let Some(corruption) = corruption.filter(|_| self.at.index > base || is_last) {
+                return Ok(Some(corruption.to_string()));
             }
-            last_damage = damage.or(last_damage);
+            last_corruption = corruption.or(last_corruption);
         }
 
         Ok(if self.at.index < log.last_index {

@@ -297,7 +297,7 @@ impl SnapshotWorker {
             Ok(()) => Ok(false),
             Err(error) if is_full(&error) || lacks_descriptors(&error) => Ok(true),
             // The corruption explains the error, and is reported and repaired separately.
-            Err(_) if self.snapshots.state_files().damage().is_some() => Ok(true),
+            Err(_) if self.snapshots.state_files().corruption().is_some() => Ok(true),
             Err(error) => Err(file_error(&self.snapshots, error)),
         }
     }
@@ -489,7 +489,7 @@ pub(super) fn restore_for_repair(
     let Err(error) = machine.restore(id, &own, &mut state, files.clone()) else {
         return Ok(machine);
     };
-    let Some(damage) = files.iter().find_map(|listed| listed.file.damage()) else {
+    let Some(corruption) = files.iter().find_map(|listed| listed.file.corruption()) else {
         return Err(reader.unusable(error));
     };
 
@@ -497,7 +497,7 @@ pub(super) fn restore_for_repair(
     io::copy(&mut reader.contents()?, &mut io::sink()).map_err(|error| reader.unusable(error))?;
     let mut blocked = template.fresh();
     restore_without_state(&reader, &mut blocked)?;
-    blocked.blocked_by = Some(damage);
+    blocked.blocked_by = Some(corruption);
     Ok(blocked)
 }
 
@@ -520,10 +520,10 @@ pub fn restore_from_reader(
     let restored = machine.restore(reader.info().id, &own, &mut state, files.clone());
     restored.map_err(|error| reader.unusable(error))?;
     // A state machine may load despite a corrupt file, by leaving the error to later reads.
-    match files.iter().find_map(|listed| listed.file.damage()) {
-        Some(damage) => {
-            let what = format!("it lists a corrupt file: {damage}");
-            Err(SnapshotError::Damaged { file: reader.path(), offset: 0, what })
+    match files.iter().find_map(|listed| listed.file.corruption()) {
+        Some(corruption) => {
+            let what = format!("it lists a corrupt file: {corruption}");
+            Err(SnapshotError::Corrupt { file: reader.path(), offset: 0, what })
         }
         None => Ok(()),
     }

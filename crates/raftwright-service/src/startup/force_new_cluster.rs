@@ -193,8 +193,8 @@ mod tests {
             !serves(&[status(2, None), status(2, None)]),
             "one server answers at two addresses"
         );
-        let damaged = fill!(NodeStatus { damage: Some("its log".into()), ..status(3, None) });
-        assert!(!serves(&[status(2, None), damaged]));
+        let corrupt = fill!(NodeStatus { corruption: Some("its log".into()), ..status(3, None) });
+        assert!(!serves(&[status(2, None), corrupt]));
         let postponed = fill!(NodeStatus { succession: Some("why".into()), ..status(3, None) });
         assert!(!serves(&[status(2, None), postponed]));
         let rejected_by = |id| {

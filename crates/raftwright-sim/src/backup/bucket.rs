@@ -93,7 +93,7 @@ impl Object {
     /// Returns what a download with `key` yields. `name` is relative to the target.
     pub(super) fn open(&self, name: &str, key: &str) -> Result<Bytes, Error> {
         if self.is_archived {
-            return Err(Error::Damaged { name: name.into(), why: "it is archived".into() });
+            return Err(Error::Corrupt { name: name.into(), why: "it is archived".into() });
         }
         if self.key != key {
             return Err(Error::OtherKey { name: name.into(), why: "has another key".into() });

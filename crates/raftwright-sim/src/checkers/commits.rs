@@ -177,7 +177,8 @@ impl Checkers {
             let holds = |id, host| {
                 let held = logs.get(&host).and_then(|log| log.entries.get(position_of(index)));
                 held == Some(digest)
-                    || self.damage.is_damaged(host) && self.disks.has_confirmed(id, index, *digest)
+                    || self.corruption.is_corrupt(host)
+                        && self.disks.has_confirmed(id, index, *digest)
             };
             if !is_quorum(membership, |id| self.host_of(id).is_some_and(|host| holds(id, host))) {
                 return Err(format!(

@@ -35,7 +35,7 @@ impl Checkers {
             return false;
         }
         let at = self.entry_in_database(host);
-        if !self.disks.is_durable(host, at) && !self.damage.is_damaged(host) {
+        if !self.disks.is_durable(host, at) && !self.corruption.is_corrupt(host) {
             let what = format!(
                 "host {host} committed {at} to its database before it was durable in its log"
             );

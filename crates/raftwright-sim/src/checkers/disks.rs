@@ -435,8 +435,8 @@ fn newest_readable_snapshot(
 
 /// Converts an error from loading a snapshot or a database into the resulting startup error.
 pub(crate) fn error_of_start(error: LoadError) -> OpenError {
-    let damaged =
-        |file, offset, what| OpenError::Damaged { file, offset, what, first: None, last: None };
+    let corrupt =
+        |file, offset, what| OpenError::Corrupt { file, offset, what, first: None, last: None };
     // The simulator never corrupts a database. If a database does not match the log, then the
     // server has lost the end of its log or a newer snapshot.
     let error = match error {
@@ -448,22 +448,22 @@ pub(crate) fn error_of_start(error: LoadError) -> OpenError {
             return OpenError::Io { doing: "fill", path: DATABASE.into(), source };
         }
         LoadError::Mismatch(why @ (Mismatch::Ahead(..) | Mismatch::OtherHistory(_))) => {
-            return damaged("wal".into(), 0, why.to_string());
+            return corrupt("wal".into(), 0, why.to_string());
         }
         LoadError::Mismatch(why @ (Mismatch::Behind(..) | Mismatch::Empty(_))) => {
-            return damaged("snap".into(), 0, why.to_string());
+            return corrupt("snap".into(), 0, why.to_string());
         }
-        other => return damaged(DATABASE.into(), 0, other.to_string()),
+        other => return corrupt(DATABASE.into(), 0, other.to_string()),
     };
     match error {
         SnapshotError::Io { doing, path, source } => OpenError::Io { doing, path, source },
         SnapshotError::NoSpace { path } => OpenError::NoSpace { path, bytes: 0 },
-        SnapshotError::Damaged { file, offset, what } => damaged(file, offset, what),
-        SnapshotError::UnknownFormat { file, version } => damaged(file, 0, version),
-        SnapshotError::OtherCluster { file, what } => damaged(file, 0, what),
+        SnapshotError::Corrupt { file, offset, what } => corrupt(file, offset, what),
+        SnapshotError::UnknownFormat { file, version } => corrupt(file, 0, version),
+        SnapshotError::OtherCluster { file, what } => corrupt(file, 0, what),
         SnapshotError::OtherStateMachine(other) => other.into(),
-        SnapshotError::Unencodable { source } => damaged("snap".into(), 0, source.to_string()),
-        SnapshotError::Unusable { file, source } => damaged(file, 0, source.to_string()),
+        SnapshotError::Unencodable { source } => corrupt("snap".into(), 0, source.to_string()),
+        SnapshotError::Unusable { file, source } => corrupt(file, 0, source.to_string()),
     }
 }
 

@@ -19,13 +19,13 @@ impl Checkers {
             match disks::read_log(sim_disk, &self.commits.committed) {
                 Ok(None) => {}
                 Ok(Some(log)) => {
-                    let forgets = self.damage.first_forgettable_entry(*host);
+                    let forgets = self.corruption.first_forgettable_entry(*host);
                     self.record_result("kept on disk", self.disks.check_log(*host, &log, forgets));
                     logs.insert(*host, log);
                 }
                 Err(disks::LogError::Refused(error)) => {
-                    match self.damage.check_open_error(*host, &error) {
-                        Ok(_) => self.probe(Probe::CopyDamaged),
+                    match self.corruption.check_open_error(*host, &error) {
+                        Ok(_) => self.probe(Probe::CopyCorrupt),
                         Err(what) => self.fail("recovery", what),
                     }
                 }

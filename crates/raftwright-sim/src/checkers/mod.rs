@@ -17,7 +17,7 @@ mod bootstrap;
 mod changes;
 mod clients;
 mod commits;
-mod damage;
+mod corruption;
 mod databases;
 mod disks;
 mod durability;
@@ -76,7 +76,7 @@ pub(crate) struct Checkers {
     /// tolerate, which would trip the other checkers.
     pub only: Option<&'static str>,
     disks: disks::DiskModels,
-    damage: damage::DamageChecker,
+    corruption: corruption::CorruptionChecker,
     /// The last seen state of each server's database: its file, and the last log entry that is
     /// durable in it.
     databases: BTreeMap<usize, (FileContents, LogId)>,
@@ -157,7 +157,7 @@ impl Checkers {
         let mut checkers = Self { byzantine: settings.byzantine, ..Self::default() };
         checkers.snapshots.sessions = settings.empty_session_table();
         checkers.state_files.are_used = settings.has_files;
-        checkers.damage.keeps_one_snapshot = settings.has_files;
+        checkers.corruption.keeps_one_snapshot = settings.has_files;
         checkers.leadership.t = settings.t;
         checkers.leases.skew = settings.skew;
         checkers.applied.map.retention = Some(history).filter(|kept| kept.age_ms < u64::MAX);
@@ -239,7 +239,7 @@ impl Checkers {
         self.observer.record_start(host, me.id, log);
         let is_counted = !log.recovered.is_start_uncounted;
         self.probe_if(!is_counted, Probe::StartUncounted);
-        self.damage.member_started(host, is_counted);
+        self.corruption.member_started(host, is_counted);
         self.snapshots.set_initial_members(initial_membership(me));
         self.check_snapshots_on_disk(host, sim_disk);
         self.leadership.member_started(host);
@@ -259,21 +259,24 @@ impl Checkers {
             // This startup copied the entries to a new segment, and the copy was corrupted.
             Err(disks::LogError::Corrupt(error)) => {
                 self.check_read_error(host, &error);
-                return self.damage.start_damaged(host);
+                return self.corruption.start_corrupted(host);
             }
             Err(error) => return self.fail("recovery", format!("host {host}: {error:?}")),
         };
         self.disks.forget_log_if_repaired(host, id);
         self.record_result("damage", self.votes.check_loss_kept(id, log.recovered.lost_through));
         let promised = self.disks.last_durable_id(host);
-        let forgets = self.damage.first_forgettable_entry(host);
+        let forgets = self.corruption.first_forgettable_entry(host);
         let checked = self.disks.check_recovered_log(host, id, held, forgets);
         self.record_result("kept on disk", checked);
         if log.recovered.last_index < promised.index {
             self.probe(Probe::NewestForgotten);
-            self.record_result("damage", self.damage.check_forgotten_commit(host, promised, log));
+            self.record_result(
+                "damage",
+                self.corruption.check_forgotten_commit(host, promised, log),
+            );
         }
-        self.damage.newest_commit_proven(host);
+        self.corruption.newest_commit_proven(host);
 
         self.restart_verification(host, id, snapshot_index);
         let below = self.committed_configurations(snapshot_index);
@@ -294,7 +297,7 @@ impl Checkers {
     /// the server believes it has printed output, and `lost` is `true` if it has lost that index.
     pub(crate) fn machine_started(&mut self, host: usize, shown: Index, lost: bool) {
         self.probe_if(lost, Probe::MarkLost);
-        self.damage.process_started(host);
+        self.corruption.process_started(host);
         self.applied.machine_started(host);
         self.printed_lines.machine_started(host, shown, lost);
     }
@@ -391,7 +394,7 @@ impl Checkers {
         self.observer.record_durable_writes(writes);
         let checked = self.disks.writes_persisted(host, writes, &self.commits.committed);
         self.record_result("log continuity", checked);
-        self.damage.newest_commit_proven(host);
+        self.corruption.newest_commit_proven(host);
     }
 
     /// Records log writes that a server started but that never completed.
@@ -523,7 +526,7 @@ impl Checkers {
     /// Checks the line that a server printed for a log entry.
     pub(crate) fn check_printed_line(&mut self, host: usize, index: Index, text: Vec<u8>) {
         self.observer.record_output(host, index, &text);
-        let may_repeat = self.damage.may_repeat_lines(host);
+        let may_repeat = self.corruption.may_repeat_lines(host);
         let checked = self.printed_lines.check_line(host, index, text, may_repeat);
         self.record_result("shown once", checked);
     }

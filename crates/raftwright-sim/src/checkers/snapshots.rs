@@ -269,7 +269,7 @@ impl Checkers {
         let before = std::mem::replace(&mut server.found, found.clone());
         server.newest =
             found.iter().map(|info| info.id).max_by_key(|id| id.index).unwrap_or_default();
-        if !wrong.is_empty() && !self.damage.is_damaged(host) {
+        if !wrong.is_empty() && !self.corruption.is_corrupt(host) {
             self.fail("snapshots agree", format!("host {host}: {}", wrong.join("; ")));
         }
         for info in found.into_iter().filter(|info| !before.contains(info)) {
@@ -289,7 +289,7 @@ impl Checkers {
         id: LogId,
         sim_disk: &SimulatedDisk,
     ) {
-        if !self.damage.has_only_old_snapshot_damage(host) {
+        if !self.corruption.has_only_old_snapshot_corruption(host) {
             return;
         }
         let files = sim_disk.cached_files(|name| name == "NODE" || name.starts_with("snap"));
@@ -367,7 +367,7 @@ impl Checkers {
     /// discarding. Corrupt disks are exempt, because their snapshots may be unreadable.
     pub(crate) fn check_compaction(&mut self, host: usize, through: LogId) {
         let newest = self.newest_snapshot(host);
-        if through.index > newest.index && !self.damage.is_damaged(host) {
+        if through.index > newest.index && !self.corruption.is_corrupt(host) {
             let what = format!(
                 "host {host} discarded its log up to {through}, but its newest durable snapshot \
                  is at {newest}"

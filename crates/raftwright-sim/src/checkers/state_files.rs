@@ -71,7 +71,8 @@ impl Checkers {
     /// Returns `true` if an injected fault may prevent a host from reading a file of its store.
     pub(super) fn may_be_unreadable(&self, host: usize) -> bool {
         let has_read_fault = self.state_files.hosts.get(&host).is_some_and(|it| it.has_read_fault);
-        self.state_files.are_used && (has_read_fault || self.damage.has_damaged_state_file(host))
+        self.state_files.are_used
+            && (has_read_fault || self.corruption.has_corrupt_state_file(host))
     }
 
     /// Checks that an injected fault explains why a client's read failed as unreadable.
@@ -87,18 +88,18 @@ impl Checkers {
 
     /// Checks that an injected fault explains any corruption that a member reports in this step,
     /// and that a blocked member does not use its state.
-    pub(crate) fn check_file_damage(&mut self, host: usize, replica: &Replica, ready: &Ready) {
-        let damage = replica.machine().damage();
-        if damage.is_some() && !self.may_be_unreadable(host) {
-            let what = damage.unwrap_or_default();
+    pub(crate) fn check_file_corruption(&mut self, host: usize, replica: &Replica, ready: &Ready) {
+        let corruption = replica.machine().corruption();
+        if corruption.is_some() && !self.may_be_unreadable(host) {
+            let what = corruption.unwrap_or_default();
             self.fail(
                 "state files",
                 format!("host {host} reported corruption without an injected fault: {what}"),
             );
         }
-        self.probe_if(ready.damage.is_some(), Probe::FileDamageFound);
+        self.probe_if(ready.corruption.is_some(), Probe::FileCorruptionFound);
         self.probe_if(ready.is_repaired, Probe::FilesRepaired);
-        self.state_files.findings += u64::from(ready.damage.is_some());
+        self.state_files.findings += u64::from(ready.corruption.is_some());
 
         let is_blocked = replica.machine().is_blocked();
         let own = self.state_files.hosts.entry(host).or_default();

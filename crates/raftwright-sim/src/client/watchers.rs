@@ -179,7 +179,7 @@ impl Watchers {
                 }
                 self.read_changes(member, checkers, state);
                 while checkers.violation().is_none() {
-                    if state.is_damage(&Refusal::Unreadable) {
+                    if state.is_corruption(&Refusal::Unreadable) {
                         return;
                     } else if !self.watchers[index].has_work() {
                         break;
@@ -250,7 +250,7 @@ impl Watchers {
             checkers.probe_if(after < restored_revision, Probe::FeedAfterSnapshot);
             let reader = ChangeReader::scanning(KeySet::of([&Keys::ALL]), previous.clone(), after);
             let changes = read_store(store, &reader, ChangeLimits::of_bytes(self.recent_bytes_max));
-            if changes.as_ref().is_err_and(|refusal| state.is_damage(refusal)) {
+            if changes.as_ref().is_err_and(|refusal| state.is_corruption(refusal)) {
                 return;
             }
             for watcher in self.watchers.iter_mut().filter(|one| one.member == Some(member)) {
@@ -370,7 +370,7 @@ impl Watch {
             None => {
                 let batch = match self.read_history(selection, feed, limits, checkers, store) {
                     Ok(batch) => batch,
-                    Err(refusal) if state.is_damage(&refusal) => None,
+                    Err(refusal) if state.is_corruption(&refusal) => None,
                     Err(_) => {
                         let compacted = compacted_revision(store);
                         checkers.check_watch_compacted(&self.history, compacted, applied);
@@ -476,7 +476,7 @@ fn read_page(
 ) -> WatcherState {
     let query = Query::Range(page.clone());
     let answer = state.store.ask(&query);
-    if matches!(&answer, Answer::Refused(refusal) if state.is_damage(refusal)) {
+    if matches!(&answer, Answer::Refused(refusal) if state.is_corruption(refusal)) {
         return WatcherState::Listing(page.clone());
     }
     checkers.check_answer(&query, state.applied, Ok(&answer));

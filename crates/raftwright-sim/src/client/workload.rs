@@ -407,7 +407,7 @@ impl Cluster {
         let at = random.below(hosts);
         let named = || MemberName::Address(address(at as usize));
         let add = |host: u64| MemberChange::Add(address(host as usize));
-        let may_remove_host = self.world.damage_plan.may_remove_host(at as usize);
+        let may_remove_host = self.world.corruption_plan.may_remove_host(at as usize);
         Op::Change(match what {
             2 | 3 if self.world.settings.has_invitations => {
                 // Prefer high indexes, which belong to servers that are waiting to be added.
@@ -444,15 +444,15 @@ impl Cluster {
     }
 
     /// Simulates the permanent loss of a machine, and starts a replacement with an empty disk at
-    /// the same address. Only a host in the damage plan can be lost. Returns `true` if `host` is
-    /// lost, whether by this call or an earlier one.
+    /// the same address. Only a host in the corruption plan can be lost. Returns `true` if `host`
+    /// is lost, whether by this call or an earlier one.
     fn replace_host(&mut self, host: usize) -> bool {
         let initial_members = self.world.settings.initial_members;
         let is_member = |host: usize| self.hosts[host].member().is_some();
         // With `Storage::Exceeded`, the disks of all other members may be corrupt too, so this
         // host's copy of the data may be needed.
         let is_spare = self.world.settings.storage == Storage::Tolerated
-            && self.world.damage_plan.hosts().contains(&host);
+            && self.world.corruption_plan.hosts().contains(&host);
         let may_be_lost = is_spare && (0..initial_members).all(is_member) && is_member(host);
         if may_be_lost && self.lost.insert(host) {
             self.stop_server(host, true);

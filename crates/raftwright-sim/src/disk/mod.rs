@@ -24,17 +24,17 @@
 //!   one operation fails.
 //! - **Full disk.** Other data fills the disk, and is later removed.
 //! - **Slow disk.** The disk is slow for a while, or hangs.
-//! - **Corruption**, only on the hosts in the [`DamagePlan`]. Bits flip, pages revert to older
+//! - **Corruption**, only on the hosts in the [`CorruptionPlan`]. Bits flip, pages revert to older
 //!   versions, writes land in the wrong place, and files disappear or are replaced. See
-//!   [`DamageKind`].
+//!   [`CorruptionKind`].
 
-mod damage;
-mod damage_plan;
+mod corruption;
+mod corruption_plan;
 mod file;
 mod mount;
 mod pages;
 pub mod recorder;
-mod segment_damage;
+mod segment_corruption;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -49,8 +49,8 @@ use file::File;
 use mount::MountedDisk;
 use pages::{FilePages, Page};
 
-pub use damage::{DamageKind, DamageRecord, DamagedPart};
-pub use damage_plan::DamagePlan;
+pub use corruption::{CorruptedPart, CorruptionKind, CorruptionRecord};
+pub use corruption_plan::CorruptionPlan;
 pub use file::SECTOR_BYTES;
 pub use pages::PAGE_BYTES;
 
@@ -110,10 +110,10 @@ struct DiskState {
     /// If set, an upcoming write will be misdirected, using this random stream.
     pending_misdirection: Option<Random>,
     /// The last misdirected write, until [`SimulatedDisk::take_misdirected_write`] collects it.
-    misdirected: Option<DamageRecord>,
+    misdirected: Option<CorruptionRecord>,
     /// WAL segments whose header has been corrupted since it was last written. A header has only
     /// two copies, so it must not be corrupted a second time.
-    damaged_headers: BTreeSet<String>,
+    corrupt_headers: BTreeSet<String>,
     counters: DiskCounters,
     /// Files whose directory entries were not yet durable when a snapshot was last renamed into
     /// place.
@@ -475,7 +475,7 @@ impl DiskState {
             slow_until: Time(0),
             pending_misdirection: None,
             misdirected: None,
-            damaged_headers: BTreeSet::new(),
+            corrupt_headers: BTreeSet::new(),
             counters: DiskCounters::default(),
             unsynced_at_snapshot: Vec::new(),
         }

@@ -1,8 +1,8 @@
 //! Injects disk faults into the simulated servers: read errors, slow, hung or full disks, and
 //! corruption. The effects of power cuts are implemented by the simulated disk itself.
 //!
-//! Corruption is limited to the hosts in the run's *damage plan*. In most runs, the plan contains
-//! only hosts that the cluster can do without.
+//! Corruption is limited to the hosts in the run's *corruption plan*. In most runs, the plan
+//! contains only hosts that the cluster can do without.
 
 use raftwright_core::{Index, Random};
 use raftwright_log::Space;
@@ -11,7 +11,7 @@ use raftwright_server::replica::Origin;
 use raftwright_server::server::LOCAL;
 
 use crate::cluster::Cluster;
-use crate::disk::{DamageKind, DamagedPart, STATE_FILE, SimulatedDisk, read_u64_at};
+use crate::disk::{CorruptedPart, CorruptionKind, STATE_FILE, SimulatedDisk, read_u64_at};
 use crate::faults::FaultKind;
 use crate::host::{Incoming, address};
 use crate::plan::Storage;
@@ -21,7 +21,7 @@ use crate::world::clock::ScheduledEvent;
 use crate::world::random::pick;
 
 impl Cluster {
-    /// Injects a disk fault. Corruption affects a random host from the damage plan, and other
+    /// Injects a disk fault. Corruption affects a random host from the corruption plan, and other
     /// single-disk faults affect `host`. Returns a description for the trace, or `None` if the
     /// fault could not be injected.
     pub(crate) fn cause_disk_fault(
@@ -80,30 +80,32 @@ impl Cluster {
                 }
                 Some(format!("all except {name}, for {time} ms"))
             }
-            FaultKind::Rot => self.damage_random_disk(DamageKind::Rot, random),
-            FaultKind::Stale => self.damage_random_disk(DamageKind::Stale, random),
-            FaultKind::Misdirected => self.damage_random_disk(DamageKind::Misdirected, random),
-            FaultKind::SharedRot => self.damage_shared_snapshot_file(random),
+            FaultKind::Rot => self.corrupt_random_disk(CorruptionKind::Rot, random),
+            FaultKind::Stale => self.corrupt_random_disk(CorruptionKind::Stale, random),
+            FaultKind::Misdirected => self.corrupt_random_disk(CorruptionKind::Misdirected, random),
+            FaultKind::SharedRot => self.corrupt_shared_snapshot_file(random),
             FaultKind::StateRot => {
-                let host = self.pick_disk_to_damage(random)?;
+                let host = self.pick_disk_to_corrupt(random)?;
                 let record = self.hosts[host].sim_disk.flip_bit_in_snapshots(STATE_FILE, random)?;
-                Some(self.world.checkers.disk_damaged(host, record))
+                Some(self.world.checkers.disk_corrupted(host, record))
             }
             FaultKind::SnapshotUnread => {
                 sim_disk.fail_next_snapshot_read();
                 Some(name)
             }
-            FaultKind::CommitForgotten => self.damage_newest_commit(host, random),
-            FaultKind::SegmentGone => self.damage_whole_segment(DamageKind::Gone, random),
-            FaultKind::SegmentReplaced => self.damage_whole_segment(DamageKind::Replaced, random),
+            FaultKind::CommitForgotten => self.corrupt_newest_commit(host, random),
+            FaultKind::SegmentGone => self.corrupt_whole_segment(CorruptionKind::Gone, random),
+            FaultKind::SegmentReplaced => {
+                self.corrupt_whole_segment(CorruptionKind::Replaced, random)
+            }
             _ => None,
         }
     }
 
-    /// Corrupts data on the disk of a random host from the damage plan.
-    fn damage_random_disk(&mut self, kind: DamageKind, random: &mut Random) -> Option<String> {
-        let host = self.pick_disk_to_damage(random)?;
-        let (hosts, checkers) = (self.world.damage_plan.hosts(), &self.world.checkers);
+    /// Corrupts data on the disk of a random host from the corruption plan.
+    fn corrupt_random_disk(&mut self, kind: CorruptionKind, random: &mut Random) -> Option<String> {
+        let host = self.pick_disk_to_corrupt(random)?;
+        let (hosts, checkers) = (self.world.corruption_plan.hosts(), &self.world.checkers);
         let stable = !self.is_changing();
         let without = match self.world.settings.storage {
             Storage::Tolerated => hosts.clone(),
@@ -115,13 +117,13 @@ impl Cluster {
         // in it, or corrupt the preceding commit, which becomes the newest once the server has
         // discarded the corrupt one.
         let gap = (!checkers.may_forget_newest_commit(host)).then_some(&elsewhere as _);
-        let record = self.hosts[host].sim_disk.damage_random_place(kind, gap, random);
-        if kind == DamageKind::Misdirected {
+        let record = self.hosts[host].sim_disk.corrupt_random_place(kind, gap, random);
+        if kind == CorruptionKind::Misdirected {
             return Some(format!("{}, at the next eligible write", address(host)));
         }
         let record = record?;
-        let newest = record.part == DamagedPart::NewestCommit;
-        let text = self.world.checkers.disk_damaged(host, record);
+        let newest = record.part == CorruptedPart::NewestCommit;
+        let text = self.world.checkers.disk_corrupted(host, record);
         self.check_whole_log(host);
         if newest && random.below(2) == 0 {
             // Cut the power now, because corruption of the newest commit can go undetected only
@@ -138,8 +140,8 @@ impl Cluster {
     /// the whole cluster loses power, and the member restarts first, together with the servers that
     /// were down and therefore lack the lost entries. To set up the second case, the fault often
     /// just kills the server `other` when no server is down.
-    fn damage_newest_commit(&mut self, other: usize, random: &mut Random) -> Option<String> {
-        let host = self.pick_disk_to_damage(random)?;
+    fn corrupt_newest_commit(&mut self, other: usize, random: &mut Random) -> Option<String> {
+        let host = self.pick_disk_to_corrupt(random)?;
         let mut first: Vec<usize> =
             self.hosts.iter().filter(|it| it.process.is_none()).map(|it| it.index).collect();
         if first.is_empty() && other != host && random.below(3) > 0 {
@@ -151,7 +153,7 @@ impl Cluster {
             return None;
         }
         let record = self.hosts[host].sim_disk.flip_bit_in_newest_commit(random)?;
-        let text = self.world.checkers.disk_damaged(host, record);
+        let text = self.world.checkers.disk_corrupted(host, record);
         self.stop_server(host, true);
         if !first.is_empty() {
             self.blackout();
@@ -173,7 +175,7 @@ impl Cluster {
             let waits = self.hosts[host]
                 .raft()
                 .is_some_and(|it| it.lost_through().is_some() && it.leader().is_none());
-            if waits && !self.world.checkers.is_damaged(host) && self.current_leader().is_none() {
+            if waits && !self.world.checkers.is_corrupt(host) && self.current_leader().is_none() {
                 let origin = Origin { connection: LOCAL, request: u64::MAX, ..Origin::default() };
                 self.deliver_input(
                     host,
@@ -184,35 +186,39 @@ impl Cluster {
         }
     }
 
-    /// Picks a random host from the damage plan. Returns `None` if its disk must not be corrupted
-    /// at this point.
-    fn pick_disk_to_damage(&self, random: &mut Random) -> Option<usize> {
-        let hosts = self.world.damage_plan.hosts();
+    /// Picks a random host from the corruption plan. Returns `None` if its disk must not be
+    /// corrupted at this point.
+    fn pick_disk_to_corrupt(&self, random: &mut Random) -> Option<usize> {
+        let hosts = self.world.corruption_plan.hosts();
         let at = random.below(hosts.len() as u64) as usize;
         let host = hosts.iter().nth(at).copied()?;
         // The bootstrap needs the disks of all initial members. Until an entry is committed, a
         // single server may hold the only record of the bootstrap.
         let checkers = &self.world.checkers;
         let bootstrapped = checkers.was_member(host) && checkers.committed_count() > 0;
-        let is_lost = checkers.is_down(host) || checkers.has_damaged_segment(host);
+        let is_lost = checkers.is_down(host) || checkers.has_corrupt_segment(host);
         (bootstrapped && !is_lost).then_some(host)
     }
 
     /// Corrupts a state machine file that several of a host's snapshots share, and cuts the host's
     /// power.
-    fn damage_shared_snapshot_file(&mut self, random: &mut Random) -> Option<String> {
-        let host = self.pick_disk_to_damage(random)?;
+    fn corrupt_shared_snapshot_file(&mut self, random: &mut Random) -> Option<String> {
+        let host = self.pick_disk_to_corrupt(random)?;
         let record = self.hosts[host].sim_disk.flip_bit_in_snapshots(STATE_FILE, random)?;
-        let text = self.world.checkers.disk_damaged(host, record);
+        let text = self.world.checkers.disk_corrupted(host, record);
         self.stop_server(host, true);
         Some(text)
     }
 
     /// Cuts a host's power, then deletes one of its log segments or replaces it with another
     /// segment file.
-    fn damage_whole_segment(&mut self, kind: DamageKind, random: &mut Random) -> Option<String> {
-        let host = self.pick_disk_to_damage(random)?;
-        if self.world.checkers.may_hide_damage(host) {
+    fn corrupt_whole_segment(
+        &mut self,
+        kind: CorruptionKind,
+        random: &mut Random,
+    ) -> Option<String> {
+        let host = self.pick_disk_to_corrupt(random)?;
+        if self.world.checkers.may_hide_corruption(host) {
             return None;
         }
         let other = random.below(self.hosts.len() as u64) as usize;
@@ -220,12 +226,12 @@ impl Cluster {
         self.stop_server(host, true);
         let sim_disk = &self.hosts[host].sim_disk;
         let record = match kind {
-            DamageKind::Replaced => {
+            CorruptionKind::Replaced => {
                 sim_disk.replace_random_segment(&self.hosts[other].sim_disk, random)
             }
             _ => sim_disk.remove_random_segment(random),
         }?;
-        Some(self.world.checkers.disk_damaged(host, record))
+        Some(self.world.checkers.disk_corrupted(host, record))
     }
 
     /// Reads a server's whole log. Each entry must either be read correctly or fail to be read.
@@ -254,7 +260,7 @@ pub(crate) fn record_misdirected_write(
     sim_disk: &SimulatedDisk,
 ) -> bool {
     let Some(record) = sim_disk.take_misdirected_write() else { return false };
-    let text = world.checkers.disk_damaged(host, record);
+    let text = world.checkers.disk_corrupted(host, record);
     world.trace(format_args!("{text}"));
     true
 }

@@ -149,11 +149,12 @@ pub(crate) enum FaultKind {
 }
 
 /// The kinds of corruption within a file.
-const DAMAGE_KINDS: [FaultKind; 3] = [FaultKind::Rot, FaultKind::Stale, FaultKind::Misdirected];
+const CORRUPTION_KINDS: [FaultKind; 3] = [FaultKind::Rot, FaultKind::Stale, FaultKind::Misdirected];
 
 /// The kinds of corruption that affect a whole log segment and make the disk unusable. Only runs
 /// with [`Storage::Exceeded`] use them.
-const SEGMENT_DAMAGE_KINDS: [FaultKind; 2] = [FaultKind::SegmentGone, FaultKind::SegmentReplaced];
+const SEGMENT_CORRUPTION_KINDS: [FaultKind; 2] =
+    [FaultKind::SegmentGone, FaultKind::SegmentReplaced];
 
 /// The faults that [`Schedule::Random`] draws from. Listing a fault twice makes it more frequent.
 const FAULTS: [FaultKind; 35] = [
@@ -442,7 +443,8 @@ impl RunSettings {
         // Apply the values that the plan specifies.
         settings.initial_members = plan.members.unwrap_or(settings.initial_members);
         settings.fault_phase = plan.length.unwrap_or(settings.fault_phase);
-        settings.storage = plan.storage.unwrap_or_else(|| settings.draw_worst_damage(plan.seed));
+        settings.storage =
+            plan.storage.unwrap_or_else(|| settings.draw_worst_corruption(plan.seed));
         if settings.initial_members <= 2 || settings.storage != Storage::Tolerated {
             settings.byzantine = None;
         }
@@ -467,17 +469,17 @@ impl RunSettings {
             // data within files, because a server is guaranteed to detect a missing or replaced
             // segment only if its disk has no other corruption.
             let whole = random_stream(plan.seed, "storage", 1).below(3) == 0;
-            let damage_kinds: &[FaultKind] =
-                if whole { &SEGMENT_DAMAGE_KINDS } else { &DAMAGE_KINDS };
-            let often = 1 + settings.faults.len() / damage_kinds.len();
-            settings.faults.extend(std::iter::repeat_n(damage_kinds, often).flatten());
+            let corruption_kinds: &[FaultKind] =
+                if whole { &SEGMENT_CORRUPTION_KINDS } else { &CORRUPTION_KINDS };
+            let often = 1 + settings.faults.len() / corruption_kinds.len();
+            settings.faults.extend(std::iter::repeat_n(corruption_kinds, often).flatten());
         }
         settings
     }
 
     /// Draws the amount of disk corruption. Only runs with [`Schedule::Random`] can exceed what a
     /// cluster survives, because the other schedules test something else.
-    fn draw_worst_damage(&self, seed: u64) -> Storage {
+    fn draw_worst_corruption(&self, seed: u64) -> Storage {
         let exceeds = self.schedule == Schedule::Random
             && random_stream(seed, "storage", 0).below(EXCEEDED_ONE_IN) == 0;
         if exceeds { Storage::Exceeded } else { Storage::Tolerated }

@@ -78,7 +78,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
             }
         }
         world.checkers.check_verification(index, replica, ready, store_observer);
-        world.checkers.check_file_damage(index, replica, ready);
+        world.checkers.check_file_corruption(index, replica, ready);
         match &ready.halt {
             // An older binary is expected to halt at a format upgrade. See `Process::start_again`.
             Some(Halt::UnknownFormat(_)) if world.settings.mixed_versions => {}

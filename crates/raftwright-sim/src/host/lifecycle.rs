@@ -32,7 +32,7 @@ use raftwright_server::replica::{
 use raftwright_server::server::startup::{Answers, Decision, decide};
 use raftwright_server::server::{End, Joining, LogSpace, Member, Next, Server, Settings, Start};
 use raftwright_server::storage::database::load_state;
-use raftwright_server::storage::repair::{Damage, NoRepair, continue_after_state};
+use raftwright_server::storage::repair::{Corruption, NoRepair, continue_after_state};
 use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
 use raftwright_store::Storage;
 
@@ -77,7 +77,7 @@ pub(super) struct ProcessResources {
     /// The state machine, which is kept here while the server is not a member.
     machine: Option<Machine>,
     /// A description of the corruption that the previous start found in its log.
-    damage: Option<String>,
+    corruption: Option<String>,
     sim_disk: SimulatedDisk,
     pub(super) store_observer: StoreObserver,
     /// Stores the log index up to which the state machine's output was printed.
@@ -109,14 +109,14 @@ impl ProcessResources {
         for notice in settings.member_start_notices(&me) {
             world.trace(format_args!("{}: {notice}", me.address));
         }
-        if let Some(what) = self.damage.take() {
+        if let Some(what) = self.corruption.take() {
             return self.await_repair(world, me, what);
         }
 
         let (log, machine) = match self.load(world, &me, seed) {
-            Err(error @ OpenError::Damaged { .. }) if !world.checkers.is_down(self.index) => {
+            Err(error @ OpenError::Corrupt { .. }) if !world.checkers.is_down(self.index) => {
                 record_misdirected_write(world, self.index, &self.sim_disk);
-                world.checkers.check_found_damage(self.index, &error);
+                world.checkers.check_found_corruption(self.index, &error);
                 return self.await_repair(world, me, error.to_string());
             }
             loaded => loaded?,
@@ -185,16 +185,16 @@ impl ProcessResources {
         probe_newest_segment(world, &self.sim_disk);
         world.checkers.inspect_database(self.index, &self.sim_disk);
         match load_state(&log.recovered, &log.snapshots, &mut machine) {
-            Ok(damaged) => {
+            Ok(corrupt) => {
                 self.sim_disk.clear_read_errors();
-                self.record_recovery(world, &machine, damaged, &log.recovered.notes);
+                self.record_recovery(world, &machine, corrupt, &log.recovered.notes);
                 Ok((log, machine))
             }
             Err(error) => {
                 self.machine = Some(machine);
-                let is_damage = error.is_damage(&log.recovered);
+                let is_corruption = error.is_corruption(&log.recovered);
                 let error = error_of_start(error);
-                if matches!(error, OpenError::Damaged { .. }) && !is_damage {
+                if matches!(error, OpenError::Corrupt { .. }) && !is_corruption {
                     world.checkers.stays_down(self.index);
                 }
                 Err(error)
@@ -210,14 +210,18 @@ impl ProcessResources {
         me: MemberIdentity,
         what: String,
     ) -> Result<(Server, Option<MemberWorkers>), OpenError> {
-        let damage = Damage::assess(&self.dir, me, &what).map_err(|why| {
+        let corruption = Corruption::assess(&self.dir, me, &what).map_err(|why| {
             if !matches!(why, NoRepair::Io(_)) {
                 world.checkers.stays_down(self.index);
             }
             OpenError::Io { doing: "repair", path: what.into(), source: std::io::Error::other(why) }
         })?;
-        let joining =
-            Joining::damaged(self.settings.clone(), damage, world.random.next_u64(), world.now());
+        let joining = Joining::corrupt(
+            self.settings.clone(),
+            corruption,
+            world.random.next_u64(),
+            world.now(),
+        );
         Ok((Server::Joining(Box::new(joining)), None))
     }
 
@@ -225,18 +229,18 @@ impl ProcessResources {
     /// the first entry.
     ///
     /// A corrupt snapshot can be detected at two points: when the log is opened (`at_open`), or
-    /// when the snapshot's contents are read (`damaged`).
+    /// when the snapshot's contents are read (`corrupt`).
     fn record_recovery(
         &self,
         world: &mut World,
         machine: &Machine,
-        damaged: Vec<Notice>,
+        corrupt: Vec<Notice>,
         at_open: &[String],
     ) {
-        if !damaged.is_empty() || at_open.iter().any(|note| note.ends_with("; not used")) {
+        if !corrupt.is_empty() || at_open.iter().any(|note| note.ends_with("; not used")) {
             world.checkers.probe(Probe::SnapshotUnused);
         }
-        for notice in damaged {
+        for notice in corrupt {
             world.trace(format_args!("{notice}"));
         }
         if let Some(base) = machine.restored_snapshot() {
@@ -313,7 +317,7 @@ impl Process {
             settings,
             dir,
             machine: None,
-            damage: None,
+            corruption: None,
             sim_disk: host.sim_disk.clone(),
             store_observer,
             mark: None,
@@ -338,7 +342,7 @@ impl Process {
             ends: None,
             sim_disk: host.sim_disk.clone(),
         };
-        process.end_if_damaged_at_start(world);
+        process.end_if_corrupt_at_start(world);
         process.carry_out_actions(world);
         process.run_uploader(world);
         Ok(process)
@@ -346,8 +350,8 @@ impl Process {
 
     /// Makes the process exit if data that it wrote during startup is already corrupt, as a check
     /// of the whole log would reveal.
-    fn end_if_damaged_at_start(&mut self, world: &mut World) {
-        if world.checkers.take_damaged_start(self.index) {
+    fn end_if_corrupt_at_start(&mut self, world: &mut World) {
+        if world.checkers.take_corrupt_start(self.index) {
             self.ends = Some("data written during startup is corrupt".into());
         }
     }
@@ -393,11 +397,11 @@ impl Process {
             Next::Live(None) => {}
             Next::Repair(what, machine) => {
                 self.resources.machine = Some(*machine);
-                self.resources.damage = Some(what);
+                self.resources.corruption = Some(what);
             }
             // No peer could repair the corrupt member. Exit and let the supervisor restart the
             // process, because the peers may only have been down temporarily.
-            Next::Damaged(what) => self.ends = Some(what),
+            Next::Corrupt(what) => self.ends = Some(what),
             // An older binary halted at a format upgrade. The next process runs the current binary.
             Next::Halted(why @ Halt::UnknownFormat(_))
                 if self.resources.settings.newest_format < NEWEST_FORMAT =>
@@ -415,7 +419,7 @@ impl Process {
         if self.ends.is_none() {
             (self.server, self.workers) = self.resources.create_server(world)?;
             self.local.clients.handle_new_server(world.now());
-            self.end_if_damaged_at_start(world);
+            self.end_if_corrupt_at_start(world);
             self.carry_out_actions(world);
             self.run_uploader(world);
         }
@@ -530,7 +534,7 @@ impl Process {
             }
             Err(error) => {
                 world.checkers.check_read_error(self.index, &error);
-                return self.queue_own_input(world, Incoming::LogDamaged(read, error.to_string()));
+                return self.queue_own_input(world, Incoming::LogCorrupt(read, error.to_string()));
             }
         };
         self.queue_own_input(world, Incoming::LogRead(read.request, chunk));

@@ -149,7 +149,7 @@ pub(crate) enum Incoming {
     /// contains the entries.
     LogRead(u64, Option<Chunk>),
     /// A read found corruption in the log. The string describes it.
-    LogDamaged(LogRead, String),
+    LogCorrupt(LogRead, String),
     /// All log writes up to and including this ID are durable.
     Persisted(WriteId),
     /// An attempt to preallocate a spare WAL segment finished.
@@ -336,7 +336,7 @@ impl Host {
             OpenError::Io { .. } => world.checkers.probe(Probe::StartFailed),
             OpenError::NoSpace { .. } => world.checkers.probe(Probe::StartWaits),
             _ => {
-                world.checkers.check_found_damage(self.index, error);
+                world.checkers.check_found_corruption(self.index, error);
                 world.checkers.stays_down(self.index);
             }
         }
@@ -497,7 +497,7 @@ impl Process {
                 self.server.stop(now);
             }
             Incoming::LogRead(..)
-            | Incoming::LogDamaged(..)
+            | Incoming::LogCorrupt(..)
             | Incoming::Persisted(_)
             | Incoming::SegmentMade(_)
             | Incoming::DiskSeen(_)
@@ -527,7 +527,7 @@ impl Process {
             Incoming::SegmentMade(result) => {
                 member.handle_segment_made(now, result, workers.free_space())
             }
-            Incoming::LogDamaged(read, what) => member.handle_log_damaged(now, read, what),
+            Incoming::LogCorrupt(read, what) => member.handle_log_corruption(now, read, what),
             Incoming::DiskSeen(free) => member.handle_free_space(now, free),
             Incoming::SnapshotCheckDue => member.replica_mut().check_snapshot(now),
             Incoming::NoSpace(what) => member.handle_no_space(what),

@@ -129,8 +129,8 @@ pub(crate) struct StoreState<'a> {
 
 impl StoreState<'_> {
     /// Returns `true` if a read failed because of corruption that the server has already detected.
-    pub(crate) fn is_damage(&self, refusal: &Refusal) -> bool {
-        *refusal == Refusal::Unreadable && self.files.and_then(StateFiles::damage).is_some()
+    pub(crate) fn is_corruption(&self, refusal: &Refusal) -> bool {
+        *refusal == Refusal::Unreadable && self.files.and_then(StateFiles::corruption).is_some()
     }
 }
 

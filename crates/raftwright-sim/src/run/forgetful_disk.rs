@@ -114,7 +114,7 @@ impl Cluster {
         let membership = self.hosts[leader].raft()?.membership();
         let mut hosts: Vec<usize> =
             self.find_agreeing_members().ok()?.iter().map(|(host, _)| *host).collect();
-        hosts.retain(|host| !self.world.checkers.is_damaged(*host));
+        hosts.retain(|host| !self.world.checkers.is_corrupt(*host));
         hosts.sort_by_key(|host| *host != leader);
         if membership.voters.len() != 3 || membership.members.len() != 3 {
             return None;

@@ -90,11 +90,13 @@ impl Cluster {
     /// Checks that each member that knows of a corrupt file reports it as such.
     pub(crate) fn check_corruption_is_reported(&mut self) {
         for host in 0..self.hosts.len() {
-            let damage = self.hosts[host].member().and_then(|it| it.replica().machine().damage());
-            let Some(damage) = damage else { continue };
+            let corruption =
+                self.hosts[host].member().and_then(|it| it.replica().machine().corruption());
+            let Some(corruption) = corruption else { continue };
             let findings = self.status_of(host).as_ref().map(diagnose_alone).unwrap_or_default();
-            if !findings.iter().any(|finding| finding.cause.contains(&damage)) {
-                let what = format!("host {host} does not report \"{damage}\", but {findings:?}");
+            if !findings.iter().any(|finding| finding.cause.contains(&corruption)) {
+                let what =
+                    format!("host {host} does not report \"{corruption}\", but {findings:?}");
                 self.world.checkers.fail(CHECKER, what);
             }
         }
@@ -148,7 +150,7 @@ impl Cluster {
         let is_intact = members.len() == membership.members.len()
             && membership.voters.len() >= 3
             && !self.had_wrong_state()
-            && !members.iter().any(|(host, _)| self.world.checkers.is_damaged(*host));
+            && !members.iter().any(|(host, _)| self.world.checkers.is_corrupt(*host));
         is_intact.then_some(members)
     }
 

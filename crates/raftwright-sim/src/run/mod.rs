@@ -267,7 +267,7 @@ mod tests {
             for host in 0..2 {
                 let random = &mut random_stream(seed, "rot", host as u64);
                 let record = cluster.corrupt_any_file(host, 0, random).expect("a value-log file");
-                cluster.world.checkers.disk_damaged(host, record);
+                cluster.world.checkers.disk_corrupted(host, record);
             }
             cluster.wait_for_intact_disks(&[0, 1]);
             cluster.end_all_faults();

@@ -134,7 +134,7 @@ impl Cluster {
         let lives = |id: NodeId| {
             let lasts = |host: &usize| {
                 !self.dead.contains(host)
-                    && !self.world.damage_plan.hosts().contains(host)
+                    && !self.world.corruption_plan.hosts().contains(host)
                     && !self.hosts[*host].has_stopped_serving()
             };
             self.running_members().any(|(host, member)| member.identity().id == id && lasts(&host))
@@ -257,9 +257,9 @@ impl Cluster {
                 return Err(format!("the state machine of {id} is still busy"));
             }
             let own = &self.hosts[host];
-            if let Some(damage) = member.replica().machine().damage() {
+            if let Some(corruption) = member.replica().machine().corruption() {
                 let why = member.replica().repair_error().unwrap_or("no attempt has failed");
-                return Err(format!("{id} has not repaired a corrupt file: {damage} ({why})"));
+                return Err(format!("{id} has not repaired a corrupt file: {corruption} ({why})"));
             }
             if own.moved && own.address != peer.address {
                 let (actual, listed) = (&own.address, &peer.address);
@@ -371,7 +371,7 @@ impl Cluster {
                         again = true
                     }
                     // A server can detect corruption at any time, and then stops serving.
-                    Err(_) if self.world.checkers.has_found_damage(host) => return,
+                    Err(_) if self.world.checkers.has_found_corruption(host) => return,
                     _ => {
                         let address = &self.hosts[host].address;
                         let what =
@@ -563,7 +563,7 @@ impl Cluster {
             Probe::OneMoved
         });
 
-        let has_corruption = (0..self.hosts.len()).any(|it| self.world.checkers.is_damaged(it));
+        let has_corruption = (0..self.hosts.len()).any(|it| self.world.checkers.is_corrupt(it));
         if has_corruption && self.current_leader().is_none() {
             self.stop_server(host, false);
             self.hosts[host].address = old_address;

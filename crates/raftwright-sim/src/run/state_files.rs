@@ -16,7 +16,7 @@ use raftwright_store::{Answer, Keys, Query, Range, Record, has_messages};
 
 use crate::checkers::{corruption_on_disk, files_of_checkpoint, path_of, unlisted_files};
 use crate::cluster::Cluster;
-use crate::disk::DamageRecord;
+use crate::disk::CorruptionRecord;
 use crate::host::observed_store::StoreContents;
 use crate::host::{Host, Incoming};
 use crate::probes::Probe;
@@ -51,7 +51,7 @@ impl Cluster {
     /// Returns `true` if any member knows of a corrupt file.
     pub(super) fn is_repairing_files(&self) -> bool {
         let mut members = self.hosts.iter().filter_map(Host::member);
-        members.any(|member| member.replica().machine().damage().is_some())
+        members.any(|member| member.replica().machine().corruption().is_some())
     }
 
     /// Corrupts the store of every member, in a way that leaves an intact copy of all data
@@ -61,7 +61,7 @@ impl Cluster {
         let members = self.find_agreeing_members().unwrap_or_default();
         let mut hosts: Vec<usize> = members.iter().map(|(host, _)| *host).collect();
         // Earlier corruption may not have been noticed yet, and could hit the remaining copy.
-        let is_intact = hosts.iter().all(|host| !self.world.checkers.is_damaged(*host));
+        let is_intact = hosts.iter().all(|host| !self.world.checkers.is_corrupt(*host));
         if !self.world.settings.has_files || hosts.len() < 2 || !is_intact || random.below(2) == 0 {
             return;
         }
@@ -96,8 +96,8 @@ impl Cluster {
     /// Takes files away from all running members, which must recreate them before the power fails.
     pub(super) fn lose_files_everywhere(&mut self, hosts: &[usize], loss: Loss) {
         for &host in hosts {
-            for damage in self.lose_files(host, loss) {
-                let text = self.world.checkers.disk_damaged(host, damage);
+            for corruption in self.lose_files(host, loss) {
+                let text = self.world.checkers.disk_corrupted(host, corruption);
                 self.world.trace(format_args!("{text}"));
             }
         }
@@ -105,7 +105,7 @@ impl Cluster {
         self.blackout();
     }
 
-    fn lose_files(&self, host: usize, loss: Loss) -> Vec<DamageRecord> {
+    fn lose_files(&self, host: usize, loss: Loss) -> Vec<CorruptionRecord> {
         let sim_disk = &self.hosts[host].sim_disk;
         let files = files_of_checkpoint(sim_disk).into_iter();
         match loss {
@@ -136,15 +136,15 @@ impl Cluster {
         }
         let (first_kind, mut count) = (random.below(3) as usize, 0);
         for (position, host) in hosts.iter().enumerate() {
-            let damage = if records.is_empty() {
+            let corruption = if records.is_empty() {
                 // The first three members lose different kinds of files, so each kind has a member
                 // on which it is intact.
                 self.corrupt_any_file(*host, (first_kind + position) % 3, random)
             } else {
                 records.get(position).and_then(|record| self.corrupt_record(*host, record, random))
             };
-            if let Some(damage) = damage {
-                let text = self.world.checkers.disk_damaged(*host, damage);
+            if let Some(corruption) = corruption {
+                let text = self.world.checkers.disk_corrupted(*host, corruption);
                 self.world.trace(format_args!("{text}"));
                 count += 1;
             }
@@ -165,7 +165,7 @@ impl Cluster {
         host: usize,
         kind: usize,
         random: &mut Random,
-    ) -> Option<DamageRecord> {
+    ) -> Option<CorruptionRecord> {
         let sim_disk = &self.hosts[host].sim_disk;
         let kind_of = |listed: &ListedFile| match listed.span {
             Some(_) if has_messages(listed) => 2,
@@ -190,7 +190,7 @@ impl Cluster {
         host: usize,
         record: &Record,
         random: &mut Random,
-    ) -> Option<DamageRecord> {
+    ) -> Option<CorruptionRecord> {
         let (sim_disk, wanted) = (&self.hosts[host].sim_disk, record.as_bytes());
         files_of_checkpoint(sim_disk).iter().find_map(|listed| {
             let mut bytes = Vec::new();

@@ -18,7 +18,7 @@ use raftwright_store::Retention;
 
 use crate::backup::Backup;
 use crate::checkers::Checkers;
-use crate::disk::DamagePlan;
+use crate::disk::CorruptionPlan;
 use crate::faults::RunSettings;
 use crate::host::address;
 use crate::host::local_calls::{LocalCaller, LocalResult};
@@ -50,7 +50,7 @@ pub(crate) struct World {
     /// The continuous backup, if the plan has one.
     pub(crate) backup: Option<Backup>,
     /// The hosts whose disks the simulator may corrupt.
-    pub damage_plan: DamagePlan,
+    pub corruption_plan: CorruptionPlan,
     /// The faults that are injected during the run.
     pub injected_faults: InjectedFaults,
     /// Number of events so far, counting both scheduled events and wake-ups of servers and clients.
@@ -102,12 +102,12 @@ impl World {
     pub(crate) fn new(plan: &Plan, settings: RunSettings, traced: bool) -> Self {
         // A run with a Byzantine member has no disk corruption. Together, the two faults could
         // affect more than a minority of the members.
-        let damage_plan = match settings.byzantine {
-            Some(_) => DamagePlan::default(),
+        let corruption_plan = match settings.byzantine {
+            Some(_) => CorruptionPlan::default(),
             None => {
                 let random = &mut random_stream(plan.seed, "atlas", 0);
                 let RunSettings { storage, initial_members, joiners, .. } = settings;
-                DamagePlan::draw(storage, initial_members, joiners, random)
+                CorruptionPlan::draw(storage, initial_members, joiners, random)
             }
         };
         let short = |revisions, age_ms| Retention { revisions, age_ms, ..Retention::DEFAULT };
@@ -135,7 +135,7 @@ impl World {
             checkers,
             backup: plan.backup.then(|| Backup::draw(plan.seed, &settings)),
             settings,
-            damage_plan,
+            corruption_plan,
             injected_faults: InjectedFaults::default(),
             events: 0,
             faults_ended: false,

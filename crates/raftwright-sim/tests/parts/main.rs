@@ -1,6 +1,6 @@
 //! Tests individual components of the simulator.
 
-mod damage_plan;
+mod corruption_plan;
 mod diagram;
 mod disk;
 mod hash;

@@ -166,7 +166,7 @@ impl FileSet {
         }
         // Two changes with the same position would keep the reader from advancing.
         if revs.is_empty() {
-            return Err(self.damage("two index entries have the same revision"));
+            return Err(self.corruption_error("two index entries have the same revision"));
         }
 
         found.sort_unstable_by_key(|it| it.rev);

@@ -150,7 +150,7 @@ fn check_place(plan: &CompactionPlan, new: &SortedRun, level: &SortedRun) -> io:
     let inputs = || plan.inputs.iter().flat_map(|run| &run.files);
     for file in &level.files[level.overlapping(&first.first, &last.last)] {
         if !inputs().any(|input| Arc::ptr_eq(input, file)) {
-            return Err(file.table.damage("the keys of two index files overlap"));
+            return Err(file.table.corruption_error("the keys of two index files overlap"));
         }
     }
     Ok(())

@@ -15,7 +15,7 @@ use super::sstable::{SsTable, TableKind, TableMetadata};
 use super::value_log::{ValueLogCursor, ValueLogFile, key_of};
 use super::{FlushPoint, IndexEntry, ReadMode, Revision, Storage};
 use crate::Record;
-use crate::snapshot_codec::damage_error;
+use crate::snapshot_codec::corruption_error;
 
 /// The files of a large store are larger, so that there are about this many of each kind.
 const FILES_OF_LARGE_STORE: u64 = 1024;
@@ -48,7 +48,7 @@ impl FileSet {
         storage: &Arc<Storage>,
     ) -> io::Result<Self> {
         let mut set = Self { point, ..Self::default() };
-        let malformed = || damage_error("the metadata of an SSTable is malformed");
+        let malformed = || corruption_error("the metadata of an SSTable is malformed");
         for ListedFile { file, span, label } in files {
             let (metadata, label) = TableMetadata::decode(&label).ok_or_else(malformed)?;
             let table = SsTable::open(file, metadata, storage);
@@ -58,7 +58,7 @@ impl FileSet {
                         .push(ValueLogFile::open(table, end, label).ok_or_else(malformed)?);
                 }
                 (TableKind::ValueLog, _) => {
-                    return Err(damage_error("the value-log files are not in revision order"));
+                    return Err(corruption_error("the value-log files are not in revision order"));
                 }
                 (TableKind::Index, _) => {
                     set.index.push_listed(table, label).ok_or_else(malformed)?
@@ -66,7 +66,7 @@ impl FileSet {
             }
         }
         if set.log_files.last().is_some_and(|last| last.end > point.end) {
-            return Err(damage_error("a value-log file is newer than the checkpoint"));
+            return Err(corruption_error("a value-log file is newer than the checkpoint"));
         }
         Ok(set)
     }
@@ -125,7 +125,9 @@ impl FileSet {
     pub(super) fn log_file_of(&self, rev: Revision) -> io::Result<&ValueLogFile> {
         self.log_files.get(self.log_file_at(rev)).ok_or_else(|| {
             let main = rev.main;
-            self.damage(&format!("the index refers to revision {main}, beyond the value log"))
+            self.corruption_error(&format!(
+                "the index refers to revision {main}, beyond the value log"
+            ))
         })
     }
 
@@ -133,10 +135,10 @@ impl FileSet {
     ///
     /// The newest index file is marked as corrupt. Any would do, because the repair then replaces
     /// the whole index.
-    pub(super) fn damage(&self, what: &str) -> io::Error {
+    pub(super) fn corruption_error(&self, what: &str) -> io::Error {
         match self.index.files().last() {
-            Some(file) => file.table.damage(what),
-            None => damage_error(what),
+            Some(file) => file.table.corruption_error(what),
+            None => corruption_error(what),
         }
     }
 

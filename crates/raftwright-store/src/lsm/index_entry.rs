@@ -135,6 +135,7 @@ impl IndexEntry {
 
 impl SsTable {
     pub(super) fn decode_index_entry(&self, entry: Entry<'_>) -> io::Result<IndexEntry> {
-        IndexEntry::decode(entry).ok_or_else(|| self.damage("an index entry is malformed"))
+        IndexEntry::decode(entry)
+            .ok_or_else(|| self.corruption_error("an index entry is malformed"))
     }
 }

@@ -15,7 +15,7 @@ use super::index_file::{IndexFile, bound_of};
 use super::sorted_run::SortedRunWriter;
 use super::sstable::{Found, Gap, SsTable, TableKind, TableMetadata};
 use super::{IndexEntry, MergeIterator, ReadMode, Revision, Storage, checksum_of};
-use crate::snapshot_codec::damage_error;
+use crate::snapshot_codec::corruption_error;
 use crate::{Keys, RECORD_BYTES, Record};
 
 /// Receives the number of bytes read so far, and the total.
@@ -61,7 +61,7 @@ impl Remains {
         let mut remains = Self::default();
         let mut old = Index::default();
         for ListedFile { file, span, label } in files {
-            let malformed = || damage_error("the metadata of an SSTable is malformed");
+            let malformed = || corruption_error("the metadata of an SSTable is malformed");
             let (metadata, label) = TableMetadata::decode(&label).ok_or_else(malformed)?;
             let table = SsTable::open(file, metadata, storage);
             match metadata.kind {

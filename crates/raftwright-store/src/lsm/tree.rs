@@ -248,7 +248,7 @@ impl LsmTree {
             Ok(()) => Ok(true),
             // The command is not affected. The background thread retries the task, and reports it.
             Err(error)
-                if is_full(&error) || lacks_descriptors(&error) || dir.damage().is_some() =>
+                if is_full(&error) || lacks_descriptors(&error) || dir.corruption().is_some() =>
             {
                 locked(&self.shared).status.backpressure = 0;
                 Ok(false)

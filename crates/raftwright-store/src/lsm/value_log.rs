@@ -141,7 +141,8 @@ impl ValueLogFile {
     /// Marks the file as corrupt because it lacks the right record for `rev`, and returns the
     /// error.
     pub(super) fn missing(&self, rev: Revision) -> io::Error {
-        self.table.damage(&format!("a record of revision {} is missing or corrupt", rev.main))
+        self.table
+            .corruption_error(&format!("a record of revision {} is missing or corrupt", rev.main))
     }
 
     /// Returns the number of bytes that this file's changes at or after `start` add to the history.

@@ -18,7 +18,7 @@ use crate::Keys;
 use crate::lsm::{
     FileSet, FlushPoint, ReadMode, Revision, Storage, Summary, Totals, TreeCheckpoint,
 };
-use crate::snapshot_codec::{SnapshotReader, damage_error};
+use crate::snapshot_codec::{SnapshotReader, corruption_error};
 
 use super::flusher::{CheckpointFiles, Flusher};
 use super::layers::{Layers, NEWEST};
@@ -66,7 +66,7 @@ impl MvccMap {
         let mut map = Self::read_revisions(from)?;
         let [sequence, bytes, history_bytes] = [from.u64()?, from.u64()?, from.u64()?];
         if bytes.max(history_bytes) > REVISION_MAX {
-            return Err(damage_error(&format!(
+            return Err(corruption_error(&format!(
                 "invalid sizes: {bytes} bytes of keys, {history_bytes} bytes of history"
             )));
         }
@@ -102,7 +102,7 @@ impl MvccMap {
                 continue;
             }
             if self.leases.get(entry.meta.lease).is_none() {
-                return Err(damage_error("a key refers to a lease that does not exist"));
+                return Err(corruption_error("a key refers to a lease that does not exist"));
             }
             self.leases.move_key(key, NO_LEASE, entry.meta.lease);
         }

@@ -40,7 +40,7 @@ struct NeededValues {
 impl MvccMap {
     /// Returns `true` if a file is known to be corrupt.
     pub(crate) fn has_corrupt_file(&self) -> bool {
-        self.dir().is_some_and(|dir| dir.damage().is_some())
+        self.dir().is_some_and(|dir| dir.corruption().is_some())
     }
 
     /// Checks that every value that `txn` may need is readable. This blocks on the disk.

@@ -34,7 +34,7 @@ use std::io::{self, Read, Write};
 
 use crate::command::txn::KEY_BYTES_MAX;
 use crate::lsm::{ReadMode, Revision};
-use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
+use crate::snapshot_codec::{SnapshotReader, corruption_error, write_piece};
 
 use super::history::{ChangeHistory, ChangeId, KeyChange};
 use super::layers::NEWEST;
@@ -115,7 +115,7 @@ impl MvccMap {
         map.released_through = map.oldest;
         if !(1..=map.revision).contains(&map.oldest) || map.revision > REVISION_MAX {
             let what = format!("invalid revisions: oldest {}, newest {}", map.oldest, map.revision);
-            return Err(damage_error(&what));
+            return Err(corruption_error(&what));
         }
         map.end = Revision::after(map.revision);
         Ok(map)
@@ -127,7 +127,7 @@ impl MvccMap {
         for _ in 0..from.u64()? {
             let record = self.read_record(from)?;
             if record.is_deleted() || last.is_some_and(|last| last.key() >= record.key()) {
-                return Err(damage_error("the keys are out of order or include a tombstone"));
+                return Err(corruption_error("the keys are out of order or include a tombstone"));
             }
             self.bytes += record.size();
             self.layers
@@ -146,7 +146,7 @@ impl MvccMap {
             let ttl_ms = from.u64()?;
             let ends_at = from.u64()?;
             let added = self.leases.grant(id, ttl_ms, ends_at);
-            added.map_err(|_| damage_error(&format!("duplicate lease ID {id}")))?;
+            added.map_err(|_| corruption_error(&format!("duplicate lease ID {id}")))?;
         }
         Ok(())
     }
@@ -155,7 +155,7 @@ impl MvccMap {
         let records = self.layers.active.current.from(b"").map(|entry| &entry.record);
         for record in records.filter(|record| record.lease() != NO_LEASE) {
             if self.leases.get(record.lease()).is_none() {
-                return Err(damage_error("a key refers to a lease that does not exist"));
+                return Err(corruption_error("a key refers to a lease that does not exist"));
             }
             self.leases.move_key(record.key(), NO_LEASE, record.lease());
         }
@@ -166,7 +166,7 @@ impl MvccMap {
         Record::from_bytes(from.piece()?)
             .filter(|record| record.mod_revision() <= self.revision)
             .filter(|record| record.key().len() <= KEY_BYTES_MAX)
-            .ok_or_else(|| damage_error("invalid key-value record"))
+            .ok_or_else(|| corruption_error("invalid key-value record"))
     }
 
     /// Reads the changes and checks that they lead to the current records, which must have been
@@ -183,7 +183,7 @@ impl MvccMap {
             let before = self.read_record(from)?;
             if before.is_deleted() && before != Record::missing_key(before.key()) {
                 let what = format!("invalid key-value record in a change of revision {revision}");
-                return Err(damage_error(&what));
+                return Err(corruption_error(&what));
             }
             let in_order = match changes.last() {
                 // Within a revision, a key changes again only by a put that follows its deletion.
@@ -194,10 +194,10 @@ impl MvccMap {
             };
             if !in_order {
                 let what = format!("the history is out of order at revision {revision}");
-                return Err(damage_error(&what));
+                return Err(corruption_error(&what));
             }
             if revision > newest.max(may_be_empty) + 1 {
-                return Err(damage_error(&format!(
+                return Err(corruption_error(&format!(
                     "a revision is missing: the history jumps from {newest} to {revision}"
                 )));
             }
@@ -205,7 +205,7 @@ impl MvccMap {
             self.link_change(revision, before, &mut changes, &mut deleted);
         }
         if !(newest..=newest.max(may_be_empty)).contains(&self.revision) {
-            return Err(damage_error(&format!(
+            return Err(corruption_error(&format!(
                 "a revision is missing: the history ends at {newest}, but the store is at {}",
                 self.revision
             )));
@@ -224,7 +224,7 @@ impl MvccMap {
             .from(b"")
             .filter(|entry| entry.change == ChangeId::default());
         if unchanged.any(|entry| entry.record.mod_revision() > self.oldest) {
-            return Err(damage_error("a change is missing from the history"));
+            return Err(corruption_error("a change is missing from the history"));
         }
         Ok(())
     }
@@ -272,14 +272,14 @@ impl MvccMap {
     ) -> io::Result<(KeyChange, ChangeId)> {
         let KeyChange { record, before } = &change;
         if record.mod_revision() != revision || !record.follows(before.as_ref().map(Record::meta)) {
-            return Err(damage_error(&format!(
+            return Err(corruption_error(&format!(
                 "a change does not follow from its key's previous version at revision {revision}"
             )));
         }
         // The first change of a key must replace a record that is older than the history.
         let is_first = previous == ChangeId::default();
         if is_first && before.as_ref().is_some_and(|record| record.mod_revision() > self.oldest) {
-            return Err(damage_error("a change is missing from the history"));
+            return Err(corruption_error("a change is missing from the history"));
         }
         Ok((change, previous))
     }

@@ -216,7 +216,7 @@ fn corruption_gives_an_error_and_never_a_wrong_answer() {
         let intact = member.disk.read(&name);
         for _ in 0..20 {
             let at = chance.below(intact.len() as u64) as usize;
-            member.disk.damage(&name, |bytes| bytes[at] ^= 1);
+            member.disk.corrupt(&name, |bytes| bytes[at] ^= 1);
             if member.restart().is_ok() {
                 for query in [&everything, &events, &Query::Range(chance.range(0))] {
                     match member.store.ask(query) {
@@ -225,11 +225,11 @@ fn corruption_gives_an_error_and_never_a_wrong_answer() {
                     }
                 }
             }
-            member.disk.damage(&name, |bytes| bytes[at] ^= 1);
+            member.disk.corrupt(&name, |bytes| bytes[at] ^= 1);
         }
     }
     assert!(noticed > 20, "only {noticed} reads have met the damage");
-    assert!(member.snapshots.state_files().damage().is_some());
+    assert!(member.snapshots.state_files().corruption().is_some());
 }
 
 /// Returns members that have applied the same random commands, but have different files.
@@ -266,8 +266,8 @@ fn any_flipped_truncated_or_missing_file_is_repaired_from_a_peer() {
             for name in names.iter().cycle().skip(chance.below(64) as usize).take(count) {
                 let at = chance.below(member.disk.read(name).len() as u64) as usize;
                 match round % 3 {
-                    0 => member.disk.damage(name, |bytes| bytes[at] ^= 4),
-                    1 => member.disk.damage(name, |bytes| bytes.truncate(at)),
+                    0 => member.disk.corrupt(name, |bytes| bytes[at] ^= 4),
+                    1 => member.disk.corrupt(name, |bytes| bytes.truncate(at)),
                     _ => member.disk.take_away(name),
                 }
             }
@@ -306,7 +306,7 @@ fn a_large_file_without_its_root_is_searched_batch_by_batch() {
     let [mut member] = members;
     let expected = saved(&member.store);
     let name = member.file_names().into_iter().max_by_key(|name| member.disk.read(name).len());
-    member.disk.damage(&name.unwrap(), |bytes| {
+    member.disk.corrupt(&name.unwrap(), |bytes| {
         assert!(bytes.len() > 3 << 20, "the repair needs several batches");
         bytes.pop();
     });
@@ -320,7 +320,7 @@ fn corrupt(member: &Member, text: &str) {
         let found =
             member.disk.read(&name).windows(text.len()).position(|it| it == text.as_bytes());
         if let Some(at) = found {
-            member.disk.damage(&name, |bytes| bytes[at] ^= 1);
+            member.disk.corrupt(&name, |bytes| bytes[at] ^= 1);
         }
     }
 }
@@ -367,7 +367,7 @@ fn a_record_without_an_intact_copy_is_unrepairable_until_it_is_overwritten_and_c
 fn remove_index(member: &Member) {
     let reader = member.snapshots.open(member.snapshots.list().unwrap()[0]).unwrap();
     for listed in reader.state_files().unwrap().iter().filter(|listed| listed.span.is_none()) {
-        member.disk.damage(&format!("snap/{:016x}.data", listed.file.name()), Vec::clear);
+        member.disk.corrupt(&format!("snap/{:016x}.data", listed.file.name()), Vec::clear);
     }
 }
 
@@ -448,7 +448,7 @@ fn a_repair_does_not_adopt_the_message_of_a_wrong_peer() {
 
     // Without the old file, nothing shows which peer is right.
     for name in member.file_names() {
-        member.disk.damage(&name, Vec::clear);
+        member.disk.corrupt(&name, Vec::clear);
     }
     let error = member.repair(&[&wrong, &right]).unwrap_err();
     assert!(error.to_string().contains("disagree on message"), "{error}");
@@ -463,7 +463,7 @@ fn a_large_record_or_message_is_fetched_in_a_response_of_its_own() {
     apply_to_all(&mut members, [put("small", small), put("large", large)].into_iter().chain(texts));
     let [mut member, peer] = members;
     for name in member.file_names() {
-        member.disk.damage(&name, Vec::clear);
+        member.disk.corrupt(&name, Vec::clear);
     }
     member.repair(&[&peer]).unwrap();
     assert!((LARGE..LARGE + 1000).contains(&member.response_bytes_max));
@@ -535,13 +535,13 @@ fn catching_up_transfers_only_missing_and_corrupt_files() {
     let everything = Query::Range(Range::of(Keys::prefix("")));
     let is_segment = |name: &String| member.disk.read(name).windows(500).any(|it| it == [7; 500]);
     let segment = member.file_names().into_iter().find(is_segment).unwrap();
-    member.disk.damage(&segment, |bytes| bytes.fill(0));
+    member.disk.corrupt(&segment, |bytes| bytes.fill(0));
     assert_eq!(member.store.ask(&everything), Answer::Refused(Refusal::Unreadable));
     overwrite(&mut [&mut leader], chance, 800, 1);
     let (sent, all) = member.catch_up(&mut leader);
     assert!(sent < all / 4, "{sent} of {all} bytes");
     assert_eq!(member.store.ask(&everything), leader.store.ask(&everything));
-    assert_eq!(member.snapshots.state_files().damage(), None);
+    assert_eq!(member.snapshots.state_files().corruption(), None);
 }
 
 /// Returns a member whose only value-log file has a corrupt value for the key `bad`.
@@ -560,7 +560,7 @@ fn with_a_corrupt_value(cache_bytes: u64) -> Member {
 
     let find = |bytes: &[u8]| bytes.windows(200).position(|it| it == [7; 200]);
     let name = member.file_names().into_iter().find(|it| find(&member.disk.read(it)).is_some());
-    member.disk.damage(&name.unwrap(), |bytes| {
+    member.disk.corrupt(&name.unwrap(), |bytes| {
         let at = find(bytes).unwrap();
         bytes[at] ^= 1;
     });
@@ -659,7 +659,7 @@ fn admission_on_the_leader_reads_no_files() {
     let (mut member, oracle, mut chance) = after_random_commands(3, 300);
     member.restart().unwrap();
     member.store.set_limits(Limits { map_bytes_max: 1, ..Limits::default() });
-    member.file_names().iter().for_each(|name| member.disk.damage(name, |bytes| bytes.fill(0)));
+    member.file_names().iter().for_each(|name| member.disk.corrupt(name, |bytes| bytes.fill(0)));
     let store = &member.store;
     for _ in 0..200 {
         let command = command(&mut chance, &oracle);
@@ -674,7 +674,7 @@ fn admission_on_the_leader_reads_no_files() {
         drop(store.newest_view().read(&chance.range(0), ReadMode::Fast));
     }
     drop((store.usage(), store.key_count(), store.file_needs()));
-    assert_eq!(member.snapshots.state_files().damage(), None);
+    assert_eq!(member.snapshots.state_files().corruption(), None);
 }
 
 /// A state that was rescued from a member without files is a full snapshot.

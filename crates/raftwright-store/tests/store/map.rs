@@ -193,7 +193,7 @@ fn grow_and_shrink_a_tree(seed: u64) {
 /// Puts have a specialized decoder, which must accept and reject the same inputs as the general
 /// decoder.
 #[test]
-fn a_damaged_put_is_refused_or_applied_as_encoded() {
+fn a_corrupt_put_is_refused_or_applied_as_encoded() {
     let bytes = Command::from(Txn::put("key", "value")).encode();
     // The first byte is the format version.
     let flip = |at: usize| {

@@ -144,13 +144,13 @@ fn a_list_with_missing_or_misplaced_files_is_refused() {
 }
 
 #[test]
-fn every_damaged_byte_of_a_file_is_reported() {
+fn every_corrupt_byte_of_a_file_is_reported() {
     for at in 0..6 * FILE_BYTES {
         let mut member = member(1);
         append(&mut member, 0..6, 6);
-        member.disk.damage(&member.file_names()[0], |bytes| bytes[at] ^= 1);
+        member.disk.corrupt(&member.file_names()[0], |bytes| bytes[at] ^= 1);
         member.restart().unwrap_err();
-        assert!(member.snapshots.state_files().damage().is_some(), "byte {at}");
+        assert!(member.snapshots.state_files().corruption().is_some(), "byte {at}");
     }
 }
 
@@ -158,7 +158,7 @@ fn every_damaged_byte_of_a_file_is_reported() {
 fn a_file_that_is_known_to_be_corrupt_is_written_again_from_memory() {
     let mut member = member(1);
     append(&mut member, 0..6, 6);
-    member.disk.damage(&member.file_names()[0], |bytes| bytes[50] ^= 1);
+    member.disk.corrupt(&member.file_names()[0], |bytes| bytes[50] ^= 1);
     // Detect the corruption by reading the whole file, as the background scrub does.
     let file = newest_checkpoint(&member).1.remove(0).file;
     std::io::copy(&mut file.reader(), &mut std::io::sink()).unwrap_err();
@@ -172,12 +172,12 @@ fn a_file_that_is_known_to_be_corrupt_is_written_again_from_memory() {
 
 /// The checksum covers the whole file, so the messages outside the span must be read too.
 #[test]
-fn damage_is_found_in_a_large_file_whose_span_was_cut() {
+fn corruption_is_found_in_a_large_file_whose_span_was_cut() {
     let (mut long, mut short) = (member(1), member(2));
     append(&mut long, 0..10_000, 10_000);
     append(&mut short, 0..10, 10);
     let (bytes, short_files) = newest_checkpoint(&short);
-    long.disk.damage(&long.file_names()[0], |bytes| bytes[50] ^= 1);
+    long.disk.corrupt(&long.file_names()[0], |bytes| bytes[50] ^= 1);
     let mut files = newest_checkpoint(&long).1;
     files[0].span = short_files[0].span;
     let error = empty_store().restore_checkpoint(&mut &bytes[..], files).unwrap_err();

@@ -141,7 +141,7 @@ impl Original {
         let Member { disk, snapshots, .. } = &self.member;
         let intact = Vec::from_iter(files.iter().map(|name| disk.read(name)));
         for name in files {
-            disk.damage(name, &mut corrupt);
+            disk.corrupt(name, &mut corrupt);
         }
 
         let mut member = Member::new(2, SMALL);
@@ -172,7 +172,7 @@ impl Original {
         member.restart().expect("the salvaged store is consistent");
 
         for (name, bytes) in files.iter().zip(intact) {
-            disk.damage(name, |corrupt| *corrupt = bytes);
+            disk.corrupt(name, |corrupt| *corrupt = bytes);
         }
         let salvaged = Salvaged { member, losses, summary };
         self.check(&salvaged);

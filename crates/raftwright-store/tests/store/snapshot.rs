@@ -182,7 +182,7 @@ fn inconsistent_histories_are_refused() {
         }
     }
     assert_eq!(taken, 4 * (leases + values + mark));
-    let damaged = |what| format!("the store's snapshot is corrupt: {what}");
+    let corrupt = |what| format!("the store's snapshot is corrupt: {what}");
     for what in [
         "a change does not follow from its key's previous version",
         "a change is missing from the history",
@@ -191,7 +191,7 @@ fn inconsistent_histories_are_refused() {
         "the history is out of order",
         "invalid revisions: ",
     ] {
-        assert!(why.iter().any(|error| error.starts_with(&damaged(what))), "{what}: {why:#?}");
+        assert!(why.iter().any(|error| error.starts_with(&corrupt(what))), "{what}: {why:#?}");
     }
 }
 

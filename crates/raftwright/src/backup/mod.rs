@@ -161,7 +161,7 @@ impl From<RecoveryError> for Failure {
             RecoveryError::Entry(Halt::StateMachine(..)) | RecoveryError::StateMachine(_) => {
                 FailureClass::StateMachine
             }
-            RecoveryError::Missing { .. } => FailureClass::Damaged,
+            RecoveryError::Missing { .. } => FailureClass::Corrupt,
         };
         Self::from_error(class, error)
     }

@@ -44,7 +44,7 @@ impl Builder {
     ) -> Result<Restore, Failure> {
         stopping::wait_for(dir);
         let member = match open_member_dir(dir) {
-            Err(failure) if failure.class != FailureClass::Damaged => return Err(failure),
+            Err(failure) if failure.class != FailureClass::Corrupt => return Err(failure),
             member => member,
         };
         let _lock = exclude_server(dir)?;
@@ -55,20 +55,20 @@ impl Builder {
         let disk: Arc<dyn Disk> =
             Arc::new(disk.map_err(|error| Failure::of_directory("open", dir, error))?);
         let mut reading = |read| (source.progress)(Progress::Reading(read));
-        let (log, (old, snapshots), node_damage) = match member {
+        let (log, (old, snapshots), node_corruption) = match member {
             Ok(member) => (inspect(&disk, &mut reading), member, None),
-            Err(damage) => {
+            Err(corruption) => {
                 let member = snapshots_without_node(&disk)?;
-                (inspect_without_node(&disk, &mut reading), member, Some(damage))
+                (inspect_without_node(&disk, &mut reading), member, Some(corruption))
             }
         };
         let log = match log {
             Ok(inspection) => Ok(inspection),
-            Err(InspectError::Refused(damage @ OpenError::Damaged { .. })) => Err(damage),
+            Err(InspectError::Refused(corruption @ OpenError::Corrupt { .. })) => Err(corruption),
             Err(error) => return Err(error.into()),
         };
         if let Ok(inspection) = &log
-            && node_damage.is_none()
+            && node_corruption.is_none()
         {
             OtherStateMachine::check(dir.into(), inspection.state_machine.as_deref(), state.name())
                 .map_err(SnapshotError::from)?;
@@ -80,11 +80,11 @@ impl Builder {
             apply_readable_log(log.as_ref(), &snapshots, machine, &mut progress)?;
         machine.mark_as_survivor(at);
         let (_, membership) = machine.final_membership();
-        if let Some(damage) = node_damage {
+        if let Some(corruption) = node_corruption {
             warnings.push(format!(
                 "{}; if the old cluster has other members, writes that they acknowledged after \
                  index {} are not included. Never run the old and the new cluster at the same time",
-                damage.what, at.index
+                corruption.what, at.index
             ));
         } else if membership.members.keys().any(|id| *id != old.id) {
             warnings.push(format!(

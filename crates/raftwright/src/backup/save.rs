@@ -111,7 +111,7 @@ fn save_at_least(at: LogId, snapshots: &Snapshots, file: &Path) -> Result<LogId,
         }
         None => "it no longer exists".into(),
     };
-    Err(Failure::new(FailureClass::Damaged, format!("the snapshot at {at} was not saved: {why}")))
+    Err(Failure::new(FailureClass::Corrupt, format!("the snapshot at {at} was not saved: {why}")))
 }
 
 /// Removes a saved snapshot that is too old. Returns `why`, with a warning if the file remains.

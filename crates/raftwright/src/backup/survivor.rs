@@ -81,8 +81,8 @@ impl Builder {
         let applied = apply_whole_log(&inspection, &snapshots, machine);
         let (mut machine, notices) = applied.map_err(|error| {
             // A command that fails because it reads a corrupt file is not a bug in the command.
-            if snapshots.state_files().damage().is_some() {
-                return Failure::from_error(FailureClass::Damaged, error);
+            if snapshots.state_files().corruption().is_some() {
+                return Failure::from_error(FailureClass::Corrupt, error);
             }
             error.into()
         })?;
@@ -184,8 +184,8 @@ fn inspect_survivor(
         );
         return Err(Failure::new(FailureClass::Identity, what));
     }
-    if let Some(damage) = inspection.damages.drain(..).next() {
-        return Err(damage.into());
+    if let Some(corruption) = inspection.corruptions.drain(..).next() {
+        return Err(corruption.into());
     }
     Ok(inspection)
 }

@@ -430,7 +430,7 @@ impl<'a> Reactor<'a> {
             ReactorEvent::Rescued(result) => self.finish_rescue(result),
             // The job began before the loss, so its result says nothing about the files.
             ReactorEvent::Snapshot(_) if self.has_lost_files() => {}
-            ReactorEvent::LogDamaged(read, what) => self.handle_log_damage(now, read, what),
+            ReactorEvent::LogCorrupt(read, what) => self.handle_log_corruption(now, read, what),
             ReactorEvent::Disk { used, free, total } => self.handle_disk_space(used, free, total),
             ReactorEvent::Spare { result } => {
                 if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
@@ -471,9 +471,9 @@ impl<'a> Reactor<'a> {
         self.server.handle_dial_result(now, dial, added.map_err(|error| no_connection(&error)));
     }
 
-    fn handle_log_damage(&mut self, now: Time, read: LogRead, what: String) {
+    fn handle_log_corruption(&mut self, now: Time, read: LogRead, what: String) {
         self.check_files();
-        self.with_member(|member| member.handle_log_damaged(now, read, what));
+        self.with_member(|member| member.handle_log_corruption(now, read, what));
     }
 
     /// Stops the node, unless the failure is a consequence of lost files. In that case, the process

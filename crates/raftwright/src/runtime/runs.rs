@@ -28,7 +28,7 @@ use raftwright_server::server::startup::{Answers, Decision, decide};
 use raftwright_server::server::{Joining, LogSpace, Member, Next, Server, Start};
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::group_commit::NO_SPACE_RETRY_MS;
-use raftwright_server::storage::repair::{Damage, continue_after_state};
+use raftwright_server::storage::repair::{Corruption, continue_after_state};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -52,7 +52,7 @@ struct CarryOver {
     /// The output thread, which the first run as a member starts.
     output: Option<OutputThread>,
     /// A description of the corruption that the previous run found in the log.
-    damage: Option<String>,
+    corruption: Option<String>,
 }
 
 /// Runs a node until it stops. The server is restarted whenever it becomes a member or is removed.
@@ -73,7 +73,7 @@ pub(crate) async fn run(
         initial_parts: Some((machine, lines)),
         machine: None,
         output: None,
-        damage: None,
+        corruption: None,
     };
     loop {
         context.begin_run(dir.identity());
@@ -98,7 +98,7 @@ pub(crate) async fn run(
                         (Server::Member(Box::new(member)), Some(workers))
                     }
                     Ok(None) => return Ok(()),
-                    Err(Failure { class: FailureClass::Damaged, what, .. }) => {
+                    Err(Failure { class: FailureClass::Corrupt, what, .. }) => {
                         (await_repair(&context, &dir, me, &what)?, None)
                     }
                     Err(failure) => return Err(failure),
@@ -168,7 +168,7 @@ fn end_run(
         }
         Next::Repair(what, machine) => {
             carry_over.machine = Some(*machine);
-            carry_over.damage = Some(what);
+            carry_over.corruption = Some(what);
             Ok(ControlFlow::Continue(()))
         }
         Next::Halted(Halt::UnknownFormat(what)) => {
@@ -177,7 +177,7 @@ fn end_run(
         Next::Halted(Halt::StateMachine(what, source)) => {
             Err(Failure { class: FailureClass::StateMachine, what, source })
         }
-        Next::Damaged(what) => Err(Failure::new(FailureClass::Damaged, what)),
+        Next::Corrupt(what) => Err(Failure::new(FailureClass::Corrupt, what)),
     }
 }
 
@@ -189,8 +189,8 @@ async fn load_member(
     me: &MemberIdentity,
     carry_over: &mut CarryOver,
 ) -> Result<Option<(Log, Machine)>, Failure> {
-    if let Some(what) = carry_over.damage.take() {
-        return Err(Failure::new(FailureClass::Damaged, what));
+    if let Some(what) = carry_over.corruption.take() {
+        return Err(Failure::new(FailureClass::Corrupt, what));
     }
 
     for notice in context.settings.member_start_notices(me) {
@@ -218,8 +218,8 @@ async fn load_member(
     continue_after_state(dir, &mut log, machine)?;
     match load_state(&log.recovered, &log.snapshots, machine) {
         Ok(unused_snapshots) => unused_snapshots.iter().for_each(notice::emit),
-        Err(error) if error.is_damage(&log.recovered) => {
-            return Err(Failure::from_error(FailureClass::Damaged, error));
+        Err(error) if error.is_corruption(&log.recovered) => {
+            return Err(Failure::from_error(FailureClass::Corrupt, error));
         }
         Err(error) => return Err(error.into()),
     }
@@ -233,9 +233,10 @@ fn await_repair(
     me: MemberIdentity,
     what: &str,
 ) -> Result<Server, Failure> {
-    let damage = Damage::assess(dir, me, what)
-        .map_err(|why| Failure::new(FailureClass::Damaged, format!("{what}; {why}")))?;
-    let joining = Joining::damaged(context.settings.clone(), damage, rand::random(), context.now());
+    let corruption = Corruption::assess(dir, me, what)
+        .map_err(|why| Failure::new(FailureClass::Corrupt, format!("{what}; {why}")))?;
+    let joining =
+        Joining::corrupt(context.settings.clone(), corruption, rand::random(), context.now());
     Ok(Server::Joining(Box::new(joining)))
 }
 

@@ -68,7 +68,7 @@ impl Helper {
                 ReactorEvent::WorkFailed { failure: Failure::from_error(FailureClass::Disk, error) }
             }
             Err(error @ ReadError::Corrupt { .. }) => {
-                ReactorEvent::LogDamaged(*read, error.to_string())
+                ReactorEvent::LogCorrupt(*read, error.to_string())
             }
         }
     }

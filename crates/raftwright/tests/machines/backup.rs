@@ -331,9 +331,9 @@ fn a_restore_that_could_do_harm_is_refused(state: State) {
     assert_eq!(refusal(foreign), FailureClass::OtherStateMachine);
     let bytes = fs::read(&file).expect("read");
     for place in (0..bytes.len()).step_by(7) {
-        let mut damaged = bytes.clone();
-        damaged[place] ^= 1;
-        fs::write(old.path("damaged"), damaged).expect("written");
+        let mut corrupt = bytes.clone();
+        corrupt[place] ^= 1;
+        fs::write(old.path("damaged"), corrupt).expect("written");
         assert!(new.restore(&old.path("damaged"), &[], "").is_err(), "byte {place}");
     }
     if state == State::OnDisk {

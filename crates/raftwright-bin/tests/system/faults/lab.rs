@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use raftwright::client::{Client, ClientOptions};
-use raftwright_testkit::e2e::damage::Block;
+use raftwright_testkit::e2e::corruption::Block;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{
     Ca, Cluster, Pidfd, Server, Signal, Tracer, Wire, backup, free_ports, isolate_thread, raft,

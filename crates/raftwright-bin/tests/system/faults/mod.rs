@@ -14,7 +14,7 @@ mod surfaces;
 use std::sync::Mutex;
 use std::{env, thread};
 
-use raftwright_testkit::e2e::damage::Block;
+use raftwright_testkit::e2e::corruption::Block;
 use raftwright_testkit::e2e::{Load, Signal, require};
 
 use lab::{Lab, SECOND_VICTIM, VICTIM};

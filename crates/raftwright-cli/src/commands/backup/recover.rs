@@ -113,7 +113,7 @@ pub(crate) fn survivor_problem(failure: Failure, dir: &Path) -> Problem {
             "stop its server first, but only if a majority of the members is permanently lost",
         ),
         FailureClass::Identity => problem.hint("recover from another member"),
-        FailureClass::Damaged => problem.hint(format!(
+        FailureClass::Corrupt => problem.hint(format!(
             "recover from another member or restore a backup. If neither is possible, save what \
              is readable: {}",
             salvage_command_line(dir)

@@ -92,7 +92,7 @@ fn restore(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
     let selection = args.backup.select(target, to_revision, output)?;
     // A salvage drops the history of the keys, so it is the second choice even if it was requested.
     let (restore, report) = match selection.read(&builder, token, output) {
-        Err(problem) if args.salvage && problem.exit == Exit::Damaged => {
+        Err(problem) if args.salvage && problem.exit == Exit::Corrupt => {
             output.write_note(&format!("salvaging, because {}", problem.what));
             return salvage_backup(&selection, &builder, &args.data_dir, output);
         }

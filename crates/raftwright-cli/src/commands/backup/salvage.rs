@@ -103,7 +103,7 @@ impl SalvageArgs {
     fn read(&self, meter: &Arc<Meter>) -> Result<Restore, Problem> {
         // A corrupt identity does not prevent the salvage.
         if let Err(problem) = open_snapshots(&self.dir)
-            && problem.exit != Exit::Damaged
+            && problem.exit != Exit::Corrupt
         {
             return Err(problem);
         }
@@ -213,7 +213,7 @@ fn read_problem(failure: Failure) -> Problem {
     let hint = match failure.class {
         FailureClass::Locked => "stop its server first",
         FailureClass::Identity => "salvage into an empty directory: --data-dir NEW_DIR",
-        FailureClass::Damaged => {
+        FailureClass::Corrupt => {
             "nothing was changed. A salvage needs the snapshot's main file, which contains the \
              users, the leases and the list of files; use another member, or restore a backup"
         }

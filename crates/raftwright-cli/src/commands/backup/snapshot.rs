@@ -53,7 +53,7 @@ pub(super) fn save(dir: &Path, file: &Path, force: bool, output: &Printer) -> Re
         FailureClass::Refused => {
             Problem::from(failure).hint("use another file name, or overwrite it with --force")
         }
-        FailureClass::Damaged => Problem::from(failure).hint(format!(
+        FailureClass::Corrupt => Problem::from(failure).hint(format!(
             "save the snapshot of another member. If no other copy of the data exists, stop the \
              server and save what is readable: {}",
             salvage_command_line(dir)

@@ -176,7 +176,7 @@ fn check_integrity(
     match restore.edit(find_unreadable).flatten() {
         Some(error) if error.kind() == ErrorKind::InvalidData => {
             let what = format!("a value in the backup was corrupt before its upload: {error}");
-            return Err(Problem::failed_check(Exit::Damaged, what).hint(start_anew));
+            return Err(Problem::failed_check(Exit::Corrupt, what).hint(start_anew));
         }
         Some(error) => {
             return Err(Problem::new(Exit::Io, format!("cannot read a temporary file: {error}"))
@@ -186,11 +186,11 @@ fn check_integrity(
     }
     if report.hash.is_some_and(|hash| hash.recorded != hash.restored) {
         let what = "the restored state differs from the leader's";
-        return Err(Problem::failed_check(Exit::Damaged, what).hint(start_anew));
+        return Err(Problem::failed_check(Exit::Corrupt, what).hint(start_anew));
     }
     if !report.faults.is_empty() {
         let what = "the backup has unusable objects, although this point can still be restored";
-        return Err(Problem::failed_check(Exit::Damaged, what).hint(
+        return Err(Problem::failed_check(Exit::Corrupt, what).hint(
             "a running cluster replaces them with new checkpoints when it reads them back. Find \
              out what deletes or changes objects in the target",
         ));
@@ -212,7 +212,7 @@ fn compare_with_cluster(
                 "the backup ends at entry {restored}, but the cluster has verified entry {}",
                 verified.index
             );
-            Err(Problem::failed_check(Exit::Damaged, what).hint(
+            Err(Problem::failed_check(Exit::Corrupt, what).hint(
                 "check that this is the cluster's own target and not a copy, and find out what \
                  deletes objects in it",
             ))

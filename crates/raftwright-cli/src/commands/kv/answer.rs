@@ -32,7 +32,7 @@ pub(super) fn refusal_problem(refusal: Refusal) -> Problem {
         Refusal::Future { .. } => (Exit::NotFound, "to read the newest revision, omit --rev"),
         Refusal::Fenced => (Exit::Refused, "nothing was changed; see raft member fence -h"),
         Refusal::Unreadable => {
-            (Exit::Damaged, "try another member, and check this member's log output")
+            (Exit::Corrupt, "try another member, and check this member's log output")
         }
         _ => (Exit::Refused, "nothing was changed; correct the request, then retry"),
     };

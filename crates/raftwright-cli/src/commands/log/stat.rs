@@ -10,7 +10,7 @@ use raftwright_protocol::{Index, LogId, Membership};
 use raftwright_server::replica::decode_configuration;
 use serde_json::{Value, json};
 
-use super::verify::{damage_objects, incomplete_write_object, shown_index};
+use super::verify::{corruption_objects, incomplete_write_object, shown_index};
 use crate::errors::Problem;
 use crate::offline::snapshots;
 use crate::output::text;
@@ -224,6 +224,6 @@ fn log_stat_object(inspection: &Inspection, dir: &Path) -> Value {
             "bytes": bytes,
         })).collect::<Vec<_>>(),
         "torn_end": incomplete_write_object(inspection),
-        "damages": damage_objects(inspection),
+        "damages": corruption_objects(inspection),
     })
 }

@@ -19,8 +19,8 @@ pub(super) fn verify_log(inspection: &Inspection, output: &Printer) -> Result<()
     write_verify_result(inspection, output)?;
     if !output.format.is_json() {
         note_incomplete_write(inspection, output);
-        let mut facts = describe_harmless_damage(inspection);
-        facts.extend(snapshots::describe_damaged_snapshots(inspection));
+        let mut facts = describe_harmless_corruption(inspection);
+        facts.extend(snapshots::describe_corrupt_snapshots(inspection));
         output.write_notes(&facts);
     }
     check_log_intact(inspection, true, output)
@@ -37,8 +37,8 @@ pub(super) fn note_incomplete_write(inspection: &Inspection, output: &Printer) {
 
 /// Writes the result of `raft log verify` to standard output.
 fn write_verify_result(inspection: &Inspection, output: &Printer) -> Result<(), Problem> {
-    let text = match inspection.damages.as_slice() {
-        [] if let Some(cut) = damaged_last_write(inspection) => format!(
+    let text = match inspection.corruptions.as_slice() {
+        [] if let Some(cut) = corrupt_last_write(inspection) => format!(
             "corrupt: {}, byte {}: the last write, starting at log index {}: {}",
             cut.file.display(),
             cut.offset,
@@ -50,12 +50,12 @@ fn write_verify_result(inspection: &Inspection, output: &Printer) -> Result<(), 
             describe_extent(inspection),
             snapshots::describe_intact_snapshots(inspection)
         ),
-        damages => damages.iter().map(describe_damage).collect::<Vec<_>>().join("\n"),
+        corruptions => corruptions.iter().map(describe_corruption).collect::<Vec<_>>().join("\n"),
     };
-    let copies = damaged_copies(inspection)
+    let copies = corrupt_copies(inspection)
         .map(|(file, offset)| json!({ "file": file.display().to_string(), "offset": offset }));
     let object = json!({
-        "intact": inspection.damages.is_empty() && damaged_last_write(inspection).is_none(),
+        "intact": inspection.corruptions.is_empty() && corrupt_last_write(inspection).is_none(),
         "log_start": inspection.log.start.index.0,
         "last_index": inspection.last().index.0,
         "last_term": inspection.last().term.0,
@@ -63,7 +63,7 @@ fn write_verify_result(inspection: &Inspection, output: &Printer) -> Result<(), 
         "shown": shown_index(inspection),
         "torn_end": incomplete_write_object(inspection),
         "damaged_copies": copies.collect::<Value>(),
-        "damages": damage_objects(inspection),
+        "damages": corruption_objects(inspection),
     });
     output.write_line(&text, object)
 }
@@ -87,10 +87,10 @@ pub(super) fn check_log_intact(
     already_printed: bool,
     output: &Printer,
 ) -> Result<(), Problem> {
-    let Some(first) = inspection.damages.first() else {
-        if damaged_last_write(inspection).is_some() {
+    let Some(first) = inspection.corruptions.first() else {
+        if corrupt_last_write(inspection).is_some() {
             let what = "the last write is corrupt and may have been acknowledged";
-            return Err(Problem::new(Exit::Damaged, what).hint(
+            return Err(Problem::new(Exit::Corrupt, what).hint(
                 "check the disk, then start the server; it will fetch the lost entries from the \
                  leader",
             ));
@@ -99,15 +99,15 @@ pub(super) fn check_log_intact(
     };
 
     if !already_printed {
-        for error in &inspection.damages {
-            output.write_note(&describe_damage(error));
+        for error in &inspection.corruptions {
+            output.write_note(&describe_corruption(error));
         }
     }
     let exit = Exit::of_log(first);
-    if exit != Exit::Damaged {
+    if exit != Exit::Corrupt {
         return Err(Problem::of_log(first));
     }
-    let what = match inspection.damages.len() {
+    let what = match inspection.corruptions.len() {
         1 => "the log is corrupt; the member cannot serve until it is repaired".into(),
         count => {
             format!(
@@ -124,13 +124,13 @@ pub(super) fn check_log_intact(
 }
 
 /// Returns the log's last write if it is invalid and may have been acknowledged.
-fn damaged_last_write(inspection: &Inspection) -> Option<&TornTail> {
+fn corrupt_last_write(inspection: &Inspection) -> Option<&TornTail> {
     inspection.cut.as_ref().filter(|cut| cut.may_be_acknowledged)
 }
 
 /// Describes one corrupt or unreadable location in the log.
-fn describe_damage(error: &OpenError) -> String {
-    let OpenError::Damaged { file, offset, what, first, last } = error else {
+fn describe_corruption(error: &OpenError) -> String {
+    let OpenError::Corrupt { file, offset, what, first, last } = error else {
         return format!("unreadable: {error}");
     };
     let range = match (first, last) {
@@ -155,7 +155,7 @@ fn describe_incomplete_write(cut: &TornTail) -> String {
 }
 
 /// Describes corruption that does not lose any log entries.
-fn describe_harmless_damage(inspection: &Inspection) -> Vec<String> {
+fn describe_harmless_corruption(inspection: &Inspection) -> Vec<String> {
     let copy = |(file, offset): (&Path, u64)| {
         format!(
             "{}, byte {offset}: one of the two copies of the segment header is corrupt, possibly \
@@ -163,7 +163,7 @@ fn describe_harmless_damage(inspection: &Inspection) -> Vec<String> {
             file.display()
         )
     };
-    let mut facts: Vec<String> = damaged_copies(inspection).map(copy).collect();
+    let mut facts: Vec<String> = corrupt_copies(inspection).map(copy).collect();
     if let Shown::Lost(why) = &inspection.shown {
         facts.push(format!(
             "{why}: the server does not know which output it has already printed. The log is not \
@@ -175,14 +175,14 @@ fn describe_harmless_damage(inspection: &Inspection) -> Vec<String> {
 
 /// Returns the file and offset of each corrupt copy of a segment header. Every segment stores two
 /// copies.
-fn damaged_copies(inspection: &Inspection) -> impl Iterator<Item = (&Path, u64)> {
-    inspection.segments.iter().filter_map(|segment| Some((&*segment.file, segment.damaged_copy?)))
+fn corrupt_copies(inspection: &Inspection) -> impl Iterator<Item = (&Path, u64)> {
+    inspection.segments.iter().filter_map(|segment| Some((&*segment.file, segment.corrupt_copy?)))
 }
 
-pub(super) fn damage_objects(inspection: &Inspection) -> Vec<Value> {
+pub(super) fn corruption_objects(inspection: &Inspection) -> Vec<Value> {
     let object = |error: &OpenError| {
         let exit = Exit::of_log(error).code();
-        let OpenError::Damaged { file, offset, what, first, last } = error else {
+        let OpenError::Corrupt { file, offset, what, first, last } = error else {
             return json!({ "what": error.to_string(), "exit": exit });
         };
         json!({
@@ -194,7 +194,7 @@ pub(super) fn damage_objects(inspection: &Inspection) -> Vec<Value> {
             "exit": exit,
         })
     };
-    inspection.damages.iter().map(object).collect()
+    inspection.corruptions.iter().map(object).collect()
 }
 
 /// Returns the log index up to which the server has printed the state machine's output, if known.

@@ -127,7 +127,7 @@ impl StatusReport {
         let statuses = self.diagnosis.servers.iter().filter_map(Server::status);
         let members = statuses.filter(|status| status.is_member_of(self.diagnosis.cluster));
         // A member that cannot read its files does not know the format.
-        let knowing = members.filter(|status| status.damage.is_none());
+        let knowing = members.filter(|status| status.corruption.is_none());
         knowing.max_by_key(|status| status.applied_index).map(|status| status.format)
     }
 
@@ -209,7 +209,7 @@ impl StatusReport {
         let is_running =
             servers.iter().any(|it| matches!(it.absence(), Some(Absence::OutOfService(_))));
         let is_waiting = |server: &&Server| match server.absence() {
-            Some(Absence::OutOfService(ProblemKind::Damaged | ProblemKind::Diverged)) => false,
+            Some(Absence::OutOfService(ProblemKind::Corrupt | ProblemKind::Diverged)) => false,
             Some(Absence::OutOfService(_)) => true,
             _ => server.status().is_some_and(|status| status.awaits_backup.is_some()),
         };

@@ -147,7 +147,7 @@ const fn severity_of(kind: ProblemKind) -> Severity {
         | Kind::NoLeader
         | Kind::Diverged
         | Kind::StateDiffers
-        | Kind::Damaged
+        | Kind::Corrupt
         | Kind::FilesLost
         | Kind::CorruptFile
         | Kind::LostEntries
@@ -175,7 +175,7 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::Behind | Kind::NotApplied => {
             "if the member does not catch up, check its disk, its CPU load and its network"
         }
-        Kind::Damaged | Kind::CorruptFile | Kind::LostEntries => {
+        Kind::Corrupt | Kind::CorruptFile | Kind::LostEntries => {
             "keep the other members running, because a repair needs them, and check its disk"
         }
         Kind::FilesLost => crate::LOST_FILES_ADVICE,

@@ -103,7 +103,7 @@ impl Diagnosis {
             }
             Absence::OutOfService(kind) => {
                 let summary = match kind {
-                    ProblemKind::Damaged => "corrupt",
+                    ProblemKind::Corrupt => "corrupt",
                     ProblemKind::Superseded => "superseded",
                     ProblemKind::Postponed => "postponed",
                     ProblemKind::RolledBack => "rolled back",
@@ -146,7 +146,7 @@ impl Diagnosis {
                 self.contact().map(|contact| Remedy::Resync { address, contact })
             }
             ProblemKind::Diverged => Some(Remedy::Preserve { address }),
-            ProblemKind::Damaged | ProblemKind::CorruptFile => remedy_without_copy(status),
+            ProblemKind::Corrupt | ProblemKind::CorruptFile => remedy_without_copy(status),
             _ => None,
         })
     }

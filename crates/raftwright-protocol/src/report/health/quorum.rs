@@ -213,11 +213,11 @@ impl Diagnosis {
             |it: &&Server| it.findings.iter().any(|it| it.kind == ProblemKind::Diverged);
         let (out_of_service, absent): (Vec<_>, Vec<_>) =
             unavailable.into_iter().partition(|server| server.is_member(self.cluster));
-        let (diverged, damaged): (Vec<_>, Vec<_>) =
+        let (diverged, corrupt): (Vec<_>, Vec<_>) =
             out_of_service.into_iter().partition(has_diverged);
         let has_lost_files = |it: &&Server| it.status().is_some_and(|it| it.lost_files.is_some());
-        let (without_files, damaged): (Vec<_>, Vec<_>) =
-            damaged.into_iter().partition(has_lost_files);
+        let (without_files, corrupt): (Vec<_>, Vec<_>) =
+            corrupt.into_iter().partition(has_lost_files);
         let (emptied, silent): (Vec<_>, Vec<_>) =
             absent.into_iter().partition(|server| server.is_emptied());
         let describe = |servers: Vec<&Server>, singular: &str, plural: &str| {
@@ -228,7 +228,7 @@ impl Diagnosis {
             describe(silent, "does not respond", "do not respond"),
             describe(emptied, "has lost all data", "have lost all data"),
             describe(without_files, "has lost files", "have lost files"),
-            describe(damaged, "has corrupt data", "have corrupt data"),
+            describe(corrupt, "has corrupt data", "have corrupt data"),
             describe(diverged, "has diverged", "have diverged"),
         ];
 
@@ -254,15 +254,15 @@ impl Diagnosis {
             // Every voter that responds is out of service, and has a remedy of its own. Lost files
             // come first, because a restart would destroy what is left of them.
             let members = self.voters().filter(|server| server.is_member(self.cluster));
-            let causes = [ProblemKind::FilesLost, ProblemKind::Damaged];
+            let causes = [ProblemKind::FilesLost, ProblemKind::Corrupt];
             let findings: Vec<&Finding> = members.flat_map(|server| &server.findings).collect();
             let cause = causes.iter().find_map(|kind| findings.iter().find(|it| it.kind == *kind));
             return cause.map(|finding| finding.remedy.clone());
         };
-        let is_damaged = |server: &Server| {
-            server.status().is_some_and(|it| it.damage.is_some() || it.lost_files.is_some())
+        let is_corrupt = |server: &Server| {
+            server.status().is_some_and(|it| it.corruption.is_some() || it.lost_files.is_some())
         };
-        let without_data = self.voters().filter(|it| it.is_emptied() || is_damaged(it)).count();
+        let without_data = self.voters().filter(|it| it.is_emptied() || is_corrupt(it)).count();
         let can_regain_quorum =
             self.has_majority(|it| it.is_available(self.cluster) || it.answer.is_err());
         if !can_regain_quorum && without_data == 0 {

@@ -112,11 +112,11 @@ impl NodeStatus {
     /// state. The reason reveals no more than the readiness check does.
     #[must_use]
     pub fn public_reason(&self) -> Option<(ProblemKind, String)> {
-        use ProblemKind::{Damaged, Diverged, Postponed, RolledBack, Superseded, WrongAddress};
+        use ProblemKind::{Corrupt, Diverged, Postponed, RolledBack, Superseded, WrongAddress};
         if let Some(why) = &self.awaits_backup {
             return Some((ProblemKind::NoCluster, why.clone()));
         }
-        let kinds = [Damaged, Diverged, Superseded, Postponed, RolledBack, WrongAddress];
+        let kinds = [Corrupt, Diverged, Superseded, Postponed, RolledBack, WrongAddress];
         kinds.into_iter().find_map(|kind| Some((kind, self.stats.problem(kind)?.to_string())))
     }
 }

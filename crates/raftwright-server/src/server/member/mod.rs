@@ -395,15 +395,15 @@ impl Member {
     }
 
     /// Handles corruption that was found while reading the log. If the member has not applied the
-    /// entries yet, it stops with [`End::Damaged`] and waits for a repair.
-    pub fn handle_log_damaged(&mut self, now: Time, read: LogRead, what: String) {
+    /// entries yet, it stops with [`End::Corrupt`] and waits for a repair.
+    pub fn handle_log_corruption(&mut self, now: Time, read: LogRead, what: String) {
         if self.replica.bypass_corrupt_entries(now, read) {
             return;
         }
         // A member whose log has diverged is not repaired, because a repair would discard the log
         // that records the divergence.
         if self.replica.condition().diverged_at().is_none() {
-            self.end_with(End::Damaged(what));
+            self.end_with(End::Corrupt(what));
         }
     }
 
@@ -501,7 +501,7 @@ impl Member {
     /// Sets the reason why this member stops, replacing an earlier reason except in two cases:
     ///
     /// - [`End::Halted`] is never replaced, because the server cannot continue in any role.
-    /// - [`End::Removed`] does not replace [`End::Damaged`], because a removed member must first
+    /// - [`End::Removed`] does not replace [`End::Corrupt`], because a removed member must first
     ///   apply the rest of its log, which is corrupt.
     ///
     /// A member that has lost files stops only on request, because its state would be lost with it.
@@ -511,7 +511,7 @@ impl Member {
         }
         if !matches!(
             (&self.end, &end),
-            (Some(End::Halted(_)), _) | (Some(End::Damaged(_)), End::Removed(_))
+            (Some(End::Halted(_)), _) | (Some(End::Corrupt(_)), End::Removed(_))
         ) {
             self.end = Some(end);
         }
@@ -525,7 +525,7 @@ impl Member {
         let catches_up = matches!(self.end, Some(End::Removed(_)))
             && !self.is_stopping()
             && (self.replica.is_behind() || self.replica.is_machine_busy());
-        let awaits_machine = matches!(self.end, Some(End::Damaged(_) | End::Superseded(_)))
+        let awaits_machine = matches!(self.end, Some(End::Corrupt(_) | End::Superseded(_)))
             && !self.is_stopping()
             && self.replica.is_machine_busy();
         // A blocked state machine would never finish.

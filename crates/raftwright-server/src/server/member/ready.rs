@@ -35,7 +35,7 @@ impl Member {
             frozen,
             to_hash,
             file_jobs,
-            damage,
+            corruption,
             is_repaired,
             pruned,
             replaced,
@@ -110,7 +110,7 @@ impl Member {
         for (peer, what) in alarms.drain(..) {
             self.disconnect_peer(now, peer, what);
         }
-        self.handle_stops(removed.take(), damage.take(), divergence.take(), halt.take());
+        self.handle_stops(removed.take(), corruption.take(), divergence.take(), halt.take());
     }
 
     /// Tells the log up to which index it is both committed and durable, if that index has
@@ -128,15 +128,15 @@ impl Member {
     fn handle_stops(
         &mut self,
         removed: Option<Index>,
-        damage: Option<String>,
+        corruption: Option<String>,
         divergence: Option<Divergence>,
         halt: Option<Halt>,
     ) {
         if let Some(at) = removed {
             self.end_with(End::Removed(at));
         }
-        if let Some(what) = damage {
-            self.report_damaged_file(&what);
+        if let Some(what) = corruption {
+            self.report_corrupt_file(&what);
         }
         if let Some(divergence) = divergence {
             self.report_divergence(divergence);
@@ -282,7 +282,7 @@ impl Member {
     }
 
     /// Reports that a file of the state machine is corrupt.
-    fn report_damaged_file(&mut self, what: &str) {
+    fn report_corrupt_file(&mut self, what: &str) {
         let text = format!(
             "{what}; reads of this data fail on this member until it has repaired the file, with \
              data from the other members if necessary"

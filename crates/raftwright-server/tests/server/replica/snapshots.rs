@@ -454,7 +454,7 @@ fn repairing_leader() -> FileLeader {
     let file = files.create(Writing::Cached).unwrap().finish().unwrap();
     let mut leader = FileLeader::with(Some(files));
     leader.checkpoint(0);
-    assert!(file.report_damage(0, "a flipped bit").to_string().contains("a flipped bit"));
+    assert!(file.report_corruption(0, "a flipped bit").to_string().contains("a flipped bit"));
     assert!(!leader.apply(b"data"));
     leader
 }
@@ -685,7 +685,7 @@ fn a_snapshot_that_a_peer_cannot_use_is_written_again_once() {
 /// If the newest snapshot is corrupt at startup, the member loads an older one. It may still offer
 /// the corrupt snapshot to a peer, because both ends of the file are valid.
 #[test]
-fn a_snapshot_that_was_damaged_at_the_start_is_written_again() {
+fn a_snapshot_that_was_corrupt_at_the_start_is_written_again() {
     let mut fixture = sending();
     let answer = SnapshotAnswer::Useless("it is damaged".into());
     let through = LogId::new(9, 1);

@@ -6,7 +6,7 @@ use raftwright_core::{Membership, NodeId, RequestId};
 use raftwright_log::{DataDir, LockHolder, NewIdentity, NodeState, RealDisk};
 use raftwright_protocol::{Answer, MemberChange, MemberName, Reason, Refusal, Request};
 use raftwright_server::server::{Joining, Server};
-use raftwright_server::storage::repair::Damage;
+use raftwright_server::storage::repair::Corruption;
 
 use super::init::{A, B, C, LONG, ask, change, grown};
 use super::net::{Net, T, settings};
@@ -25,8 +25,8 @@ fn stalled_repair() -> (Net, NodeId, NodeId) {
     let holder = LockHolder { pid: 1, address: C.into() };
     let new = NewIdentity { incarnation: me.incarnation, private_key: None, state_machine: None };
     let dir = DataDir::open_with(disk, holder, new).expect("a data directory");
-    let damage = Damage::assess(&dir, me, "a flipped bit").expect("a repairable member");
-    let waiting = Joining::damaged(settings(C, &[]), damage, 7, net.now);
+    let corruption = Corruption::assess(&dir, me, "a flipped bit").expect("a repairable member");
+    let waiting = Joining::corrupt(settings(C, &[]), corruption, 7, net.now);
     net.servers.insert(C.into(), Server::Joining(Box::new(waiting)));
     let limit = net.now + LONG;
     while members(&net).readmitted_as(old).is_none() && net.now < limit {

@@ -306,7 +306,7 @@ impl Checkers {
         // An object can be missing even without an injected fault: a deposed leader may create a
         // checkpoint whose number has already expired, and whose chunks were deleted with it.
         let has_cause = |fault: &Error| match fault {
-            Error::Damaged { name, .. } | Error::OtherKey { name, .. } => {
+            Error::Corrupt { name, .. } | Error::OtherKey { name, .. } => {
                 listed.bucket.tampered.contains_key(&format!("{}/{name}", listed.target))
             }
             Error::Missing(_) | Error::Gap { .. } => true,

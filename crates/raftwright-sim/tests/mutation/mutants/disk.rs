@@ -97,7 +97,7 @@ pub(super) const ALL: &[Mutant] = &[
             find: "let (file, what) = (scan.path.clone(), flaw.what);",
             replace: "let (file, what) = (scan.path.clone(), flaw.what);
         if MUTATED {
-            return Err(scan.damaged(offset, flaw.what, Some(first), None));
+            return Err(scan.corrupt(offset, flaw.what, Some(first), None));
         }",
         }],
     },

@@ -7,7 +7,7 @@
 
 mod backup;
 mod consensus;
-mod damage;
+mod corruption;
 mod database;
 mod disk;
 mod health;
@@ -52,7 +52,7 @@ pub(crate) fn all() -> Vec<Mutant> {
         consensus::ALL,
         membership::ALL,
         disk::ALL,
-        damage::ALL,
+        corruption::ALL,
         server::ALL,
         slowness::ALL,
         snapshots::ALL,

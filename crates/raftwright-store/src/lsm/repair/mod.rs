@@ -123,12 +123,12 @@ impl TreeCheckpoint {
     pub(crate) async fn repair(&mut self, dir: &StateFiles, peers: &RepairPeers) -> io::Result<()> {
         // The index comes first, because the repair of the value log depends on it.
         let mut result = Ok(());
-        if self.set.index.files().any(|it| it.table.file.is_damaged()) {
+        if self.set.index.files().any(|it| it.table.file.is_corrupt()) {
             result = self.rebuild_index(dir, peers).await;
         }
         // Go backward, because a file without live records is removed from the list.
         for at in (0..self.set.log_files.len()).rev() {
-            if self.set.log_files[at].table.file.is_damaged() {
+            if self.set.log_files[at].table.file.is_corrupt() {
                 result = result.and(self.rewrite_log_file(at, dir, peers).await);
             }
         }

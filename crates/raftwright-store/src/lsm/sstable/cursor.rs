@@ -111,7 +111,7 @@ impl Cursor {
         // small file could appear to hold an almost endless number of entries.
         let previous_key = self.path.iter().rfind(|(_, at)| *at > 0).map(|(it, at)| it.key(at - 1));
         if previous_key >= Some(child.key(0)) || self.key() != Some(child.key(child.len() - 1)) {
-            return Err(self.table.damage("an SSTable is not in order"));
+            return Err(self.table.corruption_error("an SSTable is not in order"));
         }
         self.path.push((child, 0));
         Ok(())

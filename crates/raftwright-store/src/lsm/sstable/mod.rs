@@ -214,8 +214,8 @@ impl SsTable {
 
     /// Marks the file as corrupt and returns the error for it. Used for content that the writer
     /// never produces.
-    pub(super) fn damage(&self, what: &str) -> io::Error {
-        self.file.report_damage(0, what)
+    pub(super) fn corruption_error(&self, what: &str) -> io::Error {
+        self.file.report_corruption(0, what)
     }
 
     /// Reads a page from disk, verifies its checksum and decompresses it.
@@ -238,20 +238,20 @@ impl SsTable {
 
     fn read_page_with(&self, pointer: Pointer, checksum: Option<u64>) -> io::Result<Page> {
         let Pointer { offset, stored_bytes, bytes, .. } = pointer;
-        let damage = |what| self.file.report_damage(offset, what);
+        let corrupt = |what| self.file.report_corruption(offset, what);
         let bytes_max = PAGE_BYTES_MAX.min(stored_bytes.saturating_mul(COMPRESSION_MAX));
         if !(stored_bytes..=bytes_max).contains(&bytes) {
-            return Err(damage("a page has an invalid size"));
+            return Err(corrupt("a page has an invalid size"));
         }
         let mut page = self.file.read(offset, stored_bytes as usize)?;
         if checksum.is_some_and(|expected| xxh3_64(&page) != expected) {
-            return Err(damage("a page does not match its checksum"));
+            return Err(corrupt("a page does not match its checksum"));
         }
         if stored_bytes != bytes {
             let plain = lz4_flex::block::decompress(&page, bytes as usize);
-            page = plain.map_err(|_| damage("a page cannot be decompressed"))?;
+            page = plain.map_err(|_| corrupt("a page cannot be decompressed"))?;
         }
-        Page::parse(page).ok_or_else(|| damage("a page is malformed"))
+        Page::parse(page).ok_or_else(|| corrupt("a page is malformed"))
     }
 
     /// Returns a page from the cache or from disk. `height` is 0 for a leaf.
@@ -285,7 +285,7 @@ impl SsTable {
 
     /// Decodes an entry of an inner page.
     fn child<'a>(&self, entry: Entry<'a>) -> io::Result<Child<'a>> {
-        let malformed = || self.damage("a page pointer is malformed");
+        let malformed = || self.corruption_error("a page pointer is malformed");
         let mut rest = entry.value;
         let pointer = Pointer::decode(&mut rest).ok_or_else(malformed)?;
         let summary = match self.metadata.kind {

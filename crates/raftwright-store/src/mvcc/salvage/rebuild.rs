@@ -24,7 +24,7 @@ use crate::mvcc::leases::Leases;
 use crate::mvcc::record::NO_LEASE;
 use crate::mvcc::whole::ALL;
 use crate::snapshot::read_snapshot;
-use crate::snapshot_codec::damage_error;
+use crate::snapshot_codec::corruption_error;
 use crate::{KEY_BYTES_MAX, MapImport, Record, RecordMeta, Storage, Store, has_messages};
 
 /// The newest readable index entry of a key, which is not a tombstone.
@@ -265,7 +265,7 @@ impl Indexed {
         Ok(Self {
             rev,
             checksum,
-            record: record.ok_or_else(|| damage_error("an index entry is malformed"))?,
+            record: record.ok_or_else(|| corruption_error("an index entry is malformed"))?,
         })
     }
 }
@@ -287,7 +287,7 @@ fn is_intact(file: &StateFile) -> bool {
 /// file and the positions of its messages.
 fn rewrite_messages(listed: ListedFile, dir: &StateFiles) -> io::Result<(ListedFile, Range<u64>)> {
     let (Some(span), Ok(label)) = (listed.span, listed.label[..].try_into()) else {
-        return Err(damage_error("the label of a message file is malformed"));
+        return Err(corruption_error("the label of a message file is malformed"));
     };
     let bytes = read_unverified(&listed.file, 0..listed.file.bytes());
     let mut rest = &bytes[..];

@@ -307,7 +307,7 @@ impl From<Error> for Failure {
             }
             Error::Unsupported(_) => FailureClass::UnknownFormat,
             Error::OtherKey { .. } => FailureClass::OtherSecret,
-            Error::Missing(_) | Error::Damaged { .. } | Error::Gap { .. } => FailureClass::Damaged,
+            Error::Missing(_) | Error::Corrupt { .. } | Error::Gap { .. } => FailureClass::Corrupt,
         };
         Self::from_error(class, error)
     }

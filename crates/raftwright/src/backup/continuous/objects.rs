@@ -480,10 +480,10 @@ impl Target for Objects {
                 if text.contains("InvalidObjectState") =>
             {
                 let why = "it is in an archive storage class, from which it cannot be read".into();
-                Err(Error::Damaged { name, why })
+                Err(Error::Corrupt { name, why })
             }
             Err(Fault { cause: Cause::Unreadable, text }) => {
-                Err(Error::Damaged { name, why: text })
+                Err(Error::Corrupt { name, why: text })
             }
             Err(fault) => Err(self.failure(&fault)),
         }

@@ -52,7 +52,7 @@ pub(super) fn unpack(name: &str, packed: &[u8], key: Option<&BackupKey>) -> Resu
             Err(DecryptError::OtherKey) => return Err(other_key("is encrypted with another key")),
         },
     };
-    let corrupt = |error: io::Error| Error::Damaged { name: name.into(), why: error.to_string() };
+    let corrupt = |error: io::Error| Error::Corrupt { name: name.into(), why: error.to_string() };
     plain.map(Bytes::from).map_err(corrupt)
 }
 
@@ -82,7 +82,7 @@ mod tests {
         let without_size = zstd::encode_all(&zeros[..], ZSTD_LEVEL).unwrap();
         let behind_a_small_frame = [pack(b"beer", None).unwrap(), with_size.clone()].concat();
         for bomb in [with_size, without_size, behind_a_small_frame] {
-            assert!(matches!(unpack("name", &bomb, None), Err(Error::Damaged { .. })));
+            assert!(matches!(unpack("name", &bomb, None), Err(Error::Corrupt { .. })));
         }
         assert!(pack(&zeros, None).is_err(), "an object that cannot be read must not be written");
     }

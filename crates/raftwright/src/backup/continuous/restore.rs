@@ -145,7 +145,7 @@ impl From<RestoreError> for Failure {
                 let first = faults.first().map(ToString::to_string).unwrap_or_default();
                 return Self::new(FailureClass::OtherSecret, first).with_source(error);
             }
-            RestoreError::Incomplete { .. } | RestoreError::Forked { .. } => FailureClass::Damaged,
+            RestoreError::Incomplete { .. } | RestoreError::Forked { .. } => FailureClass::Corrupt,
             RestoreError::UncertainDate { .. }
             | RestoreError::TooEarly
             | RestoreError::TooLate(_) => FailureClass::Refused,

@@ -38,7 +38,7 @@ const SEGMENT_MAGIC: &[u8] = b"RAFTSLOT";
 
 /// A kind of corruption on a simulated disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DamageKind {
+pub enum CorruptionKind {
     /// A bit flips.
     Rot,
     /// A page reverts to an older version of itself.
@@ -54,7 +54,7 @@ pub enum DamageKind {
 
 /// The part of a data directory that the simulator corrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DamagedPart {
+pub enum CorruptedPart {
     /// The body of a WAL block that a later block proves to be durable.
     BlockBody,
     /// The header of a WAL block that a later block proves to be durable.
@@ -77,11 +77,11 @@ pub enum DamagedPart {
 
 /// Describes one instance of corruption that the simulator injected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DamageRecord {
+pub struct CorruptionRecord {
     /// The kind of corruption.
-    pub kind: DamageKind,
+    pub kind: CorruptionKind,
     /// The part of the data directory that was corrupted.
-    pub part: DamagedPart,
+    pub part: CorruptedPart,
     /// Path of the corrupted file, relative to the data directory.
     pub file: String,
     /// Byte offset of the corruption in the file.
@@ -95,8 +95,8 @@ pub struct DamageRecord {
 
 /// A byte range of a file that may be corrupted.
 #[derive(Clone, Debug)]
-struct DamageSite {
-    part: DamagedPart,
+struct CorruptionSite {
+    part: CorruptedPart,
     file: String,
     range: Range<u64>,
 }
@@ -104,8 +104,8 @@ struct DamageSite {
 /// All places on a disk that may be corrupted, and a description of the newest commit, which
 /// determines whether that commit may be corrupted too.
 #[derive(Default)]
-struct DamageSites {
-    places: Vec<DamageSite>,
+struct CorruptionSites {
+    places: Vec<CorruptionSite>,
     /// Indexes of the first and last entry in the newest commit.
     newest: Option<(Index, Index)>,
     /// `true` if the newest commit stores a term and vote.
@@ -119,7 +119,7 @@ struct DamageSites {
 /// servers has those entries on disk.
 pub(super) type IsStoredElsewhere<'a> = &'a dyn Fn(Index, Index) -> bool;
 
-impl fmt::Display for DamageRecord {
+impl fmt::Display for CorruptionRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}: {:?} of {} at {}", self.kind, self.part, self.file, self.offset)?;
         if let Some((file, offset)) = &self.missed {
@@ -135,22 +135,22 @@ impl SimulatedDisk {
     /// The newest commit is a candidate only if `stored_elsewhere` is given. That function reports
     /// whether a quorum of other servers has the entries from a first to a last index.
     ///
-    /// For [`DamageKind::Misdirected`], this only arms the fault and returns `None`. A later write
-    /// triggers it. See [`SimulatedDisk::take_misdirected_write`].
-    pub fn damage_random_place(
+    /// For [`CorruptionKind::Misdirected`], this only arms the fault and returns `None`. A later
+    /// write triggers it. See [`SimulatedDisk::take_misdirected_write`].
+    pub fn corrupt_random_place(
         &self,
-        kind: DamageKind,
+        kind: CorruptionKind,
         stored_elsewhere: Option<IsStoredElsewhere<'_>>,
         random: &mut Random,
-    ) -> Option<DamageRecord> {
-        if kind == DamageKind::Misdirected {
+    ) -> Option<CorruptionRecord> {
+        if kind == CorruptionKind::Misdirected {
             lock(&self.0).pending_misdirection = Some(Random::new(random.next_u64()));
             return None;
         }
         let mut state = lock(&self.0);
-        let sites = find_damage_sites(state.durable_copy(), stored_elsewhere, kind)?;
-        let site = state.choose_damage_site(&sites, kind, random)?;
-        state.apply_damage(kind, &site, &sites, random)
+        let sites = find_corruption_sites(state.durable_copy(), stored_elsewhere, kind)?;
+        let site = state.choose_corruption_site(&sites, kind, random)?;
+        state.apply_corruption(kind, &site, &sites, random)
     }
 
     /// Flips a random bit in a snapshot file whose name ends with `ending`. Returns `None` if there
@@ -159,7 +159,7 @@ impl SimulatedDisk {
         &self,
         ending: &str,
         random: &mut Random,
-    ) -> Option<DamageRecord> {
+    ) -> Option<CorruptionRecord> {
         let state = lock(&self.0);
         let mut shared = snapshot_files(&state.durable_copy());
         shared.retain(|(name, _)| name.ends_with(ending));
@@ -169,27 +169,31 @@ impl SimulatedDisk {
     }
 
     /// Deletes a snapshot or a state file.
-    pub(crate) fn remove_snapshot_file(&self, file: String) -> DamageRecord {
+    pub(crate) fn remove_snapshot_file(&self, file: String) -> CorruptionRecord {
         let mut state = lock(&self.0);
         state.names.remove(&file);
         state.durable_names.remove(&file);
-        let (kind, part) = (DamageKind::Gone, DamagedPart::Snapshot);
-        DamageRecord { kind, part, file, offset: 0, missed: None, forgets: None }
+        let (kind, part) = (CorruptionKind::Gone, CorruptedPart::Snapshot);
+        CorruptionRecord { kind, part, file, offset: 0, missed: None, forgets: None }
     }
 
     /// Cuts a snapshot or a state file off at this length.
-    pub(crate) fn truncate_snapshot_file(&self, file: String, offset: u64) -> Option<DamageRecord> {
+    pub(crate) fn truncate_snapshot_file(
+        &self,
+        file: String,
+        offset: u64,
+    ) -> Option<CorruptionRecord> {
         let mut state = lock(&self.0);
         let id = *state.durable_names.get(&file)?;
         let contents = state.files.get_mut(&id)?;
         contents.durable.truncate(offset as usize);
         contents.drop_cache();
-        let (kind, part) = (DamageKind::Gone, DamagedPart::Snapshot);
-        Some(DamageRecord { kind, part, file, offset, missed: None, forgets: None })
+        let (kind, part) = (CorruptionKind::Gone, CorruptedPart::Snapshot);
+        Some(CorruptionRecord { kind, part, file, offset, missed: None, forgets: None })
     }
 
     /// Deletes all snapshots and state files, as if their directory had been emptied.
-    pub(crate) fn remove_all_snapshot_files(&self) -> Vec<DamageRecord> {
+    pub(crate) fn remove_all_snapshot_files(&self) -> Vec<CorruptionRecord> {
         let files = snapshot_files(&lock(&self.0));
         files.into_iter().map(|(file, _)| self.remove_snapshot_file(file)).collect()
     }
@@ -200,10 +204,15 @@ impl SimulatedDisk {
         file: String,
         range: Range<u64>,
         random: &mut Random,
-    ) -> Option<DamageRecord> {
+    ) -> Option<CorruptionRecord> {
         let mut state = lock(&self.0);
-        let site = DamageSite { part: DamagedPart::Snapshot, file, range };
-        let record = state.apply_damage(DamageKind::Rot, &site, &DamageSites::default(), random)?;
+        let site = CorruptionSite { part: CorruptedPart::Snapshot, file, range };
+        let record = state.apply_corruption(
+            CorruptionKind::Rot,
+            &site,
+            &CorruptionSites::default(),
+            random,
+        )?;
         // Evict the page from the cache, so that the next read encounters the corruption.
         let id = *state.durable_names.get(&record.file)?;
         state.files.get_mut(&id)?.evict_page((record.offset / PAGE) as usize);
@@ -212,17 +221,20 @@ impl SimulatedDisk {
 
     /// Flips a random bit in the newest commit of the WAL, so that the next startup loses that
     /// commit.
-    pub(crate) fn flip_bit_in_newest_commit(&self, random: &mut Random) -> Option<DamageRecord> {
+    pub(crate) fn flip_bit_in_newest_commit(
+        &self,
+        random: &mut Random,
+    ) -> Option<CorruptionRecord> {
         let mut state = lock(&self.0);
         let mut sites =
-            find_damage_sites(state.durable_copy(), Some(&|_, _| false), DamageKind::Rot)?;
-        sites.places.retain(|site| site.part == DamagedPart::NewestCommit);
-        state.apply_damage(DamageKind::Rot, choose(random, &sites.places)?, &sites, random)
+            find_corruption_sites(state.durable_copy(), Some(&|_, _| false), CorruptionKind::Rot)?;
+        sites.places.retain(|site| site.part == CorruptedPart::NewestCommit);
+        state.apply_corruption(CorruptionKind::Rot, choose(random, &sites.places)?, &sites, random)
     }
 
     /// Returns the record of a misdirected write, if there was one since the last call.
     #[must_use]
-    pub fn take_misdirected_write(&self) -> Option<DamageRecord> {
+    pub fn take_misdirected_write(&self) -> Option<CorruptionRecord> {
         lock(&self.0).misdirected.take()
     }
 
@@ -233,21 +245,21 @@ impl SimulatedDisk {
 }
 
 /// Returns all places on a disk that may be corrupted, or `None` if the WAL is already corrupt.
-fn find_damage_sites(
+fn find_corruption_sites(
     copy: DiskState,
     stored_elsewhere: Option<IsStoredElsewhere<'_>>,
-    kind: DamageKind,
-) -> Option<DamageSites> {
-    let mut sites = DamageSites::default();
-    for (name, part) in [("NODE", DamagedPart::Node), ("SHOWN", DamagedPart::Shown)] {
+    kind: CorruptionKind,
+) -> Option<CorruptionSites> {
+    let mut sites = CorruptionSites::default();
+    for (name, part) in [("NODE", CorruptedPart::Node), ("SHOWN", CorruptedPart::Shown)] {
         let length = copy.file_length(name);
         sites.add_site(part, name, 0..length);
     }
     for (name, length) in snapshot_files(&copy) {
-        sites.add_site(DamagedPart::Snapshot, &name, 0..length);
+        sites.add_site(CorruptedPart::Snapshot, &name, 0..length);
     }
     let Ok(found) = inspect(&copy.into_disk(), &mut |_| {}) else { return Some(sites) };
-    if !found.damages.is_empty() {
+    if !found.corruptions.is_empty() {
         return None;
     }
     sites.add_log_sites(&found);
@@ -258,14 +270,14 @@ fn find_damage_sites(
         (Some((first, last)), Some(is_stored_elsewhere)) => is_stored_elsewhere(first, last),
         (Some(_), None) => false,
     };
-    let silent = kind != DamageKind::Rot;
+    let silent = kind != CorruptionKind::Rot;
     let is_needed = !forgettable || sites.truncates_from.is_some() || sites.has_hard_state;
     if (silent && is_needed) || stored_elsewhere.is_none() {
-        sites.places.retain(|site| site.part != DamagedPart::NewestCommit);
+        sites.places.retain(|site| site.part != CorruptedPart::NewestCommit);
     }
     if stored_elsewhere.is_none() {
         // The newest commit may already be corrupt, in which case it looks like unused space.
-        sites.places.retain(|site| site.part != DamagedPart::Unused);
+        sites.places.retain(|site| site.part != CorruptedPart::Unused);
     }
     Some(sites)
 }
@@ -279,11 +291,11 @@ fn snapshot_files(state: &DiskState) -> Vec<(String, u64)> {
     names.map(|name| (name.clone(), state.file_length(name))).collect()
 }
 
-impl DamageSites {
+impl CorruptionSites {
     /// Adds a place that may be corrupted, unless its range is empty.
-    fn add_site(&mut self, part: DamagedPart, file: &str, range: Range<u64>) {
+    fn add_site(&mut self, part: CorruptedPart, file: &str, range: Range<u64>) {
         if !range.is_empty() {
-            self.places.push(DamageSite { part, file: file.to_owned(), range });
+            self.places.push(CorruptionSite { part, file: file.to_owned(), range });
         }
     }
 
@@ -296,17 +308,17 @@ impl DamageSites {
         };
         for segment in &found.segments {
             let file = name(&segment.file);
-            self.add_site(DamagedPart::SegmentHeader, &file, 0..PAGE);
-            self.add_site(DamagedPart::SegmentHeader, &file, PAGE..2 * PAGE);
+            self.add_site(CorruptedPart::SegmentHeader, &file, 0..PAGE);
+            self.add_site(CorruptedPart::SegmentHeader, &file, PAGE..2 * PAGE);
             for block in &segment.blocks {
                 let (begin, end) = (block.offset, block.offset + block.bytes);
                 if block.durable {
                     let body = begin + BLOCK_HEADER_BYTES;
-                    self.add_site(DamagedPart::BlockHeader, &file, begin..body);
-                    self.add_site(DamagedPart::BlockBody, &file, body..end);
+                    self.add_site(CorruptedPart::BlockHeader, &file, begin..body);
+                    self.add_site(CorruptedPart::BlockBody, &file, body..end);
                     continue;
                 }
-                self.add_site(DamagedPart::NewestCommit, &file, begin..end);
+                self.add_site(CorruptedPart::NewestCommit, &file, begin..end);
                 self.has_hard_state |= block.hard_state.is_some();
                 self.truncates_from =
                     self.truncates_from.into_iter().chain(block.truncate_from).min();
@@ -316,12 +328,12 @@ impl DamageSites {
                     self.newest = Some((first, last));
                 }
             }
-            self.add_site(DamagedPart::Unused, &file, segment.bytes_used..segment.bytes);
+            self.add_site(CorruptedPart::Unused, &file, segment.bytes_used..segment.bytes);
         }
         for (path, bytes) in &found.spares {
             let file = name(path);
-            self.add_site(DamagedPart::SegmentHeader, &file, 0..PAGE);
-            self.add_site(DamagedPart::Unused, &file, 2 * PAGE..*bytes);
+            self.add_site(CorruptedPart::SegmentHeader, &file, 0..PAGE);
+            self.add_site(CorruptedPart::Unused, &file, 2 * PAGE..*bytes);
         }
     }
 }
@@ -340,64 +352,64 @@ impl DiskState {
 
     /// Chooses a random place to corrupt. It first chooses a part of the data directory and then a
     /// place within that part, because a uniform choice would almost always hit a WAL block.
-    fn choose_damage_site(
+    fn choose_corruption_site(
         &self,
-        sites: &DamageSites,
-        kind: DamageKind,
+        sites: &CorruptionSites,
+        kind: CorruptionKind,
         random: &mut Random,
-    ) -> Option<DamageSite> {
-        let is_allowed = |site: &&DamageSite| match site.part {
-            DamagedPart::SegmentHeader => !self.damaged_headers.contains(&site.file),
+    ) -> Option<CorruptionSite> {
+        let is_allowed = |site: &&CorruptionSite| match site.part {
+            CorruptedPart::SegmentHeader => !self.corrupt_headers.contains(&site.file),
             // `NODE` has no older version to revert to.
-            DamagedPart::Node => kind != DamageKind::Stale,
+            CorruptedPart::Node => kind != CorruptionKind::Stale,
             _ => true,
         };
-        let mut allowed: Vec<&DamageSite> = sites.places.iter().filter(is_allowed).collect();
-        let mut parts: Vec<DamagedPart> = allowed.iter().map(|site| site.part).collect();
+        let mut allowed: Vec<&CorruptionSite> = sites.places.iter().filter(is_allowed).collect();
+        let mut parts: Vec<CorruptedPart> = allowed.iter().map(|site| site.part).collect();
         parts.sort();
         parts.dedup();
         // A commit is the newest one only briefly, so choose it half of the time when it is
         // available.
         let hits_newest = sites.newest.is_some()
-            && parts.contains(&DamagedPart::NewestCommit)
+            && parts.contains(&CorruptedPart::NewestCommit)
             && random.below(2) == 0;
         let mut draw = || choose(random, &parts).copied();
         let mut part = draw()?;
-        if matches!(part, DamagedPart::Node | DamagedPart::Shown) {
+        if matches!(part, CorruptedPart::Node | CorruptedPart::Shown) {
             // Corruption of the WAL is more interesting, so draw a second time.
             part = draw()?;
         }
         if hits_newest {
-            part = DamagedPart::NewestCommit;
+            part = CorruptedPart::NewestCommit;
         }
         allowed.retain(|site| site.part == part);
         choose(random, &allowed).map(|site| (*site).clone())
     }
 
     /// Corrupts one place on the disk, and returns a description of the corruption.
-    fn apply_damage(
+    fn apply_corruption(
         &mut self,
-        kind: DamageKind,
-        site: &DamageSite,
-        sites: &DamageSites,
+        kind: CorruptionKind,
+        site: &CorruptionSite,
+        sites: &CorruptionSites,
         random: &mut Random,
-    ) -> Option<DamageRecord> {
+    ) -> Option<CorruptionRecord> {
         let id = *self.durable_names.get(&site.file)?;
         // Blocks end in padding that is never read, so half of the time aim at the first 256 bytes.
         let span = [256, u64::MAX][random.below(2) as usize];
         let span = span.min(site.range.end - site.range.start);
         let offset = site.range.start + random.below(span);
         let file = self.files.get_mut(&id)?;
-        let mut damaged_pages = vec![(offset / PAGE) as usize];
-        if kind == DamageKind::Stale {
-            let number = damaged_pages[0];
+        let mut corrupt_pages = vec![(offset / PAGE) as usize];
+        if kind == CorruptionKind::Stale {
+            let number = corrupt_pages[0];
             let older = file.random_older_version(number, random)?;
             file.durable.replace_page(number, older);
         } else {
-            if site.part == DamagedPart::SegmentHeader && random.below(3) == 0 {
-                damaged_pages = vec![0, 1];
+            if site.part == CorruptedPart::SegmentHeader && random.below(3) == 0 {
+                corrupt_pages = vec![0, 1];
             }
-            for number in &damaged_pages {
+            for number in &corrupt_pages {
                 let at = number * PAGE_BYTES + (offset % PAGE) as usize;
                 let mut byte = [0];
                 file.durable.read(&mut byte, at);
@@ -407,18 +419,18 @@ impl DiskState {
         }
         // If the page stays in the cache, reads do not see the corruption yet.
         if random.below(2) == 0 {
-            for number in damaged_pages {
+            for number in corrupt_pages {
                 file.evict_page(number);
             }
         }
-        if site.part == DamagedPart::SegmentHeader {
-            self.damaged_headers.insert(site.file.clone());
+        if site.part == CorruptedPart::SegmentHeader {
+            self.corrupt_headers.insert(site.file.clone());
         }
         let first = sites.newest.map_or(sites.last_index.next(), |(first, _)| first);
         let first = sites.truncates_from.map_or(first, |from| from.min(first));
-        let forgets = (site.part == DamagedPart::NewestCommit).then_some(first);
+        let forgets = (site.part == CorruptedPart::NewestCommit).then_some(first);
         let (part, file) = (site.part, site.file.clone());
-        Some(DamageRecord { kind, part, file, offset, missed: None, forgets })
+        Some(CorruptionRecord { kind, part, file, offset, missed: None, forgets })
     }
 
     /// Writes to a file of the simulated disk. A fault may misdirect the write.
@@ -428,7 +440,7 @@ impl DiskState {
             && let Some(name) = self.file_name_of(id).cloned()
         {
             // The segment is being reused, which rewrites both copies of its header.
-            self.damaged_headers.remove(&name);
+            self.corrupt_headers.remove(&name);
         }
         let file = self.files.entry(id).or_default();
         file.write(offset, bytes.clone(), &mut self.random);
@@ -453,19 +465,20 @@ impl DiskState {
         let zeros = bytes.iter().all(|byte| *byte == 0);
         // A state machine's own database is responsible for detecting its own corruption, so its
         // writes are left alone.
-        if zeros || name.starts_with(DATABASE) || is_header && self.damaged_headers.contains(&name)
+        if zeros || name.starts_with(DATABASE) || is_header && self.corrupt_headers.contains(&name)
         {
             return false;
         }
         // Choose a target that does not overlap the pages that the write was meant for.
-        let sites = find_damage_sites(self.durable_copy(), None, DamageKind::Misdirected);
+        let sites = find_corruption_sites(self.durable_copy(), None, CorruptionKind::Misdirected);
         let Some(mut sites) = sites else { return false };
         let meant = offset / PAGE..(offset + bytes.len() as u64).div_ceil(PAGE);
         sites.places.retain(|site| {
             let pages = site.range.start / PAGE..site.range.end.div_ceil(PAGE);
             site.file != name || pages.end <= meant.start || meant.end <= pages.start
         });
-        let Some(site) = self.choose_damage_site(&sites, DamageKind::Misdirected, random) else {
+        let Some(site) = self.choose_corruption_site(&sites, CorruptionKind::Misdirected, random)
+        else {
             return false;
         };
         let Some(victim) = self.durable_names.get(&site.file).copied() else { return false };
@@ -475,7 +488,7 @@ impl DiskState {
             file.drop_last_write();
         }
         if is_header {
-            self.damaged_headers.insert(name.clone());
+            self.corrupt_headers.insert(name.clone());
         }
         let pages = site.range.start / PAGE..site.range.end.div_ceil(PAGE);
         let page = pages.start + random.below(pages.end - pages.start);
@@ -491,8 +504,8 @@ impl DiskState {
                 }
             }
         }
-        if site.part == DamagedPart::SegmentHeader {
-            self.damaged_headers.insert(site.file.clone());
+        if site.part == CorruptedPart::SegmentHeader {
+            self.corrupt_headers.insert(site.file.clone());
         }
         if evicted && let Some(file) = self.files.get_mut(&id) {
             file.durable.extend_to(file.cache.length());
@@ -500,8 +513,8 @@ impl DiskState {
                 file.evict_page(number as usize);
             }
         }
-        self.misdirected = Some(DamageRecord {
-            kind: DamageKind::Misdirected,
+        self.misdirected = Some(CorruptionRecord {
+            kind: CorruptionKind::Misdirected,
             part: site.part,
             file: site.file,
             offset: at,

@@ -101,7 +101,7 @@ pub enum Expected {
 
 enum Copy {
     Zero,
-    Damaged,
+    Corrupt,
     Valid { order: u64, number: u32, bytes: u64 },
 }
 
@@ -144,7 +144,7 @@ fn copy_at(segment: &[u8], at: usize) -> Copy {
     let crc = crc32c::crc32c_append(crc32c::crc32c(&page[..12]), &page[16..]);
     let crc = crc32c::crc32c_append(crc, &(at as u64).to_le_bytes());
     if !page.starts_with(b"RAFTSLOT") || u32_at(page, 12) != crc {
-        return Copy::Damaged;
+        return Copy::Corrupt;
     }
     Copy::Valid { order: u64_at(page, 64), number: u32_at(page, 88), bytes: u64_at(page, 80) }
 }
@@ -263,8 +263,8 @@ impl Layout {
             return refused;
         }
         for segment in &self.chain[..self.chain.len() - 1] {
-            let damaged = |block: &&Block| !self.is_whole(image, segment, block);
-            if let Some(block) = segment.blocks[..segment.counted].iter().find(damaged) {
+            let corrupt = |block: &&Block| !self.is_whole(image, segment, block);
+            if let Some(block) = segment.blocks[..segment.counted].iter().find(corrupt) {
                 return self.refused_block(image, segment, block);
             }
         }
@@ -323,7 +323,7 @@ impl Layout {
                 }
                 (_, Copy::Valid { order, number, bytes })
                 | (Copy::Valid { order, number, bytes }, _) => (order, number, bytes),
-                (_, Copy::Damaged) => return Some(refused(vec![name.clone()])),
+                (_, Copy::Corrupt) => return Some(refused(vec![name.clone()])),
                 (_, Copy::Zero) => continue,
             };
             let (order, number, size) = winner;
@@ -340,8 +340,8 @@ impl Layout {
     fn judge_tail(&self, image: &MemDisk) -> Expected {
         let segment = self.newest();
         let bytes = image.contents(&segment.name).unwrap();
-        let damaged = |block: &Block| !self.is_whole(image, segment, block);
-        let cut = segment.blocks.iter().position(damaged).unwrap_or(segment.blocks.len());
+        let corrupt = |block: &Block| !self.is_whole(image, segment, block);
+        let cut = segment.blocks.iter().position(corrupt).unwrap_or(segment.blocks.len());
         let legible =
             || segment.blocks[cut..].iter().filter(|block| self.is_legible(image, segment, block));
         if let Some(block) = segment.blocks.get(cut) {

@@ -76,7 +76,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "our bug",
         caught_by: "contradiction",
         edits: &[Edit {
-            file: "raftwright-core/src/rules/damage.rs",
+            file: "raftwright-core/src/rules/corruption.rs",
             find: "self.outputs.push(Output::Contradicted { at });",
             replace: "if !MUTATED { self.outputs.push(Output::Contradicted { at }); }",
         }],
@@ -117,9 +117,9 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "repair",
         edits: &[Edit {
             file: "raftwright-server/src/server/joining.rs",
-            find: "joining.damage = Some(damage);",
-            replace: "let me = damage.me.clone();
-        joining.damage = Some(damage);
+            find: "joining.corruption = Some(corruption);",
+            replace: "let me = corruption.me.clone();
+        joining.corruption = Some(corruption);
         if MUTATED {
             joining.become_member(me.cluster, NodeId(me.id.0 + 1000), me.initial_members, me.lineage);
         }",

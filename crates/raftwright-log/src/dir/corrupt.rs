@@ -12,7 +12,7 @@ use super::layout::GUARD_NAME;
 use super::node_file::{MemberIdentity, NodeFile, NodeState};
 use super::{DataDir, NODE_NAME, write_node};
 use crate::disk::{Disk, write_file};
-use crate::error::{OpenError, damage_error, io_error};
+use crate::error::{OpenError, corruption_error, io_error};
 use crate::format::segment::WAL_DIR;
 use crate::snapshot::SNAPSHOT_DIR;
 
@@ -60,7 +60,7 @@ impl DataDir {
 
     /// Returns the number of completed repairs whose corrupt files are still kept in the directory.
     pub fn repairs(&self) -> io::Result<usize> {
-        let mut copies = damaged_copies(&*self.disk)?;
+        let mut copies = corrupt_copies(&*self.disk)?;
         if let NodeState::Member(me) = &self.node.state {
             copies.retain(|copy| *copy != copy_name(me.id));
         }
@@ -71,17 +71,17 @@ impl DataDir {
 /// Returns an error if a repair of member `id` was interrupted while it moved files aside. The
 /// remaining files could otherwise be mistaken for a complete but shorter log.
 pub(crate) fn refuse_interrupted_repair(disk: &dyn Disk, id: NodeId) -> Result<(), OpenError> {
-    let copies = damaged_copies(disk).map_err(io_error(disk, ".", "list"))?;
+    let copies = corrupt_copies(disk).map_err(io_error(disk, ".", "list"))?;
     let copy = copy_name(id);
     if copies.contains(&copy) {
         let what = format!("a repair started moving the log to {copy} and has not finished");
-        return Err(damage_error(disk, WAL_DIR, what));
+        return Err(corruption_error(disk, WAL_DIR, what));
     }
     Ok(())
 }
 
 /// Returns the names of the directories to which repairs have moved corrupt files.
-pub(super) fn damaged_copies(disk: &dyn Disk) -> io::Result<Vec<String>> {
+pub(super) fn corrupt_copies(disk: &dyn Disk) -> io::Result<Vec<String>> {
     let mut names = disk.list(".")?;
     names.retain(|name| name.starts_with(PREFIX));
     Ok(names)

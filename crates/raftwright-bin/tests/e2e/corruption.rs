@@ -4,7 +4,7 @@
 use std::fs;
 use std::io::read_to_string;
 
-use raftwright_testkit::e2e::damage::Block;
+use raftwright_testkit::e2e::corruption::Block;
 use raftwright_testkit::e2e::health::{get, metric};
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::logins::post;
@@ -212,7 +212,7 @@ fn a_corrupt_member_keeps_its_files_until_the_other_members_have_a_quorum() {
     let mut three = Three::after_a_write_to_two();
     let block = three.block(BAD, "first");
     block.flip();
-    let damaged = fs::read(&block.file).expect("a segment");
+    let corrupt = fs::read(&block.file).expect("a segment");
     three.restart(BAD, "modify its files until a leader repairs it");
     three.restart(BEHIND, "listening at");
     three.wait_for_answer(BEHIND, "why", &format!("{} has corrupt data", three.address(BAD)));
@@ -228,7 +228,7 @@ fn a_corrupt_member_keeps_its_files_until_the_other_members_have_a_quorum() {
         let Ended { out, err, .. } = run(&three.cluster.test_dir, status);
         assert!(out.contains("corrupt at byte") && !out.contains("no response"), "{out}{err}");
     }
-    assert!(fs::read(&block.file).expect("a segment") == damaged);
+    assert!(fs::read(&block.file).expect("a segment") == corrupt);
 
     three.restart(GOOD, "listening at");
     three.wait_for_repair(BAD, 1);
@@ -269,7 +269,7 @@ fn a_member_exits_after_three_repairs_and_can_be_replaced() {
 }
 
 #[test]
-fn a_leader_that_reads_damage_sends_a_snapshot_and_keeps_serving() {
+fn a_leader_that_reads_corrupt_entries_sends_a_snapshot_and_keeps_serving() {
     let mut three = Three::after_a_write_to_two();
     // After a restart, the leader has to read the entries for the lagging member from disk.
     three.restart(BAD, "listening at");

@@ -9,7 +9,7 @@ use raftwright_log::{
     DataDir, InitialMember, Kind, LockHolder, Log, MemberIdentity, NodeState, OpenError, Options,
     ReadError, Write, encode_entry,
 };
-use raftwright_sim::disk::{DamageKind, DamagedPart, SimulatedDisk};
+use raftwright_sim::disk::{CorruptedPart, CorruptionKind, SimulatedDisk};
 
 fn open(sim_disk: &SimulatedDisk, seed: u64) -> Result<(DataDir, Log), OpenError> {
     let holder = LockHolder { pid: 1, address: ":1".into() };
@@ -84,7 +84,7 @@ fn verdict(sim_disk: &SimulatedDisk, last: u64, forgets: Option<Index>) -> &'sta
     sim_disk.cut_power();
     let (_dir, log) = match open(sim_disk, 99) {
         Ok(opened) => opened,
-        Err(OpenError::Damaged { file, .. }) => {
+        Err(OpenError::Corrupt { file, .. }) => {
             assert!(file.starts_with("/simulated"));
             return "refused";
         }
@@ -108,64 +108,65 @@ fn verdict(sim_disk: &SimulatedDisk, last: u64, forgets: Option<Index>) -> &'sta
 }
 
 #[test]
-fn damaged_or_outdated_data_is_refused_or_harmless() {
-    let mut seen = BTreeMap::<(DamageKind, DamagedPart), BTreeMap<&str, u32>>::new();
+fn corrupt_or_outdated_data_is_refused_or_harmless() {
+    let mut seen = BTreeMap::<(CorruptionKind, CorruptedPart), BTreeMap<&str, u32>>::new();
     for seed in 0..600 {
         let (sim_disk, last) = used(seed);
-        let kind = if seed % 2 == 0 { DamageKind::Rot } else { DamageKind::Stale };
+        let kind = if seed % 2 == 0 { CorruptionKind::Rot } else { CorruptionKind::Stale };
         let Some(record) =
-            sim_disk.damage_random_place(kind, Some(&|_, _| true), &mut Random::new(seed))
+            sim_disk.corrupt_random_place(kind, Some(&|_, _| true), &mut Random::new(seed))
         else {
             continue;
         };
         let verdict = verdict(&sim_disk, last, record.forgets);
-        assert!(verdict != "forgotten" || record.part == DamagedPart::NewestCommit, "{record}");
+        assert!(verdict != "forgotten" || record.part == CorruptedPart::NewestCommit, "{record}");
         *seen.entry((kind, record.part)).or_default().entry(verdict).or_default() += 1;
     }
     let verdicts = |kind, part| seen[&(kind, part)].keys().copied().collect::<Vec<_>>();
-    for kind in [DamageKind::Rot, DamageKind::Stale] {
-        assert_eq!(verdicts(kind, DamagedPart::BlockHeader), ["refused"]);
-        assert!(verdicts(kind, DamagedPart::NewestCommit).contains(&"forgotten"));
-        assert!(verdicts(kind, DamagedPart::BlockBody).contains(&"refused"));
+    for kind in [CorruptionKind::Rot, CorruptionKind::Stale] {
+        assert_eq!(verdicts(kind, CorruptedPart::BlockHeader), ["refused"]);
+        assert!(verdicts(kind, CorruptedPart::NewestCommit).contains(&"forgotten"));
+        assert!(verdicts(kind, CorruptedPart::BlockBody).contains(&"refused"));
     }
     assert_eq!(
-        verdicts(DamageKind::Rot, DamagedPart::SegmentHeader),
+        verdicts(CorruptionKind::Rot, CorruptedPart::SegmentHeader),
         ["refused", "whole"],
         "both copies, or one"
     );
     assert_eq!(
-        verdicts(DamageKind::Stale, DamagedPart::SegmentHeader),
+        verdicts(CorruptionKind::Stale, CorruptedPart::SegmentHeader),
         ["whole"],
         "only the other copy is new"
     );
-    assert_eq!(verdicts(DamageKind::Rot, DamagedPart::Node), ["refused"]);
-    assert_eq!(verdicts(DamageKind::Rot, DamagedPart::Unused), ["whole"]);
+    assert_eq!(verdicts(CorruptionKind::Rot, CorruptedPart::Node), ["refused"]);
+    assert_eq!(verdicts(CorruptionKind::Rot, CorruptedPart::Unused), ["whole"]);
 }
 
 #[test]
 fn the_newest_commit_does_not_vanish_if_a_quorum_needs_it() {
-    let mut damaged = 0;
+    let mut corrupt = 0;
     for seed in (0..300).filter(|seed: &u64| !seed.is_multiple_of(3)) {
         let (sim_disk, _) = used(seed);
-        let record = sim_disk.damage_random_place(
-            DamageKind::Stale,
+        let record = sim_disk.corrupt_random_place(
+            CorruptionKind::Stale,
             Some(&|_, _| false),
             &mut Random::new(seed),
         );
-        damaged += u32::from(record.is_some());
-        assert_ne!(record.map(|record| record.part), Some(DamagedPart::NewestCommit));
+        corrupt += u32::from(record.is_some());
+        assert_ne!(record.map(|record| record.part), Some(CorruptedPart::NewestCommit));
     }
-    assert!(damaged > 100, "only {damaged} disks were damaged");
+    assert!(corrupt > 100, "only {corrupt} disks were damaged");
 }
 
 #[test]
-fn damaged_entries_are_never_returned_by_a_read() {
-    let mut verdicts = BTreeMap::<DamageKind, [u32; 2]>::new();
+fn corrupt_entries_are_never_returned_by_a_read() {
+    let mut verdicts = BTreeMap::<CorruptionKind, [u32; 2]>::new();
     for seed in 0..900 {
         let (sim_disk, mut last) = used(seed);
         let (_dir, mut log) = open(&sim_disk, 99).expect("an undamaged disk");
-        let kind = [DamageKind::Rot, DamageKind::Stale, DamageKind::Misdirected][seed as usize % 3];
-        let record = sim_disk.damage_random_place(kind, None, &mut Random::new(seed));
+        let kind = [CorruptionKind::Rot, CorruptionKind::Stale, CorruptionKind::Misdirected]
+            [seed as usize % 3];
+        let record = sim_disk.corrupt_random_place(kind, None, &mut Random::new(seed));
         last += 1;
         log.writer.write(&[entry(last)]).unwrap();
         if record.or(sim_disk.take_misdirected_write()).is_none() {
@@ -194,8 +195,8 @@ fn a_misdirected_write_is_detected_after_the_next_write() {
     for seed in 0..200 {
         let (sim_disk, mut last) = used(seed);
         let (_dir, mut log) = open(&sim_disk, 50).unwrap();
-        let record = sim_disk.damage_random_place(
-            DamageKind::Misdirected,
+        let record = sim_disk.corrupt_random_place(
+            CorruptionKind::Misdirected,
             Some(&|_, _| true),
             &mut Random::new(seed),
         );

@@ -25,13 +25,13 @@ use raftwright_log::{Chunk, Log, OpenError, ReadError};
 use super::disks::position_of;
 use super::log_matching::digest_of;
 use super::{CheckResult, Checkers};
-use crate::disk::{DamageKind, DamageRecord, DamagedPart, STATE_FILE, SimulatedDisk};
+use crate::disk::{CorruptedPart, CorruptionKind, CorruptionRecord, STATE_FILE, SimulatedDisk};
 use crate::host::address;
 use crate::probes::Probe;
 
 /// Checks that a server with a corrupt disk detects the corruption and serves no incorrect data.
 #[derive(Debug, Default)]
-pub(super) struct DamageChecker {
+pub(super) struct CorruptionChecker {
     /// Hosts whose last startup was not recorded in the identity file `NODE`. Without that record,
     /// the server cannot detect that the segment created by that startup is missing.
     uncounted: BTreeSet<usize>,
@@ -39,7 +39,7 @@ pub(super) struct DamageChecker {
     ambiguous_tail: BTreeSet<usize>,
     /// Hosts on which a crash has left a sector of the log half written.
     half_written: BTreeSet<usize>,
-    hosts: BTreeMap<usize, DiskDamage>,
+    hosts: BTreeMap<usize, DiskCorruption>,
     /// Whether the key-value stores keep their data in files rather than in memory. A member then
     /// keeps only its newest snapshot.
     pub(super) keeps_one_snapshot: bool,
@@ -47,32 +47,32 @@ pub(super) struct DamageChecker {
 
 /// The corruption on one host's disk, and what its server has detected so far.
 #[derive(Debug, Default)]
-struct DiskDamage {
-    records: Vec<DamageRecord>,
+struct DiskCorruption {
+    records: Vec<CorruptionRecord>,
     /// Length of `records` when the current process started.
     old: usize,
     /// If the newest commit is corrupt, the first entry that may be lost and the kind of
     /// corruption.
-    forgets: Option<(Index, DamageKind)>,
-    has_found_damage: bool,
+    forgets: Option<(Index, CorruptionKind)>,
+    has_found_corruption: bool,
     /// Whether the simulator corrupted the entries that the current startup copied to a new
     /// segment, before that startup finished.
-    is_start_damaged: bool,
+    is_start_corrupt: bool,
     /// Whether the server stays down because it cannot be repaired automatically.
     refuses: bool,
 }
 
-impl DiskDamage {
+impl DiskCorruption {
     /// Returns `true` if a file with a matching name was corrupted, or was the intended target of a
     /// misdirected write.
     fn has_file(&self, is_named: impl Fn(&str) -> bool) -> bool {
-        self.records.iter().any(|DamageRecord { file, missed, .. }| {
+        self.records.iter().any(|CorruptionRecord { file, missed, .. }| {
             is_named(file) || missed.as_ref().is_some_and(|(file, _)| is_named(file))
         })
     }
 }
 
-impl DamageChecker {
+impl CorruptionChecker {
     /// Records a member's startup, and whether the startup was recorded in `NODE`.
     pub(super) fn member_started(&mut self, host: usize, is_counted: bool) {
         if is_counted {
@@ -85,39 +85,39 @@ impl DamageChecker {
     /// Records that a new process starts to use the disk, so that new corruption can be
     /// distinguished from corruption that existed before.
     pub(super) fn process_started(&mut self, host: usize) {
-        if let Some(damage) = self.hosts.get_mut(&host) {
-            damage.old = damage.records.len();
+        if let Some(corruption) = self.hosts.get_mut(&host) {
+            corruption.old = corruption.records.len();
         }
     }
 
     /// Returns `true` if a snapshot on the disk was corrupted, and nothing has been corrupted since
     /// the process started.
-    pub(super) fn has_only_old_snapshot_damage(&self, host: usize) -> bool {
-        let of_snapshot = |record: &DamageRecord| record.part == DamagedPart::Snapshot;
-        let is_old = |damage: &&DiskDamage| damage.old == damage.records.len();
-        let damage = self.hosts.get(&host).filter(is_old);
-        damage.is_some_and(|damage| damage.records.iter().any(of_snapshot))
+    pub(super) fn has_only_old_snapshot_corruption(&self, host: usize) -> bool {
+        let of_snapshot = |record: &CorruptionRecord| record.part == CorruptedPart::Snapshot;
+        let is_old = |corruption: &&DiskCorruption| corruption.old == corruption.records.len();
+        let corruption = self.hosts.get(&host).filter(is_old);
+        corruption.is_some_and(|corruption| corruption.records.iter().any(of_snapshot))
     }
 
     /// Records that a block after the corrupt commit is durable. From now on, the server may no
     /// longer drop that commit's entries.
     pub(super) fn newest_commit_proven(&mut self, host: usize) {
-        if let Some(damage) = self.hosts.get_mut(&host) {
-            damage.forgets = None;
+        if let Some(corruption) = self.hosts.get_mut(&host) {
+            corruption.forgets = None;
         }
     }
 
     /// Returns `true` if a host's disk was ever corrupted.
-    pub(super) fn is_damaged(&self, host: usize) -> bool {
+    pub(super) fn is_corrupt(&self, host: usize) -> bool {
         self.hosts.contains_key(&host)
     }
 
     /// Returns `true` if a file of a host's store was ever corrupted, including while the file was
     /// being received or copied.
-    pub(super) fn has_damaged_state_file(&self, host: usize) -> bool {
+    pub(super) fn has_corrupt_state_file(&self, host: usize) -> bool {
         self.hosts
             .get(&host)
-            .is_some_and(|damage| damage.has_file(|name| name.contains(STATE_FILE)))
+            .is_some_and(|corruption| corruption.has_file(|name| name.contains(STATE_FILE)))
     }
 
     /// Returns the first entry that a host may lose because its newest commit was corrupted.
@@ -133,12 +133,12 @@ impl DamageChecker {
         error: &OpenError,
     ) -> CheckResult<Option<Probe>> {
         let (file, reason) = match error {
-            OpenError::Damaged { file, .. } if file.ends_with("NODE") => {
+            OpenError::Corrupt { file, .. } if file.ends_with("NODE") => {
                 (file, Some(Probe::RefusedIdentity))
             }
             // It is possible that every retained snapshot includes entries of the corrupt newest
             // commit. Once the log has dropped those entries, no snapshot matches the log.
-            OpenError::Damaged { what, .. }
+            OpenError::Corrupt { what, .. }
                 if self
                     .first_forgettable_entry(host)
                     .is_some_and(|first| all_snapshots_reach(what, first))
@@ -146,12 +146,12 @@ impl DamageChecker {
             {
                 return probe_for_refusal(host, what);
             }
-            OpenError::Damaged { what, .. }
+            OpenError::Corrupt { what, .. }
                 if self.half_written.contains(&host) && what.contains("both copies of a vote") =>
             {
                 return probe_for_refusal(host, what);
             }
-            OpenError::Damaged { file, what, .. } => (file, probe_for_refusal(host, what)?),
+            OpenError::Corrupt { file, what, .. } => (file, probe_for_refusal(host, what)?),
             OpenError::OtherIdentity { file, .. } => (file, Some(Probe::RefusedSegmentOfAnother)),
             other => return Err(format!("host {host} cannot start: {other}")),
         };
@@ -159,35 +159,35 @@ impl DamageChecker {
         Ok(reason)
     }
 
-    fn damage_found(&mut self, host: usize) {
-        let damage = self.hosts.entry(host).or_default();
-        damage.has_found_damage = true;
+    fn corruption_found(&mut self, host: usize) {
+        let corruption = self.hosts.entry(host).or_default();
+        corruption.has_found_corruption = true;
     }
 
-    pub(super) fn start_damaged(&mut self, host: usize) {
-        self.hosts.entry(host).or_default().is_start_damaged = true;
+    pub(super) fn start_corrupted(&mut self, host: usize) {
+        self.hosts.entry(host).or_default().is_start_corrupt = true;
     }
 
     /// Checks that a corruption error names a file that was really corrupted. If a whole segment
     /// appears to be missing, the error names the WAL directory instead.
     fn check_named_file(&self, host: usize, file: &Path) -> CheckResult {
-        let Some(damage) = self.hosts.get(&host) else {
+        let Some(corruption) = self.hosts.get(&host) else {
             return Err(format!("host {host} rejected its disk, but no corruption was injected"));
         };
         // A new `NODE` is written under a temporary name first.
-        let moved = file.ends_with("NODE") && damage.has_file(|name| name.starts_with("NODE"));
+        let moved = file.ends_with("NODE") && corruption.has_file(|name| name.starts_with("NODE"));
         // A snapshot may have been written or received under a temporary name. If the log starts
         // after the newest remaining snapshot, the error names the snapshot directory.
         let at_snapshots = file.components().any(|part| part.as_os_str() == "snap");
-        if at_snapshots && damage.has_file(|name| name.starts_with("snap/")) {
+        if at_snapshots && corruption.has_file(|name| name.starts_with("snap/")) {
             return Ok(());
         }
-        if moved || file.ends_with("wal") || damage.has_file(|name| file.ends_with(name)) {
+        if moved || file.ends_with("wal") || corruption.has_file(|name| file.ends_with(name)) {
             return Ok(());
         }
         Err(format!(
             "host {host} blamed a file that was not corrupted (injected: {:?})",
-            damage.records
+            corruption.records
         ))
     }
 
@@ -200,7 +200,7 @@ impl DamageChecker {
         log: &Log,
     ) -> CheckResult {
         match self.hosts.get(&host) {
-            Some(DiskDamage { forgets: Some((_, DamageKind::Rot)), .. })
+            Some(DiskCorruption { forgets: Some((_, CorruptionKind::Rot)), .. })
                 if log.recovered.lost_through < Some(promised) =>
             {
                 Err(format!("host {host} lost durable entries, but does not know it"))
@@ -212,7 +212,7 @@ impl DamageChecker {
     /// Returns `true` if a server may print lines again because `SHOWN`, the file that records how
     /// far it has printed, was corrupted.
     pub(super) fn may_repeat_lines(&self, host: usize) -> bool {
-        self.hosts.get(&host).is_some_and(|damage| damage.has_file(|name| name == "SHOWN"))
+        self.hosts.get(&host).is_some_and(|corruption| corruption.has_file(|name| name == "SHOWN"))
     }
 }
 
@@ -220,10 +220,10 @@ impl Checkers {
     /// Records that a server is about to open its log.
     pub(crate) fn log_opens(&mut self, host: usize, disk: &SimulatedDisk) {
         if !disk.can_tell_torn_writes() {
-            self.damage.ambiguous_tail.insert(host);
+            self.corruption.ambiguous_tail.insert(host);
         }
         if disk.has_half_written_sector() {
-            self.damage.half_written.insert(host);
+            self.corruption.half_written.insert(host);
         }
     }
 
@@ -232,7 +232,7 @@ impl Checkers {
     pub(crate) fn log_opened(&mut self, host: usize, log: &Log) {
         let Some(lost) = log.recovered.lost_through else { return };
         self.probe(Probe::EntriesLost);
-        if !self.damage.is_damaged(host) && !self.damage.ambiguous_tail.contains(&host) {
+        if !self.corruption.is_corrupt(host) && !self.corruption.ambiguous_tail.contains(&host) {
             self.fail(
                 "torn writes",
                 format!("host {host} reported lost entries up to {lost}, but its disk is intact"),
@@ -256,78 +256,81 @@ impl Checkers {
     }
 
     /// Returns `true` if the simulator has ever corrupted a host's disk.
-    pub(crate) fn is_damaged(&self, host: usize) -> bool {
-        self.damage.is_damaged(host)
+    pub(crate) fn is_corrupt(&self, host: usize) -> bool {
+        self.corruption.is_corrupt(host)
     }
 
     /// Returns `true` if a server has ever stopped serving because it detected corruption.
-    pub(crate) fn has_found_damage(&self, host: usize) -> bool {
-        self.damage.hosts.get(&host).is_some_and(|damage| damage.has_found_damage)
+    pub(crate) fn has_found_corruption(&self, host: usize) -> bool {
+        self.corruption.hosts.get(&host).is_some_and(|corruption| corruption.has_found_corruption)
     }
 
     /// Records that a server stays down because it cannot be repaired automatically.
     pub(crate) fn stays_down(&mut self, host: usize) {
-        self.damage.hosts.entry(host).or_default().refuses = true;
+        self.corruption.hosts.entry(host).or_default().refuses = true;
     }
 
     /// Returns `true` if the entries that a host copied during its startup were corrupted before
     /// that startup finished, and clears that flag.
-    pub(crate) fn take_damaged_start(&mut self, host: usize) -> bool {
-        self.damage.hosts.get_mut(&host).is_some_and(|it| std::mem::take(&mut it.is_start_damaged))
+    pub(crate) fn take_corrupt_start(&mut self, host: usize) -> bool {
+        self.corruption
+            .hosts
+            .get_mut(&host)
+            .is_some_and(|it| std::mem::take(&mut it.is_start_corrupt))
     }
 
     /// Records that a server's log has written a block that proves all earlier blocks durable.
     pub(crate) fn log_attested(&mut self, host: usize) {
-        self.damage.newest_commit_proven(host);
+        self.corruption.newest_commit_proven(host);
     }
 
     /// Records corruption that the simulator injected into a server's disk. Returns a description
     /// for the trace.
-    pub(crate) fn disk_damaged(&mut self, host: usize, record: DamageRecord) -> String {
+    pub(crate) fn disk_corrupted(&mut self, host: usize, record: CorruptionRecord) -> String {
         self.probe(match record.kind {
-            DamageKind::Rot => Probe::BitTurned,
-            DamageKind::Stale => Probe::PageStale,
-            DamageKind::Misdirected => Probe::WriteAstray,
-            DamageKind::Gone => Probe::SegmentGone,
-            DamageKind::Replaced => Probe::SegmentReplaced,
+            CorruptionKind::Rot => Probe::BitTurned,
+            CorruptionKind::Stale => Probe::PageStale,
+            CorruptionKind::Misdirected => Probe::WriteAstray,
+            CorruptionKind::Gone => Probe::SegmentGone,
+            CorruptionKind::Replaced => Probe::SegmentReplaced,
         });
         self.probe(match record.part {
-            DamagedPart::BlockBody => Probe::BodyDamaged,
-            DamagedPart::BlockHeader => Probe::HeaderDamaged,
-            DamagedPart::SegmentHeader => Probe::SegmentDamaged,
-            DamagedPart::Unused => Probe::UnusedDamaged,
-            DamagedPart::NewestCommit => Probe::NewestDamaged,
-            DamagedPart::Node => Probe::NodeDamaged,
-            DamagedPart::Shown => Probe::MarkDamaged,
-            DamagedPart::WholeSegment => Probe::WholeSegmentDamaged,
-            DamagedPart::Snapshot => Probe::SnapshotDamaged,
+            CorruptedPart::BlockBody => Probe::BodyCorrupted,
+            CorruptedPart::BlockHeader => Probe::HeaderCorrupted,
+            CorruptedPart::SegmentHeader => Probe::SegmentCorrupted,
+            CorruptedPart::Unused => Probe::UnusedCorrupted,
+            CorruptedPart::NewestCommit => Probe::NewestCorrupted,
+            CorruptedPart::Node => Probe::NodeCorrupted,
+            CorruptedPart::Shown => Probe::MarkCorrupted,
+            CorruptedPart::WholeSegment => Probe::WholeSegmentCorrupted,
+            CorruptedPart::Snapshot => Probe::SnapshotCorrupt,
         });
         let text = format!("{}: {record}", address(host));
-        let damage = self.damage.hosts.entry(host).or_default();
-        damage.forgets = record.forgets.map(|from| (from, record.kind)).or(damage.forgets);
-        damage.records.push(record);
+        let corruption = self.corruption.hosts.entry(host).or_default();
+        corruption.forgets = record.forgets.map(|from| (from, record.kind)).or(corruption.forgets);
+        corruption.records.push(record);
         text
     }
 
     /// Checks a server that detects corruption at startup.
-    pub(crate) fn check_found_damage(&mut self, host: usize, error: &OpenError) {
-        match self.damage.check_open_error(host, error) {
+    pub(crate) fn check_found_corruption(&mut self, host: usize, error: &OpenError) {
+        match self.corruption.check_open_error(host, error) {
             Ok(Some(probe)) => self.probe(probe),
             Ok(None) => {}
             Err(what) => self.fail("recovery", what),
         }
-        self.damage.damage_found(host);
+        self.corruption.corruption_found(host);
     }
 
     /// Checks that injected corruption explains why a server cannot read entries from its log.
     pub(crate) fn check_read_error(&mut self, host: usize, error: &ReadError) {
         self.probe(Probe::RefusedRead);
         let checked = match error {
-            ReadError::Corrupt { file, .. } => self.damage.check_named_file(host, file),
+            ReadError::Corrupt { file, .. } => self.corruption.check_named_file(host, file),
             _ => Err(format!("host {host} cannot read its log")),
         };
         self.record_result("damage", checked.map_err(|why| format!("{why}: {error}")));
-        self.damage.damage_found(host);
+        self.corruption.corruption_found(host);
     }
 
     /// Returns `true` if a server was a member at any time.
@@ -337,20 +340,23 @@ impl Checkers {
 
     /// Returns `true` if a server might not detect further corruption, because the data that would
     /// reveal it may already be missing.
-    pub(crate) fn may_hide_damage(&self, host: usize) -> bool {
-        self.damage.is_damaged(host) || self.damage.uncounted.contains(&host)
+    pub(crate) fn may_hide_corruption(&self, host: usize) -> bool {
+        self.corruption.is_corrupt(host) || self.corruption.uncounted.contains(&host)
     }
 
     /// Returns `true` if a whole WAL segment of a server was removed or replaced. The server can
     /// detect that only from its other segments.
-    pub(crate) fn has_damaged_segment(&self, host: usize) -> bool {
-        let is_whole = |record: &DamageRecord| record.part == DamagedPart::WholeSegment;
-        self.damage.hosts.get(&host).is_some_and(|damage| damage.records.iter().any(is_whole))
+    pub(crate) fn has_corrupt_segment(&self, host: usize) -> bool {
+        let is_whole = |record: &CorruptionRecord| record.part == CorruptedPart::WholeSegment;
+        self.corruption
+            .hosts
+            .get(&host)
+            .is_some_and(|corruption| corruption.records.iter().any(is_whole))
     }
 
     /// Returns `true` if a server stays down because of its corrupt disk.
     pub(crate) fn is_down(&self, host: usize) -> bool {
-        self.damage.hosts.get(&host).is_some_and(|damage| damage.refuses)
+        self.corruption.hosts.get(&host).is_some_and(|corruption| corruption.refuses)
     }
 
     /// Returns the host that runs a member, if the member ever started.
@@ -378,7 +384,7 @@ impl Checkers {
     /// Returns `true` if the newest commit on a server's disk was corrupted, and no later block
     /// proves that the commit was durable.
     pub(crate) fn may_forget_newest_commit(&self, host: usize) -> bool {
-        self.damage.first_forgettable_entry(host).is_some()
+        self.corruption.first_forgettable_entry(host).is_some()
     }
 
     /// Records that a client's write was rejected because the disk is full.

@@ -22,13 +22,13 @@ use crate::plan::Storage;
 /// The set of hosts whose disks the simulator may corrupt, chosen so that enough intact copies of
 /// all data remain.
 #[derive(Clone, Debug, Default)]
-pub struct DamagePlan {
+pub struct CorruptionPlan {
     hosts: BTreeSet<usize>,
     initial_members: usize,
     storage: Storage,
 }
 
-impl DamagePlan {
+impl CorruptionPlan {
     /// Draws the hosts whose disks may be corrupted. With [`Storage::Exceeded`], that is every
     /// host. Otherwise, half of the runs have no such hosts.
     #[must_use]
@@ -39,19 +39,19 @@ impl DamagePlan {
         random: &mut Random,
     ) -> Self {
         let count = initial_members + joiners;
-        let mut damage_plan = Self { hosts: BTreeSet::new(), initial_members, storage };
+        let mut corruption_plan = Self { hosts: BTreeSet::new(), initial_members, storage };
         if storage == Storage::Exceeded {
-            damage_plan.hosts.extend(0..count);
+            corruption_plan.hosts.extend(0..count);
         } else if random.below(2) == 0 {
             for _ in 0..count {
                 let host = random.below(count as u64) as usize;
-                damage_plan.hosts.insert(host);
-                if !damage_plan.leaves_intact_majority() {
-                    damage_plan.hosts.remove(&host);
+                corruption_plan.hosts.insert(host);
+                if !corruption_plan.leaves_intact_majority() {
+                    corruption_plan.hosts.remove(&host);
                 }
             }
         }
-        damage_plan
+        corruption_plan
     }
 
     /// Returns the hosts whose disks may be corrupted.
@@ -70,7 +70,7 @@ impl DamagePlan {
 
     /// Returns `true` if the initial members outside the plan outnumber the hosts in the plan.
     fn leaves_intact_majority(&self) -> bool {
-        let damaged = self.hosts.iter().filter(|host| **host < self.initial_members).count();
-        self.initial_members - damaged > self.hosts.len()
+        let corrupt = self.hosts.iter().filter(|host| **host < self.initial_members).count();
+        self.initial_members - corrupt > self.hosts.len()
     }
 }

@@ -8,17 +8,17 @@
 use raftwright_core::Random;
 
 use super::file::File;
-use super::{DamageKind, DamageRecord, DamagedPart, DiskState, SimulatedDisk, lock};
+use super::{CorruptedPart, CorruptionKind, CorruptionRecord, DiskState, SimulatedDisk, lock};
 use crate::world::random::choose;
 
 impl SimulatedDisk {
     /// Removes a random WAL segment file. Returns `None` if no segment has been used yet.
-    pub fn remove_random_segment(&self, random: &mut Random) -> Option<DamageRecord> {
+    pub fn remove_random_segment(&self, random: &mut Random) -> Option<CorruptionRecord> {
         let mut state = lock(&self.0);
         let file = state.choose_used_segment(random)?;
         state.names.remove(&file);
         state.durable_names.remove(&file);
-        Some(whole_segment_damage(DamageKind::Gone, file))
+        Some(whole_segment_corruption(CorruptionKind::Gone, file))
     }
 
     /// Replaces a random WAL segment file with one from the disk `other`. Returns `None` if either
@@ -27,7 +27,7 @@ impl SimulatedDisk {
         &self,
         other: &Self,
         random: &mut Random,
-    ) -> Option<DamageRecord> {
+    ) -> Option<CorruptionRecord> {
         let of_other = lock(&other.0).copy_random_segment(random)?;
         let newest = self.newest_segment_header();
         let mut state = lock(&self.0);
@@ -44,7 +44,7 @@ impl SimulatedDisk {
         state.files.insert(number, of_other);
         state.names.insert(name.clone(), number);
         state.durable_names.insert(name.clone(), number);
-        Some(whole_segment_damage(DamageKind::Replaced, name))
+        Some(whole_segment_corruption(CorruptionKind::Replaced, name))
     }
 }
 
@@ -95,7 +95,7 @@ fn is_file_of(file: &File, header: &[u8]) -> bool {
 }
 
 /// Creates the record of a log segment that was removed or replaced as a whole.
-const fn whole_segment_damage(kind: DamageKind, file: String) -> DamageRecord {
-    let part = DamagedPart::WholeSegment;
-    DamageRecord { kind, part, file, offset: 0, missed: None, forgets: None }
+const fn whole_segment_corruption(kind: CorruptionKind, file: String) -> CorruptionRecord {
+    let part = CorruptedPart::WholeSegment;
+    CorruptionRecord { kind, part, file, offset: 0, missed: None, forgets: None }
 }
