@@ -65,8 +65,8 @@ pub struct Raft {
     /// Peers that violated the protocol. Their messages are ignored until they reconnect.
     pub(crate) quarantined: BTreeSet<NodeId>,
     pub(crate) election: ElectionTimer,
-    /// See [`Self::lost_through`].
-    pub(crate) lost_through: Option<LogId>,
+    /// See [`Self::last_lost_id`].
+    pub(crate) last_lost_id: Option<LogId>,
     /// Set after this member stepped down during a leadership transfer. If it has not learned who
     /// the new leader is by this time, it reports the transfer as ended without a known successor.
     pub(crate) successor_by: Option<Time>,
@@ -112,7 +112,7 @@ impl Raft {
             rooms: BTreeMap::new(),
             quarantined: BTreeSet::new(),
             election: ElectionTimer::default(),
-            lost_through: recovered.lost_through,
+            last_lost_id: recovered.last_lost_id,
             successor_by: None,
             removed: None,
             log_reads: 0,

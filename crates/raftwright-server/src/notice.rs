@@ -90,7 +90,7 @@ pub enum Notice {
         "this member has stopped serving because its state hash at index {at} differs from the \
          majority's; copy its data directory if you want to investigate, then resync the member"
     )]
-    Outvoted {
+    HashMismatch {
         /// The log index at which the hashes were compared.
         at: Index,
         /// Address of this member.

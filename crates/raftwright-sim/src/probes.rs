@@ -174,14 +174,14 @@ probes! {
     SnapshotUseless "snapshot useless" "a received snapshot was corrupt or incomplete",
     SnapshotTaken "snapshot taken" "a server wrote a durable snapshot",
     StateHashed "state hashed" "a member hashed its state for comparison with the other members",
-    Outvoted "member outvoted" "a member learned that its state hash differs from the majority's",
-    LeaderOutvoted "leader outvoted"
+    HashMismatch "member outvoted" "a member learned that its state hash differs from the majority's",
+    LeaderHashMismatch "leader outvoted"
         "the leader learned that its state hash differs from the majority's",
-    OutvotedRestarts "outvoted member restarts"
+    MismatchedMemberRestarts "outvoted member restarts"
         "a member with a state hash mismatch restarted before it was resynced",
-    OutvotedResynced "outvoted member resynced"
+    MismatchedMemberResynced "outvoted member resynced"
         "a member with a state hash mismatch was resynced from the leader's snapshot",
-    OutvotedNeeded "outvoted member needed"
+    MismatchedMemberNeeded "outvoted member needed"
         "a state hash mismatch could not be fixed, because the other members had no quorum",
     StatesUndecided "states differ undecided"
         "no state hash had a majority, and all members reported the mismatch",

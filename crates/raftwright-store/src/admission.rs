@@ -54,7 +54,7 @@ const LEASE_BYTES: u64 = 88;
 /// The part of the store that a command grows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Area {
-    TextLog,
+    MessageLog,
     Map,
 }
 
@@ -71,7 +71,7 @@ impl Area {
     /// Determines the area from the first byte of an encoded command.
     fn of(command: &Bytes) -> Result<Self, NotAdmitted> {
         match command.first().copied() {
-            Some(MESSAGE_FORMAT) => Ok(Self::TextLog),
+            Some(MESSAGE_FORMAT) => Ok(Self::MessageLog),
             Some(TXN_FORMAT | OVERLAPPING_TXN_FORMAT | LEASE_FORMAT | TIMER_FORMAT) => {
                 Ok(Self::Map)
             }
@@ -82,7 +82,7 @@ impl Area {
     /// Returns the maximum number of bytes that commands of this encoded size can add to the area.
     const fn growth(self, encoded_bytes: u64) -> u64 {
         match self {
-            Self::TextLog => encoded_bytes,
+            Self::MessageLog => encoded_bytes,
             Self::Map => encoded_bytes.saturating_mul(GROWTH),
         }
     }
@@ -97,7 +97,7 @@ impl Quota {
     /// Returns the name of the limited part, for error messages.
     fn label(self) -> &'static str {
         match self.what {
-            status::TEXT_LOG => "message log",
+            status::MESSAGE_LOG => "message log",
             status::MAP => "key-value store",
             status::MEMORY => "memory for messages and leases",
             other => other,
@@ -141,7 +141,8 @@ impl Admission for Store {
             bytes: 8 * self.fences.0.len() as u64,
             bytes_max: 8 * ALARMS_MAX as u64,
         };
-        let mut quotas = vec![self.text_log_quota(), self.map_quota(history), self.history_quota()];
+        let mut quotas =
+            vec![self.message_log_quota(), self.map_quota(history), self.history_quota()];
         quotas.extend(self.memory_quota());
         if fences.bytes > 0 {
             quotas.push(fences);
@@ -271,9 +272,9 @@ impl Store {
         )))
     }
 
-    const fn text_log_quota(&self) -> Quota {
+    const fn message_log_quota(&self) -> Quota {
         let bytes = self.messages.stored_bytes();
-        Quota { what: status::TEXT_LOG, bytes, bytes_max: self.limits.text_bytes_max }
+        Quota { what: status::MESSAGE_LOG, bytes, bytes_max: self.limits.text_bytes_max }
     }
 
     /// Returns the number of bytes that count toward the quota of the key-value store.
@@ -293,7 +294,7 @@ impl Store {
     /// their keys), or `None` if there is no memory limit.
     fn memory_quota(&self) -> Option<Quota> {
         let lease_bytes = self.lease_count() as u64 * LEASE_BYTES + self.map.leases.key_bytes();
-        let bytes = self.text_log_quota().bytes + lease_bytes;
+        let bytes = self.message_log_quota().bytes + lease_bytes;
         Some(Quota { what: status::MEMORY, bytes, bytes_max: self.limits.memory_bytes_max? })
     }
 
@@ -303,10 +304,10 @@ impl Store {
         if area == Area::Map {
             return self.map_quota(history_bytes);
         }
-        let text_log = self.text_log_quota();
+        let message_log = self.message_log_quota();
         match self.memory_quota() {
-            Some(memory) if memory.room() < text_log.room() => memory,
-            _ => text_log,
+            Some(memory) if memory.room() < message_log.room() => memory,
+            _ => message_log,
         }
     }
 

@@ -5,7 +5,7 @@
 
 use raftwright_server::Usage;
 
-pub(crate) const TEXT_LOG: &str = "text log";
+pub(crate) const MESSAGE_LOG: &str = "text log";
 pub(crate) const MAP: &str = "map";
 pub(crate) const HISTORY: &str = "history";
 pub(crate) const MEMORY: &str = "memory";
@@ -21,7 +21,7 @@ pub struct StoreStatus {
     /// Total size of the keys, values, leases and history, and the quota for that total.
     pub map: Usage,
     /// Size of the message log in bytes.
-    pub text_log_bytes: u64,
+    pub message_log_bytes: u64,
     /// Whether the store rejects writes because a fence is set.
     pub is_fenced: bool,
     /// Whether a client has set a `NOSPACE` alarm.
@@ -36,7 +36,7 @@ impl StoreStatus {
         let row = |name| rows.iter().find(|row| row.what == name);
         Some(Self {
             map: row(MAP)?.clone(),
-            text_log_bytes: row(TEXT_LOG)?.bytes,
+            message_log_bytes: row(MESSAGE_LOG)?.bytes,
             is_fenced: row(FENCES).is_some(),
             has_alarm: row(ALARMS).is_some(),
         })

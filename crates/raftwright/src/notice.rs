@@ -55,7 +55,7 @@ pub(crate) fn emit(notice: &Notice) {
         Notice::Diverged { remedy: Remedy { server, replaces, contact }, .. } => {
             error!(target: "raft", remedy = "replace_member", server, replaces, contact, "{text}");
         }
-        Notice::Outvoted { address, .. } => {
+        Notice::HashMismatch { address, .. } => {
             error!(target: "raft", remedy = "resync", server = address, "{text}")
         }
         Notice::NoSpace { .. } | Notice::Corrupt(_) | Notice::LostEntries(_) => {

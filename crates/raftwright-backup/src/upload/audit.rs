@@ -301,7 +301,7 @@ impl<M: Member> Upload<'_, M> {
     fn is_checkpoint_urgent(&self, checkpoints: &Checkpoints) -> bool {
         let view = self.view();
         let limit = self.settings.checkpoint_bytes.max(checkpoints.newer_bytes / LOG_SHARE);
-        checkpoints.older_index < view.outvoted_at
+        checkpoints.older_index < view.hash_mismatch_at
             || checkpoints.newer_index < view.membership_at
             || (self.log_bytes.get() >= limit && view.last_change > checkpoints.newer_index)
     }
@@ -309,6 +309,6 @@ impl<M: Member> Upload<'_, M> {
     /// Returns `true` if a checkpoint may contain a wrong state, because the members' state hashes
     /// have differed since. A new checkpoint must not reuse its files.
     pub(super) fn is_in_doubt(&self, checkpoint: &Manifest) -> bool {
-        checkpoint.last_index() < self.view().outvoted_at
+        checkpoint.last_index() < self.view().hash_mismatch_at
     }
 }

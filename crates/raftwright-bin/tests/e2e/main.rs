@@ -49,6 +49,7 @@ mod lost_files;
 mod map;
 mod member;
 mod membership;
+mod message_log;
 mod mistakes;
 mod on_disk;
 mod peer_urls;
@@ -70,7 +71,6 @@ mod stopping;
 mod survivor;
 #[cfg(target_os = "linux")]
 mod systemd;
-mod text_log;
 mod top;
 mod upgrade;
 mod users;

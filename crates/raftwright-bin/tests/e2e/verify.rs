@@ -51,7 +51,7 @@ fn run_until(test_dir: &TestDir, line: &str, is_awaited: impl Fn(&Ended) -> bool
 }
 
 #[test]
-fn the_state_of_an_outvoted_leader_is_replaced_in_the_backup() {
+fn the_state_of_a_leader_with_a_hash_mismatch_is_replaced_in_the_backup() {
     let (test_dir, ports) = (TestDir::new(), free_ports::<3>());
     let addresses = ports.map(|port| format!(":{port}").parse::<Address>().expect("an address"));
     let target =
@@ -88,7 +88,7 @@ fn the_state_of_an_outvoted_leader_is_replaced_in_the_backup() {
 }
 
 #[test]
-fn verify_status_and_why_name_an_outvoted_member_and_its_remedy() {
+fn verify_status_and_why_report_a_hash_mismatch_and_its_remedy() {
     let (test_dir, ports) = (TestDir::new(), free_ports::<3>());
     let addresses = ports.map(|port| format!(":{port}").parse::<Address>().expect("an address"));
     let nodes = [(0, 7), (1, 7), (2, 8)].map(|(member, number): (usize, u64)| {

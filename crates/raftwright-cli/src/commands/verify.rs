@@ -35,8 +35,8 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
 fn find_problem(result: &Verification, endpoints: &str, route: &Route) -> Option<Problem> {
     let with = |verdict| result.members.iter().filter(move |member| member.verdict == verdict);
     let names = |verdict| with(verdict).map(|it| &*it.address).collect::<Vec<_>>().join(", ");
-    let (what, hint) = if let Some(first) = with(Verdict::Outvoted).next() {
-        let names = names(Verdict::Outvoted);
+    let (what, hint) = if let Some(first) = with(Verdict::HashMismatch).next() {
+        let names = names(Verdict::HashMismatch);
         let what = format!("{names} stopped serving: state hash differs from the majority's");
         (what, resync_command(&first.address, endpoints, route))
     } else if with(Verdict::Differs).next().is_some() {

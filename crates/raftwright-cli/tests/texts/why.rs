@@ -437,10 +437,10 @@ fn clusters_with_refused_requests() -> Vec<(&'static str, Heard)> {
     ]
 }
 
-fn clusters_with_an_outvoted_member() -> Vec<(&'static str, Heard)> {
+fn clusters_with_a_hash_mismatch() -> Vec<(&'static str, Heard)> {
     // The diverged member has the longest log, but must not be recommended for recovery.
-    let mut outvoted = leaderless(3);
-    let status = &mut outvoted.status;
+    let mut mismatched = leaderless(3);
+    let status = &mut mismatched.status;
     (status.role, status.last_log_id) = (ServerRole::Follower, LogId::new(13, 7));
     (status.diverged_at, status.state_differs_at) = (Some(Index(11)), Some(Index(11)));
     let stats = (*status.stats).clone();
@@ -450,10 +450,10 @@ fn clusters_with_an_outvoted_member() -> Vec<(&'static str, Heard)> {
     let mut follower = diagnosis(2);
     follower.status.durable_index = Index(20_000);
     vec![
-        ("one is outvoted", vec![answer(leader), answer(follower), answer(outvoted.clone())]),
+        ("one is outvoted", vec![answer(leader), answer(follower), answer(mismatched.clone())]),
         (
             "one is outvoted, one is stopped",
-            vec![answer(leaderless(1)), silent(2), answer(outvoted)],
+            vec![answer(leaderless(1)), silent(2), answer(mismatched)],
         ),
     ]
 }
@@ -532,7 +532,7 @@ fn all_test_clusters() -> Vec<(&'static str, Heard)> {
         clusters_with_idle_faults(),
         clusters_with_membership_changes(),
         clusters_with_refused_requests(),
-        clusters_with_an_outvoted_member(),
+        clusters_with_a_hash_mismatch(),
         clusters_with_copies(),
         clusters_that_meet_another(),
     ]

@@ -58,8 +58,8 @@ pub struct Recovered {
     /// of the log.
     pub memberships: Vec<(Index, Arc<Membership>)>,
     /// If disk corruption destroyed entries that this member may have acknowledged, the last entry
-    /// that the log may have contained. See [`crate::Raft::lost_through`].
-    pub lost_through: Option<LogId>,
+    /// that the log may have contained. See [`crate::Raft::last_lost_id`].
+    pub last_lost_id: Option<LogId>,
 }
 
 impl Config {

@@ -71,7 +71,7 @@ pub enum Input {
     /// wide margin. Pass this input before the overdue [`Self::Timer`].
     Resumed,
     /// An operator accepts that the entries which this member lost to disk corruption are gone. See
-    /// [`crate::Raft::lost_through`].
+    /// [`crate::Raft::last_lost_id`].
     AcceptLoss,
     /// A connection with `peer` was established or closed.
     ///

@@ -32,21 +32,21 @@ impl Raft {
     /// whose log reaches this entry. When the value changes to `None`, the caller must store that
     /// with the next [`Output::Persist`].
     #[must_use]
-    pub const fn lost_through(&self) -> Option<LogId> {
-        self.lost_through
+    pub const fn last_lost_id(&self) -> Option<LogId> {
+        self.last_lost_id
     }
 
     /// Returns a rejection if a candidate whose log ends at `candidate` may lack an entry that this
     /// member has lost.
     pub(crate) fn refusal_for_lost_entries(&self, candidate: LogId) -> Option<VoteRefusal> {
-        let lost = self.lost_through.filter(|lost| candidate < *lost)?;
+        let lost = self.last_lost_id.filter(|lost| candidate < *lost)?;
         // If the extent of the loss is unknown, `lost.index` is only a large upper bound. Operators
         // read the reported index, so cap it just past the candidate's log.
         let index = lost.index.min(candidate.index.next());
         Some(VoteRefusal::LogBehind { last_log_id: LogId { index, ..lost } })
     }
 
-    /// Lowers `lost_through` to the leader's commit index, if the entry at that index is from the
+    /// Lowers `last_lost_id` to the leader's commit index, if the entry at that index is from the
     /// leader's own term.
     ///
     /// Only committed entries need protection, and no lost entry above that index can be committed
@@ -54,26 +54,26 @@ impl Raft {
     /// beyond the index. The current leader counts only acknowledgments from the current connection
     /// (rule R13), which was opened after the loss.
     pub(crate) fn limit_loss_to(&mut self, leader_commit: Index) {
-        let Some(lost) = self.lost_through else { return };
+        let Some(lost) = self.last_lost_id else { return };
         if self.log.term_at(leader_commit) == Ok(self.term()) {
-            self.lost_through = Some(lost.min(LogId { term: self.term(), index: leader_commit }));
+            self.last_lost_id = Some(lost.min(LogId { term: self.term(), index: leader_commit }));
         }
     }
 
-    /// Clears `lost_through` once the durable log is at least as up to date as the log was before
+    /// Clears `last_lost_id` once the durable log is at least as up to date as the log was before
     /// the loss.
     pub(crate) fn end_loss_if_caught_up(&mut self) {
-        let Some(lost) = self.lost_through else { return };
+        let Some(lost) = self.last_lost_id else { return };
         let index = self.durable_index();
         if self.log.term_at(index).is_ok_and(|term| LogId { term, index } >= lost) {
             self.end_loss();
         }
     }
 
-    /// Clears `lost_through`, so that this member votes and starts elections based on its actual
+    /// Clears `last_lost_id`, so that this member votes and starts elections based on its actual
     /// log.
     pub(crate) fn end_loss(&mut self) {
-        if self.lost_through.take().is_some() {
+        if self.last_lost_id.take().is_some() {
             // Force a disk write. In an idle cluster, nothing else would store the change.
             self.pending_writes.record_hard_state_change();
         }

@@ -140,7 +140,7 @@ impl Raft {
             .pending_writes
             .oldest_write_time()
             .is_some_and(|since| self.now - since > self.config.election_timeout);
-        voter && !disk_hangs && self.removed.is_none() && self.lost_through.is_none()
+        voter && !disk_hangs && self.removed.is_none() && self.last_lost_id.is_none()
     }
 
     /// Returns `true` if this member alone is a quorum, as in a cluster of one.

@@ -72,7 +72,7 @@ impl Hash for Raft {
             rooms,
             quarantined,
             election,
-            lost_through,
+            last_lost_id,
             successor_by,
             removed,
             log_reads,
@@ -82,7 +82,7 @@ impl Hash for Raft {
         } = self;
         (id, now, random, hard_state, role, log).hash(hasher);
         (commit_index, apply_through, applied_index, history, pending_writes).hash(hasher);
-        (pending_replies, links, rooms, quarantined, election, lost_through).hash(hasher);
+        (pending_replies, links, rooms, quarantined, election, last_lost_id).hash(hasher);
         (successor_by, removed, log_reads, reads).hash(hasher);
     }
 }
@@ -113,7 +113,7 @@ impl Raft {
             rooms: _,
             quarantined: _,
             election,
-            lost_through: _,
+            last_lost_id: _,
             successor_by,
             removed: _,
             log_reads,
@@ -164,7 +164,7 @@ impl Raft {
             rooms,
             quarantined,
             election,
-            lost_through: _,
+            last_lost_id: _,
             successor_by: _,
             removed: _,
             log_reads: _,

@@ -197,7 +197,7 @@ fn run_member_command(cluster: &mut Cluster, command: &Command) -> Done {
             let term = Term(term.unwrap_or(last));
             node.disk.hard_state = HardState { term, voted_for: vote.map(|id| id.0) };
             node.disk.commit_hint = commit.unwrap_or(0);
-            node.lost_through = lost.map(|at| at.0);
+            node.last_lost_id = lost.map(|at| at.0);
             Ok(())
         }
         Command::Restart(ids) if ids.is_empty() => start_all(cluster),

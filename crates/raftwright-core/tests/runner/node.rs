@@ -68,7 +68,7 @@ pub(crate) struct Node {
     pub(crate) last_write_id: WriteId,
     /// Index of the last log entry that the writes submitted so far leave on disk.
     pub(crate) handed_over: u64,
-    pub(crate) lost_through: Option<LogId>,
+    pub(crate) last_lost_id: Option<LogId>,
     starts: u64,
 }
 
@@ -86,7 +86,7 @@ impl Node {
             leads: false,
             last_write_id: WriteId(0),
             handed_over: 0,
-            lost_through: None,
+            last_lost_id: None,
             starts: 0,
         }
     }
@@ -137,7 +137,7 @@ impl Node {
             term_starts,
             commit_index: Index(self.disk.commit_hint.min(self.disk.log.len() as u64)),
             memberships,
-            lost_through: self.lost_through,
+            last_lost_id: self.last_lost_id,
         }
     }
 

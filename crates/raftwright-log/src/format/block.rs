@@ -70,7 +70,7 @@ impl Flags {
 pub(crate) struct BlockHeader {
     pub(crate) flags: Flags,
     /// `true` while the log has not yet regained the entries up to the segment header's
-    /// `lost_through`.
+    /// `last_lost_id`.
     pub(crate) lacks_entries: bool,
     /// Checksum of the previous block's header.
     pub(crate) chain: u32,

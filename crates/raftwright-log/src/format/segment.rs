@@ -120,8 +120,8 @@ pub(crate) struct SegmentHeader {
     /// The last entry of the log before this segment, as of block `base_block_seq - 1`.
     pub(crate) last: LogId,
     pub(crate) commit_hint: Index,
-    /// See [`crate::RecoveredLog::lost_through`].
-    pub(crate) lost_through: Option<LogId>,
+    /// See [`crate::RecoveredLog::last_lost_id`].
+    pub(crate) last_lost_id: Option<LogId>,
     pub(crate) peers: Vec<PeerBoot>,
 }
 
@@ -185,7 +185,7 @@ impl SegmentHeader {
         le::put_u64(&mut page, 192, self.last.term.0);
         le::put_u64(&mut page, 200, self.commit_hint.0);
         le::put_u64(&mut page, 224, self.first_segment_seq);
-        let lost = self.lost_through.unwrap_or_default();
+        let lost = self.last_lost_id.unwrap_or_default();
         le::put_u64(&mut page, 232, lost.index.0);
         le::put_u64(&mut page, 240, lost.term.0);
         assert!(self.peers.len() <= PEERS_MAX, "too many peers for a segment header");
@@ -201,7 +201,7 @@ impl SegmentHeader {
     /// with each other.
     pub(crate) fn has_valid_numbers(&self) -> bool {
         let counts = [self.segment_seq, self.base_block_seq, self.synced_seq, self.boot.epoch];
-        let lost = self.lost_through.unwrap_or_default();
+        let lost = self.last_lost_id.unwrap_or_default();
         let terms =
             [self.hard_state.term, self.start.term, self.last.term, lost.term].map(|term| term.0);
         let indexes = [self.start.index, self.last.index, lost.index].map(|index| index.0);
@@ -255,7 +255,7 @@ impl SegmentHeader {
             start: LogId::new(at(168), at(176)),
             last: LogId::new(at(184), at(192)),
             commit_hint: Index(at(200)),
-            lost_through: (at(232) > 0).then(|| LogId::new(at(232), at(240))),
+            last_lost_id: (at(232) > 0).then(|| LogId::new(at(232), at(240))),
             peers: decode_peers(table),
         }))
     }
@@ -301,7 +301,7 @@ pub(crate) mod tests {
             incarnation: 2,
             segment_seq: 3,
             salt: 4,
-            lost_through: Some(LogId::new(30, 2)),
+            last_lost_id: Some(LogId::new(30, 2)),
             segment_bytes: 65536,
             number: 5,
             recycled: true,

@@ -104,7 +104,7 @@ pub struct RecoveredLog {
     /// Set if this or an earlier startup truncated entries that may have been acknowledged. The
     /// value is an upper bound for the last of those entries. It stays set until a write has
     /// [`crate::Write::is_log_complete`].
-    pub lost_through: Option<LogId>,
+    pub last_lost_id: Option<LogId>,
     /// The index at which this log diverged from the leader's, if it did. See
     /// [`crate::DataDir::record_divergence`].
     pub diverged_at: Option<Index>,

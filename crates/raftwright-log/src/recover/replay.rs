@@ -189,7 +189,7 @@ impl Replay {
             peers: state.peers.clone(),
             boot,
             is_tail_cut: self.cut.is_some(),
-            lost_through: state.lost_through,
+            last_lost_id: state.last_lost_id,
             notes: notes.clone(),
             ..RecoveredLog::default()
         }
@@ -236,7 +236,7 @@ impl Replay {
         self.observe_hard_state(header.hard_state, header.synced_seq);
         self.state.observe_commit(header.commit_hint);
         self.state.peers.clone_from(&header.peers);
-        self.state.lost_through = header.lost_through;
+        self.state.last_lost_id = header.last_lost_id;
         Ok(())
     }
 
@@ -298,7 +298,7 @@ impl Replay {
 
         self.state.observe_commit(header.commit_hint);
         if !header.lacks_entries {
-            self.state.lost_through = None;
+            self.state.last_lost_id = None;
         }
         self.last_seq = header.block_seq;
         self.chain = block.crc;
@@ -375,7 +375,7 @@ impl Replay {
             }
         };
         let lost = lost.filter(|lost| lost.term.0 > 0 && *lost > self.state.last());
-        self.state.lost_through = self.state.lost_through.max(lost);
+        self.state.last_lost_id = self.state.last_lost_id.max(lost);
 
         if lost.is_some() || flaw.ambiguous || later.resumes_at.is_some() {
             let (file, what) = (scan.path.clone(), flaw.what);

@@ -222,7 +222,7 @@ impl StartupState {
             start: state.start(),
             last: handover.last,
             commit_hint: handover.commit_hint,
-            lost_through: state.lost_through,
+            last_lost_id: state.last_lost_id,
             peers: state.peers.clone(),
         }
     }
@@ -250,7 +250,7 @@ impl StartupState {
             copy.synced_seq = handover.end_seq;
             // The new segment header records which entries are lost. A copied block must not clear
             // that record when it is replayed.
-            copy.lacks_entries = header.lost_through.is_some();
+            copy.lacks_entries = header.last_lost_id.is_some();
             let mut pages = Vec::new();
             let crc = copy.encode_block(&[body], cursor, &mut pages);
             segment

@@ -60,7 +60,7 @@ pub struct Write {
     /// The last known boots of all peers, if any of them changed.
     pub peers: Option<Vec<PeerBoot>>,
     /// `true` if the member is not missing any entries that it may have acknowledged. This clears
-    /// [`crate::RecoveredLog::lost_through`].
+    /// [`crate::RecoveredLog::last_lost_id`].
     pub is_log_complete: bool,
 }
 
@@ -151,7 +151,7 @@ impl LogWriter {
     pub fn write(&mut self, writes: &[Write]) -> Result<Index, WriteError> {
         self.check_not_failed()?;
         if writes.iter().any(|write| write.is_log_complete) {
-            self.state.lost_through = None;
+            self.state.last_lost_id = None;
         }
 
         let (segment_bytes, room) = (self.segment.file.bytes, self.segment.room());
@@ -335,7 +335,7 @@ impl LogWriter {
             start: self.state.start(),
             last: self.state.last(),
             commit_hint: self.state.commit_hint,
-            lost_through: self.state.lost_through,
+            last_lost_id: self.state.last_lost_id,
             peers: self.state.peers.clone(),
         };
         spare.repair_header()?;
@@ -440,7 +440,7 @@ impl BlockDraft {
     fn header(&self, writer: &LogWriter, synced_seq: u64) -> BlockHeader {
         BlockHeader {
             flags: self.flags,
-            lacks_entries: writer.state.lost_through.is_some(),
+            lacks_entries: writer.state.last_lost_id.is_some(),
             chain: writer.chain,
             segment_seq: writer.segment.segment_seq,
             salt: writer.segment.salt,

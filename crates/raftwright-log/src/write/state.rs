@@ -19,8 +19,8 @@ pub(crate) struct LogState {
     /// Lower bound of the commit index.
     pub(crate) commit_hint: Index,
     pub(crate) peers: Vec<PeerBoot>,
-    /// See [`crate::RecoveredLog::lost_through`].
-    pub(crate) lost_through: Option<LogId>,
+    /// See [`crate::RecoveredLog::last_lost_id`].
+    pub(crate) last_lost_id: Option<LogId>,
 }
 
 impl LogState {

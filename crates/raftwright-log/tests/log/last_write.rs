@@ -65,7 +65,7 @@ fn start(disk: &MemDisk) -> RecoveredLog {
 }
 
 fn has_or_misses_last_entry(log: &RecoveredLog) -> bool {
-    log.last_index == LAST.index || log.lost_through >= Some(LAST)
+    log.last_index == LAST.index || log.last_lost_id >= Some(LAST)
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn no_torn_write_counts_as_a_loss() {
                     }
                 }
             });
-            assert_eq!(start(&disk).lost_through, None, "{is_reused} {missing:08b}");
+            assert_eq!(start(&disk).last_lost_id, None, "{is_reused} {missing:08b}");
         }
     }
 }
@@ -116,7 +116,7 @@ fn lost_entries_are_remembered_across_restarts_until_the_log_is_complete() {
     let disk = Fixture::with_entry(false).changed(|page| page[300] ^= 1);
     for (seed, writes) in [(2, 0), (3, 1), (4, 20), (5, 0)] {
         let (_dir, mut log) = open(&disk, seed).unwrap();
-        assert_eq!(log.recovered.lost_through, Some(LAST));
+        assert_eq!(log.recovered.last_lost_id, Some(LAST));
         for _ in 0..writes {
             log.writer.write(&[vote(seed, None)]).unwrap();
         }
@@ -124,7 +124,7 @@ fn lost_entries_are_remembered_across_restarts_until_the_log_is_complete() {
     let (dir, mut log) = open(&disk, 6).unwrap();
     log.writer.write(&[Write { is_log_complete: true, ..vote(6, None) }]).unwrap();
     drop((dir, log));
-    assert_eq!(start(&disk).lost_through, None);
+    assert_eq!(start(&disk).last_lost_id, None);
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn old_corruption_in_a_reused_segment_is_not_reported_as_lost_entries() {
     drop((dir, log));
     for seed in 2..8 {
         let old = format::segments(&disk).pop().unwrap();
-        assert_eq!(open(&disk, seed).unwrap().1.recovered.lost_through, None);
+        assert_eq!(open(&disk, seed).unwrap().1.recovered.last_lost_id, None);
         let end = format::blocks(&disk.read(&old)).pop().map(|it| it.offset + it.length).unwrap();
         disk.corrupt(&old, |bytes| bytes[end..].fill(0x5a));
     }

@@ -8,7 +8,7 @@
 //! ```text
 //! n1   n2   n3     verdicts
 //! A    A    A      all agree
-//! A    A    B      n1 and n2 agree; n3 is outvoted and stops serving
+//! A    A    B      n1 and n2 agree; n3 differs and stops serving
 //! A    B    none   n1 and n2 differ but keep serving, because no hash has a majority
 //! ```
 
@@ -68,7 +68,9 @@ pub enum Verdict {
     /// Another member has a different hash, and no hash has a majority. The member keeps serving.
     Differs,
     /// A majority of the voters agrees on a different hash. The member stops serving.
-    Outvoted,
+    #[serde(rename = "outvoted")]
+    #[display("outvoted")]
+    HashMismatch,
     /// No other member that runs the same version provided a hash.
     NotCompared,
     /// The member did not provide a hash.
@@ -99,7 +101,7 @@ impl Verification {
             let differs = |other: &StateHash| other.program == own.program && other != own;
             match majority {
                 Some(state) if state == own => Verdict::Agrees,
-                Some(state) if differs(state) => Verdict::Outvoted,
+                Some(state) if differs(state) => Verdict::HashMismatch,
                 _ if states().any(|(_, other)| differs(other)) => Verdict::Differs,
                 _ if holders(own).len() > 1 => Verdict::Agrees,
                 _ => Verdict::NotCompared,

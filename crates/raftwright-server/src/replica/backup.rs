@@ -51,7 +51,7 @@ pub struct BackupView {
     pub revision: u64,
     /// Index of the last entry that reported a state hash mismatch between a member and the
     /// majority. A checkpoint from before this index may contain that member's wrong state.
-    pub outvoted_at: Index,
+    pub hash_mismatch_at: Index,
     /// Index of the last entry that can be read from the log on disk.
     pub durable: Index,
     /// Cluster time in milliseconds.
@@ -137,7 +137,7 @@ impl Replica {
             membership_at: self.machine.final_membership().0,
             digest: self.machine.digest().value,
             revision: self.machine.revision,
-            outvoted_at: self.machine.outvoted_at,
+            hash_mismatch_at: self.machine.hash_mismatch_at,
             durable: self.raft.durable_index(),
             time_ms: self.clock.cluster_time(),
             date_ms: self.clock.date_ms,

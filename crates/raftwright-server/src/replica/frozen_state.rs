@@ -29,8 +29,8 @@ pub struct FrozenState {
     pub(super) position: Snapshot,
     /// Name of the state machine.
     pub(super) state_machine: &'static str,
-    /// The state machine's data. The fields from `sessions` to `outvoted_at` are copied from the
-    /// [`Machine`](super::Machine) fields of the same names.
+    /// The state machine's data. The fields from `sessions` to `hash_mismatch_at` are copied from
+    /// the [`Machine`](super::Machine) fields of the same names.
     pub(super) state: Box<dyn state_machine::Snapshot>,
     #[debug(skip)]
     pub(super) check: Option<SnapshotCheck>,
@@ -45,7 +45,7 @@ pub struct FrozenState {
     pub(super) pending_bump: Option<PendingBump>,
     pub(super) backup: Arc<BackupState>,
     pub(super) changed_at: Index,
-    pub(super) outvoted_at: Index,
+    pub(super) hash_mismatch_at: Index,
     /// Hash of the database commit record from which the cluster was recovered. Set only in the
     /// first snapshot of a recovered cluster.
     pub(crate) supersedes: Option<u64>,
@@ -85,7 +85,7 @@ pub(super) struct ReplicaStateBody {
     #[prost(bytes = "bytes", tag = "21")]
     pub(super) member_data: Bytes,
     #[prost(uint64, tag = "23")]
-    pub(super) outvoted_at: u64,
+    pub(super) hash_mismatch_at: u64,
     /// Absent if the cluster has never had a backup.
     #[prost(message, optional, tag = "24")]
     pub(super) backup: Option<BackupState>,
@@ -171,7 +171,7 @@ impl FrozenState {
             backup: Some(BackupState::clone(&self.backup))
                 .filter(|it| *it != BackupState::default()),
             changed_at: self.changed_at.0,
-            outvoted_at: self.outvoted_at.0,
+            hash_mismatch_at: self.hash_mismatch_at.0,
         }
     }
 }

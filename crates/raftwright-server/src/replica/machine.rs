@@ -101,7 +101,7 @@ pub struct Machine {
     pub(super) backup: Arc<BackupState>,
     /// Index of the last entry that reported a state hash mismatch between a member and the
     /// majority. Backup checkpoints from before this index may contain that member's wrong state.
-    pub(super) outvoted_at: Index,
+    pub(super) hash_mismatch_at: Index,
     /// Version of the state as of the last job. Reads that wait for changes compare against it.
     pub(super) version: u64,
     /// Revision of the state as of the last job.
@@ -159,7 +159,7 @@ impl Machine {
             member_data: Arc::default(),
             pending_bump: None,
             backup: Arc::default(),
-            outvoted_at: Index(0),
+            hash_mismatch_at: Index(0),
             version: 0,
             revision: 0,
             next_wake: None,
@@ -446,7 +446,7 @@ impl Machine {
         self.last_key_bytes = other.last_key_bytes;
         self.pending_bump = other.pending_bump;
         self.backup = Arc::clone(&other.backup);
-        self.outvoted_at = other.outvoted_at;
+        self.hash_mismatch_at = other.hash_mismatch_at;
         self.revision = other.revision;
         self.file_needs.reserved_bytes = other.file_needs.reserved_bytes;
         self.file_needs.reclaimable_bytes = other.file_needs.reclaimable_bytes;
@@ -485,7 +485,7 @@ impl Machine {
             pending_bump: self.pending_bump,
             backup: Arc::clone(&self.backup),
             changed_at: self.changed_at,
-            outvoted_at: self.outvoted_at,
+            hash_mismatch_at: self.hash_mismatch_at,
             users: Arc::clone(&self.users),
             member_data: Arc::clone(&self.member_data),
             supersedes: None,
@@ -611,7 +611,7 @@ impl Machine {
         self.users = Arc::new(Users::new(users));
         self.pending_bump = own.awaits_bump.then_some(PendingBump { fixed: own.bump });
         self.backup = Arc::new(own.backup.unwrap_or_default());
-        self.outvoted_at = Index(own.outvoted_at);
+        self.hash_mismatch_at = Index(own.hash_mismatch_at);
         self.member_data = Arc::new(member_data);
         self.base = Some(Snapshot { at, membership_index, membership: Arc::new(membership) });
         Ok(())
@@ -783,8 +783,8 @@ impl Machine {
     /// Applies the result of a state hash comparison. The replica acts on the returned result after
     /// the job.
     fn apply_verification(&mut self, index: Index, result: Box<Verification>) -> Answer {
-        if result.members.iter().any(|member| member.verdict == Verdict::Outvoted) {
-            self.outvoted_at = index;
+        if result.members.iter().any(|member| member.verdict == Verdict::HashMismatch) {
+            self.hash_mismatch_at = index;
         }
         Answer::Verified(result)
     }

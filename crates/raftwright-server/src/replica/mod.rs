@@ -145,7 +145,7 @@ pub use replay::Replay;
 pub(crate) use report::known_members;
 pub use slow_query::{SlowAnswer, SlowQuery};
 pub use snapshots::{Compaction, SnapshotLimits};
-pub(crate) use start::outvoted_at;
+pub(crate) use start::hash_mismatch_at;
 pub use start::{Unusable, initial_membership, read_shown_mark, recovered};
 
 /// One member's replica, which connects the Raft core to the log, the client sessions and the state
@@ -302,7 +302,7 @@ impl Replica {
         }
 
         if let Some((write_id, mut write)) = self.log.take_write(&self.raft) {
-            write.is_log_complete = self.raft.lost_through().is_none();
+            write.is_log_complete = self.raft.last_lost_id().is_none();
             self.space.add_submitted_write(write_id, &write.entries);
             self.ready.write = Some((write_id, write));
         }

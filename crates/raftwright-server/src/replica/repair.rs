@@ -54,7 +54,7 @@ impl Replica {
 
     /// Returns the range of entries that this member may have acknowledged but has lost, if any.
     pub(crate) fn lost_entries(&self) -> Option<LostEntries> {
-        let lost = self.raft.lost_through()?;
+        let lost = self.raft.last_lost_id()?;
         let own = self.raft.last_log_id();
         // If the lost entries are from a later term, they may have replaced any uncommitted entry
         // of this log.
@@ -65,7 +65,7 @@ impl Replica {
 
     /// Handles an operator's request to continue without the lost entries.
     pub(super) fn accept_loss(&mut self, now: Time, origin: Origin) -> Result<(), Reason> {
-        if self.raft.leader().is_some() && self.raft.lost_through().is_some() {
+        if self.raft.leader().is_some() && self.raft.last_lost_id().is_some() {
             let why = "no need to accept the loss: the leader will resend the lost entries".into();
             return Err(Reason::Invalid(why));
         }

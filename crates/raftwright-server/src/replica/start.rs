@@ -172,7 +172,7 @@ pub fn recovered(
         term_starts: log.term_starts.clone(),
         commit_index: log.commit_hint.min(log.last_index),
         memberships,
-        lost_through: log.lost_through,
+        last_lost_id: log.last_lost_id,
     })
 }
 
@@ -182,13 +182,13 @@ pub fn recovered(
 /// Only result entries after `applied` are considered. A member stops at such an entry, so a state
 /// beyond it must come from a resync. A result counts even if its entry is not known to be
 /// committed, because the compared states were committed.
-pub(crate) fn outvoted_at(id: NodeId, log: &RecoveredLog, applied: Index) -> Option<Index> {
+pub(crate) fn hash_mismatch_at(id: NodeId, log: &RecoveredLog, applied: Index) -> Option<Index> {
     log.verifications.iter().filter(|(at, _)| *at > applied).find_map(|(_, payload)| {
         let Ok(Payload::Verification(result)) = Payload::decode(Kind::VERIFICATION, payload) else {
             return None;
         };
         let own = result.members.iter().find(|member| member.id == id)?;
-        (own.verdict == Verdict::Outvoted).then_some(result.index)
+        (own.verdict == Verdict::HashMismatch).then_some(result.index)
     })
 }
 

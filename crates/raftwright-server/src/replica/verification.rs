@@ -370,7 +370,7 @@ impl Verifier {
                 self.differs_at = Some(index);
                 cx.ready.divergence = Some(Divergence::Undecided(index));
             }
-            Some(Verdict::Outvoted) => return Some(Divergence::State(index)),
+            Some(Verdict::HashMismatch) => return Some(Divergence::State(index)),
             _ => {}
         }
         None

@@ -62,7 +62,7 @@ impl LoadError {
         match self {
             Self::Snapshot(SnapshotError::Corrupt { .. }) => true,
             Self::Mismatch(Mismatch::Ahead(..) | Mismatch::OtherHistory(_)) => {
-                log.lost_through.is_some()
+                log.last_lost_id.is_some()
             }
             _ => false,
         }

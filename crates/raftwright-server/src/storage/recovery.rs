@@ -33,7 +33,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::cluster_id::cluster_id;
 use crate::notice::Notice;
-use crate::replica::{Halt, Machine, initial_membership, outvoted_at};
+use crate::replica::{Halt, Machine, hash_mismatch_at, initial_membership};
 use crate::state_machine::Output;
 use crate::storage::database::{LoadError, load};
 use crate::storage::snapshots::write;
@@ -273,13 +273,13 @@ pub fn apply_whole_log(
         error => RecoveryError::Database(error),
     })?;
 
-    if let Some(at) = outvoted_at(inspection.identity.id, &inspection.log, machine.applied()) {
+    if let Some(at) = hash_mismatch_at(inspection.identity.id, &inspection.log, machine.applied()) {
         notices.push(Notice::Warning(format!(
             "this member's state may be wrong: its hash at index {at} differed from the \
              majority's; if possible, recover a different member or restore a backup"
         )));
     }
-    if inspection.log.lost_through.is_some() {
+    if inspection.log.last_lost_id.is_some() {
         let what = "this member's last log write is corrupt and may have held acknowledged entries";
         notices.push(Notice::Warning(what.into()));
     }

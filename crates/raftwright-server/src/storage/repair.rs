@@ -21,7 +21,7 @@ use raftwright_log::{DataDir, Log, MemberIdentity, SnapshotError, Write, inspect
 use raftwright_protocol::wire::decode_membership;
 use thiserror::Error;
 
-use crate::replica::{Machine, initial_membership, outvoted_at};
+use crate::replica::{Machine, hash_mismatch_at, initial_membership};
 use crate::state_machine::Persistence;
 use crate::storage::database::LoadError;
 use crate::storage::snapshots;
@@ -56,7 +56,7 @@ pub enum NoRepair {
         "cannot repair this member: the state in its database differed from the majority's at \
          index {0}"
     )]
-    Outvoted(Index),
+    HashMismatch(Index),
     /// The member has already been repaired this many times, so its disk is probably failing.
     #[error(
         "cannot repair this member: it has been repaired {0} times already; replace the disk, or \
@@ -86,10 +86,10 @@ impl Corruption {
         // The log is known to be corrupt, so it may be unreadable. The member then knows only its
         // initial configuration.
         let log = inspect(dir.disk(), &mut |_| {}).map(|found| found.log).unwrap_or_default();
-        if let Some(at) = outvoted_at(me.id, &log, Index(0))
+        if let Some(at) = hash_mismatch_at(me.id, &log, Index(0))
             && dir.has_database()
         {
-            return Err(NoRepair::Outvoted(at));
+            return Err(NoRepair::HashMismatch(at));
         }
 
         let newest = log.memberships.last().and_then(|(_, entry)| decode_membership(entry).ok());

@@ -11,7 +11,7 @@ use raftwright_log::{Inspection, OpenError, ReadProgress, SnapshotError, Snapsho
 
 use super::recovery::RecoveryError;
 use super::snapshots::open_for;
-use crate::replica::{Machine, outvoted_at};
+use crate::replica::{Machine, hash_mismatch_at};
 use crate::state_machine::Output;
 
 /// The state that [`apply_readable_log`] has built.
@@ -103,7 +103,7 @@ impl Salvage {
         progress: &mut dyn FnMut(ReadProgress),
     ) -> Result<Option<String>, RecoveryError> {
         let log = &inspection.log;
-        if let Some(at) = outvoted_at(inspection.identity.id, log, self.at.index) {
+        if let Some(at) = hash_mismatch_at(inspection.identity.id, log, self.at.index) {
             self.warnings.push(format!(
                 "this member's state may be wrong: its hash at index {at} differed from the \
                  majority's"
@@ -134,7 +134,7 @@ impl Salvage {
         Ok(if self.at.index < log.last_index {
             Some(format!("entry {} is missing from the log", self.at.index.next()))
         } else {
-            log.lost_through.map(|_| "the last write to the log is corrupt".into())
+            log.last_lost_id.map(|_| "the last write to the log is corrupt".into())
         })
     }
 

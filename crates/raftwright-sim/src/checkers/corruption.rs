@@ -201,7 +201,7 @@ impl CorruptionChecker {
     ) -> CheckResult {
         match self.hosts.get(&host) {
             Some(DiskCorruption { forgets: Some((_, CorruptionKind::Rot)), .. })
-                if log.recovered.lost_through < Some(promised) =>
+                if log.recovered.last_lost_id < Some(promised) =>
             {
                 Err(format!("host {host} lost durable entries, but does not know it"))
             }
@@ -230,7 +230,7 @@ impl Checkers {
     /// Checks that startup does not mistake a torn write for corruption. That mistake could leave
     /// the cluster waiting for an operator.
     pub(crate) fn log_opened(&mut self, host: usize, log: &Log) {
-        let Some(lost) = log.recovered.lost_through else { return };
+        let Some(lost) = log.recovered.last_lost_id else { return };
         self.probe(Probe::EntriesLost);
         if !self.corruption.is_corrupt(host) && !self.corruption.ambiguous_tail.contains(&host) {
             self.fail(

@@ -264,7 +264,7 @@ impl Checkers {
             Err(error) => return self.fail("recovery", format!("host {host}: {error:?}")),
         };
         self.disks.forget_log_if_repaired(host, id);
-        self.record_result("damage", self.votes.check_loss_kept(id, log.recovered.lost_through));
+        self.record_result("damage", self.votes.check_loss_kept(id, log.recovered.last_lost_id));
         let promised = self.disks.last_durable_id(host);
         let forgets = self.corruption.first_forgettable_entry(host);
         let checked = self.disks.check_recovered_log(host, id, held, forgets);

@@ -2,10 +2,10 @@
 //! state.
 //!
 //! The leader collects the members' state hashes and appends the result to the log, with a verdict
-//! for each member. The verdict `Outvoted` means that a majority of the voters agrees on a
+//! for each member. The verdict `HashMismatch` means that a majority of the voters agrees on a
 //! different hash. This module has three checkers:
 //!
-//! - `verdicts`: a member gets the verdict `Outvoted` if, and only if, a majority of the voters
+//! - `verdicts`: a member gets the verdict `HashMismatch` if, and only if, a majority of the voters
 //!   shares a state that differs from the member's.
 //! - `outvoted stops`: once such a member has applied the result, it sends no Raft messages, serves
 //!   no reads and writes no snapshots. This holds across restarts, until a snapshot from the leader
@@ -14,8 +14,9 @@
 //!
 //! The simulator tags every state that it makes incorrect with a [`Flaw`]. The expected verdicts
 //! are computed from these tags, so they do not depend on the hashes being correct. For example, if
-//! n1 and n2 have no flaw and n3 has one, the verdicts must be `Agrees`, `Agrees` and `Outvoted`.
-//! If n2 also has a flaw, but a different one, all three verdicts must be `Differs`.
+//! n1 and n2 have no flaw and n3 has one, the verdicts must be `Agrees`, `Agrees` and
+//! `HashMismatch`. If n2 also has a flaw, but a different one, all three verdicts must be
+//! `Differs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -43,8 +44,9 @@ pub(super) struct VerificationChecker {
     results: BTreeMap<LogId, Verification>,
     /// Applied index of each host after its last step.
     applied: BTreeMap<usize, Index>,
-    /// Members that must not serve, each with the log entry that contains its `Outvoted` verdict.
-    outvoted: BTreeMap<NodeId, LogId>,
+    /// Members that must not serve, each with the log entry that contains its `HashMismatch`
+    /// verdict.
+    mismatched: BTreeMap<NodeId, LogId>,
     /// Entries at which a snapshot of an incorrect state was taken.
     pub(super) wrong_snapshots: BTreeSet<LogId>,
 }
@@ -71,12 +73,12 @@ impl Checkers {
     pub(super) fn restart_verification(&mut self, host: usize, id: NodeId, base: Index) {
         self.verification.applied.insert(host, base);
         self.verification.captured.remove(&host);
-        let Some(at) = self.verification.outvoted.remove(&id) else { return };
+        let Some(at) = self.verification.mismatched.remove(&id) else { return };
         // The member has written no snapshot since its verdict, so a state at or after that entry
         // must have come from a leader.
         if base < at.index && self.disks.is_durable(host, at) {
-            self.verification.outvoted.insert(id, at);
-            self.probe(Probe::OutvotedRestarts);
+            self.verification.mismatched.insert(id, at);
+            self.probe(Probe::MismatchedMemberRestarts);
         }
     }
 
@@ -98,7 +100,7 @@ impl Checkers {
     /// leader's snapshot. It must not do so after a state hash mismatch.
     pub(crate) fn check_may_keep_files(&mut self, host: usize) {
         let id = self.disks.id_of(host);
-        if let Some(at) = self.verification.outvoted.get(&id) {
+        if let Some(at) = self.verification.mismatched.get(&id) {
             self.fail(
                 "outvoted stops",
                 format!("{id} reused its files despite its state hash mismatch in entry {at}"),
@@ -107,7 +109,7 @@ impl Checkers {
     }
 
     /// Checks the mismatches that a member reports in this step, and that the member does not serve
-    /// after an `Outvoted` verdict.
+    /// after an `HashMismatch` verdict.
     pub(crate) fn check_verification(
         &mut self,
         host: usize,
@@ -135,21 +137,21 @@ impl Checkers {
         }
         if let Some(installed) = ready.installed {
             self.verification.applied.insert(host, installed.at.index);
-            let was_outvoted = self.verification.outvoted.remove(&id).is_some();
-            self.probe_if(was_outvoted, Probe::OutvotedResynced);
+            let had_mismatch = self.verification.mismatched.remove(&id).is_some();
+            self.probe_if(had_mismatch, Probe::MismatchedMemberResynced);
         }
-        if let Some(at) = self.verification.outvoted.get(&id).copied() {
+        if let Some(at) = self.verification.mismatched.get(&id).copied() {
             if let Some(what) = sign_of_service(ready, store) {
                 self.fail(
                     "outvoted stops",
                     format!("{id} {what} despite its state hash mismatch in entry {at}"),
                 );
             }
-        } else if let Some((at, compared)) = self.verification.newly_outvoted(host, replica) {
-            self.verification.outvoted.insert(id, at);
+        } else if let Some((at, compared)) = self.verification.new_hash_mismatch(host, replica) {
+            self.verification.mismatched.insert(id, at);
             self.printed_lines.withhold_lines(host, compared.previous(), replica.applied_index());
-            self.probe(Probe::Outvoted);
-            self.probe_if(replica.raft().is_leader(), Probe::LeaderOutvoted);
+            self.probe(Probe::HashMismatch);
+            self.probe_if(replica.raft().is_leader(), Probe::LeaderHashMismatch);
         }
     }
 }
@@ -202,7 +204,7 @@ impl VerificationChecker {
         for (_, voters) in indexes.filter_map(|index| raft.membership_at(index)) {
             let is_majority = |ids: &BTreeSet<NodeId>| is_quorum(voters, |id| ids.contains(&id));
             let expected = if rivals.values().any(is_majority) {
-                Verdict::Outvoted
+                Verdict::HashMismatch
             } else if is_majority(&allies) {
                 Verdict::Agrees
             } else {
@@ -223,7 +225,7 @@ impl VerificationChecker {
     /// Checks that a comparison result justifies the divergence that a member reports.
     fn check_divergence(&self, id: NodeId, divergence: Divergence) -> CheckResult {
         let is_cause = |result: &Verification| match verdict_for(result, id) {
-            Some(Verdict::Outvoted) => divergence == Divergence::State(result.index),
+            Some(Verdict::HashMismatch) => divergence == Divergence::State(result.index),
             Some(Verdict::Differs) => divergence == Divergence::Undecided(result.index),
             _ => false,
         };
@@ -233,15 +235,15 @@ impl VerificationChecker {
         Ok(())
     }
 
-    /// Checks whether this step applied an `Outvoted` verdict for the member. If so, returns the
-    /// entry with the verdict and the index at which the states were compared.
-    fn newly_outvoted(&mut self, host: usize, replica: &Replica) -> Option<(LogId, Index)> {
+    /// Checks whether this step applied an `HashMismatch` verdict for the member. If so, returns
+    /// the entry with the verdict and the index at which the states were compared.
+    fn new_hash_mismatch(&mut self, host: usize, replica: &Replica) -> Option<(LogId, Index)> {
         let raft = replica.raft();
         let before = self.applied.insert(host, replica.applied_index()).unwrap_or_default();
         let (at, result) = self.results.iter().find(|(at, result)| {
             (before.next()..=replica.applied_index()).contains(&at.index)
                 && raft.term_at(at.index) == Ok(at.term)
-                && verdict_for(result, raft.id()) == Some(Verdict::Outvoted)
+                && verdict_for(result, raft.id()) == Some(Verdict::HashMismatch)
         })?;
         Some((*at, result.index))
     }

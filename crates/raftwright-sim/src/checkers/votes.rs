@@ -36,8 +36,8 @@ struct VotingStep {
 
 impl VoteChecker {
     /// Checks that a restart does not make a member forget that it has lost entries.
-    pub(super) fn check_loss_kept(&self, id: NodeId, lost_through: Option<LogId>) -> CheckResult {
-        if self.lacks_entries.get(&id) == Some(&true) && lost_through.is_none() {
+    pub(super) fn check_loss_kept(&self, id: NodeId, last_lost_id: Option<LogId>) -> CheckResult {
+        if self.lacks_entries.get(&id) == Some(&true) && last_lost_id.is_none() {
             return Err(format!(
                 "{id} had lost entries, but considers its log complete after a restart"
             ));
@@ -98,8 +98,8 @@ impl VoteChecker {
             );
             return Err(("terms spread", what));
         }
-        self.lacks_entries.insert(me, raft.lost_through().is_some());
-        if let Some(lost) = raft.lost_through()
+        self.lacks_entries.insert(me, raft.last_lost_id().is_some());
+        if let Some(lost) = raft.last_lost_id()
             && raft.status().role != RoleKind::Follower
         {
             return Err((
@@ -125,7 +125,7 @@ impl VoteChecker {
         let Some(step) = self.steps.get(&host) else { return Ok(()) };
         let Some(offered) = step.offered.get(&(to, term)) else { return Ok(()) };
         let held = step.last_log_id.min(raft.last_log_id());
-        let held = held.max(raft.lost_through().unwrap_or_default());
+        let held = held.max(raft.last_lost_id().unwrap_or_default());
         if held > *offered {
             return Err(format!(
                 "host {host} voted for {to}, whose log ends at {offered}, but its own log ends at \

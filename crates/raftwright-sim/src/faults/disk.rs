@@ -174,7 +174,7 @@ impl Cluster {
         for host in 0..self.hosts.len() {
             let waits = self.hosts[host]
                 .raft()
-                .is_some_and(|it| it.lost_through().is_some() && it.leader().is_none());
+                .is_some_and(|it| it.last_lost_id().is_some() && it.leader().is_none());
             if waits && !self.world.checkers.is_corrupt(host) && self.current_leader().is_none() {
                 let origin = Origin { connection: LOCAL, request: u64::MAX, ..Origin::default() };
                 self.deliver_input(

@@ -52,7 +52,7 @@ impl Cluster {
                     Some(Probe::StatesUndecided)
                 }
                 _ if self.world.time() < give_up => None,
-                _ if self.needs_stopped_member() => Some(Probe::OutvotedNeeded),
+                _ if self.needs_stopped_member() => Some(Probe::MismatchedMemberNeeded),
                 _ => {
                     let what = format!("wrong states remain after the faults ended: {flaws:?}");
                     self.world.checkers.fail("resync mends", what);

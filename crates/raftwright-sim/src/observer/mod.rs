@@ -125,7 +125,7 @@ impl Observer {
         let server = ObservedServer {
             id,
             running: true,
-            ambiguous: log.recovered.lost_through.is_some(),
+            ambiguous: log.recovered.last_lost_id.is_some(),
             role: RoleKind::Follower,
             hard_state: log.recovered.hard_state,
             commit: Index(0),

@@ -249,7 +249,7 @@ impl Cluster {
             if applied != due || member.replica().raft().last_log_id() != leader.last_log_id() {
                 return Err(format!("{id} has not caught up: applied index {applied} of {due}"));
             }
-            if let Some(lost) = member.replica().raft().lost_through() {
+            if let Some(lost) = member.replica().raft().last_lost_id() {
                 return Err(format!("{id} has all entries but still reports {lost} as lost"));
             }
             // A snapshot counts as applied before it has been loaded into the database.

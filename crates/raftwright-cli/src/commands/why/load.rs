@@ -23,7 +23,7 @@ pub(super) fn is_full_of_keys(response: &ServerReport) -> bool {
         .into_iter()
         .any(|kind| stats.problem(kind).is_some());
     let store = StoreStatus::decode(&stats.usage);
-    (is_refused || is_short) && store.is_none_or(|store| store.map.bytes >= store.text_log_bytes)
+    (is_refused || is_short) && store.is_none_or(|store| store.map.bytes >= store.message_log_bytes)
 }
 
 impl ClusterAnswers<'_> {

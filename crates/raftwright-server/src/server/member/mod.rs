@@ -44,7 +44,7 @@ use super::{ConnectionId, End, Next, Settings};
 use crate::notice::Notice;
 use crate::replica::{
     Divergence, Limits, LogRead, Machine, MachineJob, MachineResult, Origin, Ready, Replica,
-    Unusable, outvoted_at, recovered,
+    Unusable, hash_mismatch_at, recovered,
 };
 use bind::UnverifiedHello;
 use connections::{ConnectionKind, Connections};
@@ -177,8 +177,8 @@ impl Member {
     pub fn new(start: Start<'_>) -> Result<Self, Unusable> {
         let Start { settings, config, limits, me, log, mut machine, room, seed, now, .. } = start;
         let recovered = recovered(&me, log, machine.restored_snapshot())?;
-        let outvoted = outvoted_at(me.id, log, machine.applied()).map(Divergence::State);
-        machine.divergence = log.diverged_at.map(Divergence::Log).or(outvoted);
+        let mismatched = hash_mismatch_at(me.id, log, machine.applied()).map(Divergence::State);
+        machine.divergence = log.diverged_at.map(Divergence::Log).or(mismatched);
 
         let peers = log.peers.iter().map(|peer| (peer.id, *peer)).collect();
         let own = hello::PeerIdentity {

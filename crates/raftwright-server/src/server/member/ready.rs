@@ -309,7 +309,7 @@ impl Member {
         }
         let notice = match divergence {
             Divergence::Log(at) => Notice::Diverged { at, remedy },
-            Divergence::State(at) => Notice::Outvoted { at, address: self.me.address.clone() },
+            Divergence::State(at) => Notice::HashMismatch { at, address: self.me.address.clone() },
             Divergence::Undecided(at) => Notice::Warning(format!(
                 "state hash mismatch at index {at}: the members have different states, and no \
                  state is shared by a majority"

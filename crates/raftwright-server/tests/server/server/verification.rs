@@ -9,7 +9,7 @@ use raftwright_log::{
 };
 use raftwright_protocol::format::newest_format;
 use raftwright_protocol::verification::Verdict::{
-    self, Agrees, Differs, NoAnswer, NotCompared, Outvoted,
+    self, Agrees, Differs, HashMismatch, NoAnswer, NotCompared,
 };
 use raftwright_protocol::verification::{StateHash, Verification};
 use raftwright_protocol::{
@@ -172,9 +172,9 @@ fn equal_states_agree_and_are_not_resynced() {
 }
 
 #[test]
-fn an_outvoted_follower_stops_until_it_is_resynced() {
+fn a_follower_with_a_hash_mismatch_stops_until_it_is_resynced() {
     let mut cluster = Cluster::start(&[7, 7, 8], None);
-    assert_eq!(cluster.verify(":3"), [Agrees, Agrees, Outvoted]);
+    assert_eq!(cluster.verify(":3"), [Agrees, Agrees, HashMismatch]);
     assert_eq!(cluster.seen(), [WELL, WELL, STOPPED]);
     assert!(matches!(reason(cluster.ask(":3", Request::Members)), Reason::Diverged { .. }));
     assert_eq!(cluster.verify(":1"), [Agrees, Agrees, NoAnswer]);
@@ -187,9 +187,9 @@ fn an_outvoted_follower_stops_until_it_is_resynced() {
 }
 
 #[test]
-fn an_outvoted_leader_stops_and_the_next_one_resyncs_it() {
+fn a_leader_with_a_hash_mismatch_stops_and_the_next_one_resyncs_it() {
     let mut cluster = Cluster::start(&[8, 7, 7], None);
-    assert_eq!(cluster.verify(":2"), [Outvoted, Agrees, Agrees]);
+    assert_eq!(cluster.verify(":2"), [HashMismatch, Agrees, Agrees]);
     assert_eq!(cluster.seen(), [STOPPED, WELL, WELL]);
     assert_eq!(cluster.net.leader(":1"), None);
     assert!(cluster.net.leader(":2").is_some_and(|leader| leader != NodeId(1)));
@@ -200,9 +200,9 @@ fn an_outvoted_leader_stops_and_the_next_one_resyncs_it() {
 }
 
 #[test]
-fn an_outvoted_member_neither_serves_nor_votes_from_the_moment_of_a_restart() {
+fn a_member_with_a_hash_mismatch_neither_serves_nor_votes_after_a_restart() {
     let mut cluster = Cluster::start(&[7, 7, 8], None);
-    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, Outvoted]);
+    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, HashMismatch]);
     cluster.net.kill(":1");
     cluster.restart(3);
     assert_eq!(cluster.states[2].try_read(|it| it.0).ok(), None);
@@ -222,9 +222,9 @@ fn an_outvoted_member_neither_serves_nor_votes_from_the_moment_of_a_restart() {
 }
 
 #[test]
-fn an_outvoted_member_can_be_removed_although_it_applies_nothing() {
+fn a_member_with_a_hash_mismatch_can_be_removed_although_it_applies_nothing() {
     let mut cluster = Cluster::start(&[7, 7, 8], None);
-    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, Outvoted]);
+    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, HashMismatch]);
     cluster.restart(3);
     let status = cluster.status(":3");
     assert!(status.applied_index < status.commit_index, "{status:?}");
@@ -236,9 +236,9 @@ fn an_outvoted_member_can_be_removed_although_it_applies_nothing() {
 }
 
 #[test]
-fn a_recovery_warns_of_a_state_that_was_outvoted() {
+fn a_recovery_warns_of_a_state_with_a_hash_mismatch() {
     let mut cluster = Cluster::start(&[7, 7, 8], None);
-    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, Outvoted]);
+    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, HashMismatch]);
     let warns = |address: &str| {
         let (log, dir) = &cluster.net.logs[address];
         let inspection = inspect(dir.disk(), &mut |_| {}).expect("a log");
@@ -273,7 +273,7 @@ fn unresponsive_members_are_reported_and_do_not_count_toward_a_majority() {
     cluster.net.workers.insert(":5".into(), worker);
     let job = cluster.net.jobs.pop().expect("the hash");
     cluster.net.run_snapshot_job(":5", job);
-    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, Outvoted, NoAnswer, Agrees]);
+    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, HashMismatch, NoAnswer, Agrees]);
     assert_eq!(cluster.status(":1").state_differs_at, None);
 }
 
@@ -310,7 +310,10 @@ fn only_equal_versions_are_compared_and_learners_do_not_count_toward_a_majority(
     assert_eq!(verdicts(&[(0, "a"), (0, "b"), (1, "a")]), [Differs, Differs, NotCompared]);
     assert_eq!(verdicts(&[(0, "a"), (0, "a"), (1, "b"), (1, "b")]), [Agrees; 4]);
     let with_learners = [(0, "a"), (0, "a"), (0, "b"), (0, "b"), (0, "b")];
-    assert_eq!(verdicts(&with_learners), [Agrees, Agrees, Outvoted, Outvoted, Outvoted]);
+    assert_eq!(
+        verdicts(&with_learners),
+        [Agrees, Agrees, HashMismatch, HashMismatch, HashMismatch]
+    );
 }
 
 #[test]

@@ -16,7 +16,7 @@ pub(super) struct DurableState {
     pub(super) commit_hint: usize,
     /// The last entry that corruption may have removed from the log, until a write declares the log
     /// complete again.
-    pub(super) lost_through: Option<LogId>,
+    pub(super) last_lost_id: Option<LogId>,
     /// What corruption of the last write would leave. Only searches with corruption record this,
     /// because it makes otherwise equal states differ.
     pub(super) before_last_write: Option<EarlierLog>,
@@ -72,7 +72,7 @@ impl DurableState {
         (self.log, self.commit_hint) = (earlier.log, earlier.commit_hint);
         let lost = LogId { term: self.hard_state.term, index };
         if lost > last_log_id(&self.log) {
-            self.lost_through = self.lost_through.max(Some(lost));
+            self.last_lost_id = self.last_lost_id.max(Some(lost));
         }
     }
 
@@ -91,7 +91,7 @@ impl DurableState {
         }
         self.commit_hint = write.commit_hint.min(self.log.len());
         if write.is_log_complete {
-            self.lost_through = None;
+            self.last_lost_id = None;
         }
         Ok(())
     }
@@ -122,7 +122,7 @@ impl DurableState {
             term_starts,
             commit_index: Index(self.commit_hint as u64),
             memberships,
-            lost_through: self.lost_through,
+            last_lost_id: self.last_lost_id,
         }
     }
 }

@@ -272,7 +272,7 @@ impl MemberState {
                 match self.fault {
                     Some(Fault::ForgetsVote) => disk.hard_state.voted_for = None,
                     Some(Fault::LosesTail) => drop(disk.log.pop()),
-                    Some(Fault::IgnoresCorruption) => disk.lost_through = None,
+                    Some(Fault::IgnoresCorruption) => disk.last_lost_id = None,
                     Some(Fault::ConfirmsEarly | Fault::SkipsWrites) | None => {}
                 }
                 *self = Self::start(self.id, disk, self.start + 1, setting);
@@ -480,7 +480,7 @@ impl MemberState {
             first,
             entries: self.log.get(first - 1..last).unwrap_or_default().to_vec(),
             commit_hint: self.commit().min(last),
-            is_log_complete: self.raft.lost_through().is_none(),
+            is_log_complete: self.raft.last_lost_id().is_none(),
         });
     }
 

@@ -14,7 +14,7 @@
 //!   later is modeled by an additional reconnect.
 //! - **Corruption**, if `Bounds::corruptions` allows it, is a crash that also destroys the last
 //!   completed write, whose entries the member may have acknowledged. The member restarts with
-//!   [`raftwright_core::Raft::lost_through`] set. Its old acknowledgments no longer arrive. A
+//!   [`raftwright_core::Raft::last_lost_id`] set. Its old acknowledgments no longer arrive. A
 //!   leader that counts one before it notices the crash is modeled by a later crash.
 //! - **Time** is not part of a state (see [`raftwright_core::Raft::normalize`] for what is kept).
 //!   For every vote request, the search tries both cases: the follower has recently heard from its

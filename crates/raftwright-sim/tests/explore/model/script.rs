@@ -118,7 +118,7 @@ impl ScriptWriter<'_> {
         if let Some(vote) = disk.hard_state.voted_for {
             line += &format!(" vote={vote}");
         }
-        if let Some(lost) = disk.lost_through {
+        if let Some(lost) = disk.last_lost_id {
             line += &format!(" lost={lost}");
         }
         if !disk.log.is_empty() {

@@ -21,8 +21,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "votes look at logs",
         edits: &[Edit {
             file: "raftwright-core/src/rules/election.rs",
-            find: "&& self.lost_through.is_none()",
-            replace: "&& (MUTATED || self.lost_through.is_none())",
+            find: "&& self.last_lost_id.is_none()",
+            replace: "&& (MUTATED || self.last_lost_id.is_none())",
         }],
     },
     Mutant {
@@ -32,8 +32,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "damage",
         edits: &[Edit {
             file: "raftwright-log/src/recover/replay.rs",
-            find: "self.state.lost_through = header.lost_through;",
-            replace: "self.state.lost_through = header.lost_through.filter(|_| !MUTATED);",
+            find: "self.state.last_lost_id = header.last_lost_id;",
+            replace: "self.state.last_lost_id = header.last_lost_id.filter(|_| !MUTATED);",
         }],
     },
     Mutant {

@@ -34,8 +34,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "outvoted stops",
         edits: &[Edit {
             file: VERIFICATION,
-            find: "Some(Verdict::Outvoted) =>",
-            replace: "Some(Verdict::Outvoted) if !MUTATED =>",
+            find: "Some(Verdict::HashMismatch) =>",
+            replace: "Some(Verdict::HashMismatch) if !MUTATED =>",
         }],
     },
     Mutant {
@@ -56,8 +56,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "outvoted stops",
         edits: &[Edit {
             file: "raftwright-server/src/replica/start.rs",
-            find: "(own.verdict == Verdict::Outvoted)",
-            replace: "(!MUTATED && own.verdict == Verdict::Outvoted)",
+            find: "(own.verdict == Verdict::HashMismatch)",
+            replace: "(!MUTATED && own.verdict == Verdict::HashMismatch)",
         }],
     },
     Mutant {

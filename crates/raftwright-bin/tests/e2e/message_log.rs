@@ -33,7 +33,7 @@ fn refuses(cluster: &Cluster, number: usize, report: &mut Report) {
 }
 
 #[test]
-fn a_full_text_log_refuses_messages_until_its_limit_is_raised() {
+fn a_full_message_log_refuses_messages_until_its_limit_is_raised() {
     let mut cluster = Cluster::new(3);
     for server in &mut cluster.servers {
         server.add_arguments(&["--text-log-max", "1009"]);
