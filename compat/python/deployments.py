@@ -83,7 +83,7 @@ class Deployment:
     # The steps
 
     def start(self):
-        self.found(self.hosts[: self.setup.founders])
+        self.found(self.hosts[: self.setup.initial_size])
         self.join_the_others()
         if self.setup.login:
             self.first.etcdctl("user", "add", f"root:{PASSWORD}")

@@ -28,7 +28,7 @@ use crate::{Part, Verdict, text};
 pub const PARTS: &[Part] = &[json, websocket, grpc];
 
 /// How long a call may run. Streams and locks never finish by themselves.
-const PATIENCE: Duration = Duration::from_millis(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// Inputs change the server's state, so it is replaced after this many.
 const INPUTS_PER_SERVER: u32 = 5000;
@@ -77,7 +77,7 @@ fn connect(call: impl AsyncFnOnce(&Api)) {
     server.runtime.block_on(async {
         let account = server.node.budget().account();
         let api = Api::new(&server.etcd.for_this_thread(), account, [127, 0, 0, 1].into());
-        drop(timeout(PATIENCE, call(&api)).await);
+        drop(timeout(RESPONSE_TIMEOUT, call(&api)).await);
     });
     server.inputs += 1;
     if server.inputs == INPUTS_PER_SERVER {

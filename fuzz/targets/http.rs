@@ -22,7 +22,7 @@ use crate::{Part, Verdict, text};
 pub const PARTS: &[Part] = &[http1, http2, headers];
 
 /// How long the server gets to work on an input before the client closes its side.
-const PATIENCE: Duration = Duration::from_millis(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Server {
@@ -80,7 +80,7 @@ fn exchange(request: &[u8]) -> Result<Vec<u8>, String> {
     stream.set_write_timeout(Some(TIMEOUT)).expect("a socket");
     stream.write_all(request).map_err(text)?;
     let mut response = Vec::new();
-    stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).expect("a socket");
     if stream.read_to_end(&mut response).is_err() {
         stream.shutdown(Shutdown::Write).map_err(text)?;
         stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");

@@ -69,7 +69,7 @@ class Setup:
 
     # Life cycle
     size: int = 3
-    founders: int = 3  # the number of initial members; the others join one by one
+    initial_size: int = 3  # the number of initial members; the others join one by one
     joins_as_learner: bool = False
     join_file: str = ""  # a file in the data directory that receives the output of `member add`
     with_data: Callable = unchanged
@@ -123,7 +123,7 @@ CIPHER_SUITES = ",".join(
 TALOS = Setup(
     name="talos",
     key=P256,
-    founders=1,
+    initial_size=1,
     joins_as_learner=True,
     with_data=without_cluster,
     user="60:60",
@@ -194,7 +194,7 @@ OPERATOR = Setup(
     domain="sample.default.svc.cluster.local",
     peer_url="http://{host}:2380",
     endpoint="http://127.0.0.1:2379",
-    founders=1,
+    initial_size=1,
     joins_as_learner=True,
     with_data=as_existing,
     volume="mkdir -m 755 data",
@@ -270,7 +270,7 @@ PIGSTY = Setup(
 )
 
 # One member with etcd's default peer URL.
-ALONE = {"size": 1, "founders": 1, "peer_url": "http://localhost:2380", "endpoint": "http://127.0.0.1:2379"}
+ALONE = {"size": 1, "initial_size": 1, "peer_url": "http://localhost:2380", "endpoint": "http://127.0.0.1:2379"}
 
 DEBIAN = Setup(
     name="debian",
@@ -360,7 +360,7 @@ AUTOBASE = Setup(
 K0S = Setup(
     name="k0s",
     key=RSA,
-    founders=1,
+    initial_size=1,
     with_data=without_both,
     user="990:0",
     volume="mkdir -m 700 data",
@@ -384,7 +384,7 @@ RKE2 = Setup(
     member="node{number}-5f3a9c1e",
     key=P256,
     peer_ca="peer-ca",
-    founders=1,
+    initial_size=1,
     joins_as_learner=True,
     user="990:990",
     volume="mkdir -m 700 data",

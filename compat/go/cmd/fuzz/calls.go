@@ -128,11 +128,11 @@ func (w *world) sendOne(g *generator) error {
 	if g.IntN(4) == 0 && call.jsonPath() != "" {
 		protocol, send = "JSON", endpoint.sendJSON
 	}
-	patience := answerTimeout
+	timeLimit := answerTimeout
 	if g.IntN(10) == 0 {
-		patience = time.Duration(g.Int64N(int64(5 * time.Millisecond)))
+		timeLimit = time.Duration(g.Int64N(int64(5 * time.Millisecond)))
 	} else if waitsForOthers(method) {
-		patience = listenTime
+		timeLimit = listenTime
 	}
 	if w.isDestructive(call.requests[0]) {
 		return nil
@@ -141,10 +141,10 @@ func (w *world) sendOne(g *generator) error {
 	// then hide a hung call by failing it just in time.
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	defer time.AfterFunc(patience, cancel).Stop()
+	defer time.AfterFunc(timeLimit, cancel).Stop()
 	outcome, err := send(ctx, call)
 	name := fmt.Sprint(method.Parent().Name(), "/", method.Name())
-	if ctx.Err() != nil && patience < answerTimeout {
+	if ctx.Err() != nil && timeLimit < answerTimeout {
 		outcome, err = "cancelled", nil
 	} else if ctx.Err() != nil {
 		err = fmt.Errorf("no answer in %v", answerTimeout)

@@ -77,7 +77,7 @@ fn a_leader_whose_disk_hangs_is_replaced() {
 #[test]
 fn slow_disks_cause_no_election() {
     require(&["strace"]);
-    let cluster = patient_cluster();
+    let cluster = cluster_with_long_timeout();
     let load = Load::start(&cluster.running(), 4);
     load.wait_for_more(20);
     let before = term(&cluster);
@@ -99,7 +99,7 @@ fn slow_disks_cause_no_election() {
 #[test]
 fn a_follower_with_a_hanging_disk_causes_no_election() {
     require(&["strace"]);
-    let cluster = patient_cluster();
+    let cluster = cluster_with_long_timeout();
     let (follower, before) = (cluster.follower(), term(&cluster));
     let tracer = Tracer::attach(&cluster.test_dir, &cluster.servers[follower], FOR_EVER);
     // Write more data than the leader sends to a follower without an acknowledgment.
@@ -112,7 +112,7 @@ fn a_follower_with_a_hanging_disk_causes_no_election() {
 }
 
 /// Starts a cluster with a long election timeout, so that a busy machine causes no elections.
-fn patient_cluster() -> Cluster {
+fn cluster_with_long_timeout() -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.servers.iter_mut().for_each(|server| server.set_election_timeout("3s"));
     cluster.start_all();

@@ -17,7 +17,7 @@ use crate::security::copy_for_all_users;
 
 /// The IDs of two unprivileged users.
 const STUDENT: u32 = 61_001;
-const STRANGER: u32 = 61_002;
+const OTHER_USER: u32 = 61_002;
 
 struct Machine {
     test_dir: TestDir,
@@ -31,7 +31,7 @@ impl Machine {
         require(&["etcdctl", "python3", "setpriv"]);
         let (homes, program) = copy_for_all_users(Path::new(binary()));
         let machine = Self { test_dir: TestDir::new(), homes, program };
-        for user in [STUDENT, STRANGER] {
+        for user in [STUDENT, OTHER_USER] {
             fs::create_dir(machine.home(user)).expect("a home");
             chown(machine.home(user), Some(user), Some(user)).expect("handed over");
         }
@@ -76,11 +76,11 @@ fn the_classic_cluster_admits_only_its_own_user() {
 
     // The other user is rejected, first without a local secret, and then with their own.
     let why = "this system cannot identify the connecting user";
-    machine.run(STRANGER, &append).exits(6).says([why, "~/.goraft/local-secret"]);
-    let own = machine.start(STRANGER, &format!("-c :{other} -p {other}"));
+    machine.run(OTHER_USER, &append).exits(6).says([why, "~/.goraft/local-secret"]);
+    let own = machine.start(OTHER_USER, &format!("-c :{other} -p {other}"));
     own.wait_err("this server is the leader");
-    machine.run(STRANGER, &append).exits(6).says([why]);
-    machine.run(STRANGER, &format!("log count --endpoints :{other}")).exits(0);
+    machine.run(OTHER_USER, &append).exits(6).says([why]);
+    machine.run(OTHER_USER, &format!("log count --endpoints :{other}")).exits(0);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn a_local_secret_that_others_can_read_grants_no_access() {
     let file = machine.home(STUDENT).join(".goraft/local-secret");
     let secret = fs::read_to_string(&file).expect("a secret");
     let count = || {
-        let mut command = machine.command(STRANGER, &format!("log count --endpoints :{port}"));
+        let mut command = machine.command(OTHER_USER, &format!("log count --endpoints :{port}"));
         command.env("RAFT_SECRET", &secret);
         run(&machine.test_dir, command)
     };

@@ -269,7 +269,7 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
 
     // A member that is out of service or waits for its disk already reports the cause.
     let is_explained = status.is_out_of_service() || stats.log_write_ms > election_timeout;
-    if status.signals.apply_wait_ms > status.signals.patience_ms() && !is_explained {
+    if status.signals.apply_wait_ms > status.signals.delay_ms_max() && !is_explained {
         let details = format!(
             "it has not applied entry {}, which was committed at least {} ago",
             status.applied_index.next(),
@@ -371,7 +371,7 @@ fn find_lack_of_progress(status: &NodeStatus) -> Vec<MemberProblem> {
     if status.leader.is_none() || status.is_out_of_service() {
         return problems;
     }
-    if signals.commit_wait_ms > COMMIT_WAIT_MS_MAX.max(signals.patience_ms()) {
+    if signals.commit_wait_ms > COMMIT_WAIT_MS_MAX.max(signals.delay_ms_max()) {
         let details = format!(
             "entry {} has been waiting for a majority for {}",
             status.commit_index.next(),

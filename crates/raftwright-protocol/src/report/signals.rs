@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// How long a peer may be silent or behind, and a committed entry may remain unapplied, before that
 /// is reported. The unit is the election timeout, which the operator has chosen to be well above the
 /// normal delays of the network and the disks.
-pub const PATIENCE_TIMEOUTS: u64 = 3;
+pub const DELAY_TIMEOUTS_MAX: u64 = 3;
 
 /// What a member observes about its own progress and about its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,10 +84,10 @@ pub enum Dispute {
 }
 
 impl Signals {
-    /// Returns [`PATIENCE_TIMEOUTS`] in milliseconds.
+    /// Returns [`DELAY_TIMEOUTS_MAX`] in milliseconds.
     #[must_use]
-    pub const fn patience_ms(&self) -> u64 {
-        self.election_timeout_ms.saturating_mul(PATIENCE_TIMEOUTS)
+    pub const fn delay_ms_max(&self) -> u64 {
+        self.election_timeout_ms.saturating_mul(DELAY_TIMEOUTS_MAX)
     }
 
     pub(super) fn is_empty(&self) -> bool {

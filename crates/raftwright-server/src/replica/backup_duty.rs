@@ -37,7 +37,7 @@ use super::peers::Peers;
 const ROUND_MS: u64 = 100;
 
 /// How long a leader waits for missing reports, and for its own check to pass, in milliseconds.
-const PATIENCE_MS: u64 = 5000;
+const STARTUP_GRACE_MS: u64 = 5000;
 
 /// The backup settings and takeover checks of all members, and the leader's conclusions from them.
 #[derive(Debug, Default)]
@@ -126,7 +126,7 @@ impl BackupDuty {
         let (Some(leading), Some(_)) = (&self.leading, &self.config) else { return false };
         let since =
             if leading.has_passed { leading.fails_alone_since } else { Some(leading.since) };
-        since.is_some_and(|since| now - since >= PATIENCE_MS)
+        since.is_some_and(|since| now - since >= STARTUP_GRACE_MS)
     }
 
     /// Returns `true` if there is no backup, or if the check of `peer` has passed since this leader's
@@ -198,7 +198,7 @@ impl BackupDuty {
         // A rolling restart passes through settings that cannot be adopted, but only briefly.
         let refusal = leading.and_then(|leading| {
             let (since, why) = leading.refusal.as_ref()?;
-            (leading.last_round - *since >= PATIENCE_MS).then(|| why.clone())
+            (leading.last_round - *since >= STARTUP_GRACE_MS).then(|| why.clone())
         });
         if state.config.is_none() && self.own.local.config().is_none() && refusal.is_none() {
             return None;
@@ -228,7 +228,7 @@ impl BackupDuty {
         let new = || Leading { term, since: cx.now, ..Leading::default() };
         let mut leading = self.leading.take().unwrap_or_else(new);
 
-        let is_early = cx.now - leading.since < PATIENCE_MS;
+        let is_early = cx.now - leading.since < STARTUP_GRACE_MS;
         let refused_since = leading.refusal.take().map_or(cx.now, |(since, _)| since);
         let mut change = None;
         match decide(&cx.machine.backup, cx.raft.membership(), &self.voters(cx), is_early) {
@@ -289,7 +289,7 @@ impl BackupDuty {
         let own = &self.own;
         let Some(config) = &self.config else { return };
         let voters = || cx.raft.membership().voters.iter().map(|id| self.candidate(*id, cx.raft));
-        let is_early = cx.now - leading.since < PATIENCE_MS;
+        let is_early = cx.now - leading.since < STARTUP_GRACE_MS;
         leading.has_passed |= own.passed_at(config).is_some();
         let newest_pass = voters().flatten().filter_map(|voter| voter.passed_at(config)).max();
         let fails_alone = matches!(own.check, Check::Failing(since) if newest_pass > Some(since));

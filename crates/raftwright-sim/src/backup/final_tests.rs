@@ -37,7 +37,7 @@ impl Cluster {
         if self.world.backup.is_none() {
             return;
         }
-        self.await_healed_backup();
+        self.await_repaired_backup();
         let store = Rc::clone(&self.backup().store);
         self.world.checkers.check_whole_backup(&store.borrow().bucket);
         self.test_lifecycle_rule();
@@ -69,7 +69,7 @@ impl Cluster {
             }
             _ => return,
         }
-        self.await_healed_backup();
+        self.await_repaired_backup();
         self.clean_up_target();
         self.settle();
     }
@@ -106,7 +106,7 @@ impl Cluster {
     }
 
     /// Corrects the settings, and waits until the backup is intact and nothing is being uploaded.
-    fn await_healed_backup(&mut self) {
+    fn await_repaired_backup(&mut self) {
         let limit = HEALING_TIMEOUTS * self.world.settings.t;
         let (store, sizes) = (Rc::clone(&self.backup().store), self.backup().sizes.clone());
         let mut quiet_ms = sizes.checkpoint_ms + 2 * sizes.audit_ms + sizes.interval_ms;

@@ -167,8 +167,8 @@ impl<'h, M: Model> OrderSearch<'h, M> {
 
     fn run(&mut self) -> SearchOutcome {
         let mut tried = None;
-        while let Some((horizon, _)) = self.answers.get(self.now.answers) {
-            let Some(item) = self.next_candidate(tried, *horizon) else {
+        while let Some((answered_at, _)) = self.answers.get(self.now.answers) {
+            let Some(item) = self.next_candidate(tried, *answered_at) else {
                 let Some(item) = self.backtrack() else { return SearchOutcome::Nothing };
                 tried = Some(item);
                 continue;
@@ -193,11 +193,11 @@ impl<'h, M: Model> OrderSearch<'h, M> {
     }
 
     /// Returns the next candidate after `tried` for the current position. Candidates must have been
-    /// invoked before `horizon`. Operations with a response come first, then those with an unknown
-    /// outcome.
-    fn next_candidate(&self, tried: Option<usize>, horizon: u64) -> Option<usize> {
+    /// invoked before `answered_at`. Operations with a response come first, then those with an
+    /// unknown outcome.
+    fn next_candidate(&self, tried: Option<usize>, answered_at: u64) -> Option<usize> {
         let tried = tried.unwrap_or(self.calls.answered());
-        let called = |item: &usize| self.items.get(*item).is_some_and(|it| it.called < horizon);
+        let called = |item: &usize| self.items.get(*item).is_some_and(|it| it.called < answered_at);
         let is_unknown = self.items.get(tried).is_some_and(|item| item.output.is_none());
         let mut next = self.calls.next[tried];
         if !is_unknown {

@@ -21,7 +21,7 @@ use raftwright_protocol::health::{
     Diagnosis, Finding, NoAnswer, Observation, diagnose, diagnose_alone,
 };
 use raftwright_protocol::report::problem::ProblemKind;
-use raftwright_protocol::report::signals::PATIENCE_TIMEOUTS;
+use raftwright_protocol::report::signals::DELAY_TIMEOUTS_MAX;
 use raftwright_protocol::stats::{Stats, complete_status};
 use raftwright_protocol::{NodeStatus, Request, fill};
 use raftwright_server::replica::Origin;
@@ -48,7 +48,7 @@ const DETECTION_TIMEOUTS: u64 = 20;
 const RECOVERY_MS: u64 = 45_000;
 
 /// The delay of a slow link, in election timeouts.
-const DELAY_TIMEOUTS: u64 = PATIENCE_TIMEOUTS + 2;
+const DELAY_TIMEOUTS: u64 = DELAY_TIMEOUTS_MAX + 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LastingFault {
@@ -234,7 +234,7 @@ impl Cluster {
         let give_up = self.world.time() + limit;
         let mut wrong_at = self.world.time();
         // A false alarm needs as long to appear as a true one.
-        let hold = if culprits.is_empty() { PATIENCE_TIMEOUTS + 1 } else { scene.hold_timeouts };
+        let hold = if culprits.is_empty() { DELAY_TIMEOUTS_MAX + 1 } else { scene.hold_timeouts };
         while self.world.time() < wrong_at + hold * t && self.world.checkers.violation().is_none() {
             if scene.is_busy {
                 self.append_entry();

@@ -38,7 +38,7 @@ const RECOVERY: &str = "operator recovery";
 const EPISODES: usize = 4;
 
 /// The time within which a cluster must serve, or complete a membership change.
-const PATIENCE_MS: u64 = 30 * T;
+const PROGRESS_TIMEOUT_MS: u64 = 30 * T;
 
 type Checked<V = ()> = Result<V, Violation>;
 
@@ -126,7 +126,7 @@ impl Operator {
     fn await_service(&mut self, checker: &'static str, hosts: &[usize]) -> Checked {
         let (since, purpose) = (self.site.now, self.site.hosts[hosts[0]].purpose);
         let mut goal = None;
-        while self.site.now - since < PATIENCE_MS {
+        while self.site.now - since < PROGRESS_TIMEOUT_MS {
             self.site.run(100)?;
             let ledger = self.site.ledgers.entry(purpose).or_default();
             if goal.is_none()
@@ -177,7 +177,7 @@ impl Operator {
         };
         let before = hosts.iter().filter_map(|at| settled_at(&self.site, *at)).max();
         let request = RequestId(self.site.random.next_u128());
-        for _ in 0..PATIENCE_MS / T {
+        for _ in 0..PROGRESS_TIMEOUT_MS / T {
             for at in hosts {
                 self.site.ask_leader(*at, Request::Change { request, change: change.clone() });
             }

@@ -58,8 +58,8 @@ fn a_member_that_is_cut_off_learns_nothing_until_the_partition_heals() {
     cluster.partition(alone);
     assert_eq!(take(cluster.node(cluster.leader()), 1), 1);
     assert_eq!(keys(cluster.node(alone), Consistency::Local), [0; 0]);
-    let impatient = cluster.node(alone).with_timeout(Duration::from_millis(100));
-    assert!(block_on(impatient.ready()).is_err());
+    let short_timeout = cluster.node(alone).with_timeout(Duration::from_millis(100));
+    assert!(block_on(short_timeout.ready()).is_err());
     cluster.heal();
     assert_eq!(keys(cluster.node(alone), Consistency::Linearizable), [1]);
 }

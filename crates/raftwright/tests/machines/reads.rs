@@ -110,9 +110,9 @@ fn new_reads_do_not_starve_a_waiting_command() {
     let (node, long) = (cluster.node(0), begin_long_read(cluster.node(0)));
     let write = node.write(take(1));
     // Reads succeed until the command starts waiting for the lock.
-    let impatient = node.with_timeout(Duration::from_millis(50));
+    let short_timeout = node.with_timeout(Duration::from_millis(50));
     let until = Instant::now() + TIMEOUT;
-    while block_on(impatient.read(Consistency::Local, |_| ())).is_ok() {
+    while block_on(short_timeout.read(Consistency::Local, |_| ())).is_ok() {
         assert!(Instant::now() < until, "reads starve the command");
     }
     drop(long);

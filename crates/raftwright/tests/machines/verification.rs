@@ -80,8 +80,8 @@ fn a_wrong_state_stops_until_its_resync(start: fn(Builder, &Path, u64) -> Node<S
     });
     cluster.node(0).write(7).wait().expect("written");
     wait_until(|| has_stopped(cluster.node(2)));
-    let impatient = cluster.node(2).with_timeout(Duration::from_millis(50));
-    assert_eq!(sum(&impatient, Consistency::Local), None);
+    let short_timeout = cluster.node(2).with_timeout(Duration::from_millis(50));
+    assert_eq!(sum(&short_timeout, Consistency::Local), None);
     let status = cluster.node(2).status().wait().expect("a status");
     let problems = &status.stats.problems;
     assert!(
@@ -97,8 +97,8 @@ fn a_wrong_state_stops_until_its_resync(start: fn(Builder, &Path, u64) -> Node<S
     };
     wait_until(|| is_durable(cluster.node(2)));
     cluster.restart(2);
-    let impatient = cluster.node(2).with_timeout(Duration::from_millis(50));
-    assert_eq!(sum(&impatient, Consistency::Local), None);
+    let short_timeout = cluster.node(2).with_timeout(Duration::from_millis(50));
+    assert_eq!(sum(&short_timeout, Consistency::Local), None);
     assert!(has_stopped(cluster.node(2)));
 
     // The leader may not be connected to the member yet.

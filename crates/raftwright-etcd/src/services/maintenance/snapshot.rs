@@ -124,26 +124,26 @@ struct Blobs {
     remaining_bytes: u64,
     hash: Sha256,
     /// How much longer the client may make the server wait.
-    patience: Duration,
+    wait_budget: Duration,
 }
 
 impl Blobs {
     fn new(responses: Responses, header: Option<ResponseHeader>) -> Self {
         // The size is not known yet. Report 1 remaining byte, because 0 would signal the end of the
         // file.
-        Self { responses, header, remaining_bytes: 1, hash: Sha256::new(), patience: STALL_MAX }
+        Self { responses, header, remaining_bytes: 1, hash: Sha256::new(), wait_budget: STALL_MAX }
     }
 
     fn send(&mut self, blob: &[u8]) -> io::Result<()> {
         let remaining_bytes = self.remaining_bytes;
-        self.patience += Duration::from_secs_f64(blob.len() as f64 / BYTES_PER_SECOND_MIN);
+        self.wait_budget += Duration::from_secs_f64(blob.len() as f64 / BYTES_PER_SECOND_MIN);
         let blob = Bytes::copy_from_slice(blob);
         let header = self.header.take();
         let version = ETCD_VERSION.into();
         let response = SnapshotResponse { header, remaining_bytes, blob, version };
-        let (began, limit) = (Instant::now(), self.patience.min(STALL_MAX));
+        let (began, limit) = (Instant::now(), self.wait_budget.min(STALL_MAX));
         let sent = Handle::current().block_on(self.responses.send_timeout(Ok(response), limit));
-        self.patience = self.patience.saturating_sub(began.elapsed());
+        self.wait_budget = self.wait_budget.saturating_sub(began.elapsed());
         sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }

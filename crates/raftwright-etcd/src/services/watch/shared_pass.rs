@@ -32,9 +32,10 @@ use crate::services::watch::feed::{EVENT_BYTES, Marks, WatcherId, buffer_bytes, 
 
 /// How long the pass waits for a watcher that has stopped reading. The watcher that has waited
 /// longest also gets a block at this interval, however many others are behind it.
-const PATIENCE: Duration = Duration::from_millis(20);
+const READER_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The pass stops reading a watcher's keys if it has been idle for this many times [`PATIENCE`].
+/// The pass stops reading a watcher's keys if it has been idle for this many times
+/// [`READER_TIMEOUT`].
 const STALLED_AFTER: u32 = 50;
 
 /// The lagging watchers, and the blocks that were read for them.
@@ -54,7 +55,7 @@ struct State {
     members: BTreeMap<WatcherId, Member>,
     blocks: PastChanges,
     charge: Charge,
-    patience: Duration,
+    reader_timeout: Duration,
     /// When the pass last served the watcher that had waited longest.
     last_turn: Instant,
 }
@@ -85,15 +86,15 @@ impl SharedPass {
             members: BTreeMap::new(),
             blocks: PastChanges::new(buffer_bytes(account.budget().bytes_max())),
             charge: account.charge(0),
-            patience: PATIENCE,
+            reader_timeout: READER_TIMEOUT,
             last_turn: Instant::now(),
         };
         Self { state: state.into(), changed: Notify::new(), candidates: 0.into(), account }
     }
 
     #[cfg(test)]
-    pub(super) fn set_patience(&self, patience: Duration) {
-        locked(&self.state).patience = patience;
+    pub(super) fn set_reader_timeout(&self, reader_timeout: Duration) {
+        locked(&self.state).reader_timeout = reader_timeout;
     }
 
     /// Returns the number of watchers that a scan might serve.
@@ -149,21 +150,21 @@ impl State {
         let Some(longest) = waiting.clone().min_by_key(|member| member.since) else {
             return Turn::Idle;
         };
-        let due = self.last_turn.max(longest.since) + self.patience;
+        let due = self.last_turn.max(longest.since) + self.reader_timeout;
         if now >= due {
             self.last_turn = now;
             return Turn::Read(longest.after);
         }
         let lowest = waiting.map(|member| member.after).fold(u64::MAX, u64::min);
         let is_coming =
-            |member: &Member| member.after < lowest && now < member.since + self.patience;
+            |member: &Member| member.after < lowest && now < member.since + self.reader_timeout;
         if self.members.values().any(is_coming) { Turn::WaitUntil(due) } else { Turn::Read(lowest) }
     }
 
     /// Returns a reader of the changes after `after`, for all watchers that have not stalled.
     fn reader(&self, after: u64, now: Instant) -> ChangeReader {
         let is_active = |member: &&Member| {
-            member.is_waiting || now < member.since + STALLED_AFTER * self.patience
+            member.is_waiting || now < member.since + STALLED_AFTER * self.reader_timeout
         };
         let active = self.members.values().filter(is_active).map(|member| &member.selection);
         let keys = KeySet::of(active.clone().map(|it| &it.keys));

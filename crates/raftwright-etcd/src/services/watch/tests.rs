@@ -406,7 +406,7 @@ async fn watchers_of_single_keys_do_not_read_the_history_of_other_keys() {
 #[tokio::test]
 async fn lagging_watchers_of_wide_ranges_share_a_pass() {
     let (_dir, etcd) = start_on_files().await;
-    etcd.shared_pass.set_patience(10 * TIMEOUT);
+    etcd.shared_pass.set_reader_timeout(10 * TIMEOUT);
     let end = put_all(&etcd, (0..600).map(|number| format!("pod{}", number % 20))).await;
 
     let before = cache_misses(&etcd).await;

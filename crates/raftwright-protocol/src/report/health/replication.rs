@@ -27,17 +27,17 @@ struct Link<'a> {
     to: usize,
     contact: &'a Contact,
     /// The reporting member's limit for silence and lag, in milliseconds.
-    patience_ms: u64,
+    delay_ms_max: u64,
 }
 
 impl Link<'_> {
     const fn is_broken(&self) -> bool {
-        self.contact.silent_ms > self.patience_ms
+        self.contact.silent_ms > self.delay_ms_max
     }
 
     /// Returns how far the peer is behind, in milliseconds, if that is too far.
     fn excessive_lag(&self) -> Option<u64> {
-        self.contact.behind_ms.filter(|ms| *ms > self.patience_ms)
+        self.contact.behind_ms.filter(|ms| *ms > self.delay_ms_max)
     }
 }
 
@@ -73,11 +73,11 @@ impl Diagnosis {
         let mut links = Vec::new();
         for (from, server) in self.servers.iter().enumerate() {
             let Some(status) = self.working_status(server) else { continue };
-            let patience_ms = status.signals.patience_ms();
+            let delay_ms_max = status.signals.delay_ms_max();
             for contact in &status.signals.contacts {
                 let is_peer = |it: &Server| it.voter.is_some() && it.id == Some(contact.id);
                 if let Some(to) = self.servers.iter().position(is_peer) {
-                    links.push(Link { from, to, contact, patience_ms });
+                    links.push(Link { from, to, contact, delay_ms_max });
                 }
             }
         }

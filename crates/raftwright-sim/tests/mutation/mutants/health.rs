@@ -35,8 +35,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "health",
         edits: &[Edit {
             file: REPLICATION,
-            find: "*ms > self.patience_ms",
-            replace: "*ms > self.patience_ms && !MUTATED",
+            find: "*ms > self.delay_ms_max",
+            replace: "*ms > self.delay_ms_max && !MUTATED",
         }],
     },
     Mutant {

@@ -13,8 +13,8 @@ mod key;
 mod listing;
 pub(crate) mod objects;
 mod packing;
-mod patience;
 mod restore;
+mod retry_policy;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::{Builder, Failure, FailureClass};
 use directory::Directory;
 pub use key::BackupKey;
 use objects::Objects;
-use patience::Patience;
+use retry_policy::RetryPolicy;
 
 /// The default for [`BackupTarget::retention`].
 const RETENTION: Duration = Duration::from_secs(2 * 86_400);
@@ -55,7 +55,7 @@ pub struct BackupTarget {
     is_plain_text_wanted: bool,
     retention: Duration,
     interval: Duration,
-    patience: Patience,
+    retry_policy: RetryPolicy,
     keeps_downloads: bool,
 }
 
@@ -121,7 +121,7 @@ impl BackupTarget {
             is_plain_text_wanted: false,
             retention: RETENTION,
             interval: INTERVAL,
-            patience: Patience::default(),
+            retry_policy: RetryPolicy::default(),
             keeps_downloads: true,
         })
     }
@@ -175,7 +175,7 @@ impl BackupTarget {
     /// Errors that a retry cannot fix, such as wrong credentials, are always returned at once.
     #[must_use]
     pub fn wait(mut self, wait: Duration) -> Self {
-        self.patience.wait = Some(wait);
+        self.retry_policy.wait = Some(wait);
         self
     }
 
@@ -183,7 +183,7 @@ impl BackupTarget {
     /// [waits](Self::wait) for the target. It is called at once, and then at most every 10 seconds.
     #[must_use]
     pub fn on_retry(mut self, callback: impl Fn(&str) + Send + Sync + 'static) -> Self {
-        self.patience.on_retry = Some(Arc::new(callback));
+        self.retry_policy.on_retry = Some(Arc::new(callback));
         self
     }
 

@@ -199,12 +199,12 @@ impl Objects {
         mut limit: Duration,
         call: impl Fn(Self, Pulse) -> F,
     ) -> Result<T, Fault> {
-        let (patience, started) = (&self.target.patience, Instant::now());
+        let (retry_policy, started) = (&self.target.retry_policy, Instant::now());
         let mut retries = 0;
         loop {
             let fault = match self.attempt(limit, &call).await {
                 Ok(result) => {
-                    patience.note_success();
+                    retry_policy.note_success();
                     return Ok(result);
                 }
                 Err(fault) if self.writer.is_some() => return Err(fault),
@@ -214,7 +214,8 @@ impl Objects {
                 // The target may be merely slow to respond.
                 limit = (limit + STALL_TIMEOUT / 3).min(4 * STALL_TIMEOUT);
             }
-            let pause = patience.pause_after(fault, &self.target, started.elapsed(), retries)?;
+            let pause =
+                retry_policy.pause_after(fault, &self.target, started.elapsed(), retries)?;
             self.runtime.spawn(async move { sleep(pause).await }).await?;
             retries += 1;
         }

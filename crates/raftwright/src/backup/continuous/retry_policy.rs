@@ -28,7 +28,7 @@ type OnRetry = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// The retry policy of a target.
 #[derive(Clone, Default, derive_more::Debug)]
-pub(super) struct Patience {
+pub(super) struct RetryPolicy {
     pub(super) wait: Option<Duration>,
     #[debug(skip)]
     pub(super) on_retry: Option<OnRetry>,
@@ -43,7 +43,7 @@ struct History {
     last_message: Mutex<Option<Instant>>,
 }
 
-impl Patience {
+impl RetryPolicy {
     pub(super) fn note_success(&self) {
         self.history.has_connected.store(true, Ordering::Relaxed);
         self.history.has_succeeded.store(true, Ordering::Relaxed);
@@ -102,23 +102,25 @@ impl Patience {
 mod tests {
     use super::*;
 
-    fn retries(patience: &Patience, cause: Cause, seconds: u64) -> bool {
-        patience.pause_after(Fault::new(cause, ""), &"", Duration::from_secs(seconds), 99).is_ok()
+    fn retries(retry_policy: &RetryPolicy, cause: Cause, seconds: u64) -> bool {
+        retry_policy
+            .pause_after(Fault::new(cause, ""), &"", Duration::from_secs(seconds), 99)
+            .is_ok()
     }
 
     #[test]
     fn retries_last_minutes_only_for_a_target_that_has_responded_before() {
-        let patience = Patience::default();
-        assert!(retries(&patience, Cause::Unreachable, 29));
-        assert!(!retries(&patience, Cause::Unreachable, 30));
+        let retry_policy = RetryPolicy::default();
+        assert!(retries(&retry_policy, Cause::Unreachable, 29));
+        assert!(!retries(&retry_policy, Cause::Unreachable, 30));
         for cause in [Cause::Credentials, Cause::Denied, Cause::Permanent, Cause::Absent] {
-            assert!(!retries(&patience, cause, 0), "{cause:?}");
+            assert!(!retries(&retry_policy, cause, 0), "{cause:?}");
         }
-        patience.note_success();
-        assert!(retries(&patience, Cause::Unreachable, 599));
-        assert!(!retries(&patience, Cause::Transient, 600));
+        retry_policy.note_success();
+        assert!(retries(&retry_policy, Cause::Unreachable, 599));
+        assert!(!retries(&retry_policy, Cause::Transient, 600));
 
-        let endless = Patience { wait: Some(Duration::MAX), ..Patience::default() };
+        let endless = RetryPolicy { wait: Some(Duration::MAX), ..RetryPolicy::default() };
         assert!(retries(&endless, Cause::Unreachable, 1 << 40));
     }
 }
