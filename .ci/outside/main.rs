@@ -45,10 +45,10 @@ fn main() -> Result {
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["count", cluster, expected] => count(cluster, expected.parse()?),
         ["refused", cluster] => {
-            assert_refused(member(cluster, &addresses()?, 0), FailureClass::Identity);
+            assert_rejected(member(cluster, &addresses()?, 0), FailureClass::Identity);
             Ok(())
         }
-        ["refusals"] => refusals(),
+        ["refusals"] => rejections(),
         _ => Err("unknown arguments".into()),
     }
 }
@@ -88,16 +88,16 @@ fn count(cluster: &str, expected: u64) -> Result {
 
 /// Checks that, in a build without TLS, everything that needs TLS fails instead of falling back to
 /// plain text.
-fn refusals() -> Result {
+fn rejections() -> Result {
     let all = addresses()?;
     let alone = || member("alone", &all[..1], 0);
     let secret = Secret::parse(&Secret::create())?;
-    assert_refused(alone().secret(secret.clone()), FailureClass::Usage);
-    assert_refused(alone().secret(secret.clone()).insecure(true), FailureClass::Usage);
-    assert_refused(alone().secret_file("secret"), FailureClass::Usage);
+    assert_rejected(alone().secret(secret.clone()), FailureClass::Usage);
+    assert_rejected(alone().secret(secret.clone()).insecure(true), FailureClass::Usage);
+    assert_rejected(alone().secret_file("secret"), FailureClass::Usage);
     let token = format!("{}@{}", Secret::create(), all[1]);
-    assert_refused(alone().join(token.parse()?), FailureClass::Usage);
-    assert_refused(alone().bind("0.0.0.0:9990".parse()?), FailureClass::Exposed);
+    assert_rejected(alone().join(token.parse()?), FailureClass::Usage);
+    assert_rejected(alone().bind("0.0.0.0:9990".parse()?), FailureClass::Exposed);
     assert!(!std::fs::exists("alone-0")? && !std::fs::exists("secret")?);
 
     let node = alone().insecure(true).start(Counter::default)?.with_timeout(TIMEOUT);
@@ -109,7 +109,7 @@ fn refusals() -> Result {
     Ok(block_on(node.shutdown())?)
 }
 
-fn assert_refused(node: Builder, class: FailureClass) {
+fn assert_rejected(node: Builder, class: FailureClass) {
     let failure = node.start(Counter::default).expect_err("a refusal");
     assert!(failure.class == class && failure.what.contains("feature `tls`"), "{failure:?}");
 }

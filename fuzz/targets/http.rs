@@ -13,7 +13,7 @@ use std::{fs, thread};
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use raftwright::Address;
-use raftwright_service::http::{HttpAddress, ListenUrl, check_host, cross_site_refusal};
+use raftwright_service::http::{HttpAddress, ListenUrl, check_host, cross_site_rejection};
 use raftwright_service::{Config, Service};
 use tempfile::TempDir;
 
@@ -140,7 +140,7 @@ fn headers(input: &[u8]) -> Verdict {
         let is_number = name.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'.');
         assert!(is_number || name == "localhost", "{host}");
     }
-    if let Some((status, reason)) = cross_site_refusal(&headers) {
+    if let Some((status, reason)) = cross_site_rejection(&headers) {
         assert!(status.is_client_error() && !reason.is_empty());
         return Err(reason);
     }

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use raftwright_server::{Index, Queries, StateMachine};
-use raftwright_store::{Answer, Command, Query, Refusal, Store, message};
+use raftwright_store::{Answer, Command, Query, Rejection, Store, message};
 use raftwright_testkit::memory::{Cap, within};
 
 use crate::store_support::chance::Chance;
@@ -43,18 +43,18 @@ fn command(input: &[u8]) -> Verdict {
     let mut store = old();
     let (before, said) = (store.version(Index(0)), store.messages().count());
     let response = try_apply(&mut store, &bytes);
-    if let Err(refusal @ Refusal::UnknownFormat { .. }) = command {
+    if let Err(rejection @ Rejection::UnknownFormat { .. }) = command {
         assert!(response.is_err());
         assert_eq!((store.version(Index(0)), store.messages().count()), (before, said));
-        return Err(refusal.to_string());
+        return Err(rejection.to_string());
     }
     let response = response.expect("a known format");
     let command = match command {
         Ok(command) => command,
-        Err(refusal) => {
-            assert_eq!(Answer::decode(&response), Ok(Answer::Refused(refusal)));
+        Err(rejection) => {
+            assert_eq!(Answer::decode(&response), Ok(Answer::Rejected(rejection)));
             assert_eq!((store.version(Index(0)), store.messages().count()), (before, said));
-            return Err(refusal.to_string());
+            return Err(rejection.to_string());
         }
     };
     assert_eq!(command.encode(), bytes);
@@ -78,9 +78,9 @@ fn query(input: &[u8]) -> Verdict {
             assert_eq!(answer, store.ask(&query));
             Ok(())
         }
-        Err(refusal) => {
-            assert_eq!(answer, Answer::Refused(refusal));
-            Err(refusal.to_string())
+        Err(rejection) => {
+            assert_eq!(answer, Answer::Rejected(rejection));
+            Err(rejection.to_string())
         }
     }
 }
@@ -89,7 +89,7 @@ fn answer(input: &[u8]) -> Verdict {
     let bytes = Bytes::copy_from_slice(input);
     let cap = Cap { base: 4096, each: 40 };
     let answer = within(cap, input.len(), || Answer::decode(&bytes));
-    let answer = answer.map_err(|refusal| refusal.to_string())?;
+    let answer = answer.map_err(|rejection| rejection.to_string())?;
     assert_eq!(answer.encode(), bytes);
     Ok(())
 }

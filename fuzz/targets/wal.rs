@@ -157,15 +157,15 @@ fn agree(looked: &Result<Inspection, InspectError>, opened: &Result<(DataDir, Lo
             started.notes.retain(|note| !note.contains("STARTS"));
             assert_eq!(looked.log, started);
         }
-        (Ok(looked), Err(refused)) if looked.removed_at.is_none() => {
+        (Ok(looked), Err(rejected)) if looked.removed_at.is_none() => {
             let first = looked.corruptions.first().map(ToString::to_string);
-            assert_eq!(first, Some(refused.to_string()));
+            assert_eq!(first, Some(rejected.to_string()));
         }
         // If `NODE` is missing, a startup reports unknown files, whereas an inspection reports the
         // missing `NODE`.
         (Err(_), Err(OpenError::ForeignFiles { .. })) => {}
-        (Err(InspectError::Refused(looked)), Err(refused)) => {
-            assert_eq!(looked.to_string(), refused.to_string());
+        (Err(InspectError::Rejected(looked)), Err(rejected)) => {
+            assert_eq!(looked.to_string(), rejected.to_string());
         }
         // The directory does not belong to a member, so a startup may either use or reject it.
         _ => {}

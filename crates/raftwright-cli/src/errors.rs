@@ -110,7 +110,7 @@ impl Problem {
             // Only the attempt to connect rejects a request before it is sent.
             (Outcome::NotSent, Some(Reason::Invalid(_))) => WRONG_ENDPOINT_HINT.into(),
             (_, None) => hints::hint_without_response(endpoints, route),
-            (_, Some(reason)) => hints::hint_after_refusal(reason, action, endpoints, route),
+            (_, Some(reason)) => hints::hint_after_rejection(reason, action, endpoints, route),
         };
         let request = error.request.as_ref().map(ToString::to_string);
         let problem = Self::new(Exit::of_request(error, is_read), what).hint(hint);

@@ -13,7 +13,7 @@ use raftwright_protocol::{Outcome, Reason};
 #[repr(u8)]
 pub enum Exit {
     /// The request was rejected and was definitely not applied.
-    Refused = 1,
+    Rejected = 1,
     /// The command line is invalid.
     Usage = 2,
     /// Something was not found, or a health check failed.
@@ -58,7 +58,7 @@ impl Exit {
             // Scripts retry after `NotSent`, but retrying does not help if the endpoint is the
             // wrong kind of server.
             (Outcome::NotSent, Some(Reason::OtherStateMachine { .. } | Reason::Invalid(_)))
-            | (Outcome::NotApplied, _) => Self::Refused,
+            | (Outcome::NotApplied, _) => Self::Rejected,
             (Outcome::NotSent, _) => Self::NotSent,
             (Outcome::Unknown | Outcome::Applied, _) => Self::Unknown,
         }
@@ -78,7 +78,7 @@ impl Exit {
             | FailureClass::Address(_) => Self::Io,
             FailureClass::Locked => Self::Locked,
             FailureClass::NotFound => Self::NotFound,
-            FailureClass::Refused => Self::Refused,
+            FailureClass::Rejected => Self::Rejected,
             FailureClass::Identity
             | FailureClass::OtherStateMachine
             | FailureClass::OtherDatabase
@@ -111,7 +111,7 @@ impl Exit {
     /// Returns the value of the JSON field `outcome` for this exit code.
     pub(crate) const fn outcome(self) -> &'static str {
         match self {
-            Self::Refused | Self::Denied | Self::NotFound => "not_applied",
+            Self::Rejected | Self::Denied | Self::NotFound => "not_applied",
             Self::NotSent | Self::Usage => "nothing_sent",
             Self::Unknown | Self::Interrupted => "unknown",
             Self::DataLost => "applied",

@@ -58,7 +58,7 @@ impl InputSource {
 
 fn too_large_problem(what: &str, size: &str) -> Problem {
     let limit = format!("{BYTES_MAX} bytes ({} MiB)", BYTES_MAX >> 20);
-    Problem::new(Exit::Refused, format!("the {what} is too large: {size}, limit {limit}"))
+    Problem::new(Exit::Rejected, format!("the {what} is too large: {size}, limit {limit}"))
         .hint(format!("nothing was sent; split the {what}"))
 }
 
@@ -113,7 +113,7 @@ mod tests {
         }
         for size in [BYTES_MAX + 1, 17 << 20] {
             let problem = load_file_of_size(size).expect_err("too large");
-            assert_eq!(problem.exit, Exit::Refused);
+            assert_eq!(problem.exit, Exit::Rejected);
             assert!(problem.what.contains(&size.to_string()), "{}", problem.what);
         }
     }

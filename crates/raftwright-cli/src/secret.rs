@@ -41,7 +41,7 @@ fn find_certificate(file: Option<&Path>) -> Result<Option<ClientCertificate>, Pr
     let Some(file) = file_to_read(file) else { return Ok(None) };
     match fs::read_to_string(&file) {
         Ok(text) if ClientCertificate::is_in(&text) => {
-            refuse_shared_file(&file)?;
+            reject_shared_file(&file)?;
             let problem = |why| {
                 let what = format!("cannot use the certificate in {}: {why}", file.display());
                 Problem::usage(what).hint(
@@ -69,7 +69,7 @@ fn find(file: Option<&Path>) -> Result<Secret, Problem> {
         // An inaccessible home directory is normal, for example under `sudo -u`. Without the
         // secret, a cluster that requires one denies access and says so.
         Some(file) if file.exists() => {
-            refuse_shared_file(&file)?;
+            reject_shared_file(&file)?;
             read(&file)
         }
         _ => Ok(Secret::default()),
@@ -117,7 +117,7 @@ fn default_file() -> Option<PathBuf> {
 }
 
 /// Returns an error if the file's permissions give the group or other users any access.
-fn refuse_shared_file(file: &Path) -> Result<(), Problem> {
+fn reject_shared_file(file: &Path) -> Result<(), Problem> {
     // If the file cannot be examined, reading it fails next and reports why.
     let mode = file.metadata().map_or(0, |metadata| metadata.permissions().mode());
     if mode & 0o077 == 0 {

@@ -59,14 +59,14 @@ mod tests;
 pub use interface::config::{Config, Recovered};
 pub use interface::input::{Direction, Input, Room};
 pub use interface::membership::{
-    Change, ChangeKind, ChangeOutcome, ChangeRefused, Member, Membership, OUTCOMES_MAX,
+    Change, ChangeKind, ChangeOutcome, ChangeRejected, Member, Membership, OUTCOMES_MAX,
     PendingChange,
 };
 pub use interface::message::{
     AppendEntries, AppendEntriesResponse, AppendResult, Message, ReadIndex, ReadIndexResponse,
-    ReadRefused, RequestVote, VoteRefusal, VoteResponse,
+    ReadRejected, RequestVote, VoteRejection, VoteResponse,
 };
-pub use interface::output::{Output, Persist, ProposeRefused, RoleKind, SnapshotRefused};
+pub use interface::output::{Output, Persist, ProposeRejected, RoleKind, SnapshotRejected};
 pub use interface::status::{PeerStatus, Status};
 pub use interface::types::{
     EntryKind, EntryMeta, HardState, Index, LogId, NUMBER_MAX, NoTerm, NodeId, RequestId, Snapshot,
@@ -75,6 +75,6 @@ pub use interface::types::{
 pub use raft::Raft;
 pub use random::Random;
 pub use sources::SOURCES;
-pub use state::refusals::{
-    REFUSALS_MAX, Refusals, Refused, RefusedRequest, RepeatedRefusal, SameKind,
+pub use state::rejections::{
+    REJECTIONS_MAX, Rejected, RejectedRequest, Rejections, RepeatedRejection, SameKind,
 };

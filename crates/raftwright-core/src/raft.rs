@@ -18,7 +18,7 @@ use alloc::vec::Vec;
 use crate::interface::config::{Config, Recovered};
 use crate::interface::input::{Input, Room};
 use crate::interface::membership::Membership;
-use crate::interface::message::{AppendResult, Message, ReadRefused, VoteRefusal};
+use crate::interface::message::{AppendResult, Message, ReadRejected, VoteRejection};
 use crate::interface::output::Output;
 use crate::interface::types::{EntryKind, HardState, Index, LogId, NodeId, Term, Time, WriteId};
 use crate::random::Random;
@@ -29,7 +29,7 @@ use crate::state::links::Link;
 use crate::state::log::LogMetadata;
 use crate::state::pending_writes::PendingWrites;
 use crate::state::progress::PeerProgress;
-use crate::state::refusals::{Refusals, Refused};
+use crate::state::rejections::{Rejected, Rejections};
 use crate::state::role::{Campaign, Follower, Leader, RoleState};
 
 /// The consensus state of one member.
@@ -76,7 +76,7 @@ pub struct Raft {
     pub(crate) log_reads: u64,
     pub(crate) reads: PendingReads,
     /// Recently rejected requests, for diagnostics.
-    pub(crate) refusals: Refusals<Refused>,
+    pub(crate) rejections: Rejections<Rejected>,
     pub(crate) outputs: Vec<Output>,
 }
 
@@ -117,7 +117,7 @@ impl Raft {
             removed: None,
             log_reads: 0,
             reads: PendingReads::default(),
-            refusals: Refusals::default(),
+            rejections: Rejections::default(),
             outputs: Vec::new(),
             config,
         };
@@ -160,7 +160,7 @@ impl Raft {
             Input::TransferLeadership { to } => self.on_transfer(to),
             Input::AcceptLoss => self.end_loss(),
             Input::Link { peer, direction, up } => self.on_link(peer, direction, up),
-            Input::Refused { peer } => self.on_refused(peer),
+            Input::ConnectionRefused { peer } => self.on_connection_refused(peer),
             Input::Writable { peer, writable } => {
                 self.links.entry(peer).or_default().writable = writable;
             }
@@ -241,7 +241,7 @@ impl Raft {
             // pre-vote handlers deal with stale terms.
             Message::PreVote(_) => true,
             Message::PreVoteResponse(response) => {
-                if response.refusal.is_some() && term > self.term() {
+                if response.rejection.is_some() && term > self.term() {
                     self.become_follower(term, None);
                 }
                 true
@@ -249,8 +249,8 @@ impl Raft {
             // "If a server receives a RequestVote request within the minimum election timeout of
             // hearing from a current leader, it does not update its term or grant its vote"
             // (thesis 4.2.3).
-            Message::RequestVote(request) if self.must_refuse_for_live_leader(request) => {
-                self.refuse_vote_for_live_leader(from, *request);
+            Message::RequestVote(request) if self.must_reject_for_live_leader(request) => {
+                self.reject_vote_for_live_leader(from, *request);
                 false
             }
             _ if term > self.term() => {
@@ -259,7 +259,7 @@ impl Raft {
                 true
             }
             _ if term < self.term() => {
-                self.refuse_stale(from, message);
+                self.reject_stale(from, message);
                 false
             }
             _ => true,
@@ -268,18 +268,18 @@ impl Raft {
 
     /// Rejects a request from an older term with a response that contains the current term.
     /// Responses and `TimeoutNow` from an older term are ignored.
-    fn refuse_stale(&mut self, from: NodeId, message: &Message) {
+    fn reject_stale(&mut self, from: NodeId, message: &Message) {
         match message {
             Message::RequestVote(request) => {
-                self.refuse_vote(from, *request, VoteRefusal::StaleTerm);
+                self.reject_vote(from, *request, VoteRejection::StaleTerm);
             }
             Message::AppendEntries(append) => {
                 // Do not echo the read round, because it belongs to a leader of an earlier term.
-                self.refuse_append(from, append, AppendResult::StaleTerm, 0);
+                self.reject_append(from, append, AppendResult::StaleTerm, 0);
             }
             Message::ReadIndex(asked) => {
-                let refused = ReadRefused::NotLeader { leader: self.leader() };
-                self.answer_read(from, asked.request, Err(refused));
+                let rejected = ReadRejected::NotLeader { leader: self.leader() };
+                self.answer_read(from, asked.request, Err(rejected));
             }
             Message::PreVote(_)
             | Message::PreVoteResponse(_)

@@ -42,12 +42,12 @@ scripts! {
         granting_redraws_fast_deadline, heartbeats, higher_term_deposes,
         hung_disk_does_not_campaign, late_votes, later_term_wins, learner_never_campaigns,
         learners_are_no_quorum, longer_log_wins, loyal_to_a_silent_leader, one_vote_per_term,
-        refusal_adopts_the_term, refused_redial, refused_round_repeats, refused_rounds_end,
+        rejection_adopts_the_term, refused_redial, refused_round_repeats, refused_rounds_end,
         refused_vote_round_repeats, reset_alone_is_not_enough, restart_remembers, restart_waits,
-        split_vote, stale_leader_is_refused, stickiness, timeouts_are_random;
+        split_vote, stale_leader_is_rejected, stickiness, timeouts_are_random;
     prevote: after_restart_of_all, changes_nothing, isolated_member_keeps_its_term, late_answers,
         leader_alive, leader_appears, log_behind, lower_term_voter, needs_no_disk,
-        one_gives_way, refusal_teaches, two_pass;
+        one_gives_way, rejection_teaches, two_pass;
     replication: absurd_numbers, absurd_term, blocked_socket, blocked_socket_of_a_candidate,
         bytes_per_append, commit_by_heartbeat, conflict_both_ways, conflict_by_term,
         distant_term, duplicate_append, from_itself, heartbeat_truncates_nothing, impossible_ack,
@@ -67,26 +67,26 @@ scripts! {
         held_answers_are_one, hung_leader_hands_over, hung_leader_steps_down, large_entry,
         leader_loses_its_tail, leader_sends_first, match_is_progress, new_term_drops_what_is_held,
         no_progress, no_progress_while_idle, nothing_new_waits_too, persisted_twice,
-        refusal_waits_for_disk, replaced_and_restored, replaced_entries, term_before_its_entries,
+        rejection_waits_for_disk, replaced_and_restored, replaced_entries, term_before_its_entries,
         term_gate, unsynced_entries_may_go, vote_kept_through_the_crash, vote_lost_with_the_crash,
         vote_waits_for_disk;
     membership: add, added_again, ask_elsewhere, caught_up_under_load, demote, demote_last,
-        demote_refused, demote_resumed, demote_the_leader, fed_only_when_committed, grow_from_one,
+        demote_rejected, demote_resumed, demote_the_leader, fed_only_when_committed, grow_from_one,
         in_force_when_appended, join_the_running_job, joiner_waits, joint_check_quorum,
         joint_commit, joint_election, joint_exit_after_restart_of_all, joint_exit_by_next_leader,
         joint_exit_once, last_member, leader_removed, learner_votes, no_new_quorum,
         no_new_quorum_at_once, not_while_handing_over, one_at_a_time, only_with_a_committed_entry,
         timeout_counts_progress, promoted_learner_decides, promotion_in_the_joint_state,
-        promotion_resumed, refused, remove, remove_a_learner, removed_does_not_disrupt,
+        promotion_resumed, rejected, remove, remove_a_learner, removed_does_not_disrupt,
         removed_feeding_ends, removed_gets_no_later_entry, removed_is_told, removed_must_campaign, repeated_request, replace,
-        replace_in_place, replace_refused, replace_resumed, replace_the_leader, replace_undone,
+        replace_in_place, replace_rejected, replace_resumed, replace_the_leader, replace_undone,
         rolled_back, single_server_bug, undone, undone_by_removal, undone_learner,
-        up_needs_no_snapshot, up_needs_progress, up_needs_room, update, update_refused, update_rolled_back,
+        up_needs_no_snapshot, up_needs_progress, up_needs_room, update, update_rejected, update_rolled_back,
         vote_for_an_unknown_peer;
     reads: follower_of_a_deposed_leader,
         asked_on_another_connection, blocked_socket, cluster_of_one, deposed, dies_with_its_connection, follower, joint,
         joint_old_half, learner, never_asked, old_answer, old_term_question, one_round,
-        own_term_first, reconnected, reconnected_without_log, refused, rides_with_entries,
+        own_term_first, reconnected, reconnected_without_log, rejected, rides_with_entries,
         stale_leader;
     snapshots: compacted, compacted_match, configuration, confirmed_by_probe, counts_as_heard,
         crash_before_the_reset, failed, from_a_later_term, heartbeat_finds_the_rest, install,

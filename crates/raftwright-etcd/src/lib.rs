@@ -23,7 +23,7 @@ mod method;
 mod metric_names;
 mod options;
 mod password;
-mod refusal_log;
+mod rejection_log;
 mod services;
 mod sort;
 mod source;
@@ -54,7 +54,7 @@ pub use method::Method;
 pub use metric_names::metrics_page;
 pub use options::ApiOptions;
 pub use password::{BCRYPT_COST, BCRYPT_COSTS, hash_password, is_hash_of};
-pub use refusal_log::RefusalLog;
+pub use rejection_log::RejectionLog;
 pub use services::auth::jwt::JwtKeys;
 pub use services::auth::login::Client;
 pub use services::health::{Phase, READY_CHECKS, ROLLOUT_CHECK};
@@ -65,7 +65,7 @@ pub use status::{Code, Status};
 pub use store_problem::store_problem;
 pub use transport::request_body::request_window;
 pub use transport::websocket::{accept_websocket, is_websocket};
-pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, refuse};
+pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, reject};
 
 /// Describes how to recognize an etcd member that connects to the peer port, and what to tell the
 /// operator. etcd and this server can never be members of the same cluster.

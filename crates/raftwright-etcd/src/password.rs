@@ -78,11 +78,11 @@ struct Turn {
 }
 
 fn failed(error: impl Display) -> Status {
-    Status::refusal(Code::Internal, format_args!("cannot hash the password: {error}"))
+    Status::rejection(Code::Internal, format_args!("cannot hash the password: {error}"))
 }
 
 fn invalid(why: String) -> Status {
-    Status::refusal(Code::InvalidArgument, why)
+    Status::rejection(Code::InvalidArgument, why)
 }
 
 /// Hashes a password with a new random salt at the default cost. This is deliberately slow and

@@ -23,7 +23,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use raftwright::budget::OverBudget;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Denial, Outcome, ProblemKind, Reason};
-use raftwright_store::{ReadError, Refusal};
+use raftwright_store::{ReadError, Rejection};
 use serde_json::json;
 
 /// etcd's error text for a transaction that exceeds the limit on operations.
@@ -68,7 +68,7 @@ pub enum Code {
 
 impl Status {
     /// Creates an error that has no equivalent in etcd. `text` should state the cause and the fix.
-    pub fn refusal(code: Code, text: impl Display) -> Self {
+    pub fn rejection(code: Code, text: impl Display) -> Self {
         Self::with_text(code, text.to_string()).because(text)
     }
 
@@ -181,7 +181,7 @@ impl Status {
     /// Creates the error for a request that was truncated or did not arrive in time.
     pub(crate) fn incomplete() -> Self {
         let text = "not applied: the request did not arrive completely within 7 s; send it again";
-        Self::refusal(Code::Internal, text)
+        Self::rejection(Code::Internal, text)
     }
 
     /// Creates the error for a request that is not valid protobuf.
@@ -264,7 +264,10 @@ impl From<OverBudget> for Status {
         // etcd's Go client authenticates for each stream that it opens, and retries the
         // authentication only if the code is `Unavailable`.
         if !error.is_authenticated {
-            return Self::refusal(Code::Unavailable, format!("not applied: {error}; log in first"));
+            return Self::rejection(
+                Code::Unavailable,
+                format!("not applied: {error}; log in first"),
+            );
         }
         let why = format!(
             "not applied: {error}; send fewer requests at once, or raise --client-memory \
@@ -278,45 +281,48 @@ impl From<ReadError> for Status {
     fn from(error: ReadError) -> Self {
         // The conversion omits the name of a corrupt file, which clients should not see. The server
         // has already logged it.
-        Refusal::from(error).into()
+        Rejection::from(error).into()
     }
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Self {
-        let (code, text) = match refusal {
-            Refusal::EmptyKey => return Self::key_not_provided(),
-            Refusal::KeyTooLong => {
-                let text = format_args!("not applied: {refusal}; use a shorter key");
-                return Self::refusal(Code::InvalidArgument, text);
+impl From<Rejection> for Status {
+    fn from(rejection: Rejection) -> Self {
+        let (code, text) = match rejection {
+            Rejection::EmptyKey => return Self::key_not_provided(),
+            Rejection::KeyTooLong => {
+                let text = format_args!("not applied: {rejection}; use a shorter key");
+                return Self::rejection(Code::InvalidArgument, text);
             }
-            Refusal::TooLarge => return Self::too_large(refusal),
-            Refusal::TooManyOps => {
+            Rejection::TooLarge => return Self::too_large(rejection),
+            Rejection::TooManyOps => {
                 return Self::new(Code::InvalidArgument, TOO_MANY_OPS)
-                    .because(format_args!("{refusal}; split it"));
+                    .because(format_args!("{rejection}; split it"));
             }
-            Refusal::DuplicateKey => (Code::InvalidArgument, "duplicate key given in txn request"),
-            Refusal::KeyNotFound => (Code::InvalidArgument, "key not found"),
-            Refusal::LeaseNotFound => (Code::NotFound, "requested lease not found"),
-            Refusal::LeaseExists => (Code::FailedPrecondition, "lease already exists"),
-            Refusal::Compacted { .. } => {
+            Rejection::DuplicateKey => {
+                (Code::InvalidArgument, "duplicate key given in txn request")
+            }
+            Rejection::KeyNotFound => (Code::InvalidArgument, "key not found"),
+            Rejection::LeaseNotFound => (Code::NotFound, "requested lease not found"),
+            Rejection::LeaseExists => (Code::FailedPrecondition, "lease already exists"),
+            Rejection::Compacted { .. } => {
                 (Code::OutOfRange, "mvcc: required revision has been compacted")
             }
-            Refusal::Future { .. } => {
+            Rejection::Future { .. } => {
                 (Code::OutOfRange, "mvcc: required revision is a future revision")
             }
-            Refusal::Fenced => {
+            Rejection::Fenced => {
                 return Self::new(Code::DataLoss, "corrupt cluster")
-                    .because(format_args!("not applied: {refusal}; see: etcdctl alarm list"));
+                    .because(format_args!("not applied: {rejection}; see: etcdctl alarm list"));
             }
-            Refusal::Unreadable => {
-                let text =
-                    format_args!("{refusal}; retry on another member, and check this member's log");
-                return Self::refusal(Code::Unavailable, text);
+            Rejection::Unreadable => {
+                let text = format_args!(
+                    "{rejection}; retry on another member, and check this member's log"
+                );
+                return Self::rejection(Code::Unavailable, text);
             }
-            Refusal::UnknownFormat { .. } | Refusal::Malformed => {
-                let text = format_args!("{refusal}; check that all members run the same version");
-                return Self::refusal(Code::Internal, text);
+            Rejection::UnknownFormat { .. } | Rejection::Malformed => {
+                let text = format_args!("{rejection}; check that all members run the same version");
+                return Self::rejection(Code::Internal, text);
             }
         };
         Self::new(code, text)
@@ -338,7 +344,7 @@ impl From<ClientError> for Status {
                 explained(Self::with_text(Code::Unavailable, TRY_ANOTHER_ENDPOINT.into()))
             }
             Some(Reason::TooLarge { .. }) => Self::too_large(&error),
-            Some(Reason::Invalid(_)) => Self::refusal(Code::FailedPrecondition, &error),
+            Some(Reason::Invalid(_)) => Self::rejection(Code::FailedPrecondition, &error),
             Some(reason @ Reason::Denied { .. }) => Self::permission_denied(reason.clone()),
             Some(Reason::ShuttingDown | Reason::Removed { .. } | Reason::FilesLost) => {
                 Self::stopped().because(format_args!("{error}; use another member"))
@@ -353,7 +359,7 @@ impl From<ClientError> for Status {
                 | Reason::LeaderNotReady
                 | Reason::HandingOver { .. },
             ) => explained(Self::new(Code::Unavailable, "request timed out")),
-            Some(_) => Self::refusal(Code::Unavailable, format_args!("{error}; run: raft why")),
+            Some(_) => Self::rejection(Code::Unavailable, format_args!("{error}; run: raft why")),
         }
     }
 }

@@ -180,7 +180,7 @@ async fn press_button(
     headers: HeaderMap,
     action: impl FnOnce() -> Result<Value, Problem> + Send + 'static,
 ) -> Response {
-    if let Some((status, what)) = http::cross_site_refusal(&headers) {
+    if let Some((status, what)) = http::cross_site_rejection(&headers) {
         return api::not_attempted_response(status, &what);
     }
     match tokio::task::spawn_blocking(action).await {

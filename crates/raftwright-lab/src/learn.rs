@@ -48,7 +48,7 @@ impl LearnArgs {
 /// simulate the reader's own actions.
 fn build_page(can_run: bool, output: &Printer) -> Result<String, Problem> {
     output.write_note("simulating the lessons; this can take a few seconds");
-    let lessons = data::lessons(can_run).map_err(|why| Problem::new(Exit::Refused, why))?;
+    let lessons = data::lessons(can_run).map_err(|why| Problem::new(Exit::Rejected, why))?;
     Ok(page::learn_page(&lessons))
 }
 

@@ -141,7 +141,7 @@ fn check_simulation_coverage(summary: &SimulationSummary, args: &SimArgs) -> Res
     } else {
         return Ok(());
     };
-    Err(Problem::failed_check(Exit::Refused, what).hint(hint))
+    Err(Problem::failed_check(Exit::Rejected, what).hint(hint))
 }
 
 /// Returns the range of seeds that `--seed`, `--seeds` and `--minutes` select.

@@ -28,7 +28,7 @@ use raftwright_testkit::log::model::Model;
 /// The number of cases with each outcome.
 type Outcomes = BTreeMap<&'static str, u64>;
 
-const REFUSED: &str = "refused, and named";
+const REJECTED: &str = "refused, and named";
 const WHOLE: &str = "whole";
 const DOUBTED: &str = "whole, and the end is called torn";
 const CUT: &str = "last commit cut, and the end is called torn";
@@ -88,7 +88,7 @@ fn look(image: &MemDisk) -> Result<(RecoveredLog, Shown), String> {
             Ok((found.log, found.shown))
         }
         Ok(found) => Err(found.corruptions[0].to_string()),
-        Err(InspectError::Refused(refusal)) => Err(refusal.to_string()),
+        Err(InspectError::Rejected(rejection)) => Err(rejection.to_string()),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -101,16 +101,16 @@ fn try_case(fixture: &Fixture, change: &Change, image: &MemDisk) -> &'static str
     let looked = look(image);
     assert_eq!(image.differing(&before), [""; 0], "the inspection changed a file");
     match open(image) {
-        Err(refusal) => {
-            check_refusal(&refusal, &expected);
+        Err(rejection) => {
+            check_rejection(&rejection, &expected);
             let changed = image.differing(&before);
             assert!(changed.is_empty() || changed == ["LOCK"], "a refusal changed {changed:?}");
             assert_eq!(
                 looked.unwrap_err(),
-                refusal.to_string(),
+                rejection.to_string(),
                 "the inspection and the start report different errors"
             );
-            REFUSED
+            REJECTED
         }
         Ok((_dir, log)) => {
             let (mut recovered, mark) =
@@ -128,19 +128,22 @@ fn try_case(fixture: &Fixture, change: &Change, image: &MemDisk) -> &'static str
     }
 }
 
-fn check_refusal(refusal: &OpenError, expected: &Expected) {
-    let OpenError::Corrupt { file, offset, first, last, .. } = refusal else {
-        panic!("{refusal}");
+fn check_rejection(rejection: &OpenError, expected: &Expected) {
+    let OpenError::Corrupt { file, offset, first, last, .. } = rejection else {
+        panic!("{rejection}");
     };
-    let Expected::Refused { files, offset: at, first: from, last: to } = expected else {
-        panic!("{refusal}; expected {expected:?}");
+    let Expected::Rejected { files, offset: at, first: from, last: to } = expected else {
+        panic!("{rejection}; expected {expected:?}");
     };
-    assert!(files.iter().any(|name| file.ends_with(name)), "{refusal}; expected one of {files:?}");
-    assert_eq!(*offset, *at as u64, "{refusal}");
+    assert!(
+        files.iter().any(|name| file.ends_with(name)),
+        "{rejection}; expected one of {files:?}"
+    );
+    assert_eq!(*offset, *at as u64, "{rejection}");
     // Skip the index range at offset 0. If a file is missing or too short, the error may take the
     // range from another file.
     if *at > 0 {
-        assert_eq!((first.map(|i| i.0), last.map(|i| i.0)), (*from, *to), "{refusal}");
+        assert_eq!((first.map(|i| i.0), last.map(|i| i.0)), (*from, *to), "{rejection}");
     }
 }
 
@@ -300,7 +303,7 @@ fn byte_changes(fixture: &Fixture) -> Vec<Change> {
 fn losses(fixture: &Fixture, outcomes: &Outcomes) -> Vec<(&'static str, &'static str, u64)> {
     let lost = outcomes
         .iter()
-        .filter(|(name, _)| ![REFUSED, WHOLE, DOUBTED, SPARED, UNREAD].contains(name));
+        .filter(|(name, _)| ![REJECTED, WHOLE, DOUBTED, SPARED, UNREAD].contains(name));
     lost.map(|(outcome, count)| (fixture.name, *outcome, *count)).collect()
 }
 

@@ -149,7 +149,7 @@ fn named(error: &OpenError) -> String {
 /// it.
 fn compare(script: &mut Script, dir: &Path, case: &str) -> bool {
     let (out, err) = script.read(dir);
-    let refusal = match look(dir) {
+    let rejection = match look(dir) {
         Ok(mut inspection) if !inspection.corruptions.is_empty() => {
             inspection.corruptions.remove(0)
         }
@@ -161,11 +161,11 @@ fn compare(script: &mut Script, dir: &Path, case: &str) -> bool {
             assert_eq!((&*out, &*err), ("state new\n", ""), "{case}");
             return true;
         }
-        Err(InspectError::Refused(refusal)) => refusal,
+        Err(InspectError::Rejected(rejection)) => rejection,
         Err(error) => panic!("{case}: {error}"),
     };
-    let same = err.starts_with("refused: ") && err.contains(&named(&refusal));
-    assert!(same, "{case}: {refusal}, but the script printed\n{err}\n{out}");
+    let same = err.starts_with("refused: ") && err.contains(&named(&rejection));
+    assert!(same, "{case}: {rejection}, but the script printed\n{err}\n{out}");
     false
 }
 
@@ -253,28 +253,28 @@ fn compare_all(count: usize, make: impl Fn(usize) -> Option<(MemDisk, String)> +
         let odd = scope.spawn(|| half(1));
         (half(0), odd.join().unwrap())
     });
-    let ([refused, read], [refused_too, read_too]) = (even, odd);
-    println!("{} directories read, {} refused", read + read_too, refused + refused_too);
-    [refused + refused_too, read + read_too]
+    let ([rejected, read], [rejected_too, read_too]) = (even, odd);
+    println!("{} directories read, {} refused", read + read_too, rejected + rejected_too);
+    [rejected + rejected_too, read + read_too]
 }
 
 #[test]
 fn both_readers_agree_on_random_directories() {
     let seeds = if is_long() { 2000 } else { 72 };
     let make = |seed: usize| Some((random_directory(seed as u64), format!("seed {seed}")));
-    let [refused, read] = compare_all(seeds, make);
-    assert!(read > 20 && refused > 5, "{read} read, {refused} refused");
+    let [rejected, read] = compare_all(seeds, make);
+    assert!(read > 20 && rejected > 5, "{read} read, {rejected} refused");
 }
 
 #[test]
-fn both_readers_refuse_corrupt_directories() {
+fn both_readers_reject_corrupt_directories() {
     for fixture in fixtures().iter().step_by(2) {
         let changes = samples(fixture, if is_long() { 2 } else { 18 });
         let make = |at: usize| {
             let name = format!("{}: {}", fixture.name, changes[at]);
             Some((changes[at].of(&fixture.image)?, name))
         };
-        let [refused, _] = compare_all(changes.len(), make);
-        assert!(refused > 10, "{refused} refused");
+        let [rejected, _] = compare_all(changes.len(), make);
+        assert!(rejected > 10, "{rejected} refused");
     }
 }

@@ -133,7 +133,7 @@ fn all_members_must_be_restored_from_one_snapshot() {
 }
 
 #[test]
-fn a_fenced_cluster_is_refused() {
+fn a_fenced_cluster_is_rejected() {
     let step = step_after(|offer| offer.has_corrupt_alarm = true);
     assert_eq!(step, Err(Conflict::Corrupt("m0".into())));
 }

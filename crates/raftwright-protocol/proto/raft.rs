@@ -178,18 +178,18 @@ pub struct Admit {
     pub since_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Refused {
+pub struct Rejected {
     #[prost(message, optional, tag = "1")]
-    pub refuser: ::core::option::Option<PeerIdentity>,
+    pub rejecter: ::core::option::Option<PeerIdentity>,
     #[prost(message, optional, tag = "2")]
-    pub refused: ::core::option::Option<PeerIdentity>,
+    pub rejected: ::core::option::Option<PeerIdentity>,
     #[prost(string, tag = "3")]
     pub text: ::prost::alloc::string::String,
-    #[prost(oneof = "refused::Reason", tags = "10, 11, 12, 13, 14, 15, 18, 19, 20, 21, 23, 24, 25, 26, 27")]
-    pub reason: ::core::option::Option<refused::Reason>,
+    #[prost(oneof = "rejected::Reason", tags = "10, 11, 12, 13, 14, 15, 18, 19, 20, 21, 23, 24, 25, 26, 27")]
+    pub reason: ::core::option::Option<rejected::Reason>,
 }
-/// Nested message and enum types in `Refused`.
-pub mod refused {
+/// Nested message and enum types in `Rejected`.
+pub mod rejected {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Reason {
         #[prost(message, tag = "10")]
@@ -301,13 +301,13 @@ pub struct VoteResponse {
     pub term: u64,
     #[prost(bool, tag = "2")]
     pub granted: bool,
-    #[prost(oneof = "vote_response::Refusal", tags = "3, 4, 5, 6")]
-    pub refusal: ::core::option::Option<vote_response::Refusal>,
+    #[prost(oneof = "vote_response::Rejection", tags = "3, 4, 5, 6")]
+    pub rejection: ::core::option::Option<vote_response::Rejection>,
 }
 /// Nested message and enum types in `VoteResponse`.
 pub mod vote_response {
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Refusal {
+    pub enum Rejection {
         #[prost(message, tag = "3")]
         StaleTerm(super::Empty),
         #[prost(uint64, tag = "4")]
@@ -586,7 +586,7 @@ pub mod reply {
         #[prost(string, tag = "8")]
         Transferred(::prost::alloc::string::String),
         #[prost(message, tag = "10")]
-        Refused(super::Refusal),
+        Rejected(super::Rejection),
         #[prost(message, tag = "12")]
         Read(super::ReadAnswer),
         #[prost(message, tag = "13")]
@@ -690,16 +690,16 @@ pub struct WriteResult {
     pub response_crc: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Refusal {
+pub struct Rejection {
     #[prost(uint32, tag = "1")]
     pub outcome: u32,
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
-    #[prost(oneof = "refusal::Reason", tags = "10, 11, 12, 13, 14, 15, 16, 17, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50, 51, 52, 53, 54, 55")]
-    pub reason: ::core::option::Option<refusal::Reason>,
+    #[prost(oneof = "rejection::Reason", tags = "10, 11, 12, 13, 14, 15, 16, 17, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50, 51, 52, 53, 54, 55")]
+    pub reason: ::core::option::Option<rejection::Reason>,
 }
-/// Nested message and enum types in `Refusal`.
-pub mod refusal {
+/// Nested message and enum types in `Rejection`.
+pub mod rejection {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Reason {
         #[prost(message, tag = "10")]

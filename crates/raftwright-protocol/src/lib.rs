@@ -32,13 +32,13 @@ pub use raftwright_core::{Index, LogId, Membership, NodeId, Random, RequestId, T
 
 pub use address::{Address, AddressError, AddressList};
 pub use error_source::ErrorSource;
-pub use handshake::{bootstrap, credential, hello, refused};
+pub use handshake::{bootstrap, credential, hello, rejected};
 pub use idempotency::{IdempotencyKey, IdempotencyKeyError};
 pub use report::problem::{CANNOT_REPAIR_ADVICE, LOST_FILES_ADVICE, MemberProblem, ProblemKind};
 pub use report::{Sections, ServerReport, diagnosis, health, stats, status, verification};
 pub use request::{
     Allowed, Answer, Changed, Consistency, Denial, InitObstacle, MemberChange, MemberName, Outcome,
-    ReadAnswer, Reason, Refusal, Repeat, Reply, Request, Rules, WaitCondition,
+    ReadAnswer, Reason, Rejection, Repeat, Reply, Request, Rules, WaitCondition,
 };
 pub use session::{ClientId, RequestName, RequestToken, WINDOW_MAX, WriteResult};
 pub use status::{

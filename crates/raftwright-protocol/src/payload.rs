@@ -10,13 +10,13 @@
 //! cluster time in ms      u64
 //! wall-clock time in ms   u64
 //! user                    u128       omitted for Kind::COMMAND, whose user is root
-//! idempotency key         36 bytes   only for Kind::KEYED_COMMAND and Kind::REFUSED_COMMAND
+//! idempotency key         36 bytes   only for Kind::KEYED_COMMAND and Kind::REJECTED_COMMAND
 //! command                 the remaining bytes
 //! ```
 //!
 //! [`CommandKey`] describes the idempotency key. If the leader rejected a command that has such a
-//! key (`Kind::REFUSED_COMMAND`), the remaining bytes are the reason as JSON. A change to users and
-//! roles (`Kind::ADMIN`) has the same header as a command.
+//! key (`Kind::REJECTED_COMMAND`), the remaining bytes are the reason as JSON. A change to users
+//! and roles (`Kind::ADMIN`) has the same header as a command.
 //!
 //! # Session entries
 //!
@@ -137,7 +137,7 @@ pub enum Payload {
     /// earlier write with the same key may have succeeded. In that case, the client receives the
     /// stored response of the earlier write. Otherwise it receives the rejection. The rejected
     /// command itself is never applied.
-    RefusedCommand {
+    RejectedCommand {
         /// The place in the client's session.
         position: SessionPosition,
         /// When the leader appended the entry.
@@ -213,7 +213,7 @@ impl Payload {
                 decode_command(kind, payload)
                     .ok_or_else(|| "a command with an incomplete or invalid header".into())
             }
-            Kind::REFUSED_COMMAND => decode_command(kind, payload)
+            Kind::REJECTED_COMMAND => decode_command(kind, payload)
                 .ok_or_else(|| "a rejected command with an unrecognized layout".into()),
             Kind::ADMIN => decode_command(kind, payload)
                 .ok_or_else(|| "a change to users and roles with an unrecognized layout".into()),
@@ -246,7 +246,7 @@ pub fn time_of(kind: Kind, mut payload: &[u8]) -> Option<EntryTime> {
         Kind::COMMAND
         | Kind::USER_COMMAND
         | Kind::KEYED_COMMAND
-        | Kind::REFUSED_COMMAND
+        | Kind::REJECTED_COMMAND
         | Kind::ADMIN => {
             let [_, _, _, cluster_ms, date_ms] = take_numbers(&mut payload)?;
             [cluster_ms, date_ms]
@@ -267,7 +267,7 @@ fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
         _ => UserId(rest.try_get_u128_le().ok()?),
     };
     let key = match kind {
-        Kind::KEYED_COMMAND | Kind::REFUSED_COMMAND => Some(CommandKey::take(&mut rest)?),
+        Kind::KEYED_COMMAND | Kind::REJECTED_COMMAND => Some(CommandKey::take(&mut rest)?),
         _ => None,
     };
     let bytes = payload.slice(payload.len() - rest.len()..);
@@ -276,9 +276,9 @@ fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
             let command = decode_admin_command(&bytes)?;
             Payload::Admin { position, time, user, command }
         }
-        Kind::REFUSED_COMMAND => {
+        Kind::REJECTED_COMMAND => {
             let (key, reason) = (key?, serde_json::from_slice(&bytes).ok()?);
-            Payload::RefusedCommand { position, time, user, key, reason }
+            Payload::RejectedCommand { position, time, user, key, reason }
         }
         _ => Payload::Command { position, time, user, key, bytes },
     })

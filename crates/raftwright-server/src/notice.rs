@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use raftwright_core::{Index, NodeId};
 use raftwright_protocol::LostEntries;
 use raftwright_protocol::hello::ExpectedIdentity;
-use raftwright_protocol::refused::{HelloReason, HelloRefused};
+use raftwright_protocol::rejected::{HelloReason, HelloRejected};
 
 /// A log message for the operator. It is displayed as a single line.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
@@ -138,13 +138,13 @@ impl Notice {
     /// Builds a notice that explains why a connection between two servers was rejected and, where
     /// possible, how to fix the problem.
     #[must_use]
-    pub fn for_refused_connection(refusal: &HelloRefused) -> Self {
-        let HelloRefused { reason, refuser, refused } = refusal;
-        let name = match refused.id {
+    pub fn for_rejected_connection(rejection: &HelloRejected) -> Self {
+        let HelloRejected { reason, rejecter, rejected } = rejection;
+        let name = match rejected.id {
             Some(id) => id.to_string(),
-            None => refused.address.clone(),
+            None => rejected.address.clone(),
         };
-        let replace = Some(Remedy::replace(&name, &refused.address, &refuser.address));
+        let replace = Some(Remedy::replace(&name, &rejected.address, &rejecter.address));
 
         let (advice, remedy) = match reason {
             HelloReason::Unsupported { .. } => ("upgrade the server with the older version", None),
@@ -153,18 +153,18 @@ impl Notice {
             }
             HelloReason::WrongCluster => ("check the address and the data directory", None),
             HelloReason::WrongNode { believed: ExpectedIdentity { id: Some(id), address, .. } }
-                if refuser.id.is_none() && refuser.cluster.is_none() =>
+                if rejecter.id.is_none() && rejecter.cluster.is_none() =>
             {
-                let remedy = Remedy::replace(&id.to_string(), address, &refused.address);
+                let remedy = Remedy::replace(&id.to_string(), address, &rejected.address);
                 ("if the original data directory is lost, replace the member", Some(remedy))
             }
-            HelloReason::WrongNode { .. } if refusal.is_between_clusters() => {
+            HelloReason::WrongNode { .. } if rejection.is_between_clusters() => {
                 ("stop the obsolete cluster, or remove its member at that address", None)
             }
             HelloReason::WrongNode { .. } => ("check which server listens on that address", None),
             HelloReason::Itself => ("give every member its own address", None),
             HelloReason::Removed { .. } => {
-                ("it can be added again", Some(Remedy::add(&refused.address, &refuser.address)))
+                ("it can be added again", Some(Remedy::add(&rejected.address, &rejecter.address)))
             }
             HelloReason::IncarnationMismatch { .. } => (
                 "start the server with the member's original data directory, or start it with an \
@@ -187,10 +187,10 @@ impl Notice {
             | HelloReason::Denied(_)
             | HelloReason::New
             | HelloReason::AcceptorRemoved { .. }
-            | HelloReason::Invalid(_) => return Self::Warning(refusal.to_string()),
+            | HelloReason::Invalid(_) => return Self::Warning(rejection.to_string()),
         };
 
-        let text = format!("{refusal}; {advice}");
+        let text = format!("{rejection}; {advice}");
         match remedy {
             Some(remedy) => Self::ChangeNeeded { text, remedy },
             None => Self::Warning(text),

@@ -265,7 +265,7 @@ impl Users {
         command: AdminCommand,
     ) -> Result<(), String> {
         let AdminCommand::IfUnchanged { since, commands } = command else {
-            self.refuse_root(&command)?;
+            self.reject_root(&command)?;
             return self.apply_one(at, date_ms, user, command);
         };
         if since != self.last_change() {
@@ -280,7 +280,7 @@ impl Users {
     /// Rejects a command that would change the built-in `root` user or role. Both exist without
     /// being stored. Only etcd's API distinguishes between a stored and an implicit `root`, and its
     /// commands bypass this check.
-    fn refuse_root(&self, command: &AdminCommand) -> Result<(), String> {
+    fn reject_root(&self, command: &AdminCommand) -> Result<(), String> {
         let what = match command {
             AdminCommand::SetUser { name, .. } if name == ROOT_ROLE => "user",
             AdminCommand::SetRole { name, .. } if name == ROOT_ROLE => "role",

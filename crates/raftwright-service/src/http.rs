@@ -24,7 +24,7 @@ mod source;
 pub use access::{AccessError, AccessOptions};
 pub use connection::Tls;
 pub use filter::RequestFilter;
-pub use host_check::{check_host, cross_site_refusal};
+pub use host_check::{check_host, cross_site_rejection};
 pub(crate) use import_probes::ImportProbes;
 pub use listen::{BindError, Content, HttpAddress, HttpListeners, ListenUrl, bind, bind_health};
 pub use page::{inline_module, page_file};

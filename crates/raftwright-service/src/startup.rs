@@ -189,7 +189,7 @@ fn import_etcd_data(config: &Config, loaded: &Loaded, stop: &StopHandle) -> Resu
     let mut probes = None;
     if import.is_pending() && !import.needs_empty_dir {
         // A running etcd also occupies the ports, but its lock explains the problem better.
-        import.refuse_running_etcd().map_err(failed)?;
+        import.reject_running_etcd().map_err(failed)?;
         let listeners = listeners::open_all(config)?;
         let started = http::ImportProbes::start(listeners, loaded.client_tls.clone());
         probes = Some(started.map_err(Error::Http)?);
@@ -301,7 +301,7 @@ fn start_node(
     let builder = builder.cancel_when(move || cancel.is_requested());
     match builder.start(move || Store::new(limits).with_storage(&storage)) {
         Ok(node) => Ok(node),
-        Err(failure) if failure.class == FailureClass::Refused && stop.is_requested() => {
+        Err(failure) if failure.class == FailureClass::Rejected && stop.is_requested() => {
             Err(Error::Stopped)
         }
         Err(failure) => Err(Error::Node(failure)),

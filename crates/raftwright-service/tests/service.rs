@@ -198,21 +198,21 @@ fn an_invalid_configuration_is_a_typed_error_and_changes_nothing() {
     let _alone = Alone::begin();
     let dir = tempfile::tempdir().expect("a directory");
     let valid = config(&dir.path().join("data"));
-    let refusal = |config| match Service::start(config) {
+    let rejection = |config| match Service::start(config) {
         Err(Error::Config(error)) => error,
         other => panic!("not refused for its configuration: {other:?}"),
     };
 
-    let error = refusal(Config { election_timeout: Duration::from_millis(1), ..valid.clone() });
+    let error = rejection(Config { election_timeout: Duration::from_millis(1), ..valid.clone() });
     assert!(matches!(error, ConfigError::Invalid { field: "election_timeout", .. }), "{error:?}");
-    let error = refusal(Config {
+    let error = rejection(Config {
         http: vec!["0.0.0.0:2379".parse().expect("an address")],
         ..valid.clone()
     });
     assert!(matches!(error, ConfigError::Access(AccessError::Exposed(_))), "{error:?}");
-    let error = refusal(Config { common_name_users: true, ..valid.clone() });
+    let error = rejection(Config { common_name_users: true, ..valid.clone() });
     assert!(matches!(error, ConfigError::NoClientCa), "{error:?}");
-    let error = refusal(Config { tls: Some(Default::default()), ..valid.clone() });
+    let error = rejection(Config { tls: Some(Default::default()), ..valid.clone() });
     assert!(matches!(error, ConfigError::Certificates(_)), "{error:?}");
     assert!(!valid.data_dir.exists());
 }

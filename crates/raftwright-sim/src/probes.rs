@@ -203,27 +203,27 @@ probes! {
     SnapshotCorrupt "snapshot damaged" "all or part of a snapshot was corrupted",
     SnapshotBeside "snapshot written beside damage"
         "a member wrote an intact snapshot although an older one was corrupt",
-    RefusedNoSnapshot "refused disk: no snapshot is left"
+    RejectedNoSnapshot "refused disk: no snapshot is left"
         "the log starts after a snapshot that is missing",
     SnapshotAsked "snapshot asked for" "a client requested a snapshot",
     Welcomed "hello welcomed" "a server accepted a connection",
-    HelloRefused "hello refused" "a server rejected a connection, for any reason",
-    RefusedCluster "hello refused: other cluster"
+    HelloRejected "hello refused" "a server rejected a connection, for any reason",
+    RejectedCluster "hello refused: other cluster"
         "the two sides belong to different clusters or run different state machines",
-    RefusedNode "hello refused: somebody else" "the address now belongs to a different server",
-    RefusedRemoved "hello refused: removed" "the connecting server is no longer a member",
-    RefusedIncarnation "hello refused: other incarnation"
+    RejectedNode "hello refused: somebody else" "the address now belongs to a different server",
+    RejectedRemoved "hello refused: removed" "the connecting server is no longer a member",
+    RejectedIncarnation "hello refused: other incarnation"
         "a different data directory claimed the same member ID",
-    RefusedRegressed "hello refused: older start"
+    RejectedRegressed "hello refused: older start"
         "a server ran on an outdated copy of its data directory",
-    RefusedElsewhere "hello refused: not at its address"
+    RejectedElsewhere "hello refused: not at its address"
         "a server claimed to be a member, but did not answer at that member's address",
-    RefusedKey "hello refused: no key"
+    RejectedKey "hello refused: no key"
         "a server claimed a data directory without having that directory's key",
-    RefusedNew "hello refused: new" "the accepting server does not belong to a cluster yet",
+    RejectedNew "hello refused: new" "the accepting server does not belong to a cluster yet",
     FalseAdmission "false admission"
         "a foreign cluster tried to add a server that was waiting for a different cluster",
-    RefusedByRemoved "hello refused: acceptor removed" "the accepting server is no longer a member",
+    RejectedByRemoved "hello refused: acceptor removed" "the accepting server is no longer a member",
     BootstrapReport "bootstrap report"
         "an initial member reported which other initial members it is connected to",
     Admitted "admission sent" "a leader sent a new server its member ID",
@@ -239,7 +239,7 @@ probes! {
     MessageDuplicated "messages duplicated" "a message arrived twice",
     MessageReordered "messages reordered" "a message arrived after its successor",
     ProtocolErrorSent "protocol error sent" "a member sent a message that violates the protocol",
-    ProtocolErrorRefused "protocol error refused"
+    ProtocolErrorRejected "protocol error refused"
         "a server closed a connection because of a protocol violation",
     Alarm "alarm" "the consensus core reported a message that no correct member would send",
     // Clients.
@@ -265,29 +265,29 @@ probes! {
     StatusAsked "status asked" "a client requested the status of a server",
     OldLeaderRead "old leader read"
         "a deposed leader received a read before it learned of the new leader",
-    RefusedNoLeader "refused: no leader" "the cluster had no leader",
-    RefusedNotLeader "refused: not the leader" "the request could not be forwarded to the leader",
-    RefusedLeaderLost "refused: leader lost"
+    RejectedNoLeader "refused: no leader" "the cluster had no leader",
+    RejectedNotLeader "refused: not the leader" "the request could not be forwarded to the leader",
+    RejectedLeaderLost "refused: leader lost"
         "the leader was lost while the request was in progress",
-    RefusedBusy "refused: busy" "too many requests were in progress",
-    RefusedExpired "refused: session expired" "the client's session had expired",
-    RefusedForgotten "refused: answer forgotten"
+    RejectedBusy "refused: busy" "too many requests were in progress",
+    RejectedExpired "refused: session expired" "the client's session had expired",
+    RejectedForgotten "refused: answer forgotten"
         "a delayed copy of a write arrived after its response had been discarded",
-    RefusedChanging "refused: change in progress" "another membership change was in progress",
-    RefusedYoung "refused: leader not ready"
+    RejectedChanging "refused: change in progress" "another membership change was in progress",
+    RejectedYoung "refused: leader not ready"
         "the leader had not yet committed an entry of its own term",
-    RefusedHandingOver "refused: handing over" "a leadership transfer was in progress",
-    RefusedNoQuorum "refused: no new quorum" "the new configuration would have no quorum",
-    RefusedNotMember "refused: not a member"
+    RejectedHandingOver "refused: handing over" "a leadership transfer was in progress",
+    RejectedNoQuorum "refused: no new quorum" "the new configuration would have no quorum",
+    RejectedNotMember "refused: not a member"
         "the request referred to a server that is not a member",
-    RefusedLastMember "refused: last member" "the last member cannot be removed",
-    RefusedNotVoter "refused: not a voter" "the member to replace is not a voter",
-    RefusedAddressTaken "refused: address taken" "another member already has the given address",
-    RefusedUnreachable "refused: unreachable" "no server responded at the given address",
-    RefusedServerRemoved "refused: server removed" "the contacted server is no longer a member",
-    RefusedNotReady "refused: not ready" "the contacted server does not belong to a cluster yet",
-    RefusedFull "refused: full" "the message log had reached its maximum size",
-    RefusedStopping "refused: shutting down" "the contacted server was shutting down",
+    RejectedLastMember "refused: last member" "the last member cannot be removed",
+    RejectedNotVoter "refused: not a voter" "the member to replace is not a voter",
+    RejectedAddressTaken "refused: address taken" "another member already has the given address",
+    RejectedUnreachable "refused: unreachable" "no server responded at the given address",
+    RejectedServerRemoved "refused: server removed" "the contacted server is no longer a member",
+    RejectedNotReady "refused: not ready" "the contacted server does not belong to a cluster yet",
+    RejectedFull "refused: full" "the message log had reached its maximum size",
+    RejectedStopping "refused: shutting down" "the contacted server was shutting down",
     Unknown "outcome unknown" "a client could not tell whether its write was applied",
     NotApplied "not applied" "a client learned that its write was not applied",
     NotSent "nothing sent" "a client could not reach any server in time",
@@ -399,7 +399,7 @@ probes! {
     // Disk space.
     DiskFilled "disk filled" "unrelated files used up most of the space on a disk",
     SpareMade "spare made" "a WAL segment was preallocated",
-    SpareRefused "spare refused for lack of room"
+    SpareRejected "spare refused for lack of room"
         "a WAL segment could not be preallocated because the disk was full",
     SpareFailed "spare failed" "a disk error occurred while a WAL segment was being preallocated",
     SpareAgain "spare made after room came back"
@@ -408,7 +408,7 @@ probes! {
     StartWaits "start waits for room" "a server could not start until its disk had free space",
     StartUncounted "start not counted for lack of room"
         "a server started on a full disk and reused its last WAL segment",
-    RefusedDiskFull "disk full answered" "a client was told that the disk is full",
+    RejectedDiskFull "disk full answered" "a client was told that the disk is full",
     WrittenAgain "written after room came back" "a write succeeded after the disk had been full",
     FullLeaderYields "full leader hands over"
         "a leader with a nearly full disk started a leadership transfer",
@@ -436,25 +436,25 @@ probes! {
     MarkLost "shown mark lost" "a server lost track of which lines it had printed",
     CopyCorrupt "damage found in a copy"
         "a checker found corruption in a copy of a disk, taken as after a power loss",
-    RefusedIdentity "refused disk: NODE is damaged"
+    RejectedIdentity "refused disk: NODE is damaged"
         "a server refused to start because its identity file was corrupt",
-    RefusedSegmentOfAnother "refused disk: another's segment"
+    RejectedSegmentOfAnother "refused disk: another's segment"
         "a server refused to start because a WAL segment belonged to another server",
-    RefusedCertified "refused disk: a certified block is damaged"
+    RejectedCertified "refused disk: a certified block is damaged"
         "a block is corrupt, and the next segment proves that it was durable",
-    RefusedProven "refused disk: a proven block is damaged"
+    RejectedProven "refused disk: a proven block is damaged"
         "a block is corrupt, and a later block proves that it was durable",
-    RefusedCopies "refused disk: both header copies are damaged"
+    RejectedCopies "refused disk: both header copies are damaged"
         "a WAL segment cannot be identified",
-    RefusedGap "refused disk: a segment is missing"
+    RejectedGap "refused disk: a segment is missing"
         "there is a gap in the sequence of WAL segments",
-    RefusedNewest "refused disk: the newest segment is missing"
+    RejectedNewest "refused disk: the newest segment is missing"
         "the data directory proves that a newer WAL segment existed",
-    RefusedSuccessor "refused disk: the successor is missing"
+    RejectedSuccessor "refused disk: the successor is missing"
         "a WAL segment refers to a next segment that does not exist",
-    RefusedMadeAs "refused disk: a segment by another name"
+    RejectedMadeAs "refused disk: a segment by another name"
         "a WAL segment was created under a different file name",
-    RefusedRead "refused disk: a block read back is damaged"
+    RejectedRead "refused disk: a block read back is damaged"
         "a running server read a corrupt block from its log",
     StartFailed "start failed" "a disk error occurred during startup",
     TailRewritten "tail rewritten"

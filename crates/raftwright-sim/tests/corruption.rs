@@ -108,7 +108,7 @@ fn verdict(sim_disk: &SimulatedDisk, last: u64, forgets: Option<Index>) -> &'sta
 }
 
 #[test]
-fn corrupt_or_outdated_data_is_refused_or_harmless() {
+fn corrupt_or_outdated_data_is_rejected_or_harmless() {
     let mut seen = BTreeMap::<(CorruptionKind, CorruptedPart), BTreeMap<&str, u32>>::new();
     for seed in 0..600 {
         let (sim_disk, last) = used(seed);
@@ -173,20 +173,20 @@ fn corrupt_entries_are_never_returned_by_a_read() {
             continue;
         }
         for index in (1..=last).map(Index) {
-            let [right, refused] = verdicts.entry(kind).or_default();
+            let [right, rejected] = verdicts.entry(kind).or_default();
             match log.reader.read(index, index, 1) {
                 Ok(range) => {
                     let read = &range.entries[0];
                     assert_eq!((read.index, &read.payload), (index, &payload(index.0)));
                     *right += 1;
                 }
-                Err(ReadError::Corrupt { .. }) => *refused += 1,
+                Err(ReadError::Corrupt { .. }) => *rejected += 1,
                 Err(error) => panic!("{error}"),
             }
         }
     }
     assert_eq!(verdicts.len(), 3);
-    assert!(verdicts.values().all(|[_, refused]| *refused > 20), "{verdicts:?}");
+    assert!(verdicts.values().all(|[_, rejected]| *rejected > 20), "{verdicts:?}");
 }
 
 #[test]

@@ -232,7 +232,7 @@ fn lessons_tolerate_random_user_actions() {
 }
 
 #[test]
-fn wrong_actions_are_refused() {
+fn wrong_actions_are_rejected() {
     let error =
         |actions: &[(u64, Action)]| lesson("election").run(0, actions).expect_err("refused");
     assert_eq!(error(&[(1, Action::Kill(0))]), "\"kill 0\": the servers are 1 to 3");

@@ -44,17 +44,17 @@ fn run_plan(plan: &Plan, traced: bool) -> RunReport {
 /// Corrupts more disks than a cluster can survive. Each server must either reject its corrupt disk
 /// or work correctly.
 #[test]
-fn corruption_beyond_repair_is_refused() {
+fn corruption_beyond_repair_is_rejected() {
     let long = env::var_os("RAFT_TEST_LONG").is_some();
     let runs = number("RAFT_SIM_RUNS").unwrap_or(if long { 2000 } else { 15 });
-    let mut refused = 0;
+    let mut rejected = 0;
     for seed in seeds(runs) {
         let plan = Plan { storage: Some(Storage::Exceeded), ..Plan::of_seed(seed) };
         let probes = run_plan(&plan, false).probes;
-        let refusals = probes.iter().filter(|(name, _)| name.starts_with("refused disk"));
-        refused += refusals.map(|(_, often)| often).sum::<u64>();
+        let rejections = probes.iter().filter(|(name, _)| name.starts_with("refused disk"));
+        rejected += rejections.map(|(_, often)| often).sum::<u64>();
     }
-    assert!(runs < 40 || refused > runs / 10, "only {refused} disks were refused in {runs} runs");
+    assert!(runs < 40 || rejected > runs / 10, "only {rejected} disks were refused in {runs} runs");
 }
 
 #[test]

@@ -8,9 +8,9 @@
 //! fields of the store, which are not replicated.
 //!
 //! 1. **Full.** The command would not fit even if the whole history were compacted. If the command
-//!    grows the key-value store, its size is saved in `refused_bytes`, from which `is_full` derives
-//!    the `NOSPACE` alarm. The next command that grows the key-value store and fits resets the
-//!    field.
+//!    grows the key-value store, its size is saved in `rejected_bytes`, from which `is_full`
+//!    derives the `NOSPACE` alarm. The next command that grows the key-value store and fits resets
+//!    the field.
 //! 2. **Admitted.** The command fits, even after all commands that are admitted but not yet
 //!    applied.
 //! 3. **Undecided.** In any other case, the client must retry. If only the history keeps the
@@ -39,7 +39,7 @@ use crate::command::OVERLAPPING_TXN_FORMAT;
 use crate::mvcc::cost::{scanning_txn, txn_in};
 use crate::permissions::leases_of;
 use crate::{
-    Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Refusal, Store,
+    Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Rejection, Store,
     TIMER_FORMAT, TXN_FORMAT, status,
 };
 
@@ -75,7 +75,7 @@ impl Area {
             Some(TXN_FORMAT | OVERLAPPING_TXN_FORMAT | LEASE_FORMAT | TIMER_FORMAT) => {
                 Ok(Self::Map)
             }
-            first => Err(invalid(Refusal::UnknownFormat { format: first.unwrap_or_default() })),
+            first => Err(invalid(Rejection::UnknownFormat { format: first.unwrap_or_default() })),
         }
     }
 
@@ -130,7 +130,7 @@ impl Admission for Store {
     /// Returns `true` if the key-value store is full even without its history: either the command
     /// that was last rejected still does not fit, or not even the smallest put fits.
     fn is_full(&self) -> bool {
-        let needed = self.refused_bytes.load(Ordering::Relaxed).max(RECORD_BYTES as u64 + 1);
+        let needed = self.rejected_bytes.load(Ordering::Relaxed).max(RECORD_BYTES as u64 + 1);
         needed > self.tightest_quota(Area::Map, 0).room()
     }
 
@@ -181,7 +181,7 @@ impl Store {
     /// contain a command that lifts the fence, which this member has not applied yet.
     fn check_fence(&self, command: &Bytes) -> Result<(), NotAdmitted> {
         if self.is_fenced() && command.first() == Some(&MESSAGE_FORMAT) {
-            return Err(NotAdmitted::Invalid(Refusal::Fenced.to_string()));
+            return Err(NotAdmitted::Invalid(Rejection::Fenced.to_string()));
         }
         Ok(())
     }
@@ -224,8 +224,8 @@ impl Store {
         let fits = |added: u64| area.growth(ahead).saturating_add(added) <= quota.room();
 
         // Fast path: if the command fits even in the worst case, there is no need to decode it.
-        let has_refused = self.refused_bytes.load(Ordering::Relaxed) > 0;
-        if !has_refused && fits(area.growth(command.len() as u64 + MESSAGE_BYTES)) {
+        let has_rejected = self.rejected_bytes.load(Ordering::Relaxed) > 0;
+        if !has_rejected && fits(area.growth(command.len() as u64 + MESSAGE_BYTES)) {
             return Ok(());
         }
         let added = match Command::decode(command).map_err(invalid)? {
@@ -253,14 +253,14 @@ impl Store {
     }
 
     /// Rejects a command that would not fit even if the whole history were compacted. For the
-    /// key-value store, also records the outcome in `refused_bytes`.
+    /// key-value store, also records the outcome in `rejected_bytes`.
     fn admit_without_history(&self, area: Area, added: u64) -> Result<(), NotAdmitted> {
         let quota = self.tightest_quota(area, 0);
         let fits = added <= quota.room();
         if area == Area::Map {
             // The NOSPACE alarm is reported for as long as this command would not fit (see
             // `is_full`).
-            self.refused_bytes.store(if fits { 0 } else { added }, Ordering::Relaxed);
+            self.rejected_bytes.store(if fits { 0 } else { added }, Ordering::Relaxed);
         }
         if fits {
             return Ok(());
@@ -329,8 +329,8 @@ impl Store {
     }
 }
 
-fn invalid(refusal: Refusal) -> NotAdmitted {
-    NotAdmitted::Invalid(refusal.to_string())
+fn invalid(rejection: Rejection) -> NotAdmitted {
+    NotAdmitted::Invalid(rejection.to_string())
 }
 
 /// Returns the maximum number of bytes that a command adds to the key-value store.
@@ -349,6 +349,6 @@ pub(crate) fn adds_data(command: &Command) -> bool {
 
 /// Returns `true` if applying this command clears the `NOSPACE` alarm that an earlier rejection has
 /// raised. This holds no matter which leader admitted the command.
-pub(crate) fn clears_refused_bytes(command: &Command) -> bool {
+pub(crate) fn clears_rejected_bytes(command: &Command) -> bool {
     matches!(command, Command::SetAlarm { is_on: false, .. }) || added_map_bytes(command) > 0
 }

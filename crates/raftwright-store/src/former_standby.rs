@@ -18,7 +18,7 @@ const COMMAND_FORMAT: u8 = 4;
 const FILE_KIND: u8 = 3;
 const PROMOTED: u8 = 4;
 
-const REFUSAL: &str = "the data was written by a standby, which only version 0.5.0 supports. With \
+const REJECTION: &str = "the data was written by a standby, which only version 0.5.0 supports. With \
     0.5.0, restore the data if it is a backup, start the cluster, and finish the cutover if \
     necessary. Then stop the clients, run raft backup snapshot and raft backup save, and create \
     new data directories with raft backup restore --keep-revisions";
@@ -28,7 +28,7 @@ const REFUSAL: &str = "the data was written by a standby, which only version 0.5
 /// # Errors
 /// The command is a standby's.
 pub fn check_command(command: &[u8]) -> io::Result<()> {
-    refuse_if(command.first() == Some(&COMMAND_FORMAT))
+    reject_if(command.first() == Some(&COMMAND_FORMAT))
 }
 
 /// Checks a checkpoint without opening its files. Returns `false` if the log after it needs no
@@ -50,13 +50,13 @@ pub fn check_checkpoint(from: &mut dyn Read) -> io::Result<bool> {
 }
 
 pub(crate) fn check_files(map_files: &[ListedFile]) -> io::Result<()> {
-    refuse_if(map_files.iter().any(|file| file.label.first() == Some(&FILE_KIND)))
+    reject_if(map_files.iter().any(|file| file.label.first() == Some(&FILE_KIND)))
 }
 
 pub(crate) fn check_record(record: &[u8]) -> io::Result<()> {
-    refuse_if(record.first().is_some_and(|phase| *phase != PROMOTED))
+    reject_if(record.first().is_some_and(|phase| *phase != PROMOTED))
 }
 
-fn refuse_if(is_standby: bool) -> io::Result<()> {
-    if is_standby { Err(io::Error::new(io::ErrorKind::Unsupported, REFUSAL)) } else { Ok(()) }
+fn reject_if(is_standby: bool) -> io::Result<()> {
+    if is_standby { Err(io::Error::new(io::ErrorKind::Unsupported, REJECTION)) } else { Ok(()) }
 }

@@ -65,7 +65,7 @@ use raftwright_server::{
     StoredCheckpoint, Term,
 };
 
-use admission::{adds_data, clears_refused_bytes};
+use admission::{adds_data, clears_rejected_bytes};
 use alarms::Alarms;
 use command::answer::encode_txn;
 use command::{OVERLAPPING_TXN_FORMAT, parse_single_put};
@@ -78,7 +78,7 @@ use snapshot::StoreSnapshot;
 pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
 pub use command::compare::{Compare, CompareOp, Test};
 pub use command::outline::{outline, verb_and_key};
-pub use command::refusal::Refusal;
+pub use command::rejection::Rejection;
 pub use command::txn::{
     CHANGE_BYTES_MAX, COMMAND_OPS_MAX, KEY_BYTES_MAX, Keys, LARGE_OPS_MAX, NESTED_OPS_MAX,
     NESTING_MAX, OPS_MAX, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn,
@@ -139,7 +139,7 @@ pub struct Store {
     has_expired_leases: bool,
     /// If this member rejected the last command that would have grown the key-value store, the
     /// number of bytes that the command needed. Otherwise 0.
-    refused_bytes: AtomicU64,
+    rejected_bytes: AtomicU64,
     /// Size in bytes of the largest command that is waiting for a history compaction to free space.
     awaited_bytes: AtomicU64,
     /// The cluster times of a sample of revisions, which are used to compact the history by age.
@@ -276,9 +276,9 @@ impl Store {
     /// Returns a view for reading the [changes](watcher::ChangeReader) after the revision `after`.
     ///
     /// # Errors
-    /// Returns [`Refusal::Compacted`] if the changes have been compacted and this member does not
+    /// Returns [`Rejection::Compacted`] if the changes have been compacted and this member does not
     /// [hold](Self::hold_changes) them.
-    pub fn changes_view(&self, after: u64) -> Result<ReadView, Refusal> {
+    pub fn changes_view(&self, after: u64) -> Result<ReadView, Rejection> {
         self.map.changes_view(after)
     }
 
@@ -350,7 +350,7 @@ impl Store {
     }
 
     /// Returns the command, unless a fence forbids it.
-    fn check_writable(&self, command: Command) -> Result<Command, Refusal> {
+    fn check_writable(&self, command: Command) -> Result<Command, Rejection> {
         match command {
             Command::Message(_) | Command::SetAlarm { .. } | Command::SetFence { .. } => {
                 Ok(command)
@@ -359,7 +359,7 @@ impl Store {
             Command::RenewLeases(_) | Command::RenewFixedLeases(_) | Command::TimeToLive(_) => {
                 Ok(command)
             }
-            _ if self.is_fenced() => Err(Refusal::Fenced),
+            _ if self.is_fenced() => Err(Rejection::Fenced),
             _ => Ok(command),
         }
     }
@@ -444,7 +444,7 @@ impl StateMachine for Store {
         if let Some((key, value)) = parse_single_put(&entry.command)
             && !self.is_fenced()
         {
-            *self.refused_bytes.get_mut() = 0;
+            *self.rejected_bytes.get_mut() = 0;
             let revision = self.map.apply_put(key, value)?;
             self.record_time(entry.time_ms);
             return Ok(encode_txn(revision, true, &[Done::Put]));
@@ -452,8 +452,8 @@ impl StateMachine for Store {
 
         let command =
             Command::decode(&entry.command).and_then(|command| self.check_writable(command));
-        if *self.refused_bytes.get_mut() > 0 && command.as_ref().is_ok_and(clears_refused_bytes) {
-            *self.refused_bytes.get_mut() = 0;
+        if *self.rejected_bytes.get_mut() > 0 && command.as_ref().is_ok_and(clears_rejected_bytes) {
+            *self.rejected_bytes.get_mut() = 0;
         }
 
         let (term, now) = (entry.id.term, entry.time_ms);
@@ -465,7 +465,7 @@ impl StateMachine for Store {
             Ok(Command::Txn(txn))
                 if entry.command[0] == OVERLAPPING_TXN_FORMAT && self.map.has_conflict(&txn)? =>
             {
-                Answer::Refused(Refusal::DuplicateKey)
+                Answer::Rejected(Rejection::DuplicateKey)
             }
             Ok(Command::Txn(txn)) => self.map.apply(&txn)?,
             Ok(Command::GrantLease { id, ttl_ms }) => {
@@ -506,11 +506,11 @@ impl StateMachine for Store {
             }
             // A newer version sent this command, and members that run that version may have applied
             // it. Skipping the command would make this member's state diverge.
-            Err(refusal @ Refusal::UnknownFormat { .. }) => {
+            Err(rejection @ Rejection::UnknownFormat { .. }) => {
                 former_standby::check_command(&entry.command)?;
-                return Err(io::Error::new(io::ErrorKind::Unsupported, refusal.to_string()));
+                return Err(io::Error::new(io::ErrorKind::Unsupported, rejection.to_string()));
             }
-            Err(refusal) => Answer::Refused(refusal),
+            Err(rejection) => Answer::Rejected(rejection),
         };
         self.record_time(entry.time_ms);
         Ok(answer.encode())
@@ -633,7 +633,7 @@ impl Queries for Store {
     fn begin_query(&self, query: &Bytes) -> Answering<Bytes> {
         match Query::decode(query) {
             Ok(query) => self.begin_answer(query).map(|answer| answer.encode()),
-            Err(refusal) => Answering::Done(Answer::Refused(refusal).encode()),
+            Err(rejection) => Answering::Done(Answer::Rejected(rejection).encode()),
         }
     }
 

@@ -24,7 +24,7 @@ pub fn agree(cluster: &Cluster, report: &Report) {
     for message in &report.unknown {
         assert!(count(message) <= 1, "{message} has an unknown outcome, but is in the log twice");
     }
-    for message in &report.refused {
+    for message in &report.rejected {
         assert_eq!(count(message), 0, "{message} was refused, but is in the log");
     }
     let order: Vec<_> = report.acknowledged.values().map(|message| places[&**message][0]).collect();

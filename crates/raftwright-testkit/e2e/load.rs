@@ -27,7 +27,7 @@ pub struct Report {
     /// Messages that may have been applied.
     pub unknown: Vec<String>,
     /// Messages that were certainly not applied.
-    pub refused: Vec<String>,
+    pub rejected: Vec<String>,
     /// The highest latency of an acknowledged message.
     pub longest: Duration,
 }
@@ -79,7 +79,7 @@ impl Load {
         for client in self.clients.drain(..) {
             let report = client.join().expect("no panic in the client");
             all.unknown.extend(report.unknown);
-            all.refused.extend(report.refused);
+            all.rejected.extend(report.rejected);
             all.longest = all.longest.max(report.longest);
             for (index, message) in report.acknowledged {
                 let twice = all.acknowledged.insert(index, message);
@@ -91,7 +91,7 @@ impl Load {
             all.acknowledged.len(),
             all.longest,
             all.unknown.len(),
-            all.refused.len()
+            all.rejected.len()
         );
         all
     }
@@ -153,7 +153,7 @@ fn write(
                 eprintln!("{message}: {error}");
                 match error.outcome {
                     Outcome::Unknown => report.unknown.push(message),
-                    _ => report.refused.push(message),
+                    _ => report.rejected.push(message),
                 }
             }
         }

@@ -51,7 +51,7 @@ pub use poll::may_poll_again;
 pub use ports::{free_ports, own_dev_ports, share_dev_ports};
 pub use process::{Process, Seen, Signal, clean, readable};
 pub use rng::Rng;
-pub use server::{Server, refused};
+pub use server::{Server, rejected};
 pub use test_dir::TestDir;
 pub use text::{appended_at, is_stamp, unstamped};
 pub use tracer::Tracer;

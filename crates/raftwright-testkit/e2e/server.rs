@@ -133,7 +133,7 @@ fn shown(seen: &Seen) -> impl Iterator<Item = String> {
 }
 
 /// Starts a server that is expected to fail, and waits for it to exit.
-pub fn refused(test_dir: &TestDir, server: &mut Server) -> super::Ended {
+pub fn rejected(test_dir: &TestDir, server: &mut Server) -> super::Ended {
     let command = format!("{:?}", server.command());
     let seen = server.start(test_dir).ends_within(super::TIMEOUT);
     let seen = seen

@@ -344,7 +344,7 @@ impl Builder {
         let address = self.checked_address()?;
         // Check the format first, because obtaining the secret may create a file or use up a join
         // token.
-        layout::refuse_unknown_format(&self.dir)?;
+        layout::reject_unknown_format(&self.dir)?;
         self.obtain_secret(&address)?;
         let (mut dir, key) = self.lock_data_dir(&address, M::NAME)?;
         database::attach(&mut dir, &machine)?;

@@ -217,7 +217,7 @@ impl<M: StateMachine> Node<M> {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ClientError> {
         let result = self.shared.readers.run(work).await;
-        result.ok_or_else(|| ClientError::refused(Reason::ShuttingDown))
+        result.ok_or_else(|| ClientError::rejected(Reason::ShuttingDown))
     }
 
     /// Returns the node's budget of memory and connections for clients. An application should
@@ -286,7 +286,7 @@ impl<M: StateMachine> Node<M> {
     pub fn relay(&self, secret: u128, request: &[u8]) -> Result<Pending<Bytes>, ClientError> {
         let Some(Frame::Request { request, .. }) = Frame::from_bytes(request) else {
             let why = "the relayed bytes are not a valid request";
-            return Err(ClientError::refused(Reason::Invalid(why.into())));
+            return Err(ClientError::rejected(Reason::Invalid(why.into())));
         };
         let node = self.with(|admin| admin.relayed_for = Some(ClientId::of_secret(secret)));
         Ok(node.send(request, |success| {
@@ -344,7 +344,7 @@ impl Builder {
     /// token](Builder::join).
     ///
     /// The node calls `is_cancelled` after each failed attempt. If that returns `true`, startup
-    /// fails with [`FailureClass::Refused`](crate::FailureClass::Refused).
+    /// fails with [`FailureClass::Rejected`](crate::FailureClass::Rejected).
     #[must_use]
     pub fn cancel_when(mut self, is_cancelled: impl Fn() -> bool + Send + 'static) -> Self {
         self.is_cancelled = Box::new(is_cancelled);

@@ -273,7 +273,7 @@ impl<M: StateMachine> Node<M> {
         // Check permissions after the read, so that they are at least as recent as the data.
         if !self.user.is_root() {
             let checked = self.users().check(self.user, |user| permits(user, &result));
-            checked.map_err(ClientError::refused)?;
+            checked.map_err(ClientError::rejected)?;
         }
         Ok(result)
     }
@@ -462,10 +462,10 @@ impl SharedHandle {
     fn submit(&self, submission: Submission) {
         let request = ReactorEvent::NodeRequest(NodeRequest::Submit(submission));
         let Err(unsent) = self.events.send(request) else { return };
-        if let ReactorEvent::NodeRequest(NodeRequest::Submit(refused)) = unsent.0 {
+        if let ReactorEvent::NodeRequest(NodeRequest::Submit(rejected)) = unsent.0 {
             let error = ClientError::new(Outcome::NotSent, None, "the node has stopped");
             // The requester may have stopped waiting.
-            let _sent = refused.done.send(Err(error));
+            let _sent = rejected.done.send(Err(error));
         }
     }
 

@@ -205,7 +205,7 @@ fn redeem(token: &JoinToken, is_cancelled: &dyn Fn() -> bool) -> Result<Secret, 
         }
         if is_cancelled() {
             let what = "startup was canceled while waiting for the server of the join token";
-            return Err(Failure::new(FailureClass::Refused, what));
+            return Err(Failure::new(FailureClass::Rejected, what));
         }
         thread::sleep(RETRY);
     };

@@ -246,7 +246,7 @@ pub enum FailureClass {
     /// The file or directory named for a [backup] or a recovery does not exist.
     NotFound,
     /// A [backup] or a recovery was rejected. Nothing was changed.
-    Refused,
+    Rejected,
 }
 
 impl Failure {

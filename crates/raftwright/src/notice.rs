@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::io;
 use std::thread::{self, JoinHandle};
 
-use raftwright_protocol::refused::{HelloReason, HelloRefused};
+use raftwright_protocol::rejected::{HelloReason, HelloRejected};
 use raftwright_server::notice::{Notice, Remedy, escaped};
 use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, debug, dispatcher, error, info, warn};
 
 /// Maximum number of distinct handshake rejections to log. Logging more would not help the
 /// operator.
-const REFUSALS_MAX: usize = 256;
+const REJECTIONS_MAX: usize = 256;
 
 /// Maximum number of distinct access denials to log, and likewise of other messages about servers
 /// and clients.
@@ -93,7 +93,7 @@ pub fn spawn<T: Send + 'static>(
 /// forever, and would otherwise flood the log with duplicates.
 #[derive(Debug, Default)]
 pub(crate) struct Reported {
-    refusals: BTreeSet<String>,
+    rejections: BTreeSet<String>,
     denials: BTreeSet<String>,
     messages: BTreeSet<String>,
 }
@@ -101,17 +101,17 @@ pub(crate) struct Reported {
 impl Reported {
     /// Records a handshake rejection. Returns `true` if it should be logged, that is, if it is new
     /// and the limit has not been reached.
-    pub(crate) fn insert_refusal(&mut self, refused: &HelloRefused) -> bool {
+    pub(crate) fn insert_rejection(&mut self, rejected: &HelloRejected) -> bool {
         // Do not log the rejection if the expected server has been added again under a new ID. The
         // member that dialed the old ID is about to receive the new configuration.
-        if let HelloReason::WrongNode { believed } = &refused.reason
-            && [refused.refuser.incarnation, refused.refused.incarnation]
+        if let HelloReason::WrongNode { believed } = &rejected.reason
+            && [rejected.rejecter.incarnation, rejected.rejected.incarnation]
                 .iter()
                 .any(|incarnation| believed.incarnation == Some(*incarnation))
         {
             return false;
         }
-        self.refusals.len() < REFUSALS_MAX && self.refusals.insert(refused.to_string())
+        self.rejections.len() < REJECTIONS_MAX && self.rejections.insert(rejected.to_string())
     }
 
     /// Records an access denial. Returns `true` if it is new and the limit has not been reached.

@@ -10,7 +10,7 @@ use raftwright::{FailureClass, block_on};
 use raftwright_core::{Index, LogId, Message, NodeId, RequestVote, Term, VoteResponse};
 use raftwright_log::{Kind, NodeState, encode_entry};
 use raftwright_protocol::hello::{PeerIdentity, Role};
-use raftwright_protocol::refused::HelloReason;
+use raftwright_protocol::rejected::HelloReason;
 use raftwright_protocol::wire::{FitnessReport, Frame, PeerContent, PeerMessage};
 use raftwright_protocol::{MembershipState, Request};
 
@@ -24,8 +24,10 @@ fn of_two_processes_with_one_identity_only_the_one_at_the_address_is_accepted() 
     assert!(matches!(original.hear(), Some(Frame::Welcome(_))));
 
     let mut clone = place.dial_as(place.other(2), place.other(1));
-    let Some(Frame::Refused(refused)) = clone.hear() else { panic!("the clone was not rejected") };
-    assert!(matches!(refused.reason, HelloReason::NotAtAddress(_)), "{refused}");
+    let Some(Frame::Rejected(rejected)) = clone.hear() else {
+        panic!("the clone was not rejected")
+    };
+    assert!(matches!(rejected.reason, HelloReason::NotAtAddress(_)), "{rejected}");
     clone.hear_the_end();
     original.say(&Frame::Ping { nonce: 3 });
     original.hear_until(|frame| matches!(frame, Frame::Pong { nonce: 3, .. }).then_some(()));
@@ -96,7 +98,7 @@ fn a_member_continues_when_its_table_of_starts_is_full() {
         }
         _ => None,
     });
-    let granted = VoteResponse { term: Term(8), refusal: None };
+    let granted = VoteResponse { term: Term(8), rejection: None };
     assert_eq!(answer, Message::RequestVoteResponse(granted));
 }
 

@@ -109,8 +109,8 @@ fn the_hint_for_a_new_server_that_joined_already_removes_the_old_one() {
     let ask =
         |verb: &str| follow(&cluster, &format!("raft member {verb} --endpoints {}", cluster.list));
     ask(&format!("add {new_address}")).exits(0);
-    let refused = ask(&format!("replace {old_address} {new_address}")).exits(1);
-    follow(&cluster, &last_command(&refused.err, "raft member remove ")).exits(0);
+    let rejected = ask(&format!("replace {old_address} {new_address}")).exits(1);
+    follow(&cluster, &last_command(&rejected.err, "raft member remove ")).exits(0);
 }
 
 #[test]

@@ -220,9 +220,9 @@ fn a_missing_corrupt_or_swapped_object_is_named() {
     }
     fs::remove_file(object).expect("removed");
     backed.run("backup ls target").exits(7).says(["has no object with the entries"]);
-    let refusal = backed.restore("").exits(7).says(["has no object with the entries"]).err;
+    let rejection = backed.restore("").exits(7).says(["has no object with the entries"]).err;
     assert!(!backed.cluster.servers[0].dir().join("member").exists());
-    let offered = refusal.trim_end().rsplit_once("to use it: ").expect("an offer").1;
+    let offered = rejection.trim_end().rsplit_once("to use it: ").expect("an offer").1;
     assert_eq!(backed.messages_after_restore(offered), ["first", "good"]);
 }
 
@@ -256,8 +256,8 @@ fn a_cluster_never_modifies_the_backup_of_another_cluster() {
 
     assert_eq!(backed.contents(&first), contents);
     assert_eq!(backed.json("backup ls target")["backups"].as_array().map(Vec::len), Some(5));
-    let refusal = backed.restore("").exits(2).says(&ids).says(["--backup-id"]);
-    assert!(!refusal.err.contains("[1m"), "{refusal:?}");
+    let rejection = backed.restore("").exits(2).says(&ids).says(["--backup-id"]);
+    assert!(!rejection.err.contains("[1m"), "{rejection:?}");
     backed.run("backup verify target").exits(2).says(["3 current backups", "--backup-id"]);
     for id in &ids[1..3] {
         fs::remove_dir_all(backed.cluster.test_dir.join(format!("target/{id}"))).expect("removed");
@@ -391,8 +391,8 @@ fn a_restore_does_not_choose_between_two_copies_of_a_cluster() {
         backed.run(&format!("backup {command} target")).exits(7).says(["two copies"]);
     }
     backed.restore("--salvage").exits(7).says(["two copies"]);
-    let refusal = backed.restore("").exits(7).says(["two copies"]).err;
-    let offered = refusal.trim_end().rsplit_once("to use it: ").expect("an offer").1;
+    let rejection = backed.restore("").exits(7).says(["two copies"]).err;
+    let offered = rejection.trim_end().rsplit_once("to use it: ").expect("an offer").1;
     assert_eq!(backed.messages_after_restore(offered), ["first"]);
 }
 

@@ -190,8 +190,8 @@ fn a_backup_stays_restorable_from_its_spare_if_s3_fails_for_one_object() {
     backed.wait_for_spare();
     wait_until("the check has run", || !backed.s3.requested("GET", "/probe").is_empty());
     backed.destroy();
-    let refused = ["chunks/0000000002", "checkpoints/0000000002"];
-    for (part, fault) in refused
+    let rejected = ["chunks/0000000002", "checkpoints/0000000002"];
+    for (part, fault) in rejected
         .into_iter()
         .zip([Fault::Error(403, "AccessDenied"), Fault::Error(500, "InternalError")])
     {
@@ -284,17 +284,17 @@ fn credentials_are_rotated_without_a_restart() {
 }
 
 #[test]
-fn only_a_refused_deletion_means_that_the_target_is_append_only() {
+fn only_a_rejected_deletion_means_that_the_target_is_append_only() {
     let backed = Backed::running("--backup-retention 1s");
-    let refuse = |code| {
+    let reject = |code| {
         backed.s3.set_faults(move |it| (it.verb == "DELETE").then_some(Fault::Error(403, code)));
     };
-    refuse("ExpiredToken");
+    reject("ExpiredToken");
     backed.append("second");
     wait_for_error(&backed.cluster, "ExpiredToken");
     assert_eq!(status(&backed.cluster)["is_append_only"], false);
 
-    refuse("AccessDenied");
+    reject("AccessDenied");
     wait_until("the refusal is no error", || {
         let status = status(&backed.cluster);
         status["is_append_only"] == true && status["error"] == ""

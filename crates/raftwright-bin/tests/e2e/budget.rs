@@ -413,13 +413,13 @@ fn watchers_that_fill_the_budget_are_reported_and_leave_room_for_others() {
     let mut greedy = Http2::open(port, WIDE);
     let stream = greedy.begin("Watch/Watch");
     let create = field(1, field(1, [b'k'; 4000]));
-    let refused = (0..4000).position(|count| {
+    let rejected = (0..4000).position(|count| {
         if count % 16 == 0 {
             (0..16).for_each(|_| greedy.send(stream, &create, false));
         }
         greedy.wait_for(DATA).payload.ends_with(b"etcdserver: too many requests")
     });
-    assert!(refused.is_some_and(|count| count > 1000), "{refused:?}");
+    assert!(rejected.is_some_and(|count| count > 1000), "{rejected:?}");
     check_diagnosis(&cluster, port, &["client memory full", "127.0.0.1", "--client-memory"]);
     check_others_are_served(port);
     drop(greedy);

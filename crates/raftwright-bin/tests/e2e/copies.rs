@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use raftwright_protocol::hello::{HelloReason, HelloRefused, PeerIdentity, Role};
+use raftwright_protocol::hello::{HelloReason, HelloRejected, PeerIdentity, Role};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Index, NodeId};
 
@@ -140,7 +140,7 @@ fn a_removed_member_does_not_return_by_itself() {
 /// entries that the member acknowledged, so it must be rejected no matter how often it is
 /// restarted.
 #[test]
-fn an_old_copy_is_refused_after_any_number_of_starts() {
+fn an_old_copy_is_rejected_after_any_number_of_starts() {
     let mut cluster = Cluster::start(3);
     let original = cluster.follower();
     let [first, second] = [1, 2].map(|step| (original + step) % 3);
@@ -197,10 +197,10 @@ fn an_unknown_server_cannot_remove_members() {
         for role in [Role::Admission, Role::InitialMember] {
             let (mut wire, _) = Wire::dial_as(server.port, role, unknown_peer.clone())
                 .expect("an answer to the hello");
-            let refuser = PeerIdentity { id: Some(NodeId(9)), ..welcome.from.clone() };
+            let rejecter = PeerIdentity { id: Some(NodeId(9)), ..welcome.from.clone() };
             let reason = HelloReason::Removed { at: Index(1 << 40) };
-            let refused = HelloRefused { reason, refuser, refused: welcome.from.clone() };
-            wire.say([Frame::Refused(Box::new(refused))]).expect("an open connection");
+            let rejected = HelloRejected { reason, rejecter, rejected: welcome.from.clone() };
+            wire.say([Frame::Rejected(Box::new(rejected))]).expect("an open connection");
             // The pong shows that the server has handled the claim.
             wire.say([Frame::Ping { nonce: 1 }]).expect("an open connection");
             let deadline = Instant::now() + Duration::from_secs(30);

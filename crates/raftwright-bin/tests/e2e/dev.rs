@@ -235,11 +235,11 @@ fn a_named_folder_keeps_the_data() {
 }
 
 #[test]
-fn a_wrong_number_of_servers_is_refused() {
+fn a_wrong_number_of_servers_is_rejected() {
     let test_dir = TestDir::new();
     for number in ["0", "10", "many"] {
         run(&test_dir, command(&test_dir, &["-n", number])).exits(2).shows_nothing().says([number]);
     }
-    let refused = begin(&test_dir, &["-o", "json"]).process.ends_within(Duration::from_secs(20));
-    assert_eq!(refused.expect("an immediate end").code(), Some(2));
+    let rejected = begin(&test_dir, &["-o", "json"]).process.ends_within(Duration::from_secs(20));
+    assert_eq!(rejected.expect("an immediate end").code(), Some(2));
 }

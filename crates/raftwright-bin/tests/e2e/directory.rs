@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use raftwright_testkit::e2e::{
-    Cluster, Process, Server, TestDir, append, free_ports, raft, refused, run,
+    Cluster, Process, Server, TestDir, append, free_ports, raft, rejected, run,
 };
 
 /// Returns all files under a directory, with their contents.
@@ -111,7 +111,7 @@ fn the_error_names_a_port_in_use() {
     let [port] = free_ports();
     let _taken = std::net::TcpListener::bind(("127.0.0.1", port)).expect("a free port");
     let mut server = Server::new(&test_dir, &format!(":{port}"), port);
-    refused(&test_dir, &mut server).exits(8).says([format!(":{port}"), "in use".into()]);
+    rejected(&test_dir, &mut server).exits(8).says([format!(":{port}"), "in use".into()]);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_directory_serves_one_process_at_a_time() {
     for port in [port, cluster.port(0)] {
         let dir = cluster.servers[0].dir();
         let mut second = Server::with_dir(&format!(":{port}"), port, dir);
-        let ended = refused(&cluster.test_dir, &mut second);
+        let ended = rejected(&cluster.test_dir, &mut second);
         ended.exits(9).says([&holder, &cluster.servers[0].address(), &text(dir)]);
     }
     append(&cluster.test_dir, "undisturbed", cluster.port(0));
@@ -142,7 +142,7 @@ fn a_member_that_version_0_5_has_fenced_stays_out_of_service() {
     cluster.servers[0].terminate();
     let marker = cluster.servers[0].dir().join("member/FENCED");
     fs::write(&marker, "").expect("a file");
-    refused(&cluster.test_dir, &mut cluster.servers[0]).exits(10).says([text(&marker)]);
+    rejected(&cluster.test_dir, &mut cluster.servers[0]).exits(10).says([text(&marker)]);
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn unknown_files_are_preserved_and_are_an_error_only_in_the_member_directory() {
     fs::write(server.dir().join("member/1"), "old").expect("a file");
     let before = contents(server.dir());
     let dir = text(server.dir());
-    refused(&test_dir, &mut server).exits(10).says([&dir, "--data-dir"]);
+    rejected(&test_dir, &mut server).exits(10).says([&dir, "--data-dir"]);
     assert_eq!(contents(server.dir()), before);
 
     fs::rename(server.dir().join("member"), server.dir().join("wal")).expect("renamed");
@@ -175,10 +175,10 @@ fn the_error_names_a_directory_that_is_not_writable() {
     fs::write(&file, "no folder").expect("a file");
     for dir in [Path::new("/proc/raft"), &file.join("below")] {
         let mut server = Server::with_dir(&format!(":{port}"), port, dir);
-        refused(&test_dir, &mut server).exits(8).says([text(dir)]);
+        rejected(&test_dir, &mut server).exits(8).says([text(dir)]);
     }
     let mut server = Server::with_dir(&format!(":{port}"), port, &file);
-    let ended = refused(&test_dir, &mut server).says([text(&file)]);
+    let ended = rejected(&test_dir, &mut server).says([text(&file)]);
     assert!([Some(8), Some(10)].contains(&ended.code), "{ended:?}");
     assert_eq!(fs::read(&file).expect("still a file"), b"no folder");
 }
@@ -196,7 +196,7 @@ fn a_semicolon_in_the_path_does_not_change_the_error() {
     fs::remove_dir_all(&wal).expect("removed");
     fs::write(&wal, "a file").expect("written");
     let error = format!("error: {}: cannot sync: Not a directory", text(&wal));
-    refused(&test_dir, &mut server).exits(8).says([&*error, "hint: check the disk"]);
+    rejected(&test_dir, &mut server).exits(8).says([&*error, "hint: check the disk"]);
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn corruption_in_the_middle_of_the_log_stops_the_server() {
     fs::write(file, &corrupt).expect("written");
 
     let name = file.file_name().expect("a name").to_string_lossy().into_owned();
-    let ended = refused(&cluster.test_dir, &mut cluster.servers[0]).exits(7).says([&*name]);
+    let ended = rejected(&cluster.test_dir, &mut cluster.servers[0]).exits(7).says([&*name]);
     assert!(names_offset_near(&ended.err, at), "byte {at} was changed: {}", ended.err);
     assert!(contents(cluster.servers[0].dir()).contains(&(file.clone(), corrupt)), "touched");
     fs::write(file, bytes).expect("written");

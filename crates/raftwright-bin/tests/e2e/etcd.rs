@@ -58,6 +58,6 @@ fn a_grpc_method_called_with_a_plain_text_content_type_is_not_found() {
     );
     // A web page of another site could send this.
     let page = "POST /etcdserverpb.Maintenance/Defragment HTTP/1.1\r\ncontent-type: text/plain";
-    let refused = send(page);
-    assert!(refused.starts_with("HTTP/1.1 404"), "{refused}");
+    let rejected = send(page);
+    assert!(rejected.starts_with("HTTP/1.1 404"), "{rejected}");
 }

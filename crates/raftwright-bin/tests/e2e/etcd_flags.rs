@@ -262,8 +262,8 @@ fn members_with_lower_request_limits_apply_writes_that_another_member_accepted()
         let found = ask(client, "kv/range", r#"{"key":"k","range_end":"l","count_only":true}"#);
         assert_eq!(found["count"], "1000");
     }
-    let refused = ask(clients[1], "kv/txn", &json!({ "success": [put(0), put(1)] }).to_string());
-    assert_eq!(refused["error"], "etcdserver: too many operations in txn request");
+    let rejected = ask(clients[1], "kv/txn", &json!({ "success": [put(0), put(1)] }).to_string());
+    assert_eq!(rejected["error"], "etcdserver: too many operations in txn request");
 }
 
 #[test]

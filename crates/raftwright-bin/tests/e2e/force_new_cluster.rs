@@ -122,9 +122,9 @@ fn force_new_cluster_takes_effect_again_only_after_a_start_without_it() {
     run(&servers.test_dir, again).exits(1).says(["another cluster is serving"]);
     let former = servers.spawn(1, 3, "");
     former.wait_err(SUPERSEDED);
-    let refused =
+    let rejected =
         servers.peers[0].call("cluster/member/add", json!({ "peerURLs": [servers.url(1)] }));
-    assert!(refused["error"].to_string().contains(SUPERSEDED), "{refused}");
+    assert!(rejected["error"].to_string().contains(SUPERSEDED), "{rejected}");
     former.kill();
     fs::remove_dir_all(servers.test_dir.join("m1")).expect("removed");
     let second = servers.grow();
@@ -190,7 +190,7 @@ fn a_restore_beside_a_serving_quorum_waits_until_it_is_forced() {
 }
 
 #[test]
-fn the_flag_is_refused_while_the_former_cluster_serves() {
+fn the_flag_is_rejected_while_the_former_cluster_serves() {
     let servers = Servers::new();
     let [first, _others @ ..] = servers.start_cluster();
     servers.run_first(FORCE).exits(8);

@@ -32,7 +32,7 @@ fn checksums(test_dir: &TestDir, dir: &str) -> String {
 }
 
 #[test]
-fn data_that_needs_a_standby_is_refused_unchanged() {
+fn data_that_needs_a_standby_is_rejected_unchanged() {
     let (test_dir, [port]) = (unpack(), free_ports());
     let remedy = ["0.5.0", "raft backup restore --keep-revisions"];
     for dir in ["standby", "uncompacted"] {

@@ -98,7 +98,7 @@ fn an_unknown_outcome_returns_a_code_that_the_go_client_does_not_retry() {
 }
 
 #[test]
-fn every_refusal_is_a_status_and_a_line_in_the_log() {
+fn every_rejection_is_a_status_and_a_line_in_the_log() {
     let test_dir = TestDir::new();
     let (server, port) = start_raft(&test_dir);
     let status = |method: &str, message: &[u8]| call(port, method, &[], message).status;

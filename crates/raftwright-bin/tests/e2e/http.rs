@@ -71,7 +71,7 @@ fn requests_from_other_sites_cannot_write() {
     let head = http::get(page, "/").head;
     assert!(head.contains("content-security-policy: default-src 'none'"), "{head}");
     // There is no leader, so the error says that nothing was sent.
-    let refused = http::append(page, "x");
-    assert_eq!(refused.json()["error"]["outcome"], "nothing_sent", "{}", refused.body);
-    assert_eq!(refused.status, 503);
+    let rejected = http::append(page, "x");
+    assert_eq!(rejected.json()["error"]["outcome"], "nothing_sent", "{}", rejected.body);
+    assert_eq!(rejected.status, 503);
 }

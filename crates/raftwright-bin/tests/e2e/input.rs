@@ -22,7 +22,7 @@ fn typed(test_dir: &TestDir, line: &str) -> Ended {
 }
 
 #[test]
-fn a_wrong_command_line_is_refused_and_says_what_is_wrong() {
+fn a_wrong_command_line_is_rejected_and_says_what_is_wrong() {
     let test_dir = TestDir::new();
     let cases = [
         ("-C clientcommand -S :9990", "-m"),
@@ -290,8 +290,8 @@ fn results_and_errors_are_available_as_json() {
     assert_eq!((&object["v"], &object["forwarded_to"]), (&1.into(), &serde_json::Value::Null));
 
     let args = ["log", "append", "", "-o", "json", "--endpoints", &address];
-    let refused = run(&cluster.test_dir, raft(args)).exits(2).shows_nothing();
-    let object: serde_json::Value = serde_json::from_str(&refused.err).expect("JSON");
+    let rejected = run(&cluster.test_dir, raft(args)).exits(2).shows_nothing();
+    let object: serde_json::Value = serde_json::from_str(&rejected.err).expect("JSON");
     assert_eq!(object["error"]["exit"], 2);
 }
 

@@ -1,7 +1,7 @@
 //! Tests of a server's log on standard error.
 
 use jiff::Timestamp;
-use raftwright_testkit::e2e::{Cluster, raft, refused, unstamped};
+use raftwright_testkit::e2e::{Cluster, raft, rejected, unstamped};
 use serde_json::Value;
 
 fn server_with(args: &[&str]) -> Cluster {
@@ -53,7 +53,7 @@ fn all_lines_can_be_json() {
 #[test]
 fn a_fatal_error_is_logged_in_the_configured_format_at_any_level() {
     let mut cluster = server_with(&["--log-format", "json", "--log-level", "error", "--cert", "a"]);
-    let line = parse(&refused(&cluster.test_dir, &mut cluster.servers[0]).exits(2).err);
+    let line = parse(&rejected(&cluster.test_dir, &mut cluster.servers[0]).exits(2).err);
     assert!(line["level"] == "error" && line["error"]["hint"].is_string(), "{line}");
     assert_eq!(line["msg"], "--cert and --key must be used together");
 }

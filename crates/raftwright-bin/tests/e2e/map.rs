@@ -85,9 +85,9 @@ fn a_conditional_put_changes_a_value_only_if_it_is_the_expected_one() {
     asked(&cluster, 0, &["put", "beer", "cold"]).exits(0);
     let swapped = asked(&cluster, 0, &["put", "beer", "warm", "--if-value", "cold"]).exits(0);
     assert_eq!(swapped.out, "put at revision 3\n");
-    let refused =
+    let rejected =
         asked(&cluster, 0, &["put", "beer", "hot", "--if-value", "cold"]).exits(1).shows_nothing();
-    refused.says(["beer has a different value", "the current value is warm, set at revision 3"]);
+    rejected.says(["beer has a different value", "the current value is warm, set at revision 3"]);
     assert_eq!(asked(&cluster, 0, &["get", "beer"]).exits(0).out, "warm\n");
 }
 

@@ -94,7 +94,7 @@ fn another_list_after_the_bootstrap_is_ignored_with_a_warning() {
 }
 
 #[test]
-fn a_member_of_another_cluster_is_refused() {
+fn a_member_of_another_cluster_is_rejected() {
     let mut cluster = Cluster::start(3);
     append(&cluster.test_dir, "ours", cluster.port(0));
     let unknown_peer = cluster.follower();

@@ -13,15 +13,15 @@ fn appended(cluster: &Cluster, number: usize) -> (String, Ended) {
 }
 
 /// Appends nine messages, and checks that the tenth is rejected.
-fn refuses_the_tenth(cluster: &Cluster, first: usize, report: &mut Report) {
+fn rejects_the_tenth(cluster: &Cluster, first: usize, report: &mut Report) {
     for number in first..first + 9 {
         let (message, ended) = appended(cluster, number);
         report.acknowledged.insert(ended.exits(0).index(), message);
     }
-    refuses(cluster, first + 9, report);
+    rejects(cluster, first + 9, report);
 }
 
-fn refuses(cluster: &Cluster, number: usize, report: &mut Report) {
+fn rejects(cluster: &Cluster, number: usize, report: &mut Report) {
     let (message, ended) = appended(cluster, number);
     ended.exits(1).shows_nothing().says([
         "not applied: ",
@@ -29,18 +29,18 @@ fn refuses(cluster: &Cluster, number: usize, report: &mut Report) {
         " bytes are used",
         "start the servers with a larger --text-log-max",
     ]);
-    report.refused.push(message);
+    report.rejected.push(message);
 }
 
 #[test]
-fn a_full_message_log_refuses_messages_until_its_limit_is_raised() {
+fn a_full_message_log_rejects_messages_until_its_limit_is_raised() {
     let mut cluster = Cluster::new(3);
     for server in &mut cluster.servers {
         server.add_arguments(&["--text-log-max", "1009"]);
     }
     cluster.start_all();
     let mut report = Report::default();
-    refuses_the_tenth(&cluster, 0, &mut report);
+    rejects_the_tenth(&cluster, 0, &mut report);
     let list = address_list(&cluster.running());
     let put = ["put", "beer", "cold", "--endpoints", &list];
     run(&cluster.test_dir, raft(put)).exits(0);
@@ -57,13 +57,13 @@ fn a_full_message_log_refuses_messages_until_its_limit_is_raised() {
     // applies after a restart.
     let leader = cluster.leader();
     cluster.servers[leader].kill();
-    refuses(&cluster, 10, &mut report);
+    rejects(&cluster, 10, &mut report);
     cluster.kill_all();
     for server in &mut cluster.servers {
         server.add_arguments(&["--text-log-max", "1918B"]);
     }
     cluster.start_all();
-    refuses_the_tenth(&cluster, 11, &mut report);
+    rejects_the_tenth(&cluster, 11, &mut report);
     // Short messages still fit. `agree` needs to append a few.
     append(&cluster.test_dir, "short", cluster.port(0));
     agree(&cluster, &report);

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 
 use raftwright_testkit::e2e::etcd::start_raft;
 use raftwright_testkit::e2e::health::get;
-use raftwright_testkit::e2e::{Process, Server, TestDir, free_ports, raft, refused, run};
+use raftwright_testkit::e2e::{Process, Server, TestDir, free_ports, raft, rejected, run};
 
 #[test]
 fn addresses_may_be_urls() {
@@ -56,7 +56,7 @@ fn using_the_peer_port_for_http_is_reported_as_a_conflict_within_the_server() {
         let [port] = free_ports();
         let mut server = Server::new(&test_dir, &format!(":{port}"), port);
         server.add_arguments(&[flag, &server.address()]);
-        let ended = refused(&test_dir, &mut server).exits(8);
+        let ended = rejected(&test_dir, &mut server).exits(8);
         ended.says([format!("this server also uses port {port} for HTTP")]);
     }
 }

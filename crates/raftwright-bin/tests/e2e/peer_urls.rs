@@ -72,8 +72,8 @@ fn a_member_is_reachable_at_any_of_its_peer_urls() {
     assert_eq!(listed(clients[0], "b")["peerURLs"], json!(urls(&[b1, b2])));
 
     let taken = json!({ "peerURLs": urls(&[c1, b2]) }).to_string();
-    let refusal = ask(clients[0], "cluster/member/add", &taken);
-    assert_eq!(refusal["error"], "etcdserver: Peer URLs already exists");
+    let rejection = ask(clients[0], "cluster/member/add", &taken);
+    assert_eq!(rejection["error"], "etcdserver: Peer URLs already exists");
     let added = change(clients[0], "add", &json!({ "peerURLs": urls(&[c1, c2]) }));
     assert_eq!(added["member"]["peerURLs"], json!(urls(&[c1, c2])));
     let flags = initial(&[c1, c2], &members) + " --initial-cluster-state existing";

@@ -57,8 +57,8 @@ fn a_learner_keeps_its_id_and_serves_few_calls_until_it_is_promoted() {
     }
     assert_eq!(b.call("maintenance/status", json!({}))["isLearner"], true);
     for path in ["kv/range", "kv/put", "kv/txn", "lease/grant", "cluster/member/list"] {
-        let refused = b.call(path, json!({ "key": "beer" }));
-        assert_eq!(refused["error"], "etcdserver: rpc not supported for learner", "{path}");
+        let rejected = b.call(path, json!({ "key": "beer" }));
+        assert_eq!(rejected["error"], "etcdserver: rpc not supported for learner", "{path}");
     }
     assert_eq!(get(b.http, "/readyz").status, 503);
 
@@ -90,7 +90,7 @@ fn a_late_initial_member_may_use_cluster_state_existing() {
 }
 
 #[test]
-fn a_member_of_etcd_is_told_why_it_is_refused() {
+fn a_member_of_etcd_is_told_why_it_is_rejected() {
     let (test_dir, a) = (TestDir::new(), Peer::reserve());
     let server = a.start(&test_dir, "a", &[a], NEW);
     server.wait_err("this server is the leader");

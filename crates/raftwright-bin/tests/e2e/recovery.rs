@@ -21,7 +21,7 @@ fn json(test_dir: &TestDir, args: &[&str]) -> Value {
 }
 
 /// The hint that is logged when servers of the two clusters reject each other.
-const REFUSED: &str = "stop the obsolete cluster";
+const REJECTED: &str = "stop the obsolete cluster";
 const SUPERSEDED: &str = "this member is superseded";
 
 /// Returns the cluster ID stored in a data directory.
@@ -203,7 +203,7 @@ fn members_restored_with_the_same_token_form_one_cluster() {
     let more = ["--listen", &listen, "--cluster", &list, "--token", "winter"];
     restore(&cluster.test_dir, &file, &other, &more).exits(0);
     let unknown_peer = start(&cluster.test_dir, ports[2], &other);
-    unknown_peer.process().wait_err(REFUSED);
+    unknown_peer.process().wait_err(REJECTED);
     append(&cluster.test_dir, "count", ports[0]);
     servers.iter().for_each(|server| drop(server.wait_shown("Count 6")));
 }

@@ -151,7 +151,7 @@ fn the_result_is_available_after_the_leader_was_killed() {
 }
 
 #[test]
-fn a_message_reported_as_never_applied_is_refused_later() {
+fn a_message_reported_as_never_applied_is_rejected_later() {
     let cluster = Cluster::start(3);
     let leader = cluster.leader();
     let way = Way::to(cluster.port(leader), Held::Message);

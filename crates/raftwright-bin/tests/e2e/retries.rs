@@ -52,7 +52,7 @@ struct Doubts {
     unheard: u64,
     /// The outcome was unknown.
     unknown: u64,
-    refused: u64,
+    rejected: u64,
 }
 
 #[test]
@@ -218,7 +218,7 @@ impl Doubter {
     fn listen(&mut self) {
         const TIMEOUT: Duration = Duration::from_secs(2);
         let until = Instant::now() + TIMEOUT;
-        let refused = self.report.refused;
+        let rejected = self.report.rejected;
         while !self.asked.is_empty() {
             let Some(frame) = self.wire.as_mut().and_then(|wire| wire.hear(until)) else {
                 return self.hang_up();
@@ -228,13 +228,13 @@ impl Doubter {
                 self.hear(sequence, reply.answer);
             }
         }
-        if self.report.refused > refused {
+        if self.report.rejected > rejected {
             rest();
         }
     }
 
     fn hear(&mut self, sequence: u64, answer: Answer) {
-        let refusal = match answer {
+        let rejection = match answer {
             Answer::Registered { session } => return self.session = session,
             Answer::Written { at, response } => {
                 let answer = (at, response);
@@ -246,14 +246,14 @@ impl Doubter {
                 }
                 return;
             }
-            Answer::Refused(refusal) => refusal,
+            Answer::Rejected(rejection) => rejection,
             other => panic!("{other:?}"),
         };
         // The session cannot expire, because it is in use all the time.
-        assert!(!matches!(refusal.reason, Reason::SessionExpired { .. }), "{refusal}");
-        match refusal.outcome {
+        assert!(!matches!(rejection.reason, Reason::SessionExpired { .. }), "{rejection}");
+        match rejection.outcome {
             Outcome::Unknown => self.report.unknown += 1,
-            Outcome::NotApplied | Outcome::NotSent => self.report.refused += 1,
+            Outcome::NotApplied | Outcome::NotSent => self.report.rejected += 1,
             Outcome::Applied => panic!("the store encodes every response"),
         }
     }
@@ -276,7 +276,7 @@ impl Doubts {
             same: self.same + other.same,
             unheard: self.unheard + other.unheard,
             unknown: self.unknown + other.unknown,
-            refused: self.refused + other.refused,
+            rejected: self.rejected + other.rejected,
         }
     }
 }

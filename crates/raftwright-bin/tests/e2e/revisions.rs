@@ -186,7 +186,7 @@ fn a_restored_member_serves_nothing_before_the_first_leader() {
 }
 
 #[test]
-fn members_that_differ_in_their_bump_refuse_each_other() {
+fn members_that_differ_in_their_bump_reject_each_other() {
     let mut disaster = Disaster::new(2);
     disaster.cluster.kill_all();
     disaster.restore(0, &disaster.all_members());

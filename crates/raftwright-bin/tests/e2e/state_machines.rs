@@ -104,7 +104,7 @@ fn tools_do_not_change_the_data_of_another_state_machine() {
 }
 
 #[test]
-fn a_node_refuses_the_directory_of_another_state_machine() {
+fn a_node_rejects_the_directory_of_another_state_machine() {
     let (test_dir, [port]) = (TestDir::new(), free_ports());
     let dir = test_dir.join("counter");
     block_on(count(&dir, port).0.shutdown()).expect("a clean stop");

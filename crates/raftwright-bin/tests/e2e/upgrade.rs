@@ -8,7 +8,7 @@ use raftwright::{Address, Node, block_on};
 use raftwright_store::{COMMANDS_VERSION, Store};
 
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::{Cluster, Server, TestDir, append, free_ports, raft, refused, run};
+use raftwright_testkit::e2e::{Cluster, Server, TestDir, append, free_ports, raft, rejected, run};
 use raftwright_testkit::in_project;
 
 /// Starts a member with a simulated next version, which is the built-in store with a higher
@@ -52,7 +52,7 @@ fn a_member_can_go_back_until_the_upgrade_is_finished() {
     assert_eq!(ask(&cluster.test_dir, "get beer").exits(0).out, "cold\n");
 
     block_on(nodes[0].shutdown()).expect("a clean stop");
-    refused(&cluster.test_dir, &mut cluster.servers[0]).exits(11).says(["format version"]);
+    rejected(&cluster.test_dir, &mut cluster.servers[0]).exits(11).says(["format version"]);
 }
 
 /// Version 0.5.0 recorded a `leader-priority` in the member data.
@@ -102,7 +102,7 @@ fn tree(dir: &Path) -> Vec<(PathBuf, u32, Vec<u8>)> {
 
 /// Runs commands in the directory `old`. Each must reject the data there, name its format,
 /// and change nothing.
-fn assert_refused(test_dir: &TestDir, lines: &[&str]) {
+fn assert_rejected(test_dir: &TestDir, lines: &[&str]) {
     let dir = test_dir.join("old");
     let before = tree(&dir);
     for line in lines {
@@ -116,11 +116,11 @@ fn assert_refused(test_dir: &TestDir, lines: &[&str]) {
 /// A server would create a cluster in a directory that it took for empty, and would repair one that
 /// it took for corrupt.
 #[test]
-fn a_data_directory_in_an_unknown_format_is_refused_unchanged() {
+fn a_data_directory_in_an_unknown_format_is_rejected_unchanged() {
     for place in ["member", "", "member.moving", "member.swapping", "member.new"] {
         let test_dir = TestDir::new();
         place_old_file("NODE", &test_dir.join("old/data").join(place).join("NODE"));
-        assert_refused(
+        assert_rejected(
             &test_dir,
             &[
                 "-c :1 -p 1 --data-dir data",
@@ -139,11 +139,11 @@ fn a_data_directory_in_an_unknown_format_is_refused_unchanged() {
 const OLD_MANIFEST: &str = "42506f2b076133e9/checkpoints/0000000001";
 
 #[test]
-fn a_snapshot_or_backup_in_an_unknown_format_is_refused_unchanged() {
+fn a_snapshot_or_backup_in_an_unknown_format_is_rejected_unchanged() {
     let test_dir = TestDir::new();
     place_old_file("snapshot", &test_dir.join("old/snapshot"));
     place_old_file("manifest", &test_dir.join("old/backup").join(OLD_MANIFEST));
-    assert_refused(
+    assert_rejected(
         &test_dir,
         &[
             "backup inspect snapshot",

@@ -93,7 +93,7 @@ fn why_describes_a_member_that_is_behind() {
 }
 
 #[test]
-fn why_reports_the_reason_of_a_refused_change() {
+fn why_reports_the_reason_of_a_rejected_change() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let (gone, removed) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -103,8 +103,8 @@ fn why_reports_the_reason_of_a_refused_change() {
     let silent = format!("has no connection to {}", cluster.servers[gone].address());
     why_until(&cluster, |asked| asked.out.contains(&silent) && has_been_silent(&cluster, leader));
     let (port, via) = (cluster.port(removed), cluster.port(leader));
-    let refused = remove(&cluster.test_dir, port, via);
-    assert_eq!(refused.code, Some(1), "{refused:?}");
+    let rejected = remove(&cluster.test_dir, port, via);
+    assert_eq!(rejected.code, Some(1), "{rejected:?}");
     let asked = why(&cluster).exits(3);
     let address = cluster.servers[gone].address();
     let says = format!(

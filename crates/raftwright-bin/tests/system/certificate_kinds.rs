@@ -102,7 +102,7 @@ fn each_kind_of_client_certificate_authenticates_its_user() {
         for commands in [ISSUED, SELF_SIGNED, rsa] {
             let case = Case::new(kind, &format!(r#"{commands}; issue bob ca "$KIND"; trust bob"#));
             let server = case.serve_clients("server");
-            assert_eq!(case.refusals_of_client(), [false; 3]);
+            assert_eq!(case.rejections_of_client(), [false; 3]);
             let url = format!("https://127.0.0.1:{}", case.ports.http);
             let login = |name: &str| format!("--cacert ca.pem --cert {name}.pem --key {name}.key");
             let put = |name: &str| {
@@ -118,12 +118,12 @@ fn each_kind_of_client_certificate_authenticates_its_user() {
 }
 
 #[test]
-fn a_client_with_a_flawed_certificate_is_refused() {
+fn a_client_with_a_flawed_certificate_is_rejected() {
     for kind in KINDS {
         for (commands, reason) in FLAWS.iter().chain(MORE_FLAWS) {
             let case = Case::new(kind, commands);
             let server = case.serve_clients("server");
-            assert_eq!(case.refusals_of_client(), [true; 3]);
+            assert_eq!(case.rejections_of_client(), [true; 3]);
             logs(&server, "refused a TLS connection", reason);
             logs(&server, "refused a connection", reason);
         }
@@ -139,7 +139,7 @@ fn a_certificate_without_ca_true_is_not_accepted_as_an_issuer() {
                     format!(r#"issue bob ca '{issuer}'; issue root bob "$KIND"; {trust}"#);
                 let case = Case::new(kind, &commands);
                 let server = case.serve_clients("server");
-                assert_eq!(case.refusals_of_client(), [true; 3]);
+                assert_eq!(case.rejections_of_client(), [true; 3]);
                 server.wait_err("invalid peer certificate");
             }
         }
@@ -176,7 +176,7 @@ fn members_share_one_certificate() {
 }
 
 #[test]
-fn a_peer_with_a_flawed_certificate_is_refused_in_both_directions() {
+fn a_peer_with_a_flawed_certificate_is_rejected_in_both_directions() {
     for kind in KINDS {
         for (commands, reason) in FLAWS {
             let case = Case::new(kind, commands);
@@ -191,7 +191,7 @@ fn a_peer_with_a_flawed_certificate_is_refused_in_both_directions() {
                 "cannot connect",
                 if kind == VERSION_1 { "names no host" } else { reason },
             );
-            assert!(case.is_refused(case.ports.port, &TLS13, "raft-peer"));
+            assert!(case.is_rejected(case.ports.port, &TLS13, "raft-peer"));
             logs(&server, "refused a connection", reason);
         }
     }
@@ -298,13 +298,13 @@ impl Case {
 
     /// Presents the certificate in each of the three ways that a client can. Returns whether each
     /// attempt was rejected.
-    fn refusals_of_client(&self) -> [bool; 3] {
+    fn rejections_of_client(&self) -> [bool; 3] {
         let Peer { port, http } = self.ports;
         [(http, &TLS12, "http/1.1"), (http, &TLS13, "http/1.1"), (port, &TLS13, "raft-certificate")]
-            .map(|(port, version, protocol)| self.is_refused(port, version, protocol))
+            .map(|(port, version, protocol)| self.is_rejected(port, version, protocol))
     }
 
-    fn is_refused(
+    fn is_rejected(
         &self,
         port: u16,
         version: &'static SupportedProtocolVersion,

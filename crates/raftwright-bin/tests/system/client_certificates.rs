@@ -160,14 +160,14 @@ fn a_certificate_without_a_user_gets_a_hint_and_works_once_the_user_exists() {
     let test_dir = TestDir::new();
     ca(&test_dir).issue("apiserver", "email:nobody", 9);
     let server = Server::start(&test_dir, "");
-    let is_refused = |server: &Server<'_>, remedy: &str| {
+    let is_rejected = |server: &Server<'_>, remedy: &str| {
         let (code, text) = server.grpc("apiserver", "KV/Put", PUT);
         assert!(code == 7 && text.contains(remedy), "{code}: {text}");
         server.process.wait_err(remedy);
     };
-    is_refused(&server, "start the server with --common-name-users");
+    is_rejected(&server, "start the server with --common-name-users");
     let server = server.restart("--common-name-users");
-    is_refused(&server, "raft auth set-admin 'apiserver' --no-password");
+    is_rejected(&server, "raft auth set-admin 'apiserver' --no-password");
     server.raft("auth set-admin apiserver --no-password");
     assert_eq!(server.grpc("apiserver", "KV/Put", PUT).0, 0);
     let future = "etcdserver: mvcc: required revision is a future revision";

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use raftwright_testkit::e2e::{Cluster, Load, TestDir, agree, append, refused};
+use raftwright_testkit::e2e::{Cluster, Load, TestDir, agree, append, rejected};
 
 fn text(path: &Path) -> String {
     path.display().to_string()
@@ -17,7 +17,7 @@ fn the_error_names_a_read_only_disk() {
     cluster.servers[0].terminate();
     cluster.images[0].set_read_only(true);
     let dir = text(cluster.servers[0].dir());
-    refused(&cluster.test_dir, &mut cluster.servers[0]).exits(8).says([&*dir, "Read-only"]);
+    rejected(&cluster.test_dir, &mut cluster.servers[0]).exits(8).says([&*dir, "Read-only"]);
     cluster.images[0].set_read_only(false);
     cluster.start_all();
     append(&cluster.test_dir, "count", cluster.port(0));

@@ -197,7 +197,7 @@ fn a_client_needs_an_allowed_name() {
         ca.issue(name, host, 9);
     }
     let url = format!("https://127.0.0.1:{client}");
-    for (key, allowed, refused) in [("allowed-cn", "a", "b"), ("Allowed-Hostname", "b", "a")] {
+    for (key, allowed, rejected) in [("allowed-cn", "a", "b"), ("Allowed-Hostname", "b", "a")] {
         let file = format!(
             "listen-client-urls: {url}\nlisten-peer-urls: http://127.0.0.1:{peer}\nclient-transport-security:\n  \
              cert-file: server.pem\n  key-file: server.key\n  trusted-ca-file: ca.pem\n  {key}: [a]\n"
@@ -205,7 +205,7 @@ fn a_client_needs_an_allowed_name() {
         fs::write(test_dir.join("etcd.yml"), file).expect("written");
         let server = start(&test_dir, "--config-file=etcd.yml");
         assert!(can_put(&test_dir, &login(allowed), &url));
-        assert!(!can_put(&test_dir, &login(refused), &url));
+        assert!(!can_put(&test_dir, &login(rejected), &url));
         server.wait_err("none of the allowed names");
         server.kill();
     }

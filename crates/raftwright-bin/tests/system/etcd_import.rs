@@ -170,9 +170,9 @@ fn a_torn_write_is_dropped_but_a_corrupt_wal_changes_nothing() {
     wal[beer] ^= 1;
     fs::write(&path, &wal).expect("written");
     let files = fixture.files(0);
-    let refused = fixture.raft(0);
-    refused.wait_err("nothing was changed");
-    assert_ne!(refused.wait_end().code(), Some(0));
+    let rejected = fixture.raft(0);
+    rejected.wait_err("nothing was changed");
+    assert_ne!(rejected.wait_end().code(), Some(0));
     assert_eq!(fixture.files(0), files);
 
     // Add the length of a record whose content has not reached the disk.
@@ -233,14 +233,14 @@ fn the_import_waits_for_a_dead_voter_until_etcd_has_removed_it() {
 }
 
 #[test]
-fn a_join_that_version_0_5_0_has_not_finished_is_refused_unchanged() {
+fn a_join_that_version_0_5_0_has_not_finished_is_rejected_unchanged() {
     let fixture = Fixture::new(1);
     fixture.shell(r#"mkdir -p m0/member.etcd; echo '["b:2380"]' >m0/member.etcd/JOIN"#);
     let files = fixture.files(0);
     assert!(fixture.dry_run(0, "").expect_err("refused").contains("cannot resume"));
-    let refused = fixture.raft(0);
-    refused.wait_err("--initial-cluster-state existing");
-    assert_ne!(refused.wait_end().code(), Some(0));
+    let rejected = fixture.raft(0);
+    rejected.wait_err("--initial-cluster-state existing");
+    assert_ne!(rejected.wait_end().code(), Some(0));
     assert_eq!(fixture.files(0), files);
 }
 
@@ -250,9 +250,9 @@ fn only_the_last_survivor_can_force_a_new_cluster() {
     let mut etcd = fixture.start_all(Fixture::etcd);
     fixture.etcdctl(0, "put beer cold");
     drop(etcd.remove(0));
-    let refused = fixture.raft_with(0, "--force-new-cluster");
-    refused.wait_err("a majority of etcd's members are still running");
-    refused.wait_end();
+    let rejected = fixture.raft_with(0, "--force-new-cluster");
+    rejected.wait_err("a majority of etcd's members are still running");
+    rejected.wait_end();
 
     drop(etcd);
     let survivor = fixture.raft_with(0, "--force-new-cluster");
@@ -352,9 +352,9 @@ fn members_that_etcdutl_has_restored_compare_their_data_and_form_a_cluster() {
 
     fixture.restore(0, "first");
     fixture.restore(1, "second");
-    for refused in [fixture.raft(0), fixture.raft(1)] {
-        refused.wait_err("were restored from different snapshots");
-        refused.wait_end();
+    for rejected in [fixture.raft(0), fixture.raft(1)] {
+        rejected.wait_err("were restored from different snapshots");
+        rejected.wait_end();
     }
     fixture.restore(1, "first");
     let _raft = fixture.start_all(Fixture::raft);

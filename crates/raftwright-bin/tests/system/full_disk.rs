@@ -52,7 +52,7 @@ fn stops_nobody(choose: fn(&Cluster) -> usize) {
     assert_ne!(cluster.leader(), full, "the server with the full disk is still leader");
     // Stop the load before freeing space, because more messages would only make catching up slower.
     let report = load.finish();
-    assert!(report.refused.is_empty() && report.unknown.is_empty(), "some messages were refused");
+    assert!(report.rejected.is_empty() && report.unknown.is_empty(), "some messages were refused");
     turns_etcd_writes_away(cluster, ports[full], ports[(full + 1) % 3]);
     spares_no_healthy_member(cluster, full);
     cluster.images[full].make_room();
@@ -98,12 +98,12 @@ fn spares_no_healthy_member(cluster: &Cluster, full: usize) {
 }
 
 #[test]
-fn full_disks_of_a_majority_refuse_and_recover() {
+fn full_disks_of_a_majority_reject_and_recover() {
     let cluster = cluster();
     let mut report = Report::default();
     let full = [cluster.leader(), cluster.follower()];
     full.iter().for_each(|&at| cluster.images[at].fill());
-    append_until_refused(&cluster, &mut report);
+    append_until_rejected(&cluster, &mut report);
     // Freeing space on one of the two disks restores the quorum.
     cluster.images[full[1]].make_room();
     append_again(&cluster, &mut report);
@@ -117,12 +117,12 @@ fn full_disks_everywhere_still_elect_and_change_members() {
     let mut cluster = cluster();
     let mut report = Report::default();
     (0..3).for_each(|at| cluster.images[at].fill());
-    append_until_refused(&cluster, &mut report);
+    append_until_rejected(&cluster, &mut report);
     let old = cluster.leader();
     cluster.servers[old].kill();
     let new = cluster.leader();
     assert_ne!(new, old);
-    append_until_refused(&cluster, &mut report);
+    append_until_rejected(&cluster, &mut report);
     remove(&cluster.test_dir, cluster.port(old), cluster.port(new)).exits(0);
     // The removed server waits for space, and then learns about its removal.
     cluster.start_all();
@@ -134,7 +134,7 @@ fn full_disks_everywhere_still_elect_and_change_members() {
 
 /// Appends large messages until one is rejected. The error must say that the message was not
 /// applied.
-fn append_until_refused(cluster: &Cluster, report: &mut Report) {
+fn append_until_rejected(cluster: &Cluster, report: &mut Report) {
     for _ in 0..400 {
         let ended = append_large(cluster, report);
         // A message may have an unknown outcome if it is in flight when the disks fill up, or
@@ -162,14 +162,14 @@ fn append_again(cluster: &Cluster, report: &mut Report) {
 
 /// Appends a large message, and records its outcome.
 fn append_large(cluster: &Cluster, report: &mut Report) -> Ended {
-    let number = report.acknowledged.len() + report.refused.len() + report.unknown.len();
+    let number = report.acknowledged.len() + report.rejected.len() + report.unknown.len();
     let message = format!("m{number}-{}", "x".repeat(100_000));
     let list = address_list(&cluster.running());
     let ended = run(&cluster.test_dir, raft(["-C", "clientcommand", "-m", &message, "-S", &list]));
     match ended.code {
         Some(0) => drop(report.acknowledged.insert(ended.index(), message)),
         Some(UNKNOWN) => report.unknown.push(message),
-        _ => report.refused.push(message),
+        _ => report.rejected.push(message),
     }
     ended
 }

@@ -94,7 +94,7 @@ fn a_peer_certificate_needs_the_issuer_the_address_and_an_allowed_name() {
 }
 
 #[test]
-fn etcd_and_this_server_refuse_each_other() {
+fn etcd_and_this_server_reject_each_other() {
     require(&["etcd"]);
     for scheme in ["http", "https"] {
         let (test_dir, ours, theirs) = (TestDir::new(), Peer::reserve(), Peer::reserve());

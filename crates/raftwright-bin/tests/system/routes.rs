@@ -151,12 +151,12 @@ impl Life {
                 && answer.contains(r#""cluster":null"#);
             let is_public = PUBLIC.split(' ').any(|public| public == route) || has_no_cluster;
             // A streaming call may report its error as the first message.
-            let is_refused =
+            let is_rejected =
                 status >= 400 && status != 404 || answer.contains("\r\n\r\n{\"error\":");
             // A removed server closes its connections, even while a long-running call is waiting.
-            let is_refused = is_refused || state == "removed" && answer.is_empty();
+            let is_rejected = is_rejected || state == "removed" && answer.is_empty();
             let tells = SECRETS.iter().any(|secret| answer.contains(secret));
-            if tells || !(is_refused || is_public && status == 200) {
+            if tells || !(is_rejected || is_public && status == 200) {
                 wrong.push(format!("{route}: {answer:.900}"));
             }
         }

@@ -109,7 +109,7 @@ impl Volumes {
     }
 
     /// Adds keys until a write is rejected. The number of bytes written must be within `expected`.
-    fn add_until_refused(&self, expected: Range<u64>) {
+    fn add_until_rejected(&self, expected: Range<u64>) {
         let batches = (0..=expected.end / BATCH_BYTES).take_while(|batch| self.put(*batch)).count();
         let bytes = batches as u64 * BATCH_BYTES;
         assert!(expected.contains(&bytes), "refused after {} MiB", bytes / MIB);
@@ -226,11 +226,11 @@ fn a_small_store_accepts_updates_on_a_nearly_full_volume() {
 }
 
 fn fills_and_recovers(mut volumes: Volumes, expected: Range<u64>) {
-    volumes.add_until_refused(expected.clone());
+    volumes.add_until_rejected(expected.clone());
     volumes.restart();
     volumes.delete_and_compact();
     volumes.wait_until_shrunk(16 * MIB);
-    volumes.add_until_refused(expected);
+    volumes.add_until_rejected(expected);
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn the_log_frees_its_spare_segments_when_another_file_fills_the_volume() {
     let mut volumes = Volumes::start(1, 512, 8192);
     assert!((0..100 * MIB / BATCH_BYTES).all(|batch| volumes.put(batch)));
     volumes.cluster.images[0].fill();
-    volumes.add_until_refused(0..64 * MIB);
+    volumes.add_until_rejected(0..64 * MIB);
     volumes.restart();
     volumes.delete_and_compact();
     // The limit allows 8 MiB for the newest segment, 20 MiB for the segments before the checkpoint,

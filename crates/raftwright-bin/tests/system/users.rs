@@ -144,11 +144,11 @@ fn other_machines_log_in_with_https_and_a_password() {
         run(&test_dir, command(2, "curl", &args)).exits(0).out
     };
     let (read, login) = (r#"{"key":"YQ=="}"#, r#"{"name":"root","password":"pw"}"#);
-    let refusal = "other machines need https";
+    let rejection = "other machines need https";
     as_root("put a b").exits(0);
     assert!(post("https", "/v3/kv/range", read).contains("user name is empty"));
     assert!(post("https", "/v3/auth/authenticate", login).contains("token"));
-    assert!(post("http", "/v3/auth/authenticate", login).contains(refusal));
+    assert!(post("http", "/v3/auth/authenticate", login).contains(rejection));
     assert!(post("https", "/v1/log", "x").contains("authentication is enabled; log in"));
     as_root("auth disable").exits(0);
     assert!(post("https", "/v3/kv/range", read).contains("authentication is not enabled yet"));

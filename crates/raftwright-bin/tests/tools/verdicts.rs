@@ -200,8 +200,9 @@ fn every_error_contains_a_next_step() {
     let test_dir = TestDir::new();
     for state in STATES {
         let text = verdict(&test_dir, state);
-        let refused = ["exit 7\n", "exit 10\n", "exit 11\n"].iter().any(|exit| text.contains(exit));
-        assert_eq!(!refused, text.contains("exit 0\n") || text.contains("exit 3\n"), "{text}");
+        let rejected =
+            ["exit 7\n", "exit 10\n", "exit 11\n"].iter().any(|exit| text.contains(exit));
+        assert_eq!(!rejected, text.contains("exit 0\n") || text.contains("exit 3\n"), "{text}");
         let advice = [
             "replace",
             "remove this member",
@@ -211,6 +212,6 @@ fn every_error_contains_a_next_step() {
             "start the server",
         ];
         let told = text.contains(": d/") && advice.iter().any(|advice| text.contains(advice));
-        assert_eq!(refused, told, "{text}");
+        assert_eq!(rejected, told, "{text}");
     }
 }

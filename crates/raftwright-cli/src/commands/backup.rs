@@ -154,7 +154,7 @@ fn list(location: &str, access: &AccessArgs, output: &Printer) -> Result<(), Pro
 
 fn create_key(file: &Path, output: &Printer) -> Result<(), Problem> {
     BackupKey::create_file(file).map_err(|failure| match failure.class {
-        FailureClass::Refused => Problem::from(failure)
+        FailureClass::Rejected => Problem::from(failure)
             .hint("use another file name, and keep the existing key if any backup uses it"),
         _ => Problem::new(Exit::Io, failure.what),
     })?;

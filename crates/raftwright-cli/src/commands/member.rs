@@ -334,7 +334,7 @@ fn show_change(
             "{address} could not become a voter because it did not catch up with the log; the \
              membership is unchanged"
         );
-        return Err(Problem::new(Exit::Refused, what)
+        return Err(Problem::new(Exit::Rejected, what)
             .hint(format!("check the output of the server at {address}, then try again")));
     }
     output.write_line(&changed.to_string(), client::with_servers(served, json!(changed)))?;
@@ -379,7 +379,7 @@ mod tests {
             change_failed_problem(&config, &change, &error, &members)
         };
         let certain = problem_for(Outcome::NotApplied);
-        assert_eq!(certain.exit, Exit::Refused);
+        assert_eq!(certain.exit, Exit::Rejected);
         assert!(certain.what.contains("the cluster is unchanged"), "{certain:?}");
         let unknown = problem_for(Outcome::Unknown);
         assert_eq!(unknown.exit, Exit::Unknown);

@@ -104,7 +104,7 @@ fn hint_without_leader(endpoints: &str, route: &Route) -> String {
 /// Returns the hint for a rejected request. `action` is as for `Problem::of_request`, and
 /// `endpoints` lists the servers that were contacted.
 #[warn(clippy::wildcard_enum_match_arm)]
-pub(super) fn hint_after_refusal(
+pub(super) fn hint_after_rejection(
     reason: &Reason,
     action: &str,
     endpoints: &str,
@@ -206,7 +206,7 @@ pub(super) fn hint_after_server_failure(
     route: &Route,
 ) -> String {
     let text = match class {
-        FailureClass::Usage | FailureClass::NotFound | FailureClass::Refused => {
+        FailureClass::Usage | FailureClass::NotFound | FailureClass::Rejected => {
             "for usage, run: raft server -h"
         }
         FailureClass::Exposed => {

@@ -213,7 +213,7 @@ impl PointArgs {
 
     /// Returns an error if an option that only applies to continuous backups is given for a
     /// snapshot file.
-    pub(crate) fn refuse_for_file(&self, file: &Path) -> Result<(), Problem> {
+    pub(crate) fn reject_for_file(&self, file: &Path) -> Result<(), Problem> {
         if self.to_time.is_none() && self.to_index.is_none() && self.backup_id.is_none() {
             return Ok(());
         }
@@ -250,7 +250,7 @@ impl Selection {
                 Some(older) => format!("an earlier backup may have it: --backup-id {older}"),
                 None => "choose another revision, or use --to-time".into(),
             };
-            return Err(Problem::new(Exit::Refused, what).hint(hint));
+            return Err(Problem::new(Exit::Rejected, what).hint(hint));
         }
         Ok((restore, report))
     }
@@ -332,7 +332,7 @@ impl Selection {
                 Some(older) => format!("This backup continues --backup-id {older}; {list}"),
                 None => list,
             },
-            _ if matches!(failure.class, FailureClass::Refused | FailureClass::Corrupt) => {
+            _ if matches!(failure.class, FailureClass::Rejected | FailureClass::Corrupt) => {
                 last_good
             }
             _ if failure.what.starts_with("s3://") => return target_problem(failure),

@@ -74,12 +74,12 @@ pub(crate) fn import_problem(path: &Path, error: &io::Error) -> Problem {
             (Exit::UnknownFormat, "is too new", "this version reads the files of etcd 3.4 to 3.7")
         }
         ErrorKind::QuotaExceeded => (
-            Exit::Refused,
+            Exit::Rejected,
             "is too large",
             "raise --quota for this command and for the servers, if their disks have enough space",
         ),
         ErrorKind::InvalidInput => (
-            Exit::Refused,
+            Exit::Rejected,
             "exceeds a limit",
             "fix that item in etcd (if it is a key, also compact the history), then take a new \
              snapshot",

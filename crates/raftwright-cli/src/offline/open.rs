@@ -25,7 +25,7 @@ use crate::output::progress_line::ProgressLine;
 
 /// Opens a data directory read-only.
 fn open_dir_read_only(dir: &Path) -> Result<Arc<dyn Disk>, Problem> {
-    raftwright_log::layout::refuse_unknown_format(dir).map_err(Failure::from)?;
+    raftwright_log::layout::reject_unknown_format(dir).map_err(Failure::from)?;
     let disk = RealDisk::open_data_dir_read_only(dir).map_err(|error| {
         let absent = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory];
         let exit = if absent.contains(&error.kind()) { Exit::NotFound } else { Exit::Io };
@@ -52,7 +52,7 @@ pub(crate) fn inspect_log(dir: &Path) -> Result<Inspection, Problem> {
 /// Creates the error message for a directory whose log is missing or cannot be read.
 pub(crate) fn missing_log_problem(dir: &Path, error: &InspectError) -> Problem {
     match error {
-        InspectError::Refused(refusal) => Problem::of_log(refusal),
+        InspectError::Rejected(rejection) => Problem::of_log(rejection),
         InspectError::New { .. } => Problem::new(Exit::NotFound, error.to_string()),
         InspectError::Absent { .. } => {
             with_data_dirs(Problem::new(Exit::NotFound, error.to_string()), dir)

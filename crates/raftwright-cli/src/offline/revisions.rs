@@ -63,7 +63,7 @@ impl RevisionArgs {
             }
             let what =
                 format!("the history has only {possible}, not {revision}; nothing was changed");
-            Problem::new(Exit::Refused, what)
+            Problem::new(Exit::Rejected, what)
                 .hint("choose one of these revisions, or use a backup from another time")
         })?;
 

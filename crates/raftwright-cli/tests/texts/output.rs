@@ -51,7 +51,7 @@ fn the_output_format_is_found_in_an_invalid_command_line() {
 #[test]
 fn exit_codes_never_change() {
     let numbers = [
-        (Exit::Refused, 1),
+        (Exit::Rejected, 1),
         (Exit::Usage, 2),
         (Exit::NotFound, 3),
         (Exit::NotSent, 4),

@@ -12,15 +12,15 @@ use raftwright_cli::exit::Exit;
 use raftwright_cli::output::Format;
 use raftwright_cli::why::{NoAnswer, SurveyedServer, explain};
 use raftwright_protocol::diagnosis::{
-    AppendResult, Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest,
-    RequestVote, StateAtRefusal, VoteRefusal,
+    AppendResult, Asked, ChangeView, PastRejection, PeerView, RejectedItem, RejectedRequest,
+    RequestVote, StateAtRejection, VoteRejection,
 };
 use raftwright_protocol::report::signals::{Contact, Dispute, Signals};
 use raftwright_protocol::stats::{Stats, complete_status};
 use raftwright_protocol::{
     Address, AddressClaim, Index, KnownMember, LogId, MemberProblem, MembershipState, NodeId,
-    NodeStatus, ProblemKind, Reason, Refusal, Sections, ServerReport, ServerRole, SnapshotTransfer,
-    Term, fill,
+    NodeStatus, ProblemKind, Reason, Rejection, Sections, ServerReport, ServerRole,
+    SnapshotTransfer, Term, fill,
 };
 use serde_json::Value;
 
@@ -138,21 +138,21 @@ fn silent(id: u64) -> SurveyedServer {
     }
 }
 
-fn past_refusal(what: RefusedItem, count: u64, last_ms: u64) -> PastRefusal {
+fn past_rejection(what: RejectedItem, count: u64, last_ms: u64) -> PastRejection {
     let knew =
-        fill!(StateAtRefusal { term: Term(7), last_log_id: LogId::new(12, 6), leader: None });
-    fill!(PastRefusal { count, first_ms: 60_000, last_ms, ..PastRefusal::of(what, knew) })
+        fill!(StateAtRejection { term: Term(7), last_log_id: LogId::new(12, 6), leader: None });
+    fill!(PastRejection { count, first_ms: 60_000, last_ms, ..PastRejection::of(what, knew) })
 }
 
-fn refused_vote(from: u64, why: VoteRefusal, last_ms: u64) -> PastRefusal {
+fn rejected_vote(from: u64, why: VoteRejection, last_ms: u64) -> PastRejection {
     let request = RequestVote { term: Term(7), last_log_id: LogId::new(9, 5), transfer: false };
-    let request = RefusedRequest::Vote { pre: false, request, why };
-    past_refusal(RefusedItem::Peer { from: NodeId(from), request }, 4, last_ms)
+    let request = RejectedRequest::Vote { pre: false, request, why };
+    past_rejection(RejectedItem::Peer { from: NodeId(from), request }, 4, last_ms)
 }
 
-fn refused_client_request(asked: Asked, reason: Reason, last_ms: u64) -> PastRefusal {
-    let refusal = Refusal::not_applied(reason);
-    past_refusal(RefusedItem::Client { asked, refusal }, 12, last_ms)
+fn rejected_client_request(asked: Asked, reason: Reason, last_ms: u64) -> PastRejection {
+    let rejection = Rejection::not_applied(reason);
+    past_rejection(RejectedItem::Client { asked, rejection }, 12, last_ms)
 }
 
 /// Returns example reports from the leader and from n3, which has lacked entries 4 to 12 for 5 s.
@@ -185,10 +185,10 @@ fn with_joining_member(mut said: ServerReport, joint: bool) -> ServerReport {
 
 fn healthy_clusters() -> Vec<(&'static str, Heard)> {
     let mut noted = diagnosis(2);
-    noted.refused = vec![
-        refused_vote(3, VoteRefusal::LeaderAlive { leader: NodeId(1) }, 7_500_000),
-        refused_client_request(Asked::Write, Reason::TooLarge { limit: 16, size: 17 }, 300),
-        refused_client_request(Asked::Write, Reason::DiskFull, 180_000),
+    noted.rejected = vec![
+        rejected_vote(3, VoteRejection::LeaderAlive { leader: NodeId(1) }, 7_500_000),
+        rejected_client_request(Asked::Write, Reason::TooLarge { limit: 16, size: 17 }, 300),
+        rejected_client_request(Asked::Write, Reason::DiskFull, 180_000),
     ];
     let mut alone = diagnosis(1);
     alone.status.members.truncate(1);
@@ -211,16 +211,16 @@ fn healthy_clusters() -> Vec<(&'static str, Heard)> {
 }
 
 fn clusters_without_leader() -> Vec<(&'static str, Heard)> {
-    let mut refuses = leaderless(1);
-    refuses.refused = vec![
-        refused_vote(3, VoteRefusal::AlreadyVoted { candidate: NodeId(1) }, 200),
-        refused_vote(2, VoteRefusal::LogBehind { last_log_id: LogId::new(12, 6) }, 2_300),
+    let mut rejects = leaderless(1);
+    rejects.rejected = vec![
+        rejected_vote(3, VoteRejection::AlreadyVoted { candidate: NodeId(1) }, 200),
+        rejected_vote(2, VoteRejection::LogBehind { last_log_id: LogId::new(12, 6) }, 2_300),
     ];
     let mut split = leaderless(2);
-    split.refused =
-        vec![refused_vote(1, VoteRefusal::AlreadyVoted { candidate: NodeId(2) }, 1_200)];
+    split.rejected =
+        vec![rejected_vote(1, VoteRejection::AlreadyVoted { candidate: NodeId(2) }, 1_200)];
     let mut old = leaderless(2);
-    old.refused = vec![refused_vote(1, VoteRefusal::StaleTerm, 3_600_000)];
+    old.rejected = vec![rejected_vote(1, VoteRejection::StaleTerm, 3_600_000)];
     let apart = |id| cut_from(leaderless(id), &[id % 3 + 1, (id + 1) % 3 + 1]);
     let mut hangs = leaderless(2);
     hangs.status.stats.problems.push(MemberProblem::new(
@@ -242,7 +242,7 @@ fn clusters_without_leader() -> Vec<(&'static str, Heard)> {
             "one is stopped, the rest elects",
             vec![answer(leaderless(1)), answer(leaderless(2)), silent(3)],
         ),
-        ("a log is behind", vec![answer(refuses), answer(leaderless(2)), silent(3)]),
+        ("a log is behind", vec![answer(rejects), answer(leaderless(2)), silent(3)]),
         ("votes are split", vec![answer(leaderless(1)), answer(split), silent(3)]),
         (
             "old refusals explain nothing",
@@ -300,8 +300,8 @@ fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
     let (leader, follower) = leader_and_lagging_member();
     let unheard = with(cut_from(leader, &[3]), follower);
     let (leader, mut follower) = leader_and_lagging_member();
-    let thing = RefusedItem::Entries { from: NodeId(1), bytes: 65_536, free: 4_096 };
-    follower.refused = vec![past_refusal(thing, 31, 150)];
+    let thing = RejectedItem::Entries { from: NodeId(1), bytes: 65_536, free: 4_096 };
+    follower.rejected = vec![past_rejection(thing, 31, 150)];
     let full = with(leader, follower);
     let (leader, mut follower) = leader_and_lagging_member();
     follower.status.stats.problems =
@@ -319,15 +319,17 @@ fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
     let (mut leader, mut follower) = leader_and_lagging_member();
     leader.peers[1].answered_ms = Some(5_000);
     let result = AppendResult::Conflict { prev_index: Index(12), hint: LogId::new(3, 2) };
-    let request = RefusedRequest::Append { term: Term(7), prev_log_id: LogId::new(12, 7), result };
-    follower.refused = vec![past_refusal(RefusedItem::Peer { from: NodeId(1), request }, 2, 1_500)];
+    let request = RejectedRequest::Append { term: Term(7), prev_log_id: LogId::new(12, 7), result };
+    follower.rejected =
+        vec![past_rejection(RejectedItem::Peer { from: NodeId(1), request }, 2, 1_500)];
     let conflict = with(leader, follower);
     let (mut leader, follower) = leader_and_lagging_member();
     leader.peers[1].connected = false;
     let why = "it does not answer at its recorded address: :9992: connection refused";
     contact_with(&mut leader, 3).rejected = Some(why.into());
-    let hello = RefusedItem::Hello { from: NodeId(3), why: why.into() };
-    leader.refused = vec![past_refusal(hello.clone(), 9, 200), past_refusal(hello, 4, 3_600_000)];
+    let hello = RejectedItem::Hello { from: NodeId(3), why: why.into() };
+    leader.rejected =
+        vec![past_rejection(hello.clone(), 9, 200), past_rejection(hello, 4, 3_600_000)];
     let twice = with(leader, follower);
     let mut gone = diagnosis(1);
     (gone.peers[1].connected, gone.peers[1].answered_ms) = (false, Some(12_000));
@@ -399,11 +401,11 @@ fn clusters_with_membership_changes() -> Vec<(&'static str, Heard)> {
     let mut joint = with_joining_member(diagnosis(1), true);
     joint.peers.push(gone);
     let orphan = with_joining_member(leaderless(2), false);
-    let mut refused = diagnosis(1);
+    let mut rejected = diagnosis(1);
     let silent_ones = vec![":9992".into(), ":9993".into()];
-    refused.refused = vec![
-        refused_client_request(Asked::Change, Reason::NoNewQuorum { down: silent_ones }, 5_000),
-        refused_client_request(Asked::Change, Reason::ChangeInProgress, 4_000),
+    rejected.rejected = vec![
+        rejected_client_request(Asked::Change, Reason::NoNewQuorum { down: silent_ones }, 5_000),
+        rejected_client_request(Asked::Change, Reason::ChangeInProgress, 4_000),
     ];
     let three =
         |leader: ServerReport| vec![answer(leader), answer(diagnosis(2)), answer(diagnosis(3))];
@@ -412,24 +414,24 @@ fn clusters_with_membership_changes() -> Vec<(&'static str, Heard)> {
         ("a newcomer is stopped", all(stopped, silent(16))),
         ("two majorities", all(joint, silent(16))),
         ("a change without a leader", vec![silent(1), answer(orphan), silent(3), silent(16)]),
-        ("a change was refused", three(refused)),
+        ("a change was refused", three(rejected)),
     ]
 }
 
-fn clusters_with_refused_requests() -> Vec<(&'static str, Heard)> {
+fn clusters_with_rejected_requests() -> Vec<(&'static str, Heard)> {
     let mut full = diagnosis(1);
     full.status.stats.disk_free = Some(12 << 20);
     full.status.signals.rejected_writes = Some(Reason::DiskFull.to_string());
     let mut full = with_own_problems(full);
-    full.refused = vec![refused_client_request(Asked::Write, Reason::DiskFull, 400)];
+    full.rejected = vec![rejected_client_request(Asked::Write, Reason::DiskFull, 400)];
     let mut busy = diagnosis(1);
     let what = "too much data is waiting to be committed".to_owned();
-    busy.refused = vec![refused_client_request(Asked::Write, Reason::Busy { what }, 90)];
+    busy.rejected = vec![rejected_client_request(Asked::Write, Reason::Busy { what }, 90)];
     let mut also = diagnosis(2);
     let what = "too many reads are pending".to_owned();
-    also.refused = vec![
-        refused_client_request(Asked::Read, Reason::Busy { what }, 1_900),
-        refused_client_request(Asked::Write, Reason::NoLeader, 100),
+    also.rejected = vec![
+        rejected_client_request(Asked::Read, Reason::Busy { what }, 1_900),
+        rejected_client_request(Asked::Write, Reason::NoLeader, 100),
     ];
     vec![
         ("disks are full", vec![answer(full), answer(diagnosis(2)), answer(diagnosis(3))]),
@@ -531,7 +533,7 @@ fn all_test_clusters() -> Vec<(&'static str, Heard)> {
         clusters_with_member_problems(),
         clusters_with_idle_faults(),
         clusters_with_membership_changes(),
-        clusters_with_refused_requests(),
+        clusters_with_rejected_requests(),
         clusters_with_a_hash_mismatch(),
         clusters_with_copies(),
         clusters_that_meet_another(),
@@ -598,10 +600,10 @@ fn the_json_and_plain_outputs_contain_findings_and_rejections() {
     assert_eq!(document["findings"][0]["about"], "leader");
     let [kind, severity] = ["kind", "severity"].map(|key| &document["findings"][0][key]);
     assert_eq!((kind, severity), (&"no_leader".into(), &"critical".into()));
-    let refused = &document["servers"][0]["refused"][1];
-    assert_eq!(refused["what"], "vote");
+    let rejected = &document["servers"][0]["refused"][1];
+    assert_eq!(rejected["what"], "vote");
     assert_eq!(
-        (&refused["from"], &refused["term"], &refused["last_index"], &refused["times"]),
+        (&rejected["from"], &rejected["term"], &rejected["last_index"], &rejected["times"]),
         (&2.into(), &7.into(), &12.into(), &4.into())
     );
     assert_eq!(document["servers"][2]["error"], "connection refused");

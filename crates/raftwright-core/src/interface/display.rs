@@ -6,11 +6,12 @@
 use core::fmt;
 
 use crate::interface::input::{Direction, Input};
-use crate::interface::membership::{Change, ChangeKind, ChangeOutcome, ChangeRefused, Membership};
+use crate::interface::membership::{Change, ChangeKind, ChangeOutcome, ChangeRejected, Membership};
 use crate::interface::message::{
-    AppendResult, Message, ReadIndexResponse, ReadRefused, RequestVote, VoteRefusal, VoteResponse,
+    AppendResult, Message, ReadIndexResponse, ReadRejected, RequestVote, VoteRejection,
+    VoteResponse,
 };
-use crate::interface::output::{Output, Persist, RoleKind, SnapshotRefused};
+use crate::interface::output::{Output, Persist, RoleKind, SnapshotRejected};
 use crate::interface::types::{EntryKind, NodeId};
 
 /// Displays an optional member ID, with "none" for `None`.
@@ -61,7 +62,7 @@ impl fmt::Display for Input {
                     if *direction == Direction::Outbound { "outbound" } else { "inbound" };
                 write!(f, "link {peer} {direction} {}", if *up { "up" } else { "down" })
             }
-            Self::Refused { peer } => write!(f, "refused {peer}"),
+            Self::ConnectionRefused { peer } => write!(f, "refused {peer}"),
             Self::Writable { peer, writable } => {
                 write!(f, "{} {peer}", if *writable { "writable" } else { "full" })
             }
@@ -115,7 +116,7 @@ impl fmt::Display for Message {
                 write!(f, "ReadIndexResponse term={term} request={request} ")?;
                 match result {
                     Ok(index) => write!(f, "index={index}"),
-                    Err(refused) => write!(f, "refused: {refused}"),
+                    Err(rejected) => write!(f, "refused: {rejected}"),
                 }
             }
         }
@@ -131,14 +132,14 @@ impl fmt::Display for RequestVote {
 
 impl fmt::Display for VoteResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.refusal {
+        match &self.rejection {
             None => write!(f, "term={} granted", self.term),
-            Some(refusal) => write!(f, "term={} refused: {refusal}", self.term),
+            Some(rejection) => write!(f, "term={} refused: {rejection}", self.term),
         }
     }
 }
 
-impl fmt::Display for VoteRefusal {
+impl fmt::Display for VoteRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::StaleTerm => f.write_str("stale term"),
@@ -165,9 +166,9 @@ impl fmt::Display for Output {
             Self::Send { to, message } => write!(f, "→ {to}  {message}"),
             Self::Persist(persist) => persist.fmt(f),
             Self::Proposed { first, count } => write!(f, "proposed {first} count={count}"),
-            Self::ProposeRefused(refused) => write!(f, "propose refused: {refused}"),
+            Self::ProposeRejected(rejected) => write!(f, "propose refused: {rejected}"),
             Self::ReadReady { request, index } => write!(f, "read {request} ready at {index}"),
-            Self::ReadRefused { request, why } => write!(f, "read {request} refused: {why}"),
+            Self::ReadRejected { request, why } => write!(f, "read {request} refused: {why}"),
             Self::Appended { at, entry } => write!(f, "append {at} {}", entry.kind),
             Self::Received { first, last } => write!(f, "receive {first}..{last}"),
             Self::Apply { through } => write!(f, "apply ..{through}"),
@@ -180,7 +181,7 @@ impl fmt::Display for Output {
             Self::SnapshotInstalled { at, kept } => {
                 write!(f, "installed {at}{}", if *kept { ", log kept" } else { "" })
             }
-            Self::SnapshotRefused { at, why } => write!(f, "snapshot {at} refused: {why}"),
+            Self::SnapshotRejected { at, why } => write!(f, "snapshot {at} refused: {why}"),
             Self::RoleChanged { role, term, leader } => {
                 write!(f, "{role} term={term} leader={}", or_none(*leader))
             }
@@ -190,8 +191,8 @@ impl fmt::Display for Output {
             Self::ChangeEnded { request, result: Ok(outcome) } => {
                 write!(f, "change ended {request}: {outcome}")
             }
-            Self::ChangeEnded { request, result: Err(refused) } => {
-                write!(f, "change refused {request}: {refused}")
+            Self::ChangeEnded { request, result: Err(rejected) } => {
+                write!(f, "change refused {request}: {rejected}")
             }
             Self::ChangeUnknown { request, leader } => {
                 write!(f, "change unknown {request} leader={}", or_none(*leader))
@@ -225,7 +226,7 @@ impl fmt::Display for Persist {
     }
 }
 
-impl fmt::Display for ReadRefused {
+impl fmt::Display for ReadRejected {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotLeader { leader } => write!(f, "not leader, leader={}", or_none(*leader)),
@@ -234,7 +235,7 @@ impl fmt::Display for ReadRefused {
     }
 }
 
-impl fmt::Display for SnapshotRefused {
+impl fmt::Display for SnapshotRejected {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotNewer { commit_index } => write!(f, "committed ..{commit_index}"),
@@ -314,7 +315,7 @@ impl fmt::Display for ChangeOutcome {
     }
 }
 
-impl fmt::Display for ChangeRefused {
+impl fmt::Display for ChangeRejected {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotLeader { leader } => write!(f, "not leader, leader={}", or_none(*leader)),

@@ -39,7 +39,7 @@ pub enum Input {
         sizes: Vec<u32>,
     },
     /// Clients request linearizable reads (thesis 6.4). The core responds to each read with
-    /// `ReadReady` or `ReadRefused`. A read is always safe to retry.
+    /// `ReadReady` or `ReadRejected`. A read is always safe to retry.
     Read {
         /// A number for each read, chosen by the caller. All reads of one input are confirmed by
         /// the same round of heartbeats.
@@ -88,7 +88,7 @@ pub enum Input {
     },
     /// An attempt to connect to `peer` failed with "connection refused", which means that no
     /// process listens at its address. Pass this input after every such attempt.
-    Refused {
+    ConnectionRefused {
         /// The peer.
         peer: NodeId,
     },
@@ -165,7 +165,7 @@ pub enum Input {
     },
     /// A snapshot from a leader has been received, verified and made durable (the file was fsynced
     /// and renamed, and its directory was fsynced). The core responds in the same step with
-    /// `SnapshotInstalled` or `SnapshotRefused`.
+    /// `SnapshotInstalled` or `SnapshotRejected`.
     InstallSnapshot {
         /// The sender, as identified by the connection that delivered the snapshot.
         from: NodeId,

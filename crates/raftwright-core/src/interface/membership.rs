@@ -190,7 +190,7 @@ pub enum Change {
 
 /// Reason for rejecting a membership change. In every case, the change was not applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ChangeRefused {
+pub enum ChangeRejected {
     /// This member is not the leader, or it has lost contact with a quorum and may have been
     /// deposed. Retry at `leader`.
     NotLeader {

@@ -60,14 +60,14 @@ pub struct VoteResponse {
     /// The voter's term. For pre-votes, see [`Message::PreVoteResponse`].
     pub term: Term,
     /// The reason for the rejection, or `None` if the vote is granted.
-    pub refusal: Option<VoteRefusal>,
+    pub rejection: Option<VoteRejection>,
 }
 
 /// Reason for rejecting a request for a vote or a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
-pub enum VoteRefusal {
+pub enum VoteRejection {
     /// The candidate's term is outdated. The response contains the voter's term.
     StaleTerm,
     /// The voter has voted for another candidate in this term.
@@ -163,14 +163,14 @@ pub struct ReadIndexResponse {
     pub request: u64,
     /// The index that the follower must apply before it serves the read. This is the leader's
     /// commit index, which was sampled and confirmed by a quorum after the read began.
-    pub result: Result<Index, ReadRefused>,
+    pub result: Result<Index, ReadRejected>,
 }
 
 /// Reason for rejecting a linearizable read. A read changes nothing, so it is always safe to retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
-pub enum ReadRefused {
+pub enum ReadRejected {
     /// The member is not the leader and cannot reach one, or leadership changed while the read was
     /// waiting.
     NotLeader {

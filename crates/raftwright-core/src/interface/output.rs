@@ -2,8 +2,8 @@
 
 use alloc::sync::Arc;
 
-use crate::interface::membership::{ChangeOutcome, ChangeRefused, Membership};
-use crate::interface::message::{Message, ReadRefused};
+use crate::interface::membership::{ChangeOutcome, ChangeRejected, Membership};
+use crate::interface::message::{Message, ReadRejected};
 use crate::interface::types::{
     EntryMeta, HardState, Index, LogId, NodeId, RequestId, Term, WriteId,
 };
@@ -36,7 +36,7 @@ pub enum Output {
         count: u64,
     },
     /// The proposed commands were not appended to the log and never will be.
-    ProposeRefused(ProposeRefused),
+    ProposeRejected(ProposeRejected),
     /// The state machine may answer this read once it has applied everything up to `index`.
     ReadReady {
         /// Number of the read, as given in `Input::Read`.
@@ -45,11 +45,11 @@ pub enum Output {
         index: Index,
     },
     /// This member cannot serve the read. The client may retry it here or at another member.
-    ReadRefused {
+    ReadRejected {
         /// Number of the read, as given in `Input::Read`.
         request: u64,
         /// The reason.
-        why: ReadRefused,
+        why: ReadRejected,
     },
     /// The core appended an entry of its own to the log. The caller encodes the payload from
     /// `entry.kind`.
@@ -116,11 +116,11 @@ pub enum Output {
         kept: bool,
     },
     /// The core rejected the snapshot just received. Delete the file and tell the sender.
-    SnapshotRefused {
+    SnapshotRejected {
         /// Last entry that the snapshot covers.
         at: LogId,
         /// The reason.
-        why: SnapshotRefused,
+        why: SnapshotRejected,
     },
     /// The member's role, its term or the leader that it knows has changed.
     RoleChanged {
@@ -143,7 +143,7 @@ pub enum Output {
         /// ID of the request.
         request: RequestId,
         /// The outcome. An error means that the change was not applied.
-        result: Result<ChangeOutcome, ChangeRefused>,
+        result: Result<ChangeOutcome, ChangeRejected>,
     },
     /// The outcome of a membership change is unknown, because this member lost leadership while the
     /// change was in progress. The next leader may finish the change. To learn the outcome, retry
@@ -202,11 +202,11 @@ pub struct Persist {
 }
 
 /// Reason for rejecting proposed commands. The possible reasons are the same as for a read.
-pub type ProposeRefused = ReadRefused;
+pub type ProposeRejected = ReadRejected;
 
 /// Reason for rejecting a leader's snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SnapshotRefused {
+pub enum SnapshotRejected {
     /// This member has already committed all entries that the snapshot covers, so installing it
     /// would move the state backward. The sender treats the transfer as successful.
     NotNewer {

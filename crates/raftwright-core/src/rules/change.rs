@@ -24,7 +24,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 
 use crate::interface::membership::{
-    Change, ChangeKind, ChangeOutcome, ChangeRefused, Member, Membership, OUTCOMES_MAX,
+    Change, ChangeKind, ChangeOutcome, ChangeRejected, Member, Membership, OUTCOMES_MAX,
     PendingChange,
 };
 use crate::interface::output::Output;
@@ -35,7 +35,7 @@ use crate::state::role::{CatchUp, Leader, RoleState, WaitingChangeRequest};
 /// What the leader does with a request for a membership change.
 enum ChangeDecision {
     /// Respond immediately with this result.
-    Ended(Result<ChangeOutcome, ChangeRefused>),
+    Ended(Result<ChangeOutcome, ChangeRejected>),
     /// Respond with the outcome of the change that the request `begun_by` started, once that
     /// outcome is committed.
     Waits { begun_by: RequestId },
@@ -64,9 +64,9 @@ impl Raft {
 
     /// Checks that a membership change may start now, and returns its first configuration if so.
     fn decide_change(&mut self, request: RequestId, change: &Change) -> ChangeDecision {
-        let refused = |why| ChangeDecision::Ended(Err(why));
+        let rejected = |why| ChangeDecision::Ended(Err(why));
         let RoleState::Leader(leader) = &self.role else {
-            return refused(ChangeRefused::NotLeader { leader: self.leader() });
+            return rejected(ChangeRejected::NotLeader { leader: self.leader() });
         };
         let membership = Arc::clone(self.membership());
 
@@ -89,22 +89,22 @@ impl Raft {
                 let undone = membership.with_promotion_undone(id, pending.request, false);
                 return self.accept_if_quorum_is_up(undone.without_nonvoter(id, request));
             }
-            return refused(ChangeRefused::ChangeInProgress { request: pending.request });
+            return rejected(ChangeRejected::ChangeInProgress { request: pending.request });
         }
         if self.history.current_index() > self.commit_index {
             // The last entry of the previous change is not committed yet.
             let running = membership.outcomes.last().map_or(request, |(id, _)| *id);
-            return refused(ChangeRefused::ChangeInProgress { request: running });
+            return rejected(ChangeRejected::ChangeInProgress { request: running });
         }
 
         if let Some(transfer) = leader.transfer {
-            return refused(ChangeRefused::HandingOver { to: transfer.to });
+            return rejected(ChangeRejected::HandingOver { to: transfer.to });
         }
         // A leader must commit an entry of its own term before it changes the configuration.
         // Otherwise, two leaders could each commit a configuration that the other has never seen
         // (raft-dev mailing list, July 2015).
         if self.commit_index < leader.term_start {
-            return refused(ChangeRefused::LeaderNotReady);
+            return rejected(ChangeRejected::LeaderNotReady);
         }
 
         match change {
@@ -146,10 +146,10 @@ impl Raft {
         if !member.is_invited()
             && let Some(id) = current.member_with_incarnation(member.incarnation)
         {
-            return ChangeDecision::Ended(Err(ChangeRefused::AddressTaken { id }));
+            return ChangeDecision::Ended(Err(ChangeRejected::AddressTaken { id }));
         }
         if let Some(id) = current.member_at_address(&member.address, None) {
-            return ChangeDecision::Ended(Err(ChangeRefused::AddressTaken { id }));
+            return ChangeDecision::Ended(Err(ChangeRejected::AddressTaken { id }));
         }
         self.add_learner(request, member, current)
     }
@@ -162,8 +162,8 @@ impl Raft {
         current: &Membership,
     ) -> ChangeDecision {
         match (current.members.get(&old), current.readmitted_as(old)) {
-            (None, _) => ChangeDecision::Ended(Err(ChangeRefused::NotMember)),
-            (_, Some(id)) => ChangeDecision::Ended(Err(ChangeRefused::AlreadyMember { id })),
+            (None, _) => ChangeDecision::Ended(Err(ChangeRejected::NotMember)),
+            (_, Some(id)) => ChangeDecision::Ended(Err(ChangeRejected::AlreadyMember { id })),
             (Some(member), None) => self.add_learner(request, member, current),
         }
     }
@@ -189,10 +189,10 @@ impl Raft {
         current: &Membership,
     ) -> ChangeDecision {
         if !current.members.contains_key(&old) {
-            return ChangeDecision::Ended(Err(ChangeRefused::NotMember));
+            return ChangeDecision::Ended(Err(ChangeRejected::NotMember));
         }
         if !current.is_voter(old) {
-            return ChangeDecision::Ended(Err(ChangeRefused::NotVoter));
+            return ChangeDecision::Ended(Err(ChangeRejected::NotVoter));
         }
         self.decide_new_voter(member, Some(old), current, |new| PendingChange {
             request,
@@ -213,7 +213,7 @@ impl Raft {
         pending: impl Fn(NodeId) -> PendingChange,
     ) -> ChangeDecision {
         if member.is_invited() {
-            return ChangeDecision::Ended(Err(ChangeRefused::NotMember));
+            return ChangeDecision::Ended(Err(ChangeRejected::NotMember));
         }
 
         if let Some(known) = current.member_with_incarnation(member.incarnation) {
@@ -226,7 +226,7 @@ impl Raft {
                 _ => known,
             };
             return if current.is_voter(id) {
-                ChangeDecision::Ended(Err(ChangeRefused::AlreadyMember { id }))
+                ChangeDecision::Ended(Err(ChangeRejected::AlreadyMember { id }))
             } else {
                 self.accept_if_quorum_is_up(Membership {
                     pending_change: Some(pending(id)),
@@ -237,7 +237,7 @@ impl Raft {
 
         let id = match current.member_at_address(&member.address, replaced) {
             Some(id) if current.members.get(&id).is_some_and(Member::is_invited) => id,
-            Some(id) => return ChangeDecision::Ended(Err(ChangeRefused::AddressTaken { id })),
+            Some(id) => return ChangeDecision::Ended(Err(ChangeRejected::AddressTaken { id })),
             None => current.id_added_at(self.log.last_index().next()),
         };
         self.accept_if_quorum_is_up(current.with_learner(id, member.clone(), pending(id)))
@@ -250,17 +250,17 @@ impl Raft {
         member: &Member,
         current: &Membership,
     ) -> ChangeDecision {
-        let refused = match current.members.get(&id) {
-            None => Some(ChangeRefused::NotMember),
+        let rejected = match current.members.get(&id) {
+            None => Some(ChangeRejected::NotMember),
             Some(known) if known.incarnation != member.incarnation && !known.is_invited() => {
-                Some(ChangeRefused::OtherIncarnation { id })
+                Some(ChangeRejected::OtherIncarnation { id })
             }
-            Some(known) if known == member => Some(ChangeRefused::AlreadyMember { id }),
+            Some(known) if known == member => Some(ChangeRejected::AlreadyMember { id }),
             Some(_) => current
                 .member_at_address(&member.address, Some(id))
-                .map(|id| ChangeRefused::AddressTaken { id }),
+                .map(|id| ChangeRejected::AddressTaken { id }),
         };
-        match refused {
+        match rejected {
             Some(why) => ChangeDecision::Ended(Err(why)),
             None => {
                 self.accept_if_quorum_is_up(current.with_new_address(id, member.clone(), request))
@@ -277,16 +277,16 @@ impl Raft {
         current: &Membership,
     ) -> ChangeDecision {
         if !current.members.contains_key(&id) {
-            return ChangeDecision::Ended(Err(ChangeRefused::NotMember));
+            return ChangeDecision::Ended(Err(ChangeRejected::NotMember));
         }
         if !current.is_voter(id) {
             return match kind {
-                ChangeKind::Demote(_) => ChangeDecision::Ended(Err(ChangeRefused::NotVoter)),
+                ChangeKind::Demote(_) => ChangeDecision::Ended(Err(ChangeRejected::NotVoter)),
                 _ => self.accept_if_quorum_is_up(current.without_nonvoter(id, request)),
             };
         }
         if current.voters.len() == 1 {
-            return ChangeDecision::Ended(Err(ChangeRefused::LastMember));
+            return ChangeDecision::Ended(Err(ChangeRejected::LastMember));
         }
         let joint = current.joint_without(id, PendingChange { request, kind });
         let decision = self.accept_if_quorum_is_up(joint);
@@ -295,12 +295,12 @@ impl Raft {
             // the change. The client retries at the next leader, which then removes or demotes this
             // member.
             self.start_transfer(None);
-            let refused = match self.handing_over() {
-                Some(to) => ChangeRefused::HandingOver { to },
+            let rejected = match self.handing_over() {
+                Some(to) => ChangeRejected::HandingOver { to },
                 // The sockets to all other voters are full at the moment.
-                None => ChangeRefused::LeaderNotReady,
+                None => ChangeRejected::LeaderNotReady,
             };
-            return ChangeDecision::Ended(Err(refused));
+            return ChangeDecision::Ended(Err(rejected));
         }
         decision
     }
@@ -318,15 +318,15 @@ impl Raft {
         if membership.is_quorum(|id| self.is_up(id)) {
             return ChangeDecision::Begins(membership);
         }
-        let refused = if self.is_new_leader() {
-            ChangeRefused::LeaderNotReady
+        let rejected = if self.is_new_leader() {
+            ChangeRejected::LeaderNotReady
         } else if self.membership().is_quorum(|id| self.hears_from(id)) {
             let down = membership.all_voters().filter(|&id| !self.is_up(id)).collect();
-            ChangeRefused::NoNewQuorum { down }
+            ChangeRejected::NoNewQuorum { down }
         } else {
-            ChangeRefused::NotLeader { leader: None }
+            ChangeRejected::NotLeader { leader: None }
         };
-        ChangeDecision::Ended(Err(refused))
+        ChangeDecision::Ended(Err(rejected))
     }
 
     /// Returns `true` if this member has been the leader for less than an election timeout.

@@ -19,7 +19,7 @@
 //! A loss that goes undetected can still violate Leader Completeness. Only a member that still has
 //! the committed entry can notice the violation, and it then reports [`Output::Contradicted`].
 
-use crate::interface::message::{AppendEntries, VoteRefusal};
+use crate::interface::message::{AppendEntries, VoteRejection};
 use crate::interface::output::Output;
 use crate::interface::types::{Index, LogId, NoTerm, NodeId};
 use crate::raft::Raft;
@@ -38,12 +38,12 @@ impl Raft {
 
     /// Returns a rejection if a candidate whose log ends at `candidate` may lack an entry that this
     /// member has lost.
-    pub(crate) fn refusal_for_lost_entries(&self, candidate: LogId) -> Option<VoteRefusal> {
+    pub(crate) fn rejection_for_lost_entries(&self, candidate: LogId) -> Option<VoteRejection> {
         let lost = self.last_lost_id.filter(|lost| candidate < *lost)?;
         // If the extent of the loss is unknown, `lost.index` is only a large upper bound. Operators
         // read the reported index, so cap it just past the candidate's log.
         let index = lost.index.min(candidate.index.next());
-        Some(VoteRefusal::LogBehind { last_log_id: LogId { index, ..lost } })
+        Some(VoteRejection::LogBehind { last_log_id: LogId { index, ..lost } })
     }
 
     /// Lowers `last_lost_id` to the leader's commit index, if the entry at that index is from the

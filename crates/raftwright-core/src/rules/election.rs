@@ -22,7 +22,7 @@
 //! leader's process has exited, and there is no reason to wait. The follower then starts the
 //! election within T/5, and retries up to [`QUICK_ROUNDS`] times with a short timeout.
 
-use crate::interface::message::{Message, RequestVote, VoteRefusal, VoteResponse};
+use crate::interface::message::{Message, RequestVote, VoteRejection, VoteResponse};
 use crate::interface::output::Output;
 use crate::interface::types::{Index, NodeId, Term, Time};
 use crate::raft::Raft;
@@ -222,9 +222,9 @@ impl Raft {
     /// Grants or rejects a request for a vote (paper, figure 2, `RequestVote`). The term rule has
     /// already run, so the request is for the current term.
     pub(crate) fn on_request_vote(&mut self, from: NodeId, request: RequestVote) {
-        let refusal = self.find_vote_refusal(from, &request);
-        if let Some(why) = refusal {
-            self.record_vote_refusal(from, false, request, why);
+        let rejection = self.find_vote_rejection(from, &request);
+        if let Some(why) = rejection {
+            self.record_vote_rejection(from, false, request, why);
         } else {
             // If `voted_for` is already set, this is a repeated request from the same candidate.
             if self.hard_state.voted_for.is_none() {
@@ -238,7 +238,7 @@ impl Raft {
             }
             self.draw_election_deadline();
         }
-        self.answer_vote(from, refusal);
+        self.answer_vote(from, rejection);
     }
 
     /// Returns the reason to reject a vote or pre-vote, or `None` to grant it. `request.term` must
@@ -246,27 +246,27 @@ impl Raft {
     ///
     /// The decision depends only on this member's term, vote and log. It ignores whether this
     /// member or the candidate is a voter, because this member's configuration may be outdated.
-    fn find_vote_refusal(&self, from: NodeId, request: &RequestVote) -> Option<VoteRefusal> {
+    fn find_vote_rejection(&self, from: NodeId, request: &RequestVote) -> Option<VoteRejection> {
         if request.term == self.term()
             && let Some(candidate) = self.hard_state.voted_for
             && candidate != from
         {
-            return Some(VoteRefusal::AlreadyVoted { candidate });
+            return Some(VoteRejection::AlreadyVoted { candidate });
         }
         if !self.log.is_up_to_date(request.last_log_id) {
-            return Some(VoteRefusal::LogBehind { last_log_id: self.log.last_log_id() });
+            return Some(VoteRejection::LogBehind { last_log_id: self.log.last_log_id() });
         }
-        self.refusal_for_lost_entries(request.last_log_id)
+        self.rejection_for_lost_entries(request.last_log_id)
     }
 
-    pub(crate) fn refuse_vote(&mut self, from: NodeId, request: RequestVote, why: VoteRefusal) {
-        self.record_vote_refusal(from, false, request, why);
+    pub(crate) fn reject_vote(&mut self, from: NodeId, request: RequestVote, why: VoteRejection) {
+        self.record_vote_rejection(from, false, request, why);
         self.answer_vote(from, Some(why));
     }
 
     /// Responds to a vote request once this member's term and vote are durable (rule R2).
-    fn answer_vote(&mut self, to: NodeId, refusal: Option<VoteRefusal>) {
-        let response = VoteResponse { term: self.term(), refusal };
+    fn answer_vote(&mut self, to: NodeId, rejection: Option<VoteRejection>) {
+        let response = VoteResponse { term: self.term(), rejection };
         self.answer_when_durable(
             to,
             Message::RequestVoteResponse(response),
@@ -276,41 +276,41 @@ impl Raft {
 
     pub(crate) fn on_vote_response(&mut self, from: NodeId, response: VoteResponse) {
         let RoleState::Candidate(campaign) = &mut self.role else { return };
-        campaign.votes.insert(from, response.refusal.is_none());
+        campaign.votes.insert(from, response.rejection.is_none());
         self.shorten_unwinnable_round();
     }
 
     /// Responds to a pre-vote. The response promises nothing, so it does not wait for the disk.
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, request: RequestVote) {
-        let refusal = if request.term < self.term() {
-            Some(VoteRefusal::StaleTerm)
+        let rejection = if request.term < self.term() {
+            Some(VoteRejection::StaleTerm)
         } else if !request.transfer
             && let Some(leader) = self.live_leader()
         {
-            Some(VoteRefusal::LeaderAlive { leader })
+            Some(VoteRejection::LeaderAlive { leader })
         } else {
-            self.find_vote_refusal(from, &request)
+            self.find_vote_rejection(from, &request)
         };
-        let term = if refusal.is_none() { request.term } else { self.term() };
+        let term = if rejection.is_none() { request.term } else { self.term() };
 
         // After granting a pre-vote, avoid a split vote with the sender: withdraw this member's own
         // pre-vote, or restart its short timeout.
         match &self.role {
             RoleState::PreCandidate(_)
-                if refusal.is_none() && self.must_withdraw_for(from, &request) =>
+                if rejection.is_none() && self.must_withdraw_for(from, &request) =>
             {
                 self.become_follower(self.term(), None);
             }
-            RoleState::Follower(_) if refusal.is_none() && self.election.quick => {
+            RoleState::Follower(_) if rejection.is_none() && self.election.quick => {
                 self.draw_quick_election_deadline();
             }
             _ => {}
         }
 
-        if let Some(why) = refusal {
-            self.record_vote_refusal(from, true, request, why);
+        if let Some(why) = rejection {
+            self.record_vote_rejection(from, true, request, why);
         }
-        let message = Message::PreVoteResponse(VoteResponse { term, refusal });
+        let message = Message::PreVoteResponse(VoteResponse { term, rejection });
         self.outputs.push(Output::Send { to: from, message });
     }
 
@@ -329,7 +329,7 @@ impl Raft {
     pub(crate) fn on_pre_vote_response(&mut self, from: NodeId, response: VoteResponse) {
         let asked = self.term().next();
         let RoleState::PreCandidate(campaign) = &mut self.role else { return };
-        if response.refusal.is_some() {
+        if response.rejection.is_some() {
             campaign.votes.entry(from).or_insert(false);
         } else if response.term == asked {
             campaign.votes.insert(from, true);
@@ -339,13 +339,13 @@ impl Raft {
 
     /// Returns `true` if a vote request must be rejected, without adopting its term, because the
     /// leader is alive (thesis 4.2.3). This is known as leader stickiness.
-    pub(crate) fn must_refuse_for_live_leader(&self, request: &RequestVote) -> bool {
+    pub(crate) fn must_reject_for_live_leader(&self, request: &RequestVote) -> bool {
         !request.transfer && request.term >= self.term() && self.live_leader().is_some()
     }
 
-    pub(crate) fn refuse_vote_for_live_leader(&mut self, from: NodeId, request: RequestVote) {
+    pub(crate) fn reject_vote_for_live_leader(&mut self, from: NodeId, request: RequestVote) {
         if let Some(leader) = self.live_leader() {
-            self.refuse_vote(from, request, VoteRefusal::LeaderAlive { leader });
+            self.reject_vote(from, request, VoteRejection::LeaderAlive { leader });
         }
     }
 

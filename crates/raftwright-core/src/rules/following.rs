@@ -22,7 +22,7 @@ use crate::interface::message::{AppendEntries, AppendEntriesResponse, AppendResu
 use crate::interface::output::Output;
 use crate::interface::types::{EntryMeta, Index, LogId, NodeId};
 use crate::raft::Raft;
-use crate::state::refusals::RefusedRequest;
+use crate::state::rejections::RejectedRequest;
 use crate::state::role::{Follower, RoleState};
 
 impl Raft {
@@ -48,7 +48,7 @@ impl Raft {
             let hint = self.log.last_at_or_below(prev);
             let result = AppendResult::Conflict { prev_index: prev.index, hint };
             let round = self.follower().map_or(0, |follower| follower.round);
-            return self.refuse_append(from, &append, result, round);
+            return self.reject_append(from, &append, result, round);
         }
 
         // Steps 3 and 4: remove conflicting entries and append new ones.
@@ -178,7 +178,7 @@ impl Raft {
     }
 
     /// Rejects an `AppendEntries` that failed the consistency check or has an outdated term.
-    pub(crate) fn refuse_append(
+    pub(crate) fn reject_append(
         &mut self,
         from: NodeId,
         append: &AppendEntries,
@@ -186,7 +186,7 @@ impl Raft {
         round: u64,
     ) {
         let (term, prev_log_id) = (append.term, append.prev_log_id);
-        self.record_refusal(from, RefusedRequest::Append { term, prev_log_id, result });
+        self.record_rejection(from, RejectedRequest::Append { term, prev_log_id, result });
         let response = AppendEntriesResponse {
             term: self.term(),
             result,

@@ -19,7 +19,7 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use crate::interface::message::{AppendEntriesResponse, AppendResult};
-use crate::interface::output::{Output, ProposeRefused};
+use crate::interface::output::{Output, ProposeRejected};
 use crate::interface::types::{EntryKind, EntryMeta, Index, LogId, NodeId, Time};
 use crate::raft::Raft;
 use crate::state::links::can_send_to;
@@ -38,12 +38,12 @@ impl Raft {
     /// The commands are rejected if this member is not the leader or is transferring leadership.
     pub(crate) fn on_propose(&mut self, sizes: &[u32]) {
         let RoleState::Leader(leader) = &self.role else {
-            let refused = ProposeRefused::NotLeader { leader: self.leader() };
-            return self.outputs.push(Output::ProposeRefused(refused));
+            let rejected = ProposeRejected::NotLeader { leader: self.leader() };
+            return self.outputs.push(Output::ProposeRejected(rejected));
         };
         if let Some(transfer) = leader.transfer {
-            let refused = ProposeRefused::HandingOver { to: transfer.to };
-            return self.outputs.push(Output::ProposeRefused(refused));
+            let rejected = ProposeRejected::HandingOver { to: transfer.to };
+            return self.outputs.push(Output::ProposeRejected(rejected));
         }
         let (term, first) = (self.term(), self.log.last_index().next());
         self.start_progress_timeout();

@@ -21,11 +21,11 @@
 
 use alloc::vec::Vec;
 
-use crate::interface::message::{Message, ReadIndex, ReadIndexResponse, ReadRefused};
+use crate::interface::message::{Message, ReadIndex, ReadIndexResponse, ReadRejected};
 use crate::interface::output::Output;
 use crate::interface::types::{Index, NodeId, Term};
 use crate::raft::Raft;
-use crate::state::refusals::RefusedRequest;
+use crate::state::rejections::RejectedRequest;
 use crate::state::role::{Leader, RoleState};
 
 /// The linearizable reads that are waiting for their read index.
@@ -99,7 +99,7 @@ impl Raft {
     pub(crate) fn on_read(&mut self, requests: Vec<u64>) {
         let why = match self.leader() {
             Some(leader) if leader == self.id => match self.handing_over() {
-                Some(to) => ReadRefused::HandingOver { to },
+                Some(to) => ReadRejected::HandingOver { to },
                 None => {
                     self.reads.waiting.extend(requests.into_iter().map(ReadRequester::Local));
                     return;
@@ -111,21 +111,21 @@ impl Raft {
                 self.reads.forwarded.push(ReadBatch { number, requests, sent: false });
                 return;
             }
-            leader => ReadRefused::NotLeader { leader },
+            leader => ReadRejected::NotLeader { leader },
         };
-        self.refuse_reads(&requests, why);
+        self.reject_reads(&requests, why);
     }
 
     /// Handles a peer's request for the read index.
     pub(crate) fn on_read_index(&mut self, from: NodeId, asked: ReadIndex) {
         let origin = ReadRequester::Peer(from, asked.request);
         match self.handing_over() {
-            Some(to) => self.refuse_read(origin, ReadRefused::HandingOver { to }),
+            Some(to) => self.reject_read(origin, ReadRejected::HandingOver { to }),
             None if self.is_confirmed_by_request(from) => {
                 self.answer_read(from, asked.request, Ok(self.commit_index));
             }
             None if self.is_leader() => self.reads.waiting.push(origin),
-            None => self.refuse_read(origin, ReadRefused::NotLeader { leader: self.leader() }),
+            None => self.reject_read(origin, ReadRejected::NotLeader { leader: self.leader() }),
         }
     }
 
@@ -152,7 +152,7 @@ impl Raft {
         let batch = self.reads.forwarded.remove(at);
         let index = match response.result {
             Ok(index) => index,
-            Err(why) => return self.refuse_reads(&batch.requests, why),
+            Err(why) => return self.reject_reads(&batch.requests, why),
         };
         self.learn_leader_commit(index);
         let ready = batch.requests.into_iter().map(|request| Output::ReadReady { request, index });
@@ -167,7 +167,7 @@ impl Raft {
         let leadership = self.leader().map(|leader| (self.term(), leader));
         if leadership != self.reads.leadership {
             self.reads.leadership = leadership;
-            self.refuse_all_reads();
+            self.reject_all_reads();
         }
 
         self.end_read_round();
@@ -240,15 +240,15 @@ impl Raft {
 
     /// Rejects all pending reads because the term or the leader changed. Reads change nothing, so
     /// clients can safely retry them.
-    fn refuse_all_reads(&mut self) {
-        let why = ReadRefused::NotLeader { leader: self.leader() };
+    fn reject_all_reads(&mut self) {
+        let why = ReadRejected::NotLeader { leader: self.leader() };
         let mut origins = core::mem::take(&mut self.reads.in_round);
         origins.append(&mut self.reads.waiting);
         for origin in origins {
-            self.refuse_read(origin, why);
+            self.reject_read(origin, why);
         }
         for batch in core::mem::take(&mut self.reads.forwarded) {
-            self.refuse_reads(&batch.requests, why);
+            self.reject_reads(&batch.requests, why);
         }
     }
 
@@ -263,21 +263,21 @@ impl Raft {
             self.reads.waiting.retain(others);
             self.reads.in_round.retain(others);
         } else if self.leader() == Some(peer) {
-            let why = ReadRefused::NotLeader { leader: Some(peer) };
+            let why = ReadRejected::NotLeader { leader: Some(peer) };
             for batch in core::mem::take(&mut self.reads.forwarded) {
-                self.refuse_reads(&batch.requests, why);
+                self.reject_reads(&batch.requests, why);
             }
         }
     }
 
-    fn refuse_reads(&mut self, requests: &[u64], why: ReadRefused) {
-        let refused = |&request| Output::ReadRefused { request, why };
-        self.outputs.extend(requests.iter().map(refused));
+    fn reject_reads(&mut self, requests: &[u64], why: ReadRejected) {
+        let rejected = |&request| Output::ReadRejected { request, why };
+        self.outputs.extend(requests.iter().map(rejected));
     }
 
-    fn refuse_read(&mut self, origin: ReadRequester, why: ReadRefused) {
+    fn reject_read(&mut self, origin: ReadRequester, why: ReadRejected) {
         match origin {
-            ReadRequester::Local(request) => self.refuse_reads(&[request], why),
+            ReadRequester::Local(request) => self.reject_reads(&[request], why),
             ReadRequester::Peer(to, request) => self.answer_read(to, request, Err(why)),
         }
     }
@@ -287,10 +287,10 @@ impl Raft {
         &mut self,
         to: NodeId,
         request: u64,
-        result: Result<Index, ReadRefused>,
+        result: Result<Index, ReadRejected>,
     ) {
         if let Err(why) = result {
-            self.record_refusal(to, RefusedRequest::Read { why });
+            self.record_rejection(to, RejectedRequest::Read { why });
         }
         let response = ReadIndexResponse { term: self.term(), request, result };
         self.answer_when_durable(

@@ -20,7 +20,7 @@
 use alloc::sync::Arc;
 
 use crate::interface::membership::Membership;
-use crate::interface::output::{Output, SnapshotRefused};
+use crate::interface::output::{Output, SnapshotRejected};
 use crate::interface::types::{Index, LogId, NoTerm, NodeId, Snapshot, Term};
 use crate::interface::validate::{check_term, is_valid_snapshot};
 use crate::raft::Raft;
@@ -104,10 +104,10 @@ impl Raft {
     pub(crate) fn on_install_snapshot(&mut self, from: NodeId, term: Term, snapshot: Snapshot) {
         let at = snapshot.at;
         if let Err(why) = self.check_snapshot(from, term, &snapshot) {
-            if why == SnapshotRefused::Invalid {
+            if why == SnapshotRejected::Invalid {
                 self.quarantine_peer(from, "sent an invalid snapshot");
             }
-            return self.outputs.push(Output::SnapshotRefused { at, why });
+            return self.outputs.push(Output::SnapshotRejected { at, why });
         }
         self.restart_election_timeout();
 
@@ -151,33 +151,33 @@ impl Raft {
         from: NodeId,
         term: Term,
         snapshot: &Snapshot,
-    ) -> Result<(), SnapshotRefused> {
+    ) -> Result<(), SnapshotRejected> {
         let at = snapshot.at;
         let is_far = check_term(self.term(), term).is_err();
         if from == self.id || is_far || !is_valid_snapshot(term, snapshot) {
-            return Err(SnapshotRefused::Invalid);
+            return Err(SnapshotRejected::Invalid);
         }
 
         if term < self.term() {
-            return Err(SnapshotRefused::StaleTerm { term: self.term() });
+            return Err(SnapshotRejected::StaleTerm { term: self.term() });
         }
         if term > self.term() {
             self.become_follower(term, Some(from));
         }
         if !self.accept_leader(from) {
-            return Err(SnapshotRefused::Invalid);
+            return Err(SnapshotRejected::Invalid);
         }
 
         if let Some(index) = self.contradicted_by(at) {
             self.report_contradiction(from, index);
-            return Err(SnapshotRefused::Invalid);
+            return Err(SnapshotRejected::Invalid);
         }
         if at.index <= self.commit_index {
-            return Err(SnapshotRefused::NotNewer { commit_index: self.commit_index });
+            return Err(SnapshotRejected::NotNewer { commit_index: self.commit_index });
         }
         // A leader's snapshot must agree with the entries that the same leader sent earlier.
         if at.index <= self.verified_index() && self.log.term_at(at.index) != Ok(at.term) {
-            return Err(SnapshotRefused::Invalid);
+            return Err(SnapshotRejected::Invalid);
         }
         Ok(())
     }

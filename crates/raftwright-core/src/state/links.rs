@@ -73,7 +73,7 @@ impl Raft {
     ///
     /// If the peer is the leader and the previous connection to it broke, its process has exited.
     /// This member then starts an election soon instead of waiting for the election timeout.
-    pub(crate) fn on_refused(&mut self, peer: NodeId) {
+    pub(crate) fn on_connection_refused(&mut self, peer: NodeId) {
         let broken = self.links.get(&peer).is_some_and(|link| link.broken);
         let is_our_leader = matches!(&self.role, RoleState::Follower(f) if f.leader == Some(peer));
         if broken && is_our_leader {

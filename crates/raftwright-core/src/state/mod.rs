@@ -6,7 +6,7 @@
 //! - `progress`: the leader's view of each peer's log
 //! - `links`: the connections to peers
 //! - `quorum`: counting majorities
-//! - `refusals`: recently rejected requests, for diagnostics
+//! - `rejections`: recently rejected requests, for diagnostics
 //! - `normal_form`: support for model checking
 
 pub(crate) mod history;
@@ -17,5 +17,5 @@ pub(crate) mod normal_form;
 pub(crate) mod pending_writes;
 pub(crate) mod progress;
 pub(crate) mod quorum;
-pub(crate) mod refusals;
+pub(crate) mod rejections;
 pub(crate) mod role;

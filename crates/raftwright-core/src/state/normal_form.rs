@@ -31,13 +31,13 @@ use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
 
 use crate::interface::membership::{ChangeKind, ChangeOutcome, Membership};
-use crate::interface::message::{Message, ReadRefused, VoteRefusal};
+use crate::interface::message::{Message, ReadRejected, VoteRejection};
 use crate::interface::types::{EntryKind, HardState, Index, NodeId, Time, WriteId};
 use crate::raft::{PendingReply, Raft};
 use crate::random::Random;
 use crate::rules::election::ElectionTimer;
 use crate::state::progress::{PeerProgress, PeerRemoval, SendPause};
-use crate::state::refusals::Refusals;
+use crate::state::rejections::Rejections;
 use crate::state::role::{Campaign, CatchUp, Leader, RoleState, Transfer};
 
 /// A one-to-one mapping from old to new member IDs.
@@ -77,7 +77,7 @@ impl Hash for Raft {
             removed,
             log_reads,
             reads,
-            refusals: _,
+            rejections: _,
             outputs: _,
         } = self;
         (id, now, random, hard_state, role, log).hash(hasher);
@@ -118,14 +118,14 @@ impl Raft {
             removed: _,
             log_reads,
             reads: _,
-            refusals,
+            rejections,
             outputs: _,
         } = self;
         *now = Time(0);
         *random = Random::new(0);
         *election = ElectionTimer::default();
         *successor_by = None;
-        *refusals = Refusals::default();
+        *rejections = Rejections::default();
         let durable = pending_writes.renumber_from_zero();
         normalize_replies(pending_replies, durable);
         match role {
@@ -169,7 +169,7 @@ impl Raft {
             removed: _,
             log_reads: _,
             reads,
-            refusals: _,
+            rejections: _,
             outputs: _,
         } = self;
         *id = names(*id);
@@ -249,7 +249,7 @@ impl Message {
     pub fn normalize(&mut self) {
         match self {
             Self::PreVoteResponse(response) | Self::RequestVoteResponse(response) => {
-                response.refusal = response.refusal.map(|_| VoteRefusal::StaleTerm);
+                response.rejection = response.rejection.map(|_| VoteRejection::StaleTerm);
             }
             Self::AppendEntries(append) => {
                 append.commit_index = append.commit_index.min(append.last_index());
@@ -267,10 +267,10 @@ impl Message {
     pub fn rename(&mut self, names: &dyn Fn(NodeId) -> NodeId) {
         match self {
             Self::PreVoteResponse(response) | Self::RequestVoteResponse(response) => {
-                match &mut response.refusal {
-                    Some(VoteRefusal::AlreadyVoted { candidate: id })
-                    | Some(VoteRefusal::LeaderAlive { leader: id }) => *id = names(*id),
-                    Some(VoteRefusal::StaleTerm | VoteRefusal::LogBehind { .. }) | None => {}
+                match &mut response.rejection {
+                    Some(VoteRejection::AlreadyVoted { candidate: id })
+                    | Some(VoteRejection::LeaderAlive { leader: id }) => *id = names(*id),
+                    Some(VoteRejection::StaleTerm | VoteRejection::LogBehind { .. }) | None => {}
                 }
             }
             Self::AppendEntries(append) => {
@@ -279,9 +279,9 @@ impl Message {
                 }
             }
             Self::ReadIndexResponse(response) => match &mut response.result {
-                Err(ReadRefused::NotLeader { leader: Some(id) })
-                | Err(ReadRefused::HandingOver { to: id }) => *id = names(*id),
-                Err(ReadRefused::NotLeader { leader: None }) | Ok(_) => {}
+                Err(ReadRejected::NotLeader { leader: Some(id) })
+                | Err(ReadRejected::HandingOver { to: id }) => *id = names(*id),
+                Err(ReadRejected::NotLeader { leader: None }) | Ok(_) => {}
             },
             Self::PreVote(_)
             | Self::RequestVote(_)

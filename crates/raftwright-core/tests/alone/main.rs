@@ -2,15 +2,15 @@
 //! other rules that are hard to test in a whole cluster.
 
 mod quorum;
-mod refusals;
+mod rejections;
 
 use std::sync::Arc;
 
 use raftwright_core::{
     AppendEntries, AppendEntriesResponse, AppendResult, Change, Config, Direction, EntryKind,
     EntryMeta, HardState, Index, Input, LogId, Member, Membership, Message, NodeId, Output, Raft,
-    Recovered, Refused, RefusedRequest, RepeatedRefusal, RequestId, RequestVote, Snapshot,
-    SnapshotRefused, Term, Time, VoteRefusal, VoteResponse, WriteId,
+    Recovered, Rejected, RejectedRequest, RepeatedRejection, RequestId, RequestVote, Snapshot,
+    SnapshotRejected, Term, Time, VoteRejection, VoteResponse, WriteId,
 };
 
 const T: u64 = 1000;
@@ -56,11 +56,11 @@ impl One {
         for n in 2..=count {
             one.receive(
                 NodeId(n),
-                Message::PreVoteResponse(VoteResponse { term: Term(2), refusal: None }),
+                Message::PreVoteResponse(VoteResponse { term: Term(2), rejection: None }),
             );
         }
         for n in 2..=count {
-            let granted = VoteResponse { term: Term(2), refusal: None };
+            let granted = VoteResponse { term: Term(2), rejection: None };
             one.receive(NodeId(n), Message::RequestVoteResponse(granted));
         }
         assert!(one.raft.is_leader());
@@ -182,31 +182,31 @@ fn a_vote_is_rejected_while_the_leader_is_alive_except_in_a_transfer() {
     let mut one = One::seasoned(3);
     one.heartbeat(N2, 1);
     one.now += T - 1;
-    let refused = one.receive(N3, Message::RequestVote(request_vote(5, false)));
-    assert!(has(&refused, "term=1 refused: leader n2 is alive"));
+    let rejected = one.receive(N3, Message::RequestVote(request_vote(5, false)));
+    assert!(has(&rejected, "term=1 refused: leader n2 is alive"));
     assert_eq!(one.raft.hard_state().term, Term(1));
-    let refused = one.receive(N3, Message::PreVote(request_vote(5, false)));
-    assert!(has(&refused, "leader n2 is alive"));
+    let rejected = one.receive(N3, Message::PreVote(request_vote(5, false)));
+    assert!(has(&rejected, "leader n2 is alive"));
     let granted = one.receive(N3, Message::RequestVote(request_vote(5, true)));
     assert!(has(&granted, "term=5 granted"));
-    let refused = one.receive(N2, Message::RequestVote(request_vote(5, true)));
-    assert!(has(&refused, "already voted for n3"));
+    let rejected = one.receive(N2, Message::RequestVote(request_vote(5, true)));
+    assert!(has(&rejected, "already voted for n3"));
 }
 
 #[test]
 fn the_first_election_timeouts_after_a_lost_leader_are_short() {
     let mut one = One::seasoned(3);
     one.heartbeat(N2, 1);
-    one.step(Input::Refused { peer: N2 });
+    one.step(Input::ConnectionRefused { peer: N2 });
     assert!(one.wait() >= T, "the dial was refused, but no connection had broken before");
     one.link(N2, false);
-    one.step(Input::Refused { peer: N2 });
+    one.step(Input::ConnectionRefused { peer: N2 });
     assert_eq!(one.raft.leader(), None);
     assert!(one.wait() <= T / 5);
     assert!(has(&one.time_out(), "→ n3  PreVote"));
     for _ in 0..5 {
-        let refusal = Some(VoteRefusal::LeaderAlive { leader: N2 });
-        let response = VoteResponse { term: Term(1), refusal };
+        let rejection = Some(VoteRejection::LeaderAlive { leader: N2 });
+        let response = VoteResponse { term: Term(1), rejection };
         one.receive(N3, Message::PreVoteResponse(response));
         assert!(one.wait() <= T / 5);
         assert!(has(&one.time_out(), "→ n3  PreVote"));
@@ -232,7 +232,7 @@ fn a_candidate_asks_once_its_vote_is_durable() {
     one.syncs = false;
     one.time_out();
     let won =
-        one.receive(N2, Message::PreVoteResponse(VoteResponse { term: Term(2), refusal: None }));
+        one.receive(N2, Message::PreVoteResponse(VoteResponse { term: Term(2), rejection: None }));
     assert!(has(&won, "candidate term=2") && !has(&won, "RequestVote term"));
     let synced = one.step(Input::Persisted(WriteId(1)));
     assert!(has(&synced, "→ n2  RequestVote term=2") && has(&synced, "→ n3  RequestVote term=2"));
@@ -280,13 +280,13 @@ fn a_leader_with_a_hanging_disk_transfers_leadership_or_steps_down() {
 }
 
 #[test]
-fn proposals_are_refused_during_a_transfer() {
+fn proposals_are_rejected_during_a_transfer() {
     let mut one = One::leader(3);
     one.answer(N3, Index(1));
     let told = one.step(Input::TransferLeadership { to: None });
     assert!(has(&told, "→ n3  TimeoutNow term=2"));
-    let refused = one.step(Input::Propose { sizes: vec![1] });
-    assert!(has(&refused, "handing over to n3"));
+    let rejected = one.step(Input::Propose { sizes: vec![1] });
+    assert!(has(&rejected, "handing over to n3"));
     assert!(has(&one.pass(T, &[N2, N3], Index(1)), "transfer ended to=none"));
     assert!(has(&one.step(Input::Propose { sizes: vec![1] }), "proposed 2@2 count=1"));
     let mut alone = One::leader(1);
@@ -294,7 +294,7 @@ fn proposals_are_refused_during_a_transfer() {
 }
 
 #[test]
-fn refused_changes_have_a_reason() {
+fn rejected_changes_have_a_reason() {
     let mut one = One::seasoned(3);
     assert_eq!(
         one.change(1, Change::Remove(N2)),
@@ -390,7 +390,7 @@ fn a_membership_change_has_an_unknown_outcome_after_losing_leadership() {
 }
 
 #[test]
-fn invalid_messages_are_refused_without_a_panic() {
+fn invalid_messages_are_rejected_without_a_panic() {
     let entry = |term| EntryMeta { term: Term(term), size: 1, kind: EntryKind::Command };
     let append = |prev: LogId, terms: &[u64], commit: u64| {
         Message::AppendEntries(AppendEntries {
@@ -431,7 +431,7 @@ fn invalid_messages_are_refused_without_a_panic() {
 }
 
 #[test]
-fn invalid_snapshots_are_refused() {
+fn invalid_snapshots_are_rejected() {
     let bootstrap = |count: u64| {
         Arc::new(Membership::bootstrap((1..=count).map(|n| (NodeId(n), member(n))).collect()))
     };
@@ -450,21 +450,21 @@ fn invalid_snapshots_are_refused() {
         term: Term(3),
         snapshot: snapshot.clone(),
     };
-    let is_refused = |outputs: &Vec<Output>| {
-        let why = SnapshotRefused::Invalid;
-        outputs.iter().any(|o| matches!(o, Output::SnapshotRefused { why: w, .. } if *w == why))
+    let is_rejected = |outputs: &Vec<Output>| {
+        let why = SnapshotRejected::Invalid;
+        outputs.iter().any(|o| matches!(o, Output::SnapshotRejected { why: w, .. } if *w == why))
     };
     for snapshot in &senseless {
         let mut one = One::seasoned(3);
-        assert!(is_refused(&one.step(install(snapshot, N2))), "{snapshot:?}");
+        assert!(is_rejected(&one.step(install(snapshot, N2))), "{snapshot:?}");
         assert_eq!(one.raft.log_start(), LogId::default());
     }
     let mut one = One::seasoned(3);
-    assert!(is_refused(&one.step(install(&good, N1))), "a snapshot from itself");
-    assert!(!is_refused(&one.step(install(&good, N2))));
+    assert!(is_rejected(&one.step(install(&good, N1))), "a snapshot from itself");
+    assert!(!is_rejected(&one.step(install(&good, N2))));
     assert_eq!(one.raft.log_start(), good.at);
     assert!(
-        is_refused(&one.step(install(&good, N3))),
+        is_rejected(&one.step(install(&good, N3))),
         "a snapshot from another leader of the same term"
     );
 }
@@ -477,7 +477,7 @@ fn entries_that_are_not_applied_cannot_be_compacted() {
 }
 
 #[test]
-fn refusals_are_recorded_with_their_details() {
+fn rejections_are_recorded_with_their_details() {
     let recovered = Recovered {
         hard_state: HardState { term: Term(3), voted_for: None },
         last_index: Index(2),
@@ -486,7 +486,7 @@ fn refusals_are_recorded_with_their_details() {
     };
     let mut one = One::of(3, recovered);
     one.syncs = false;
-    assert_eq!(one.raft.refusals().iter().count(), 0);
+    assert_eq!(one.raft.rejections().iter().count(), 0);
     let behind = LogId::new(9, 2);
     for term in [4, 5, 6] {
         one.now += 10;
@@ -496,14 +496,14 @@ fn refusals_are_recorded_with_their_details() {
     one.now += 10;
     // The member rejects a heartbeat from the leader of an old term.
     one.heartbeat(N3, 2);
-    let kept: Vec<_> = one.raft.refusals().iter().cloned().collect();
+    let kept: Vec<_> = one.raft.rejections().iter().cloned().collect();
     let own = LogId::new(2, 3);
-    let why = VoteRefusal::LogBehind { last_log_id: own };
+    let why = VoteRejection::LogBehind { last_log_id: own };
     let request = RequestVote { term: Term(6), last_log_id: behind, transfer: false };
-    let refused =
-        |from, what| Refused { from, term: Term(6), last_log_id: own, leader: None, what };
-    let vote = RefusedRequest::Vote { pre: false, request, why };
-    let append = RefusedRequest::Append {
+    let rejected =
+        |from, what| Rejected { from, term: Term(6), last_log_id: own, leader: None, what };
+    let vote = RejectedRequest::Vote { pre: false, request, why };
+    let append = RejectedRequest::Append {
         term: Term(2),
         prev_log_id: LogId::default(),
         result: AppendResult::StaleTerm,
@@ -514,9 +514,9 @@ fn refusals_are_recorded_with_their_details() {
         [
             // The rejections are recorded immediately, although the responses still wait for the
             // disk.
-            RepeatedRefusal { what: refused(N2, vote), count: 3, first, last },
-            RepeatedRefusal {
-                what: refused(N3, append),
+            RepeatedRejection { what: rejected(N2, vote), count: 3, first, last },
+            RepeatedRejection {
+                what: rejected(N3, append),
                 count: 1,
                 first: Time(40),
                 last: Time(40)

@@ -263,9 +263,9 @@ impl Cluster {
             Output::SnapshotInstalled { at, kept } => self.installed(id, at.index.0, kept)?,
             Output::ReadReady { request, index } => self.safety.may_read(request, index.0)?,
             Output::SendSnapshot { .. }
-            | Output::SnapshotRefused { .. }
-            | Output::ReadRefused { .. }
-            | Output::ProposeRefused(_)
+            | Output::SnapshotRejected { .. }
+            | Output::ReadRejected { .. }
+            | Output::ProposeRejected(_)
             | Output::MembershipChanged { .. }
             | Output::ChangeEnded { .. }
             | Output::ChangeUnknown { .. }

@@ -280,7 +280,7 @@ fn run_network_command(cluster: &mut Cluster, command: &Command) -> Done {
 /// Runs a command that maps to a single input for one member.
 fn run_input_command(cluster: &mut Cluster, command: &Command) -> Done {
     let (id, input) = match command.clone() {
-        Command::Refused(id, Id(peer)) => (id, Input::Refused { peer }),
+        Command::Refused(id, Id(peer)) => (id, Input::ConnectionRefused { peer }),
         Command::Full(id, Id(member)) => (id, Input::Room { member, room: Room::Nothing }),
         Command::Writable(id, Id(peer), word) => {
             (id, Input::Writable { peer, writable: word == "yes" })

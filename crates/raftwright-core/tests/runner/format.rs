@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use raftwright_core::{
-    AppendEntries, ChangeRefused, EntryKind, EntryMeta, LogId, Membership, Message, NodeId, Output,
+    AppendEntries, ChangeRejected, EntryKind, EntryMeta, LogId, Membership, Message, NodeId, Output,
 };
 
 use super::node::{Entry, Node};
@@ -113,7 +113,7 @@ pub(crate) fn output(output: &Output) -> String {
         }
         Output::ChangeEnded {
             request,
-            result: Err(ChangeRefused::ChangeInProgress { request: r }),
+            result: Err(ChangeRejected::ChangeInProgress { request: r }),
         } => {
             format!("change {} refused: change {} in progress", request.0, r.0)
         }

@@ -2,7 +2,7 @@
 
 use raftwright_core::{
     AppendEntries, AppendEntriesResponse, AppendResult, Index, Message, ReadIndex,
-    ReadIndexResponse, RequestVote, Term, VoteRefusal, VoteResponse,
+    ReadIndexResponse, RequestVote, Term, VoteRejection, VoteResponse,
 };
 
 use super::cluster::Cluster;
@@ -35,7 +35,7 @@ pub(crate) fn inject(cluster: &mut Cluster, command: &Command) -> Result<(), Str
     let prev = prev.unwrap_or_default().0;
     let entries = entries.unwrap_or_default().0;
     let request = RequestVote { term, last_log_id: last, transfer: word.is_some() };
-    let vote = VoteResponse { term, refusal: word.map(|_| VoteRefusal::StaleTerm) };
+    let vote = VoteResponse { term, rejection: word.map(|_| VoteRejection::StaleTerm) };
     let payloads = entries.iter().zip(prev.index.0.wrapping_add(1)..);
     let payloads = payloads.map(|(entry, index)| invented_payload(index, entry.term)).collect();
     let response = |result| {

@@ -115,7 +115,7 @@ impl Safety {
                     format!("R2: {id} asks with a log whose tail is not durable")
                 })
             }
-            Message::RequestVoteResponse(answer) if answer.refusal.is_none() => {
+            Message::RequestVoteResponse(answer) if answer.rejection.is_none() => {
                 let safe = durable.term > term || durable.voted_for == Some(to);
                 check(safe, || format!("R2: {id} grants before its vote is durable"))
             }

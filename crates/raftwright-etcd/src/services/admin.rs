@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{Answer, Reason, Refusal, Reply, Request, Sections, UserId};
+use raftwright_protocol::{Answer, Reason, Rejection, Reply, Request, Sections, UserId};
 use raftwright_store::Command;
 
 use crate::message::Message;
@@ -39,7 +39,7 @@ async fn send(etcd: &Etcd, sent: SendRequest) -> Result<Message, Status> {
         return Err(Status::malformed("the frame is not a valid request"));
     };
     if !knows_users_for(etcd, &request).await {
-        return Ok(response_with(Refusal::not_applied(Reason::NoLeader).into()));
+        return Ok(response_with(Rejection::not_applied(Reason::NoLeader).into()));
     }
     if needs_administrator(&request) {
         etcd.check_administrator(etcd.node.user())?;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use raftwright_protocol::Consistency;
 use raftwright_protocol::users::{Access, Permissions, Scope};
-use raftwright_store::{Answer, Command, Refusal, Store};
+use raftwright_store::{Answer, Command, Rejection, Store};
 
 use crate::message::Message;
 use crate::messages::{
@@ -61,9 +61,9 @@ pub(crate) async fn grant_lease(
                 let header = etcd.header(revision).await?;
                 return Ok(LeaseGrantResponse { header, id, ttl, error: String::new() });
             }
-            Ok(_) => return Err(Refusal::Malformed.into()),
+            Ok(_) => return Err(Rejection::Malformed.into()),
             // The random ID is already in use, so try another.
-            Err(error) if request.id == 0 && error == Refusal::LeaseExists.into() => {}
+            Err(error) if request.id == 0 && error == Rejection::LeaseExists.into() => {}
             Err(error) => return Err(error),
         }
     }
@@ -77,7 +77,7 @@ async fn revoke_lease(
         Answer::Changed { revision } => {
             Ok(LeaseRevokeResponse { header: etcd.header(revision).await? })
         }
-        _ => Err(Refusal::Malformed.into()),
+        _ => Err(Rejection::Malformed.into()),
     }
 }
 
@@ -164,8 +164,8 @@ impl Etcd {
     pub(crate) async fn remaining_ms(&self, command: Command) -> Result<(u64, Vec<u64>), Status> {
         match Answer::decode(&self.writer().write_without_session(command.encode()).await?)? {
             Answer::Renewed { revision, ttls_ms } => Ok((revision, ttls_ms)),
-            Answer::Refused(refusal) => Err(refusal.into()),
-            _ => Err(Refusal::Malformed.into()),
+            Answer::Rejected(rejection) => Err(rejection.into()),
+            _ => Err(Rejection::Malformed.into()),
         }
     }
 }

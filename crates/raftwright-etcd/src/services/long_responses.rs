@@ -67,7 +67,7 @@ impl Batches {
             // effect.
             let text = "applied, but this member cannot read the response from its disk; do not \
                         send the request again";
-            return Err(Status::refusal(Code::Internal, text));
+            return Err(Status::rejection(Code::Internal, text));
         }
         added
     }

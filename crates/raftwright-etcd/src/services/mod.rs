@@ -45,7 +45,7 @@ use raftwright_protocol::{Address, Consistency, Reason, UserId};
 use raftwright_store::watcher::{
     ChangeLimits, ChangeReader, EventBatch, KeySet, compacted_revision,
 };
-use raftwright_store::{Activity, Answer, Command, Keys, ReadError, ReadView, Refusal, Store};
+use raftwright_store::{Activity, Answer, Command, Keys, ReadError, ReadView, Rejection, Store};
 use tokio::sync::watch::Sender;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -58,7 +58,7 @@ use crate::messages::ResponseHeader;
 use crate::method::{Method, Service};
 use crate::options::ApiOptions;
 use crate::password::PasswordHashes;
-use crate::refusal_log::RefusalLog;
+use crate::rejection_log::RejectionLog;
 use crate::services::auth::login::{self, Credentials};
 use crate::services::auth::tokens::LocalTokens;
 use crate::services::health::Phase;
@@ -150,7 +150,7 @@ pub struct Shared {
     shared_pass: SharedPass,
     leases_renewed: AtomicU64,
     /// A rate-limited log of rejected calls and connections.
-    pub refusals: Arc<RefusalLog>,
+    pub rejections: Arc<RejectionLog>,
     /// Hashes and verifies passwords.
     pub(crate) passwords: PasswordHashes,
     /// The auth tokens that this member has issued or seen in use.
@@ -245,7 +245,7 @@ impl Etcd {
             shared_pass: SharedPass::new(node.budget().account()),
             leases_renewed: AtomicU64::new(0),
             passwords: PasswordHashes::new(options.bcrypt_cost),
-            refusals: Arc::default(),
+            rejections: Arc::default(),
             tokens: LocalTokens::new(options.token_ttl),
             watch_streams: Arc::default(),
             slow_watchers: Arc::default(),
@@ -364,7 +364,7 @@ impl Etcd {
                     (after + 1, 0)
                 }
                 // The history no longer contains these changes.
-                Some(Err(ReadError::Refused(Refusal::Compacted { oldest }))) => {
+                Some(Err(ReadError::Rejected(Rejection::Compacted { oldest }))) => {
                     self.feed().restart(oldest);
                     (oldest, 0)
                 }
@@ -392,7 +392,7 @@ impl Etcd {
     /// Reads the next batch of changes to any key after the revision `after`.
     async fn read_all_changes(
         &self,
-        view: Result<ReadView, Refusal>,
+        view: Result<ReadView, Rejection>,
         after: u64,
     ) -> Result<NewChanges, ReadError> {
         let view = Arc::new(view?);
@@ -563,7 +563,7 @@ impl Etcd {
         let response = response.map_err(Status::of_write);
         counted.end(response.as_ref().is_err_and(|status| status.code == Code::Unavailable));
         match Answer::decode(&response?) {
-            Ok(Answer::Refused(refusal)) | Err(refusal) => Err(refusal.into()),
+            Ok(Answer::Rejected(rejection)) | Err(rejection) => Err(rejection.into()),
             Ok(answer) => Ok(answer),
         }
     }

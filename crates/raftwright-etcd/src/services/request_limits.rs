@@ -145,7 +145,7 @@ impl RequestLimits {
                 "not applied: transactions are nested more than {NESTING_MAX} levels deep; split \
                  them into separate requests"
             );
-            return Err(Status::refusal(Code::InvalidArgument, text));
+            return Err(Status::rejection(Code::InvalidArgument, text));
         }
         // Fields 1 to 3 are the lists `compare`, `success` and `failure`.
         let mut lengths = [0; 3];

@@ -30,7 +30,7 @@ use raftwright_protocol::users::{Access, Permissions};
 use raftwright_store::watcher::compacted_revision;
 use raftwright_store::{
     BATCH_BYTES, BATCH_KEYS, Batch, Keys, Only, Range, ReadError, ReadMode, ReadView, Record,
-    Refusal, Store,
+    Rejection, Store,
 };
 
 use crate::caller::DISK_READS_MAX;
@@ -140,7 +140,7 @@ impl Etcd {
     async fn view_from(
         &self,
         consistency: Consistency,
-        take: impl FnOnce(&Store) -> Result<ReadView, Refusal>,
+        take: impl FnOnce(&Store) -> Result<ReadView, Rejection>,
     ) -> Result<View<'_>, Status> {
         // A newly added member is empty until its snapshot arrives. Wait for the snapshot, or
         // clients would think that all keys have been deleted.
@@ -230,12 +230,12 @@ impl View<'_> {
     }
 
     /// Checks that this view can read `revision`, and resolves 0 to the latest revision.
-    fn resolve(&self, revision: u64) -> Result<u64, Refusal> {
+    fn resolve(&self, revision: u64) -> Result<u64, Rejection> {
         let Source { oldest, newest, .. } = *self.source;
         match revision {
             0 => Ok(newest),
-            _ if revision > newest => Err(Refusal::Future { revision: newest }),
-            _ if revision < oldest => Err(Refusal::Compacted { oldest }),
+            _ if revision > newest => Err(Rejection::Future { revision: newest }),
+            _ if revision < oldest => Err(Rejection::Compacted { oldest }),
             _ => Ok(revision),
         }
     }

@@ -229,7 +229,7 @@ impl Recording<'_> {
     pub(crate) fn set_error(&mut self, status: &Status) {
         self.call.sent = 0;
         self.count.failed = 1;
-        self.count.refused = status.is_too_many_requests().into();
+        self.count.rejected = status.is_too_many_requests().into();
     }
 }
 

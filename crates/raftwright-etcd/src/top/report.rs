@@ -81,7 +81,8 @@ pub struct Load {
     /// Number of calls to etcd's API that returned an error.
     pub failed: u64,
     /// Number of failed calls that the server rejected with `too many requests`.
-    pub refused: u64,
+    #[serde(rename = "refused")]
+    pub rejected: u64,
     /// Total size of the requests, in bytes.
     pub received_bytes: u64,
     /// Total size of the responses and watch events, in bytes.
@@ -290,7 +291,7 @@ impl Amount for Load {
     fn add(&mut self, other: &Self) {
         self.calls = self.calls.saturating_add(other.calls);
         self.failed = self.failed.saturating_add(other.failed);
-        self.refused = self.refused.saturating_add(other.refused);
+        self.rejected = self.rejected.saturating_add(other.rejected);
         self.received_bytes = self.received_bytes.saturating_add(other.received_bytes);
         self.sent_bytes = self.sent_bytes.saturating_add(other.sent_bytes);
         self.time_us = self.time_us.saturating_add(other.time_us);

@@ -98,7 +98,7 @@ async fn answer_within_limits(
     if !is_framed && message.len() > i32::MAX as usize {
         let text =
             "the response exceeds gRPC's limit of 2 GiB; set a limit and read the keys in pages";
-        return Err(Status::refusal(Code::OutOfRange, text));
+        return Err(Status::rejection(Code::OutOfRange, text));
     }
 
     etcd.counters.count_sent(call, message.len());
@@ -128,7 +128,7 @@ async fn answer_stream(
     let frames = responses.flat_map(move |responses| {
         frames_of(&etcd, call, responses).unwrap_or_else(|status| {
             if let Some(reason) = status.reason() {
-                etcd.refusals.log("the rest of a stream", reason);
+                etcd.rejections.log("the rest of a stream", reason);
             }
             stream::iter([Ok(Frame::trailers(status_headers(Some(&status))))]).boxed()
         })

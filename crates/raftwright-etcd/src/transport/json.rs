@@ -120,12 +120,12 @@ pub(super) async fn answer(
     body: Body,
     recording: &mut Recording<'_>,
 ) -> Result<Response, Status> {
-    let refusal = |code, text: &str, why| Err(Status::with_text(code, text.into()).because(why));
+    let rejection = |code, text: &str, why| Err(Status::with_text(code, text.into()).because(why));
     let method = match call {
         None if head.uri.path() == "/version" => return Ok(version()),
-        None => return refusal(Code::NotFound, "Not Found", UNKNOWN_CALL),
+        None => return rejection(Code::NotFound, "Not Found", UNKNOWN_CALL),
         Some(_) if head.method != axum::http::Method::POST => {
-            return refusal(Code::Unimplemented, "Method Not Allowed", "use POST");
+            return rejection(Code::Unimplemented, "Method Not Allowed", "use POST");
         }
         Some(method) => method,
     };
@@ -291,7 +291,7 @@ impl Lines {
     /// only by aborting the response.
     fn error_line(&self, status: &Status) -> io::Result<Chunk> {
         if let Some(reason) = status.reason() {
-            self.etcd.refusals.log("the rest of a stream", reason);
+            self.etcd.rejections.log("the rest of a stream", reason);
         }
         if self.unfinished.is_some() {
             return Err(io::Error::other(status.text.clone()));

@@ -125,7 +125,7 @@ fn whole_response(status: u16, content_type: &'static str, body: impl Into<Chunk
 
 /// Rejects a request with `status`. First reads and discards the rest of a short request body,
 /// because some HTTP/2 clients fail if the response arrives earlier.
-pub async fn refuse(head: &Parts, body: Body, status: Status) -> Response {
+pub async fn reject(head: &Parts, body: Body, status: Status) -> Response {
     request_body::discard(body).await;
     error_response(head, status)
 }
@@ -208,7 +208,7 @@ impl Api {
                 Some(grpc::call_of(head.uri.path())?)
             }
             Protocol::Grpc => {
-                return Err(Status::refusal(Code::Unimplemented, "gRPC calls must use POST"));
+                return Err(Status::rejection(Code::Unimplemented, "gRPC calls must use POST"));
             }
             Protocol::Json | Protocol::Other => json::call_of(head.uri.path()),
         };
@@ -233,7 +233,7 @@ impl Api {
 
     /// Records a call that was rejected before it reached [`Self::answer`], in the metrics and for
     /// `raft top`. The call is attributed to the user of the connection's last call.
-    pub fn count_refusal(&self, head: &Parts, status: &Status) {
+    pub fn count_rejection(&self, head: &Parts, status: &Status) {
         let etcd = self.service(UserId::ANONYMOUS, None, head);
         let path = head.uri.path();
         let method = match (Protocol::of(head), grpc::call_of(path)) {
@@ -271,7 +271,7 @@ impl Api {
             && let Err(status) = etcd.check_not_learner().await
         {
             recording.set_error(&status);
-            return Box::pin(refuse(head, body, status)).await;
+            return Box::pin(reject(head, body, status)).await;
         }
 
         let answered = match (call.protocol, call.method) {

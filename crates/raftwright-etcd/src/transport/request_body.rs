@@ -35,7 +35,7 @@ const GZIP_WORK: usize = 4;
 
 /// How long to wait for the rest of a request that is being rejected. A limit is needed because the
 /// body of a streaming call never finishes.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reads the body of a request and charges its memory to the connection.
 pub(super) struct BodyReader {
@@ -72,7 +72,7 @@ pub fn request_window(budget: &Budget) -> usize {
 pub(super) async fn discard(body: Body) {
     let chunks = Limited::new(body, RequestLimits::DEFAULT.message_bytes()).into_data_stream();
     // Ignore the result, because the request is rejected either way.
-    let _request = timeout(REFUSAL_TIMEOUT, chunks.try_for_each(async |_| Ok(()))).await;
+    let _request = timeout(REJECTION_TIMEOUT, chunks.try_for_each(async |_| Ok(()))).await;
 }
 
 impl JsonScanner {
@@ -262,7 +262,7 @@ impl BodyReader {
 fn gzip_length(message: &[u8]) -> Result<usize, Status> {
     let Some(length) = message.last_chunk().filter(|_| message.starts_with(&[0x1f, 0x8b])) else {
         let text = "unsupported compression; use gzip or no compression";
-        return Err(Status::refusal(Code::Unimplemented, text));
+        return Err(Status::rejection(Code::Unimplemented, text));
     };
     Ok(u32::from_le_bytes(*length) as usize)
 }

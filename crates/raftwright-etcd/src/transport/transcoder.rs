@@ -90,7 +90,7 @@ pub(super) fn from_json(
         DynamicMessage::deserialize_with_options(kind, value, &options).map_err(|_| error)
     });
     let message = message.map_err(|error| {
-        Status::refusal(Code::InvalidArgument, format_args!("{error}; correct the JSON"))
+        Status::rejection(Code::InvalidArgument, format_args!("{error}; correct the JSON"))
     })?;
     limits.check_message(message.encoded_len())?;
     Ok(message.encode_to_vec().into())
@@ -125,7 +125,7 @@ fn write_json(message: Bytes, kind: MessageDescriptor, json: &mut Vec<u8>) -> Re
 }
 
 fn failed(error: impl std::fmt::Display) -> Status {
-    Status::refusal(Code::Internal, format_args!("cannot convert the response to JSON: {error}"))
+    Status::rejection(Code::Internal, format_args!("cannot convert the response to JSON: {error}"))
 }
 
 impl FieldHead {

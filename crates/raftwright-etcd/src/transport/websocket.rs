@@ -81,7 +81,7 @@ pub fn accept_websocket(head: &Parts) -> Result<Response, Status> {
     let invalid = || {
         let text = "a WebSocket handshake must be a GET with the headers Sec-WebSocket-Key and \
                     Sec-WebSocket-Version: 13";
-        Status::refusal(Code::InvalidArgument, text)
+        Status::rejection(Code::InvalidArgument, text)
     };
     let key = head.headers.get(header::SEC_WEBSOCKET_KEY).ok_or_else(invalid)?;
     let version = head.headers.get(header::SEC_WEBSOCKET_VERSION).ok_or_else(invalid)?;
@@ -97,7 +97,7 @@ pub fn accept_websocket(head: &Parts) -> Result<Response, Status> {
     if subprotocol_token(&head.headers).is_some() {
         response = response.header(header::SEC_WEBSOCKET_PROTOCOL, "Bearer");
     }
-    response.body(ResponseBody::default()).map_err(|error| Status::refusal(Code::Internal, error))
+    response.body(ResponseBody::default()).map_err(|error| Status::rejection(Code::Internal, error))
 }
 
 /// Returns the token in the header `Sec-WebSocket-Protocol: Bearer, TOKEN`. Browsers cannot set any

@@ -29,7 +29,7 @@ fn without_hash(snapshot: &[u8]) -> Vec<u8> {
     snapshot[..snapshot.len() - 32].to_vec()
 }
 
-fn refusal(file: &[u8]) -> (ErrorKind, String) {
+fn rejection(file: &[u8]) -> (ErrorKind, String) {
     let error = read(file).expect_err("it is refused");
     (error.kind(), error.to_string())
 }
@@ -115,15 +115,15 @@ fn an_import_into_files_has_the_same_state_and_quota_as_one_in_memory() {
 }
 
 #[test]
-fn a_snapshot_that_is_cut_short_or_changed_is_refused() {
+fn a_snapshot_that_is_cut_short_or_changed_is_rejected() {
     let snapshot = NEWEST;
     let pages = snapshot.len() - 32;
     let ends_of_pages = (0..pages).step_by(PAGE).flat_map(|end| [end, end + 32]);
     for at in (0..pages).step_by(61).chain(ends_of_pages).chain(pages + 1..snapshot.len()) {
-        assert_eq!(refusal(&snapshot[..at]).0, ErrorKind::InvalidData, "cut at {at}");
+        assert_eq!(rejection(&snapshot[..at]).0, ErrorKind::InvalidData, "cut at {at}");
         let mut changed = snapshot.to_vec();
         changed[at] ^= 1;
-        assert_eq!(refusal(&changed).0, ErrorKind::InvalidData, "changed at {at}");
+        assert_eq!(rejection(&changed).0, ErrorKind::InvalidData, "changed at {at}");
     }
 }
 
@@ -137,20 +137,20 @@ fn import_errors_name_the_unsupported_or_invalid_content() {
         ("lease", "leasf", ErrorKind::InvalidData, "'lock' at revision 9 has a lease that is"),
         ("meta", "metb", ErrorKind::InvalidData, "lacks etcd's buckets"),
     ] {
-        let refusal = refusal(&replaced(snapshot, old.as_bytes(), new.as_bytes()));
-        assert!(refusal.0 == kind && refusal.1.contains(text), "{refusal:?}");
+        let rejection = rejection(&replaced(snapshot, old.as_bytes(), new.as_bytes()));
+        assert!(rejection.0 == kind && rejection.1.contains(text), "{rejection:?}");
     }
     let full = Database::open(Cursor::new(snapshot), &mut |_, _| ()).unwrap().import(false, 5000);
     assert_eq!(full.unwrap_err().kind(), ErrorKind::QuotaExceeded);
 }
 
 #[test]
-fn a_branch_that_leads_to_itself_or_has_a_wrong_count_is_refused() {
+fn a_branch_that_leads_to_itself_or_has_a_wrong_count_is_rejected() {
     let file = without_hash(NEWEST);
     let change_branches = |change: &dyn Fn(&mut [u8])| {
         let mut file = file.clone();
         file.chunks_mut(PAGE).filter(|page| page[8..10] == [1, 0]).for_each(change);
-        refusal(&file).1
+        rejection(&file).1
     };
     assert!(change_branches(&|page| page.copy_within(..8, 24)).contains("used twice"));
     assert!(change_branches(&|page| page[10] -= 1).contains("does not fit"));

@@ -204,7 +204,7 @@ async fn kv_answers_a_read_only_transaction_without_the_log_and_with_the_same_re
 }
 
 #[tokio::test]
-async fn kv_refuses_a_compacted_revision_in_a_transaction_with_writes() {
+async fn kv_rejects_a_compacted_revision_in_a_transaction_with_writes() {
     let server = Server::start().await;
     server.fill(4).await;
     let txn = |revision: u64| {
@@ -214,8 +214,8 @@ async fn kv_refuses_a_compacted_revision_in_a_transaction_with_writes() {
     // The first compaction removes nothing.
     for (revision, next) in [(2, "6"), (5, "7")] {
         server.call("kv/compaction", json!({ "revision": revision })).await;
-        let refusal = server.call("kv/txn", txn(revision - 1)).await.to_string();
-        assert!(refusal.contains("required revision has been compacted"), "{refusal}");
+        let rejection = server.call("kv/txn", txn(revision - 1)).await.to_string();
+        assert!(rejection.contains("required revision has been compacted"), "{rejection}");
         assert_eq!(server.call("kv/txn", txn(revision)).await["header"]["revision"], next);
     }
 }
@@ -380,8 +380,8 @@ async fn a_password_may_be_sent_as_its_hash() {
         (add(bytes(&hash.replace("$04$", "$31$"))), "bcrypt cost 31"),
         (json!({ "name": "root", "password": "x".repeat(73) }), "at most 72 bytes"),
     ] {
-        let refusal = server.call("auth/user/add", request).await.to_string();
-        assert!(refusal.contains(why), "{refusal}");
+        let rejection = server.call("auth/user/add", request).await.to_string();
+        assert!(rejection.contains(why), "{rejection}");
     }
     server.call("auth/user/add", add(bytes(&hash))).await;
     server.call("auth/user/grant", json!({ "user": "root", "role": "root" })).await;
@@ -506,8 +506,8 @@ async fn kv_has_the_chosen_limits() {
                 answer["error"]
             );
         }
-        let refused = server.call("kv/txn", many(txn_ops + 1, "request_put")).await;
-        assert_eq!(refused["error"], "etcdserver: too many operations in txn request");
+        let rejected = server.call("kv/txn", many(txn_ops + 1, "request_put")).await;
+        assert_eq!(rejected["error"], "etcdserver: too many operations in txn request");
 
         let put = |size| json!({ "key": bytes("a"), "value": bytes(&"v".repeat(size)) });
         assert_eq!(server.call("kv/put", put(size - 10)).await["error"], Value::Null);
@@ -545,7 +545,7 @@ async fn each_watch_of_the_health_reports_a_change() {
 }
 
 #[tokio::test]
-async fn a_request_that_arrives_after_its_jwt_has_expired_is_refused() {
+async fn a_request_that_arrives_after_its_jwt_has_expired_is_rejected() {
     let mut server = start_with_jwt().await;
     let expiry = jsonwebtoken::get_current_timestamp() + 2;
     let claims = json!({ "username": "alice", "revision": 1000, "exp": expiry });

@@ -362,7 +362,7 @@ impl DevCluster {
     fn add_server(&mut self, answer: Option<ReplySender>) -> Result<(), Problem> {
         if self.servers.len() >= SERVERS_MAX {
             let what = format!("a local cluster has at most {SERVERS_MAX} servers");
-            return Err(Problem::new(Exit::Refused, what));
+            return Err(Problem::new(Exit::Rejected, what));
         }
         let endpoints = self.cluster_dir.addresses.clone();
         let address = self.cluster_dir.reserve_next_port()?;
@@ -425,7 +425,7 @@ impl DevCluster {
         let at = self.position_of(name)?;
         let ManagedServer { address, child, .. } = &mut self.servers[at];
         child.as_mut().map(|child| (at, child)).ok_or_else(|| {
-            Problem::new(Exit::Refused, format!("{address} is not running"))
+            Problem::new(Exit::Rejected, format!("{address} is not running"))
                 .hint(format!("to start it: raft dev restart {address}"))
         })
     }
@@ -465,7 +465,7 @@ fn join_cluster(endpoints: Vec<Address>, new: &Address) -> Result<u64, Problem> 
         // Any other response means that the server is not a member.
         _ => {
             let what = format!("{new} was not added: it did not catch up with the log");
-            Err(Problem::new(Exit::Refused, what))
+            Err(Problem::new(Exit::Rejected, what))
         }
     }
 }

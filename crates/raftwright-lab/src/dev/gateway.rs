@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use raftwright_cli::api::not_attempted_response;
-use raftwright_service::http::cross_site_refusal;
+use raftwright_service::http::cross_site_rejection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
@@ -42,7 +42,7 @@ pub(super) fn routes(events: &Sender<DevEvent>) -> Router {
 }
 
 async fn proxy(events: Sender<DevEvent>, path: &str, headers: HeaderMap, body: Bytes) -> Response {
-    if let Some((status, what)) = cross_site_refusal(&headers) {
+    if let Some((status, what)) = cross_site_rejection(&headers) {
         return not_attempted_response(status, &what);
     }
     let Ok(Some(port)) = spawn_blocking(move || etcd_port_of_leader(&events)).await else {

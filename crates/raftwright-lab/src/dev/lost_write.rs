@@ -47,7 +47,7 @@ pub(super) fn append_at_isolated_leader(
     let faults = ask_cluster_thread(ControlRequest::Faults, events)?;
     let servers = faults["servers"].as_array().map(Vec::as_slice).unwrap_or_default();
     if servers.iter().any(|server| server["state"] != "running") {
-        return Err(Problem::new(Exit::Refused, "this experiment needs a healthy cluster")
+        return Err(Problem::new(Exit::Rejected, "this experiment needs a healthy cluster")
             .hint("press Heal all first"));
     }
     // Ask the cluster itself, so that the request waits for an election that is in progress.
@@ -63,7 +63,7 @@ pub(super) fn append_at_isolated_leader(
     check_other_voters(&view)?;
     let leader = view.members.iter().find(|member| member.leader);
     let Some(Ok(leader)) = leader.map(|member| address(&member.address)) else {
-        return Err(Problem::new(Exit::Refused, "there is no leader at the moment")
+        return Err(Problem::new(Exit::Rejected, "there is no leader at the moment")
             .hint("try again after the election"));
     };
 
@@ -90,12 +90,12 @@ fn check_other_voters(view: &MembersView) -> Result<(), Problem> {
              leader; the cluster has {}",
             voters.len()
         );
-        return Err(Problem::new(Exit::Refused, what).hint("to add a voter: raft dev add"));
+        return Err(Problem::new(Exit::Rejected, what).hint("to add a voter: raft dev add"));
     }
     let others = voters.iter().filter(|voter| !voter.leader && voter.connected).count();
     if others <= voters.len() / 2 {
         let what = "too few of the other voters are connected to elect a new leader";
-        return Err(Problem::new(Exit::Refused, what).hint("try again when they have reconnected"));
+        return Err(Problem::new(Exit::Rejected, what).hint("try again when they have reconnected"));
     }
     Ok(())
 }

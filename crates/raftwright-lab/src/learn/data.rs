@@ -135,7 +135,7 @@ fn message_array(flight: &Flight, content: usize) -> Value {
         MessageKind::Heartbeat => "beat",
         MessageKind::Entries => "entry",
         MessageKind::Ack => "ack",
-        MessageKind::Refusal => "no",
+        MessageKind::Rejection => "no",
         MessageKind::Snapshot => "snapshot",
         MessageKind::Read => "read",
     };

@@ -15,7 +15,7 @@ use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, post};
 use raftwright_cli::api::{json_response, not_attempted_response};
 use raftwright_service::http::{
-    HttpListeners, check_host, cross_site_refusal, inline_module, page_file,
+    HttpListeners, check_host, cross_site_rejection, inline_module, page_file,
 };
 use serde_json::Value;
 use tokio::runtime::Builder;
@@ -113,7 +113,7 @@ async fn post_run(headers: HeaderMap, request: Bytes) -> Response {
     if let Err(status) = check_host(Some("localhost"), &headers) {
         return not_attempted_response(StatusCode::FORBIDDEN, status.reason().unwrap_or_default());
     }
-    if let Some((status, what)) = cross_site_refusal(&headers) {
+    if let Some((status, what)) = cross_site_rejection(&headers) {
         return not_attempted_response(status, &what);
     }
     match spawn_blocking(move || data::run(&request)).await {

@@ -75,7 +75,7 @@ impl ShrunkFailure {
     }
 
     pub(super) fn problem(&self) -> Problem {
-        Problem::failed_check(Exit::Refused, &*self.what)
+        Problem::failed_check(Exit::Rejected, &*self.what)
             .hint(format!("raft sim {}", self.shrunk.plan))
     }
 }

@@ -70,7 +70,7 @@ impl DataDir {
 
 /// Returns an error if a repair of member `id` was interrupted while it moved files aside. The
 /// remaining files could otherwise be mistaken for a complete but shorter log.
-pub(crate) fn refuse_interrupted_repair(disk: &dyn Disk, id: NodeId) -> Result<(), OpenError> {
+pub(crate) fn reject_interrupted_repair(disk: &dyn Disk, id: NodeId) -> Result<(), OpenError> {
     let copies = corrupt_copies(disk).map_err(io_error(disk, ".", "list"))?;
     let copy = copy_name(id);
     if copies.contains(&copy) {

@@ -130,7 +130,7 @@ fn has_member_files(dir: &Path) -> bool {
 ///
 /// # Errors
 /// Only [`OpenError::UnknownFormat`]. Other problems are reported when the directory is opened.
-pub fn refuse_unknown_format(dir: &Path) -> Result<(), OpenError> {
+pub fn reject_unknown_format(dir: &Path) -> Result<(), OpenError> {
     // Check `member.new` too, because an interrupted import would resume with the files there.
     for place in NODE_PLACES.into_iter().chain([NEW_MEMBER_DIR]) {
         if let Ok(disk) = RealDisk::open_read_only(dir.join(place).components().as_path())
@@ -148,7 +148,7 @@ pub fn refuse_unknown_format(dir: &Path) -> Result<(), OpenError> {
 /// # Errors
 /// If the directory has an unknown format, or if the replacement cannot be examined or renamed.
 pub fn settle(dir: &Path) -> Result<(), OpenError> {
-    refuse_unknown_format(dir)?;
+    reject_unknown_format(dir)?;
     // Leftovers only take space, so they must not prevent a startup, for example if root owns them.
     let _discarded = discard_abandoned_files(dir);
     let failed = |source| OpenError::Io {

@@ -116,9 +116,9 @@ impl DataDir {
     ) -> Result<Self, OpenError> {
         if has_node(&*disk)? {
             // Check before locking, because taking the lock writes to the directory.
-            refuse_other_state_machine(&*disk, &read_node(&*disk)?, &new)?;
+            reject_other_state_machine(&*disk, &read_node(&*disk)?, &new)?;
         } else {
-            refuse_foreign_files(&*disk)?;
+            reject_foreign_files(&*disk)?;
         }
 
         disk.make_private();
@@ -127,8 +127,8 @@ impl DataDir {
         // Read `NODE` again, because another process may have changed it before we got the lock.
         let node = if has_node(&*disk)? {
             let node = read_node(&*disk)?;
-            refuse_other_state_machine(&*disk, &node, &new)?;
-            refuse_older_node(&*disk, &node)?;
+            reject_other_state_machine(&*disk, &node, &new)?;
+            reject_older_node(&*disk, &node)?;
             // An earlier process may have renamed `NODE` into place and crashed before the rename
             // was durable.
             disk.sync_dir(".").map_err(io_error(&*disk, ".", "sync"))?;
@@ -250,7 +250,7 @@ impl DataDir {
             epoch: self.node.epoch,
             has_database: self.node.has_database,
         };
-        corrupt::refuse_interrupted_repair(&*self.disk, identity.id)?;
+        corrupt::reject_interrupted_repair(&*self.disk, identity.id)?;
         let diverged_at =
             self.diverged_at().map_err(io_error(&*self.disk, DIVERGED_NAME, "read"))?;
         let mut log = open_log(Arc::clone(&self.disk), owner, options, snapshots)?;
@@ -288,7 +288,7 @@ fn has_node(disk: &dyn Disk) -> Result<bool, OpenError> {
 
 /// Checks a data directory that has no `NODE` file. Returns an error if it contains anything other
 /// than the files that an interrupted first startup can leave behind.
-fn refuse_foreign_files(disk: &dyn Disk) -> Result<(), OpenError> {
+fn reject_foreign_files(disk: &dyn Disk) -> Result<(), OpenError> {
     let list = |dir| disk.list(dir);
     let ours = [
         LOCK_NAME,
@@ -329,11 +329,11 @@ fn refuse_foreign_files(disk: &dyn Disk) -> Result<(), OpenError> {
         }
         return Err(OpenError::ForeignFiles { dir: disk.path("."), found });
     }
-    refuse_used_log(disk, "the file is missing")
+    reject_used_log(disk, "the file is missing")
 }
 
 /// Returns an error if the caller names a state machine and `NODE` does not name the same one.
-fn refuse_other_state_machine(
+fn reject_other_state_machine(
     disk: &dyn Disk,
     node: &NodeFile,
     caller: &NewIdentity,
@@ -344,14 +344,14 @@ fn refuse_other_state_machine(
 
 /// Returns an error if `NODE` says that the directory is new although the log has been used. In
 /// that case, `NODE` was replaced by an outdated copy.
-fn refuse_older_node(disk: &dyn Disk, node: &NodeFile) -> Result<(), OpenError> {
+fn reject_older_node(disk: &dyn Disk, node: &NodeFile) -> Result<(), OpenError> {
     let NodeState::New { .. } = node.state else { return Ok(()) };
-    refuse_used_log(disk, "the file says \"state new\"")
+    reject_used_log(disk, "the file says \"state new\"")
 }
 
 /// Returns a corruption error for `NODE` if the log has been used. `finding` says what is wrong
 /// with `NODE` in that case.
-fn refuse_used_log(disk: &dyn Disk, finding: &str) -> Result<(), OpenError> {
+fn reject_used_log(disk: &dyn Disk, finding: &str) -> Result<(), OpenError> {
     let Some(segment) = any_segment_used(disk)? else { return Ok(()) };
     let what = format!("{finding}, although {} contains a log", segment.display());
     Err(corruption_error(disk, NODE_NAME, what))
@@ -407,10 +407,10 @@ fn read_node(disk: &dyn Disk) -> Result<NodeFile, OpenError> {
 pub(crate) fn read_node_file(disk: &dyn Disk) -> Result<Option<NodeFile>, OpenError> {
     if has_node(disk)? {
         let node = read_node(disk)?;
-        refuse_older_node(disk, &node)?;
+        reject_older_node(disk, &node)?;
         return Ok(Some(node));
     }
-    refuse_used_log(disk, "the file is missing")?;
+    reject_used_log(disk, "the file is missing")?;
     Ok(None)
 }
 

@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_with_a_line_feed_is_refused() {
+    fn an_address_with_a_line_feed_is_rejected() {
         let mut identity = identity();
         identity.address = ":1\nepoch 9".into();
         assert!(named(NodeState::Member(identity), 0).encode().is_err());

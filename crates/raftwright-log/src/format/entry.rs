@@ -56,7 +56,7 @@ impl Kind {
     /// Command with an idempotency key.
     pub const KEYED_COMMAND: Self = Self(13);
     /// Idempotency key of a command that the leader rejected, with the reason.
-    pub const REFUSED_COMMAND: Self = Self(14);
+    pub const REJECTED_COMMAND: Self = Self(14);
 }
 
 /// One entry of the log, with its payload.

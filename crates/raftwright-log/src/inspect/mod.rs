@@ -22,7 +22,7 @@ use std::sync::Arc;
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use thiserror::Error;
 
-use crate::dir::corrupt::refuse_interrupted_repair;
+use crate::dir::corrupt::reject_interrupted_repair;
 use crate::dir::node_file::{InitialMember, MemberIdentity, NodeFile, NodeState};
 use crate::dir::read_node_file;
 use crate::dir::shown::{SHOWN_NAME, Shown, ShownMark};
@@ -166,7 +166,7 @@ pub enum InspectError {
     },
     /// The directory is corrupt or unreadable, so a server would refuse to open it too.
     #[error(transparent)]
-    Refused(#[from] OpenError),
+    Rejected(#[from] OpenError),
 }
 
 /// Reads the identity, the whole log and the list of snapshots of a data directory. Writes nothing
@@ -220,7 +220,7 @@ fn inspect_once(
     // appear ahead of theirs.
     let (identity, removed_at, NodeFile { state_machine, has_database, epoch, .. }) =
         identify(&**disk)?;
-    refuse_interrupted_repair(&**disk, identity.id)?;
+    reject_interrupted_repair(&**disk, identity.id)?;
     let shown = ShownMark::read_shown_index(&**disk, identity.cluster)
         .map_err(io_error(&**disk, SHOWN_NAME, "read"))?;
 

@@ -61,9 +61,9 @@ impl FoundLog {
 
 /// Opens the data directory and the log on `disk`, and returns the recovered state.
 pub fn start(disk: &Recorder, segment_bytes: u64, seed: u64) -> Result<Outcome, String> {
-    let refused = |error: &dyn std::fmt::Display| format!("refused: {error}");
+    let rejected = |error: &dyn std::fmt::Display| format!("refused: {error}");
     let opened = DataDir::open_seeded(disk.shared(), holder(), Some(seed));
-    let mut dir = opened.map_err(|error| refused(&error))?;
+    let mut dir = opened.map_err(|error| rejected(&error))?;
     if let NodeState::New { .. } = dir.identity() {
         return Ok(Outcome {
             identity: dir.identity().clone(),
@@ -74,9 +74,9 @@ pub fn start(disk: &Recorder, segment_bytes: u64, seed: u64) -> Result<Outcome, 
     }
     // Inspect the disk before the startup changes it. The inspection and the startup must report
     // the same state.
-    let inspection = inspect(&disk.shared(), &mut |_| {}).map_err(|error| refused(&error))?;
+    let inspection = inspect(&disk.shared(), &mut |_| {}).map_err(|error| rejected(&error))?;
     if let Some(corruption) = inspection.corruptions.first() {
-        return Err(refused(corruption));
+        return Err(rejected(corruption));
     }
     let looked = FoundLog::new(&dir, &inspection.log, inspected_entries(&inspection)?)?;
     if inspection.cut.is_some() != inspection.log.is_tail_cut {
@@ -86,7 +86,7 @@ pub fn start(disk: &Recorder, segment_bytes: u64, seed: u64) -> Result<Outcome, 
         let (identity, ambiguous) = (dir.identity().clone(), inspection.log.is_tail_cut);
         return Ok(Outcome { identity, log: Some(looked), shown: shown(&dir)?, ambiguous });
     }
-    let log = dir.open_log(options(segment_bytes, seed)).map_err(|error| refused(&error))?;
+    let log = dir.open_log(options(segment_bytes, seed)).map_err(|error| rejected(&error))?;
     let outcome = Outcome::of_log(&dir, &log)?;
     let found = outcome.log.as_ref();
     let same = found.is_some_and(|log| log.same_log(&looked) && log.commit == looked.commit);

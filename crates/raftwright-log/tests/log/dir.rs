@@ -140,7 +140,7 @@ fn control_characters_in_file_names_are_escaped() {
 }
 
 #[test]
-fn a_directory_with_unknown_files_is_refused() {
+fn a_directory_with_unknown_files_is_rejected() {
     for name in ["conf", "log/00001.log", "wal/notes.txt", "snap/1-1", "wal"] {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join(name);
@@ -237,7 +237,7 @@ fn an_empty_directory_becomes_private() {
 }
 
 #[test]
-fn a_corrupt_or_newer_node_file_is_refused() {
+fn a_corrupt_or_newer_node_file_is_rejected() {
     let disk = MemDisk::default();
     drop(open(&disk, 1).unwrap());
     let good = disk.read("NODE");

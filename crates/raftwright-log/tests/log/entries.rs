@@ -42,7 +42,7 @@ fn every_cut_is_noticed() {
 }
 
 #[test]
-fn gaps_and_falling_terms_are_refused() {
+fn gaps_and_falling_terms_are_rejected() {
     let mut gap = BytesMut::new();
     gap.extend(encode_entry(Index(1), Term(1), Kind::NOOP, &[]));
     gap.extend(encode_entry(Index(3), Term(1), Kind::NOOP, &[]));

@@ -89,8 +89,8 @@ fn directories_without_a_log_are_reported() {
     drop(open(&disk, 1).unwrap());
     assert!(look(disk.shared()).is_ok());
     disk.take_away("NODE");
-    let refused = look(disk.shared());
-    assert!(matches!(refused, Err(InspectError::Refused(OpenError::Corrupt { .. }))));
+    let rejected = look(disk.shared());
+    assert!(matches!(rejected, Err(InspectError::Rejected(OpenError::Corrupt { .. }))));
 }
 
 /// An inspection and a startup must give the same result, whatever is corrupt.
@@ -130,12 +130,12 @@ fn an_inspection_agrees_with_a_start() {
                 let count = all_entries(&looked).iter().filter(|(_, void, _)| !void).count();
                 assert_eq!(count as u64, recovered.last_index.0, "seed {seed}");
             }
-            (Ok(looked), Err(refused)) => {
+            (Ok(looked), Err(rejected)) => {
                 let first = looked.corruptions.first().map(ToString::to_string);
-                assert_eq!(first, Some(refused.to_string()), "seed {seed}");
+                assert_eq!(first, Some(rejected.to_string()), "seed {seed}");
             }
-            (Err(InspectError::Refused(looked)), Err(refused)) => {
-                assert_eq!(looked.to_string(), refused.to_string(), "seed {seed}");
+            (Err(InspectError::Rejected(looked)), Err(rejected)) => {
+                assert_eq!(looked.to_string(), rejected.to_string(), "seed {seed}");
             }
             (looked, opened) => panic!("seed {seed}: {looked:?}, {:?}", opened.map(|_| ())),
         }

@@ -299,7 +299,7 @@ fn a_torn_last_commit_is_cut() {
 }
 
 #[test]
-fn blocks_in_wrong_places_are_ignored_or_refused() {
+fn blocks_in_wrong_places_are_ignored_or_rejected() {
     let fixture = Fixture::new();
     let name = fixture.newest();
     let end = fixture.last_commit()[2].offset + fixture.last_commit()[2].length;
@@ -379,7 +379,7 @@ fn a_missing_segment_of_the_last_start_is_detected() {
 }
 
 #[test]
-fn a_copied_or_foreign_segment_is_refused() {
+fn a_copied_or_foreign_segment_is_rejected() {
     let fixture = Fixture::new();
     let disk = fixture.disk.fork();
     disk.put("wal/07.seg", disk.read(&fixture.segments[0]));

@@ -222,7 +222,7 @@ fn the_error_names_a_newer_format_or_another_cluster() {
 fn a_full_disk_leaves_no_temporary_file() {
     let (disk, _dir, snapshots) = new();
     let state = state(5100, &[]);
-    let mut refused = 0;
+    let mut rejected = 0;
     for free in (0..7000).step_by(50) {
         let id = LogId::new(free + 1, 1);
         disk.set_free(Some(free));
@@ -231,13 +231,13 @@ fn a_full_disk_leaves_no_temporary_file() {
                 disk.set_free(None);
                 check(&snapshots, id, &state);
             }
-            Err(SnapshotError::NoSpace { .. }) => refused += 1,
+            Err(SnapshotError::NoSpace { .. }) => rejected += 1,
             Err(error) => panic!("{error}"),
         }
         disk.set_free(None);
         assert!(!files(&disk).iter().any(|name| name.ends_with(".tmp")), "{:?}", files(&disk));
     }
-    assert!((10..140).contains(&refused), "{refused} of 140 attempts found the disk full");
+    assert!((10..140).contains(&rejected), "{rejected} of 140 attempts found the disk full");
 }
 
 /// Sends chunks of random size until the receiver has the whole snapshot, or until `pieces` chunks
@@ -311,7 +311,7 @@ fn a_snapshot_arrives_over_broken_connections_and_restarts() {
 }
 
 #[test]
-fn a_snapshot_corrupted_during_the_transfer_is_refused() {
+fn a_snapshot_corrupted_during_the_transfer_is_rejected() {
     let (_, _from_dir, source) = new();
     let state = state(300, &[200]);
     let id = LogId::new(5, 2);

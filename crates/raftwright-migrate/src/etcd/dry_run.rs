@@ -19,7 +19,7 @@ use rustix::io::Errno;
 
 use super::meeting::Answer;
 use super::offer::{hash_database, is_in_use, read_unlocked};
-use super::{Import, ImportError, has_etcd_data, learner_warnings, refuse_live_cluster};
+use super::{Import, ImportError, has_etcd_data, learner_warnings, reject_live_cluster};
 use crate::import::{Offer, Plan};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -125,7 +125,7 @@ impl Import<'_> {
         }
         if self.force_new_cluster {
             preview.warnings.push("--force-new-cluster would drop all other members".into());
-            return refuse_live_cluster(own, &answers);
+            return reject_live_cluster(own, &answers);
         }
         if !own.voters().any(|(id, _)| id == own.member) {
             return Err(ImportError::NotVoter);

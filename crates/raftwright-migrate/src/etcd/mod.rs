@@ -148,7 +148,7 @@ impl Import<'_> {
     ///
     /// # Errors
     /// Returns [`ImportError::Locked`] if etcd or another import is using the directory.
-    pub fn refuse_running_etcd(&self) -> Result<(), ImportError> {
+    pub fn reject_running_etcd(&self) -> Result<(), ImportError> {
         if has_etcd_data(self.dir) {
             offer::lock_database(&self.files().database())?;
         }
@@ -206,7 +206,7 @@ impl Import<'_> {
         if let Some(etcd_files) = self.files().unfinished_join().map_err(self.failed())? {
             return Err(ImportError::UnfinishedJoin(etcd_files));
         }
-        Ok(layout::refuse_unknown_format(self.dir).map_err(Failure::from)?)
+        Ok(layout::reject_unknown_format(self.dir).map_err(Failure::from)?)
     }
 
     /// Rejects imports that the operator cannot have intended.
@@ -294,7 +294,7 @@ impl Import<'_> {
     /// the operator has declared the other members lost.
     fn import_alone(&self, mut own: Importer) -> Result<(), ImportError> {
         let peers = self.start_discovery(&own)?;
-        refuse_live_cluster(&own.status.offer, &peers.ask_all())?;
+        reject_live_cluster(&own.status.offer, &peers.ask_all())?;
         // If the files have already been moved together with the other members, the recovery later
         // in the startup creates the single-member cluster.
         if !matches!(own.status.stage, Stage::Moved(_)) {
@@ -548,7 +548,7 @@ fn learner_warnings(offer: &Offer) -> impl Iterator<Item = String> {
 
 /// Fails if a forced cluster could cause split brain or lose writes without need. That is the case if
 /// a majority of etcd's voters appear to be running, or still have their files and could run etcd again.
-fn refuse_live_cluster(own: &Offer, answers: &BTreeMap<String, Answer>) -> Result<(), ImportError> {
+fn reject_live_cluster(own: &Offer, answers: &BTreeMap<String, Answer>) -> Result<(), ImportError> {
     let (mut voters, mut running, mut importing) = (0, 0, 0);
     for (_, voter) in own.voters() {
         let found = || voter.addresses.iter().filter_map(|address| answers.get(address));
@@ -586,8 +586,8 @@ mod tests {
         let leader = Some((raftwright::NodeId(1), "a:1".into()));
         let status = fill!(NodeStatus { leader });
         let answers = [("a:1".to_owned(), Answer::Node(Box::new(status)))].into();
-        assert!(refuse_live_cluster(&own, &answers).is_err());
-        assert!(refuse_live_cluster(&own, &BTreeMap::new()).is_ok());
+        assert!(reject_live_cluster(&own, &answers).is_err());
+        assert!(reject_live_cluster(&own, &BTreeMap::new()).is_ok());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use super::link::backoff;
 use super::{
     ClientCore, ClientError, ClientNotice, LEFT_SESSIONS_MAX, Op, OpId, Output, Session, Success,
 };
-use crate::request::{Answer, Outcome, Reason, Refusal, Reply, Request};
+use crate::request::{Answer, Outcome, Reason, Rejection, Reply, Request};
 use crate::session::{RequestName, RequestToken};
 
 impl ClientCore {
@@ -34,8 +34,8 @@ impl ClientCore {
                     out.push(Output::Send { request, body, op: None });
                 }
             }
-            Answer::Refused(refusal) if self.is_worth_retrying(&refusal.reason) => {
-                let from = self.wait_for(now, attempts, refusal.reason, out);
+            Answer::Rejected(rejection) if self.is_worth_retrying(&rejection.reason) => {
+                let from = self.wait_for(now, attempts, rejection.reason, out);
                 self.session = Session::Wanted { from, attempts: attempts + 1 };
             }
             other => {
@@ -43,7 +43,7 @@ impl ClientCore {
                 // sent, because there was no session.
                 self.session = Session::None;
                 let error = match other {
-                    Answer::Refused(refusal) => ClientError::refused(refusal.reason),
+                    Answer::Rejected(rejection) => ClientError::rejected(rejection.reason),
                     _ => ClientError::unexpected_answer(Outcome::NotApplied),
                 };
                 for id in std::mem::take(&mut self.fresh) {
@@ -57,14 +57,14 @@ impl ClientCore {
     /// retry.
     pub(super) fn answered(&mut self, now: Time, id: OpId, reply: Reply, out: &mut Vec<Output>) {
         let worth_waiting = match &reply.answer {
-            Answer::Refused(refusal) => self.is_worth_retrying(&refusal.reason),
+            Answer::Rejected(rejection) => self.is_worth_retrying(&rejection.reason),
             _ => false,
         };
         let Some(op) = self.ops.get_mut(&id) else { return };
         op.request = None;
 
         // Record the rejected attempt.
-        if let Answer::Refused(Refusal { outcome, reason }) = &reply.answer {
+        if let Answer::Rejected(Rejection { outcome, reason }) = &reply.answer {
             op.attempts += 1;
             op.last_reason = Some(reason.clone());
             op.unknown |= *outcome == Outcome::Unknown && !op.is_read();
@@ -77,13 +77,13 @@ impl ClientCore {
 
         // Determine the result, or return early if the operation will be retried.
         let result = match reply.answer {
-            Answer::Refused(Refusal { outcome, reason }) => match reason {
+            Answer::Rejected(Rejection { outcome, reason }) => match reason {
                 _ if outcome == Outcome::Applied => {
-                    Err(ClientError { outcome, ..ClientError::refused(reason) })
+                    Err(ClientError { outcome, ..ClientError::rejected(reason) })
                 }
                 // The client withdrew the write, and the withdrawal is recorded in the log. This
                 // proves that none of the attempts was applied.
-                Reason::Withdrawn { .. } => Err(ClientError::refused(reason)),
+                Reason::Withdrawn { .. } => Err(ClientError::rejected(reason)),
                 Reason::SessionExpired { .. } if op.op == Op::EndSession => {
                     Ok(Answer::SessionEnded)
                 }
@@ -105,9 +105,9 @@ impl ClientCore {
                 }
                 // This attempt or an earlier one may have been applied, so the outcome is unknown.
                 _ if op.unknown => {
-                    Err(ClientError { outcome: Outcome::Unknown, ..ClientError::refused(reason) })
+                    Err(ClientError { outcome: Outcome::Unknown, ..ClientError::rejected(reason) })
                 }
-                _ => Err(ClientError::refused(reason)),
+                _ => Err(ClientError::rejected(reason)),
             },
             answer if op.is_answered_by(&answer) => Ok(answer),
             _ if op.is_read() => Err(ClientError::unexpected_answer(Outcome::NotApplied)),

@@ -21,7 +21,7 @@ pub(super) enum EndpointResult {
     /// The server did not respond to a read in time.
     Silent,
     /// The server rejected the request with a retryable error, or rejected the connection.
-    Refused(Reason),
+    Rejected(Reason),
 }
 
 impl EndpointResults {
@@ -32,7 +32,7 @@ impl EndpointResults {
     /// Returns `true` if every server has denied this client access.
     pub(super) fn are_all_denied(&self) -> bool {
         self.0.iter().all(
-            |(_, result)| matches!(result, EndpointResult::Refused(reason) if is_denial(reason)),
+            |(_, result)| matches!(result, EndpointResult::Rejected(reason) if is_denial(reason)),
         )
     }
 
@@ -52,16 +52,16 @@ impl EndpointResults {
 
     /// Returns the most informative rejection and a message that describes it, or `None` if no
     /// server rejected a request.
-    pub(super) fn refusal(&self) -> Option<(Reason, String)> {
-        let refusals = self.0.iter().filter_map(|(name, contact)| match contact {
-            EndpointResult::Refused(reason) => Some((name, reason)),
+    pub(super) fn rejection(&self) -> Option<(Reason, String)> {
+        let rejections = self.0.iter().filter_map(|(name, contact)| match contact {
+            EndpointResult::Rejected(reason) => Some((name, reason)),
             _ => None,
         });
         // Iterate in reverse so that the first endpoint wins a tie, because `max_by_key` returns
         // the last of several equal elements.
-        let (name, reason) = refusals.rev().max_by_key(|(_, reason)| refusal_rank(reason))?;
+        let (name, reason) = rejections.rev().max_by_key(|(_, reason)| rejection_rank(reason))?;
         let text = match reason {
-            _ if refusal_rank(reason) == NO_LEADER => {
+            _ if rejection_rank(reason) == NO_LEADER => {
                 return Some((Reason::NoLeader, self.describe_missing_leader()));
             }
             _ if self.0.len() > 1 => format!("{name}: {reason}"),
@@ -79,7 +79,7 @@ impl EndpointResults {
             let why = match contact {
                 EndpointResult::Unreachable(error) => error,
                 EndpointResult::Silent => "no answer in time",
-                EndpointResult::Untried | EndpointResult::Refused(_) => continue,
+                EndpointResult::Untried | EndpointResult::Rejected(_) => continue,
             };
             match groups.iter_mut().find(|(other, _)| *other == why) {
                 Some((_, names)) => names.push(name),
@@ -101,7 +101,7 @@ impl EndpointResults {
             let found = self.0.iter().filter(|(_, contact)| wanted(contact));
             found.map(|(name, _)| name.as_str()).collect()
         };
-        let answering = named(|contact| matches!(contact, EndpointResult::Refused(_)));
+        let answering = named(|contact| matches!(contact, EndpointResult::Rejected(_)));
         let silent = named(|contact| {
             matches!(contact, EndpointResult::Unreachable(_) | EndpointResult::Silent)
         });
@@ -125,12 +125,12 @@ pub(super) const fn is_denial(reason: &Reason) -> bool {
     matches!(reason, Reason::Denied { .. } | Reason::OtherStateMachine { .. } | Reason::Invalid(_))
 }
 
-/// The [`refusal_rank`] of the reasons which indicate that there is no leader.
+/// The [`rejection_rank`] of the reasons which indicate that there is no leader.
 const NO_LEADER: u8 = 2;
 
 /// Ranks a rejection by how much it reveals about the cluster as a whole. A higher rank is more
 /// informative.
-const fn refusal_rank(reason: &Reason) -> u8 {
+const fn rejection_rank(reason: &Reason) -> u8 {
     match reason {
         // These reasons apply only to the contacted server.
         Reason::NotReady | Reason::Removed { .. } | Reason::ShuttingDown | Reason::FilesLost => 0,

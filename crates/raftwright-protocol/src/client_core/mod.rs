@@ -59,9 +59,9 @@
 //! # Driving the client
 //!
 //! The caller (the *driver*) owns the socket and executes each [`Output`]. It reports the result of
-//! an [`Output::Dial`] by calling [`ClientCore::connected`] or [`ClientCore::refused`], and reports
-//! a lost connection by calling [`ClientCore::disconnected`]. After an [`Output::Close`], it must
-//! not report anything more about that connection.
+//! an [`Output::Dial`] by calling [`ClientCore::connected`] or [`ClientCore::rejected`], and
+//! reports a lost connection by calling [`ClientCore::disconnected`]. After an [`Output::Close`],
+//! it must not report anything more about that connection.
 
 mod answers;
 mod contacts;
@@ -280,7 +280,7 @@ impl ClientCore {
         };
         if size > limit {
             let reason = Reason::TooLarge { limit: limit as u64, size: size as u64 };
-            out.push(Output::Done(id, Err(ClientError::refused(reason))));
+            out.push(Output::Done(id, Err(ClientError::rejected(reason))));
             return;
         }
         if matches!(op, Op::EndSession) && !matches!(self.session, Session::Open(_)) {
@@ -344,7 +344,7 @@ impl ClientCore {
 
     /// Handles a failed connection attempt: the server is unreachable, or it rejected the client's
     /// hello.
-    pub fn refused(&mut self, now: Time, error: NoAnswer, out: &mut Vec<Output>) {
+    pub fn connect_failed(&mut self, now: Time, error: NoAnswer, out: &mut Vec<Output>) {
         let (absence, error) = (Some(error.absence), error.what);
         self.record(EndpointResult::Unreachable(error.clone()));
         if self.fails_fast {
@@ -373,7 +373,7 @@ impl ClientCore {
     /// If every server denies access, all operations fail immediately, because retrying would not
     /// help.
     pub fn denied(&mut self, now: Time, reason: &Reason, out: &mut Vec<Output>) {
-        self.record(EndpointResult::Refused(reason.clone()));
+        self.record(EndpointResult::Rejected(reason.clone()));
         if self.contacts.are_all_denied() {
             for id in self.ops.keys().copied().collect::<Vec<_>>() {
                 self.time_out_operation(id, out);
@@ -454,8 +454,8 @@ impl ClientCore {
         self.link.heard(now);
         self.link.answered();
         match &reply.answer {
-            Answer::Refused(refusal) if self.is_worth_retrying(&refusal.reason) => {
-                self.record(EndpointResult::Refused(refusal.reason.clone()));
+            Answer::Rejected(rejection) if self.is_worth_retrying(&rejection.reason) => {
+                self.record(EndpointResult::Rejected(rejection.reason.clone()));
             }
             _ => self.contacts.clear_failures(),
         }
@@ -483,7 +483,11 @@ impl ClientCore {
             if self.link.is_up() {
                 self.disconnected(now, out);
             } else {
-                self.refused(now, NoAnswer::silence("the connection attempt timed out"), out);
+                self.connect_failed(
+                    now,
+                    NoAnswer::silence("the connection attempt timed out"),
+                    out,
+                );
             }
         }
         self.send_pending_operations(now, out);

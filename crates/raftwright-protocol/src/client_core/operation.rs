@@ -175,13 +175,13 @@ impl PendingOperation {
             format!("within {timeout} ms")
         };
 
-        let mut refusal = contacts.refusal();
-        if refusal.is_none()
+        let mut rejection = contacts.rejection();
+        if rejection.is_none()
             && let Some(reason) = &self.last_reason
         {
-            refusal = Some((reason.clone(), reason.to_string()));
+            rejection = Some((reason.clone(), reason.to_string()));
         }
-        let (reason, what) = match (refusal, contacts.describe_failures()) {
+        let (reason, what) = match (rejection, contacts.describe_failures()) {
             (Some((reason, why)), _) if reason == Reason::NoLeader || is_denial(&reason) => {
                 (Some(reason), why)
             }

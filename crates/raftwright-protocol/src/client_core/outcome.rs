@@ -89,7 +89,7 @@ impl ClientError {
 
     /// Creates the error for an operation that was rejected and not applied.
     #[must_use]
-    pub fn refused(reason: Reason) -> Self {
+    pub fn rejected(reason: Reason) -> Self {
         let what = reason.to_string();
         Self::new(Outcome::NotApplied, Some(reason), what)
     }

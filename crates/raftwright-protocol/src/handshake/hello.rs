@@ -7,8 +7,8 @@
 //! number of its current startup).
 //!
 //! The *dialer* opens the connection and sends a [`Hello`]. The *acceptor* validates it with
-//! [`check_hello`], and replies with a [`Welcome`] or a [`HelloRefused`]. The dialer then validates
-//! the welcome with [`check_welcome`].
+//! [`check_hello`], and replies with a [`Welcome`] or a [`HelloRejected`]. The dialer then
+//! validates the welcome with [`check_welcome`].
 //!
 //! # Example
 //!
@@ -45,7 +45,7 @@ use crate::credential::Credential;
 use crate::format::{FORMAT_NEWEST, FORMAT_OLDEST};
 use crate::status::MembershipState;
 
-pub use crate::refused::{HelloReason, HelloRefused};
+pub use crate::rejected::{HelloReason, HelloRejected};
 
 /// The server state that [`check_hello`] and [`check_welcome`] need to validate a new connection.
 #[derive(Clone, Copy, Debug)]
@@ -185,7 +185,7 @@ pub fn check_hello(
     known: &HandshakeState<'_>,
     credential: Credential,
     hello: &Hello,
-) -> Result<Welcome, Box<HelloRefused>> {
+) -> Result<Welcome, Box<HelloRejected>> {
     match check_dialler(known, credential, hello) {
         Ok(protocol) => Ok(Welcome {
             protocol,
@@ -193,7 +193,7 @@ pub fn check_hello(
             membership_state: known.membership_state,
             has_start: hello.to.start.and_then(|start| contains_start(known.starts, start)),
         }),
-        Err(reason) => Err(create_refusal(known, reason, &hello.from)),
+        Err(reason) => Err(create_rejection(known, reason, &hello.from)),
     }
 }
 
@@ -202,7 +202,7 @@ pub fn check_welcome(
     known: &HandshakeState<'_>,
     hello: &Hello,
     welcome: &Welcome,
-) -> Result<(), Box<HelloRefused>> {
+) -> Result<(), Box<HelloRejected>> {
     let ours = hello.protocol;
     let answered = Protocols { min: welcome.protocol, max: welcome.protocol };
     let verdict = if ours.newest_common(answered).is_none() {
@@ -214,16 +214,16 @@ pub fn check_welcome(
     } else {
         Ok(())
     };
-    verdict.map_err(|reason| create_refusal(known, reason, &welcome.from))
+    verdict.map_err(|reason| create_rejection(known, reason, &welcome.from))
 }
 
 /// Creates the message with which this server rejects the remote end `of`.
-fn create_refusal(
+fn create_rejection(
     known: &HandshakeState<'_>,
     reason: HelloReason,
     of: &PeerIdentity,
-) -> Box<HelloRefused> {
-    Box::new(HelloRefused { reason, refuser: known.own.clone(), refused: of.clone() })
+) -> Box<HelloRejected> {
+    Box::new(HelloRejected { reason, rejecter: known.own.clone(), rejected: of.clone() })
 }
 
 /// Checks that the sender of a hello may connect. Returns the protocol version of the connection.

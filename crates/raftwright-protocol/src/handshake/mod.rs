@@ -4,4 +4,4 @@
 pub mod bootstrap;
 pub mod credential;
 pub mod hello;
-pub mod refused;
+pub mod rejected;

@@ -36,7 +36,8 @@ pub struct BackupStatus {
     /// Why this server could not write the backup as the leader. Empty if there is no known reason.
     pub takeover_error: String,
     /// Why the leader does not adopt the members' settings. Empty on other servers.
-    pub refusal: String,
+    #[serde(rename = "refusal")]
+    pub rejection: String,
     /// How far the backup lags behind, in milliseconds. A restore would contain all changes that
     /// are older than this.
     ///
@@ -93,9 +94,9 @@ impl BackupStatus {
     /// Adds the fields that the uploader has reported in `upload`.
     pub(super) fn with_upload(self, upload: Self) -> Self {
         let Self {
-            config, id, verified, age_ms, local, is_leader, takeover_error, refusal, ..
+            config, id, verified, age_ms, local, is_leader, takeover_error, rejection, ..
         } = self;
-        Self { config, id, verified, age_ms, local, is_leader, takeover_error, refusal, ..upload }
+        Self { config, id, verified, age_ms, local, is_leader, takeover_error, rejection, ..upload }
     }
 
     /// Returns why the leader is not writing the backup, if this server is that leader.
@@ -124,13 +125,13 @@ impl BackupStatus {
         let unless_empty = |kind, summary, details: &str| {
             (!details.is_empty()).then(|| MemberProblem::new(kind, summary, details))
         };
-        let refused =
+        let rejected =
             if self.config.is_some() { "backup change refused" } else { "backup not started" };
         let takeover_error = if self.is_leader { "" } else { &self.takeover_error };
         let problems = [
             self.upload_problem(),
             self.verification_problem(),
-            unless_empty(ProblemKind::BackupRefused, refused, &self.refusal),
+            unless_empty(ProblemKind::BackupRejected, rejected, &self.rejection),
             unless_empty(ProblemKind::BackupRepair, "backup under repair", &self.repairing),
             unless_empty(ProblemKind::BackupWarning, "backup needs attention", &self.warning),
             unless_empty(ProblemKind::BackupTakeover, "cannot take over backup", takeover_error),

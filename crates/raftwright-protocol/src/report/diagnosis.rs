@@ -10,16 +10,18 @@
 use raftwright_core::{Index, LogId, NodeId, SameKind, Term};
 use serde::{Deserialize, Serialize};
 
-use crate::request::Refusal;
+use crate::request::Rejection;
 
-pub use raftwright_core::{AppendResult, ReadRefused, RefusedRequest, RequestVote, VoteRefusal};
+pub use raftwright_core::{
+    AppendResult, ReadRejected, RejectedRequest, RequestVote, VoteRejection,
+};
 
 /// A group of similar requests that a server recently rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct PastRefusal {
+pub struct PastRejection {
     /// The most recent rejection in the group.
-    pub what: RefusedItem,
+    pub what: RejectedItem,
     /// Number of rejections in the group.
     pub count: u64,
     /// Milliseconds since the first rejection.
@@ -27,13 +29,13 @@ pub struct PastRefusal {
     /// Milliseconds since the most recent rejection.
     pub last_ms: u64,
     /// The server's state at the time of the most recent rejection.
-    pub knew: StateAtRefusal,
+    pub knew: StateAtRejection,
 }
 
-impl PastRefusal {
+impl PastRejection {
     /// Creates a record of a single rejection that has just happened.
     #[must_use]
-    pub const fn of(what: RefusedItem, knew: StateAtRefusal) -> Self {
+    pub const fn of(what: RejectedItem, knew: StateAtRejection) -> Self {
         Self { what, count: 1, first_ms: 0, last_ms: 0, knew }
     }
 }
@@ -41,7 +43,7 @@ impl PastRefusal {
 /// A server's term, last log entry and leader at the time when it rejected a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct StateAtRefusal {
+pub struct StateAtRejection {
     /// The server's term.
     pub term: Term,
     /// The last entry in the server's log.
@@ -54,13 +56,13 @@ pub struct StateAtRefusal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum RefusedItem {
+pub enum RejectedItem {
     /// A Raft request from a peer.
     Peer {
         /// ID of the peer.
         from: NodeId,
         /// The request, and the reason why it was rejected.
-        request: RefusedRequest,
+        request: RejectedRequest,
     },
     /// Entries from a leader, rejected because the log had too little free space.
     Entries {
@@ -83,7 +85,8 @@ pub enum RefusedItem {
         /// The category of the request.
         asked: Asked,
         /// The rejection that the client received.
-        refusal: Refusal,
+        #[serde(rename = "refusal")]
+        rejection: Rejection,
     },
 }
 
@@ -139,7 +142,7 @@ pub struct ChangeView {
     pub stuck_ms: Option<u64>,
 }
 
-impl SameKind for RefusedItem {
+impl SameKind for RejectedItem {
     fn is_same_kind(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Peer { from, request }, Self::Peer { from: other, request: other_request }) => {
@@ -148,9 +151,9 @@ impl SameKind for RefusedItem {
             (Self::Entries { from, .. }, Self::Entries { from: other, .. })
             | (Self::Hello { from, .. }, Self::Hello { from: other, .. }) => from == other,
             (
-                Self::Client { asked, refusal },
-                Self::Client { asked: other, refusal: other_refusal },
-            ) => asked == other && refusal.reason.is_same_kind(&other_refusal.reason),
+                Self::Client { asked, rejection },
+                Self::Client { asked: other, rejection: other_rejection },
+            ) => asked == other && rejection.reason.is_same_kind(&other_rejection.reason),
             _ => false,
         }
     }

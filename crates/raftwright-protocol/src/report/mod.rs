@@ -20,7 +20,7 @@ use raftwright_core::{Index, NodeId, Term};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use self::diagnosis::{ChangeView, PastRefusal, PeerView};
+use self::diagnosis::{ChangeView, PastRejection, PeerView};
 use self::status::NodeStatus;
 
 /// Maximum length of [`TailEntry::text`], in bytes.
@@ -64,7 +64,8 @@ pub struct ServerReport {
     pub tail: Vec<TailEntry>,
     /// Diagnosis: recent rejections, oldest first. Similar rejections are grouped.
     #[serde(deserialize_with = "json::known_items")]
-    pub refused: Vec<PastRefusal>,
+    #[serde(rename = "refused")]
+    pub rejected: Vec<PastRejection>,
     /// Diagnosis: the replication progress of the other members. Empty unless this server is the
     /// leader.
     pub peers: Vec<PeerView>,

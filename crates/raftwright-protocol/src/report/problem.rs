@@ -106,7 +106,9 @@ pub enum ProblemKind {
     /// The member could not write the backup if it became the leader.
     BackupTakeover,
     /// The members' backup settings cannot become the cluster's configuration.
-    BackupRefused,
+    #[serde(rename = "backup_refused")]
+    #[display("backup_refused")]
+    BackupRejected,
     /// The backup has no point that is known to be restorable, or that point is too old.
     BackupUnverified,
     /// The leader is replacing objects of the backup that are missing or corrupt.

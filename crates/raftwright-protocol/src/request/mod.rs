@@ -1,7 +1,7 @@
 //! The requests that clients send to a server, and the server's responses.
 //!
 //! A server responds to each [`Request`] with an [`Answer`]. If the request fails, the answer is a
-//! [`Refusal`], which has two parts. The [`Reason`] says why the request failed, and the
+//! [`Rejection`], which has two parts. The [`Reason`] says why the request failed, and the
 //! [`Outcome`] says whether it may have been applied anyway.
 
 mod change;
@@ -368,7 +368,7 @@ pub enum Answer {
     },
     /// Response to any request that failed.
     #[from]
-    Refused(Refusal),
+    Rejected(Rejection),
 }
 
 /// The state machine's response to a query.
@@ -421,7 +421,7 @@ pub enum Outcome {
 /// applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{outcome}: {reason}")]
-pub struct Refusal {
+pub struct Rejection {
     /// Whether the request may have been applied.
     pub outcome: Outcome,
     /// Why the request was rejected.
@@ -708,9 +708,9 @@ impl Answer {
             {
                 let (limit, size) = (RESPONSE_BYTES_MAX as u64, response.len() as u64);
                 let reason = Reason::TooLarge { limit, size };
-                *self = Refusal { outcome: Outcome::Applied, reason }.into();
+                *self = Rejection { outcome: Outcome::Applied, reason }.into();
             }
-            Self::Refused(Refusal { reason, .. }) => {
+            Self::Rejected(Rejection { reason, .. }) => {
                 if let Reason::Full { what } | Reason::Busy { what } | Reason::Invalid(what) =
                     reason
                 {
@@ -723,7 +723,7 @@ impl Answer {
     }
 }
 
-impl Refusal {
+impl Rejection {
     /// Creates the rejection of a request that was not applied and never will be.
     #[must_use]
     pub const fn not_applied(reason: Reason) -> Self {

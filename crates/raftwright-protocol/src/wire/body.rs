@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::frame::{EncodedFrame, Kind, REPORT_BYTES_MAX, RawFrame};
 use super::pb::{self};
-use super::{Frame, WireError, backup, client, message, peer, refused, snapshot};
+use super::{Frame, WireError, backup, client, message, peer, rejected, snapshot};
 use crate::address::Address;
 
 /// Maximum length of an address in bytes.
@@ -167,7 +167,7 @@ impl RawFrame {
         Ok(match kind {
             Kind::Hello => Frame::Hello(peer::decode_hello(fields, body)?),
             Kind::Welcome => Frame::Welcome(peer::decode_welcome(fields, body)?),
-            Kind::Refused => Frame::Refused(refused::decode_refused(fields, body)?.into()),
+            Kind::Rejected => Frame::Rejected(rejected::decode_rejected(fields, body)?.into()),
             Kind::Bootstrap => Frame::Bootstrap(peer::decode_report(fields, body)?),
             Kind::Admit => Frame::Admit(peer::decode_admit(fields, body)?),
             Kind::Message => Frame::Message(message::decode(fields, body, trailer)?),
@@ -214,7 +214,7 @@ impl Frame {
         match self {
             Self::Hello(_) => Kind::Hello,
             Self::Welcome(_) => Kind::Welcome,
-            Self::Refused(_) => Kind::Refused,
+            Self::Rejected(_) => Kind::Rejected,
             Self::Bootstrap(_) => Kind::Bootstrap,
             Self::Admit(_) => Kind::Admit,
             Self::Message(_) => Kind::Message,
@@ -240,7 +240,7 @@ impl Frame {
         match self {
             Self::Hello(hello) => seal(kind, &pb::Hello::from(hello)),
             Self::Welcome(welcome) => seal(kind, &pb::Welcome::from(welcome)),
-            Self::Refused(refused) => seal(kind, &pb::Refused::from(refused.as_ref())),
+            Self::Rejected(rejected) => seal(kind, &pb::Rejected::from(rejected.as_ref())),
             Self::Bootstrap(report) => seal(kind, &pb::Bootstrap::from(report)),
             Self::Admit(admit) => seal(kind, &pb::Admit::from(admit)),
             Self::Message(message) => message::reencode_message(message),

@@ -203,7 +203,7 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
         Answer::Hash(state) => AnswerVariant::Hash(encode_report(state, &mut trailer)),
         Answer::Fetched(data) => AnswerVariant::Fetched(attach(data.clone(), &mut trailer)),
         Answer::Resynced { at } => AnswerVariant::Resynced((*at).into()),
-        Answer::Refused(refusal) => AnswerVariant::Refused(refusal.into()),
+        Answer::Rejected(rejection) => AnswerVariant::Rejected(rejection.into()),
     };
     let forwarded_to = reply.forwarded_to.clone();
     EncodedFrame::seal_small(kind, &pb::Reply { id, forwarded_to, answer: Some(answer) }, trailer)
@@ -277,7 +277,7 @@ pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decod
         }
         AnswerVariant::LossAccepted(Empty {}) => Answer::LossAccepted,
         AnswerVariant::Resynced(at) => Answer::Resynced { at: fields.log_id(Some(at))? },
-        AnswerVariant::Refused(refusal) => Answer::Refused(refusal.validate(fields)?),
+        AnswerVariant::Rejected(rejection) => Answer::Rejected(rejection.validate(fields)?),
     };
     let id = body.id;
     let reply = Reply { answer, forwarded_to: body.forwarded_to };

@@ -48,7 +48,7 @@ pub enum Kind {
     /// The server accepts the connection.
     Welcome = 2,
     /// The server rejects the connection.
-    Refused = 3,
+    Rejected = 3,
     /// A report from an initial member during bootstrap.
     Bootstrap = 4,
     /// Assigns a new member its identity.

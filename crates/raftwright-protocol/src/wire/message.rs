@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raftwright_core::{
     AppendEntries, AppendEntriesResponse, AppendResult, Message, ReadIndex, ReadIndexResponse,
-    ReadRefused, RequestVote, VoteRefusal, VoteResponse,
+    ReadRejected, RequestVote, VoteRejection, VoteResponse,
 };
 use raftwright_log::ENTRY_HEADER_BYTES;
 
@@ -12,7 +12,7 @@ use super::frame::{EncodedFrame, Kind};
 use super::pb::append_entries_response::Result as ResultBody;
 use super::pb::peer_message::Content;
 use super::pb::read_index_response::Result as ReadResultBody;
-use super::pb::vote_response::Refusal as VoteRefusalBody;
+use super::pb::vote_response::Rejection as VoteRejectionBody;
 use super::pb::{self, Empty};
 use super::{AppendHead, FitnessReport, LogDigest, PeerContent, PeerMessage};
 
@@ -189,39 +189,41 @@ impl pb::RequestVote {
 
 impl From<&VoteResponse> for pb::VoteResponse {
     fn from(response: &VoteResponse) -> Self {
-        let refusal = response.refusal.map(|refusal| match refusal {
-            VoteRefusal::StaleTerm => VoteRefusalBody::StaleTerm(Empty {}),
-            VoteRefusal::AlreadyVoted { candidate } => VoteRefusalBody::AlreadyVoted(candidate.0),
-            VoteRefusal::LogBehind { last_log_id } => {
-                VoteRefusalBody::LogBehind(last_log_id.into())
+        let rejection = response.rejection.map(|rejection| match rejection {
+            VoteRejection::StaleTerm => VoteRejectionBody::StaleTerm(Empty {}),
+            VoteRejection::AlreadyVoted { candidate } => {
+                VoteRejectionBody::AlreadyVoted(candidate.0)
             }
-            VoteRefusal::LeaderAlive { leader } => VoteRefusalBody::LeaderAlive(leader.0),
+            VoteRejection::LogBehind { last_log_id } => {
+                VoteRejectionBody::LogBehind(last_log_id.into())
+            }
+            VoteRejection::LeaderAlive { leader } => VoteRejectionBody::LeaderAlive(leader.0),
         });
-        Self { term: response.term.0, granted: refusal.is_none(), refusal }
+        Self { term: response.term.0, granted: rejection.is_none(), rejection }
     }
 }
 
 impl pb::VoteResponse {
     fn validate(self, fields: Fields) -> Decoded<VoteResponse> {
-        let refusal = match (self.granted, self.refusal) {
+        let rejection = match (self.granted, self.rejection) {
             (true, None) => None,
             (true, Some(_)) => return Err(fields.invalid("the vote is both granted and rejected")),
-            (false, refusal) => {
-                Some(match refusal.ok_or_else(|| unknown("vote rejection reason", 0))? {
-                    VoteRefusalBody::StaleTerm(Empty {}) => VoteRefusal::StaleTerm,
-                    VoteRefusalBody::AlreadyVoted(id) => {
-                        VoteRefusal::AlreadyVoted { candidate: fields.node_id(id)? }
+            (false, rejection) => {
+                Some(match rejection.ok_or_else(|| unknown("vote rejection reason", 0))? {
+                    VoteRejectionBody::StaleTerm(Empty {}) => VoteRejection::StaleTerm,
+                    VoteRejectionBody::AlreadyVoted(id) => {
+                        VoteRejection::AlreadyVoted { candidate: fields.node_id(id)? }
                     }
-                    VoteRefusalBody::LogBehind(id) => {
-                        VoteRefusal::LogBehind { last_log_id: fields.log_id(Some(id))? }
+                    VoteRejectionBody::LogBehind(id) => {
+                        VoteRejection::LogBehind { last_log_id: fields.log_id(Some(id))? }
                     }
-                    VoteRefusalBody::LeaderAlive(id) => {
-                        VoteRefusal::LeaderAlive { leader: fields.node_id(id)? }
+                    VoteRejectionBody::LeaderAlive(id) => {
+                        VoteRejection::LeaderAlive { leader: fields.node_id(id)? }
                     }
                 })
             }
         };
-        Ok(VoteResponse { term: fields.term(self.term)?, refusal })
+        Ok(VoteResponse { term: fields.term(self.term)?, rejection })
     }
 }
 
@@ -269,10 +271,10 @@ impl From<&ReadIndexResponse> for pb::ReadIndexResponse {
     fn from(response: &ReadIndexResponse) -> Self {
         let result = match response.result {
             Ok(index) => ReadResultBody::Index(index.0),
-            Err(ReadRefused::NotLeader { leader }) => {
+            Err(ReadRejected::NotLeader { leader }) => {
                 ReadResultBody::NotLeader(leader.map_or(0, |id| id.0))
             }
-            Err(ReadRefused::HandingOver { to }) => ReadResultBody::HandingOver(to.0),
+            Err(ReadRejected::HandingOver { to }) => ReadResultBody::HandingOver(to.0),
         };
         Self { term: response.term.0, request: response.request, result: Some(result) }
     }
@@ -282,12 +284,12 @@ impl pb::ReadIndexResponse {
     fn validate(self, fields: Fields) -> Decoded<ReadIndexResponse> {
         let result = match self.result.ok_or_else(|| unknown("ReadIndex result", 0))? {
             ReadResultBody::Index(index) => Ok(fields.index(index)?),
-            ReadResultBody::NotLeader(0) => Err(ReadRefused::NotLeader { leader: None }),
+            ReadResultBody::NotLeader(0) => Err(ReadRejected::NotLeader { leader: None }),
             ReadResultBody::NotLeader(id) => {
-                Err(ReadRefused::NotLeader { leader: Some(fields.node_id(id)?) })
+                Err(ReadRejected::NotLeader { leader: Some(fields.node_id(id)?) })
             }
             ReadResultBody::HandingOver(id) => {
-                Err(ReadRefused::HandingOver { to: fields.node_id(id)? })
+                Err(ReadRejected::HandingOver { to: fields.node_id(id)? })
             }
         };
         Ok(ReadIndexResponse { term: fields.term(self.term)?, request: self.request, result })

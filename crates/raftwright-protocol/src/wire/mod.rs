@@ -36,7 +36,7 @@ mod membership;
 mod message;
 mod peer;
 mod reason;
-mod refused;
+mod rejected;
 mod snapshot;
 mod users;
 mod write_result;
@@ -53,7 +53,7 @@ use raftwright_log::SnapshotInfo;
 
 use crate::backup::BackupReport;
 use crate::bootstrap::{InitialMember, Report};
-use crate::hello::{Hello, HelloRefused, Welcome};
+use crate::hello::{Hello, HelloRejected, Welcome};
 use crate::request::{Reply, Request};
 use crate::session::ClientId;
 use crate::users::UserId;
@@ -112,7 +112,7 @@ pub enum Frame {
     Welcome(Welcome),
     /// The reply to a hello if the connection is rejected. It is also sent on an established
     /// connection, to explain why that connection is about to be closed.
-    Refused(Box<HelloRefused>),
+    Rejected(Box<HelloRejected>),
     /// A report from an initial member during bootstrap.
     Bootstrap(Report),
     /// The leader's message that assigns a newly added server its identity as a member.

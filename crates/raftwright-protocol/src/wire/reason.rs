@@ -1,26 +1,26 @@
-//! Converts the rejection of a request ([`Refusal`]) to and from protobuf, as part of a `Reply`.
+//! Converts the rejection of a request ([`Rejection`]) to and from protobuf, as part of a `Reply`.
 
 use super::body::{Decoded, Fields};
-use super::pb::refusal::Reason as ReasonBody;
+use super::pb::rejection::Reason as ReasonBody;
 use super::pb::{self, Empty};
-use crate::request::{Denial, InitObstacle, Outcome, Reason, Refusal};
+use crate::request::{Denial, InitObstacle, Outcome, Reason, Rejection};
 
-impl From<&Refusal> for pb::Refusal {
-    fn from(refusal: &Refusal) -> Self {
+impl From<&Rejection> for pb::Rejection {
+    fn from(rejection: &Rejection) -> Self {
         Self {
-            outcome: match refusal.outcome {
+            outcome: match rejection.outcome {
                 Outcome::NotApplied | Outcome::NotSent => 1,
                 Outcome::Unknown => 2,
                 Outcome::Applied => 3,
             },
-            text: refusal.reason.to_string(),
-            reason: Some(refusal.reason.clone().into()),
+            text: rejection.reason.to_string(),
+            reason: Some(rejection.reason.clone().into()),
         }
     }
 }
 
-impl pb::Refusal {
-    pub(super) fn validate(self, fields: Fields) -> Decoded<Refusal> {
+impl pb::Rejection {
+    pub(super) fn validate(self, fields: Fields) -> Decoded<Rejection> {
         let outcome = match self.outcome {
             1 => Outcome::NotApplied,
             3 => Outcome::Applied,
@@ -31,7 +31,7 @@ impl pb::Refusal {
             // The reason was introduced by a newer version, so fall back to its text.
             None => Reason::Invalid(self.text),
         };
-        Ok(Refusal { outcome, reason })
+        Ok(Rejection { outcome, reason })
     }
 }
 

@@ -12,7 +12,7 @@ use raftwright_protocol::hello::{
     ExpectedIdentity, HandshakeState, Hello, PeerIdentity, Protocols, Role, Welcome, check_hello,
     check_welcome,
 };
-use raftwright_protocol::refused::HelloReason;
+use raftwright_protocol::rejected::HelloReason;
 use raftwright_protocol::{MembershipState, UserId};
 
 const CLUSTER: u128 = 0xc1;
@@ -102,7 +102,7 @@ impl Server {
     fn judge(&self, hello: &Hello) -> Result<(), HelloReason> {
         check_hello(&self.knowledge(), Credential::default(), hello)
             .map(|_| ())
-            .map_err(|refused| refused.reason)
+            .map_err(|rejected| rejected.reason)
     }
 
     fn text(&self, hello: &Hello) -> String {
@@ -144,7 +144,7 @@ fn the_newest_common_protocol_version_is_used() {
 }
 
 #[test]
-fn a_hello_that_offers_no_version_is_refused() {
+fn a_hello_that_offers_no_version_is_rejected() {
     for role in [Role::Peer, Role::Client, Role::InitialMember, Role::Admission, Role::Snapshot] {
         let empty = Hello { protocol: Protocols { min: 0, max: 0 }, ..hello(role, party(1)) };
         let text = server().text(&empty);
@@ -153,14 +153,14 @@ fn a_hello_that_offers_no_version_is_refused() {
 }
 
 #[test]
-fn an_upgraded_cluster_refuses_members_with_an_older_version() {
+fn an_upgraded_cluster_rejects_members_with_an_older_version() {
     let next = FORMAT_NEWEST + 1;
     let upgraded = Server { formats: Protocols { min: next, max: next }, ..server() };
     let older = Protocols::OURS;
     let hello = |role| Hello { protocol: older, ..hello(role, party(1)) };
     for role in [Role::Peer, Role::Snapshot, Role::Admission] {
-        let refused = HelloReason::Unsupported { ours: upgraded.formats, theirs: older };
-        assert_eq!(upgraded.judge(&hello(role)), Err(refused), "{role:?}");
+        let rejected = HelloReason::Unsupported { ours: upgraded.formats, theirs: older };
+        assert_eq!(upgraded.judge(&hello(role)), Err(rejected), "{role:?}");
         assert_eq!(server().judge(&hello(role)), Ok(()), "{role:?}");
     }
     // Clients and initial members may use an older version.
@@ -169,7 +169,7 @@ fn an_upgraded_cluster_refuses_members_with_an_older_version() {
 }
 
 #[test]
-fn servers_of_other_clusters_are_refused() {
+fn servers_of_other_clusters_are_rejected() {
     for role in [Role::Peer, Role::Client, Role::InitialMember, Role::Admission] {
         let other = PeerIdentity { cluster: Some(0xc2), ..party(1) };
         assert_eq!(server().judge(&hello(role, other)), Err(HelloReason::WrongCluster));
@@ -180,7 +180,7 @@ fn servers_of_other_clusters_are_refused() {
 }
 
 #[test]
-fn a_server_refuses_a_hello_for_another_server() {
+fn a_server_rejects_a_hello_for_another_server() {
     for to in [
         ExpectedIdentity { id: Some(NodeId(3)), ..ExpectedIdentity::default() },
         ExpectedIdentity { incarnation: Some(9), ..ExpectedIdentity::default() },
@@ -223,9 +223,9 @@ fn a_member_accepts_late_initial_members() {
 fn a_removed_server_accepts_only_clients_and_admissions() {
     let at = Index(7);
     let server = Server { membership_state: MembershipState::Removed { at }, ..server() };
-    let refused = Err(HelloReason::AcceptorRemoved { at });
-    assert_eq!(server.judge(&hello(Role::Peer, party(1))), refused);
-    assert_eq!(server.judge(&hello(Role::InitialMember, new_party(1))), refused);
+    let rejected = Err(HelloReason::AcceptorRemoved { at });
+    assert_eq!(server.judge(&hello(Role::Peer, party(1))), rejected);
+    assert_eq!(server.judge(&hello(Role::InitialMember, new_party(1))), rejected);
     assert_eq!(server.judge(&hello(Role::Admission, party(1))), Ok(()));
     assert_eq!(server.judge(&hello(Role::Client, PeerIdentity::default())), Ok(()));
 }
@@ -311,7 +311,7 @@ fn a_peer_that_has_forgotten_a_known_startup_is_rejected_as_rolled_back() {
 }
 
 #[test]
-fn contradictory_identities_are_refused() {
+fn contradictory_identities_are_rejected() {
     for from in [PeerIdentity { id: None, ..party(1) }, PeerIdentity { epoch: 0, ..party(1) }] {
         let verdict = server().judge(&hello(Role::Peer, from));
         assert!(matches!(verdict, Err(HelloReason::Invalid(_))), "{verdict:?}");
@@ -331,7 +331,7 @@ fn the_dialling_server_checks_the_welcome() {
             membership_state: MembershipState::Member,
             has_start: None,
         };
-        check_welcome(&server.knowledge(), &hello, &welcome).map_err(|refused| refused.reason)
+        check_welcome(&server.knowledge(), &hello, &welcome).map_err(|rejected| rejected.reason)
     };
     assert_eq!(answer(party(1)), Ok(()));
     assert_eq!(answer(party(3)), Err(HelloReason::WrongNode { believed: to }));
@@ -343,26 +343,26 @@ fn the_dialling_server_checks_the_welcome() {
         membership_state: MembershipState::Member,
         has_start: None,
     };
-    let refused =
+    let rejected =
         check_welcome(&server.knowledge(), &hello, &welcome).expect_err("another protocol version");
-    assert!(matches!(refused.reason, HelloReason::Unsupported { .. }));
+    assert!(matches!(rejected.reason, HelloReason::Unsupported { .. }));
 }
 
 #[test]
 fn a_removal_notice_from_another_cluster_is_ignored() {
     let mut server = server();
     server.committed = Some((Index(7), membership(&[1, 2])));
-    let refused =
+    let rejected =
         check_hello(&server.knowledge(), Credential::default(), &hello(Role::Peer, party(3)))
             .expect_err("removed");
-    assert_eq!(refused.removal_index_of(&party(3)), Some(Index(7)));
+    assert_eq!(rejected.removal_index_of(&party(3)), Some(Index(7)));
     assert_eq!(
-        refused.removal_index_of(&party(4)),
+        rejected.removal_index_of(&party(4)),
         None,
         "a member that is added again has a new id"
     );
     let elsewhere = PeerIdentity { cluster: Some(0xc2), ..party(3) };
-    assert_eq!(refused.removal_index_of(&elsewhere), None);
+    assert_eq!(rejected.removal_index_of(&elsewhere), None);
 }
 
 #[test]
@@ -375,7 +375,7 @@ fn a_server_must_have_the_key_of_the_directory_that_it_names() {
         let hello = hello(role, from.clone());
         let checked =
             check_hello(&server.knowledge(), Credential { key, ..Credential::default() }, &hello);
-        checked.map(|_| ()).map_err(|refused| refused.reason)
+        checked.map(|_| ()).map_err(|rejected| rejected.reason)
     };
     for role in [Role::Peer, Role::Snapshot, Role::InitialMember, Role::Admission] {
         assert_eq!(judge(role, Some(theirs), &peer), Ok(()), "{role:?}");
@@ -388,7 +388,7 @@ fn a_server_must_have_the_key_of_the_directory_that_it_names() {
 }
 
 #[test]
-fn servers_and_clients_of_another_state_machine_are_refused() {
+fn servers_and_clients_of_another_state_machine_are_rejected() {
     for role in [Role::Peer, Role::Client, Role::InitialMember, Role::Admission, Role::Snapshot] {
         let other = PeerIdentity { state_machine: "queue".into(), ..party(1) };
         assert_eq!(server().judge(&hello(role, other)), Err(HelloReason::OtherStateMachine));

@@ -63,9 +63,9 @@ fn commands_with_an_idempotency_key() {
     let Ok(Payload::Command { key, bytes, .. }) = decoded else { panic!("{decoded:?}") };
     assert_eq!((key, bytes), (Some(expected), "beer".into()));
 
-    let refused = [&header[..], br#"{"full":{"what":"no room"}}"#].concat();
-    let decoded = decode(Kind::REFUSED_COMMAND, &refused);
-    let Ok(Payload::RefusedCommand { key, reason, .. }) = decoded else { panic!("{decoded:?}") };
+    let rejected = [&header[..], br#"{"full":{"what":"no room"}}"#].concat();
+    let decoded = decode(Kind::REJECTED_COMMAND, &rejected);
+    let Ok(Payload::RejectedCommand { key, reason, .. }) = decoded else { panic!("{decoded:?}") };
     assert_eq!((key, reason), (expected, Reason::Full { what: "no room".into() }));
 
     let key = IdempotencyKey::new("order-17", IdempotencyKey::RETENTION_MAX).expect("a valid key");
@@ -83,7 +83,7 @@ fn unknown_payloads_are_named_in_the_error() {
         (Kind::COMMAND, &[0; 39][..], "a command with an incomplete or invalid header"),
         (Kind::USER_COMMAND, &[0; 55], "a command with an incomplete or invalid header"),
         (Kind::KEYED_COMMAND, &[0; 92], "a command with an incomplete or invalid header"),
-        (Kind::REFUSED_COMMAND, &[1; 92], "a rejected command with an unrecognized layout"),
+        (Kind::REJECTED_COMMAND, &[1; 92], "a rejected command with an unrecognized layout"),
         (Kind::ADMIN, &[0; 56], "a change to users and roles with an unrecognized layout"),
         (Kind::TIME, &[0; 17], "a time entry with an unrecognized layout"),
         (Kind::SESSION, &[], "a session entry with an unrecognized layout"),

@@ -1,6 +1,6 @@
 //! Tests request names, and the messages and codes of rejections.
 
-use raftwright_protocol::{Index, InitObstacle, Reason, Refusal, RequestName, RequestToken};
+use raftwright_protocol::{Index, InitObstacle, Reason, Rejection, RequestName, RequestToken};
 
 /// Returns a sample of each rejection reason, with its code. The codes must never change, because
 /// programs read them from the JSON output.
@@ -61,12 +61,12 @@ fn the_codes_never_change() {
 }
 
 #[test]
-fn a_refusal_begins_with_the_outcome() {
+fn a_rejection_begins_with_the_outcome() {
     assert_eq!(
-        Refusal::not_applied(Reason::TooLarge { limit: 10, size: 11 }).to_string(),
+        Rejection::not_applied(Reason::TooLarge { limit: 10, size: 11 }).to_string(),
         "not applied: the message size of 11 bytes exceeds the limit of 10 bytes"
     );
-    assert!(Refusal::unknown(Reason::LeaderLost).to_string().starts_with("outcome unknown: "));
+    assert!(Rejection::unknown(Reason::LeaderLost).to_string().starts_with("outcome unknown: "));
 }
 
 #[test]

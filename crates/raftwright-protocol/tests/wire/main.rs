@@ -151,11 +151,11 @@ fn entries_are_not_copied_when_sent_or_received() {
 
 #[test]
 fn an_answer_of_any_size_fits_into_a_frame_once_it_is_limited() {
-    use raftwright_protocol::{Answer, LogId, Reason, Refusal, Reply};
+    use raftwright_protocol::{Answer, LogId, Reason, Rejection, Reply};
 
     let written = |size| Answer::Written { at: LogId::new(5, 2), response: vec![0; size].into() };
     let limit = raftwright_protocol::wire::RESPONSE_BYTES_MAX;
-    let wordy = Refusal::not_applied(Reason::Invalid("\u{20ac}".repeat(100_000))).into();
+    let wordy = Rejection::not_applied(Reason::Invalid("\u{20ac}".repeat(100_000))).into();
     for mut answer in [written(limit), written(2 * limit), wordy] {
         answer.limit_size();
         let frame = Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } };

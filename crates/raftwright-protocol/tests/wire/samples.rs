@@ -5,19 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut, Bytes, BytesMut};
 use raftwright_core::{
     AppendEntriesResponse, AppendResult, ChangeKind, ChangeOutcome, Index, LogId, Member,
-    Membership, Message, NodeId, PendingChange, ReadIndex, ReadIndexResponse, ReadRefused,
-    RequestId, RequestVote, Term, VoteRefusal, VoteResponse,
+    Membership, Message, NodeId, PendingChange, ReadIndex, ReadIndexResponse, ReadRejected,
+    RequestId, RequestVote, Term, VoteRejection, VoteResponse,
 };
 use raftwright_log::{Lineage, SnapshotInfo};
 use raftwright_protocol::backup::{BackupConfig, BackupReport, CheckResult, LocalBackup};
 use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use raftwright_protocol::diagnosis::{
-    Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest, StateAtRefusal,
+    Asked, ChangeView, PastRejection, PeerView, RejectedItem, RejectedRequest, StateAtRejection,
 };
 use raftwright_protocol::hello::{
     ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Service, Welcome,
 };
-use raftwright_protocol::refused::{HelloReason, HelloRefused};
+use raftwright_protocol::rejected::{HelloReason, HelloRejected};
 use raftwright_protocol::report::{RecentEvent, TailEntry, TailKind};
 use raftwright_protocol::stats::{Stats, Usage};
 use raftwright_protocol::users::{
@@ -31,7 +31,7 @@ use raftwright_protocol::wire::{
 use raftwright_protocol::{
     AddressClaim, Answer, Changed, ClientId, Consistency, Denial, IdempotencyKey, InitObstacle,
     KnownMember, MemberChange, MemberName, MemberProblem, MemberRow, MembersView, MembershipState,
-    NodeStatus, ProblemKind, ReadAnswer, Reason, Refusal, Reply, Request, RequestName,
+    NodeStatus, ProblemKind, ReadAnswer, Reason, Rejection, Reply, Request, RequestName,
     RequestToken, Sections, ServerReport, ServerRole, WaitCondition, WriteResult, fill,
 };
 
@@ -73,8 +73,8 @@ pub(crate) fn whole(message: Message) -> Frame {
     })
 }
 
-pub(crate) fn vote_refused(refusal: VoteRefusal) -> Frame {
-    let response = VoteResponse { term: Term(3), refusal: Some(refusal) };
+pub(crate) fn vote_rejected(rejection: VoteRejection) -> Frame {
+    let response = VoteResponse { term: Term(3), rejection: Some(rejection) };
     whole(Message::RequestVoteResponse(response))
 }
 
@@ -92,7 +92,7 @@ fn append_response_in(round: u64, result: AppendResult) -> Frame {
     }))
 }
 
-fn read_response(result: Result<Index, ReadRefused>) -> Frame {
+fn read_response(result: Result<Index, ReadRejected>) -> Frame {
     let response = ReadIndexResponse { term: Term(3), request: 5, result };
     whole(Message::ReadIndexResponse(response))
 }
@@ -171,8 +171,8 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
         ("welcome of a damaged member", Frame::Welcome(Welcome { from: corrupt, ..welcome })),
     ];
     for reason in hello_reasons() {
-        let refused = HelloRefused { reason, refuser: party(2), refused: party(1) };
-        frames.push(("refused", Frame::Refused(Box::new(refused))));
+        let rejected = HelloRejected { reason, rejecter: party(2), rejected: party(1) };
+        frames.push(("refused", Frame::Rejected(Box::new(rejected))));
     }
     let list = BTreeMap::from([(":9991".into(), Some(1)), (":9992".into(), None)]);
     let views = [
@@ -213,18 +213,18 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
 
 fn messages() -> Vec<(&'static str, Frame)> {
     let vote = RequestVote { term: Term(3), last_log_id: LogId::new(9, 2), transfer: true };
-    let granted = VoteResponse { term: Term(3), refusal: None };
+    let granted = VoteResponse { term: Term(3), rejection: None };
     let conflict = AppendResult::Conflict { prev_index: Index(5), hint: LogId::new(4, 1) };
-    let behind = VoteRefusal::LogBehind { last_log_id: LogId::new(9, 2) };
+    let behind = VoteRejection::LogBehind { last_log_id: LogId::new(9, 2) };
     vec![
         ("pre-vote", whole(Message::PreVote(vote))),
         ("pre-vote response", whole(Message::PreVoteResponse(granted))),
         ("request vote", whole(Message::RequestVote(vote))),
         ("vote granted", whole(Message::RequestVoteResponse(granted))),
-        ("vote refused", vote_refused(VoteRefusal::StaleTerm)),
-        ("vote refused", vote_refused(VoteRefusal::AlreadyVoted { candidate: NodeId(2) })),
-        ("vote refused", vote_refused(behind)),
-        ("vote refused", vote_refused(VoteRefusal::LeaderAlive { leader: NodeId(2) })),
+        ("vote refused", vote_rejected(VoteRejection::StaleTerm)),
+        ("vote refused", vote_rejected(VoteRejection::AlreadyVoted { candidate: NodeId(2) })),
+        ("vote refused", vote_rejected(behind)),
+        ("vote refused", vote_rejected(VoteRejection::LeaderAlive { leader: NodeId(2) })),
         ("append entries", append()),
         ("append response", append_response(AppendResult::Match(Index(9)))),
         ("append response", append_response(conflict)),
@@ -234,9 +234,9 @@ fn messages() -> Vec<(&'static str, Frame)> {
         ("append response of a round", append_response_in(7, AppendResult::Match(Index(9)))),
         ("read index", whole(Message::ReadIndex(ReadIndex { term: Term(3), request: 5 }))),
         ("read response", read_response(Ok(Index(9)))),
-        ("read response", read_response(Err(ReadRefused::NotLeader { leader: None }))),
-        ("read response", read_response(Err(ReadRefused::NotLeader { leader: Some(NodeId(2)) }))),
-        ("read response", read_response(Err(ReadRefused::HandingOver { to: NodeId(3) }))),
+        ("read response", read_response(Err(ReadRejected::NotLeader { leader: None }))),
+        ("read response", read_response(Err(ReadRejected::NotLeader { leader: Some(NodeId(2)) }))),
+        ("read response", read_response(Err(ReadRejected::HandingOver { to: NodeId(3) }))),
         ("ping", Frame::Ping { nonce: 5 }),
         ("pong", Frame::Pong { nonce: 5, date_ms: 0 }),
     ]
@@ -567,9 +567,9 @@ fn replies() -> Vec<(&'static str, Frame)> {
         Answer::Report(Box::new(ServerReport::of(status, Sections::STATUS))),
         Answer::Report(Box::new(recent())),
         Answer::Read(fill!(ReadAnswer { response, applied: Index(9), version: 42, stale: true })),
-        Answer::Refused(Refusal::unknown(Reason::LeaderLost)),
+        Answer::Rejected(Rejection::unknown(Reason::LeaderLost)),
     ];
-    answers.extend(reasons().into_iter().map(|reason| Refusal::not_applied(reason).into()));
+    answers.extend(reasons().into_iter().map(|reason| Rejection::not_applied(reason).into()));
     answers.push(Answer::Report(Box::new(ServerReport::of(filled, Sections::STATUS))));
     answers.push(Answer::Report(Box::new(voted())));
     let mut frames = vec![];
@@ -586,32 +586,35 @@ fn reasons_asked_for() -> Vec<(&'static str, Frame)> {
     let from = NodeId(2);
     let last_log_id = LogId::new(9, 2);
     let request = RequestVote { term: Term(7), last_log_id, transfer: false };
-    let why = VoteRefusal::LogBehind { last_log_id: LogId::new(12, 6) };
+    let why = VoteRejection::LogBehind { last_log_id: LogId::new(12, 6) };
     let result = AppendResult::Conflict { prev_index: Index(9), hint: LogId::new(3, 1) };
-    let peer = |request| RefusedItem::Peer { from, request };
-    let refusal = Refusal::not_applied(Reason::DiskFull);
+    let peer = |request| RejectedItem::Peer { from, request };
+    let rejection = Rejection::not_applied(Reason::DiskFull);
     let things = [
-        peer(RefusedRequest::Vote { pre: true, request, why }),
-        peer(RefusedRequest::Append { term: Term(7), prev_log_id: last_log_id, result }),
-        peer(RefusedRequest::Read { why: ReadRefused::HandingOver { to: from } }),
-        RefusedItem::Entries { from, bytes: 4096, free: 64 },
-        RefusedItem::Client { asked: Asked::Write, refusal },
-        RefusedItem::Hello { from, why: "it is there twice".into() },
+        peer(RejectedRequest::Vote { pre: true, request, why }),
+        peer(RejectedRequest::Append { term: Term(7), prev_log_id: last_log_id, result }),
+        peer(RejectedRequest::Read { why: ReadRejected::HandingOver { to: from } }),
+        RejectedItem::Entries { from, bytes: 4096, free: 64 },
+        RejectedItem::Client { asked: Asked::Write, rejection },
+        RejectedItem::Hello { from, why: "it is there twice".into() },
     ];
-    let knew =
-        fill!(StateAtRefusal { term: Term(7), last_log_id: LogId::new(12, 6), leader: Some(from) });
+    let knew = fill!(StateAtRejection {
+        term: Term(7),
+        last_log_id: LogId::new(12, 6),
+        leader: Some(from)
+    });
     let past = |what| {
-        fill!(PastRefusal {
+        fill!(PastRejection {
             count: 3,
             first_ms: 60_000,
             last_ms: 1_000,
-            ..PastRefusal::of(what, knew)
+            ..PastRejection::of(what, knew)
         })
     };
     let what = "adding n9".to_owned();
     let diagnosis = fill!(ServerReport {
         status: status(),
-        refused: things.map(past).into(),
+        rejected: things.map(past).into(),
         peers: vec![fill!(PeerView {
             id: from,
             match_index: Index(3),
@@ -648,7 +651,7 @@ fn fates() -> Vec<(&'static str, Frame)> {
         WriteResult::Forgotten,
         WriteResult::Expired,
     ];
-    let withdrawn = Refusal::not_applied(Reason::Withdrawn { at: Index(9) });
+    let withdrawn = Rejection::not_applied(Reason::Withdrawn { at: Index(9) });
     let answers = fates.map(Answer::WriteResult).into_iter().chain([withdrawn.into()]);
     let reply = |answer| Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } };
     let mut frames = vec![("request", Frame::Request { id: 1, request })];
@@ -662,14 +665,14 @@ fn keyed_writes() -> Vec<(&'static str, Frame)> {
     let command = Bytes::from_static(b"I like beer.");
     let request =
         Request::Write { session: 7, sequence: 2, lowest_unacknowledged: 1, key, command };
-    let refusal = |reason| {
-        let reply = Reply { answer: Refusal::not_applied(reason).into(), forwarded_to: None };
+    let rejection = |reason| {
+        let reply = Reply { answer: Rejection::not_applied(reason).into(), forwarded_to: None };
         ("reply", Frame::Reply { id: 1, reply })
     };
     vec![
         ("request", Frame::Request { id: 1, request }),
-        refusal(Reason::IdempotencyKeyReused { at: Index(9) }),
-        refusal(Reason::IdempotencyKeysFull { limit: 1000 }),
+        rejection(Reason::IdempotencyKeyReused { at: Index(9) }),
+        rejection(Reason::IdempotencyKeysFull { limit: 1000 }),
     ]
 }
 

@@ -4,20 +4,20 @@ use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes};
 use raftwright_core::{
-    AppendResult, Index, LogId, Membership, Message, NodeId, Random, RequestId, Term, VoteRefusal,
+    AppendResult, Index, LogId, Membership, Message, NodeId, Random, RequestId, Term, VoteRejection,
 };
 use raftwright_protocol::hello::PeerIdentity;
-use raftwright_protocol::refused::{HelloReason, HelloRefused};
+use raftwright_protocol::rejected::{HelloReason, HelloRejected};
 use raftwright_protocol::wire::{
     BODY_BYTES_MAX, Frame, FrameDecoder, FrameError, HEADER_BYTES, HELLO_BYTES_MAX, Kind,
     MEMBERSHIP_BYTES_MAX, REPORT_BYTES_MAX, WireError, decode_membership, encode_membership,
 };
 use raftwright_protocol::{
-    Answer, MemberChange, MemberName, ProblemKind, Reason, Refusal, Reply, Request, ServerReport,
+    Answer, MemberChange, MemberName, ProblemKind, Reason, Rejection, Reply, Request, ServerReport,
 };
 
 use crate::samples::{
-    all_frames, append_response, bytes_of, decode, membership, vote_refused, whole,
+    all_frames, append_response, bytes_of, decode, membership, vote_rejected, whole,
 };
 
 /// Builds a frame with arbitrary header fields and a correct checksum.
@@ -62,7 +62,7 @@ fn lengths_are_checked_before_anything_is_allocated() {
 /// These requests must fail to decode. Otherwise, a rejection that quotes the address would be too
 /// long to forward.
 #[test]
-fn requests_with_too_long_addresses_are_refused() {
+fn requests_with_too_long_addresses_are_rejected() {
     let accepts = |length: usize| {
         let long = "x".repeat(length);
         let requests = [
@@ -136,7 +136,7 @@ fn input_of_a_newer_version_is_distinguished_from_corruption() {
     // which are fields 1 and 2. The same applies to reason 18, which is no longer used.
     let unknown = [0x52, 7, 0x08, 1, 0x12, 3, b'w', b'h', b'y'];
     let reserved = [0x52, 10, 0x08, 1, 0x12, 3, b'w', b'h', b'y', 0x92, 0x01, 0];
-    let answer = Refusal::not_applied(Reason::Invalid("why".into())).into();
+    let answer = Rejection::not_applied(Reason::Invalid("why".into())).into();
     let expected = Frame::Reply { id: 0, reply: Reply { answer, forwarded_to: None } };
     for reply in [&unknown[..], &reserved] {
         assert_eq!(decode(&forged(8, 0, 0, reply, &[])), Ok(Some(expected.clone())));
@@ -157,26 +157,26 @@ fn input_of_a_newer_version_is_distinguished_from_corruption() {
 fn the_data_of_a_member_is_bounded() {
     for (bytes, is_valid) in [(2047, true), (2048, false)] {
         let data = [("a".into(), "x".repeat(bytes))].into();
-        let refuser = PeerIdentity { data, ..PeerIdentity::default() };
-        let refusal =
-            HelloRefused { reason: HelloReason::New, refuser, refused: PeerIdentity::default() };
-        assert_eq!(decode(&bytes_of(&Frame::Refused(Box::new(refusal)))).is_ok(), is_valid);
+        let rejecter = PeerIdentity { data, ..PeerIdentity::default() };
+        let rejection =
+            HelloRejected { reason: HelloReason::New, rejecter, rejected: PeerIdentity::default() };
+        assert_eq!(decode(&bytes_of(&Frame::Rejected(Box::new(rejection)))).is_ok(), is_valid);
     }
 }
 
 /// A receiver that does not know the rejection reason must still display the same text.
 #[test]
-fn a_refused_connection_with_an_unknown_reason_keeps_its_text() {
+fn a_rejected_connection_with_an_unknown_reason_keeps_its_text() {
     let party = |address: &str| PeerIdentity { address: address.into(), ..PeerIdentity::default() };
-    let (refuser, refused) = (party(":9992"), party(":9991"));
-    let refusal = HelloRefused { reason: HelloReason::New, refuser, refused };
-    let text = refusal.to_string();
-    let bytes = bytes_of(&Frame::Refused(Box::new(refusal)));
+    let (rejecter, rejected) = (party(":9992"), party(":9991"));
+    let rejection = HelloRejected { reason: HelloReason::New, rejecter, rejected };
+    let text = rejection.to_string();
+    let bytes = bytes_of(&Frame::Rejected(Box::new(rejection)));
     // The reason is the last field of the body: a two-byte tag, followed by a length of zero.
     let (body, reason) = bytes[HEADER_BYTES..].split_at(bytes.len() - HEADER_BYTES - 3);
     assert_eq!(reason, [0x92, 0x01, 0]);
     match decode(&forged(3, 0, 0, body, &[])) {
-        Ok(Some(Frame::Refused(found))) => {
+        Ok(Some(Frame::Rejected(found))) => {
             assert!(matches!(found.reason, HelloReason::Invalid(_)));
             assert_eq!(found.to_string(), text);
         }
@@ -185,12 +185,12 @@ fn a_refused_connection_with_an_unknown_reason_keeps_its_text() {
 }
 
 #[test]
-fn invalid_terms_indexes_and_ids_are_refused() {
+fn invalid_terms_indexes_and_ids_are_rejected() {
     for frame in [
         whole(Message::TimeoutNow { term: Term(u64::MAX) }),
         append_response(AppendResult::Match(Index(1 << 62))),
         append_response(AppendResult::Conflict { prev_index: Index(1), hint: LogId::new(0, 1) }),
-        vote_refused(VoteRefusal::LeaderAlive { leader: NodeId(0) }),
+        vote_rejected(VoteRejection::LeaderAlive { leader: NodeId(0) }),
     ] {
         assert!(matches!(decode(&bytes_of(&frame)), Err(WireError::Invalid { .. })), "{frame:?}");
     }
@@ -208,7 +208,7 @@ fn report(json: &str) -> Result<ServerReport, WireError> {
 }
 
 #[test]
-fn reports_with_invalid_numbers_or_sizes_are_refused() {
+fn reports_with_invalid_numbers_or_sizes_are_rejected() {
     let whole = serde_json::to_string(&ServerReport::default()).expect("JSON");
     assert_eq!(report(&whole), Ok(ServerReport::default()));
     for key in ["term", "last_index", "last_term", "commit_index", "log_start", "snapshot_index"] {
@@ -228,21 +228,21 @@ fn a_report_of_a_newer_version_keeps_its_problems() {
     let json = json.replace(r#""refused":[]"#, r#""refused":[{"what":"newer"}],"newer":1"#);
     let report = report(&json).expect("a report");
     let problem = report.status.stats.problem(ProblemKind::Other).expect("a problem");
-    assert_eq!((problem.to_string(), report.refused), ("on fire: since noon".into(), Vec::new()));
+    assert_eq!((problem.to_string(), report.rejected), ("on fire: since noon".into(), Vec::new()));
 }
 
 #[test]
 fn invalid_configurations_are_rejected() {
-    let refused = |change: &dyn Fn(&mut Membership)| {
+    let rejected = |change: &dyn Fn(&mut Membership)| {
         let mut membership = membership();
         change(&mut membership);
         decode_membership(&encode_membership(&membership)).expect_err("an invalid configuration")
     };
-    refused(&|m| m.voters.clear());
-    refused(&|m| m.old_voters = Some(BTreeSet::new()));
-    refused(&|m| m.voters.extend([NodeId(77)]));
-    refused(&|m| m.initial_members = u64::MAX);
-    refused(&|m| m.outcomes = vec![m.outcomes[0].clone(); 65]);
+    rejected(&|m| m.voters.clear());
+    rejected(&|m| m.old_voters = Some(BTreeSet::new()));
+    rejected(&|m| m.voters.extend([NodeId(77)]));
+    rejected(&|m| m.initial_members = u64::MAX);
+    rejected(&|m| m.outcomes = vec![m.outcomes[0].clone(); 65]);
     let version = Bytes::from_static(&[2]);
     assert_eq!(
         decode_membership(&version).expect_err("a newer version").to_string(),
@@ -253,7 +253,7 @@ fn invalid_configurations_are_rejected() {
 }
 
 #[test]
-fn random_input_is_refused_without_a_panic() {
+fn random_input_is_rejected_without_a_panic() {
     let frames: Vec<Bytes> = all_frames().iter().map(|(_, frame)| bytes_of(frame)).collect();
     for seed in 0..20_000 {
         let mut random = Random::new(seed);

@@ -33,7 +33,7 @@ pub(super) enum Adoption {
     /// Commit this configuration. `None` turns the backup off.
     Adopt(Option<BackupConfig>),
     /// Keep the configuration for this reason, although the operator expects another.
-    Refuse(String),
+    Reject(String),
 }
 
 /// Decides on the configuration. `is_early` is `true` in the first seconds of the leader's term,
@@ -68,14 +68,14 @@ pub(super) fn decide(
             if wanted.next().is_none() {
                 return Adoption::Keep;
             }
-            return Adoption::Refuse(format!(
+            return Adoption::Reject(format!(
                 "no majority of the voters has identical backup settings; --backup is set on {}",
                 names(&|voter| voter.config().is_some())
             ));
         };
         let silent = names(&|voter| voter.is_connected && voter.local.is_none());
         if !silent.is_empty() {
-            return Adoption::Refuse(format!("the backup settings of {silent} are not known yet"));
+            return Adoption::Reject(format!("the backup settings of {silent} are not known yet"));
         }
         config
     };
@@ -89,13 +89,13 @@ pub(super) fn decide(
     if config.key.is_empty() {
         let with_key = names(&|voter| voter.config().is_some_and(|it| !it.key.is_empty()));
         if !with_key.is_empty() {
-            return Adoption::Refuse(format!(
+            return Adoption::Reject(format!(
                 "most voters have no --backup-key, but there is one on {with_key}, so nothing is \
                  uploaded unencrypted"
             ));
         }
         if state.was_encrypted && voters.iter().any(is_unconfirmed) {
-            return Adoption::Refuse(format!(
+            return Adoption::Reject(format!(
                 "the backup has been encrypted, and the key is missing on {}; restore \
                  --backup-key, or turn encryption off with --backup-key none on all voters",
                 names(&is_unconfirmed)

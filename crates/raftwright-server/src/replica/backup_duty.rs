@@ -86,7 +86,7 @@ struct Leading {
     /// Since when this member's check has been failing although a later check of a voter passed.
     fails_alone_since: Option<Time>,
     /// Since when and why the members' settings are not being adopted.
-    refusal: Option<(Time, String)>,
+    rejection: Option<(Time, String)>,
     /// The time of the previous round.
     last_round: Time,
 }
@@ -196,11 +196,11 @@ impl BackupDuty {
     ) -> Option<BackupStatus> {
         let leading = self.leading.as_ref().filter(|_| leads);
         // A rolling restart passes through settings that cannot be adopted, but only briefly.
-        let refusal = leading.and_then(|leading| {
-            let (since, why) = leading.refusal.as_ref()?;
+        let rejection = leading.and_then(|leading| {
+            let (since, why) = leading.rejection.as_ref()?;
             (leading.last_round - *since >= STARTUP_GRACE_MS).then(|| why.clone())
         });
-        if state.config.is_none() && self.own.local.config().is_none() && refusal.is_none() {
+        if state.config.is_none() && self.own.local.config().is_none() && rejection.is_none() {
             return None;
         }
         let obstacle = state.config.as_ref().map(|config| match self.own.local.obstacle(config) {
@@ -210,7 +210,7 @@ impl BackupDuty {
         Some(fill!(BackupStatus {
             is_leader: leading.is_some(),
             takeover_error: obstacle.unwrap_or_default(),
-            refusal: refusal.unwrap_or_default(),
+            rejection: rejection.unwrap_or_default(),
             ..BackupStatus::new(state, &self.own.local, time_ms)
         }))
     }
@@ -229,12 +229,12 @@ impl BackupDuty {
         let mut leading = self.leading.take().unwrap_or_else(new);
 
         let is_early = cx.now - leading.since < STARTUP_GRACE_MS;
-        let refused_since = leading.refusal.take().map_or(cx.now, |(since, _)| since);
+        let rejected_since = leading.rejection.take().map_or(cx.now, |(since, _)| since);
         let mut change = None;
         match decide(&cx.machine.backup, cx.raft.membership(), &self.voters(cx), is_early) {
             Adoption::Adopt(config) => change = Some(BackupChange::Configure(config)),
             Adoption::Keep => {}
-            Adoption::Refuse(why) => leading.refusal = Some((refused_since, why)),
+            Adoption::Reject(why) => leading.rejection = Some((rejected_since, why)),
         }
         leading.may_upload = false;
         if change.is_none() {

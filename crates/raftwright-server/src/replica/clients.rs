@@ -21,8 +21,8 @@ use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::encode_admin_command;
 use raftwright_protocol::{
-    Answer, ClientId, InitObstacle, Outcome, Reason, Refusal, Reply, Request, RequestToken, Rules,
-    WriteResult,
+    Answer, ClientId, InitObstacle, Outcome, Reason, Rejection, Reply, Request, RequestToken,
+    Rules, WriteResult,
 };
 
 use super::context::context;
@@ -118,7 +118,7 @@ impl Replica {
     /// Routes a request: rejects it, forwards it to the leader, postpones it, or serves it here.
     pub(super) fn dispatch_request(&mut self, now: Time, origin: Origin, request: Request) {
         if let Err(reason) = self.check_user(&origin, &request) {
-            return self.ready.refuse(origin, Outcome::NotApplied, reason);
+            return self.ready.reject(origin, Outcome::NotApplied, reason);
         }
         // Handle status requests before the checks below, so that a diverged or stopping member
         // still reports its status.
@@ -128,19 +128,19 @@ impl Replica {
         }
         if request == Request::Init {
             let reason = Reason::CannotInit(InitObstacle::HasCluster);
-            return self.ready.refuse(origin, Outcome::NotApplied, reason);
+            return self.ready.reject(origin, Outcome::NotApplied, reason);
         }
         if request == Request::Snapshot && self.condition.lost_files().is_some() {
             return self.rescue_state(origin);
         }
         if let Err(reason) = self.condition.may_serve() {
-            return self.ready.refuse(origin, Outcome::NotApplied, reason);
+            return self.ready.reject(origin, Outcome::NotApplied, reason);
         }
         if request == Request::Snapshot {
             return self.snapshots.queue_request(origin);
         }
         if self.stopping {
-            return self.ready.refuse(origin, Outcome::NotApplied, Reason::ShuttingDown);
+            return self.ready.reject(origin, Outcome::NotApplied, Reason::ShuttingDown);
         }
 
         let Rules { is_local, needs_sessions, .. } = request.rules();
@@ -149,7 +149,7 @@ impl Replica {
         }
         if needs_sessions && self.is_stuck() {
             let reason = self.reason_of_block();
-            return self.ready.refuse(origin, Outcome::NotApplied, reason);
+            return self.ready.reject(origin, Outcome::NotApplied, reason);
         }
         // While a job owns the state machine and the session table, `self.machine` is an empty
         // placeholder in which every session would look expired. The request must wait for the job.
@@ -157,7 +157,7 @@ impl Replica {
             return self.postpone_request(origin, request);
         }
         if let Err(reason) = self.serve_request(now, origin, request) {
-            self.ready.refuse(origin, Outcome::NotApplied, reason);
+            self.ready.reject(origin, Outcome::NotApplied, reason);
         }
     }
 
@@ -260,7 +260,7 @@ impl Replica {
         let leader = self.raft.leader().filter(|id| *id != self.raft.id());
         let leader_address = leader.and_then(|id| self.address_of(id)).map(str::to_owned);
         let newest_format = self.machine.newest_format;
-        let refusal = match leader {
+        let rejection = match leader {
             // A leader that runs an older version does not know the newest format. It would wrongly
             // report that the upgrade is finished.
             Some(to)
@@ -280,7 +280,7 @@ impl Replica {
             Some(_) => Reason::NotLeader { leader: leader_address },
             None => Reason::NoLeader,
         };
-        self.ready.refuse(origin, Outcome::NotApplied, refusal);
+        self.ready.reject(origin, Outcome::NotApplied, rejection);
     }
 
     /// Postpones a request until the running job has finished. Rejects the request if the queue of
@@ -289,7 +289,7 @@ impl Replica {
         let bytes_max = self.limits.uncommitted_bytes_max;
         if !self.postponed.add(origin, request, self.clock.cluster_time(), bytes_max) {
             let what = "too many requests are waiting for a slow command to finish".into();
-            self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
+            self.ready.reject(origin, Outcome::NotApplied, Reason::Busy { what });
         }
     }
 
@@ -305,7 +305,7 @@ impl Replica {
             self.dispatch_request(now, origin, request);
         }
         self.postponed.continued = None;
-        self.note_refusals(now, Asked::Write);
+        self.note_rejections(now, Asked::Write);
     }
 
     /// Queues the entry that opens a session. If the client identified itself with a secret, the
@@ -351,7 +351,7 @@ impl Replica {
     fn answer_without_entry(&self, origin: Origin, position: SessionPosition) -> Option<Answer> {
         let SessionPosition { session, sequence, .. } = position;
         if let Err(reason) = self.check_session_owner(origin, session) {
-            return Some(Refusal::not_applied(reason).into());
+            return Some(Rejection::not_applied(reason).into());
         }
         let (at, response) = self.machine.sessions().stored_answer(session, sequence)?;
         Some(Answer::Written { at, response })
@@ -433,7 +433,7 @@ impl Replica {
     /// is certain because nothing was appended.
     pub(super) fn queue_request(&mut self, queued: QueuedRequest) {
         match self.admit_request(&queued) {
-            Err(reason) => self.ready.refuse(queued.origin, Outcome::NotApplied, reason),
+            Err(reason) => self.ready.reject(queued.origin, Outcome::NotApplied, reason),
             Ok(copied_bytes) => self.proposals.queue(queued, copied_bytes),
         }
     }

@@ -203,8 +203,8 @@ impl Replica {
         self.leader.forget_digest();
         self.fail_pending_requests();
         self.forwards.handle_leader_change(None, &mut self.ready);
-        self.queries.refuse_all(reason, &mut self.ready);
-        self.snapshots.refuse_requests(reason, &mut self.ready);
+        self.queries.reject_all(reason, &mut self.ready);
+        self.snapshots.reject_requests(reason, &mut self.ready);
         self.verifier.stop_hashing(reason, &mut self.ready);
     }
 }

@@ -415,8 +415,8 @@ impl Replica {
     /// Rejects the requests that a blocked member cannot serve, so that clients try another member.
     fn step_aside(&mut self, now: Time) {
         let reason = self.reason_of_block();
-        self.queries.refuse_all(&reason, &mut self.ready);
-        self.snapshots.refuse_requests(&reason, &mut self.ready);
+        self.queries.reject_all(&reason, &mut self.ready);
+        self.snapshots.reject_requests(&reason, &mut self.ready);
         self.verifier.give_up_hash(REPAIRING, context!(self, now));
         // Let the core evict the committed entries from memory, however long the repair takes. They
         // are read back from the disk afterward.
@@ -436,11 +436,11 @@ impl Replica {
             RepairDone::Response(origin, Ok(data)) if data.len() > RESPONSE_BYTES_MAX => {
                 // An oversized frame would make the peer close the connection.
                 let why = format!("the response is above the limit of {RESPONSE_BYTES_MAX} bytes");
-                ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why));
+                ready.reject(origin, Outcome::NotApplied, Reason::Invalid(why));
             }
             RepairDone::Response(origin, Ok(data)) => ready.reply(origin, Answer::Fetched(data)),
             RepairDone::Response(origin, Err(why)) => {
-                ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why))
+                ready.reject(origin, Outcome::NotApplied, Reason::Invalid(why))
             }
         }
     }

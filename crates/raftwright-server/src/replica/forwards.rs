@@ -109,7 +109,7 @@ impl Forwards {
 
     fn give_up_forwards(&mut self, lost: impl Fn(&ForwardedRequest) -> bool, ready: &mut Ready) {
         for (_, forwarded) in self.0.extract_if(.., |_, forwarded| lost(forwarded)) {
-            ready.refuse(forwarded.origin, Outcome::Unknown, Reason::LeaderLost);
+            ready.reject(forwarded.origin, Outcome::Unknown, Reason::LeaderLost);
         }
     }
 }

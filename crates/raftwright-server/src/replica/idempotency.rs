@@ -50,7 +50,7 @@ impl Replica {
         // The write may be a duplicate, so send the rejection through the log. See the module
         // documentation.
         if let Err(reason @ (Reason::Full { .. } | Reason::Invalid(_))) = &admitted {
-            queued.kind = Kind::REFUSED_COMMAND;
+            queued.kind = Kind::REJECTED_COMMAND;
             queued.command =
                 serde_json::to_vec(reason).expect("a reason serializes to JSON").into();
             admitted = self.admit_request(&queued);
@@ -64,7 +64,7 @@ impl Replica {
         // answered if the first response is already stored, because that response is committed.
         match self.machine.sessions().keys.first_response(origin.user, key) {
             Ok(Some((at, response))) => self.ready.reply(origin, Answer::Written { at, response }),
-            Ok(None) | Err(_) => self.ready.refuse(origin, Outcome::NotApplied, reason),
+            Ok(None) | Err(_) => self.ready.reject(origin, Outcome::NotApplied, reason),
         }
     }
 }

@@ -445,7 +445,7 @@ impl Replica {
         self.jobs.placeholder = Some(std::mem::replace(&mut self.machine, machine));
         self.log.put_back(unapplied);
         self.finish_entries(now, applied);
-        self.note_refusals(now, Asked::Write);
+        self.note_rejections(now, Asked::Write);
         // Do not print the output of entries at or after a divergence.
         let is_shown =
             |index| self.condition.may_vote() || Some(index) < self.condition.diverged_at();
@@ -463,7 +463,7 @@ impl Replica {
             self.condition.may_serve().err().as_ref(),
             &mut self.ready,
         );
-        self.note_refusals(now, Asked::Read);
+        self.note_rejections(now, Asked::Read);
 
         if let Some(frozen) = frozen.filter(|_| self.condition.lost_files().is_none()) {
             if self.verifier.is_capturing() {

@@ -30,7 +30,7 @@ use raftwright_protocol::stats::Usage;
 use raftwright_protocol::verification::{Verdict, Verification};
 use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
 use raftwright_protocol::{
-    Answer, CANNOT_REPAIR_ADVICE, Reason, Refusal, RequestName, UserId, WriteResult,
+    Answer, CANNOT_REPAIR_ADVICE, Reason, Rejection, RequestName, UserId, WriteResult,
 };
 
 use super::bump::PendingBump;
@@ -712,15 +712,15 @@ impl Machine {
                     // The leader has proposed the command itself, or it is harmless to repeat.
                     0 => Some(match apply(self)? {
                         Ok(response) => Answer::Written { at, response },
-                        Err(reason) => Refusal::not_applied(reason).into(),
+                        Err(reason) => Rejection::not_applied(reason).into(),
                     }),
                     _ => Some(self.apply_once(at, position, key, apply)?),
                 }
             }
-            Payload::RefusedCommand { position, time, user, key, reason } => {
+            Payload::RejectedCommand { position, time, user, key, reason } => {
                 self.advance_time(time.cluster_ms);
-                let refuse = |_: &mut Self| Ok(Err(reason));
-                Some(self.apply_once(at, position, Some((user, key)), refuse)?)
+                let reject = |_: &mut Self| Ok(Err(reason));
+                Some(self.apply_once(at, position, Some((user, key)), reject)?)
             }
             Payload::Admin { position, time, user, command } => {
                 self.apply_admin_command(at, time, position, user, command)?
@@ -740,7 +740,7 @@ impl Machine {
             }
             Payload::Withdraw(request) => Some(match self.sessions.withdraw(at, request) {
                 Ok(write_result) => Answer::WriteResult(write_result),
-                Err(what) => Refusal::not_applied(Reason::Invalid(what.into())).into(),
+                Err(what) => Rejection::not_applied(Reason::Invalid(what.into())).into(),
             }),
             Payload::Membership(membership) => {
                 self.apply_membership(at.index, *membership, output);
@@ -854,20 +854,20 @@ impl Machine {
                     // Make the rejection final. A later copy of the request must not be applied,
                     // even if the user has been granted the permission by then.
                     let _withdrawn = self.sessions.withdraw(at, RequestName { session, sequence });
-                    Refusal::not_applied(reason).into()
+                    Rejection::not_applied(reason).into()
                 }
             },
             Admission::Duplicate { at, response } => Answer::Written { at, response },
             // This attempt is not applied. Whether an earlier attempt was applied is unknown,
             // because the session no longer exists.
-            Admission::Expired => Refusal::not_applied(Reason::SessionExpired { session }).into(),
+            Admission::Expired => Rejection::not_applied(Reason::SessionExpired { session }).into(),
             Admission::Forgotten => {
-                Refusal::unknown(Reason::AnswerForgotten { session, sequence }).into()
+                Rejection::unknown(Reason::AnswerForgotten { session, sequence }).into()
             }
             Admission::Withdrawn { at } => {
-                Refusal::not_applied(Reason::Withdrawn { at: at.index }).into()
+                Rejection::not_applied(Reason::Withdrawn { at: at.index }).into()
             }
-            Admission::Invalid(what) => Refusal::not_applied(Reason::Invalid(what.into())).into(),
+            Admission::Invalid(what) => Rejection::not_applied(Reason::Invalid(what.into())).into(),
         })
     }
 

@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 
 use raftwright_core::{
-    Change, ChangeKind, ChangeOutcome, ChangeRefused, Input, Member, Membership, NodeId,
+    Change, ChangeKind, ChangeOutcome, ChangeRejected, Input, Member, Membership, NodeId,
     PendingChange, Raft, RequestId, RoleKind, Time,
 };
 use raftwright_log::Kind;
@@ -23,7 +23,7 @@ use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::format::FormatChange;
 use raftwright_protocol::{
     Address, Answer, Changed, MemberChange, MemberName, MemberRow, MembersView, Outcome, Reason,
-    Refusal, fill,
+    Rejection, fill,
 };
 
 use super::context::{Context, context};
@@ -91,7 +91,7 @@ impl MemberRequests {
     /// longer the leader.
     pub(super) fn fail_unproposed_changes(&mut self, ready: &mut Ready) {
         for pending in std::mem::take(&mut self.awaiting_identity).into_values() {
-            ready.refuse(pending.origin, Outcome::NotApplied, Reason::NotLeader { leader: None });
+            ready.reject(pending.origin, Outcome::NotApplied, Reason::NotLeader { leader: None });
         }
     }
 
@@ -99,7 +99,7 @@ impl MemberRequests {
     /// leader.
     pub(super) fn fail_change(&mut self, request: RequestId, ready: &mut Ready) {
         let Some((_, origins)) = self.changes.remove(&request) else { return };
-        ready.reply_all(origins, &Refusal::unknown(Reason::LeaderLost).into());
+        ready.reply_all(origins, &Rejection::unknown(Reason::LeaderLost).into());
     }
 
     /// Answers the clients that requested a leadership transfer.
@@ -120,18 +120,18 @@ impl MemberRequests {
                 // leader.
                 Some(to) if wanted.is_some_and(|wanted| wanted != *to) => {
                     let leader = Some(to.clone());
-                    ready.refuse(origin, Outcome::NotApplied, Reason::NotLeader { leader });
+                    ready.reject(origin, Outcome::NotApplied, Reason::NotLeader { leader });
                 }
                 Some(to) => ready.reply(origin, Answer::Transferred { to: to.clone() }),
-                None if !stays => ready.refuse(origin, Outcome::Unknown, Reason::LeaderLost),
+                None if !stays => ready.reject(origin, Outcome::Unknown, Reason::LeaderLost),
                 None if told => {
                     let why = "the leadership transfer timed out, but the target may still become \
                                the leader";
-                    ready.refuse(origin, Outcome::Unknown, Reason::Invalid(why.into()));
+                    ready.reject(origin, Outcome::Unknown, Reason::Invalid(why.into()));
                 }
                 None => {
                     let why = "no other voter took over in time; the leader is unchanged";
-                    ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why.into()));
+                    ready.reject(origin, Outcome::NotApplied, Reason::Invalid(why.into()));
                 }
             }
         }
@@ -171,14 +171,14 @@ impl MemberRequests {
     pub(super) fn answer_change(
         &mut self,
         request: RequestId,
-        result: Result<ChangeOutcome, ChangeRefused>,
+        result: Result<ChangeOutcome, ChangeRejected>,
         membership: &Membership,
         ready: &mut Ready,
     ) {
         let Some((requested, origins)) = self.changes.remove(&request) else { return };
         let answer = match result {
             Ok(outcome) => Answer::Changed(answer_of_outcome(outcome)),
-            Err(refused) => answer_of_refusal(membership, refused, &requested),
+            Err(rejected) => answer_of_rejection(membership, rejected, &requested),
         };
         ready.reply_all(origins, &answer);
     }
@@ -252,9 +252,9 @@ impl Replica {
         };
         match core {
             Ok(core) => self.propose_change(now, requested, core),
-            Err(reason) => self.ready.refuse(origin, Outcome::NotApplied, reason),
+            Err(reason) => self.ready.reject(origin, Outcome::NotApplied, reason),
         }
-        self.note_refusals(now, Asked::Change);
+        self.note_rejections(now, Asked::Change);
     }
 
     /// Proposes a membership change to the Raft core.
@@ -544,41 +544,41 @@ fn change_with_identity(
 
 /// Translates the Raft core's rejection of a membership change into the response for the client. A
 /// change that is already in effect succeeds, which makes such requests idempotent.
-fn answer_of_refusal(
+fn answer_of_rejection(
     membership: &Membership,
-    refused: ChangeRefused,
+    rejected: ChangeRejected,
     requested: &MemberChange,
 ) -> Answer {
     if let (
         MemberChange::Add(address) | MemberChange::Update { address, .. },
-        ChangeRefused::AlreadyMember { id },
-    ) = (requested, &refused)
+        ChangeRejected::AlreadyMember { id },
+    ) = (requested, &rejected)
     {
         return Answer::Changed(Changed::AlreadyMember { id: *id, address: address.clone() });
     }
     // If there is no such member, the client gets the original rejection.
-    if let (MemberChange::Demote(name), ChangeRefused::NotVoter) = (requested, &refused)
+    if let (MemberChange::Demote(name), ChangeRejected::NotVoter) = (requested, &rejected)
         && let Ok((id, member)) = member_named(membership, name)
     {
         return Answer::Changed(Changed::AlreadyLearner { id, address: member.address.clone() });
     }
     let named = |id| address_of(membership, id).map_or_else(|| format!("{id}"), str::to_owned);
-    let reason = match refused {
-        ChangeRefused::NotLeader { leader } => Reason::NotLeader { leader: leader.map(named) },
-        ChangeRefused::ChangeInProgress { .. } => Reason::ChangeInProgress,
-        ChangeRefused::LeaderNotReady => Reason::LeaderNotReady,
-        ChangeRefused::HandingOver { to } => Reason::HandingOver { to: named(to) },
-        ChangeRefused::NoNewQuorum { down } => {
+    let reason = match rejected {
+        ChangeRejected::NotLeader { leader } => Reason::NotLeader { leader: leader.map(named) },
+        ChangeRejected::ChangeInProgress { .. } => Reason::ChangeInProgress,
+        ChangeRejected::LeaderNotReady => Reason::LeaderNotReady,
+        ChangeRejected::HandingOver { to } => Reason::HandingOver { to: named(to) },
+        ChangeRejected::NoNewQuorum { down } => {
             Reason::NoNewQuorum { down: down.into_iter().map(named).collect() }
         }
-        ChangeRefused::AlreadyMember { id }
-        | ChangeRefused::AddressTaken { id }
-        | ChangeRefused::OtherIncarnation { id } => Reason::AddressTaken { address: named(id) },
-        ChangeRefused::NotMember => not_member_reason(&requested.subject()),
-        ChangeRefused::NotVoter => Reason::NotVoter { address: requested.subject().to_string() },
-        ChangeRefused::LastMember => Reason::LastMember,
+        ChangeRejected::AlreadyMember { id }
+        | ChangeRejected::AddressTaken { id }
+        | ChangeRejected::OtherIncarnation { id } => Reason::AddressTaken { address: named(id) },
+        ChangeRejected::NotMember => not_member_reason(&requested.subject()),
+        ChangeRejected::NotVoter => Reason::NotVoter { address: requested.subject().to_string() },
+        ChangeRejected::LastMember => Reason::LastMember,
     };
-    Refusal::not_applied(reason).into()
+    Rejection::not_applied(reason).into()
 }
 
 /// Converts the outcome of a membership change into the response for the client.

@@ -51,8 +51,8 @@
 //! truncation cannot change them.
 
 use raftwright_core::{
-    Index, Input, Membership, Message, NodeId, Output, ProposeRefused, Raft, ReadRefused, Refusals,
-    RoleKind, Time, WriteId,
+    Index, Input, Membership, Message, NodeId, Output, ProposeRejected, Raft, ReadRejected,
+    Rejections, RoleKind, Time, WriteId,
 };
 use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::wire::FitnessReport;
@@ -203,7 +203,7 @@ pub struct Replica {
     stopping: bool,
     /// Recently rejected client requests, and messages that were rejected before they reached the
     /// core. Kept for diagnostics.
-    refusals: Refusals<report::ReplicaRefusal>,
+    rejections: Rejections<report::ReplicaRejection>,
     /// Tells how long peers have been silent or behind. Kept for diagnostics.
     signals: SignalHistory,
     /// How far the leader has come, compared with this member.
@@ -223,7 +223,7 @@ struct Step {
     core_due: Option<Time>,
     /// Buffer for the outputs of the core, empty between calls.
     outputs: Vec<Output>,
-    /// Number of replies in `ready` that `note_refusals` has already checked.
+    /// Number of replies in `ready` that `note_rejections` has already checked.
     replies_checked: usize,
 }
 
@@ -238,7 +238,7 @@ impl Replica {
         self.continue_postponed_requests(now);
         let request_kind = request.rules().asked;
         self.dispatch_request(now, origin, request);
-        self.note_refusals(now, request_kind);
+        self.note_rejections(now, request_kind);
     }
 
     /// Finishes a step, and moves all output since the last step into `ready`, which must be empty.
@@ -262,13 +262,13 @@ impl Replica {
         self.release_log_for_space();
         self.propose_queued_requests(now);
         self.propose_own_command(now);
-        self.note_refusals(now, Asked::Write);
+        self.note_rejections(now, Asked::Write);
 
         let requests = self.queries.take_batch();
         if !requests.is_empty() {
             self.step_core(now, Input::Read { requests });
         }
-        self.note_refusals(now, Asked::Read);
+        self.note_rejections(now, Asked::Read);
 
         self.expire_files(now);
         self.sample_signals(now);
@@ -290,7 +290,7 @@ impl Replica {
     /// Moves all collected output into `ready`, including a single write for all changes to the
     /// log. Also evicts log entries that are no longer needed in memory.
     fn take_ready(&mut self, now: Time, ready: &mut Ready) {
-        self.note_refusals(now, Asked::Request);
+        self.note_rejections(now, Asked::Request);
         assert!(
             !self.condition.may_apply() || !self.machine.is_blocked(),
             "an incomplete state is in use"
@@ -388,29 +388,29 @@ impl Replica {
             Output::Proposed { first, count } => {
                 self.proposals.record_proposal(first, count, &mut self.log)
             }
-            Output::ProposeRefused(why) => {
+            Output::ProposeRejected(why) => {
                 let reason = match why {
-                    ProposeRefused::NotLeader { leader } => self.not_leader(leader),
-                    ProposeRefused::HandingOver { to } => self.handing_over(to),
+                    ProposeRejected::NotLeader { leader } => self.not_leader(leader),
+                    ProposeRejected::HandingOver { to } => self.handing_over(to),
                 };
-                self.proposals.refuse_batch(&reason, &mut self.ready);
+                self.proposals.reject_batch(&reason, &mut self.ready);
             }
             Output::ReadReady { request, index } => {
                 self.queries.mark_confirmed(request, index, &mut self.ready);
             }
-            Output::ReadRefused { request, why } => {
+            Output::ReadRejected { request, why } => {
                 let reason = match why {
-                    ReadRefused::NotLeader { leader: None } => Reason::NoLeader,
-                    ReadRefused::NotLeader { leader } => self.not_leader(leader),
-                    ReadRefused::HandingOver { to } => self.handing_over(to),
+                    ReadRejected::NotLeader { leader: None } => Reason::NoLeader,
+                    ReadRejected::NotLeader { leader } => self.not_leader(leader),
+                    ReadRejected::HandingOver { to } => self.handing_over(to),
                 };
-                self.queries.handle_refusal(request, reason, &mut self.ready);
+                self.queries.handle_rejection(request, reason, &mut self.ready);
             }
             Output::SendSnapshot { peer, at_least: _, term } => {
                 self.snapshots.begin_transfer(peer, term, self.snapshot_to_send(), &mut self.ready);
             }
             Output::SnapshotInstalled { at, kept } => self.install_snapshot(at, kept),
-            Output::SnapshotRefused { at: _, why } => self.handle_snapshot_refusal(why),
+            Output::SnapshotRejected { at: _, why } => self.handle_snapshot_rejection(why),
             Output::Appended { at, entry } => self.append_core_entry(at, &entry),
             Output::Received { first, last } => {
                 self.log.buffer_received_entries(first, last, chunk)
@@ -570,7 +570,7 @@ impl Replica {
     fn begin_call(&mut self, now: Time) {
         self.clock.advance(now);
         self.step.is_needed = true;
-        self.note_refusals(now, Asked::Request);
+        self.note_rejections(now, Asked::Request);
     }
 
     /// Returns the address of a member, or an empty string if it has been removed.

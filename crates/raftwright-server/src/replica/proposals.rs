@@ -123,11 +123,11 @@ impl Proposals {
     }
 
     /// Rejects all requests in a batch that the Raft core did not accept.
-    pub(super) fn refuse_batch(&mut self, reason: &Reason, ready: &mut Ready) {
+    pub(super) fn reject_batch(&mut self, reason: &Reason, ready: &mut Ready) {
         for (queued, copied_bytes) in self.batch.drain(..) {
             self.copied_bytes -= copied_bytes;
             self.pending_bytes -= queued.encoded_bytes() as u64;
-            ready.refuse(queued.origin, Outcome::NotApplied, reason.clone());
+            ready.reject(queued.origin, Outcome::NotApplied, reason.clone());
         }
     }
 
@@ -153,7 +153,7 @@ impl Proposals {
             Some(answer) if waiting.index == index && waiting.term == term => {
                 ready.reply(waiting.origin, answer);
             }
-            _ => ready.refuse(waiting.origin, Outcome::Unknown, Reason::LeaderLost),
+            _ => ready.reject(waiting.origin, Outcome::Unknown, Reason::LeaderLost),
         }
     }
 
@@ -163,7 +163,7 @@ impl Proposals {
         for pending in self.pending.drain(..) {
             self.copied_bytes -= pending.copied_bytes;
             self.pending_bytes -= pending.bytes;
-            ready.refuse(pending.origin, Outcome::Unknown, Reason::LeaderLost);
+            ready.reject(pending.origin, Outcome::Unknown, Reason::LeaderLost);
         }
     }
 }

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, Time};
 use raftwright_protocol::wire::RESPONSE_BYTES_MAX;
 use raftwright_protocol::{
-    Answer, Consistency, Outcome, ReadAnswer, Reason, Refusal, WaitCondition, fill,
+    Answer, Consistency, Outcome, ReadAnswer, Reason, Rejection, WaitCondition, fill,
 };
 
 use super::{LOCAL, Limits, Machine, Origin, Ready, SlowAnswer, SlowQuery};
@@ -135,7 +135,7 @@ struct ChangeCheck {
 #[derive(Debug)]
 pub(super) enum ReadResult {
     Answer(ReadAnswer),
-    Refused(Reason),
+    Rejected(Reason),
     /// The query needs disk I/O, and must be finished on another thread.
     Slow(SlowQuery),
     /// The read waits for changes, and there are none yet.
@@ -186,7 +186,7 @@ impl PendingRead {
         }
         // A restored state must not be read until the first leader has bumped its revision.
         if machine.pending_bump.is_some() {
-            return ReadResult::Refused(Reason::NoLeader);
+            return ReadResult::Rejected(Reason::NoLeader);
         }
         // An empty query from an in-process client is a read barrier: the caller reads the state
         // directly once it has the response. The response contains no data, so no permission is
@@ -195,7 +195,7 @@ impl PendingRead {
         if !is_barrier
             && let Err(reason) = machine.permits_query(self.origin.user, &self.request.query)
         {
-            return ReadResult::Refused(reason);
+            return ReadResult::Rejected(reason);
         }
 
         let query = || {
@@ -208,7 +208,7 @@ impl PendingRead {
             Some(machine.apply.begin_query(&self.request.query))
         };
         let Ok(answering) = catch_unwind(AssertUnwindSafe(query)) else {
-            return ReadResult::Refused(panic_reason());
+            return ReadResult::Rejected(panic_reason());
         };
         let Some(answering) = answering else { return ReadResult::NoChanges };
 
@@ -221,7 +221,7 @@ impl PendingRead {
                 *bytes_left = bytes_left.saturating_sub(response.len() as u64 + READ_BYTES);
                 match checked_answer(answer, response) {
                     Ok(answer) => ReadResult::Answer(answer),
-                    Err(reason) => ReadResult::Refused(reason),
+                    Err(reason) => ReadResult::Rejected(reason),
                 }
             }
             Answering::Slow(work) => {
@@ -275,7 +275,7 @@ impl Queries {
         let until = now + u64::from(within);
         let read = PendingRead { origin, request, until, is_abandoned: false, index: AT_ONCE };
         if let Err(reason) = self.check_limits(&read, limits) {
-            return ready.refuse(origin, Outcome::NotApplied, reason);
+            return ready.reject(origin, Outcome::NotApplied, reason);
         }
 
         self.add_read_bytes(&read);
@@ -307,7 +307,7 @@ impl Queries {
         let replies = std::mem::take(&mut self.unconfirmed_replies).into_values();
         let early = self.early_writes.drain(..).map(|(_, origin, _)| origin);
         for origin in replies.map(|(origin, _)| origin).chain(early) {
-            ready.refuse(origin, Outcome::Unknown, Reason::LeaderLost);
+            ready.reject(origin, Outcome::Unknown, Reason::LeaderLost);
         }
     }
 
@@ -351,12 +351,12 @@ impl Queries {
                 continue;
             }
             let answer = match (stop_reason.cloned(), result) {
-                (Some(reason), _) | (None, ReadResult::Refused(reason)) => {
-                    Answer::Refused(Refusal::not_applied(reason))
+                (Some(reason), _) | (None, ReadResult::Rejected(reason)) => {
+                    Answer::Rejected(Rejection::not_applied(reason))
                 }
                 (None, ReadResult::Answer(answer)) => Answer::Read(answer),
                 (None, ReadResult::NoChanges) if self.is_stopping => {
-                    Answer::Refused(Refusal::not_applied(Reason::ShuttingDown))
+                    Answer::Rejected(Rejection::not_applied(Reason::ShuttingDown))
                 }
                 (None, ReadResult::NoChanges) => {
                     self.waiting.insert((read.until, number), read);
@@ -405,7 +405,7 @@ impl Queries {
         self.subtract_read_bytes(&read);
         match result {
             Ok(answer) => ready.reply(read.origin, Answer::Read(answer)),
-            Err(reason) => ready.refuse(read.origin, Outcome::NotApplied, reason),
+            Err(reason) => ready.reject(read.origin, Outcome::NotApplied, reason),
         }
     }
 
@@ -450,13 +450,18 @@ impl Queries {
     }
 
     /// Rejects a read that the Raft core could not confirm.
-    pub(super) fn handle_refusal(&mut self, number: ReadNumber, reason: Reason, ready: &mut Ready) {
+    pub(super) fn handle_rejection(
+        &mut self,
+        number: ReadNumber,
+        reason: Reason,
+        ready: &mut Ready,
+    ) {
         if let Some((origin, _)) = self.unconfirmed_replies.remove(&number) {
-            return ready.refuse(origin, Outcome::Unknown, reason);
+            return ready.reject(origin, Outcome::Unknown, reason);
         }
         if let Some(read) = self.unconfirmed.remove(&number) {
             self.subtract_read_bytes(&read);
-            ready.refuse(read.origin, Outcome::NotApplied, reason);
+            ready.reject(read.origin, Outcome::NotApplied, reason);
         }
     }
 
@@ -604,7 +609,7 @@ impl Queries {
     }
 
     /// Rejects all reads, because this member has stopped serving.
-    pub(super) fn refuse_all(&mut self, reason: &Reason, ready: &mut Ready) {
+    pub(super) fn reject_all(&mut self, reason: &Reason, ready: &mut Ready) {
         let waiting = std::mem::take(&mut self.waiting).into_values();
         let confirmed = std::mem::take(&mut self.confirmed).into_values();
         let held_back = std::mem::take(&mut self.held_back).into_values();
@@ -615,7 +620,7 @@ impl Queries {
             waiting.chain(confirmed).chain(held_back).chain(unconfirmed).chain(deferred).chain(slow)
         {
             self.subtract_read_bytes(&read);
-            ready.refuse(read.origin, Outcome::NotApplied, reason.clone());
+            ready.reject(read.origin, Outcome::NotApplied, reason.clone());
         }
     }
 
@@ -625,7 +630,7 @@ impl Queries {
         self.is_stopping = true;
         for read in std::mem::take(&mut self.waiting).into_values() {
             self.subtract_read_bytes(&read);
-            ready.refuse(read.origin, Outcome::NotApplied, Reason::ShuttingDown);
+            ready.reject(read.origin, Outcome::NotApplied, Reason::ShuttingDown);
         }
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, Membership, Message, NodeId, RoleKind, Term, WriteId};
 use raftwright_log::Write;
 use raftwright_protocol::wire::SnapshotAnswer;
-use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Refusal, Reply, Request, UserId};
+use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Rejection, Reply, Request, UserId};
 
 use super::digest::Divergence;
 use super::frozen_state::FrozenState;
@@ -237,8 +237,8 @@ impl Ready {
     }
 
     /// Queues the rejection of a request.
-    pub(super) fn refuse(&mut self, origin: Origin, outcome: Outcome, reason: Reason) {
-        self.reply(origin, Answer::Refused(Refusal { outcome, reason }));
+    pub(super) fn reject(&mut self, origin: Origin, outcome: Outcome, reason: Reason) {
+        self.reply(origin, Answer::Rejected(Rejection { outcome, reason }));
     }
 
     /// Queues a request that this member makes for itself, rather than for a client.

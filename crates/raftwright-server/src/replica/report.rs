@@ -2,15 +2,15 @@
 //! recently rejected.
 //!
 //! Requests are rejected in many places. Instead of recording each rejection at its source,
-//! [`Replica::note_refusals`] finds them among the outgoing replies.
+//! [`Replica::note_rejections`] finds them among the outgoing replies.
 
 use bytes::Bytes;
 use raftwright_core::{
-    Index, Member, Membership, NodeId, PeerStatus, Refused, RoleKind, SameKind, Time,
+    Index, Member, Membership, NodeId, PeerStatus, Rejected, RoleKind, SameKind, Time,
 };
 use raftwright_log::{Entry, Kind};
 use raftwright_protocol::diagnosis::{
-    Asked, ChangeView, PastRefusal, PeerView, RefusedItem, StateAtRefusal,
+    Asked, ChangeView, PastRejection, PeerView, RejectedItem, StateAtRejection,
 };
 use raftwright_protocol::payload::{
     COMMAND_HEADER_BYTES, KEYED_COMMAND_HEADER_BYTES, Payload, USER_COMMAND_HEADER_BYTES,
@@ -30,12 +30,12 @@ const TAIL_MAX: u32 = 64;
 
 /// A rejection by the replica itself. The Raft core keeps a separate record of its own rejections.
 #[derive(Clone, Debug)]
-pub(super) struct ReplicaRefusal {
-    item: RefusedItem,
-    state: StateAtRefusal,
+pub(super) struct ReplicaRejection {
+    item: RejectedItem,
+    state: StateAtRejection,
 }
 
-impl SameKind for ReplicaRefusal {
+impl SameKind for ReplicaRejection {
     /// Returns `true` if both rejections have the same cause and should be counted together.
     fn is_same_kind(&self, other: &Self) -> bool {
         self.item.is_same_kind(&other.item)
@@ -108,15 +108,15 @@ impl Replica {
 
     /// Records the rejections among the replies that were queued since the last call, for
     /// diagnostics. They are attributed to requests of the kind `asked`.
-    pub(super) fn note_refusals(&mut self, now: Time, asked: Asked) {
+    pub(super) fn note_rejections(&mut self, now: Time, asked: Asked) {
         for at in self.step.replies_checked..self.ready.replies.len() {
             // Skip replies to forwarded requests, because the leader records those rejections.
             let (_, reply) = &self.ready.replies[at];
             if reply.forwarded_to.is_none()
-                && let Answer::Refused(refusal) = &reply.answer
+                && let Answer::Rejected(rejection) = &reply.answer
             {
-                let refusal = refusal.clone();
-                self.note_refusal(now, RefusedItem::Client { asked, refusal });
+                let rejection = rejection.clone();
+                self.record_rejected_item(now, RejectedItem::Client { asked, rejection });
             }
         }
         self.step.replies_checked = self.ready.replies.len();
@@ -133,31 +133,31 @@ impl Replica {
             self.space.dropped_bytes = if has_space { 0 } else { bytes };
         }
         if !has_space {
-            self.note_refusal(now, RefusedItem::Entries { from, bytes, free });
+            self.record_rejected_item(now, RejectedItem::Entries { from, bytes, free });
         }
         has_space
     }
 
     /// Records a rejection for diagnostics, together with this member's current Raft state.
-    pub(crate) fn note_refusal(&mut self, now: Time, item: RefusedItem) {
-        let state = fill!(StateAtRefusal {
+    pub(crate) fn record_rejected_item(&mut self, now: Time, item: RejectedItem) {
+        let state = fill!(StateAtRejection {
             term: self.raft.term(),
             last_log_id: self.raft.last_log_id(),
             leader: self.raft.leader(),
         });
-        if matches!(item, RefusedItem::Client { .. }) {
+        if matches!(item, RejectedItem::Client { .. }) {
             self.signals.note_rejection(now);
         }
-        self.refusals.note(now, ReplicaRefusal { item, state });
+        self.rejections.note(now, ReplicaRejection { item, state });
     }
 
     /// Returns what the replica has rejected in the last `period` milliseconds.
-    pub(super) fn recent_refusals(
+    pub(super) fn recent_rejections(
         &self,
         now: Time,
         period: u64,
-    ) -> impl Iterator<Item = &RefusedItem> {
-        self.refusals.iter().filter(move |it| now - it.last <= period).map(|it| &it.what.item)
+    ) -> impl Iterator<Item = &RejectedItem> {
+        self.rejections.iter().filter(move |it| now - it.last <= period).map(|it| &it.what.item)
     }
 
     /// Returns this member's report. The server and the runtime later add the fields that only they
@@ -182,7 +182,7 @@ impl Replica {
             })
         };
         fill!(ServerReport {
-            refused: self.past_refusals(now),
+            rejected: self.past_rejections(now),
             peers: core.peers.iter().map(peer).collect(),
             reaches: self.peers.linked.iter().copied().collect(),
             change: self.change_view(core.catching_up.map(|(_, since)| ago(since))),
@@ -200,23 +200,23 @@ impl Replica {
     }
 
     /// Returns the rejections by the core and by the replica, with the most recent occurrence last.
-    fn past_refusals(&self, now: Time) -> Vec<PastRefusal> {
+    fn past_rejections(&self, now: Time) -> Vec<PastRejection> {
         let past = |what, state, count, first: Time, last: Time| {
             let first_ms = now - first;
             let last_ms = now - last;
-            fill!(PastRefusal { count, first_ms, last_ms, ..PastRefusal::of(what, state) })
+            fill!(PastRejection { count, first_ms, last_ms, ..PastRejection::of(what, state) })
         };
-        let core = self.raft.refusals().iter().map(|kept| {
-            let Refused { from, what: request, term, last_log_id, leader, .. } = kept.what;
-            let state = fill!(StateAtRefusal { term, last_log_id, leader });
-            past(RefusedItem::Peer { from, request }, state, kept.count, kept.first, kept.last)
+        let core = self.raft.rejections().iter().map(|kept| {
+            let Rejected { from, what: request, term, last_log_id, leader, .. } = kept.what;
+            let state = fill!(StateAtRejection { term, last_log_id, leader });
+            past(RejectedItem::Peer { from, request }, state, kept.count, kept.first, kept.last)
         });
-        let own = self.refusals.iter().map(|kept| {
-            let ReplicaRefusal { item, state } = kept.what.clone();
+        let own = self.rejections.iter().map(|kept| {
+            let ReplicaRejection { item, state } = kept.what.clone();
             past(item, state, kept.count, kept.first, kept.last)
         });
-        let mut all: Vec<PastRefusal> = core.chain(own).collect();
-        all.sort_by_key(|refusal| std::cmp::Reverse(refusal.last_ms));
+        let mut all: Vec<PastRejection> = core.chain(own).collect();
+        all.sort_by_key(|rejection| std::cmp::Reverse(rejection.last_ms));
         all
     }
 
@@ -277,7 +277,7 @@ fn describe(entry: &Entry) -> String {
         Ok(Payload::Register { .. }) => format!("{} begins", entry.index),
         Ok(Payload::EndSession { session }) => format!("{session} ends"),
         Ok(Payload::Withdraw(name)) => format!("{name} is withdrawn"),
-        Ok(Payload::RefusedCommand { position, .. }) => format!("{position} is not admitted"),
+        Ok(Payload::RejectedCommand { position, .. }) => format!("{position} is not admitted"),
         Ok(Payload::Membership(new)) if new.is_joint() => "joint".into(),
         Ok(Payload::Membership(new)) if new.members.len() > new.voters.len() => "learner".into(),
         Ok(Payload::Membership(_)) => "members".into(),

@@ -17,7 +17,7 @@ impl Replica {
     pub(super) fn rescue_state(&mut self, origin: Origin) {
         if self.is_machine_busy() || self.snapshots.is_writing() {
             let what = "a command or an earlier snapshot has not finished yet".into();
-            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
+            return self.ready.reject(origin, Outcome::NotApplied, Reason::Busy { what });
         }
         match self.freeze_whole_state() {
             Ok(frozen) => {
@@ -26,7 +26,7 @@ impl Replica {
             }
             Err(error) => {
                 let reason = Reason::Invalid(format!("snapshot failed: {error}"));
-                self.ready.refuse(origin, Outcome::NotApplied, reason);
+                self.ready.reject(origin, Outcome::NotApplied, reason);
             }
         }
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use raftwright_core::{Index, LogId, NodeId, Time};
 use raftwright_protocol::wire::SnapshotAnswer;
-use raftwright_protocol::{Answer, Reason, Refusal};
+use raftwright_protocol::{Answer, Reason, Rejection};
 
 use super::context::Context;
 use super::members::{address_of, member_at};
@@ -60,15 +60,15 @@ impl Resyncs {
         let answer = match answer {
             Some((at, SnapshotAnswer::Installed)) => Answer::Resynced { at },
             Some((_, SnapshotAnswer::NotNewer { .. })) => {
-                Refusal::not_applied(still_serving_reason(&address)).into()
+                Rejection::not_applied(still_serving_reason(&address)).into()
             }
             Some((_, SnapshotAnswer::Useless(why) | SnapshotAnswer::NoRoom(why))) => {
                 let what = format!("{address} cannot use the snapshot: {why}");
-                Refusal::not_applied(Reason::Invalid(what)).into()
+                Rejection::not_applied(Reason::Invalid(what)).into()
             }
             Some((_, SnapshotAnswer::StaleTerm { .. })) | None => {
                 let error = "the snapshot transfer failed".into();
-                Refusal::unknown(Reason::Unreachable { address, error }).into()
+                Rejection::unknown(Reason::Unreachable { address, error }).into()
             }
         };
         cx.ready.reply_all(resync.clients, &answer);
@@ -76,16 +76,16 @@ impl Resyncs {
 
     /// Rejects the resyncs that are waiting for a snapshot, because the snapshot could not be
     /// written.
-    pub(super) fn refuse_unsent(&mut self, reason: &Reason, ready: &mut Ready) {
+    pub(super) fn reject_unsent(&mut self, reason: &Reason, ready: &mut Ready) {
         let waiting = self.0.extract_if(.., |_, resync| !resync.is_sent);
         let clients: Vec<_> = waiting.flat_map(|(_, resync)| resync.clients).collect();
-        ready.reply_all(clients, &Refusal::not_applied(reason.clone()).into());
+        ready.reply_all(clients, &Rejection::not_applied(reason.clone()).into());
     }
 
     /// Fails all resyncs, because this member is no longer the leader.
     pub(super) fn fail_requests(&mut self, ready: &mut Ready) {
         for resync in std::mem::take(&mut self.0).into_values() {
-            ready.reply_all(resync.clients, &Refusal::unknown(Reason::LeaderLost).into());
+            ready.reply_all(resync.clients, &Rejection::unknown(Reason::LeaderLost).into());
         }
     }
 }

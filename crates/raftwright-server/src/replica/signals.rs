@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use raftwright_core::{Index, NodeId, PeerStatus, Term, Time};
-use raftwright_protocol::diagnosis::RefusedItem;
+use raftwright_protocol::diagnosis::RejectedItem;
 use raftwright_protocol::fill;
 use raftwright_protocol::report::signals::{Contact, Signals};
 
@@ -195,8 +195,8 @@ impl Replica {
     }
 
     fn rejected_connection(&self, now: Time, peer: NodeId) -> Option<String> {
-        self.recent_refusals(now, REJECTED_CONNECTION_MS).find_map(|item| match item {
-            RefusedItem::Hello { from, why } if *from == peer => Some(why.clone()),
+        self.recent_rejections(now, REJECTED_CONNECTION_MS).find_map(|item| match item {
+            RejectedItem::Hello { from, why } if *from == peer => Some(why.clone()),
             _ => None,
         })
     }
@@ -204,10 +204,10 @@ impl Replica {
     /// Returns why writes were recently rejected for lack of space. Rejections because of overload
     /// do not count, because they are the backpressure that keeps a busy cluster healthy.
     fn rejected_writes(&self, now: Time) -> Option<String> {
-        self.recent_refusals(now, REJECTED_WRITE_MS).find_map(|item| {
-            let RefusedItem::Client { refusal, .. } = item else { return None };
-            let is_full = refusal.reason.is_lack_of_space();
-            is_full.then(|| refusal.reason.to_string())
+        self.recent_rejections(now, REJECTED_WRITE_MS).find_map(|item| {
+            let RejectedItem::Client { rejection, .. } = item else { return None };
+            let is_full = rejection.reason.is_lack_of_space();
+            is_full.then(|| rejection.reason.to_string())
         })
     }
 }

@@ -51,6 +51,6 @@ impl Replica {
     pub fn handle_slow_answer(&mut self, now: Time, answer: SlowAnswer) {
         self.begin_call(now);
         self.queries.finish_slow_read(answer, &mut self.ready);
-        self.note_refusals(now, Asked::Read);
+        self.note_rejections(now, Asked::Read);
     }
 }

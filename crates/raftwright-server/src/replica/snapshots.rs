@@ -27,12 +27,12 @@
 use std::collections::BTreeMap;
 
 use raftwright_core::{
-    Index, Input, LogId, NodeId, Raft, Snapshot, SnapshotRefused, Term, Time, WriteId,
+    Index, Input, LogId, NodeId, Raft, Snapshot, SnapshotRejected, Term, Time, WriteId,
 };
 use raftwright_log::disk_budget::DiskBudget;
 use raftwright_log::{LogWriter, SnapshotInfo};
 use raftwright_protocol::wire::SnapshotAnswer;
-use raftwright_protocol::{Answer, Outcome, Reason, Refusal};
+use raftwright_protocol::{Answer, Outcome, Reason, Rejection};
 
 use super::context::{Context, context};
 use super::database_commits::RETRY_INTERVALS;
@@ -304,9 +304,9 @@ impl ReplicaSnapshots {
     }
 
     /// Rejects the client requests for a snapshot that has not been started.
-    pub(super) fn refuse_requests(&mut self, reason: &Reason, ready: &mut Ready) {
+    pub(super) fn reject_requests(&mut self, reason: &Reason, ready: &mut Ready) {
         for origin in self.requesters.drain(..) {
-            ready.refuse(origin, Outcome::NotApplied, reason.clone());
+            ready.reject(origin, Outcome::NotApplied, reason.clone());
         }
     }
 
@@ -314,7 +314,7 @@ impl ReplicaSnapshots {
     pub(super) fn abandon(&mut self, reason: &Reason, ready: &mut Ready) {
         self.writing = None;
         let waiting = std::mem::take(&mut self.waiting);
-        ready.reply_all(waiting, &Refusal::not_applied(reason.clone()).into());
+        ready.reply_all(waiting, &Rejection::not_applied(reason.clone()).into());
     }
 
     /// Returns `true` if a snapshot must be written now. `is_wanted` is `true` if the growth of the log
@@ -536,7 +536,7 @@ impl Replica {
             if has_database { RETRY_INTERVALS * self.limits.commit_interval } else { RETRY_MS };
         self.snapshots.not_before = now + pause;
         self.snapshots.is_file_needed = !has_database;
-        self.resyncs.refuse_unsent(reason, &mut self.ready);
+        self.resyncs.reject_unsent(reason, &mut self.ready);
         self.snapshots.abandon(reason, &mut self.ready);
     }
 
@@ -761,11 +761,13 @@ impl Replica {
     }
 
     /// Tells the leader why this member's Raft core rejected its snapshot.
-    pub(super) fn handle_snapshot_refusal(&mut self, why: SnapshotRefused) {
+    pub(super) fn handle_snapshot_rejection(&mut self, why: SnapshotRejected) {
         self.ready.snapshot_answer = Some(match why {
-            SnapshotRefused::NotNewer { commit_index } => SnapshotAnswer::NotNewer { commit_index },
-            SnapshotRefused::StaleTerm { term } => SnapshotAnswer::StaleTerm { term },
-            SnapshotRefused::Invalid => {
+            SnapshotRejected::NotNewer { commit_index } => {
+                SnapshotAnswer::NotNewer { commit_index }
+            }
+            SnapshotRejected::StaleTerm { term } => SnapshotAnswer::StaleTerm { term },
+            SnapshotRejected::Invalid => {
                 SnapshotAnswer::Useless("no correct leader could have sent it".into())
             }
         });

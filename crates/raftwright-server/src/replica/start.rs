@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use raftwright_core::{
-    Config, Index, Member, Membership, NodeId, Raft, Recovered, Refusals, Snapshot, Term, Time,
+    Config, Index, Member, Membership, NodeId, Raft, Recovered, Rejections, Snapshot, Term, Time,
 };
 use raftwright_log::{DataDir, Kind, MemberIdentity, RecoveredLog, Shown, ShownMark};
 use raftwright_protocol::payload::Payload;
@@ -104,7 +104,7 @@ impl Replica {
             resyncs: Resyncs::default(),
             limits,
             stopping: false,
-            refusals: Refusals::default(),
+            rejections: Rejections::default(),
             signals,
             ready: Ready::default(),
             leader: LeaderProgress::default(),

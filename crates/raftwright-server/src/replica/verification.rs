@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use raftwright_core::{Index, Membership, NodeId, Raft, Snapshot, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::verification::{HashAnswer, StateHash, Verdict, Verification};
-use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Request, fill};
+use raftwright_protocol::{Answer, Outcome, Reason, Rejection, Request, fill};
 
 use super::context::{Context, context};
 use super::proposals::QueuedRequest;
@@ -109,7 +109,7 @@ impl Verifier {
     /// pending, that request is rejected.
     pub(super) fn request_hash(&mut self, origin: Origin, index: Index, cx: &mut Context<'_>) {
         if let Some((_, earlier)) = self.hash_request.replace((index, origin)) {
-            self.refuse_hash(earlier, "superseded by a newer hash request", cx);
+            self.reject_hash(earlier, "superseded by a newer hash request", cx);
         }
     }
 
@@ -160,7 +160,7 @@ impl Verifier {
         // `hash_copy` normally clears `capturing`. If it is still set, the job's result was
         // discarded.
         if let Some(origin) = self.capturing.take() {
-            self.refuse_hash(origin, "a snapshot replaced the state before it was hashed", cx);
+            self.reject_hash(origin, "a snapshot replaced the state before it was hashed", cx);
         }
         if !self.can_capture(cx.raft, cx.machine) {
             return None;
@@ -168,7 +168,7 @@ impl Verifier {
 
         let (index, origin) = self.hash_request.take()?;
         if self.hashing.len() >= HASHING_MAX {
-            self.refuse_hash(origin, "still busy with earlier hash requests", cx);
+            self.reject_hash(origin, "still busy with earlier hash requests", cx);
             return None;
         }
         let position =
@@ -176,7 +176,7 @@ impl Verifier {
         if position.is_some() {
             self.capturing = Some(origin);
         } else {
-            self.refuse_hash(origin, "already applied entries beyond the requested index", cx);
+            self.reject_hash(origin, "already applied entries beyond the requested index", cx);
         }
         position
     }
@@ -200,27 +200,27 @@ impl Verifier {
                 let state = fill!(StateHash { program, hash: format!("{hash:016x}") });
                 self.answer_hash(origin, Answer::Hash(state), cx);
             }
-            Err(error) => self.refuse_hash(origin, &error, cx),
+            Err(error) => self.reject_hash(origin, &error, cx),
         }
     }
 
     /// Rejects the pending hash request, because the state machine cannot reach its index for now.
     pub(super) fn give_up_hash(&mut self, why: &str, cx: &mut Context<'_>) {
         if let Some((_, origin)) = self.hash_request.take() {
-            self.refuse_hash(origin, why, cx);
+            self.reject_hash(origin, why, cx);
         }
     }
 
     /// Rejects the pending hash request, because this member has stopped serving.
     pub(super) fn stop_hashing(&mut self, reason: &Reason, ready: &mut Ready) {
         if let Some((_, origin)) = self.hash_request.take() {
-            ready.refuse(origin, Outcome::NotApplied, reason.clone());
+            ready.reject(origin, Outcome::NotApplied, reason.clone());
         }
     }
 
-    fn refuse_hash(&mut self, origin: Origin, why: &str, cx: &mut Context<'_>) {
-        let refusal = Refusal::not_applied(Reason::Invalid(why.into()));
-        self.answer_hash(origin, refusal.into(), cx);
+    fn reject_hash(&mut self, origin: Origin, why: &str, cx: &mut Context<'_>) {
+        let rejection = Rejection::not_applied(Reason::Invalid(why.into()));
+        self.answer_hash(origin, rejection.into(), cx);
     }
 
     /// Delivers the response to a hash request. If this member made the request itself, the
@@ -324,8 +324,8 @@ impl Verifier {
         }
         let answer = match answer {
             Answer::Hash(state) => Ok(state.clone()),
-            Answer::Refused(Refusal { reason: Reason::Invalid(why), .. }) => Err(why.clone()),
-            Answer::Refused(refusal) => Err(refusal.reason.to_string()),
+            Answer::Rejected(Rejection { reason: Reason::Invalid(why), .. }) => Err(why.clone()),
+            Answer::Rejected(rejection) => Err(rejection.reason.to_string()),
             _ => return,
         };
         self.note_answer(from, answer);
@@ -382,7 +382,7 @@ impl Verifier {
         if let Some(round) = self.round.take() {
             clients.extend(round.clients);
         }
-        ready.reply_all(clients, &Refusal::unknown(Reason::LeaderLost).into());
+        ready.reply_all(clients, &Rejection::unknown(Reason::LeaderLost).into());
     }
 }
 

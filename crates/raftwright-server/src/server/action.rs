@@ -5,7 +5,7 @@ use raftwright_core::{Index, NodeId, Term, WriteId};
 use raftwright_log::{MemberIdentity, NodeState, Write};
 use raftwright_protocol::Reply;
 use raftwright_protocol::credential::Credential;
-use raftwright_protocol::refused::HelloRefused;
+use raftwright_protocol::rejected::HelloRejected;
 use raftwright_protocol::wire::{EncodedFrame, Frame};
 
 use crate::notice::Notice;
@@ -145,7 +145,7 @@ pub enum Action {
     /// Log a notice for the operator.
     Log(Notice),
     /// Log a rejected handshake.
-    LogRefusal(Box<HelloRefused>),
+    LogRejection(Box<HelloRejected>),
     /// Log a warning about a protocol error by the remote end of a connection.
     WarnProtocolError(String),
     /// Record an event for `raft status` and the console. The fields are the event's kind and its

@@ -26,7 +26,7 @@ use raftwright_core::{NodeId, Random, Time};
 use raftwright_protocol::Reason;
 use raftwright_protocol::credential::{Credential, has_key};
 use raftwright_protocol::hello::{
-    ExpectedIdentity, Hello, HelloReason, HelloRefused, PeerIdentity, Protocols, Role, Welcome,
+    ExpectedIdentity, Hello, HelloReason, HelloRejected, PeerIdentity, Protocols, Role, Welcome,
 };
 use raftwright_protocol::wire::{Admit, Frame};
 
@@ -155,7 +155,7 @@ pub(super) enum DialOutcome {
     /// A persistent connection could not be opened.
     Failed { number: u64, why: NoConnection },
     /// The server at the address rejected the hello of a persistent connection.
-    Rejected { number: u64, refused: Box<HelloRefused> },
+    Rejected { number: u64, rejected: Box<HelloRejected> },
     /// A connection for a snapshot transfer completed its handshake. The caller now owns the
     /// connection.
     SnapshotConnected {
@@ -365,25 +365,25 @@ impl Dials {
         let frame = match frame {
             Frame::Welcome(Welcome { from, .. }) if !credential.allows(from.incarnation) => {
                 let reason = HelloReason::NoKey;
-                let refuser = self.own.clone();
-                Frame::Refused(Box::new(HelloRefused { reason, refuser, refused: from }))
+                let rejecter = self.own.clone();
+                Frame::Rejected(Box::new(HelloRejected { reason, rejecter, rejected: from }))
             }
             // These rejections stop this member, so they must come from a server.
-            Frame::Refused(mut refused)
+            Frame::Rejected(mut rejected)
                 if matches!(
-                    refused.reason,
+                    rejected.reason,
                     HelloReason::Superseded { .. } | HelloReason::Removed { .. }
                 ) && !credential.is_server() =>
             {
-                refused.reason = HelloReason::WrongCluster;
-                refused.refuser.former_id = None;
-                Frame::Refused(refused)
+                rejected.reason = HelloReason::WrongCluster;
+                rejected.rejecter.former_id = None;
+                Frame::Rejected(rejected)
             }
             // A `former_id` makes the leader start a repair, so it is trusted only if the server
             // has proved that it holds the key of its data directory.
-            Frame::Refused(mut refused) if !credential.allows(refused.refuser.incarnation) => {
-                refused.refuser.former_id = None;
-                Frame::Refused(refused)
+            Frame::Rejected(mut rejected) if !credential.allows(rejected.rejecter.incarnation) => {
+                rejected.rejecter.former_id = None;
+                Frame::Rejected(rejected)
             }
             frame => frame,
         };
@@ -421,17 +421,17 @@ impl Dials {
                 out.push(Action::Close(connection));
                 Some(DialOutcome::Verified { hello, answer: Ok(welcome) })
             }
-            (DialPurpose::Verify(_), Frame::Refused(refused)) => {
-                Some(DialOutcome::Verified { hello, answer: Err(refused.why()) })
+            (DialPurpose::Verify(_), Frame::Rejected(rejected)) => {
+                Some(DialOutcome::Verified { hello, answer: Err(rejected.why()) })
             }
-            (DialPurpose::Persistent(number), Frame::Refused(refused)) => {
+            (DialPurpose::Persistent(number), Frame::Rejected(rejected)) => {
                 self.start_backoff(now, number);
-                Some(DialOutcome::Rejected { number, refused })
+                Some(DialOutcome::Rejected { number, rejected })
             }
-            (DialPurpose::Identify { request, address }, Frame::Refused(refused)) => {
-                let answer = Err(match refused.reason {
+            (DialPurpose::Identify { request, address }, Frame::Rejected(rejected)) => {
+                let answer = Err(match rejected.reason {
                     HelloReason::WrongCluster => Reason::HasData { address: address.clone() },
-                    _ => Reason::Invalid(refused.to_string()),
+                    _ => Reason::Invalid(rejected.to_string()),
                 });
                 Some(DialOutcome::Identified { request, address, answer })
             }

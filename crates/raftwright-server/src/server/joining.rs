@@ -22,13 +22,13 @@ use raftwright_protocol::bootstrap::{Formed, InitialMember};
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::format::FORMAT_OLDEST;
 use raftwright_protocol::hello::{
-    self, ExpectedIdentity, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity,
+    self, ExpectedIdentity, HandshakeState, Hello, HelloReason, HelloRejected, PeerIdentity,
     Protocols, Role,
 };
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{
     Address, AddressClaim, Answer, InitObstacle, KnownMember, MembershipState, NodeStatus, Reason,
-    Refusal, Reply, Request, Sections, ServerReport, ServerRole, UserId, fill,
+    Rejection, Reply, Request, Sections, ServerReport, ServerRole, UserId, fill,
 };
 
 use super::action::{Action, DialId, DialResult, WriteStatus};
@@ -236,8 +236,8 @@ impl Joining {
                 }
                 self.handle_member_connection(connection, &welcome.from);
             }
-            Some(DialOutcome::Rejected { refused, .. }) => {
-                self.actions.push(Action::LogRefusal(refused));
+            Some(DialOutcome::Rejected { rejected, .. }) => {
+                self.actions.push(Action::LogRejection(rejected));
             }
             // Failed dials are retried automatically.
             _ => {}
@@ -296,9 +296,9 @@ impl Joining {
             let reason =
                 self.meet_other_server(now, credential, hello).unwrap_or(HelloReason::Denied(why));
             // A former ID would ask the leader for a repair.
-            let refuser = PeerIdentity { former_id: None, ..self.own.clone() };
-            let refused = HelloRefused { reason, refuser, refused: hello.from.clone() };
-            self.push(id, &Frame::Refused(Box::new(refused)));
+            let rejecter = PeerIdentity { former_id: None, ..self.own.clone() };
+            let rejected = HelloRejected { reason, rejecter, rejected: hello.from.clone() };
+            self.push(id, &Frame::Rejected(Box::new(rejected)));
             return self.close(now, id);
         }
         let known = HandshakeState {
@@ -320,13 +320,13 @@ impl Joining {
                 };
                 (party, Frame::Welcome(welcome))
             }
-            Err(refused) => {
+            Err(rejected) => {
                 self.claims.note_hello(now, credential, hello);
                 if let Some(corruption) = &mut self.corruption {
                     corruption.has_peers |=
                         hello.role == Role::Peer && hello.from.cluster == self.own.cluster;
                 }
-                (RemoteRole::Closing, Frame::Refused(refused))
+                (RemoteRole::Closing, Frame::Rejected(rejected))
             }
         };
         self.push(id, &frame);
@@ -435,7 +435,7 @@ impl Joining {
             (_, MembershipState::Removed { at }) => Reason::Removed { at },
             _ => Reason::NotReady,
         };
-        self.answer(origin, Refusal::not_applied(reason).into());
+        self.answer(origin, Rejection::not_applied(reason).into());
     }
 
     /// Sends the response to a request.
@@ -637,11 +637,11 @@ impl Joining {
                 self.actions.push(Action::Store(self.directory.clone()));
             }
             (Decision::Wait(Wait::DialedBy(by)), _) => {
-                self.refuse_waiting_init(Reason::CannotInit(InitObstacle::Claimed { by }));
+                self.reject_waiting_init(Reason::CannotInit(InitObstacle::Claimed { by }));
             }
             (Decision::Bootstrap, _) => {
                 if let Some(why) = self.describe_backup_wait() {
-                    self.refuse_waiting_init(Reason::Invalid(why));
+                    self.reject_waiting_init(Reason::Invalid(why));
                 }
             }
             _ => {}
@@ -687,7 +687,7 @@ impl Joining {
         // cast under that ID.
         let is_new_id = self.own.former_id < Some(admit.id);
         if admit.incarnation == self.own.incarnation && is_new_id && !is_stale {
-            self.refuse_waiting_init(Reason::CannotInit(InitObstacle::Joining));
+            self.reject_waiting_init(Reason::CannotInit(InitObstacle::Joining));
             self.become_member(admit.cluster, admit.id, admit.initial_members, admit.lineage);
         }
     }
@@ -880,13 +880,13 @@ impl Joining {
             self.pending_init = Some(origin);
             return;
         };
-        self.answer(origin, Refusal::not_applied(reason).into());
+        self.answer(origin, Rejection::not_applied(reason).into());
     }
 
     /// Rejects the pending request to create a cluster, if there is one.
-    fn refuse_waiting_init(&mut self, reason: Reason) {
+    fn reject_waiting_init(&mut self, reason: Reason) {
         if let Some(origin) = self.pending_init.take() {
-            self.answer(origin, Refusal::not_applied(reason).into());
+            self.answer(origin, Rejection::not_applied(reason).into());
         }
     }
 }

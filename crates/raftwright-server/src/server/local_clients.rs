@@ -27,7 +27,7 @@ use raftwright_protocol::client_core::{
     ClientCore, ClientError, Op, OpId, Output, Settings, Success,
 };
 use raftwright_protocol::wire::COMMAND_BYTES_MAX;
-use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Refusal, Reply, Request, UserId};
+use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Rejection, Reply, Request, UserId};
 
 use super::{LOCAL, Server};
 use crate::replica::{Origin, URGENT};
@@ -269,7 +269,7 @@ impl<T> LocalClients<T> {
             if origin.request & APPLIES_LOCALLY != 0
                 && let Some(what) = server.apply_obstacle(now, &request)
             {
-                let answer = Refusal::not_applied(Reason::CannotApply { what }).into();
+                let answer = Rejection::not_applied(Reason::CannotApply { what }).into();
                 self.handle_reply(now, origin.request, Reply { answer, forwarded_to: None });
             } else {
                 server.handle_request(Origin { since_us, ..origin }, request);
@@ -449,7 +449,7 @@ mod tests {
             assert!(mem::take(&mut clients.0.requests).len() < 2000);
             clients.write(client);
             clients.answer(Answer::Registered { session: 3 });
-            let (origin, request) = clients.answer(Refusal::not_applied(Reason::NoLeader));
+            let (origin, request) = clients.answer(Rejection::not_applied(Reason::NoLeader));
             assert!(matches!(request, Some(Request::Write { session: 3, .. })));
             assert_eq!(origin.client, client);
         }
@@ -501,7 +501,7 @@ mod tests {
             relayed_for: Some(owner),
         };
         clients.0.submit(Time(0), relayed, ());
-        let (origin, _) = clients.answer(Refusal::not_applied(Reason::NoLeader));
+        let (origin, _) = clients.answer(Rejection::not_applied(Reason::NoLeader));
         assert_eq!((origin.owner, origin.user), (owner, UserId::ANONYMOUS));
         assert_eq!(clients.0.take_results().count(), 1);
         assert_eq!(clients.0.next_deadline(), None);
@@ -513,7 +513,7 @@ mod tests {
         clients.write(URGENT);
         // The first iteration rejects the session registration, and the second rejects the write.
         for _ in 0..2 {
-            clients.answer(Refusal::not_applied(Reason::NoLeader));
+            clients.answer(Rejection::not_applied(Reason::NoLeader));
             assert!(!clients.0.has_requests());
             clients.0.handle_new_leader(Time(0));
             clients.answer(Answer::Registered { session: 2 });

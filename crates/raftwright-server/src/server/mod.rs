@@ -32,7 +32,7 @@ use raftwright_log::{MemberIdentity, NodeState};
 use raftwright_protocol::backup::LocalBackup;
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{Address, MemberData, Reason, Refusal, Reply, Request, UserId};
+use raftwright_protocol::{Address, MemberData, Reason, Rejection, Reply, Request, UserId};
 
 use crate::notice::Notice;
 use crate::replica::{Halt, Machine, Origin};
@@ -234,7 +234,7 @@ fn limit_request_of_peer(
         (UserId::PEER, _) => {
             let what =
                 "this port is for members; clients must use a client URL or the cluster secret";
-            let answer = Refusal::not_applied(Reason::denied(what)).into();
+            let answer = Rejection::not_applied(Reason::denied(what)).into();
             Err(Box::new(Reply { answer, forwarded_to: None }))
         }
         (_, request) => Ok((origin, request)),

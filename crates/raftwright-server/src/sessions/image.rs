@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_tables_are_refused() {
+    fn invalid_tables_are_rejected() {
         let image = table().encode_sessions();
         let mut same_last_use = image.clone();
         same_last_use.clients[1].last_use = 9;

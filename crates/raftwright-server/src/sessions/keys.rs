@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_tables_are_refused() {
+    fn corrupt_tables_are_rejected() {
         let mut keys = IdempotencyKeys::default();
         keys.insert(UserId::ANONYMOUS, key("a", 100), AT, 0, b"");
         assert!(IdempotencyKeys::decode([keys.encode(), keys.encode()].concat()).is_err());

@@ -1,7 +1,7 @@
 //! Tests the log messages that a server prints for the operator.
 
 use raftwright_core::NodeId;
-use raftwright_protocol::hello::{ExpectedIdentity, HelloReason, HelloRefused, PeerIdentity};
+use raftwright_protocol::hello::{ExpectedIdentity, HelloReason, HelloRejected, PeerIdentity};
 use raftwright_server::notice::{Notice, Remedy, escaped};
 
 #[test]
@@ -10,10 +10,10 @@ fn the_notice_for_a_member_without_its_data_suggests_replacing_it() {
     let (id, address) = (Some(NodeId(3)), ":9992".to_owned());
     let believed = ExpectedIdentity { id, address, ..ExpectedIdentity::default() };
     let reason = HelloReason::WrongNode { believed };
-    let refusal = HelloRefused { reason, refuser: peer(":9992"), refused: peer(":9990") };
+    let rejection = HelloRejected { reason, rejecter: peer(":9992"), rejected: peer(":9990") };
     let remedy = Remedy::replace("n3", ":9992", ":9990");
-    let text = format!("{refusal}; if the original data directory is lost, replace the member");
-    assert_eq!(Notice::for_refused_connection(&refusal), Notice::ChangeNeeded { text, remedy });
+    let text = format!("{rejection}; if the original data directory is lost, replace the member");
+    assert_eq!(Notice::for_rejected_connection(&rejection), Notice::ChangeNeeded { text, remedy });
 }
 
 #[test]

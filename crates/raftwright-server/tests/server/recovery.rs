@@ -175,7 +175,7 @@ fn a_new_cluster_begins_in_a_low_term() {
 }
 
 #[test]
-fn recovery_refuses_an_unknown_entry() {
+fn recovery_rejects_an_unknown_entry() {
     let old = tempfile::tempdir().unwrap();
     let dir = survivor(old.path(), vec![entry(5, 3, Kind(9), b"?"), add(6, 3, 3, 1)]);
     let NodeState::Member(me) = dir.identity().clone() else { panic!("a member") };

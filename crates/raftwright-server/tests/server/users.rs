@@ -270,7 +270,7 @@ fn the_newest_audit_records_that_fit_are_listed() {
 }
 
 #[test]
-fn invalid_names_are_refused() {
+fn invalid_names_are_rejected() {
     let mut users = History::new();
     for name in ["", "root", "a\n", &"a".repeat(257)] {
         assert!(users.apply(1, set_user(name, &[])).is_err(), "{name}");

@@ -26,7 +26,7 @@ fn write_result(
 }
 
 #[test]
-fn later_copies_of_a_withdrawn_request_are_refused() {
+fn later_copies_of_a_withdrawn_request_are_rejected() {
     let mut sessions = table();
     let at = LogId::new(5, 1);
     assert_eq!(write_result(&mut sessions, 5, 1), Ok(WriteResult::Withdrawn { at }));

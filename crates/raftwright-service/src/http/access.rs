@@ -84,7 +84,7 @@ pub(crate) struct Proof {
     pub(crate) server_name: Option<HeaderValue>,
     /// If the client is a local process that [`AccessPolicy::LocalUsers`] does not admit, the
     /// reason why.
-    pub(crate) local_refusal: Option<String>,
+    pub(crate) local_rejection: Option<String>,
 }
 
 impl AccessPolicy {
@@ -145,11 +145,11 @@ impl AccessPolicy {
                      with --http-allow-plaintext"
                 }
             };
-            return Err(Status::refusal(Code::Unauthenticated, text));
+            return Err(Status::rejection(Code::Unauthenticated, text));
         }
         match self {
             Self::Open => Ok(Client::Trusted),
-            Self::LocalUsers(_) => Ok(match &proof.local_refusal {
+            Self::LocalUsers(_) => Ok(match &proof.local_rejection {
                 Some(why) if !LocalUsers::are_identified() => Client::Untrusted(format!(
                     "{why}; use a password or a unix socket, or allow all local users with \
                      --local-users all"
@@ -186,13 +186,13 @@ async fn check_logins_required(etcd: Option<&Etcd>) -> Result<(), Status> {
         let text = "clients on other machines need a password, but authentication is not enabled \
                     yet; on a server's machine, set a password with raft auth set-admin root, \
                     then run: raft auth enable";
-        return Err(Status::refusal(Code::Unauthenticated, text));
+        return Err(Status::rejection(Code::Unauthenticated, text));
     }
     Ok(())
 }
 
 fn not_ready() -> Status {
-    Status::refusal(
+    Status::rejection(
         Code::Unavailable,
         "not applied: this server has not loaded the current users yet; retry, or run: raft why",
     )
@@ -212,14 +212,16 @@ pub(crate) async fn find_page_user(
         && head.method.is_safe()
         && let Some(why) = other_site(&head.headers)
     {
-        return Err(Status::refusal(Code::PermissionDenied, why));
+        return Err(Status::rejection(Code::PermissionDenied, why));
     }
 
     let (etcd, api) = match (client, own) {
         // Serve the console's static files to anyone, because they contain the login form.
         (_, Some((etcd, _))) if is_file && etcd.requires_logins() => return Ok(UserId::ANONYMOUS),
         (_, Some(own)) => own,
-        (Client::Untrusted(why), None) => return Err(Status::refusal(Code::PermissionDenied, why)),
+        (Client::Untrusted(why), None) => {
+            return Err(Status::rejection(Code::PermissionDenied, why));
+        }
         // The console of `raft dev` runs without a server of its own, so it has no users.
         (_, None) => return Ok(UserId::ROOT),
     };
@@ -233,7 +235,7 @@ pub(crate) async fn find_page_user(
 
     let user = api.find_login(head, client).await.map_err(|status| match status.code() {
         // etcd uses this code when credentials are missing.
-        Code::InvalidArgument => Status::refusal(Code::Unauthenticated, LOGIN_NEEDED),
+        Code::InvalidArgument => Status::rejection(Code::Unauthenticated, LOGIN_NEEDED),
         _ => status,
     })?;
     if !is_file && head.uri.path() != SESSION_PATH {
@@ -275,7 +277,7 @@ async fn check_users_known(etcd: &Etcd, path: &str, is_owner: bool) -> Result<()
     if !receives_updates || path == "/v1/top" && !etcd.has_latest_users().await {
         let text = "this server was removed, has diverged or is not serving, so its permissions \
                     may be out of date; open the console of another server, or run: raft why";
-        return Err(Status::refusal(Code::Unavailable, text));
+        return Err(Status::rejection(Code::Unavailable, text));
     }
     Ok(())
 }

@@ -212,7 +212,7 @@ async fn open(
     if is_tls {
         charge.set(TLS_BYTES + TLS_HANDSHAKE_BYTES);
         let (encrypted, proved) =
-            tls::accept(endpoint.tls.as_ref(), &endpoint.refusals, stream, peer, offers_http2)
+            tls::accept(endpoint.tls.as_ref(), &endpoint.rejections, stream, peer, offers_http2)
                 .await?;
         stream = BufReader::with_capacity(PEEKED_BYTES, encrypted);
         proof = proved;
@@ -224,7 +224,7 @@ async fn open(
     if let AccessPolicy::LocalUsers(users) = &endpoint.policy {
         let users = users.clone();
         // If the check panics, the client is disconnected.
-        proof.local_refusal = spawn_blocking(|| check(users)).await.ok()?.err();
+        proof.local_rejection = spawn_blocking(|| check(users)).await.ok()?.err();
     }
     Some((stream, proof))
 }

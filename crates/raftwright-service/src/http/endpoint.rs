@@ -16,8 +16,8 @@ use futures_util::StreamExt;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use raftwright_etcd::{
-    Api, Call, Chunk, Client, Code, Etcd, Protocol, RefusalLog, Response, Status, accept_websocket,
-    error_response, refuse,
+    Api, Call, Chunk, Client, Code, Etcd, Protocol, RejectionLog, Response, Status,
+    accept_websocket, error_response, reject,
 };
 use raftwright_protocol::UserId;
 use tower_service::Service;
@@ -41,7 +41,7 @@ pub(crate) struct Endpoint {
     serves_grpc: bool,
     pub(crate) policy: AccessPolicy,
     pub(crate) tls: Option<Tls>,
-    pub(crate) refusals: Arc<RefusalLog>,
+    pub(crate) rejections: Arc<RejectionLog>,
     /// `None` for the `--health` address and for the console of `raft dev`.
     etcd: Option<Arc<Etcd>>,
     routes: Router,
@@ -62,7 +62,7 @@ impl Endpoint {
             own_host: address.own_host().map(Into::into),
             policy: address.policy.clone(),
             tls,
-            refusals: Arc::clone(&app.refusals),
+            rejections: Arc::clone(&app.rejections),
             etcd: app.etcd.clone().filter(|_| is_for_clients),
             routes: routes::router(Arc::clone(app), address),
         }
@@ -98,7 +98,7 @@ impl Endpoint {
             Ok(Admitted::Other(user, client)) => {
                 Box::pin(self.answer_other(connection, &head, body, (user, client))).await
             }
-            Err(status) => Box::pin(self.refuse(connection, &head, body, status)).await,
+            Err(status) => Box::pin(self.reject(connection, &head, body, status)).await,
         };
         finish(connection, &head, response)
     }
@@ -113,7 +113,7 @@ impl Endpoint {
         };
         match accept() {
             Ok(response) => response,
-            Err(status) => Self::refuse_at_once(connection, head, status),
+            Err(status) => Self::reject_at_once(connection, head, status),
         }
     }
 
@@ -126,7 +126,7 @@ impl Endpoint {
     ) -> Result<(), Status> {
         if protocol == Protocol::Grpc && !self.serves_grpc {
             let text = "this URL does not serve gRPC; connect to one of --listen-client-urls";
-            return Err(Status::refusal(Code::Unimplemented, text));
+            return Err(Status::rejection(Code::Unimplemented, text));
         }
         // Check the host only for requests that may come from a browser, because a reverse proxy
         // can send any host. Browsers send `Origin` with every API call, and health checks expose
@@ -139,13 +139,13 @@ impl Endpoint {
     }
 
     /// Rejects a request immediately, without checking its user or reading its body.
-    pub(crate) fn refuse_at_once(
+    pub(crate) fn reject_at_once(
         connection: &Connection,
         head: &Parts,
         status: Status,
     ) -> Response {
         if let Some(api) = &connection.api {
-            api.count_refusal(head, &status);
+            api.count_rejection(head, &status);
         }
         finish(connection, head, error_response(head, status))
     }
@@ -171,7 +171,7 @@ impl Endpoint {
                     && !call.is_for_operators()
                 {
                     connection.close_soon();
-                    return Err(Status::refusal(
+                    return Err(Status::rejection(
                         Code::Unavailable,
                         format_args!("not applied: {limit}"),
                     ));
@@ -181,7 +181,7 @@ impl Endpoint {
             (None, Protocol::Grpc) => {
                 let text =
                     "this address does not serve etcd's API; connect to a server's --http address";
-                Err(Status::refusal(Code::Unimplemented, text))
+                Err(Status::rejection(Code::Unimplemented, text))
             }
             _ if is_health => Ok(Admitted::Other(UserId::ANONYMOUS, client)),
             (api, _) => {
@@ -200,7 +200,7 @@ impl Endpoint {
 
     /// Rejects a request that failed the access checks. Also closes the connection in two cases: it
     /// lacks required TLS, or the address is not loopback and the client has no way to gain access.
-    async fn refuse(
+    async fn reject(
         &self,
         connection: &Connection,
         head: &Parts,
@@ -215,9 +215,9 @@ impl Endpoint {
             connection.close_soon();
         }
         if let Some(api) = &connection.api {
-            api.count_refusal(head, &status);
+            api.count_rejection(head, &status);
         }
-        refuse(head, body, status).await
+        reject(head, body, status).await
     }
 
     /// Handles a request that is not for etcd's API, such as the console, metrics or health checks.
@@ -266,7 +266,7 @@ fn finish(connection: &Connection, head: &Parts, mut response: Response) -> Resp
     if let Some(reason) = response.extensions().get().and_then(Status::reason) {
         connection
             .endpoint
-            .refusals
+            .rejections
             .log(format_args!("{:.100} from {}", head.uri.path(), connection.peer), reason);
     }
     // Browsers cannot make gRPC calls.

@@ -17,7 +17,7 @@ pub struct RequestFilter {
     pub hosts: Vec<String>,
     /// Disables the JSON gateway, the console and the console's paths. Health checks, metrics and
     /// `/version` remain available.
-    pub refuses_json: bool,
+    pub rejects_json: bool,
     /// The sites, such as `https://app.example`, whose pages may call the JSON gateway (CORS).
     pub origins: Vec<String>,
 }
@@ -56,9 +56,9 @@ impl RequestFilter {
             return Ok(());
         }
         let path = head.uri.path();
-        if self.refuses_json && path != "/version" && !is_health_path(path) {
+        if self.rejects_json && path != "/version" && !is_health_path(path) {
             let text = "the JSON gateway is disabled (--enable-grpc-gateway=false); use gRPC";
-            return Err(Status::refusal(Code::NotFound, text));
+            return Err(Status::rejection(Code::NotFound, text));
         }
         if protocol != Protocol::Other
             && path != "/version"
@@ -67,7 +67,7 @@ impl RequestFilter {
         {
             let text = "cross-site requests from a browser are not allowed; use an API client, or \
                         name the site in --cors";
-            return Err(Status::refusal(Code::PermissionDenied, text));
+            return Err(Status::rejection(Code::PermissionDenied, text));
         }
         self.check_host(head, has_tls)
     }
@@ -80,7 +80,7 @@ impl RequestFilter {
         match requested_host(&head.headers) {
             Some(host) if !self.hosts.iter().any(|known| known.eq_ignore_ascii_case(&host)) => {
                 let text = format!("the host '{}' is not in --host-whitelist", host.escape_debug());
-                Err(Status::refusal(Code::PermissionDenied, text))
+                Err(Status::rejection(Code::PermissionDenied, text))
             }
             _ => Ok(()),
         }

@@ -46,7 +46,7 @@ pub fn check_host(own_host: Option<&str>, headers: &HeaderMap) -> Result<(), Sta
          localhost",
         host.escape_debug()
     );
-    Err(Status::refusal(Code::PermissionDenied, what))
+    Err(Status::rejection(Code::PermissionDenied, what))
 }
 
 /// Adds the security headers that tell a browser to protect the response from other sites.
@@ -68,7 +68,7 @@ pub(crate) fn other_site(headers: &HeaderMap) -> Option<String> {
 
 /// Checks a state-changing HTTP request for cross-site request forgery. Returns the status and the
 /// message to reject it with if another site may have sent it.
-pub fn cross_site_refusal(headers: &HeaderMap) -> Option<(StatusCode, String)> {
+pub fn cross_site_rejection(headers: &HeaderMap) -> Option<(StatusCode, String)> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     if let Some(why) = other_site(headers) {
         return Some((StatusCode::FORBIDDEN, why));

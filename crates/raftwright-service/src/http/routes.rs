@@ -14,7 +14,7 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use futures_util::stream::{self, StreamExt};
 use raftwright::budget::Budget;
-use raftwright_etcd::{Etcd, READY_CHECKS, ROLLOUT_CHECK, RefusalLog};
+use raftwright_etcd::{Etcd, READY_CHECKS, ROLLOUT_CHECK, RejectionLog};
 use raftwright_protocol::UserId;
 use raftwright_protocol::health::diagnose_alone;
 use serde_json::json;
@@ -42,7 +42,7 @@ pub(crate) struct App {
     /// etcd's API, if this process runs a server.
     pub(crate) etcd: Option<Arc<Etcd>>,
     pub(crate) filter: RequestFilter,
-    pub(crate) refusals: Arc<RefusalLog>,
+    pub(crate) rejections: Arc<RejectionLog>,
     budget: Arc<Budget>,
     other_routes: Router,
     /// When the HTTP server started, in milliseconds since the Unix epoch.
@@ -61,7 +61,7 @@ impl App {
     ) -> io::Result<Self> {
         Ok(Self {
             watch: Arc::new(ClusterMonitor::new(source, source.admin(TIMEOUT)?, etcd.clone())),
-            refusals: etcd.as_ref().map(|etcd| Arc::clone(&etcd.refusals)).unwrap_or_default(),
+            rejections: etcd.as_ref().map(|etcd| Arc::clone(&etcd.rejections)).unwrap_or_default(),
             etcd,
             filter: source.own.map(|own| own.config.filter.clone()).unwrap_or_default(),
             budget,

@@ -209,14 +209,14 @@ impl Acceptor {
                 Err(error) => {
                     // A client that gives up early is not a problem of this server.
                     if error.kind() != io::ErrorKind::ConnectionAborted {
-                        self.endpoint.refusals.log("a connection", &error.to_string());
+                        self.endpoint.rejections.log("a connection", &error.to_string());
                     }
                     sleep(PAUSE).await;
                     continue;
                 }
             };
             let Some(permit) = self.budget.admit(&socket, socket.peer()).await else {
-                self.endpoint.refusals.log(
+                self.endpoint.rejections.log(
                     "a connection",
                     "this process has too few free file descriptors; raise ulimit -n",
                 );

@@ -79,7 +79,7 @@ fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
     };
     let survivor = recovery.survivor.clone().expect("a restore from a survivor describes it");
     let peers = ask_former_peers(config, credentials, &recovery, &survivor)?;
-    refuse_serving_cluster(peers, survivor.old_id, &config.address.to_string())?;
+    reject_serving_cluster(peers, survivor.old_id, &config.address.to_string())?;
     for fact in describe_recovery(&recovery, &survivor) {
         warn!(target: "raft", "--force-new-cluster: {fact}");
     }
@@ -125,7 +125,7 @@ fn ask_former_peers(
 
 /// Fails if the old cluster or a related one can accept writes, because forcing a new one would then
 /// cause split brain.
-fn refuse_serving_cluster(
+fn reject_serving_cluster(
     mut peers: Vec<NodeStatus>,
     old_id: u128,
     own: &str,
@@ -209,14 +209,14 @@ mod tests {
 
     #[test]
     fn a_related_cluster_prevents_a_recovery_unless_it_is_superseded() {
-        let refuses = |peer: NodeStatus| {
+        let rejects = |peer: NodeStatus| {
             let old = fill!(NodeStatus { cluster: Some(1), ..status(3, None) });
             let peers = vec![old, fill!(NodeStatus { cluster: Some(2), ..peer })];
-            refuse_serving_cluster(peers, 1, ":1").is_err()
+            reject_serving_cluster(peers, 1, ":1").is_err()
         };
         let listening = fill!(NodeStatus { succession: Some("why".into()) });
-        assert!(refuses(status(2, Some(2))) && refuses(listening.clone()));
-        assert!(!refuses(status(2, None)), "members of two clusters are no quorum");
-        assert!(!refuses(fill!(NodeStatus { is_superseded: true, ..listening })));
+        assert!(rejects(status(2, Some(2))) && rejects(listening.clone()));
+        assert!(!rejects(status(2, None)), "members of two clusters are no quorum");
+        assert!(!rejects(fill!(NodeStatus { is_superseded: true, ..listening })));
     }
 }

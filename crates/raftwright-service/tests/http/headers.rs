@@ -2,7 +2,7 @@
 //! and must reject any request that a page on another site could send.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use raftwright_service::http::{check_host, cross_site_refusal};
+use raftwright_service::http::{check_host, cross_site_rejection};
 
 /// The host name of an address that is reachable only from this machine.
 const OWN: Option<&str> = Some("localhost");
@@ -29,13 +29,13 @@ fn only_local_host_headers_are_accepted() {
 #[test]
 fn a_form_of_another_site_cannot_write() {
     for kind in ["text/plain", "application/x-www-form-urlencoded", "multipart/form-data"] {
-        let refused = cross_site_refusal(&header_map(&[("content-type", kind)]));
-        assert_eq!(refused.map(|(status, _)| status.as_u16()), Some(415), "{kind}");
+        let rejected = cross_site_rejection(&header_map(&[("content-type", kind)]));
+        assert_eq!(rejected.map(|(status, _)| status.as_u16()), Some(415), "{kind}");
     }
-    assert!(cross_site_refusal(&header_map(&[])).is_some());
+    assert!(cross_site_rejection(&header_map(&[])).is_some());
     let ours = ("content-type", MESSAGE_TYPE);
-    assert_eq!(cross_site_refusal(&header_map(&[ours])), None);
-    assert_eq!(cross_site_refusal(&header_map(&[ours, ("sec-fetch-site", "same-origin")])), None);
-    assert!(cross_site_refusal(&header_map(&[ours, ("sec-fetch-site", "cross-site")])).is_some());
-    assert!(cross_site_refusal(&header_map(&[ours, ("sec-fetch-site", "same-site")])).is_some());
+    assert_eq!(cross_site_rejection(&header_map(&[ours])), None);
+    assert_eq!(cross_site_rejection(&header_map(&[ours, ("sec-fetch-site", "same-origin")])), None);
+    assert!(cross_site_rejection(&header_map(&[ours, ("sec-fetch-site", "cross-site")])).is_some());
+    assert!(cross_site_rejection(&header_map(&[ours, ("sec-fetch-site", "same-site")])).is_some());
 }

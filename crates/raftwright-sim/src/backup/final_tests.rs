@@ -29,7 +29,7 @@ const HEALING_TIMEOUTS: u64 = 600;
 const DIAGNOSIS_TIMEOUTS: u64 = 40;
 
 /// How long the leader waits before it reports a refusal, in milliseconds, with a margin.
-const REFUSAL_MS: u64 = 6000;
+const REJECTION_MS: u64 = 6000;
 
 impl Cluster {
     /// Runs the final tests of the backup, if the run has one.
@@ -205,7 +205,7 @@ impl Cluster {
                     Kind::Backup
                         | Kind::BackupSettings
                         | Kind::BackupTakeover
-                        | Kind::BackupRefused
+                        | Kind::BackupRejected
                         | Kind::BackupUnverified
                         | Kind::BackupRepair
                         | Kind::BackupWarning
@@ -260,16 +260,16 @@ impl Cluster {
     /// missing altogether or merely lack the key.
     fn drill_rolling_change(&mut self, config: &BackupConfig, setup: Setup) {
         self.world.count_backup_fault("drill with a rolling change");
-        let is_refused = !config.key.is_empty() && setup == Setup::without_key(config);
+        let is_rejected = !config.key.is_empty() && setup == Setup::without_key(config);
         let expected = match &setup.local {
             LocalBackup::Off => None,
-            LocalBackup::On { config, .. } if !is_refused => Some(config.clone()),
+            LocalBackup::On { config, .. } if !is_rejected => Some(config.clone()),
             _ => Some(config.clone()),
         };
         self.backup().operator.intended = setup;
         self.restart_in_turn();
-        if is_refused {
-            self.expect_refusal("without the key");
+        if is_rejected {
+            self.expect_rejection("without the key");
         }
         self.expect_config(expected.as_ref());
     }
@@ -286,18 +286,18 @@ impl Cluster {
         self.restart_in_turn();
         self.backup().operator.intended = Setup::without_key(config);
         self.restart_in_turn();
-        self.run_until(self.world.time() + REFUSAL_MS);
+        self.run_until(self.world.time() + REJECTION_MS);
         self.world.advance_target();
         if let Some(config) = &self.world.checkers.backups.state.config {
             let what = format!("host {keeper} has a key, but the cluster has adopted {config:?}");
             self.world.checkers.fail("backup settings", what);
         }
-        self.expect_refusal("with one key");
+        self.expect_rejection("with one key");
     }
 
-    fn expect_refusal(&mut self, when: &str) {
+    fn expect_rejection(&mut self, when: &str) {
         self.expect_findings(when, |findings| {
-            findings.iter().any(|finding| finding.kind == ProblemKind::BackupRefused)
+            findings.iter().any(|finding| finding.kind == ProblemKind::BackupRejected)
         });
     }
 

@@ -60,7 +60,7 @@ impl AuthorityChecker {
         if is_text_message(command) {
             return self.check_message(at.index, command);
         }
-        let command = Command::decode(command).map_err(|refusal| refusal.to_string())?;
+        let command = Command::decode(command).map_err(|rejection| rejection.to_string())?;
         let keys_of = |lease| map.keys_of_lease(lease, *time_ms);
         if !self.rights_at(at.index)?.allow_command(&command, &keys_of) {
             return Err(format!("{command:?} was applied at entry {at} without permission"));

@@ -49,7 +49,7 @@ enum RequestOutcome {
     /// The configuration at this index completed the change.
     Done(Index),
     /// The client was told that the change was not applied.
-    Refused,
+    Rejected,
 }
 
 impl MembershipChangeChecker {
@@ -79,7 +79,7 @@ impl MembershipChangeChecker {
             Some(RequestOutcome::Done(before)) => {
                 return Err(format!("{change:?} took effect at {before} and again at {at}"));
             }
-            Some(RequestOutcome::Refused) => {
+            Some(RequestOutcome::Rejected) => {
                 return Err(format!(
                     "{change:?} took effect at {at} after it was reported as not applied"
                 ));
@@ -293,7 +293,7 @@ impl Checkers {
                     Err(format!("{change:?} took effect at {at}, but was reported as not applied"))
                 }
                 Some(request) => {
-                    request.ended = Some(RequestOutcome::Refused);
+                    request.ended = Some(RequestOutcome::Rejected);
                     Ok(())
                 }
                 None => Ok(()),

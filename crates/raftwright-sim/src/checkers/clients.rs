@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, Time};
 use raftwright_protocol::users::Access;
 use raftwright_protocol::{Consistency, Outcome, ReadAnswer, Reason};
-use raftwright_store::{Answer, Done, Keys, Query, Record, Refusal};
+use raftwright_store::{Answer, Done, Keys, Query, Record, Rejection};
 
 use super::{Checkers, applied, values};
 use crate::client::ClientResult;
@@ -226,7 +226,7 @@ impl Checkers {
             self.fail("linearizability", what);
         }
         self.history.index_reported(*applied);
-        if Answer::decode(response) == Ok(Answer::Refused(Refusal::Unreadable)) {
+        if Answer::decode(response) == Ok(Answer::Rejected(Rejection::Unreadable)) {
             self.check_unreadable(query);
             if let Some(value) = value {
                 self.values.operation_failed(value, now);
@@ -245,7 +245,7 @@ impl Checkers {
         &mut self,
         query: &Query,
         applied: Index,
-        answer: Result<&Answer, &Refusal>,
+        answer: Result<&Answer, &Rejection>,
     ) {
         let expected = self.applied.map.expected_answer(query, applied);
         if let Some(probe) = answer.ok().and_then(|answer| probe_for_answer(query, answer)) {
@@ -294,7 +294,7 @@ fn deletes_many(response: &Bytes) -> bool {
 /// Returns the probe that this response to a query reaches, if any.
 fn probe_for_answer(query: &Query, answer: &Answer) -> Option<Probe> {
     match (query, answer) {
-        (_, Answer::Refused(Refusal::Compacted { .. })) => Some(Probe::RevisionCompacted),
+        (_, Answer::Rejected(Rejection::Compacted { .. })) => Some(Probe::RevisionCompacted),
         (Query::Range(range), Answer::Range { revision, .. }) => {
             (1..*revision).contains(&range.revision).then_some(Probe::OlderRevision)
         }

@@ -59,7 +59,7 @@ struct DiskCorruption {
     /// segment, before that startup finished.
     is_start_corrupt: bool,
     /// Whether the server stays down because it cannot be repaired automatically.
-    refuses: bool,
+    rejects: bool,
 }
 
 impl DiskCorruption {
@@ -134,7 +134,7 @@ impl CorruptionChecker {
     ) -> CheckResult<Option<Probe>> {
         let (file, reason) = match error {
             OpenError::Corrupt { file, .. } if file.ends_with("NODE") => {
-                (file, Some(Probe::RefusedIdentity))
+                (file, Some(Probe::RejectedIdentity))
             }
             // It is possible that every retained snapshot includes entries of the corrupt newest
             // commit. Once the log has dropped those entries, no snapshot matches the log.
@@ -144,15 +144,15 @@ impl CorruptionChecker {
                     .is_some_and(|first| all_snapshots_reach(what, first))
                     && (self.keeps_one_snapshot || what.contains("; ")) =>
             {
-                return probe_for_refusal(host, what);
+                return probe_for_rejection(host, what);
             }
             OpenError::Corrupt { what, .. }
                 if self.half_written.contains(&host) && what.contains("both copies of a vote") =>
             {
-                return probe_for_refusal(host, what);
+                return probe_for_rejection(host, what);
             }
-            OpenError::Corrupt { file, what, .. } => (file, probe_for_refusal(host, what)?),
-            OpenError::OtherIdentity { file, .. } => (file, Some(Probe::RefusedSegmentOfAnother)),
+            OpenError::Corrupt { file, what, .. } => (file, probe_for_rejection(host, what)?),
+            OpenError::OtherIdentity { file, .. } => (file, Some(Probe::RejectedSegmentOfAnother)),
             other => return Err(format!("host {host} cannot start: {other}")),
         };
         self.check_named_file(host, file).map_err(|why| format!("{why}: {error}"))?;
@@ -267,7 +267,7 @@ impl Checkers {
 
     /// Records that a server stays down because it cannot be repaired automatically.
     pub(crate) fn stays_down(&mut self, host: usize) {
-        self.corruption.hosts.entry(host).or_default().refuses = true;
+        self.corruption.hosts.entry(host).or_default().rejects = true;
     }
 
     /// Returns `true` if the entries that a host copied during its startup were corrupted before
@@ -324,7 +324,7 @@ impl Checkers {
 
     /// Checks that injected corruption explains why a server cannot read entries from its log.
     pub(crate) fn check_read_error(&mut self, host: usize, error: &ReadError) {
-        self.probe(Probe::RefusedRead);
+        self.probe(Probe::RejectedRead);
         let checked = match error {
             ReadError::Corrupt { file, .. } => self.corruption.check_named_file(host, file),
             _ => Err(format!("host {host} cannot read its log")),
@@ -356,7 +356,7 @@ impl Checkers {
 
     /// Returns `true` if a server stays down because of its corrupt disk.
     pub(crate) fn is_down(&self, host: usize) -> bool {
-        self.corruption.hosts.get(&host).is_some_and(|corruption| corruption.refuses)
+        self.corruption.hosts.get(&host).is_some_and(|corruption| corruption.rejects)
     }
 
     /// Returns the host that runs a member, if the member ever started.
@@ -388,8 +388,8 @@ impl Checkers {
     }
 
     /// Records that a client's write was rejected because the disk is full.
-    pub(crate) fn write_refused_disk_full(&mut self) {
-        self.probe(Probe::RefusedDiskFull);
+    pub(crate) fn write_rejected_disk_full(&mut self) {
+        self.probe(Probe::RejectedDiskFull);
         self.is_full = true;
     }
 }
@@ -400,29 +400,29 @@ impl Checkers {
 /// Fails if the error describes a valid block that is out of sequence. A block contains its own
 /// position, so injected corruption cannot cause this error. The server must have written the block
 /// there itself, which is a bug.
-fn probe_for_refusal(host: usize, what: &str) -> CheckResult<Option<Probe>> {
+fn probe_for_rejection(host: usize, what: &str) -> CheckResult<Option<Probe>> {
     const SELF_INFLICTED: [&str; 2] =
         ["belongs", "differs from the block that the next segment expects"];
     if SELF_INFLICTED.iter().any(|words| what.contains(words)) {
         return Err(format!("host {host} rejected data that it wrote itself: {what}"));
     }
     const REASONS: [(&str, Probe); 8] = [
-        ("no usable snapshot covers it", Probe::RefusedNoSnapshot),
-        ("was durable according to the next segment", Probe::RefusedCertified),
-        ("was durable but is now invalid", Probe::RefusedProven),
-        ("both copies", Probe::RefusedCopies),
-        ("the segment was created as", Probe::RefusedMadeAs),
-        ("with sequence number", Probe::RefusedGap),
-        ("newest segment is missing", Probe::RefusedNewest),
-        ("its successor", Probe::RefusedSuccessor),
+        ("no usable snapshot covers it", Probe::RejectedNoSnapshot),
+        ("was durable according to the next segment", Probe::RejectedCertified),
+        ("was durable but is now invalid", Probe::RejectedProven),
+        ("both copies", Probe::RejectedCopies),
+        ("the segment was created as", Probe::RejectedMadeAs),
+        ("with sequence number", Probe::RejectedGap),
+        ("newest segment is missing", Probe::RejectedNewest),
+        ("its successor", Probe::RejectedSuccessor),
     ];
     Ok(REASONS.iter().find(|(words, _)| what.contains(words)).map(|(_, reason)| *reason))
 }
 
 /// Returns `true` if the error lists unusable snapshots, and the only problem with each of them is
 /// that it ends at or after `first`, in the part of the log that was lost.
-fn all_snapshots_reach(refusal: &str, first: Index) -> bool {
-    let Some((_, notes)) = refusal.split_once("no usable snapshot covers it: ") else {
+fn all_snapshots_reach(rejection: &str, first: Index) -> bool {
+    let Some((_, notes)) = rejection.split_once("no usable snapshot covers it: ") else {
         return false;
     };
     let end = |note: &str| {

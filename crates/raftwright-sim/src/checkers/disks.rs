@@ -373,7 +373,7 @@ pub(super) struct DiskLog {
 #[derive(Debug)]
 pub(super) enum LogError {
     /// The server would refuse to start.
-    Refused(OpenError),
+    Rejected(OpenError),
     /// The log was opened, but its entries cannot be read.
     Corrupt(ReadError),
 }
@@ -399,7 +399,7 @@ pub(super) fn read_log(
     sim_disk: &SimulatedDisk,
     committed: &[EntryDigest],
 ) -> Result<Option<DiskLog>, LogError> {
-    let mut dir = open_data_dir(sim_disk.durable_copy()).map_err(LogError::Refused)?;
+    let mut dir = open_data_dir(sim_disk.durable_copy()).map_err(LogError::Rejected)?;
     let state = dir.identity().clone();
     let (NodeState::Member(_), Some(snapshots)) = (&state, dir.snapshots()) else {
         return Ok(None);
@@ -407,7 +407,7 @@ pub(super) fn read_log(
     let start = 32 * 1024;
     let options =
         Options { segment_bytes_start: start, segment_bytes_max: start, spares: 0, seed: Some(1) };
-    let log = dir.open_log(options).map_err(LogError::Refused)?;
+    let log = dir.open_log(options).map_err(LogError::Rejected)?;
     let snapshot_index =
         newest_readable_snapshot(&snapshots, &log, entry_in_database(&**dir.disk()))?;
     read_opened_log(&log, state, snapshot_index, committed).map(Some)
@@ -428,7 +428,7 @@ fn newest_readable_snapshot(
         }
     }
     if log.recovered.start.index > database.index {
-        return Err(LogError::Refused(error_of_start(wrong)));
+        return Err(LogError::Rejected(error_of_start(wrong)));
     }
     Ok(database.index)
 }

@@ -42,7 +42,7 @@ pub(super) fn check_durable_before_sent(
                 ));
             }
         }
-        Message::RequestVoteResponse(response) if response.refusal.is_none() => {
+        Message::RequestVoteResponse(response) if response.rejection.is_none() => {
             if !durable(term, Some(to)) {
                 return Err(format!("{me} voted for {to} in term {term}, but its disk has {held}"));
             }

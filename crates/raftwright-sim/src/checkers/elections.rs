@@ -46,7 +46,7 @@ impl ElectionChecker {
     ) -> CheckResult {
         let candidate = match message {
             Message::RequestVote(_) => from,
-            Message::RequestVoteResponse(response) if response.refusal.is_none() => to,
+            Message::RequestVoteResponse(response) if response.rejection.is_none() => to,
             _ => return Ok(()),
         };
         let term = message.term();

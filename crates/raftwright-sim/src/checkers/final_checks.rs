@@ -23,7 +23,7 @@ impl Checkers {
                     self.record_result("kept on disk", self.disks.check_log(*host, &log, forgets));
                     logs.insert(*host, log);
                 }
-                Err(disks::LogError::Refused(error)) => {
+                Err(disks::LogError::Rejected(error)) => {
                     match self.corruption.check_open_error(*host, &error) {
                         Ok(_) => self.probe(Probe::CopyCorrupt),
                         Err(what) => self.fail("recovery", what),

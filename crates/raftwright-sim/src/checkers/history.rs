@@ -22,7 +22,7 @@ pub(super) struct AnswerChecker {
     /// Indexes of all acknowledged writes.
     pub(super) places: BTreeSet<Index>,
     /// Commands that were reported as certainly not applied.
-    refused: BTreeSet<Bytes>,
+    rejected: BTreeSet<Bytes>,
     /// The highest log index that any client has seen in a response.
     pub(super) newest: Index,
 }
@@ -65,7 +65,7 @@ impl AnswerChecker {
         if outcome == Outcome::Unknown || command == COUNT || command == PRINT {
             return Ok(());
         }
-        self.refused.insert(command.clone());
+        self.rejected.insert(command.clone());
         match applied {
             Some(at) => {
                 Err(format!("{command:?} was applied at {at}, but its client was told: {outcome}"))
@@ -76,7 +76,7 @@ impl AnswerChecker {
 
     /// Checks that an applied command was not reported to its client as certainly not applied.
     pub(super) fn check_applied_command(&self, seen: &AppliedCommand) -> CheckResult {
-        if self.refused.contains(&seen.command) {
+        if self.rejected.contains(&seen.command) {
             return Err(format!("{seen:?} was applied after it was reported as not applied"));
         }
         Ok(())

@@ -147,7 +147,7 @@ impl Checkers {
             }
             Err(error) => {
                 if error.reason == Some(Reason::DiskFull) {
-                    self.write_refused_disk_full();
+                    self.write_rejected_disk_full();
                 }
             }
         }

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, Term};
 use raftwright_store::{
     Answer, Command, Compare, CompareOp, Done, Found, Keys, Only, Op, Query, Range, Record,
-    RecordMeta, Refusal, Retention, TIMER_FORMAT, Test, Txn,
+    RecordMeta, Rejection, Retention, TIMER_FORMAT, Test, Txn,
 };
 
 use super::CheckResult;
@@ -160,7 +160,7 @@ impl MapModel {
                     self.delete_leased_keys(at, id);
                     Answer::Changed { revision: self.revision() }
                 }
-                None => Answer::Refused(Refusal::LeaseNotFound),
+                None => Answer::Rejected(Rejection::LeaseNotFound),
             },
             Ok(Command::Compact(revision)) if !self.may_compact(at, revision) => {
                 return Err(format!(
@@ -172,7 +172,7 @@ impl MapModel {
             Ok(Command::MarkCompacted(_) | Command::SetAlarm { .. }) => {
                 Answer::Changed { revision: self.revision() }
             }
-            Err(refusal) => Answer::Refused(refusal),
+            Err(rejection) => Answer::Rejected(rejection),
         };
         match Command::decode(&seen.command) {
             Ok(Command::GrantLease { id, .. }) => self.timed.extend([(id, seen.at.term)]),
@@ -212,10 +212,10 @@ impl MapModel {
     fn compact(&mut self, at: Index, revision: u64) -> Answer {
         let (oldest, newest) = (self.oldest_revision(at), self.revision());
         if revision > newest {
-            return Answer::Refused(Refusal::Future { revision: newest });
+            return Answer::Rejected(Rejection::Future { revision: newest });
         }
         if revision <= oldest {
-            return Answer::Refused(Refusal::Compacted { oldest });
+            return Answer::Rejected(Rejection::Compacted { oldest });
         }
         self.compactions.insert(at, revision);
         Answer::Changed { revision: newest }
@@ -257,7 +257,7 @@ impl MapModel {
             let (Op::Put(key, _) | Op::Update { key, .. }) = op else { continue };
             let deletes_it = |later: &Op| matches!(later, Op::Delete(keys) if keys.contains(key));
             if ops[position..].iter().any(deletes_it) {
-                return Answer::Refused(Refusal::DuplicateKey);
+                return Answer::Rejected(Rejection::DuplicateKey);
             }
         }
         let has_lease = |op: &Op| match op {
@@ -265,7 +265,7 @@ impl MapModel {
             _ => true,
         };
         if !ops.iter().all(has_lease) {
-            return Answer::Refused(Refusal::LeaseNotFound);
+            return Answer::Rejected(Rejection::LeaseNotFound);
         }
         let next = self.revision() + 1;
         let mut done = Vec::new();
@@ -356,13 +356,13 @@ impl MapModel {
     /// `None` if the model does not cover this kind of query.
     pub(super) fn expected_answer(&self, query: &Query, applied: Index) -> Option<Answer> {
         let (oldest, newest) = (self.oldest_revision(applied), self.revision_at(applied));
-        let compacted = Answer::Refused(Refusal::Compacted { oldest });
+        let compacted = Answer::Rejected(Rejection::Compacted { oldest });
         Some(match query {
             Query::Count => return None,
             Query::Events { skip: 1.., .. } => return None,
             Query::Range(range) => match range.revision {
                 revision if revision > newest => {
-                    Answer::Refused(Refusal::Future { revision: newest })
+                    Answer::Rejected(Rejection::Future { revision: newest })
                 }
                 revision @ 1.. if oldest > EMPTY && revision <= oldest && revision < newest => {
                     compacted

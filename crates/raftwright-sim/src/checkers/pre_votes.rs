@@ -27,7 +27,7 @@ impl Checkers {
     ) -> CheckResult {
         let (from, term) = (self.disks.id_of(host), message.term());
         match message {
-            Message::PreVoteResponse(response) if response.refusal.is_none() => {
+            Message::PreVoteResponse(response) if response.rejection.is_none() => {
                 self.pre_votes.entry((term, to)).or_default().insert(from);
             }
             Message::RequestVote(request) if !request.transfer => {

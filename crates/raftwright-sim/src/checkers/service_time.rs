@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 
 use raftwright_core::{Index, Term, Time};
-use raftwright_protocol::{Answer, Reason, Refusal, Reply};
+use raftwright_protocol::{Answer, Reason, Rejection, Reply};
 use raftwright_server::replica::{Origin, Ready, Replica};
 
 use crate::probes::Probe;
@@ -110,12 +110,12 @@ impl ServiceTime {
         let apply_stalls = leader.apply.stalls_at(now, applied, commit > applied);
         let may_wait = commit > applied || replica.has_unanswered_requests();
         let answers_stall = leader.answers.stalls_at(now, applied, may_wait);
-        let is_full = self.has_refused_renewal(host, ready)
+        let is_full = self.has_rejected_renewal(host, ready)
             || replica.free_log_bytes() < replica.limits().reserved_log_bytes;
         let is_ready = raft.term_at(applied) == Ok(term);
-        let refuses = is_full || raft.handing_over().is_some();
+        let rejects = is_full || raft.handing_over().is_some();
         let until =
-            if refuses { now } else { commit_stalls.min(apply_stalls).min(now + SUSPENDED) };
+            if rejects { now } else { commit_stalls.min(apply_stalls).min(now + SUSPENDED) };
         let is_certain = is_ready && replica.accepts_entries();
         leader.certain_until = if is_certain { until.min(answers_stall) } else { now };
         (leader.term, leader.stepped, leader.possible_until) = (term, now, until);
@@ -131,14 +131,14 @@ impl ServiceTime {
 
     /// Forgets the renewals that this step responds to. Returns `true` if the step rejects one of
     /// them because the disks are full.
-    fn has_refused_renewal(&mut self, host: usize, ready: &Ready) -> bool {
-        let mut is_refused = false;
+    fn has_rejected_renewal(&mut self, host: usize, ready: &Ready) -> bool {
+        let mut is_rejected = false;
         for (origin, Reply { answer, .. }) in &ready.replies {
             let is_renewal =
                 self.renewals.extract_if(.., |open| *open == (host, *origin)).count() > 0;
-            is_refused |= is_renewal
-                && matches!(answer, Answer::Refused(Refusal { reason: Reason::DiskFull, .. }));
+            is_rejected |= is_renewal
+                && matches!(answer, Answer::Rejected(Rejection { reason: Reason::DiskFull, .. }));
         }
-        is_refused
+        is_rejected
     }
 }

@@ -59,7 +59,7 @@ impl VoteChecker {
                 *offered = (*offered).max(request.last_log_id);
             }
             Message::PreVoteResponse(response) | Message::RequestVoteResponse(response)
-                if response.refusal.is_some() =>
+                if response.rejection.is_some() =>
             {
                 step.rejection_term = step.rejection_term.max(response.term);
             }
@@ -76,7 +76,7 @@ impl VoteChecker {
         raft: &Raft,
     ) -> CheckResult {
         match message {
-            Message::PreVoteResponse(response) if response.refusal.is_none() => {
+            Message::PreVoteResponse(response) if response.rejection.is_none() => {
                 self.check_candidate_log(host, to, response.term, raft)
             }
             _ => Ok(()),

@@ -18,7 +18,7 @@ use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{
-    Answer, Changed, Consistency, Outcome, ReadAnswer, Reason, Refusal, Request, RequestToken,
+    Answer, Changed, Consistency, Outcome, ReadAnswer, Reason, Rejection, Request, RequestToken,
     WaitCondition, WriteResult,
 };
 use raftwright_store::{COUNT, Keys, PRINT, Watch};
@@ -249,7 +249,7 @@ impl VirtualClient {
             }
             Err(_) => {
                 self.run_core(world, |core, now, out| {
-                    core.refused(now, NoAnswer::silence("connection refused"), out)
+                    core.connect_failed(now, NoAnswer::silence("connection refused"), out)
                 });
             }
         }
@@ -284,10 +284,10 @@ impl VirtualClient {
                 self.is_connected = true;
                 self.run_core(world, ClientCore::connected);
             }
-            Frame::Refused(refused) => {
+            Frame::Rejected(rejected) => {
                 self.close_connection(world);
                 self.run_core(world, |core, now, out| {
-                    core.refused(now, NoAnswer::silence(refused.to_string()), out)
+                    core.connect_failed(now, NoAnswer::silence(rejected.to_string()), out)
                 });
             }
             Frame::Reply { id, reply } => {
@@ -310,7 +310,7 @@ impl VirtualClient {
             Answer::Registered { session } => {
                 self.sessions.insert(*session);
             }
-            Answer::Refused(Refusal { reason: Reason::SessionExpired { session }, .. })
+            Answer::Rejected(Rejection { reason: Reason::SessionExpired { session }, .. })
                 if self.sessions.remove(session) && !world.settings.few_sessions =>
             {
                 let what =
@@ -332,7 +332,7 @@ impl VirtualClient {
             self.run_core(world, |core, now, outputs| core.disconnected(now, outputs));
         } else {
             self.run_core(world, |core, now, outputs| {
-                core.refused(now, NoAnswer::silence("hung up"), outputs)
+                core.connect_failed(now, NoAnswer::silence("hung up"), outputs)
             });
         }
     }
@@ -511,7 +511,7 @@ fn report_write_result(world: &mut World, write: StartedWrite, result: ClientRes
         }
         Err(error) => {
             if error.reason == Some(Reason::DiskFull) {
-                checkers.write_refused_disk_full();
+                checkers.write_rejected_disk_full();
             }
             checkers.check_failed_write(write, now, error.outcome);
         }

@@ -25,7 +25,7 @@ use raftwright_store::watcher::{
     RecentChanges, Selection, allows_progress, compacted_revision,
 };
 use raftwright_store::{
-    Answer, KeyChange, Keys, Query, Range, ReadError, ReadMode, Refusal, Store,
+    Answer, KeyChange, Keys, Query, Range, ReadError, ReadMode, Rejection, Store,
 };
 
 use crate::checkers::{Checkers, WatchEvent, WatchHistory};
@@ -179,7 +179,7 @@ impl Watchers {
                 }
                 self.read_changes(member, checkers, state);
                 while checkers.violation().is_none() {
-                    if state.is_corruption(&Refusal::Unreadable) {
+                    if state.is_corruption(&Rejection::Unreadable) {
                         return;
                     } else if !self.watchers[index].has_work() {
                         break;
@@ -250,7 +250,7 @@ impl Watchers {
             checkers.probe_if(after < restored_revision, Probe::FeedAfterSnapshot);
             let reader = ChangeReader::scanning(KeySet::of([&Keys::ALL]), previous.clone(), after);
             let changes = read_store(store, &reader, ChangeLimits::of_bytes(self.recent_bytes_max));
-            if changes.as_ref().is_err_and(|refusal| state.is_corruption(refusal)) {
+            if changes.as_ref().is_err_and(|rejection| state.is_corruption(rejection)) {
                 return;
             }
             for watcher in self.watchers.iter_mut().filter(|one| one.member == Some(member)) {
@@ -370,7 +370,7 @@ impl Watch {
             None => {
                 let batch = match self.read_history(selection, feed, limits, checkers, store) {
                     Ok(batch) => batch,
-                    Err(refusal) if state.is_corruption(&refusal) => None,
+                    Err(rejection) if state.is_corruption(&rejection) => None,
                     Err(_) => {
                         let compacted = compacted_revision(store);
                         checkers.check_watch_compacted(&self.history, compacted, applied);
@@ -411,7 +411,7 @@ impl Watch {
         limits: ChangeLimits,
         checkers: &mut Checkers,
         store: &Store,
-    ) -> Result<Option<EventBatch>, Refusal> {
+    ) -> Result<Option<EventBatch>, Rejection> {
         let after = self.cursor.after();
         if self.incomplete.is_none() {
             self.reader.seek(after);
@@ -454,7 +454,7 @@ fn read_store(
     store: &Store,
     reader: &ChangeReader,
     limits: ChangeLimits,
-) -> Result<ChangeBatch, Refusal> {
+) -> Result<ChangeBatch, Rejection> {
     let view = store.changes_view(reader.after())?;
     match reader.read(&view, limits, ReadMode::Fast) {
         Err(ReadError::WouldBlock) => Ok(reader.read(&view, limits, ReadMode::Blocking)?),
@@ -476,7 +476,7 @@ fn read_page(
 ) -> WatcherState {
     let query = Query::Range(page.clone());
     let answer = state.store.ask(&query);
-    if matches!(&answer, Answer::Refused(refusal) if state.is_corruption(refusal)) {
+    if matches!(&answer, Answer::Rejected(rejection) if state.is_corruption(rejection)) {
         return WatcherState::Listing(page.clone());
     }
     checkers.check_answer(&query, state.applied, Ok(&answer));
@@ -490,7 +490,7 @@ fn read_page(
             }
         }
         // This member lags behind the member that served the first page. Retry later.
-        Answer::Refused(Refusal::Future { .. }) => WatcherState::Listing(page.clone()),
+        Answer::Rejected(Rejection::Future { .. }) => WatcherState::Listing(page.clone()),
         _ => {
             checkers.probe(Probe::ListCompacted);
             WatcherState::Listing(first_page(keys))

@@ -69,7 +69,7 @@ pub(crate) struct DiskCounters {
     pub(crate) reads: u64,
     pub(crate) created_files: u64,
     /// Writes that failed because the disk was full.
-    pub(crate) refused_writes: u64,
+    pub(crate) rejected_writes: u64,
 }
 
 /// A simulated disk, whose contents survive processes and power cuts.

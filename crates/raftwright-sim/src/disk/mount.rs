@@ -166,7 +166,7 @@ impl MountedFile {
             // The disk is full, so write only the part that fits.
             bytes.truncate(bytes.len().saturating_sub(short as usize));
             passed = Err(io::ErrorKind::StorageFull.into());
-            state.counters.refused_writes += 1;
+            state.counters.rejected_writes += 1;
         }
         if !bytes.is_empty() {
             state.write_to_file(self.file, offset, bytes);

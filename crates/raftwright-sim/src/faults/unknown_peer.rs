@@ -21,7 +21,7 @@ use raftwright_log::{DataDir, LockHolder, NodeState, PeerBoot};
 use raftwright_protocol::bootstrap::InitialMember;
 use raftwright_protocol::credential::{Credential, has_key};
 use raftwright_protocol::hello::{
-    ExpectedIdentity, Hello, HelloReason, HelloRefused, PeerIdentity, Protocols, Role,
+    ExpectedIdentity, Hello, HelloReason, HelloRejected, PeerIdentity, Protocols, Role,
 };
 use raftwright_protocol::wire::{Admit, EncodedFrame, Frame};
 use raftwright_server::replica::{Machine, initial_membership};
@@ -91,7 +91,7 @@ impl Cluster {
         let (host, waiting) = match claim {
             Claim::Admission => {
                 let waits =
-                    |host: &Host| Some((host.index, host.incarnation_refusing_to_join(FOREIGN)?));
+                    |host: &Host| Some((host.index, host.incarnation_rejecting_to_join(FOREIGN)?));
                 let found = self.hosts.iter().find_map(waits)?;
                 self.world.checkers.probe(Probe::FalseAdmission);
                 found
@@ -142,7 +142,7 @@ impl Cluster {
             Ok(_) if self.claims.contains(&wire) => {}
             Ok(frames) => {
                 for frame in frames {
-                    if !matches!(frame, Frame::Refused(_)) {
+                    if !matches!(frame, Frame::Rejected(_)) {
                         let what = format!("an unknown peer received {frame:?}, not a rejection");
                         self.world.checkers.fail("unknown peers", what);
                     }
@@ -243,12 +243,12 @@ fn new_hello(role: Role, from: PeerIdentity) -> Hello {
 fn false_removal(member: &Member) -> [EncodedFrame; 2] {
     let me = member.identity();
     let (cluster, id, incarnation) = (Some(me.cluster), Some(me.id), me.incarnation);
-    let refused = PeerIdentity { cluster, id, incarnation, ..PeerIdentity::default() };
-    let refuser = PeerIdentity { id: Some(NodeId(99)), incarnation: 99, ..refused.clone() };
-    let hello = new_hello(Role::Admission, refuser.clone());
+    let rejected = PeerIdentity { cluster, id, incarnation, ..PeerIdentity::default() };
+    let rejecter = PeerIdentity { id: Some(NodeId(99)), incarnation: 99, ..rejected.clone() };
+    let hello = new_hello(Role::Admission, rejecter.clone());
     let reason = HelloReason::Removed { at: Index(1 << 40) };
-    let refused = HelloRefused { reason, refuser, refused };
-    [Frame::Hello(hello).encode(), Frame::Refused(Box::new(refused)).encode()]
+    let rejected = HelloRejected { reason, rejecter, rejected };
+    [Frame::Hello(hello).encode(), Frame::Rejected(Box::new(rejected)).encode()]
 }
 
 /// Returns the frames of a foreign cluster's leader that claims to have added the server with this

@@ -202,9 +202,9 @@ impl Process {
                 self.local.clients.handle_reply(world.now(), request, *reply);
             }
             Action::Log(notice) => self.log_notice(world, &notice),
-            Action::LogRefusal(refused) => {
-                world.trace(format_args!("{}: {refused}", self.address));
-                world.checkers.probe(Probe::HelloRefused);
+            Action::LogRejection(rejected) => {
+                world.trace(format_args!("{}: {rejected}", self.address));
+                world.checkers.probe(Probe::HelloRejected);
             }
             Action::WarnProtocolError(what) => self.handle_protocol_error(world, &what),
             Action::RecordEvent(kind, text) => {
@@ -238,7 +238,7 @@ impl Process {
         if world.settings.byzantine.is_none() && !self.sockets.may_deliver_invalid_frames(world) {
             return world.checkers.fail("conversation", what);
         }
-        world.checkers.probe(Probe::ProtocolErrorRefused);
+        world.checkers.probe(Probe::ProtocolErrorRejected);
         world.trace(format_args!("{what}"));
     }
 

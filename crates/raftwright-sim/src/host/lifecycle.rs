@@ -64,7 +64,7 @@ pub(super) struct MemberWorkers {
     pub(super) uploader: Option<Uploader>,
     spares: SpareMaker,
     /// `true` if the last attempt to preallocate a spare segment failed.
-    refused: bool,
+    rejected: bool,
 }
 
 /// The data directory and state machine of a process. They outlive the `Server` when it joins or
@@ -152,7 +152,7 @@ impl ProcessResources {
                 .with_max_chunk_bytes(world.settings.chunk_bytes),
             snapshot_jobs: VecDeque::new(),
             spares: log.spares,
-            refused: false,
+            rejected: false,
         };
         Ok((Server::Member(Box::new(member)), Some(workers)))
     }
@@ -487,11 +487,11 @@ impl Process {
             return self.queue_own_input(world, Incoming::SegmentMade(Ok(())));
         };
         let result = workers.spares.make(bytes);
-        let failed_before = std::mem::replace(&mut workers.refused, result.is_err());
+        let failed_before = std::mem::replace(&mut workers.rejected, result.is_err());
         world.checkers.probe(match result {
             Ok(()) if failed_before => Probe::SpareAgain,
             Ok(()) => Probe::SpareMade,
-            Err(SpareSegmentError::NoSpace { .. }) => Probe::SpareRefused,
+            Err(SpareSegmentError::NoSpace { .. }) => Probe::SpareRejected,
             Err(SpareSegmentError::Io { .. }) => Probe::SpareFailed,
         });
         self.queue_own_input(world, Incoming::SegmentMade(result));

@@ -169,11 +169,11 @@ impl Process {
     ) -> Result<Success, ClientError> {
         if let (Answer::Read(answer), Some(member)) = (&mut success.answer, self.server.member()) {
             if let Some(at) = member.replica().status().diverged_at {
-                return Err(ClientError::refused(Reason::Diverged { at }));
+                return Err(ClientError::rejected(Reason::Diverged { at }));
             }
             let machine = member.replica().machine();
             let permits = |permissions: &_| ObservedStore::permits_query(permissions, query);
-            machine.users().check(user, permits).map_err(ClientError::refused)?;
+            machine.users().check(user, permits).map_err(ClientError::rejected)?;
             answer.applied = machine.applied();
             let observer = &self.resources.store_observer;
             observer.read_store(|state| answer.response = state.store.query(query));

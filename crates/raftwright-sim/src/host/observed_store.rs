@@ -26,8 +26,8 @@ use raftwright_server::{
     StateView, StoredCheckpoint,
 };
 use raftwright_store::{
-    Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Refusal, Retention, Storage, Store,
-    TIMER_FORMAT,
+    Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Rejection, Retention, Storage,
+    Store, TIMER_FORMAT,
 };
 
 use super::database::Database;
@@ -100,7 +100,7 @@ impl MapContents {
 
     /// Returns `true` if all reads succeeded.
     pub(crate) fn is_whole(&self) -> bool {
-        self.hash.is_some() && !self.answers.contains(&Answer::Refused(Refusal::Unreadable))
+        self.hash.is_some() && !self.answers.contains(&Answer::Rejected(Rejection::Unreadable))
     }
 }
 
@@ -129,8 +129,8 @@ pub(crate) struct StoreState<'a> {
 
 impl StoreState<'_> {
     /// Returns `true` if a read failed because of corruption that the server has already detected.
-    pub(crate) fn is_corruption(&self, refusal: &Refusal) -> bool {
-        *refusal == Refusal::Unreadable && self.files.and_then(StateFiles::corruption).is_some()
+    pub(crate) fn is_corruption(&self, rejection: &Rejection) -> bool {
+        *rejection == Rejection::Unreadable && self.files.and_then(StateFiles::corruption).is_some()
     }
 }
 

@@ -157,7 +157,7 @@ impl Process {
         world.checkers.probe_if(after.reads > before.reads, Probe::ColdRead);
         world.checkers.probe_if(has_flushed, Probe::ApplyFlushes);
         world.checkers.probe_if(has_flushed && has_stopped, Probe::FlushCut);
-        world.checkers.probe_if(after.refused_writes > before.refused_writes, Probe::FlushFull);
+        world.checkers.probe_if(after.rejected_writes > before.rejected_writes, Probe::FlushFull);
         (!has_stopped).then_some(result)
     }
 }

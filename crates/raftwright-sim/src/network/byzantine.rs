@@ -29,8 +29,8 @@
 use bytes::Bytes;
 use raftwright_core::{
     AppendEntries, AppendEntriesResponse, AppendResult, EntryKind, EntryMeta, Index, LogId,
-    Message, NodeId, Random, ReadIndex, ReadIndexResponse, ReadRefused, RequestVote, Term,
-    VoteRefusal, VoteResponse,
+    Message, NodeId, Random, ReadIndex, ReadIndexResponse, ReadRejected, RequestVote, Term,
+    VoteRejection, VoteResponse,
 };
 use raftwright_log::{Kind, LogBuffer, encoded_len};
 use raftwright_protocol::wire::{
@@ -139,11 +139,11 @@ fn falsify_message(message: Message, known: KnownCommit, random: &mut Random) ->
         Message::RequestVote(request) => false_vote_request(request.term, known, random),
         Message::PreVoteResponse(response) => Message::PreVoteResponse(VoteResponse {
             term: any_term(response.term, random),
-            refusal: (random.below(2) == 0).then(|| false_vote_refusal(random)),
+            rejection: (random.below(2) == 0).then(|| false_vote_rejection(random)),
         }),
         Message::RequestVoteResponse(response) => Message::RequestVoteResponse(VoteResponse {
             term: any_term(response.term, random),
-            refusal: Some(false_vote_refusal(random)),
+            rejection: Some(false_vote_rejection(random)),
         }),
         Message::AppendEntries(append) => false_append_request(append.term, known, random),
         Message::AppendEntriesResponse(response) => false_append_response(response, random),
@@ -154,8 +154,10 @@ fn falsify_message(message: Message, known: KnownCommit, random: &mut Random) ->
         }),
         Message::ReadIndexResponse(response) => {
             let (leader, to) = (Some(NodeId(any_number(random))), NodeId(any_number(random)));
-            let denial =
-                pick(random, [ReadRefused::NotLeader { leader }, ReadRefused::HandingOver { to }]);
+            let denial = pick(
+                random,
+                [ReadRejected::NotLeader { leader }, ReadRejected::HandingOver { to }],
+            );
             let term = any_term(response.term, random);
             let request = response.request;
             Message::ReadIndexResponse(ReadIndexResponse { term, request, result: Err(denial) })
@@ -185,12 +187,12 @@ fn false_vote_request(term: Term, known: KnownCommit, random: &mut Random) -> Me
 }
 
 /// Returns a random reason for rejecting a vote request.
-fn false_vote_refusal(random: &mut Random) -> VoteRefusal {
+fn false_vote_rejection(random: &mut Random) -> VoteRejection {
     match random.below(4) {
-        0 => VoteRefusal::StaleTerm,
-        1 => VoteRefusal::AlreadyVoted { candidate: NodeId(any_number(random)) },
-        2 => VoteRefusal::LogBehind { last_log_id: any_log_position(random) },
-        _ => VoteRefusal::LeaderAlive { leader: NodeId(any_number(random)) },
+        0 => VoteRejection::StaleTerm,
+        1 => VoteRejection::AlreadyVoted { candidate: NodeId(any_number(random)) },
+        2 => VoteRejection::LogBehind { last_log_id: any_log_position(random) },
+        _ => VoteRejection::LeaderAlive { leader: NodeId(any_number(random)) },
     }
 }
 

@@ -1,11 +1,11 @@
 //! Observes the protocol frames that servers and clients receive, and the results of client
 //! operations. Counts the matching probes and formats the events for the trace.
 
-use raftwright_core::{AppendResult, Index, Message, VoteRefusal, VoteResponse};
+use raftwright_core::{AppendResult, Index, Message, VoteRejection, VoteResponse};
 use raftwright_protocol::client_core::Op;
 use raftwright_protocol::hello::{HelloReason, Role};
 use raftwright_protocol::wire::{AppendHead, Frame, PeerContent, SnapshotAnswer};
-use raftwright_protocol::{Answer, Outcome, ReadAnswer, Reason, Refusal, Request, WriteResult};
+use raftwright_protocol::{Answer, Outcome, ReadAnswer, Reason, Rejection, Request, WriteResult};
 use raftwright_store::MESSAGE_FORMAT;
 
 use super::Observer;
@@ -33,7 +33,7 @@ impl Observer {
                 Role::Snapshot => Probe::HelloSnapshot,
             }),
             Frame::Welcome(_) => self.probe(Probe::Welcomed),
-            Frame::Refused(refused) => self.count_refused_hello(&refused.reason),
+            Frame::Rejected(rejected) => self.count_rejected_hello(&rejected.reason),
             Frame::Bootstrap(_) => self.probe(Probe::BootstrapReport),
             Frame::Admit(_) => self.probe(Probe::Admitted),
             Frame::Message(_) | Frame::BackupReport(_) => {}
@@ -92,17 +92,17 @@ impl Observer {
     }
 
     /// Counts the probe for the reason why a server rejected a connection.
-    fn count_refused_hello(&mut self, reason: &HelloReason) {
+    fn count_rejected_hello(&mut self, reason: &HelloReason) {
         self.probe(match reason {
-            HelloReason::WrongCluster | HelloReason::OtherStateMachine => Probe::RefusedCluster,
-            HelloReason::WrongNode { .. } => Probe::RefusedNode,
-            HelloReason::Removed { .. } => Probe::RefusedRemoved,
-            HelloReason::IncarnationMismatch { .. } => Probe::RefusedIncarnation,
-            HelloReason::RolledBack { .. } => Probe::RefusedRegressed,
-            HelloReason::NotAtAddress(_) => Probe::RefusedElsewhere,
-            HelloReason::NoKey => Probe::RefusedKey,
-            HelloReason::New => Probe::RefusedNew,
-            HelloReason::AcceptorRemoved { .. } => Probe::RefusedByRemoved,
+            HelloReason::WrongCluster | HelloReason::OtherStateMachine => Probe::RejectedCluster,
+            HelloReason::WrongNode { .. } => Probe::RejectedNode,
+            HelloReason::Removed { .. } => Probe::RejectedRemoved,
+            HelloReason::IncarnationMismatch { .. } => Probe::RejectedIncarnation,
+            HelloReason::RolledBack { .. } => Probe::RejectedRegressed,
+            HelloReason::NotAtAddress(_) => Probe::RejectedElsewhere,
+            HelloReason::NoKey => Probe::RejectedKey,
+            HelloReason::New => Probe::RejectedNew,
+            HelloReason::AcceptorRemoved { .. } => Probe::RejectedByRemoved,
             HelloReason::Unsupported { .. }
             | HelloReason::Itself
             | HelloReason::Superseded { .. }
@@ -139,7 +139,7 @@ impl Observer {
             Answer::WriteResult(WriteResult::Applied { .. }) => Probe::ResultApplied,
             Answer::WriteResult(WriteResult::Withdrawn { .. }) => Probe::ResultWithdrawn,
             Answer::UpgradeFinished { .. } => Probe::UpgradeFinished,
-            Answer::Refused(refusal) => return self.count_refused_request(&refusal.reason),
+            Answer::Rejected(rejection) => return self.count_rejected_request(&rejection.reason),
             // Membership changes and leadership transfers are counted by the simulated client.
             _ => return,
         });
@@ -151,33 +151,33 @@ impl Observer {
     /// for only one response, so only the member that forwarded the late copy sees that rejection.
     fn count_forwarded_answer(&mut self, answer: &Answer) {
         self.probe(Probe::ForwardAnswered);
-        if let Answer::Refused(Refusal { reason: Reason::AnswerForgotten { .. }, .. }) = answer {
-            self.probe(Probe::RefusedForgotten);
+        if let Answer::Rejected(Rejection { reason: Reason::AnswerForgotten { .. }, .. }) = answer {
+            self.probe(Probe::RejectedForgotten);
         }
     }
 
     /// Counts the probe for the reason why a client's request was rejected.
-    fn count_refused_request(&mut self, reason: &Reason) {
+    fn count_rejected_request(&mut self, reason: &Reason) {
         self.probe(match reason {
-            Reason::NoLeader => Probe::RefusedNoLeader,
-            Reason::NotLeader { .. } => Probe::RefusedNotLeader,
-            Reason::LeaderLost => Probe::RefusedLeaderLost,
-            Reason::Busy { .. } => Probe::RefusedBusy,
-            Reason::SessionExpired { .. } => Probe::RefusedExpired,
-            Reason::AnswerForgotten { .. } => Probe::RefusedForgotten,
-            Reason::ChangeInProgress => Probe::RefusedChanging,
-            Reason::LeaderNotReady => Probe::RefusedYoung,
-            Reason::HandingOver { .. } => Probe::RefusedHandingOver,
-            Reason::NoNewQuorum { .. } => Probe::RefusedNoQuorum,
-            Reason::NotMember { .. } => Probe::RefusedNotMember,
-            Reason::LastMember => Probe::RefusedLastMember,
-            Reason::NotVoter { .. } => Probe::RefusedNotVoter,
-            Reason::AddressTaken { .. } => Probe::RefusedAddressTaken,
-            Reason::Unreachable { .. } => Probe::RefusedUnreachable,
-            Reason::Removed { .. } => Probe::RefusedServerRemoved,
-            Reason::NotReady => Probe::RefusedNotReady,
-            Reason::ShuttingDown => Probe::RefusedStopping,
-            Reason::Full { .. } => Probe::RefusedFull,
+            Reason::NoLeader => Probe::RejectedNoLeader,
+            Reason::NotLeader { .. } => Probe::RejectedNotLeader,
+            Reason::LeaderLost => Probe::RejectedLeaderLost,
+            Reason::Busy { .. } => Probe::RejectedBusy,
+            Reason::SessionExpired { .. } => Probe::RejectedExpired,
+            Reason::AnswerForgotten { .. } => Probe::RejectedForgotten,
+            Reason::ChangeInProgress => Probe::RejectedChanging,
+            Reason::LeaderNotReady => Probe::RejectedYoung,
+            Reason::HandingOver { .. } => Probe::RejectedHandingOver,
+            Reason::NoNewQuorum { .. } => Probe::RejectedNoQuorum,
+            Reason::NotMember { .. } => Probe::RejectedNotMember,
+            Reason::LastMember => Probe::RejectedLastMember,
+            Reason::NotVoter { .. } => Probe::RejectedNotVoter,
+            Reason::AddressTaken { .. } => Probe::RejectedAddressTaken,
+            Reason::Unreachable { .. } => Probe::RejectedUnreachable,
+            Reason::Removed { .. } => Probe::RejectedServerRemoved,
+            Reason::NotReady => Probe::RejectedNotReady,
+            Reason::ShuttingDown => Probe::RejectedStopping,
+            Reason::Full { .. } => Probe::RejectedFull,
             // `DiskFull` is counted by the simulated client. The other reasons have no probe.
             _ => return,
         });
@@ -207,7 +207,7 @@ fn describe_frame(frame: &Frame) -> FrameDescription {
         }
         Frame::Hello(hello) => (format!("Hello as {:?}", hello.role), true),
         Frame::Welcome(_) => ("Welcome".into(), true),
-        Frame::Refused(refused) => (format!("Refused {:?}", refused.reason), false),
+        Frame::Rejected(rejected) => (format!("Rejected {:?}", rejected.reason), false),
         Frame::Bootstrap(_) => ("Bootstrap".into(), false),
         Frame::Admit(admit) => (format!("Admit {}", admit.id), false),
         Frame::Request { request, .. } => (describe_request(request), false),
@@ -240,16 +240,16 @@ fn describe_append(head: &AppendHead) -> FrameDescription {
 
 /// Returns a label for a Raft message that is short enough for an arrow in a sequence diagram.
 fn describe_message_briefly(message: &Message) -> String {
-    let verdict = |what: &str, answer: &VoteResponse| match answer.refusal {
+    let verdict = |what: &str, answer: &VoteResponse| match answer.rejection {
         None => format!("{what} granted, t{}", answer.term),
-        Some(VoteRefusal::StaleTerm) => format!("{what} refused: t{}", answer.term),
-        Some(VoteRefusal::AlreadyVoted { candidate }) => {
+        Some(VoteRejection::StaleTerm) => format!("{what} refused: t{}", answer.term),
+        Some(VoteRejection::AlreadyVoted { candidate }) => {
             format!("{what} refused: voted {candidate}")
         }
-        Some(VoteRefusal::LogBehind { last_log_id }) => {
+        Some(VoteRejection::LogBehind { last_log_id }) => {
             format!("{what} refused: {last_log_id}")
         }
-        Some(VoteRefusal::LeaderAlive { leader }) => format!("{what} refused: {leader} leads"),
+        Some(VoteRejection::LeaderAlive { leader }) => format!("{what} refused: {leader} leads"),
     };
     match message {
         Message::PreVote(ask) => format!("PreVote t{} {}", ask.term, ask.last_log_id),
@@ -292,7 +292,9 @@ fn describe_answer(answer: &Answer) -> String {
     match answer {
         Answer::Written { at, .. } => format!("Written {at}"),
         Answer::Registered { session } => format!("Registered {session}"),
-        Answer::Refused(refusal) => format!("Refused {:?}, {:?}", refusal.reason, refusal.outcome),
+        Answer::Rejected(rejection) => {
+            format!("Rejected {:?}, {:?}", rejection.reason, rejection.outcome)
+        }
         Answer::Members(_) => "Members".into(),
         Answer::Report(_) => "Status".into(),
         other => format!("{other:?}"),

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use raftwright_core::{AppendResult, EntryKind, Index, Message, Raft, RoleKind, VoteRefusal};
+use raftwright_core::{AppendResult, EntryKind, Index, Message, Raft, RoleKind, VoteRejection};
 use raftwright_server::replica::Replica;
 
 use super::{ObservedServer, Observer};
@@ -151,19 +151,19 @@ impl Observer {
                 self.probe(Probe::VoteAsked);
                 self.probe_if(ask.transfer, Probe::VoteForTransfer);
             }
-            Message::PreVoteResponse(answer) => self.probe(match answer.refusal {
+            Message::PreVoteResponse(answer) => self.probe(match answer.rejection {
                 None => Probe::PreVoteGranted,
-                Some(VoteRefusal::StaleTerm) => Probe::PreVoteStale,
-                Some(VoteRefusal::LogBehind { .. }) => Probe::PreVoteBehind,
-                Some(VoteRefusal::LeaderAlive { .. }) => Probe::PreVoteLeaderAlive,
-                Some(VoteRefusal::AlreadyVoted { .. }) => return,
+                Some(VoteRejection::StaleTerm) => Probe::PreVoteStale,
+                Some(VoteRejection::LogBehind { .. }) => Probe::PreVoteBehind,
+                Some(VoteRejection::LeaderAlive { .. }) => Probe::PreVoteLeaderAlive,
+                Some(VoteRejection::AlreadyVoted { .. }) => return,
             }),
-            Message::RequestVoteResponse(answer) => self.probe(match answer.refusal {
+            Message::RequestVoteResponse(answer) => self.probe(match answer.rejection {
                 None => Probe::VoteGranted,
-                Some(VoteRefusal::StaleTerm) => Probe::VoteStale,
-                Some(VoteRefusal::LogBehind { .. }) => Probe::VoteBehind,
-                Some(VoteRefusal::LeaderAlive { .. }) => Probe::VoteLeaderAlive,
-                Some(VoteRefusal::AlreadyVoted { .. }) => Probe::VoteTaken,
+                Some(VoteRejection::StaleTerm) => Probe::VoteStale,
+                Some(VoteRejection::LogBehind { .. }) => Probe::VoteBehind,
+                Some(VoteRejection::LeaderAlive { .. }) => Probe::VoteLeaderAlive,
+                Some(VoteRejection::AlreadyVoted { .. }) => Probe::VoteTaken,
             }),
             Message::AppendEntries(append) => {
                 self.probe(match append.entries.len() {

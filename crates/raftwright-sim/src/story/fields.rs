@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use raftwright_core::{
     AppendEntries, AppendEntriesResponse, AppendResult, Index, Message, RequestVote, Term,
-    VoteRefusal, VoteResponse,
+    VoteRejection, VoteResponse,
 };
 use raftwright_protocol::wire::{Frame, SnapshotAnswer};
 
@@ -91,9 +91,9 @@ pub(super) fn of_snapshot_frame(
             let (kind, result) = match answer {
                 SnapshotAnswer::Installed => (MessageKind::Ack, "installed"),
                 SnapshotAnswer::NotNewer { .. } => (MessageKind::Ack, "not needed"),
-                SnapshotAnswer::StaleTerm { .. } => (MessageKind::Refusal, "stale term"),
-                SnapshotAnswer::NoRoom(_) => (MessageKind::Refusal, "disk full"),
-                SnapshotAnswer::Useless(_) => (MessageKind::Refusal, "unusable"),
+                SnapshotAnswer::StaleTerm { .. } => (MessageKind::Rejection, "stale term"),
+                SnapshotAnswer::NoRoom(_) => (MessageKind::Rejection, "disk full"),
+                SnapshotAnswer::Useless(_) => (MessageKind::Rejection, "unusable"),
             };
             (kind, "InstallSnapshot response", fields!["result": result])
         }
@@ -112,13 +112,17 @@ fn vote_request(request: &RequestVote, sender: &str) -> Fields {
 }
 
 fn vote_response(response: &VoteResponse, names: &Names) -> Fields {
-    let mut fields = fields!["term": response.term, "voteGranted": response.refusal.is_none()];
-    if let Some(refusal) = response.refusal {
-        let reason = match refusal {
-            VoteRefusal::StaleTerm => "stale term".into(),
-            VoteRefusal::AlreadyVoted { candidate } => format!("voted for {}", names.of(candidate)),
-            VoteRefusal::LogBehind { .. } => "log is not up-to-date".into(),
-            VoteRefusal::LeaderAlive { leader } => format!("leader {} is alive", names.of(leader)),
+    let mut fields = fields!["term": response.term, "voteGranted": response.rejection.is_none()];
+    if let Some(rejection) = response.rejection {
+        let reason = match rejection {
+            VoteRejection::StaleTerm => "stale term".into(),
+            VoteRejection::AlreadyVoted { candidate } => {
+                format!("voted for {}", names.of(candidate))
+            }
+            VoteRejection::LogBehind { .. } => "log is not up-to-date".into(),
+            VoteRejection::LeaderAlive { leader } => {
+                format!("leader {} is alive", names.of(leader))
+            }
         };
         fields.push(("reason", reason));
     }

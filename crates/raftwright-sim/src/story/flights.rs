@@ -20,7 +20,7 @@ pub enum MessageKind {
     /// A successful response to anything but a vote request.
     Ack,
     /// A response that rejects a request.
-    Refusal,
+    Rejection,
     /// The offer of a snapshot, or a chunk of its data.
     Snapshot,
     /// A follower's request for a read index.
@@ -62,21 +62,21 @@ impl MessageKind {
         Some(match message {
             Message::PreVote(_) | Message::RequestVote(_) => Self::VoteRequest,
             Message::PreVoteResponse(response) | Message::RequestVoteResponse(response) => {
-                if response.refusal.is_none() {
+                if response.rejection.is_none() {
                     Self::Vote
                 } else {
-                    Self::Refusal
+                    Self::Rejection
                 }
             }
             Message::AppendEntries(append) if append.entries.is_empty() => Self::Heartbeat,
             Message::AppendEntries(_) => Self::Entries,
             Message::AppendEntriesResponse(response) => match response.result {
                 AppendResult::Match(_) => Self::Ack,
-                AppendResult::Conflict { .. } | AppendResult::StaleTerm => Self::Refusal,
+                AppendResult::Conflict { .. } | AppendResult::StaleTerm => Self::Rejection,
             },
             Message::ReadIndex(_) => Self::Read,
             Message::ReadIndexResponse(response) if response.result.is_ok() => Self::Ack,
-            Message::ReadIndexResponse(_) => Self::Refusal,
+            Message::ReadIndexResponse(_) => Self::Rejection,
             Message::TimeoutNow { .. } => return None,
         })
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use raftwright_core::{
     AppendResult, Index, LogId, Membership, Message, NodeId, RoleKind, Status, Term, Time,
-    VoteRefusal,
+    VoteRejection,
 };
 use raftwright_log::{Entry, Write, decode_entries};
 use raftwright_protocol::Answer;
@@ -322,7 +322,7 @@ impl Narrator {
                 self.candidate_logs.insert(step.status.id, request.last_log_id);
                 return;
             }
-            Message::RequestVoteResponse(answer) if answer.refusal.is_none() => {
+            Message::RequestVoteResponse(answer) if answer.rejection.is_none() => {
                 self.votes.entry((answer.term, to)).or_default().insert(step.status.id);
                 let why = format!(
                     "it has not voted yet, and the log of {other} is at least as up-to-date \
@@ -331,8 +331,8 @@ impl Narrator {
                 (Rule::Vote, format!("{name} votes for {other} in term {}: {why}.", answer.term))
             }
             Message::RequestVoteResponse(answer) | Message::PreVoteResponse(answer) => {
-                let Some(refusal) = answer.refusal else { return };
-                let (rule, why) = self.refusal(step, to, refusal);
+                let Some(rejection) = answer.rejection else { return };
+                let (rule, why) = self.rejection(step, to, rejection);
                 (rule, format!("{name} denies its vote to {other}: {why}."))
             }
             Message::AppendEntriesResponse(answer) => match answer.result {
@@ -359,25 +359,30 @@ impl Narrator {
     }
 
     /// Returns the rule and the reason for a denied vote.
-    fn refusal(&self, step: &Step<'_>, candidate: NodeId, refusal: VoteRefusal) -> (Rule, String) {
+    fn rejection(
+        &self,
+        step: &Step<'_>,
+        candidate: NodeId,
+        rejection: VoteRejection,
+    ) -> (Rule, String) {
         let term = step.status.term;
-        match refusal {
-            VoteRefusal::StaleTerm => (Rule::HigherTerm, format!("it is already in term {term}")),
-            VoteRefusal::AlreadyVoted { candidate } if candidate == step.status.id => {
+        match rejection {
+            VoteRejection::StaleTerm => (Rule::HigherTerm, format!("it is already in term {term}")),
+            VoteRejection::AlreadyVoted { candidate } if candidate == step.status.id => {
                 (Rule::OneVote, format!("it has voted for itself in term {term}"))
             }
-            VoteRefusal::AlreadyVoted { candidate } => (
+            VoteRejection::AlreadyVoted { candidate } => (
                 Rule::OneVote,
                 format!("it has voted for {} in term {term}", self.names.of(candidate)),
             ),
-            VoteRefusal::LeaderAlive { leader } if leader == step.status.id => {
+            VoteRejection::LeaderAlive { leader } if leader == step.status.id => {
                 (Rule::LiveLeader, "it is the leader itself".into())
             }
-            VoteRefusal::LeaderAlive { leader } => (
+            VoteRejection::LeaderAlive { leader } => (
                 Rule::LiveLeader,
                 format!("it heard from the leader {} a moment ago", self.names.of(leader)),
             ),
-            VoteRefusal::LogBehind { last_log_id } => {
+            VoteRejection::LogBehind { last_log_id } => {
                 let theirs = self.candidate_logs.get(&candidate).copied().unwrap_or_default();
                 (
                     Rule::UpToDate,

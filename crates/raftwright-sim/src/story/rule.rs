@@ -53,7 +53,7 @@ const TEXTS: [(Rule, &str, &str, &str, &str); 25] = [
      "A candidate increments its term, votes for itself, and sends RequestVote to all other servers."),
     (Rule::Vote, "§5.2", "rules/election.rs", "on_request_vote",
      "In each term, a server votes for the first candidate that asks and whose log is at least as up-to-date as its own."),
-    (Rule::OneVote, "§5.2", "rules/election.rs", "find_vote_refusal",
+    (Rule::OneVote, "§5.2", "rules/election.rs", "find_vote_rejection",
      "A server votes at most once per term, and any two majorities overlap. A term therefore has at most one leader."),
     (Rule::UpToDate, "§5.4.1", "state/log.rs", "is_up_to_date",
      "A server denies its vote if its own log is more up-to-date: the later last term wins, then the longer log. This ensures that every leader has all committed entries."),

@@ -174,9 +174,9 @@ pub(super) fn answer(server: &str, answer: &Answer) -> Option<String> {
         Answer::Changed(_) => {
             format!("{server} tells the operator that the membership change has finished.")
         }
-        Answer::Refused(refusal) => format!(
+        Answer::Rejected(rejection) => format!(
             "{server} cannot complete the request. The client gets an error: {}.",
-            refusal.reason
+            rejection.reason
         ),
         _ => return None,
     })

@@ -353,15 +353,15 @@ impl Site {
                 self.process(at).dials.push((end, dial, Some(address)));
             }
             Action::Answer { request, reply } => {
-                if let Answer::Refused(refusal) = &reply.answer {
-                    self.log(at, &refusal.reason);
+                if let Answer::Rejected(rejection) = &reply.answer {
+                    self.log(at, &rejection.reason);
                 }
                 if let Some(write) = self.process(at).handle_answer(now, request, reply.answer) {
                     self.ledgers.entry(self.hosts[at].purpose).or_default().check(write)?;
                 }
             }
             Action::Log(notice) => self.log(at, notice),
-            Action::LogRefusal(refused) => self.log(at, refused),
+            Action::LogRejection(rejected) => self.log(at, rejected),
             Action::WarnProtocolError(text) => self.log(at, text),
             Action::RecordEvent(kind, text) => {
                 self.hosts[at].was_linked |= kind == "link";

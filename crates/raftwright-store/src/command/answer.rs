@@ -5,7 +5,7 @@ use bytes::{BufMut, Bytes};
 
 use crate::command::RENEWED_MAX;
 use crate::command::codec::{Reader, put_list, put_piece};
-use crate::command::refusal::Refusal;
+use crate::command::rejection::Rejection;
 use crate::command::txn::{Keys, LARGE_OPS_MAX, NESTING_MAX, Range};
 use crate::mvcc::Record;
 
@@ -74,7 +74,7 @@ pub enum Answer {
     /// Response to [`Query::Count`].
     Count(u64),
     /// The request was rejected, and nothing was changed.
-    Refused(Refusal),
+    Rejected(Rejection),
     /// A lease was granted or revoked, the history was compacted, or an alarm was set or cleared.
     Changed {
         /// The current revision.
@@ -146,8 +146,8 @@ impl Query {
     /// Decodes a query.
     ///
     /// # Errors
-    /// Returns a [`Refusal`] if the bytes are not a valid query.
-    pub fn decode(bytes: &Bytes) -> Result<Self, Refusal> {
+    /// Returns a [`Rejection`] if the bytes are not a valid query.
+    pub fn decode(bytes: &Bytes) -> Result<Self, Rejection> {
         let mut reader = Reader::of_format(bytes, FORMAT)?;
         let query = match reader.u8()? {
             0 => Self::Range(Range::decode(&mut reader)?),
@@ -157,7 +157,7 @@ impl Query {
                 skip: reader.u64()?,
             },
             2 => Self::Count,
-            _ => return Err(Refusal::Malformed),
+            _ => return Err(Rejection::Malformed),
         };
         reader.end()?;
         Ok(query)
@@ -189,9 +189,9 @@ impl Answer {
                 to.put_u8(3);
                 to.put_u64_le(*count);
             }
-            Self::Refused(refusal) => {
+            Self::Rejected(rejection) => {
                 to.put_u8(4);
-                refusal.encode(to);
+                rejection.encode(to);
             }
             Self::Changed { revision } => {
                 to.put_u8(5);
@@ -213,8 +213,8 @@ impl Answer {
     /// Decodes a response.
     ///
     /// # Errors
-    /// Returns a [`Refusal`] if the bytes are not a valid response.
-    pub fn decode(bytes: &Bytes) -> Result<Self, Refusal> {
+    /// Returns a [`Rejection`] if the bytes are not a valid response.
+    pub fn decode(bytes: &Bytes) -> Result<Self, Rejection> {
         let mut reader = Reader::of_format(bytes, FORMAT)?;
         let from = &mut reader;
         let answer = match from.u8()? {
@@ -230,14 +230,14 @@ impl Answer {
                 events: from.reserved_list(usize::MAX, take_record)?,
             },
             3 => Self::Count(from.u64()?),
-            4 => Self::Refused(Refusal::decode(from)?),
+            4 => Self::Rejected(Rejection::decode(from)?),
             5 => Self::Changed { revision: from.u64()? },
             6 => Self::Renewed {
                 revision: from.u64()?,
                 ttls_ms: from.reserved_list(RENEWED_MAX, Reader::u64)?,
             },
             7 => Self::SomeEvents(from.reserved_list(usize::MAX, take_record)?),
-            _ => return Err(Refusal::Malformed),
+            _ => return Err(Rejection::Malformed),
         };
         reader.end()?;
         Ok(answer)
@@ -274,7 +274,7 @@ impl Done {
         }
     }
 
-    fn decode(from: &mut Reader, nesting: usize) -> Result<Self, Refusal> {
+    fn decode(from: &mut Reader, nesting: usize) -> Result<Self, Rejection> {
         match from.u8()? {
             0 => Ok(Self::Put),
             1 => Ok(Self::Deleted(from.u64()?)),
@@ -286,7 +286,7 @@ impl Done {
                     done: from.reserved_list(LARGE_OPS_MAX, inner)?,
                 })
             }
-            _ => Err(Refusal::Malformed),
+            _ => Err(Rejection::Malformed),
         }
     }
 }
@@ -298,7 +298,7 @@ impl Found {
         put_list(to, &self.records, put_record);
     }
 
-    fn decode(from: &mut Reader) -> Result<Self, Refusal> {
+    fn decode(from: &mut Reader) -> Result<Self, Rejection> {
         let count = from.u64()?;
         let more = from.flag()?;
         Ok(Self { records: from.reserved_list(usize::MAX, take_record)?, count, more })
@@ -311,6 +311,6 @@ fn put_record(record: &Record, to: &mut Vec<u8>) {
 }
 
 /// Decodes a record from a response.
-fn take_record(from: &mut Reader) -> Result<Record, Refusal> {
-    Record::from_bytes(&from.piece()?).ok_or(Refusal::Malformed)
+fn take_record(from: &mut Reader) -> Result<Record, Rejection> {
+    Record::from_bytes(&from.piece()?).ok_or(Rejection::Malformed)
 }

@@ -6,13 +6,13 @@ pub(crate) mod codec;
 pub(crate) mod compare;
 pub(crate) mod display;
 pub(crate) mod outline;
-pub(crate) mod refusal;
+pub(crate) mod rejection;
 pub(crate) mod txn;
 
 use bytes::{BufMut, Bytes};
 
 use crate::command::codec::{Reader, put_list};
-use crate::command::refusal::Refusal;
+use crate::command::rejection::Rejection;
 use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Txn};
 use crate::mvcc::RECORD_BYTES;
 
@@ -141,8 +141,8 @@ impl Command {
     /// Decodes and validates a command.
     ///
     /// # Errors
-    /// Returns a [`Refusal`] if the command is malformed or exceeds a limit.
-    pub fn decode(bytes: &Bytes) -> Result<Self, Refusal> {
+    /// Returns a [`Rejection`] if the command is malformed or exceeds a limit.
+    pub fn decode(bytes: &Bytes) -> Result<Self, Rejection> {
         match bytes.first() {
             Some(&MESSAGE_FORMAT) => Ok(Self::Message(bytes.slice(1..))),
             Some(format @ &(LEASE_FORMAT | TIMER_FORMAT)) => Self::decode_numbers(bytes, *format),
@@ -158,13 +158,13 @@ impl Command {
     }
 
     /// Decodes a command that [`encode_numbers`] has encoded.
-    fn decode_numbers(bytes: &Bytes, format: u8) -> Result<Self, Refusal> {
+    fn decode_numbers(bytes: &Bytes, format: u8) -> Result<Self, Rejection> {
         let mut reader = Reader::of_format(bytes, format)?;
         let kind = reader.u8()?;
         let numbers = reader.list(RENEWED_MAX, Reader::u64)?;
         reader.end()?;
         Ok(match (kind, &*numbers) {
-            _ if format != format_of(kind) => return Err(Refusal::Malformed),
+            _ if format != format_of(kind) => return Err(Rejection::Malformed),
             (0, &[id, ttl_ms]) if id > 0 => Self::GrantFixedLease { id, ttl_ms },
             (1, _) => Self::RenewFixedLeases(numbers),
             (2, &[id]) => Self::RevokeLease(id),
@@ -176,7 +176,7 @@ impl Command {
             (8, _) => Self::RenewLeases(numbers),
             (9, _) => Self::TimeToLive(numbers),
             (10, _) => Self::ExpireLeases(numbers),
-            _ => return Err(Refusal::Malformed),
+            _ => return Err(Rejection::Malformed),
         })
     }
 }

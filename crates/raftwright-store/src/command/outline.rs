@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::command::codec::Reader;
 use crate::command::compare::{Compare, CompareOp, Test};
-use crate::command::refusal::Refusal;
+use crate::command::rejection::Rejection;
 use crate::command::txn::{COMMAND_OPS_MAX, Op};
 use crate::command::{
     Command, LEASE_FORMAT, MESSAGE_FORMAT, TIMER_FORMAT, TXN_FORMAT, parse_single_put,
@@ -55,7 +55,7 @@ fn outline_transaction(start: &Bytes) -> Option<String> {
 
 /// Returns the verb of a transaction, its first key, and whether it refers to more keys. The key
 /// comes from the first compare, or from the first operation if there are no compares.
-fn first_key(start: &Bytes) -> Result<Option<(&'static str, Bytes, bool)>, Refusal> {
+fn first_key(start: &Bytes) -> Result<Option<(&'static str, Bytes, bool)>, Rejection> {
     let mut reader = Reader::of_format(start, TXN_FORMAT)?;
     let compares = reader.u32()?;
     if compares > 0 {
@@ -74,7 +74,7 @@ fn first_key(start: &Bytes) -> Result<Option<(&'static str, Bytes, bool)>, Refus
 
 /// Returns `true` if the transaction is a compare-and-swap: a single put, on the condition that the
 /// same key has a given value or does not exist.
-fn is_cas(start: &Bytes) -> Result<bool, Refusal> {
+fn is_cas(start: &Bytes) -> Result<bool, Rejection> {
     let mut reader = Reader::of_format(start, TXN_FORMAT)?;
     let compares = reader.list(COMMAND_OPS_MAX, Compare::decode)?;
     let ops = reader.list(COMMAND_OPS_MAX, |from| Op::decode(from, 0))?;

@@ -25,7 +25,7 @@ use raftwright_server::end_of_prefix;
 use crate::command::answer::Found;
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::compare::{Compare, CompareOp, Test};
-use crate::command::refusal::Refusal;
+use crate::command::rejection::Rejection;
 use crate::command::{OVERLAPPING_TXN_FORMAT, TXN_FORMAT};
 use crate::mvcc::RECORD_BYTES;
 
@@ -192,7 +192,7 @@ impl Keys {
         }
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), Rejection> {
         match self {
             Self::One(key) => check_key(key),
             Self::From(key) => check_length(key),
@@ -213,12 +213,12 @@ impl Keys {
         }
     }
 
-    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
+    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Rejection> {
         let keys = match from.u8()? {
             0 => Self::One(from.piece()?),
             1 => Self::Between(from.piece()?, from.piece()?),
             2 => Self::From(from.piece()?),
-            _ => return Err(Refusal::Malformed),
+            _ => return Err(Rejection::Malformed),
         };
         keys.check()?;
         Ok(keys)
@@ -230,12 +230,12 @@ fn key_after(key: &[u8]) -> Option<Bytes> {
     if key.len() < KEY_BYTES_MAX { Some([key, b"\0"].concat().into()) } else { end_of_prefix(key) }
 }
 
-fn check_key(key: &[u8]) -> Result<(), Refusal> {
-    if key.is_empty() { Err(Refusal::EmptyKey) } else { check_length(key) }
+fn check_key(key: &[u8]) -> Result<(), Rejection> {
+    if key.is_empty() { Err(Rejection::EmptyKey) } else { check_length(key) }
 }
 
-fn check_length(key: &[u8]) -> Result<(), Refusal> {
-    if key.len() > KEY_BYTES_MAX { Err(Refusal::KeyTooLong) } else { Ok(()) }
+fn check_length(key: &[u8]) -> Result<(), Rejection> {
+    if key.len() > KEY_BYTES_MAX { Err(Rejection::KeyTooLong) } else { Ok(()) }
 }
 
 impl Range {
@@ -272,13 +272,13 @@ impl Range {
         to.put_u8(self.only as u8 | if self.omits_large { OMITS_LARGE } else { 0 });
     }
 
-    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
+    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Rejection> {
         let keys = Keys::decode(from)?;
         let revision = from.u64()?;
         let limit = from.u64()?;
         let byte = from.u8()?;
         let only = [Only::All, Only::Keys, Only::Count].get(usize::from(byte & !OMITS_LARGE));
-        let only = *only.ok_or(Refusal::Malformed)?;
+        let only = *only.ok_or(Rejection::Malformed)?;
         Ok(Self { keys, revision, limit, only, omits_large: byte & OMITS_LARGE != 0 })
     }
 }
@@ -324,17 +324,18 @@ impl Txn {
     /// format of its command.
     ///
     /// # Errors
-    /// Returns a [`Refusal`] if a key is empty or too long, or if etcd would report a duplicate key.
-    pub fn check_keys(&self) -> Result<u8, Refusal> {
+    /// Returns a [`Rejection`] if a key is empty or too long, or if etcd would report a duplicate
+    /// key.
+    pub fn check_keys(&self) -> Result<u8, Rejection> {
         match self.check(Overlap::Storable) {
-            Err(Refusal::DuplicateKey) => {
+            Err(Rejection::DuplicateKey) => {
                 self.check(Overlap::AsInEtcd).map(|()| OVERLAPPING_TXN_FORMAT)
             }
             checked => checked.map(|()| TXN_FORMAT),
         }
     }
 
-    fn check(&self, overlap: Overlap) -> Result<(), Refusal> {
+    fn check(&self, overlap: Overlap) -> Result<(), Rejection> {
         for compare in &self.compares {
             check_key(&compare.key)?;
         }
@@ -369,7 +370,7 @@ impl Txn {
         put_list(to, &self.failure, Op::encode);
     }
 
-    pub(crate) fn decode(from: &mut Reader, format: u8) -> Result<Self, Refusal> {
+    pub(crate) fn decode(from: &mut Reader, format: u8) -> Result<Self, Rejection> {
         // Limit the total number of items. A limit on the encoded size is not enough, because the
         // memory for the items and the time to validate them grow faster than that size.
         from.limit_items(LARGE_OPS_MAX);
@@ -377,13 +378,13 @@ impl Txn {
         if format == TXN_FORMAT {
             txn.check(Overlap::Storable)?;
         } else if txn.check_keys()? != format {
-            return Err(Refusal::Malformed);
+            return Err(Rejection::Malformed);
         }
         Ok(txn)
     }
 
     /// Decodes a transaction without validating its keys. `nesting` is the remaining nesting depth.
-    fn decode_parts(from: &mut Reader, nesting: usize) -> Result<Self, Refusal> {
+    fn decode_parts(from: &mut Reader, nesting: usize) -> Result<Self, Rejection> {
         let op = |from: &mut Reader| Op::decode(from, nesting);
         Ok(Self {
             compares: from.list(LARGE_OPS_MAX, Compare::decode)?,
@@ -405,7 +406,7 @@ pub(crate) enum Overlap {
 }
 
 /// Validates one branch of a transaction: all keys must be valid, and no changes may conflict.
-pub(crate) fn check_branch(ops: &[Op], overlap: Overlap) -> Result<(), Refusal> {
+pub(crate) fn check_branch(ops: &[Op], overlap: Overlap) -> Result<(), Rejection> {
     for op in ops {
         match op {
             Op::Put(key, _) | Op::Update { key, .. } => check_key(key)?,
@@ -433,7 +434,7 @@ struct ChangedKeys<'a> {
 
 impl<'a> ChangedKeys<'a> {
     /// Collects the keys that `ops` change. Fails if they conflict (see [`Overlap`]).
-    fn of(ops: &'a [Op], overlap: Overlap) -> Result<Self, Refusal> {
+    fn of(ops: &'a [Op], overlap: Overlap) -> Result<Self, Rejection> {
         let each = ops.iter().map(|op| Self::of_op(op, overlap)).collect::<Result<Vec<_>, _>>()?;
 
         // Comparing every put with every delete would take quadratic time. Instead, look up each
@@ -447,7 +448,7 @@ impl<'a> ChangedKeys<'a> {
                     _ => contains_any(&later.put, keys),
                 };
                 if changed.deleted.iter().any(conflicts) {
-                    return Err(Refusal::DuplicateKey);
+                    return Err(Rejection::DuplicateKey);
                 }
                 later.put.extend(&changed.put);
                 later.updated.extend(&changed.updated);
@@ -468,14 +469,14 @@ impl<'a> ChangedKeys<'a> {
             };
             let deletes_a_put = more.deleted.iter().any(|keys| contains_any(earlier, keys));
             if deletes_a_put || !all.put.is_disjoint(&more.put) {
-                return Err(Refusal::DuplicateKey);
+                return Err(Rejection::DuplicateKey);
             }
             all.add(more);
         }
         Ok(all)
     }
 
-    fn of_op(op: &'a Op, overlap: Overlap) -> Result<Self, Refusal> {
+    fn of_op(op: &'a Op, overlap: Overlap) -> Result<Self, Rejection> {
         let mut changed = Self::default();
         match op {
             Op::Put(key, _) | Op::Update { key, value: Some(_), lease: Some(_) } => {
@@ -560,7 +561,7 @@ impl Op {
     }
 
     /// Decodes an operation, which may contain transactions up to `nesting` levels deep.
-    pub(crate) fn decode(from: &mut Reader, nesting: usize) -> Result<Self, Refusal> {
+    pub(crate) fn decode(from: &mut Reader, nesting: usize) -> Result<Self, Rejection> {
         match from.u8()? {
             0 => Ok(Self::Put(from.piece()?, from.piece()?)),
             1 => Ok(Self::Delete(Keys::decode(from)?)),
@@ -573,7 +574,7 @@ impl Op {
             4 if nesting > 0 => {
                 Txn::decode_parts(from, nesting - 1).map(|txn| Self::Txn(Box::new(txn)))
             }
-            _ => Err(Refusal::Malformed),
+            _ => Err(Rejection::Malformed),
         }
     }
 }

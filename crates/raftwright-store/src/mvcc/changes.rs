@@ -21,7 +21,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::command::refusal::Refusal;
+use crate::command::rejection::Rejection;
 use crate::command::txn::Keys;
 use crate::lsm::{Location, Plan, ReadMode, Revision, Search, Steps};
 use crate::watch::watcher::{CHANGE_BYTES, KeySet, Selection};
@@ -221,7 +221,7 @@ impl ChangeReader {
         mode: ReadMode,
     ) -> Result<ChangeBatch, ReadError> {
         if self.after() < view.oldest() {
-            return Err(Refusal::Compacted { oldest: view.oldest() }.into());
+            return Err(Rejection::Compacted { oldest: view.oldest() }.into());
         }
         let last_revision = limits.last_revision.min(view.revision());
         let limits = ChangeLimits { last_revision, ..limits };

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use raftwright_server::Term;
 
 use crate::command::RENEWED_MAX;
-use crate::command::refusal::Refusal;
+use crate::command::rejection::Rejection;
 
 /// What a takeover adds to the TTL, in milliseconds. etcd needs at least 1 s to replace a leader,
 /// and then adds 1 s. Logs replay differently if this value changes.
@@ -140,9 +140,9 @@ impl Leases {
     }
 
     /// Creates a fixed lease without keys. Fails if the ID is in use.
-    pub(crate) fn grant(&mut self, id: u64, ttl_ms: u64, ends_at: u64) -> Result<(), Refusal> {
+    pub(crate) fn grant(&mut self, id: u64, ttl_ms: u64, ends_at: u64) -> Result<(), Rejection> {
         if self.all.contains_key(&id) {
-            return Err(Refusal::LeaseExists);
+            return Err(Rejection::LeaseExists);
         }
         self.all.insert(id, Lease { ttl_ms, ends_at, keys: BTreeSet::new() });
         let is_new = self.ends.insert((ends_at, id));

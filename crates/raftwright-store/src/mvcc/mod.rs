@@ -63,8 +63,8 @@
 //! ```
 //!
 //! The store is still at revision 5, and reads at revision 5 return what they did before. A read at
-//! revision 4 or earlier now fails with [`Refusal::Compacted`], and so does a watch that needs the
-//! changes of those revisions.
+//! revision 4 or earlier now fails with [`Rejection::Compacted`], and so does a watch that needs
+//! the changes of those revisions.
 //!
 //! etcd's API identifies a compaction by the first revision that stays readable, so it calls this a
 //! compaction at revision 5. Accordingly, [`MvccMap::oldest`] is now 4, and [`MvccMap::compacted`]
@@ -110,7 +110,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::command::answer::Answer;
-use crate::command::refusal::Refusal;
+use crate::command::rejection::Rejection;
 use crate::command::txn::Keys;
 use crate::lsm::Revision;
 
@@ -266,7 +266,7 @@ impl MvccMap {
                 self.activity.leases_granted += 1;
                 Answer::Changed { revision: self.revision }
             }
-            Err(refusal) => Answer::Refused(refusal),
+            Err(rejection) => Answer::Rejected(rejection),
         }
     }
 
@@ -280,7 +280,7 @@ impl MvccMap {
     /// Revokes a lease and deletes all of its keys in a single revision.
     pub(crate) fn revoke_lease(&mut self, id: u64) -> io::Result<Answer> {
         let Some(lease) = self.leases.remove(id) else {
-            return Ok(Answer::Refused(Refusal::LeaseNotFound));
+            return Ok(Answer::Rejected(Rejection::LeaseNotFound));
         };
         self.activity.leases_revoked += 1;
         for key in lease.keys {
@@ -303,10 +303,10 @@ impl MvccMap {
     /// [`Self::free_slice`].
     pub(crate) fn compact(&mut self, revision: u64) -> io::Result<Answer> {
         if revision > self.revision {
-            return Ok(Answer::Refused(Refusal::Future { revision: self.revision }));
+            return Ok(Answer::Rejected(Rejection::Future { revision: self.revision }));
         }
         if revision <= self.oldest {
-            return Ok(Answer::Refused(Refusal::Compacted { oldest: self.oldest }));
+            return Ok(Answer::Rejected(Rejection::Compacted { oldest: self.oldest }));
         }
         self.history_bytes = self.layers.history_bytes_after(revision)?;
         self.oldest = revision;

@@ -5,7 +5,7 @@ use std::io;
 use raftwright_server::Answering;
 
 use crate::command::answer::{ANSWER_BYTES_MAX, Answer, Found};
-use crate::command::refusal::Refusal;
+use crate::command::rejection::Rejection;
 use crate::command::txn::{
     CHANGE_BYTES_MAX, Keys, LARGE_OPS_MAX, NESTED_OPS_MAX, Only, Range, SMALL_READS_BYTES_MAX, Txn,
 };
@@ -77,8 +77,8 @@ impl Budget {
 impl MvccMap {
     /// Reads a range at the revision that `range` specifies.
     pub(crate) fn range(&self, range: Range) -> Answering<Answer> {
-        if let Err(refusal) = self.check_revision(range.revision) {
-            return Answering::Done(Answer::Refused(refusal));
+        if let Err(rejection) = self.check_revision(range.revision) {
+            return Answering::Done(Answer::Rejected(rejection));
         }
         let revision = self.revision;
         let oldest = if range.revision == 0 { revision } else { range.revision };
@@ -97,25 +97,25 @@ impl MvccMap {
         oldest: u64,
         read: impl Fn(&Layers, ReadMode) -> Result<Answer, ReadError> + Send + 'static,
     ) -> Answering<Answer> {
-        let refused = |error: ReadError| Answer::Refused(error.into());
+        let rejected = |error: ReadError| Answer::Rejected(error.into());
         match read(&self.layers, ReadMode::Fast) {
             Err(ReadError::WouldBlock) => {
                 let view = self.layers.copy_after(oldest);
                 Answering::Slow(Box::new(move || {
-                    read(&view, ReadMode::Blocking).unwrap_or_else(refused)
+                    read(&view, ReadMode::Blocking).unwrap_or_else(rejected)
                 }))
             }
-            result => Answering::Done(result.unwrap_or_else(refused)),
+            result => Answering::Done(result.unwrap_or_else(rejected)),
         }
     }
 
     /// Checks that `revision` is neither compacted nor in the future. 0 means the newest revision.
-    pub(super) fn check_revision(&self, revision: u64) -> Result<(), Refusal> {
+    pub(super) fn check_revision(&self, revision: u64) -> Result<(), Rejection> {
         match revision {
             0 => Ok(()),
-            _ if revision > self.revision => Err(Refusal::Future { revision: self.revision }),
+            _ if revision > self.revision => Err(Rejection::Future { revision: self.revision }),
             _ if revision < self.oldest_readable() => {
-                Err(Refusal::Compacted { oldest: self.oldest })
+                Err(Rejection::Compacted { oldest: self.oldest })
             }
             _ => Ok(()),
         }
@@ -141,7 +141,7 @@ impl MvccMap {
     /// `skip` changes.
     pub(crate) fn events(&self, keys: Keys, after: u64, skip: u64) -> Answering<Answer> {
         if after < self.oldest {
-            return Answering::Done(Answer::Refused(Refusal::Compacted { oldest: self.oldest }));
+            return Answering::Done(Answer::Rejected(Rejection::Compacted { oldest: self.oldest }));
         }
         let (revision, instance) = (self.revision, self.instance);
         let reader = ChangeReader::new(&Selection::of(keys), after);

@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use crate::command::answer::{Answer, Done};
 use crate::command::compare::{Compare, Test};
-use crate::command::refusal::Refusal;
+use crate::command::rejection::Rejection;
 use crate::command::txn::{CHANGE_BYTES_MAX, Keys, Op, Overlap, Txn, check_branch};
 
 use crate::lsm::ReadMode;
@@ -36,7 +36,7 @@ const DELETED_AT_ONCE: usize = 1024;
 
 /// The result of a check. The outer error is a failure to read a file, and the inner error rejects
 /// the transaction.
-type Checked<T> = io::Result<Result<T, Refusal>>;
+type Checked<T> = io::Result<Result<T, Rejection>>;
 
 /// A transaction whose conditions have been evaluated.
 struct TxnPlan<'a> {
@@ -70,8 +70,8 @@ impl MvccMap {
     pub(crate) fn apply(&mut self, txn: &Txn) -> io::Result<Answer> {
         let plan = self.plan(txn)?;
         // Operations cannot be undone, so check all of them before running the first.
-        if let Err(refusal) = self.check_plan(&plan, &mut 0)? {
-            return Ok(Answer::Refused(refusal));
+        if let Err(rejection) = self.check_plan(&plan, &mut 0)? {
+            return Ok(Answer::Rejected(rejection));
         }
         let done = self.run(&plan, &mut Budget::of_txn(txn))?;
         self.commit_changes()?;
@@ -149,8 +149,8 @@ impl MvccMap {
             };
             match added {
                 Ok(added) if *bytes + added <= CHANGE_BYTES_MAX => *bytes += added,
-                Ok(_) => return Ok(Err(Refusal::TooLarge)),
-                Err(refusal) => return Ok(Err(refusal)),
+                Ok(_) => return Ok(Err(Rejection::TooLarge)),
+                Err(rejection) => return Ok(Err(rejection)),
             }
         }
         Ok(Ok(()))
@@ -166,12 +166,12 @@ impl MvccMap {
     ) -> Checked<usize> {
         // etcd reports a missing lease before a missing key.
         if lease.is_some_and(|lease| lease != NO_LEASE && self.leases.get(lease).is_none()) {
-            return Ok(Err(Refusal::LeaseNotFound));
+            return Ok(Err(Rejection::LeaseNotFound));
         }
         let mut old_size = 0;
         if value.is_none() || lease.is_none() {
             let Some(old) = self.layers.get(key, NEWEST, ReadMode::Blocking)? else {
-                return Ok(Err(Refusal::KeyNotFound));
+                return Ok(Err(Rejection::KeyNotFound));
             };
             old_size = old.size() as usize;
         }

@@ -5,7 +5,7 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::command::refusal::Refusal;
+use crate::command::rejection::Rejection;
 use crate::command::txn::{Keys, Only, Range};
 use crate::lsm::ReadMode;
 
@@ -62,7 +62,7 @@ pub struct Batch {
 pub enum ReadError {
     /// The requested revision is compacted or in the future.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] Rejection),
     /// The read cannot be completed in [`ReadMode::Fast`]. Retry it in another mode.
     #[error("the read would block on disk I/O")]
     WouldBlock,
@@ -81,10 +81,10 @@ impl From<io::Error> for ReadError {
     }
 }
 
-impl From<ReadError> for Refusal {
+impl From<ReadError> for Rejection {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::Refused(refusal) => refusal,
+            ReadError::Rejected(rejection) => rejection,
             ReadError::WouldBlock | ReadError::Failed(_) => Self::Unreadable,
         }
     }
@@ -99,9 +99,9 @@ impl MvccMap {
 
     /// Returns a view for reading the changes after the revision `after`. This works even for
     /// compacted changes, as long as this member still holds them for its watchers.
-    pub(crate) fn changes_view(&self, after: u64) -> Result<ReadView, Refusal> {
+    pub(crate) fn changes_view(&self, after: u64) -> Result<ReadView, Rejection> {
         if after < self.released_through {
-            return Err(Refusal::Compacted { oldest: self.oldest });
+            return Err(Rejection::Compacted { oldest: self.oldest });
         }
         Ok(self.view_from(after.min(self.revision)))
     }
@@ -144,11 +144,11 @@ impl ReadView {
     }
 
     /// Checks that this view can read `revision`, and resolves 0 to the newest revision.
-    const fn checked(&self, revision: u64) -> Result<u64, Refusal> {
+    const fn checked(&self, revision: u64) -> Result<u64, Rejection> {
         match revision {
             0 => Ok(self.revision),
-            _ if revision > self.revision => Err(Refusal::Future { revision: self.revision }),
-            _ if revision < self.oldest => Err(Refusal::Compacted { oldest: self.oldest }),
+            _ if revision > self.revision => Err(Rejection::Future { revision: self.revision }),
+            _ if revision < self.oldest => Err(Rejection::Compacted { oldest: self.oldest }),
             _ => Ok(revision),
         }
     }

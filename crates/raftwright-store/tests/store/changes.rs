@@ -7,7 +7,7 @@ use raftwright_store::watcher::{
     Block, ChangeBatch, ChangeLimits, ChangeReader, KeySet, PastChanges, Selection,
 };
 use raftwright_store::{
-    Answer, Command, KeyChange, Keys, Op, Query, Range, ReadError, ReadMode, Record, Refusal,
+    Answer, Command, KeyChange, Keys, Op, Query, Range, ReadError, ReadMode, Record, Rejection,
     StorageOptions, Store, Txn,
 };
 
@@ -280,7 +280,7 @@ pub(crate) fn changes_of(
     store: &Store,
     keys: &Keys,
     after: u64,
-) -> Result<(Vec<KeyChange>, u64), Refusal> {
+) -> Result<(Vec<KeyChange>, u64), Rejection> {
     let view = store.changes_view(after)?;
     let selection = Selection { has_previous: true, ..Selection::of(keys.clone()) };
     let mut reader = ChangeReader::new(&selection, after);

@@ -136,7 +136,7 @@ fn an_alarm_stops_puts_and_is_part_of_a_snapshot() {
 }
 
 #[test]
-fn the_store_is_full_while_it_refuses_puts() {
+fn the_store_is_full_while_it_rejects_puts() {
     let limits = Limits { map_bytes_max: 1000, ..Limits::default() };
     let mut store = Store::new(limits);
     let put = |bytes| Command::from(Txn::put("beer", vec![0; bytes])).encode();

@@ -34,25 +34,25 @@ fn read(prefix: &'static str, revision: u64, limit: u64) -> Op {
 }
 
 #[test]
-fn a_transaction_that_scans_too_many_keys_is_refused() {
+fn a_transaction_that_scans_too_many_keys_is_rejected() {
     let mut store = filled();
-    let is_refused =
+    let is_rejected =
         |store: &Store, txn| matches!(store.admits(&encoded(txn), 0), Err(NotAdmitted::Invalid(_)));
     let exist = |count| compares(count, Test::Exists(true));
-    assert!(!is_refused(&store, exist(51)) && is_refused(&store, exist(52)));
-    assert!(is_refused(&store, ops(8, Op::Txn(Box::new(exist(8))))));
-    assert!(is_refused(&store, ops(100, read("data/", 0, 0))));
-    assert!(!is_refused(&store, ops(100, read("data/", 0, 1))));
-    assert!(!is_refused(&store, ops(100, Op::Delete(Keys::prefix("data/")))));
+    assert!(!is_rejected(&store, exist(51)) && is_rejected(&store, exist(52)));
+    assert!(is_rejected(&store, ops(8, Op::Txn(Box::new(exist(8))))));
+    assert!(is_rejected(&store, ops(100, read("data/", 0, 0))));
+    assert!(!is_rejected(&store, ops(100, read("data/", 0, 1))));
+    assert!(!is_rejected(&store, ops(100, Op::Delete(Keys::prefix("data/")))));
 
     let equal = |count| compares(count, Test::Value(CompareOp::Equal, vec![0; 100_000].into()));
-    assert!(!is_refused(&store, equal(1)), "one range may have any size");
-    assert!(is_refused(&store, equal(2)));
+    assert!(!is_rejected(&store, equal(1)), "one range may have any size");
+    assert!(is_rejected(&store, equal(2)));
 
     let before = store.revision();
     apply(&mut store, Txn::delete(Keys::prefix("data/")));
-    assert!(!is_refused(&store, exist(100)));
-    assert!(is_refused(&store, ops(100, read("data/", before, 1))));
+    assert!(!is_rejected(&store, exist(100)));
+    assert!(is_rejected(&store, ops(100, read("data/", before, 1))));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests the fence, which makes a store read-only.
 
 use raftwright_server::{Admission, Maintenance, StateMachine, Term};
-use raftwright_store::{Answer, Command, Keys, Refusal, Store, Txn, message};
+use raftwright_store::{Answer, Command, Keys, Rejection, Store, Txn, message};
 
 use crate::support::{apply, saved};
 
@@ -14,7 +14,7 @@ const fn fence(id: u64, is_on: bool) -> Command {
 }
 
 #[test]
-fn a_fenced_store_refuses_all_changes() {
+fn a_fenced_store_rejects_all_changes() {
     let store = &mut Store::default();
     let grant = |id| Command::GrantLease { id, ttl_ms: 10 };
     for command in [grant(5), fence(1, true), fence(2, true), fence(1, false)] {
@@ -22,7 +22,7 @@ fn a_fenced_store_refuses_all_changes() {
     }
     let (put, delete) = (Txn::put("a", "").into(), Txn::delete(Keys::prefix("")).into());
     for command in [put, delete, grant(6), Command::RevokeLease(5), Command::Compact(2)] {
-        assert_eq!(run(store, &command), Answer::Refused(Refusal::Fenced));
+        assert_eq!(run(store, &command), Answer::Rejected(Rejection::Fenced));
     }
     assert_eq!((store.next_wake(), store.leader_proposal(Term(9), 99)), (None, None));
     assert!(store.admits(&message(b"beer"), 0).is_err());

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftwright_server::{Admission, FileStorage, Maintenance, NotAdmitted, StateMachine};
 use raftwright_store::{
     Answer, Command, Compare, CompareOp, Keys, Limits, MapImport, Only, Op, Query, Range,
-    ReadError, ReadMode, ReadView, Record, Refusal, Storage, StorageOptions, Store, Test, Txn,
+    ReadError, ReadMode, ReadView, Record, Rejection, Storage, StorageOptions, Store, Test, Txn,
     message,
 };
 
@@ -220,7 +220,7 @@ fn corruption_gives_an_error_and_never_a_wrong_answer() {
             if member.restart().is_ok() {
                 for query in [&everything, &events, &Query::Range(chance.range(0))] {
                     match member.store.ask(query) {
-                        Answer::Refused(Refusal::Unreadable) => noticed += 1,
+                        Answer::Rejected(Rejection::Unreadable) => noticed += 1,
                         answer => assert_eq!(answer, oracle.ask(query), "byte {at} of {name}"),
                     }
                 }
@@ -536,7 +536,7 @@ fn catching_up_transfers_only_missing_and_corrupt_files() {
     let is_segment = |name: &String| member.disk.read(name).windows(500).any(|it| it == [7; 500]);
     let segment = member.file_names().into_iter().find(is_segment).unwrap();
     member.disk.corrupt(&segment, |bytes| bytes.fill(0));
-    assert_eq!(member.store.ask(&everything), Answer::Refused(Refusal::Unreadable));
+    assert_eq!(member.store.ask(&everything), Answer::Rejected(Rejection::Unreadable));
     overwrite(&mut [&mut leader], chance, 800, 1);
     let (sent, all) = member.catch_up(&mut leader);
     assert!(sent < all / 4, "{sent} of {all} bytes");

@@ -151,7 +151,7 @@ fn held_changes_stay_readable_after_compaction_only_for_watchers() {
     assert!(store.reclaim());
     assert_eq!(count(&store, 1), Some(1000));
     let query = Query::Events { keys: all(), after: 1, skip: 0 };
-    assert!(matches!(store.ask(&query), Answer::Refused(_)), "as on all other members");
+    assert!(matches!(store.ask(&query), Answer::Rejected(_)), "as on all other members");
     store.release_changes(600);
     assert!(store.reclaim());
     assert_eq!((count(&store, 599), count(&store, 600)), (None, Some(401)));

@@ -5,7 +5,7 @@ use raftwright_core::LogId;
 use raftwright_server::{Admission, Entry, Maintenance, Output, StateMachine, Term};
 use raftwright_store::{
     Answer, Command, Compare, CompareOp, Done, Keys, LARGE_OPS_MAX, Limits, Only, Op, Query, Range,
-    Refusal, Store, Test, Txn,
+    Rejection, Store, Test, Txn,
 };
 
 use crate::changes::changes_of;
@@ -75,9 +75,9 @@ fn the_keys_of_a_lease_are_deleted_when_it_expires() {
     assert_eq!(contents(&store), [row("a", "4", 0), row("stays", "3", 0)]);
     assert_eq!((store.revision(), store.next_wake()), (5, None));
     let unknown = ops(vec![update("x", Some("1"), Some(7))]);
-    assert_eq!(at(&mut store, 2000, unknown), Answer::Refused(Refusal::LeaseNotFound));
+    assert_eq!(at(&mut store, 2000, unknown), Answer::Rejected(Rejection::LeaseNotFound));
     let revoked = at(&mut store, 2000, Command::RevokeLease(7));
-    assert_eq!(revoked, Answer::Refused(Refusal::LeaseNotFound));
+    assert_eq!(revoked, Answer::Rejected(Rejection::LeaseNotFound));
 }
 
 fn proposal(store: &Store, term: u64, time_ms: u64) -> Option<Command> {
@@ -152,9 +152,9 @@ fn an_update_keeps_the_value_or_lease_that_it_omits() {
     let mut store = Store::default();
     at(&mut store, 0, Command::GrantLease { id: 7, ttl_ms: 1000 });
     let again = at(&mut store, 0, Command::GrantLease { id: 7, ttl_ms: 1000 });
-    assert_eq!(again, Answer::Refused(Refusal::LeaseExists));
+    assert_eq!(again, Answer::Rejected(Rejection::LeaseExists));
     let missing = at(&mut store, 0, ops(vec![update("a", None, Some(7))]));
-    assert_eq!(missing, Answer::Refused(Refusal::KeyNotFound));
+    assert_eq!(missing, Answer::Rejected(Rejection::KeyNotFound));
     at(&mut store, 0, ops(vec![update("a", Some("1"), Some(7))]));
     at(&mut store, 0, ops(vec![update("a", Some("2"), None)]));
     assert_eq!(contents(&store), [row("a", "2", 7)]);
@@ -210,13 +210,13 @@ fn compaction_removes_older_revisions() {
         at(&mut store, 0, Command::from(Txn::put("a", value)));
     }
     assert_eq!(at(&mut store, 0, Command::Compact(4)), Answer::Changed { revision: 5 });
-    let compacted = Refusal::Compacted { oldest: 4 };
-    assert_eq!(at(&mut store, 0, Command::Compact(4)), Answer::Refused(compacted));
-    let future = Refusal::Future { revision: 5 };
-    assert_eq!(at(&mut store, 0, Command::Compact(6)), Answer::Refused(future));
+    let compacted = Rejection::Compacted { oldest: 4 };
+    assert_eq!(at(&mut store, 0, Command::Compact(4)), Answer::Rejected(compacted));
+    let future = Rejection::Future { revision: 5 };
+    assert_eq!(at(&mut store, 0, Command::Compact(6)), Answer::Rejected(future));
     let read =
         |revision| store.ask(&Query::Range(Range { revision, ..Range::of(Keys::One("a".into())) }));
-    assert_eq!([read(3), read(4)], [Answer::Refused(compacted), Answer::Refused(compacted)]);
+    assert_eq!([read(3), read(4)], [Answer::Rejected(compacted), Answer::Rejected(compacted)]);
     assert!(matches!(read(5), Answer::Range { found, .. } if found.records[0].value() == b"4"));
 }
 
@@ -230,7 +230,7 @@ fn inner_transactions_have_a_common_limit() {
         at(&mut Store::default(), 0, ops((0..inner).map(txn).collect()))
     };
     assert!(matches!(nested(LARGE_OPS_MAX / 128), Answer::Txn { succeeded: true, .. }));
-    assert_eq!(nested(LARGE_OPS_MAX / 128 + 1), Answer::Refused(Refusal::TooManyOps));
+    assert_eq!(nested(LARGE_OPS_MAX / 128 + 1), Answer::Rejected(Rejection::TooManyOps));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use raftwright_server::{Admission, Index, Queries, StateMachine};
 use raftwright_store::{
     Answer, COMMAND_OPS_MAX, Command, Compare, CompareOp, Done, KEY_BYTES_MAX, Keys, LARGE_OPS_MAX,
-    OPS_MAX, Only, Op, Query, Range, Record, Refusal, Store, Test, Txn, Watch,
+    OPS_MAX, Only, Op, Query, Range, Record, Rejection, Store, Test, Txn, Watch,
 };
 
 use crate::support::chance::Chance;
@@ -45,7 +45,7 @@ fn compare_reads(store: &Store, reference_model: &ReferenceModel, chance: &mut C
         let expected = reference_model.range(&range);
         let found = match store.ask(&Query::Range(range.clone())) {
             Answer::Range { found, .. } => Ok(rows(&found)),
-            Answer::Refused(refusal) => Err(refusal),
+            Answer::Rejected(rejection) => Err(rejection),
             other => panic!("{other:?}"),
         };
         assert_eq!(found, expected, "{range:?}\n{how}");
@@ -62,7 +62,7 @@ fn compare_reads(store: &Store, reference_model: &ReferenceModel, chance: &mut C
                     events.sort_by_key(|row| (row.3, row.0.clone()));
                     Ok(events)
                 }
-                Answer::Refused(refusal) => Err(refusal),
+                Answer::Rejected(rejection) => Err(rejection),
                 other => panic!("{other:?}"),
             };
         assert_eq!(events, expected, "{keys:?} after {revision}\n{how}");
@@ -193,7 +193,7 @@ fn grow_and_shrink_a_tree(seed: u64) {
 /// Puts have a specialized decoder, which must accept and reject the same inputs as the general
 /// decoder.
 #[test]
-fn a_corrupt_put_is_refused_or_applied_as_encoded() {
+fn a_corrupt_put_is_rejected_or_applied_as_encoded() {
     let bytes = Command::from(Txn::put("key", "value")).encode();
     // The first byte is the format version.
     let flip = |at: usize| {
@@ -215,8 +215,8 @@ fn a_corrupt_put_is_refused_or_applied_as_encoded() {
                 compare_reads(&store, &reference_model, &mut Chance::new(1, 1), &txn.to_string());
             }
             Ok(other) => panic!("{other:?}"),
-            Err(refusal) => {
-                assert_eq!(response, Answer::Refused(refusal).encode(), "{bytes:?}");
+            Err(rejection) => {
+                assert_eq!(response, Answer::Rejected(rejection).encode(), "{bytes:?}");
                 assert_eq!(
                     store.version(Index(0)),
                     Store::default().version(Index(0)),
@@ -325,19 +325,19 @@ fn transactions_that_exceed_a_limit_change_nothing() {
     let twice = |keys| vec![Op::Put("a".into(), "2".into()), Op::Delete(keys)];
     let many = |count| (0..count).map(|n: usize| Op::Put(n.to_string().into(), Bytes::new()));
     let cases = [
-        (many(LARGE_OPS_MAX + 1).collect(), Refusal::TooManyOps),
-        (vec![Op::Put(Bytes::new(), Bytes::new())], Refusal::EmptyKey),
-        (vec![Op::Delete(Keys::One(long.clone()))], Refusal::KeyTooLong),
-        (vec![Op::Put(long, Bytes::new())], Refusal::KeyTooLong),
-        (twice(one("a")), Refusal::DuplicateKey),
-        (twice(Keys::prefix("a")).into_iter().rev().collect(), Refusal::DuplicateKey),
-        ([many(1), many(1)].into_iter().flatten().collect(), Refusal::DuplicateKey),
+        (many(LARGE_OPS_MAX + 1).collect(), Rejection::TooManyOps),
+        (vec![Op::Put(Bytes::new(), Bytes::new())], Rejection::EmptyKey),
+        (vec![Op::Delete(Keys::One(long.clone()))], Rejection::KeyTooLong),
+        (vec![Op::Put(long, Bytes::new())], Rejection::KeyTooLong),
+        (twice(one("a")), Rejection::DuplicateKey),
+        (twice(Keys::prefix("a")).into_iter().rev().collect(), Rejection::DuplicateKey),
+        ([many(1), many(1)].into_iter().flatten().collect(), Rejection::DuplicateKey),
     ];
-    for (ops, refusal) in cases {
+    for (ops, rejection) in cases {
         for failure in [false, true] {
             let mut txn = Txn { success: vec![Op::Put("b".into(), "2".into())], ..Txn::default() };
             *(if failure { &mut txn.failure } else { &mut txn.success }) = ops.clone();
-            assert_eq!(run(&mut store, txn), Answer::Refused(refusal));
+            assert_eq!(run(&mut store, txn), Answer::Rejected(rejection));
         }
     }
     assert_eq!((store.revision(), get(&store, "b")), (2, None));
@@ -373,7 +373,7 @@ fn overlaps_that_etcd_accepts_are_rejected_only_if_they_run() {
         let mut store = Store::default();
         put(&mut store, "a", "1");
         let txn = Txn { success, ..Txn::default() };
-        let duplicate = Answer::Refused(Refusal::DuplicateKey);
+        let duplicate = Answer::Rejected(Rejection::DuplicateKey);
         // Version 0.5.0 has logged all of these with format 2, and has rejected them.
         let logged = [&[2][..], &Command::Txn(txn.clone()).encode()[1..]].concat();
         assert_eq!(apply(&mut store, &logged.into()), duplicate.encode());
@@ -391,7 +391,7 @@ fn the_changes_of_a_transaction_are_limited() {
         ..Txn::default()
     };
     let before = store.revision();
-    assert_eq!(run(&mut store, puts(&["a", "b"])), Answer::Refused(Refusal::TooLarge));
+    assert_eq!(run(&mut store, puts(&["a", "b"])), Answer::Rejected(Rejection::TooLarge));
     assert_eq!(outcome(run(&mut store, puts(&["a"]))).0, before + 1);
 }
 
@@ -517,12 +517,12 @@ fn all_of(
     store: &mut Store,
     range: Range,
     between: &mut dyn FnMut(&mut Store),
-) -> Result<(Vec<Bytes>, u32), Refusal> {
+) -> Result<(Vec<Bytes>, u32), Rejection> {
     let (mut keys, mut answers, mut next) = (Vec::new(), 0, Some(range));
     while let Some(range) = next {
         let (revision, found) = match store.ask(&Query::Range(range.clone())) {
             Answer::Range { revision, found } => (revision, found),
-            Answer::Refused(refusal) => return Err(refusal),
+            Answer::Rejected(rejection) => return Err(rejection),
             other => panic!("{other:?}"),
         };
         // The query for each page must be one that a server accepts.
@@ -575,7 +575,7 @@ fn a_long_range_is_continued_at_the_same_revision() {
     // Other clients write so much that the revision being read is compacted.
     let mut write =
         |store: &mut Store| (0..20).for_each(|_| drop(run(store, Txn::put("d", "new"))));
-    let refused =
+    let rejected =
         all_of(&mut store, everything, &mut write).expect_err("the revision is compacted");
-    assert!(matches!(refused, Refusal::Compacted { .. }), "{refused:?}");
+    assert!(matches!(rejected, Rejection::Compacted { .. }), "{rejected:?}");
 }

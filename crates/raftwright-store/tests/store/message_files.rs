@@ -119,7 +119,7 @@ fn a_checkpoint_without_room_leaves_its_messages_to_the_next_one() {
 }
 
 #[test]
-fn a_list_with_missing_or_misplaced_files_is_refused() {
+fn a_list_with_missing_or_misplaced_files_is_rejected() {
     let mut member = member(1);
     append(&mut member, 0..30, 10);
     let (bytes, files) = newest_checkpoint(&member);

@@ -143,7 +143,7 @@ fn the_snapshot_formats_do_not_change() {
 }
 
 #[test]
-fn invalid_snapshots_are_refused_and_change_nothing() {
+fn invalid_snapshots_are_rejected_and_change_nothing() {
     let bytes = saved(&small());
     let mut store = store();
     apply(&mut store, &message(b"kept"));
@@ -167,7 +167,7 @@ fn invalid_snapshots_are_refused_and_change_nothing() {
 /// Restoring must detect any change that makes the numbers in a snapshot inconsistent. Only lease
 /// IDs of old versions, values and the compaction marker may have arbitrary contents.
 #[test]
-fn inconsistent_histories_are_refused() {
+fn inconsistent_histories_are_rejected() {
     let bytes = saved(&small());
     let (text, leases, values, mark) = (1 + 8 + 8 + 4 + 4, 2 * 8, 2, 8);
     let (mut taken, mut why) = (0, BTreeSet::new());
@@ -196,7 +196,7 @@ fn inconsistent_histories_are_refused() {
 }
 
 #[test]
-fn commands_without_space_are_refused() {
+fn commands_without_space_are_rejected() {
     let mut store =
         Store::new(Limits { text_bytes_max: 20, map_bytes_max: 100, ..Limits::default() });
     let full = |store: &Store, command: Bytes| match store.admits(&command, 0) {
@@ -276,7 +276,7 @@ fn a_put_takes_less_than_four_times_the_size_of_its_command() {
 }
 
 #[test]
-fn invalid_commands_are_always_refused() {
+fn invalid_commands_are_always_rejected() {
     let unknown = |format| {
         let text = format!("format {format} is not supported by this version");
         Err(NotAdmitted::Invalid(text))

@@ -82,7 +82,7 @@ pub struct Layout {
 /// The expected result of opening a data directory.
 #[derive(Debug, PartialEq)]
 pub enum Expected {
-    Refused {
+    Rejected {
         /// The error must mention one of these files. A missing file may be reported under its own
         /// name or under the name of its neighbor.
         files: Vec<String>,
@@ -259,18 +259,18 @@ impl Layout {
 
     /// Returns the expected result of opening the corrupt directory `image`.
     pub fn expected(&self, image: &MemDisk) -> Expected {
-        if let Some(refused) = self.judge_node(image).or_else(|| self.judge_headers(image)) {
-            return refused;
+        if let Some(rejected) = self.judge_node(image).or_else(|| self.judge_headers(image)) {
+            return rejected;
         }
         for segment in &self.chain[..self.chain.len() - 1] {
             let corrupt = |block: &&Block| !self.is_whole(image, segment, block);
             if let Some(block) = segment.blocks[..segment.counted].iter().find(corrupt) {
-                return self.refused_block(image, segment, block);
+                return self.rejected_block(image, segment, block);
             }
         }
         match self.judge_tail(image) {
             Expected::Opened { .. } if self.start.index.0 > 0 && self.usable(image).is_empty() => {
-                refused(vec!["snap".into()])
+                rejected(vec!["snap".into()])
             }
             judged => judged,
         }
@@ -305,7 +305,7 @@ impl Layout {
         let older = node.as_ref().is_some_and(|node| self.nodes.contains(node));
         let new =
             node.as_ref().is_some_and(|node| node.windows(10).any(|words| words == b"state new\n"));
-        (node != whole && (!older || new)).then(|| refused(vec!["NODE".into()]))
+        (node != whole && (!older || new)).then(|| rejected(vec!["NODE".into()]))
     }
 
     fn judge_headers(&self, image: &MemDisk) -> Option<Expected> {
@@ -313,7 +313,7 @@ impl Layout {
         for name in image.names().iter().filter(|name| name.ends_with(".seg")) {
             let bytes = image.contents(name).unwrap();
             if !bytes.len().is_power_of_two() || bytes.len() < 32 << 10 {
-                return Some(refused(vec![name.clone()]));
+                return Some(rejected(vec![name.clone()]));
             }
             let winner = match (copy_at(&bytes, 0), copy_at(&bytes, PAGE)) {
                 (Copy::Valid { order: a, number, bytes }, Copy::Valid { order: b, .. })
@@ -323,18 +323,18 @@ impl Layout {
                 }
                 (_, Copy::Valid { order, number, bytes })
                 | (Copy::Valid { order, number, bytes }, _) => (order, number, bytes),
-                (_, Copy::Corrupt) => return Some(refused(vec![name.clone()])),
+                (_, Copy::Corrupt) => return Some(rejected(vec![name.clone()])),
                 (_, Copy::Zero) => continue,
             };
             let (order, number, size) = winner;
             if *name != format!("wal/{number:02}.seg") || size != bytes.len() as u64 {
-                return Some(refused(vec![name.clone()]));
+                return Some(rejected(vec![name.clone()]));
             }
             found.push((order, name.clone()));
         }
         let lost = |segment: &&Segment| !found.contains(&(segment.order, segment.name.clone()));
         let segment = self.chain.iter().find(lost)?;
-        Some(refused(vec!["wal".into(), segment.name.clone()]))
+        Some(rejected(vec!["wal".into(), segment.name.clone()]))
     }
 
     fn judge_tail(&self, image: &MemDisk) -> Expected {
@@ -347,14 +347,14 @@ impl Layout {
         if let Some(block) = segment.blocks.get(cut) {
             let proven = legible().map(|later| later.synced).max().unwrap_or(0).max(segment.synced);
             if proven >= block.number {
-                return self.refused_block(image, segment, block);
+                return self.rejected_block(image, segment, block);
             }
         }
         let at = segment.blocks.get(cut).map_or(segment.end(), |block| block.at);
         if self.may_have_lost_a_vote(image, segment, at) {
             let next = self.start.index.0 + self.states[cut].0.len() as u64 + 1;
             let files = vec![segment.name.clone()];
-            return Expected::Refused { files, offset: at, first: Some(next), last: None };
+            return Expected::Rejected { files, offset: at, first: Some(next), last: None };
         }
         let page = &bytes[at..at + PAGE];
         let resembles_block = u64_at(page, 24) == segment.salt
@@ -410,7 +410,7 @@ impl Layout {
         false
     }
 
-    fn refused_block(&self, image: &MemDisk, segment: &Segment, block: &Block) -> Expected {
+    fn rejected_block(&self, image: &MemDisk, segment: &Segment, block: &Block) -> Expected {
         let next = block.last_before + 1;
         let mut later = segment.blocks.iter().filter(|later| later.at > block.at);
         let range = if self.is_legible(image, segment, block) {
@@ -425,7 +425,7 @@ impl Layout {
         } else {
             Some((next, None))
         };
-        Expected::Refused {
+        Expected::Rejected {
             files: vec![segment.name.clone()],
             offset: block.at,
             first: range.map(|(first, _)| first),
@@ -465,8 +465,8 @@ fn stored(image: &MemDisk) -> Vec<Stored> {
     found
 }
 
-fn refused(files: Vec<String>) -> Expected {
-    Expected::Refused { files, offset: 0, first: None, last: None }
+fn rejected(files: Vec<String>) -> Expected {
+    Expected::Rejected { files, offset: 0, first: None, last: None }
 }
 
 /// Returns the highest index in the `SHOWN` file, or `None` if both of its copies are lost.

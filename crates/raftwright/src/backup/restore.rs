@@ -95,7 +95,7 @@ impl Builder {
     /// - [`FailureClass::Identity`]: `member/` has files other than those of a node that has never
     ///   joined a cluster, or the survivor was removed from its cluster.
     /// - [`FailureClass::Locked`]: a node is still running in the source or the data directory.
-    /// - [`FailureClass::Refused`]: the continuous backup does not contain the requested point.
+    /// - [`FailureClass::Rejected`]: the continuous backup does not contain the requested point.
     /// - [`FailureClass::OtherSecret`]: the continuous backup requires a different key.
     pub fn restore<M: StateMachine>(
         &self,
@@ -294,7 +294,7 @@ impl Restore {
     /// might then confirm by mistake.
     ///
     /// # Errors
-    /// Fails with [`FailureClass::Refused`] if the ID does not match or the source is not a
+    /// Fails with [`FailureClass::Rejected`] if the ID does not match or the source is not a
     /// survivor. Nothing is changed in that case.
     pub fn confirm(mut self, old_id: &str) -> Result<Self, Failure> {
         match &mut self.old_dir {
@@ -305,7 +305,7 @@ impl Restore {
                      member has already been recovered, start it as usual",
                     self.new.dir.display()
                 );
-                return Err(Failure::new(FailureClass::Refused, what));
+                return Err(Failure::new(FailureClass::Rejected, what));
             }
         }
         Ok(self)
@@ -318,7 +318,7 @@ impl Restore {
     /// creates the [`Builder::secret_file`] if it is missing.
     ///
     /// # Errors
-    /// Fails with [`FailureClass::Refused`] if the source is a survivor and the restore was not
+    /// Fails with [`FailureClass::Rejected`] if the source is a survivor and the restore was not
     /// [confirmed](Self::confirm). Also fails if the directory cannot be written, or if a member's
     /// files have appeared in it since the source was read.
     ///
@@ -336,7 +336,7 @@ impl Restore {
                  with the ID of the lost cluster",
                 new.dir.display()
             );
-            return Err(Failure::new(FailureClass::Refused, what));
+            return Err(Failure::new(FailureClass::Rejected, what));
         }
 
         // Open the snapshot before switching to the directory's owner, who may not have permission

@@ -48,7 +48,7 @@ impl Builder {
             member => member,
         };
         let _lock = exclude_server(dir)?;
-        refuse_target_inside(&self.dir, dir)?;
+        reject_target_inside(&self.dir, dir)?;
         let finish = self.begin_restore(source.token)?;
 
         let disk = RealDisk::open_data_dir_read_only(dir);
@@ -64,7 +64,7 @@ impl Builder {
         };
         let log = match log {
             Ok(inspection) => Ok(inspection),
-            Err(InspectError::Refused(corruption @ OpenError::Corrupt { .. })) => Err(corruption),
+            Err(InspectError::Rejected(corruption @ OpenError::Corrupt { .. })) => Err(corruption),
             Err(error) => return Err(error.into()),
         };
         if let Ok(inspection) = &log
@@ -122,7 +122,7 @@ fn exclude_server(dir: &Path) -> Result<Option<File>, Failure> {
 }
 
 /// Fails if `target` is among the member's files in `dir`, which must not be modified.
-fn refuse_target_inside(target: &Path, dir: &Path) -> Result<(), Failure> {
+fn reject_target_inside(target: &Path, dir: &Path) -> Result<(), Failure> {
     let failed = |error| Failure::of_directory("open", dir, error);
     let files = member_dir(dir).canonicalize().map_err(failed)?;
     let target = std::path::absolute(target).map_err(failed)?;

@@ -37,7 +37,7 @@ pub struct Saved {
 /// is renamed to `file` only when it is complete and durable.
 ///
 /// # Errors
-/// Fails with [`FailureClass::Refused`] if `file` exists and `overwrite` is not set. No file is
+/// Fails with [`FailureClass::Rejected`] if `file` exists and `overwrite` is not set. No file is
 /// changed in that case.
 pub fn save_newest_snapshot(
     dir: &Path,
@@ -76,20 +76,20 @@ impl<M: StateMachine> Node<M> {
     /// against the handle's timeout.
     ///
     /// # Errors
-    /// Fails with [`FailureClass::Refused`] if the file exists, there is no quorum, the node's disk
-    /// is full, or the state cannot be encoded.
+    /// Fails with [`FailureClass::Rejected`] if the file exists, there is no quorum, the node's
+    /// disk is full, or the state cannot be encoded.
     /// No backup is made in these cases, and the node keeps running.
     pub async fn save_snapshot(&self, file: impl Into<PathBuf>) -> Result<LogId, Failure> {
         let file = file.into();
-        let refused =
-            |why: &str| Failure::new(FailureClass::Refused, format!("no backup was made: {why}"));
+        let rejected =
+            |why: &str| Failure::new(FailureClass::Rejected, format!("no backup was made: {why}"));
         // Catch up first, so that the snapshot includes the writes that other members have
         // acknowledged.
-        let failed = |error: ClientError| refused(&error.what).with_source(error);
+        let failed = |error: ClientError| rejected(&error.what).with_source(error);
         self.ready().await.map_err(failed)?;
         let (at, ..) = self.snapshot().await.map_err(failed)?;
         let snapshots =
-            self.snapshot_files().await.ok_or_else(|| refused("the node has stopped"))?;
+            self.snapshot_files().await.ok_or_else(|| rejected("the node has stopped"))?;
 
         let (done, result) = oneshot::channel();
         let save = move || done.send(save_at_least(at, &snapshots, &file));
@@ -147,7 +147,7 @@ pub(crate) fn rescue(
 
 /// Opens the data directory of a current or former member in read-only mode.
 pub(super) fn open_member_dir(dir: &Path) -> Result<(MemberIdentity, Snapshots), Failure> {
-    raftwright_log::layout::refuse_unknown_format(dir)?;
+    raftwright_log::layout::reject_unknown_format(dir)?;
     let disk: Arc<dyn Disk> =
         Arc::new(RealDisk::open_data_dir_read_only(dir).map_err(|error| {
             let class = match error.kind() {
@@ -171,7 +171,7 @@ fn open_target(file: &Path, overwrite: bool) -> Result<(RealDisk, &str), Failure
     // If the directory cannot be examined, opening it fails below.
     if !overwrite && file.symlink_metadata().is_ok() {
         return Err(Failure::new(
-            FailureClass::Refused,
+            FailureClass::Rejected,
             format!("{} already exists", file.display()),
         ));
     }
@@ -192,7 +192,7 @@ pub(super) fn file_name(file: &Path) -> Result<&str, Failure> {
 impl From<InspectError> for Failure {
     fn from(error: InspectError) -> Self {
         match error {
-            InspectError::Refused(refusal) => refusal.into(),
+            InspectError::Rejected(rejection) => rejection.into(),
             absent => Self::from_error(FailureClass::NotFound, absent),
         }
     }

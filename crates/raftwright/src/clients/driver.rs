@@ -17,7 +17,7 @@ use raftwright_protocol::client_core::{
 };
 use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use raftwright_protocol::wire::{COMMAND_BYTES_MAX, Frame};
-use raftwright_protocol::{Address, Refusal, Reply};
+use raftwright_protocol::{Address, Rejection, Reply};
 use raftwright_server::server::ConnectionId;
 use raftwright_server::server::Operation;
 use tokio::sync::{mpsc, oneshot};
@@ -272,7 +272,7 @@ impl Driver {
             }
             Err(DialError::Denied(reason)) => self.core.denied(now, &reason, &mut self.outputs),
             Err(DialError::Failed(error) | DialError::NoTunnel(error)) => {
-                self.core.refused(now, error, &mut self.outputs)
+                self.core.connect_failed(now, error, &mut self.outputs)
             }
         }
     }
@@ -379,7 +379,7 @@ async fn exchange(
         Ok(Some(Frame::Reply { reply, .. })) => reply,
         Ok(_) => return Err(DialError::failed("the tunnel returned an invalid reply")),
         Err(DialError::Denied(reason)) => {
-            Reply { answer: Refusal::not_applied(reason).into(), forwarded_to: None }
+            Reply { answer: Rejection::not_applied(reason).into(), forwarded_to: None }
         }
         Err(failed) => return Err(failed),
     };

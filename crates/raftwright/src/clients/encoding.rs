@@ -24,7 +24,7 @@ impl Admin {
             Ok(bytes) => self.submit(to_op(bytes), take),
             Err(error) => {
                 let reason = Reason::Invalid(error.to_string());
-                Pending::failed(ClientError::refused(reason).with_source(error))
+                Pending::failed(ClientError::rejected(reason).with_source(error))
             }
         }
     }

@@ -88,12 +88,12 @@ pub(crate) async fn dial_and_handshake(
                 socket.decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
                 Ok((socket, welcome))
             }
-            Frame::Refused(refused) => Err(match refused.reason {
+            Frame::Rejected(rejected) => Err(match rejected.reason {
                 HelloReason::Denied(what) => DialError::Denied(Reason::denied(what)),
                 HelloReason::OtherStateMachine => DialError::Denied(Reason::OtherStateMachine {
-                    name: refused.refuser.state_machine,
+                    name: rejected.rejecter.state_machine,
                 }),
-                _ => DialError::failed(refused.to_string()),
+                _ => DialError::failed(rejected.to_string()),
             }),
             _ => Err(DialError::failed("unexpected frame in response to the hello")),
         }

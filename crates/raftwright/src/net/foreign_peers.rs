@@ -29,7 +29,7 @@ pub struct ForeignPeers {
 /// first sends it an explanation.
 ///
 /// The `Ok` value is the reason for the rejection. `Err` means that reading the request failed.
-pub(crate) async fn refuse_http(
+pub(crate) async fn reject_http(
     transport: Transport,
     security: &Security,
 ) -> io::Result<io::Error> {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftwright_protocol::hello::{
-    ExpectedIdentity, Hello, HelloReason, HelloRefused, PeerIdentity, Protocols, Role,
+    ExpectedIdentity, Hello, HelloReason, HelloRejected, PeerIdentity, Protocols, Role,
 };
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
 use raftwright_protocol::{Address, Answer, NodeStatus, Reply, Request, UserId};
@@ -112,7 +112,7 @@ impl Rendezvous {
                     } => {
                         return Ok(Responder::Node(Box::new(report.status)));
                     }
-                    Frame::Refused(refused) => return Err(io::Error::other(refused.why())),
+                    Frame::Rejected(rejected) => return Err(io::Error::other(rejected.why())),
                     _ => return Err(ErrorKind::InvalidData.into()),
                 }
             }
@@ -192,14 +192,14 @@ impl Host {
             return Ok((socket, question));
         }
 
-        let refused = HelloRefused {
+        let rejected = HelloRejected {
             reason: HelloReason::Invalid(
                 "the server is still preparing its data and is not a member yet".into(),
             ),
-            refuser: PeerIdentity { address, ..PeerIdentity::default() },
-            refused: PeerIdentity::default(),
+            rejecter: PeerIdentity { address, ..PeerIdentity::default() },
+            rejected: PeerIdentity::default(),
         };
-        socket.send_frame(&Frame::Refused(Box::new(refused))).await?;
+        socket.send_frame(&Frame::Rejected(Box::new(rejected))).await?;
         Err(ErrorKind::PermissionDenied.into())
     }
 }

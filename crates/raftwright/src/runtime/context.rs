@@ -11,7 +11,7 @@ use std::sync::Arc;
 use raftwright_core::Time;
 use raftwright_log::NodeState;
 use raftwright_protocol::MembershipState;
-use raftwright_protocol::hello::HelloRefused;
+use raftwright_protocol::hello::HelloRejected;
 use raftwright_server::notice::{Notice, escaped};
 use raftwright_server::server::ConnectionId;
 use raftwright_server::server::{LocalClients, Settings};
@@ -172,9 +172,9 @@ impl NodeContext {
     }
 
     /// Logs a rejected connection, unless the same rejection has already been logged.
-    pub(crate) fn log_refusal(&mut self, refused: &HelloRefused) {
-        if self.reported.insert_refusal(refused) {
-            self.report_peer_problem(&Notice::for_refused_connection(refused));
+    pub(crate) fn log_rejection(&mut self, rejected: &HelloRejected) {
+        if self.reported.insert_rejection(rejected) {
+            self.report_peer_problem(&Notice::for_rejected_connection(rejected));
         }
     }
 

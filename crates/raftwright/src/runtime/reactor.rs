@@ -702,7 +702,7 @@ impl<'a> Reactor<'a> {
                 self.publish_leadership(&notice);
                 notice::emit(&notice);
             }
-            Action::LogRefusal(refused) => self.context.log_refusal(&refused),
+            Action::LogRejection(rejected) => self.context.log_rejection(&rejected),
             Action::WarnProtocolError(text) => self.context.warn_protocol_error(text),
             Action::RecordEvent(kind, text) => {
                 notice::emit_event(kind, &text);

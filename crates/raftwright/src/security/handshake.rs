@@ -31,7 +31,7 @@ use rustls::server::Accepted;
 use rustls::{AlertDescription, InvalidMessage};
 use tokio::net::TcpStream;
 
-use crate::net::foreign_peers::{ForeignPeers, refuse_http};
+use crate::net::foreign_peers::{ForeignPeers, reject_http};
 use crate::net::transport::{NewConnection, Transport};
 use crate::security::certificates::{
     ClientCertificate, PROTOCOL, ServerCertificates, user_of_certificate,
@@ -41,7 +41,7 @@ use crate::security::local_users::{LocalAccess, LocalUsers, is_local};
 use crate::security::peers::{PEER_PROTOCOL, host_of};
 use crate::security::policy::{
     DeniedMember, PeerTrust, Purpose, Security, WRONG_PORT, denied, needs_local_secret,
-    new_connection, refuse,
+    new_connection, reject,
 };
 use crate::security::secret::{KeyHash, Proof, Secret};
 use crate::security::tls::{self, KEY_PROTOCOL, TlsKey, TlsStream};
@@ -374,7 +374,7 @@ impl Security {
             PeerTrust::Certificates(peers) => {
                 let tls = tls::answer_hello(&stream, hello, peers.files.own_port_config()).await?;
                 let connection = new_connection(stream, Some(tls), Credential::default())?;
-                Err(refuse_http(Transport::new(connection)?, self).await?)
+                Err(reject_http(Transport::new(connection)?, self).await?)
             }
             _ => {
                 let hint = match self.foreign_peers {
@@ -501,7 +501,7 @@ impl Security {
         let Some(user) = user_of_certificate(tls.peer_certificate()?) else {
             let why = "the certificate names no user: it needs a URI or a DNS name";
             let connection = new_connection(stream, Some(tls), Credential::default())?;
-            return Err(refuse(Transport::new(connection)?, address, why.into()).await?);
+            return Err(reject(Transport::new(connection)?, address, why.into()).await?);
         };
         new_connection(stream, Some(tls), Credential { key: None, user })
     }

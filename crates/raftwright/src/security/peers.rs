@@ -151,9 +151,9 @@ impl PeerCertificates {
         socket.send_parts(Vec::new(), &[hosts.as_bytes()]).await?;
         prove_key(&mut socket, key, DIALLER).await?;
 
-        let refusal = socket.receive_part().await?;
-        if !refusal.is_empty() {
-            let why = String::from_utf8_lossy(&refusal);
+        let rejection = socket.receive_part().await?;
+        if !rejection.is_empty() {
+            let why = String::from_utf8_lossy(&rejection);
             return Err(denied(&format!("it rejected this server: {}", why.escape_debug())));
         }
         let credential = receive_key(&mut socket, ACCEPTOR).await?;
@@ -188,15 +188,15 @@ impl PeerCertificates {
             // allowed common name distinguishes it from a client certificate of the same CA.
             Ok(()) if checks_common_name && lacks_alternative_names(certificate) => Ok(()),
             Ok(()) => check_origin(certificate, from.to_canonical(), &hosts).await,
-            refused => refused,
+            rejected => rejected,
         };
 
         // Tell the dialer why it is rejected. An empty string means that it is accepted.
-        let refusal = match &checked {
+        let rejection = match &checked {
             Ok(()) => String::new(),
             Err(error) => error.to_string(),
         };
-        socket.send_parts(Vec::new(), &[refusal.as_bytes()]).await?;
+        socket.send_parts(Vec::new(), &[rejection.as_bytes()]).await?;
         checked?;
         if let Some(host) = dialed_host {
             *self.dialed_host.lock().unwrap_or_else(PoisonError::into_inner) = host;

@@ -20,13 +20,13 @@ use std::time::Duration;
 
 use raftwright_protocol::UserId;
 use raftwright_protocol::credential::Credential;
-use raftwright_protocol::hello::{HelloReason, HelloRefused, PeerIdentity};
+use raftwright_protocol::hello::{HelloReason, HelloRejected, PeerIdentity};
 use raftwright_protocol::wire::Frame;
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::net::foreign_peers::{ForeignPeers, refuse_http};
+use crate::net::foreign_peers::{ForeignPeers, reject_http};
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::transport::{NewConnection, Transport};
 use crate::security::certificates::{ClientCertificate, ServerCertificates};
@@ -214,9 +214,9 @@ impl Security {
         let access = self.access_without_secret(&stream).await?;
         match (detect_protocol(&stream).await?, &access) {
             (InitialProtocol::Tls, _) => self.accept_tls(stream, &access, address).await,
-            (InitialProtocol::Http, _) => Err(refuse_http(Transport::plain(stream), self).await?),
+            (InitialProtocol::Http, _) => Err(reject_http(Transport::plain(stream), self).await?),
             (InitialProtocol::Frame, LocalAccess::Denied(why)) => {
-                Err(refuse(Transport::plain(stream), address, why.clone()).await?)
+                Err(reject(Transport::plain(stream), address, why.clone()).await?)
             }
             (InitialProtocol::Frame, _) => {
                 let credential = Credential { key: None, user: self.user_without_secret() };
@@ -274,18 +274,18 @@ async fn detect_protocol(stream: &TcpStream) -> io::Result<InitialProtocol> {
 ///
 /// The `Ok` value is the rejection as an error, for logging. `Err` means that the exchange itself
 /// failed.
-pub(super) async fn refuse(
+pub(super) async fn reject(
     transport: Transport,
     address: &str,
     why: String,
 ) -> io::Result<io::Error> {
-    let refuser = PeerIdentity { address: address.to_owned(), ..PeerIdentity::default() };
+    let rejecter = PeerIdentity { address: address.to_owned(), ..PeerIdentity::default() };
     let reason = HelloReason::Denied(why.clone());
-    let refused = HelloRefused { reason, refuser, refused: PeerIdentity::default() };
+    let rejected = HelloRejected { reason, rejecter, rejected: PeerIdentity::default() };
     let mut socket = HandshakeSocket::new(transport)?;
     // Read the hello first. Closing a socket with unread data resets the connection, which could
     // discard the response.
     let _hello = socket.receive_frame().await?;
-    socket.send_frame(&Frame::Refused(Box::new(refused))).await?;
+    socket.send_frame(&Frame::Rejected(Box::new(rejected))).await?;
     Ok(io::Error::new(ErrorKind::PermissionDenied, why))
 }

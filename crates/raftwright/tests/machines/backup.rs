@@ -197,7 +197,7 @@ fn stop(nodes: impl IntoIterator<Item = Node<Sum>>) {
 }
 
 #[track_caller]
-fn refusal<T>(result: Result<T, Failure>) -> FailureClass {
+fn rejection<T>(result: Result<T, Failure>) -> FailureClass {
     result.map(drop).expect_err("refused").class
 }
 
@@ -221,9 +221,9 @@ macro_rules! for_both {
 for_both!(
     three_members_are_restored_from_one_backup,
     a_continuous_backup_is_restored,
-    a_restore_that_could_do_harm_is_refused,
+    a_restore_that_could_do_harm_is_rejected,
     one_survivor_is_recovered_and_another_member_joins,
-    a_recovery_that_could_do_harm_is_refused
+    a_recovery_that_could_do_harm_is_rejected
 );
 
 fn three_members_are_restored_from_one_backup(state: State) {
@@ -237,7 +237,7 @@ fn three_members_are_restored_from_one_backup(state: State) {
         block_on(saver.save_snapshot(file(number))).expect("saved");
     }
     add(&nodes[0], 1);
-    assert_eq!(refusal(block_on(nodes[0].save_snapshot(file(1)))), FailureClass::Refused);
+    assert_eq!(rejection(block_on(nodes[0].save_snapshot(file(1)))), FailureClass::Rejected);
     stop(nodes);
     drop(old);
 
@@ -318,17 +318,17 @@ fn only_an_explicit_setting_ends_the_encryption_or_the_backup() {
     run_until(builder().backup_off(), |it| it.config.is_none());
 }
 
-fn a_restore_that_could_do_harm_is_refused(state: State) {
+fn a_restore_that_could_do_harm_is_rejected(state: State) {
     let (old, new, other) = (Member::new(state), Member::new(state), Member::new(state));
     let file = old.back_up();
     let used = old.builder(&[]).restore(Source::file(&file), Sum::default);
-    assert_eq!(refusal(used), FailureClass::Identity);
-    assert_eq!(refusal(new.restore(&old.path("absent"), &[], "")), FailureClass::NotFound);
-    assert_eq!(refusal(new.restore(&file, &[&new, &other], "")), FailureClass::Usage);
-    assert_eq!(refusal(new.restore(&file, &[&old, &other], "token")), FailureClass::Usage);
-    assert_eq!(refusal(new.restore(&file, &[&new, &new], "token")), FailureClass::Usage);
+    assert_eq!(rejection(used), FailureClass::Identity);
+    assert_eq!(rejection(new.restore(&old.path("absent"), &[], "")), FailureClass::NotFound);
+    assert_eq!(rejection(new.restore(&file, &[&new, &other], "")), FailureClass::Usage);
+    assert_eq!(rejection(new.restore(&file, &[&old, &other], "token")), FailureClass::Usage);
+    assert_eq!(rejection(new.restore(&file, &[&new, &new], "token")), FailureClass::Usage);
     let foreign = new.builder(&[]).restore(Source::file(&file), || Other);
-    assert_eq!(refusal(foreign), FailureClass::OtherStateMachine);
+    assert_eq!(rejection(foreign), FailureClass::OtherStateMachine);
     let bytes = fs::read(&file).expect("read");
     for place in (0..bytes.len()).step_by(7) {
         let mut corrupt = bytes.clone();
@@ -338,14 +338,14 @@ fn a_restore_that_could_do_harm_is_refused(state: State) {
     }
     if state == State::OnDisk {
         let used = new.builder(&[]).restore_on_disk(Source::file(&file), old.open_database());
-        assert_eq!(refusal(used), FailureClass::OtherDatabase);
+        assert_eq!(rejection(used), FailureClass::OtherDatabase);
     }
     assert!(new.names().is_empty());
 
     // A directory that is filled between the check and the creation must not be overwritten either.
     let late = new.restore(&file, &[], "").expect("checked");
     new.restore(&file, &[], "").and_then(Restore::create).expect("restored");
-    assert_eq!(refusal(late.create()), FailureClass::Directory);
+    assert_eq!(rejection(late.create()), FailureClass::Directory);
     assert_eq!(new.names(), ["data"]);
     let node = new.start(&[]);
     assert_eq!(sum(&node), BUMP + 7);
@@ -389,30 +389,30 @@ fn one_survivor_is_recovered_and_another_member_joins(state: State) {
 
     let again = survivor.recover().and_then(|recovery| recovery.confirm(&old_id));
     let again = again.expect_err("a setting that was left behind");
-    assert_eq!(again.class, FailureClass::Refused);
+    assert_eq!(again.class, FailureClass::Rejected);
     assert!(!again.what.contains(&new_id), "an operator would confirm this one: {again}");
     let nodes = [survivor.start(&both), joiner.start(&[])];
     assert_eq!(add(&nodes[1], 1), BUMP + 9);
     stop(nodes);
 }
 
-fn a_recovery_that_could_do_harm_is_refused(state: State) {
+fn a_recovery_that_could_do_harm_is_rejected(state: State) {
     let (member, other) = (Member::new(state), Member::new(state));
-    assert_eq!(refusal(member.recover()), FailureClass::NotFound);
+    assert_eq!(rejection(member.recover()), FailureClass::NotFound);
     assert!(member.names().is_empty());
     let node = member.start(&[&member]);
     add(&node, 3);
-    assert_eq!(refusal(member.recover()), FailureClass::Locked);
+    assert_eq!(rejection(member.recover()), FailureClass::Locked);
     stop([node]);
     let foreign = member.builder(&[]).restore(Source::survivor(), || Other);
-    assert_eq!(refusal(foreign), FailureClass::OtherStateMachine);
+    assert_eq!(rejection(foreign), FailureClass::OtherStateMachine);
     let unconfirmed = member.recover().and_then(|recovery| recovery.confirm(""));
-    assert_eq!(refusal(unconfirmed), FailureClass::Refused);
-    assert_eq!(refusal(member.recover().and_then(Restore::create)), FailureClass::Refused);
+    assert_eq!(rejection(unconfirmed), FailureClass::Rejected);
+    assert_eq!(rejection(member.recover().and_then(Restore::create)), FailureClass::Rejected);
     if state == State::OnDisk {
         other.back_up();
         let mixed = member.builder(&[]).restore_on_disk(Source::survivor(), other.open_database());
-        assert_eq!(refusal(mixed), FailureClass::OtherDatabase);
+        assert_eq!(rejection(mixed), FailureClass::OtherDatabase);
     }
     assert!(!member.names().iter().any(|name| name.starts_with("data.")));
     let node = member.start(&[&member]);

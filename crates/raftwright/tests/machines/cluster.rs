@@ -96,8 +96,8 @@ async fn a_cluster_works_in_an_async_test() {
 fn a_free_port_refuses_connections_until_somebody_listens() {
     let port = FreePort::new().expect("a port");
     let address = port.address().to_string();
-    let refused = TcpStream::connect(&address).expect_err("nobody listens");
-    assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+    let rejected = TcpStream::connect(&address).expect_err("nobody listens");
+    assert_eq!(rejected.kind(), ErrorKind::ConnectionRefused);
     let _listener = TcpListener::bind(&address).expect("a port for the test");
     TcpStream::connect(&address).expect("a listener");
 }

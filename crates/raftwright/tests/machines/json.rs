@@ -196,8 +196,8 @@ fn fingerprint(value: &impl Debug) -> Vec<u8> {
 }
 
 #[test]
-fn every_value_survives_exactly_or_is_refused() {
-    let mut refused = 0;
+fn every_value_survives_exactly_or_is_rejected() {
+    let mut rejected = 0;
     for seed in 0..20_000 {
         let mut generator = Generator { random: Random::new(seed), is_risky: false };
         let tree = generator.tree(4);
@@ -210,15 +210,15 @@ fn every_value_survives_exactly_or_is_refused() {
             }
             Err(error) => {
                 assert!(generator.is_risky, "seed {seed}: {tree:?} is refused: {error}");
-                refused += 1;
+                rejected += 1;
             }
         }
     }
-    assert!((500..10_000).contains(&refused), "{refused} values are refused");
+    assert!((500..10_000).contains(&rejected), "{rejected} values are refused");
 }
 
 #[test]
-fn each_kind_of_loss_is_refused_with_its_cause() {
+fn each_kind_of_loss_is_rejected_with_its_cause() {
     const CHANGED: &str = "decoded as a different value";
     let deep = (0..127).fold(Value::Null, |value, _| Value::Array(vec![value]));
     for (tree, cause) in [

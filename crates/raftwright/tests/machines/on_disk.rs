@@ -162,7 +162,7 @@ fn a_removed_member_joins_again_with_its_database() {
 }
 
 #[test]
-fn a_database_and_a_directory_that_do_not_belong_together_are_refused() {
+fn a_database_and_a_directory_that_do_not_belong_together_are_rejected() {
     let port = FreePort::new().expect("a port");
     let homes = [(); 3].map(|()| tempfile::tempdir().expect("a directory"));
     let start = |dir: usize, database: usize| {

@@ -271,8 +271,11 @@ fn other_sites_can_neither_read_nor_write() {
         attack(&browser, &format!("{scheme}://localhost:{port}/"));
         // Simulate DNS rebinding, in which the other site's name resolves to this machine.
         browser.go(&format!("{scheme}://other.localhost:{port}/v1/session"));
-        let refusal = browser.run("return document.body.textContent").to_string();
-        assert!(refusal.contains("does not accept the host name 'other.localhost'"), "{refusal}");
+        let rejection = browser.run("return document.body.textContent").to_string();
+        assert!(
+            rejection.contains("does not accept the host name 'other.localhost'"),
+            "{rejection}"
+        );
     }
     assert!(ask(port, "", "kv/range", r#"{"key":"evil"}"#)["kvs"].is_null());
 }

@@ -264,7 +264,7 @@ fn the_url_follows_the_step() {
 }
 
 #[test]
-fn wrong_requests_for_runs_are_refused() {
+fn wrong_requests_for_runs_are_rejected() {
     let learn = Learn::start();
     let port =
         learn.url.trim_end_matches('/').rsplit(':').next().and_then(|port| port.parse().ok());

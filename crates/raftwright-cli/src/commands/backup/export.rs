@@ -40,7 +40,7 @@ impl ExportArgs {
         let file = self.file.display();
         // This check only fails early. Saving never overwrites a file, and reports its own errors.
         if self.file.symlink_metadata().is_ok() {
-            return Err(Problem::new(Exit::Refused, format!("{file} already exists"))
+            return Err(Problem::new(Exit::Rejected, format!("{file} already exists"))
                 .hint("use another file name"));
         }
 
@@ -97,7 +97,7 @@ fn server_problem(error: DialError) -> Problem {
             problem(Exit::Denied, reason.to_string())
                 .hint("exporting requires the role root: pass --user, or --cert and --key")
         }
-        DialError::Denied(reason) => problem(Exit::Refused, reason.to_string())
+        DialError::Denied(reason) => problem(Exit::Rejected, reason.to_string())
             .hint("pass the client URL of another member in --endpoints"),
         DialError::Failed(why) | DialError::NoTunnel(why) => problem(Exit::NotSent, why.what).hint(
             "to find the cause, run raft why. After permanent quorum loss, use etcdctl \

@@ -151,6 +151,6 @@ fn confirm_recovery(args: &RecoverArgs, output: &Printer) -> Result<(), Problem>
     if answer.trim() == "yes" {
         return Ok(());
     }
-    Err(Problem::new(Exit::Refused, "not confirmed; nothing was changed")
+    Err(Problem::new(Exit::Rejected, "not confirmed; nothing was changed")
         .hint("type yes to continue"))
 }

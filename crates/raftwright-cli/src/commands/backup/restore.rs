@@ -165,7 +165,7 @@ fn read_file(
     output: &Printer,
 ) -> Result<Restore, Problem> {
     let keeps_history = args.revisions.amount() == 0 || args.revisions.to_revision.is_some();
-    args.backup.refuse_for_file(&args.file)?;
+    args.backup.reject_for_file(&args.file)?;
     if args.salvage {
         let what = format!(
             "--salvage requires a continuous backup, but {} is not one",

@@ -50,7 +50,7 @@ pub(super) fn save(dir: &Path, file: &Path, force: bool, output: &Printer) -> Re
     let saved = save_newest_snapshot(dir, file, force, &mut |progress| meter.show(progress));
     meter.clear();
     let saved = saved.map_err(|failure| match failure.class {
-        FailureClass::Refused => {
+        FailureClass::Rejected => {
             Problem::from(failure).hint("use another file name, or overwrite it with --force")
         }
         FailureClass::Corrupt => Problem::from(failure).hint(format!(

@@ -46,7 +46,7 @@ pub(super) fn request_filter(settings: &mut Settings) -> Result<RequestFilter, P
         let why = "any site could use a browser's access to this server; list the sites instead";
         settings.warn(format!("* in --cors is ignored: {why}"));
     }
-    Ok(RequestFilter { hosts, origins, refuses_json: !settings.is_on("enable-grpc-gateway") })
+    Ok(RequestFilter { hosts, origins, rejects_json: !settings.is_on("enable-grpc-gateway") })
 }
 
 /// Reads `--max-request-bytes` and `--max-txn-ops`. Logs a warning if a value has to be capped.

@@ -27,7 +27,7 @@ use raftwright_protocol::Address;
 use raftwright_service::host::is_wildcard;
 
 use super::settings::{Settings, invalid};
-use super::translate::{listen_url, owned, refuse_any};
+use super::translate::{listen_url, owned, reject_any};
 use crate::commands::server::peers::{PeerArgs, StateFlag, cluster_state};
 use crate::errors::Problem;
 use crate::offline::open::member_address;
@@ -184,7 +184,7 @@ fn members(
         // Discovery is not supported. If these flags were ignored, each server would bootstrap its
         // own single-member cluster.
         let names = ["discovery", "discovery-srv", "discovery-endpoints", "discovery-token"];
-        refuse_any(
+        reject_any(
             settings,
             &names,
             "discovery is not supported; list the members in --initial-cluster",
@@ -254,7 +254,7 @@ fn peer_args(
     };
     let peer_allowed_name = settings.names("peer-cert-allowed-cn")?;
     if !peer_allowed_name.is_empty() {
-        refuse_any(
+        reject_any(
             settings,
             &["peer-cert-allowed-hostname"],
             "cannot be used with --peer-cert-allowed-cn",
@@ -306,7 +306,7 @@ fn checks_peers(settings: &mut Settings, is_tls: bool) -> Result<bool, Problem> 
     } else {
         // Without a CA file, etcd would accept a certificate from any public CA. We do not support
         // that, so fail if the operator asked for certificate checks.
-        refuse_any(settings, &CHECKS, "requires --peer-trusted-ca-file")?;
+        reject_any(settings, &CHECKS, "requires --peer-trusted-ca-file")?;
         "--peer-trusted-ca-file is not set"
     };
     let why = format!("{why}, so anyone can act as a member");

@@ -287,7 +287,7 @@ fn client_urls(settings: &Settings) -> Result<Vec<ListenUrl>, Problem> {
 fn client_names(settings: &Settings) -> Result<AllowedNames, Problem> {
     let common_names = settings.names("client-cert-allowed-cn")?;
     if !common_names.is_empty() {
-        refuse_any(settings, &["client-cert-allowed-hostname"], "cannot be used with allowed-cn")?;
+        reject_any(settings, &["client-cert-allowed-hostname"], "cannot be used with allowed-cn")?;
     }
     let hosts = settings.names("client-cert-allowed-hostname")?;
     Ok(fill!(AllowedNames { common_names, hosts }))
@@ -305,7 +305,7 @@ fn tls12_suites(settings: &Settings) -> Result<Option<Vec<String>>, Problem> {
 }
 
 /// Returns an error for the first of these flags that is set.
-pub(super) fn refuse_any(settings: &Settings, names: &[&str], why: &str) -> Result<(), Problem> {
+pub(super) fn reject_any(settings: &Settings, names: &[&str], why: &str) -> Result<(), Problem> {
     match names.iter().find(|name| settings.is_given(name)) {
         Some(name) => Err(invalid(name, why)),
         None => Ok(()),
@@ -339,7 +339,7 @@ fn client_tls(settings: &mut Settings, options: &mut ServerOptions) -> Result<()
         // CA, which we do not support. With --auto-tls, etcd does not ask for a client certificate,
         // so --client-cert-auth is safe to ignore.
         if settings.is_given("cert-file") {
-            refuse_any(settings, &["client-cert-auth"], why)?;
+            reject_any(settings, &["client-cert-auth"], why)?;
         }
         let names = [
             "client-cert-auth",

@@ -1,7 +1,7 @@
 //! Decodes responses from the key-value store, and converts rejections into command-line errors.
 
 use bytes::Bytes;
-use raftwright_store::{Answer, Keys, Range, Refusal};
+use raftwright_store::{Answer, Keys, Range, Rejection};
 
 use super::records::format_bytes;
 use crate::errors::Problem;
@@ -10,7 +10,7 @@ use crate::exit::Exit;
 /// Decodes a response from the key-value store. A rejected request becomes an error.
 pub(super) fn decode_answer(response: &Bytes) -> Result<Answer, Problem> {
     match Answer::decode(response) {
-        Ok(Answer::Refused(refusal)) => Err(refusal_problem(refusal)),
+        Ok(Answer::Rejected(rejection)) => Err(rejection_problem(rejection)),
         Ok(answer) => Ok(answer),
         Err(error) => Err(unexpected_answer_problem(&error.to_string())),
     }
@@ -18,25 +18,25 @@ pub(super) fn decode_answer(response: &Bytes) -> Result<Answer, Problem> {
 
 pub(super) fn unexpected_answer_problem(why: &str) -> Problem {
     let what = format!("unexpected response from the server: {why}");
-    Problem::new(Exit::Refused, what).hint("use the same version as the servers")
+    Problem::new(Exit::Rejected, what).hint("use the same version as the servers")
 }
 
 /// Returns the error for a request that the store rejected without changing anything. A compacted
 /// or future revision gets the "not found" exit code.
-pub(super) fn refusal_problem(refusal: Refusal) -> Problem {
-    let (exit, hint) = match refusal {
-        Refusal::Compacted { .. } => (
+pub(super) fn rejection_problem(rejection: Rejection) -> Problem {
+    let (exit, hint) = match rejection {
+        Rejection::Compacted { .. } => (
             Exit::NotFound,
             "older revisions were compacted, or the cluster was restored: read the keys again",
         ),
-        Refusal::Future { .. } => (Exit::NotFound, "to read the newest revision, omit --rev"),
-        Refusal::Fenced => (Exit::Refused, "nothing was changed; see raft member fence -h"),
-        Refusal::Unreadable => {
+        Rejection::Future { .. } => (Exit::NotFound, "to read the newest revision, omit --rev"),
+        Rejection::Fenced => (Exit::Rejected, "nothing was changed; see raft member fence -h"),
+        Rejection::Unreadable => {
             (Exit::Corrupt, "try another member, and check this member's log output")
         }
-        _ => (Exit::Refused, "nothing was changed; correct the request, then retry"),
+        _ => (Exit::Rejected, "nothing was changed; correct the request, then retry"),
     };
-    Problem::new(exit, refusal.to_string()).hint(hint)
+    Problem::new(exit, rejection.to_string()).hint(hint)
 }
 
 /// Returns the error for a key or prefix that matched no keys.

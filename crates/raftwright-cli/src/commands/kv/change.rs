@@ -10,7 +10,7 @@ use raftwright::client::Written;
 use raftwright_store::{Answer, Command, Done, Keys, Range, Txn};
 use serde_json::{Value, json};
 
-use super::answer::{no_such_key_problem, refusal_problem, unexpected_answer_problem};
+use super::answer::{no_such_key_problem, rejection_problem, unexpected_answer_problem};
 use super::records::{format_bytes, key_or_prefix, nonempty_key};
 use crate::client::{self, ClientArgs, ClientConfig};
 use crate::context::Context;
@@ -88,7 +88,7 @@ fn failed_comparison_problem(key: Bytes, outcome: &TxnOutcome) -> Problem {
     };
     let value = format_bytes(record.value());
     let since = record.mod_revision();
-    Problem::new(Exit::Refused, format!("{} has a different value", format_bytes(&key)))
+    Problem::new(Exit::Rejected, format!("{} has a different value", format_bytes(&key)))
         .hint(format!("nothing was changed; the current value is {value}, set at revision {since}"))
 }
 
@@ -141,7 +141,7 @@ fn decode_transaction_outcome(written: Written) -> Result<TxnOutcome, Problem> {
         Ok(Answer::Txn { revision, succeeded, done }) => {
             Ok(TxnOutcome { revision, succeeded, done, written })
         }
-        Ok(Answer::Refused(refusal)) => Err(refusal_problem(refusal)),
+        Ok(Answer::Rejected(rejection)) => Err(rejection_problem(rejection)),
         Ok(_) => Err(undecodable_answer_problem("not a transaction result")),
         Err(error) => Err(undecodable_answer_problem(&error.to_string())),
     }
@@ -171,8 +171,8 @@ mod tests {
         };
         let done = Answer::Txn { revision: 3, succeeded: true, done: vec![Done::Put] };
         assert_eq!(exit(done.encode().into()), Ok(3));
-        let refused = Answer::Refused(raftwright_store::Refusal::Compacted { oldest: 2 });
-        assert_eq!(exit(refused.encode().into()), Err(Exit::NotFound));
+        let rejected = Answer::Rejected(raftwright_store::Rejection::Compacted { oldest: 2 });
+        assert_eq!(exit(rejected.encode().into()), Err(Exit::NotFound));
         for strange in [vec![], vec![0xff; 9]] {
             assert_eq!(exit(strange), Err(Exit::Unknown));
         }

@@ -180,7 +180,7 @@ fn incomplete_range_problem(problem: Problem, revision: u64, got: u64, wanted: u
     if problem.exit != Exit::NotFound {
         return problem.with_description(what);
     }
-    Problem::new(Exit::Refused, what).hint(
+    Problem::new(Exit::Rejected, what).hint(
         "that revision was compacted during the read: try again, or read fewer keys at a time with \
          a longer prefix",
     )
@@ -265,16 +265,16 @@ fn write_all_at_once(
 
 #[cfg(test)]
 mod tests {
-    use raftwright_store::Refusal;
+    use raftwright_store::Rejection;
 
     use super::*;
 
     #[test]
     fn a_partial_result_is_an_error_other_than_not_found() {
-        let gone = super::super::answer::refusal_problem(Refusal::Compacted { oldest: 9 });
+        let gone = super::super::answer::rejection_problem(Rejection::Compacted { oldest: 9 });
         assert_eq!(gone.exit, Exit::NotFound);
         let problem = incomplete_range_problem(gone, 7, 255, 388);
-        assert_eq!(problem.exit, Exit::Refused);
+        assert_eq!(problem.exit, Exit::Rejected);
         let what = "incomplete result: read only 255 of 388 keys at revision 7: the revision has \
                     been compacted; the history begins after revision 9";
         assert_eq!(problem.what, what);

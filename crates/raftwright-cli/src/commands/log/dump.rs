@@ -293,7 +293,7 @@ fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, Stri
         Ok(Payload::Command { position, bytes, .. }) => {
             ("command", position.to_string(), describe_command(&bytes, is_store))
         }
-        Ok(Payload::RefusedCommand { position, reason, .. }) => {
+        Ok(Payload::RejectedCommand { position, reason, .. }) => {
             ("refused", position.to_string(), reason.to_string())
         }
         Ok(Payload::Admin { position, command, .. }) => {
@@ -399,7 +399,7 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
                 None => output::insert_base64("command", &bytes, &mut object),
             }
         }
-        Ok(Payload::RefusedCommand { position, time, key, reason, .. }) => {
+        Ok(Payload::RejectedCommand { position, time, key, reason, .. }) => {
             put_header(position, time, &mut put);
             put_key(key, &mut put);
             put("reason", reason.to_string().into());

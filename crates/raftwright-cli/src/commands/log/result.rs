@@ -83,7 +83,7 @@ fn write_result_problem(write_result: &WriteResult) -> Option<Problem> {
     let (exit, what, hint) = match write_result {
         WriteResult::Applied { .. } => return None,
         WriteResult::Withdrawn { .. } => {
-            (Exit::Refused, "not applied", "send it again as a new request")
+            (Exit::Rejected, "not applied", "send it again as a new request")
         }
         WriteResult::Forgotten => (
             Exit::Unknown,

@@ -28,7 +28,7 @@ pub(super) fn run(dry_run: bool, client: ClientArgs, context: &Context) -> Resul
     if report.diagnosis.leader.is_some() || losses.is_empty() {
         let what = "not applied: the cluster has a leader, or is blocked by something other than \
                     lost entries";
-        return Err(Problem::new(Exit::Refused, what).hint("for a diagnosis, run raft why"));
+        return Err(Problem::new(Exit::Rejected, what).hint("for a diagnosis, run raft why"));
     }
 
     if !dry_run {

@@ -53,7 +53,7 @@ pub(super) fn show_dry_run(
 ) -> Result<(), Problem> {
     if let Some(running) = &members.job {
         let what = format!("another membership change is in progress: {running}");
-        return Err(Problem::new(Exit::Refused, what).hint("wait until it is finished"));
+        return Err(Problem::new(Exit::Rejected, what).hint("wait until it is finished"));
     }
     let new_server = match change {
         MemberChange::Add(address) if find_member_at(members, address).is_none() => Some(address),
@@ -77,7 +77,7 @@ pub(super) fn show_dry_run(
     };
     let what = format!("the change would be rejected: no quorum {} the change", phase.name);
     let down: Vec<&str> = phase.names(|voter| !voter.is_up);
-    Err(Problem::failed_check(Exit::Refused, what)
+    Err(Problem::failed_check(Exit::Rejected, what)
         .hint(format!("first repair or remove {}; see raft status", down.join(", "))))
 }
 
@@ -96,7 +96,7 @@ pub(super) fn unreachable_server_problem(
     } else {
         format!("start it first: raft -c '{}' -p '{address}'", addresses_of(members))
     };
-    Problem::new(Exit::Refused, what).hint(hint)
+    Problem::new(Exit::Rejected, what).hint(hint)
 }
 
 /// Checks that the server to be added is running and can become a member.
@@ -124,7 +124,7 @@ fn check_new_server(
         }
         (MembershipState::Member, None, _) => format!("{address} is already a member"),
     };
-    Err(Problem::new(Exit::Refused, what).hint("start that server with an empty data directory"))
+    Err(Problem::new(Exit::Rejected, what).hint("start that server with an empty data directory"))
 }
 
 fn find_member_at<'a>(members: &'a MembersView, address: &str) -> Option<&'a MemberRow> {
@@ -144,7 +144,7 @@ fn change_phases(change: &MemberChange, members: &MembersView) -> Result<Vec<Pha
         let gone = find_member(members, target)?;
         if matches!(change, MemberChange::Replace { .. }) && !gone.voter {
             let what = format!("{} is a learner, and only a voter can be replaced", gone.address);
-            return Err(Problem::new(Exit::Refused, what)
+            return Err(Problem::new(Exit::Rejected, what)
                 .hint("remove the learner, then add the new server"));
         }
         after.remove(&voter(gone));
@@ -153,7 +153,7 @@ fn change_phases(change: &MemberChange, members: &MembersView) -> Result<Vec<Pha
         let known = find_member_at(members, address);
         if known.is_some_and(|row| !row.voter && !row.up) {
             let what = format!("the learner {address} cannot append to the log");
-            return Err(Problem::new(Exit::Refused, what)
+            return Err(Problem::new(Exit::Rejected, what)
                 .hint("wait until it has caught up, or repair it; see raft status"));
         }
         if !known.is_some_and(|row| row.voter) {
@@ -164,7 +164,7 @@ fn change_phases(change: &MemberChange, members: &MembersView) -> Result<Vec<Pha
     }
     if after.is_empty() {
         let what = "cannot remove or demote the last voter";
-        return Err(Problem::new(Exit::Refused, what).hint("add another voter first"));
+        return Err(Problem::new(Exit::Rejected, what).hint("add another voter first"));
     }
 
     let mut phases = vec![Phase { name: "before", halves: vec![before.clone()] }];

@@ -30,7 +30,7 @@ impl FenceArgs {
         let command = Command::SetFence { id: FENCE, is_on: !self.lift }.encode();
         let written = config.wait(config.store_client(output)?.write(command), "applied")?;
         let Ok(Answer::Changed { revision }) = Answer::decode(&written.response) else {
-            return Err(Problem::new(Exit::Refused, "the server rejected the fence request"));
+            return Err(Problem::new(Exit::Rejected, "the server rejected the fence request"));
         };
         let text = if self.lift { "the fence is lifted" } else { "the cluster is fenced" };
         let object = json!({ "fenced": !self.lift, "revision": revision });

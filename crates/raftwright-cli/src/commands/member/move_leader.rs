@@ -31,7 +31,7 @@ impl MoveLeaderArgs {
             None => None,
         };
         let to = to.as_deref().map(address).transpose();
-        let to = to.map_err(|why| Problem::new(Exit::Refused, why))?;
+        let to = to.map_err(|why| Problem::new(Exit::Rejected, why))?;
         let client = config.client(output)?;
         client::exit_on_interrupt(
             "interrupted: the leadership transfer may still complete",

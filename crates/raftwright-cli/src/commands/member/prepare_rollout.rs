@@ -117,20 +117,20 @@ fn prepare(
         if previous.len() != wanted.len() || wanted.iter().any(|it| !previous.contains(it)) {
             let what = "the members cannot change while none of them is running";
             let (count, list) = (previous.len(), join_addresses(previous));
-            return Err(Problem::new(Exit::Refused, what).hint(format!(
+            return Err(Problem::new(Exit::Rejected, what).hint(format!(
                 "first start {list} (with Helm: replicas={count}), and then scale"
             )));
         }
         return Ok("no cluster is running, so there is nothing to prepare");
     }
-    let refused = |what: String| {
-        Problem::new(Exit::Refused, format!("the rollout is not safe: {what}"))
+    let rejected = |what: String| {
+        Problem::new(Exit::Rejected, format!("the rollout is not safe: {what}"))
             .hint("repair the cluster first; raft status shows how")
     };
 
     if let Some(other) = members.iter().find(|status| status.cluster != members[0].cluster) {
         let (first, other) = (&members[0].address, &other.address);
-        return Err(refused(format!("{first} and {other} belong to different clusters"))
+        return Err(rejected(format!("{first} and {other} belong to different clusters"))
             .hint("delete the data of the servers that belong to the obsolete cluster"));
     }
     let mut added = wanted.to_vec();
@@ -141,13 +141,13 @@ fn prepare(
         if known().any(|it| !it.invited && position(wanted, &it.address).is_none())
             || added.iter().any(|new| !known().any(|it| is_at(new, &it.address)))
         {
-            return Err(refused("the members cannot change without a leader".into()));
+            return Err(rejected("the members cannot change without a leader".into()));
         }
         return Ok("the cluster has no leader, and its members do not have to change");
     };
     let config = &config.with_endpoints(addresses(leader).map_err(Problem::usage)?);
     let view = config.wait(config.client(output)?.members(), READ)?;
-    let unwanted = members_to_remove(wanted, &view).map_err(refused)?;
+    let unwanted = members_to_remove(wanted, &view).map_err(rejected)?;
 
     // The leader itself may be removed, so the client must know the members that stay.
     let config = &config.with_endpoints(config.endpoints.iter().chain(wanted).cloned().collect());
@@ -164,7 +164,7 @@ fn prepare(
 
 fn finish(config: &ClientConfig, output: &Printer) -> Result<&'static str, Problem> {
     let unfinished =
-        |what: String| Problem::new(Exit::Refused, what).hint("raft status shows the reason");
+        |what: String| Problem::new(Exit::Rejected, what).hint("raft status shows the reason");
     let servers = survey_servers(config, Sections::STATUS)?;
     let statuses = || servers.iter().filter_map(SurveyedServer::status);
     let Some(leader) = statuses().find(|status| status.role == ServerRole::Leader) else {

@@ -17,7 +17,7 @@ pub(super) fn run(
     let config = &client.load(context)?;
     let output = &context.output;
     let member = find_member(&config.members_before_change(output)?, member)?.address.clone();
-    let parsed = address(&member).map_err(|why| Problem::new(Exit::Refused, why))?;
+    let parsed = address(&member).map_err(|why| Problem::new(Exit::Rejected, why))?;
     let client = config.client(output)?;
     client::exit_on_interrupt("interrupted: the resync continues in the background", output)?;
     let at = config.wait(client.resync(&parsed), "resynced")?;

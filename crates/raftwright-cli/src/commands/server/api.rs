@@ -23,7 +23,7 @@ use raftwright::frontend::BoundedRequests;
 use raftwright::{Admin, Node};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Outcome, Reason, UserId};
-use raftwright_service::http::{HttpSource, cross_site_refusal};
+use raftwright_service::http::{HttpSource, cross_site_rejection};
 use raftwright_store::Store;
 use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore};
@@ -167,7 +167,7 @@ async fn post_message(
     Extension(user): Extension<UserId>,
     request: Request,
 ) -> Response {
-    if let Some((status, what)) = cross_site_refusal(request.headers()) {
+    if let Some((status, what)) = cross_site_rejection(request.headers()) {
         return not_attempted_response(status, &what);
     }
     let Ok(_slot) = timeout(MESSAGE_TIMEOUT, api.append_slots.acquire()).await else {
@@ -183,7 +183,7 @@ async fn post_message(
     // response.
     let Ok(message) = read else {
         let what = format!("the message is larger than {MESSAGE_BYTES_MAX} bytes");
-        let problem = Problem::new(Exit::Refused, what);
+        let problem = Problem::new(Exit::Rejected, what);
         return error_response(StatusCode::PAYLOAD_TOO_LARGE, &problem, None);
     };
     if message.is_empty() {

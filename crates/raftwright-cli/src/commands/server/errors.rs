@@ -31,11 +31,11 @@ pub(crate) fn service_problem(error: Error, config: &Config, route: &Route) -> P
         }
         Error::Import(error) => failed_import_problem(error),
         Error::Recovery(failure) => survivor_problem(failure, &config.data_dir),
-        Error::FormerClusterServes(_) => Problem::new(Exit::Refused, what).hint(
+        Error::FormerClusterServes(_) => Problem::new(Exit::Rejected, what).hint(
             "to rejoin that cluster, start without --force-new-cluster; to abandon it, first \
              stop all its other members",
         ),
-        Error::RelatedClusterServes(_) => Problem::new(Exit::Refused, what).hint(
+        Error::RelatedClusterServes(_) => Problem::new(Exit::Rejected, what).hint(
             "to join that cluster, move the data directory aside, start without \
              --force-new-cluster, and add this server; to abandon it, first stop all its members",
         ),
@@ -128,15 +128,15 @@ fn failed_import_problem(error: ImportError) -> Problem {
                 _ => problem,
             }
         }
-        ImportError::MemberIsMounted(_) => Problem::new(Exit::Refused, what).hint(
+        ImportError::MemberIsMounted(_) => Problem::new(Exit::Rejected, what).hint(
             "stop etcd, move the volume's snap/ and wal/ into a new directory member/ on that \
              volume, and mount the volume at the data directory. etcd can use that layout too",
         ),
-        ImportError::UnfinishedJoin(_) => Problem::new(Exit::Refused, what).hint(
+        ImportError::UnfinishedJoin(_) => Problem::new(Exit::Rejected, what).hint(
             "move that directory out of the data directory, and start this server with \
              --initial-cluster-state existing and an --initial-cluster that lists all members",
         ),
-        ImportError::V2Keys(_) => Problem::new(Exit::Refused, what).hint(
+        ImportError::V2Keys(_) => Problem::new(Exit::Rejected, what).hint(
             "move the clients of these keys to the v3 API while etcd is running. To leave the keys \
              behind, remove --enable-v2",
         ),
@@ -148,17 +148,17 @@ fn failed_import_problem(error: ImportError) -> Problem {
             ))
         }
         ImportError::Conflict(conflict) => {
-            Problem::new(Exit::Refused, what).hint(conflict_hint(&conflict))
+            Problem::new(Exit::Rejected, what).hint(conflict_hint(&conflict))
         }
-        ImportError::EtcdRuns => Problem::new(Exit::Refused, what).hint(
+        ImportError::EtcdRuns => Problem::new(Exit::Rejected, what).hint(
             "start without --force-new-cluster. If a member is lost, run etcd on the others, and \
              remove it first: etcdctl member remove. To force a cluster anyway, stop those members",
         ),
-        ImportError::Unreachable(_) => Problem::new(Exit::Refused, what).hint(
+        ImportError::Unreachable(_) => Problem::new(Exit::Rejected, what).hint(
             "run this in etcd's network. Open the firewall, correct the peer URL with etcdctl member \
              update, or remove a dead member first: etcdctl member remove",
         ),
-        ImportError::NotVoter => Problem::new(Exit::Refused, what).hint(
+        ImportError::NotVoter => Problem::new(Exit::Rejected, what).hint(
             "promote a learner first with etcdctl member promote, or add this member again after the \
              import, with an empty data directory",
         ),

@@ -13,7 +13,7 @@
 
 use raftwright_etcd::top::Report;
 use raftwright_protocol::diagnosis::{
-    Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest,
+    Asked, ChangeView, PastRejection, PeerView, RejectedItem, RejectedRequest,
 };
 use raftwright_protocol::health::{Absence, Diagnosis, Finding};
 use raftwright_protocol::{NodeId, NodeStatus, ProblemKind, Reason, ServerReport, ServerRole};
@@ -27,7 +27,7 @@ use crate::commands::status::survey::SurveyedServer;
 pub(super) const RECENT_MS: u64 = 10_000;
 
 /// A rejected membership change is mentioned for this many milliseconds.
-const REFUSED_CHANGE_MS: u64 = 60_000;
+const REJECTED_CHANGE_MS: u64 = 60_000;
 
 /// Maximum number of past rejections to show when nothing is wrong.
 const EARLIER_MAX: usize = 5;
@@ -106,7 +106,7 @@ pub(super) fn explain_findings(
 
     let mut notes = cluster.note_changes();
     notes.extend(cluster.note_overload());
-    notes.extend(load::find_refused_client(top));
+    notes.extend(load::find_rejected_client(top));
     notes.extend(cluster.find_largest_prefix(top));
     notes.extend(load::find_busiest_client(top));
     if statements.is_empty() {
@@ -153,22 +153,27 @@ impl<'a> ClusterAnswers<'a> {
     }
 
     /// Returns the members' rejections that match `wanted`, newest first.
-    fn refusals(&self, wanted: impl Fn(&NodeStatus, &PastRefusal) -> bool) -> Vec<Evidence> {
+    fn rejections(&self, wanted: impl Fn(&NodeStatus, &PastRejection) -> bool) -> Vec<Evidence> {
         let mut found = Vec::new();
-        for ServerReport { status, refused, .. } in self.answers() {
-            found.extend(refused.iter().filter(|past| wanted(status, past)).map(|past| Evidence {
-                who: status.address.clone(),
-                ago: Some(past.last_ms),
-                times: past.count,
-                says: wording::describe_refusal(past, &|id| self.address_or_id(id)),
+        for ServerReport { status, rejected, .. } in self.answers() {
+            found.extend(rejected.iter().filter(|past| wanted(status, past)).map(|past| {
+                Evidence {
+                    who: status.address.clone(),
+                    ago: Some(past.last_ms),
+                    times: past.count,
+                    says: wording::describe_rejection(past, &|id| self.address_or_id(id)),
+                }
             }));
         }
         found.sort_by_key(|evidence| evidence.ago);
         found
     }
 
-    fn recent_refusals(&self, wanted: impl Fn(&NodeStatus, &RefusedItem) -> bool) -> Vec<Evidence> {
-        self.refusals(|who, past| past.last_ms <= RECENT_MS && wanted(who, &past.what))
+    fn recent_rejections(
+        &self,
+        wanted: impl Fn(&NodeStatus, &RejectedItem) -> bool,
+    ) -> Vec<Evidence> {
+        self.rejections(|who, past| past.last_ms <= RECENT_MS && wanted(who, &past.what))
     }
 
     fn evidence_for(&self, finding: &Finding) -> Vec<Evidence> {
@@ -176,8 +181,8 @@ impl<'a> ClusterAnswers<'a> {
         else {
             return match finding.kind {
                 ProblemKind::TwoLeaders => self.terms(),
-                ProblemKind::NoLeader => self.recent_refusals(|_, what| {
-                    matches!(what, RefusedItem::Peer { request: RefusedRequest::Vote { .. }, .. })
+                ProblemKind::NoLeader => self.recent_rejections(|_, what| {
+                    matches!(what, RejectedItem::Peer { request: RejectedRequest::Vote { .. }, .. })
                 }),
                 _ => Vec::new(),
             };
@@ -194,18 +199,18 @@ impl<'a> ClusterAnswers<'a> {
             ProblemKind::NoResponse | ProblemKind::Unreachable => leader_view(),
             ProblemKind::Behind => {
                 let mut evidence = leader_view();
-                evidence.extend(self.recent_refusals(|who, _| who.id == server.id));
+                evidence.extend(self.recent_rejections(|who, _| who.id == server.id));
                 evidence
             }
-            ProblemKind::ConnectionsRejected => self.recent_refusals(
-                |_, what| matches!(what, RefusedItem::Hello { from, .. } if Some(*from) == server.id),
+            ProblemKind::ConnectionsRejected => self.recent_rejections(
+                |_, what| matches!(what, RejectedItem::Hello { from, .. } if Some(*from) == server.id),
             ),
-            ProblemKind::WritesRejected => self.recent_refusals(|who, what| {
+            ProblemKind::WritesRejected => self.recent_rejections(|who, what| {
                 let is_full = reason_of(what).is_some_and(Reason::is_lack_of_space);
                 who.id == server.id && is_full
             }),
             ProblemKind::RequestsRejected => {
-                let mut evidence = self.refusals(|who, past| who.id == server.id && reason_of(&past.what).is_some());
+                let mut evidence = self.rejections(|who, past| who.id == server.id && reason_of(&past.what).is_some());
                 evidence.truncate(EARLIER_MAX);
                 evidence
             }
@@ -260,7 +265,7 @@ impl<'a> ClusterAnswers<'a> {
             "no problems found: {leader} is the leader of term {term}, {follow}, the commit \
              index is {last}"
         );
-        let mut evidence = self.refusals(|_, _| true);
+        let mut evidence = self.rejections(|_, _| true);
         evidence.truncate(earlier);
         Statement::note(Subject::Nothing, says).with_evidence(evidence)
     }
@@ -268,7 +273,7 @@ impl<'a> ClusterAnswers<'a> {
     /// Mentions requests that were rejected as backpressure.
     fn note_overload(&self) -> Option<Statement> {
         let busy =
-            self.recent_refusals(|_, what| matches!(reason_of(what), Some(Reason::Busy { .. })));
+            self.recent_rejections(|_, what| matches!(reason_of(what), Some(Reason::Busy { .. })));
         let says = "the servers are busy, and reject some requests".into();
         (!busy.is_empty()).then(|| Statement::note(Subject::Requests, says).with_evidence(busy))
     }
@@ -276,14 +281,17 @@ impl<'a> ClusterAnswers<'a> {
     /// Mentions recently rejected membership changes, and what a pending change is waiting for.
     fn note_changes(&self) -> Vec<Statement> {
         let mut notes = Vec::new();
-        for past in self.answers().flat_map(|response| &response.refused) {
+        for past in self.answers().flat_map(|response| &response.rejected) {
             // Other rejections do not need attention, because the client retries automatically.
-            if let RefusedItem::Client { asked: Asked::Change, refusal } = &past.what
-                && matches!(refusal.reason, Reason::NoNewQuorum { .. } | Reason::Unreachable { .. })
-                && past.last_ms <= REFUSED_CHANGE_MS
+            if let RejectedItem::Client { asked: Asked::Change, rejection } = &past.what
+                && matches!(
+                    rejection.reason,
+                    Reason::NoNewQuorum { .. } | Reason::Unreachable { .. }
+                )
+                && past.last_ms <= REJECTED_CHANGE_MS
             {
-                let says = format!("a membership change was rejected: {}", refusal.reason);
-                let evidence = self.refusals(|_, other| other == past);
+                let says = format!("a membership change was rejected: {}", rejection.reason);
+                let evidence = self.rejections(|_, other| other == past);
                 notes.push(Statement::note(Subject::Change, says).with_evidence(evidence));
             }
         }
@@ -320,6 +328,6 @@ impl<'a> ClusterAnswers<'a> {
 }
 
 /// Returns why a client's request was rejected, or `None` for any other rejection.
-const fn reason_of(what: &RefusedItem) -> Option<&Reason> {
-    if let RefusedItem::Client { refusal, .. } = what { Some(&refusal.reason) } else { None }
+const fn reason_of(what: &RejectedItem) -> Option<&Reason> {
+    if let RejectedItem::Client { rejection, .. } = what { Some(&rejection.reason) } else { None }
 }

@@ -2,7 +2,7 @@
 //! load.
 
 use raftwright_etcd::top::{Amount, Report};
-use raftwright_protocol::diagnosis::RefusedItem;
+use raftwright_protocol::diagnosis::RejectedItem;
 use raftwright_protocol::{ProblemKind, Reason, ServerReport};
 use raftwright_store::StoreStatus;
 
@@ -15,15 +15,16 @@ use crate::output::text::format_count;
 /// space as the message log.
 pub(super) fn is_full_of_keys(response: &ServerReport) -> bool {
     let stats = &response.status.stats;
-    let is_refused = response.refused.iter().any(|past| {
-        let RefusedItem::Client { refusal, .. } = &past.what else { return false };
-        past.last_ms <= RECENT_MS && matches!(refusal.reason, Reason::Full { .. })
+    let is_rejected = response.rejected.iter().any(|past| {
+        let RejectedItem::Client { rejection, .. } = &past.what else { return false };
+        past.last_ms <= RECENT_MS && matches!(rejection.reason, Reason::Full { .. })
     });
     let is_short = [ProblemKind::StateNearlyFull, ProblemKind::HistoryShortened]
         .into_iter()
         .any(|kind| stats.problem(kind).is_some());
     let store = StoreStatus::decode(&stats.usage);
-    (is_refused || is_short) && store.is_none_or(|store| store.map.bytes >= store.message_log_bytes)
+    (is_rejected || is_short)
+        && store.is_none_or(|store| store.map.bytes >= store.message_log_bytes)
 }
 
 impl ClusterAnswers<'_> {
@@ -47,15 +48,15 @@ impl ClusterAnswers<'_> {
 }
 
 /// Reports the client with the most rejected requests.
-pub(super) fn find_refused_client(top: &Report) -> Option<Statement> {
+pub(super) fn find_rejected_client(top: &Report) -> Option<Statement> {
     let rows = top.calls.clients.rows().into_iter();
     let (client, load) =
-        rows.filter(|(_, load)| load.refused > 0).max_by_key(|(_, load)| load.refused)?;
+        rows.filter(|(_, load)| load.rejected > 0).max_by_key(|(_, load)| load.rejected)?;
     let says = format!(
         "client {} sends too many concurrent requests: {} of its {} requests in the last {} s were \
          rejected",
         describe_client(client),
-        load.refused,
+        load.rejected,
         load.calls,
         top.period_ms / 1000,
     );
@@ -66,7 +67,7 @@ pub(super) fn find_refused_client(top: &Report) -> Option<Statement> {
 pub(super) fn find_busiest_client(top: &Report) -> Option<Statement> {
     let clients = &top.calls.clients;
     let total = clients.total();
-    if top.calls.delayed + total.refused == 0 {
+    if top.calls.delayed + total.rejected == 0 {
         return None;
     }
     let (client, load) = *clients.rows().first()?;

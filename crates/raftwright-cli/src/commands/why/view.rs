@@ -1,7 +1,7 @@
 //! Formats the findings of `raft why` as text, as tab-separated lines, or as a JSON document.
 
 use raftwright_protocol::NodeId;
-use raftwright_protocol::diagnosis::{Asked, PastRefusal, RefusedItem, RefusedRequest};
+use raftwright_protocol::diagnosis::{Asked, PastRejection, RejectedItem, RejectedRequest};
 use serde_json::{Value, json};
 
 use super::evidence::{Evidence, Statement, Subject};
@@ -74,8 +74,8 @@ pub(super) fn findings_json_line(
 /// Returns a server's response as a JSON object.
 fn server_answer_object(seen: &SurveyedServer) -> Value {
     let response = seen.answer.as_ref().ok();
-    let refused: Option<Vec<Value>> =
-        response.map(|response| response.refused.iter().map(refusal_object).collect());
+    let rejected: Option<Vec<Value>> =
+        response.map(|response| response.rejected.iter().map(rejection_object).collect());
     let more = json!({
         "address": seen.address.to_string(),
         "error": seen.answer.as_ref().err().map(|error| &error.what),
@@ -83,37 +83,37 @@ fn server_answer_object(seen: &SurveyedServer) -> Value {
         "reaches": response.map(|response| &response.reaches),
         "change": response.and_then(|response| response.change.as_ref()).map(|change| &change.what),
         "write_out_ms": response.and_then(|response| response.write_out_ms),
-        "refused": refused,
+        "refused": rejected,
     });
     status_object(seen.status(), more)
 }
 
 /// Returns a recent rejection as a JSON object, with the details of its latest occurrence.
-fn refusal_object(past: &PastRefusal) -> Value {
+fn rejection_object(past: &PastRejection) -> Value {
     let (kind, from) = match &past.what {
-        RefusedItem::Peer { from, request } => {
+        RejectedItem::Peer { from, request } => {
             let kind = match request {
-                RefusedRequest::Vote { pre: true, .. } => "pre-vote",
-                RefusedRequest::Vote { pre: false, .. } => "vote",
-                RefusedRequest::Append { .. } => "append",
-                RefusedRequest::Read { .. } => "read of a peer",
+                RejectedRequest::Vote { pre: true, .. } => "pre-vote",
+                RejectedRequest::Vote { pre: false, .. } => "vote",
+                RejectedRequest::Append { .. } => "append",
+                RejectedRequest::Read { .. } => "read of a peer",
             };
             (kind, Some(from.0))
         }
-        RefusedItem::Entries { from, .. } => ("append", Some(from.0)),
-        RefusedItem::Hello { from, .. } => ("connection", Some(from.0)),
+        RejectedItem::Entries { from, .. } => ("append", Some(from.0)),
+        RejectedItem::Hello { from, .. } => ("connection", Some(from.0)),
         // This differs from the text in messages, but is a stable value in the JSON format.
-        RefusedItem::Client { asked: Asked::Change, .. } => ("changes of members", None),
-        RefusedItem::Client { asked: Asked::Write, .. } => ("writes", None),
-        RefusedItem::Client { asked: Asked::Read, .. } => ("reads", None),
-        RefusedItem::Client { .. } => ("requests", None),
+        RejectedItem::Client { asked: Asked::Change, .. } => ("changes of members", None),
+        RejectedItem::Client { asked: Asked::Write, .. } => ("writes", None),
+        RejectedItem::Client { asked: Asked::Read, .. } => ("reads", None),
+        RejectedItem::Client { .. } => ("requests", None),
         _ => ("other", None),
     };
     let ids = |id: NodeId| id.to_string();
     json!({
         "what": kind,
         "from": from,
-        "says": wording::describe_refusal(past, &ids),
+        "says": wording::describe_rejection(past, &ids),
         "times": past.count,
         "first_ms": past.first_ms,
         "last_ms": past.last_ms,

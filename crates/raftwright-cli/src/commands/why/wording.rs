@@ -2,22 +2,22 @@
 
 use raftwright_protocol::NodeId;
 use raftwright_protocol::diagnosis::{
-    AppendResult, Asked, PastRefusal, ReadRefused, RefusedItem, RefusedRequest, RequestVote,
-    StateAtRefusal, VoteRefusal,
+    AppendResult, Asked, PastRejection, ReadRejected, RejectedItem, RejectedRequest, RequestVote,
+    StateAtRejection, VoteRejection,
 };
 
 use crate::output::text::format_size_or_dash;
 
 /// Describes a request that a server rejected, as in `refused to vote for :9991 in term 7: it is
 /// already in term 8`. `named` returns the name to print for a member ID.
-pub(super) fn describe_refusal(past: &PastRefusal, named: &dyn Fn(NodeId) -> String) -> String {
+pub(super) fn describe_rejection(past: &PastRejection, named: &dyn Fn(NodeId) -> String) -> String {
     let knew = &past.knew;
     match &past.what {
-        RefusedItem::Peer { from, request } => match request {
-            RefusedRequest::Vote { pre, request, why } => {
-                describe_refused_vote(*from, *pre, request, *why, knew, named)
+        RejectedItem::Peer { from, request } => match request {
+            RejectedRequest::Vote { pre, request, why } => {
+                describe_rejected_vote(*from, *pre, request, *why, knew, named)
             }
-            RefusedRequest::Append { term, prev_log_id, result } => {
+            RejectedRequest::Append { term, prev_log_id, result } => {
                 let why = match result {
                     AppendResult::StaleTerm => format!("it was already in term {}", knew.term),
                     AppendResult::Conflict { hint, .. } => {
@@ -31,54 +31,54 @@ pub(super) fn describe_refusal(past: &PastRefusal, named: &dyn Fn(NodeId) -> Str
                      {why}"
                 )
             }
-            RefusedRequest::Read { why } => {
+            RejectedRequest::Read { why } => {
                 let why = match why {
-                    ReadRefused::NotLeader { leader: None } => "it was not the leader".into(),
-                    ReadRefused::NotLeader { leader: Some(id) } => {
+                    ReadRejected::NotLeader { leader: None } => "it was not the leader".into(),
+                    ReadRejected::NotLeader { leader: Some(id) } => {
                         format!("the leader was {}", named(*id))
                     }
-                    ReadRefused::HandingOver { to } => {
+                    ReadRejected::HandingOver { to } => {
                         format!("it was transferring leadership to {}", named(*to))
                     }
                 };
                 format!("did not confirm reads for {}: {why}", named(*from))
             }
         },
-        RefusedItem::Entries { from, bytes: wanted, free } => format!(
+        RejectedItem::Entries { from, bytes: wanted, free } => format!(
             "has no disk space for {} of entries from {}: {} free",
             format_size(*wanted),
             named(*from),
             format_size(*free)
         ),
-        RefusedItem::Hello { from, why } => {
+        RejectedItem::Hello { from, why } => {
             format!("rejected a connection from {}: {why}", named(*from))
         }
-        RefusedItem::Client { asked, refusal } => {
-            format!("rejected {}: {}", describe_request(*asked), refusal.reason)
+        RejectedItem::Client { asked, rejection } => {
+            format!("rejected {}: {}", describe_request(*asked), rejection.reason)
         }
         other => format!("rejected {other:?}"),
     }
 }
 
-fn describe_refused_vote(
+fn describe_rejected_vote(
     from: NodeId,
     pre: bool,
     request: &RequestVote,
-    why: VoteRefusal,
-    knew: &StateAtRefusal,
+    why: VoteRejection,
+    knew: &StateAtRejection,
     named: &dyn Fn(NodeId) -> String,
 ) -> String {
     let who = named(from);
     let why = match why {
-        VoteRefusal::StaleTerm => format!("it is already in term {}", knew.term),
-        VoteRefusal::AlreadyVoted { candidate } => {
+        VoteRejection::StaleTerm => format!("it is already in term {}", knew.term),
+        VoteRejection::AlreadyVoted { candidate } => {
             format!("it already voted for {}", named(candidate))
         }
-        VoteRefusal::LogBehind { last_log_id: own } => {
+        VoteRejection::LogBehind { last_log_id: own } => {
             let last = request.last_log_id;
             format!("its log ends at {own}, while the log of {who} ends at {last}")
         }
-        VoteRefusal::LeaderAlive { leader } => {
+        VoteRejection::LeaderAlive { leader } => {
             format!("it is in contact with {}, the leader of term {}", named(leader), knew.term)
         }
     };

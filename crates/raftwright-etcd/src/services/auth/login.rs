@@ -216,7 +216,7 @@ impl Etcd {
                 "not applied: this member cannot continue without data from a corrupt file; {}",
                 raftwright_protocol::CANNOT_REPAIR_ADVICE
             );
-            Status::refusal(code, text)
+            Status::rejection(code, text)
         })
     }
 
@@ -278,7 +278,7 @@ impl Etcd {
             Client::Trusted => Ok(UserId::ANONYMOUS),
             Client::TrustedAs(_) if !requires_logins => Ok(UserId::ANONYMOUS),
             Client::Untrusted(why) if requires_logins => Err(Status::no_user(why)),
-            Client::Untrusted(why) => Err(Status::refusal(Code::PermissionDenied, why)),
+            Client::Untrusted(why) => Err(Status::rejection(Code::PermissionDenied, why)),
             Client::Certificate(name) | Client::TrustedAs(name) if name == ROOT_ROLE => {
                 Ok(UserId::ROOT)
             }
@@ -301,7 +301,7 @@ impl Etcd {
         let Some(keys) = self.options.jwt.clone() else { return Ok(None) };
         let (users, name) = (Arc::clone(users), name.to_owned());
         let signed = spawn_blocking(move || keys.create_token(&users, &name)).await;
-        signed.map_err(|error| Status::refusal(Code::Internal, error))?.map(Some)
+        signed.map_err(|error| Status::rejection(Code::Internal, error))?.map(Some)
     }
 
     /// Verifies a token against this member's copy of the users, and returns its user with the
@@ -352,6 +352,6 @@ fn unknown_certificate(name: &str, requires_logins: bool) -> Status {
     if requires_logins {
         Status::new(Code::PermissionDenied, "permission denied").because(why)
     } else {
-        Status::refusal(Code::PermissionDenied, why)
+        Status::rejection(Code::PermissionDenied, why)
     }
 }

@@ -68,7 +68,7 @@ async fn authenticate(etcd: &Etcd, request: AuthPasswordRequest) -> Result<Messa
     };
     let hash_in = |users: &Users| {
         if !users.is_auth_enabled() {
-            return Err(refused("authentication is not enabled"));
+            return Err(rejected("authentication is not enabled"));
         }
         Ok(users.whole_view().users.get(&name).map(|user| user.password_hash.clone()))
     };
@@ -121,7 +121,7 @@ async fn change_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<Mes
         let before = since;
         (planned, since, header) = plan_now().await?;
         if planned.is_some() && !(is_conditional && since != before) {
-            return Err(Status::refusal(Code::InvalidArgument, text));
+            return Err(Status::rejection(Code::InvalidArgument, text));
         }
     }
     Ok(encode(&AuthResponse { header }))
@@ -170,16 +170,16 @@ fn invalid(text: &str) -> Status {
     Status::new(Code::InvalidArgument, text)
 }
 
-fn refused(text: &str) -> Status {
+fn rejected(text: &str) -> Status {
     Status::new(Code::FailedPrecondition, text)
 }
 
 fn find_user<'a>(users: &'a UsersView, name: &str) -> Result<&'a User, Status> {
-    users.users.get(name).ok_or_else(|| refused("user name not found"))
+    users.users.get(name).ok_or_else(|| rejected("user name not found"))
 }
 
 fn find_role<'a>(users: &'a UsersView, name: &str) -> Result<&'a [Permission], Status> {
-    users.roles.get(name).map(Vec::as_slice).ok_or_else(|| refused("role name not found"))
+    users.roles.get(name).map(Vec::as_slice).ok_or_else(|| rejected("role name not found"))
 }
 
 /// Rejects the removal of the `root` user or role while authentication is enabled.
@@ -262,7 +262,7 @@ pub(crate) fn plan(method: Method, request: Bytes, hash: String, users: &UsersVi
                 check_not_root(users, &role)?;
             }
             if !find_user(users, &name)?.roles.contains(&role) {
-                return Err(refused("role is not granted to the user"));
+                return Err(rejected("role is not granted to the user"));
             }
             Ok(Some(AdminCommand::ChangeUser { name, granted: Vec::new(), revoked: vec![role] }))
         }
@@ -279,7 +279,7 @@ fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
                 return Err(invalid("role name is empty"));
             }
             if users.roles.contains_key(&name) {
-                return Err(refused("role name already exists"));
+                return Err(rejected("role name already exists"));
             }
             Ok(Some(AdminCommand::AddRole { name }))
         }
@@ -305,7 +305,7 @@ fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
             let scope = scope_of(&key, &range_end);
             let present = find_role(users, &name)?;
             let Some(found) = present.iter().find(|permission| permission.scope == scope) else {
-                return Err(refused("permission is not granted to the role"));
+                return Err(rejected("permission is not granted to the role"));
             };
             let revoked = vec![found.clone()];
             Ok(Some(AdminCommand::ChangeRole { name, granted: Vec::new(), revoked }))
@@ -316,9 +316,9 @@ fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
 
 /// Plans `AuthEnable`, which requires a `root` user that has the `root` role.
 fn require_logins(users: &UsersView) -> Plan {
-    let root = users.users.get(ROOT_ROLE).ok_or_else(|| refused("root user does not exist"))?;
+    let root = users.users.get(ROOT_ROLE).ok_or_else(|| rejected("root user does not exist"))?;
     if !root.roles.contains(ROOT_ROLE) {
-        return Err(refused("root user does not have root role"));
+        return Err(rejected("root user does not have root role"));
     }
     Ok(users.auth_enabled_at.is_none().then_some(AdminCommand::SetAuthEnabled(true)))
 }
@@ -340,7 +340,7 @@ fn add_user(request: AuthUserAddRequest, hash: String, users: &UsersView) -> Pla
         return Err(invalid("user name is empty"));
     }
     if users.users.contains_key(&name) {
-        return Err(refused("user name already exists"));
+        return Err(rejected("user name already exists"));
     }
     let hash =
         if options.unwrap_or_default().no_password { User::NO_PASSWORD.into() } else { hash };

@@ -83,7 +83,7 @@ pub(super) async fn run_and_read(
              again",
             status.text
         );
-        Status::refusal(Code::Internal, text)
+        Status::rejection(Code::Internal, text)
     })?;
     Ok(outcome)
 }

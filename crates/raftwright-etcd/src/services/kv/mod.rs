@@ -12,7 +12,7 @@ pub(crate) mod txn;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raftwright_store::{Answer, Command, Keys, Refusal, Store, Txn};
+use raftwright_store::{Answer, Command, Keys, Rejection, Store, Txn};
 
 use crate::message::Message;
 use crate::messages::request_op::Request;
@@ -92,7 +92,7 @@ pub(crate) async fn run(etcd: &Etcd, command: Command) -> Result<TxnOutcome, Sta
             let results = Results(done.into_iter(), VecDeque::new());
             Ok(TxnOutcome { revision, succeeded, results })
         }
-        _ => Err(Refusal::Malformed.into()),
+        _ => Err(Rejection::Malformed.into()),
     }
 }
 
@@ -107,10 +107,10 @@ pub(crate) async fn compact(
     etcd.writer().ready().await?;
     let HistoryBounds { newest, compacted, .. } = etcd.history_bounds().await?;
     if revision > newest {
-        return Err(Refusal::Future { revision: newest }.into());
+        return Err(Rejection::Future { revision: newest }.into());
     }
     if revision <= compacted {
-        return Err(Refusal::Compacted { oldest: compacted }.into());
+        return Err(Rejection::Compacted { oldest: compacted }.into());
     }
 
     let command = if revision > 2 {

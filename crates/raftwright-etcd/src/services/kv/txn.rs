@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::{mem, vec};
 
 use bytes::Bytes;
-use raftwright_store::{Compare, CompareOp, Done, Found, Op, Range, Refusal, Test, Txn};
+use raftwright_store::{Compare, CompareOp, Done, Found, Op, Range, Rejection, Test, Txn};
 
 use crate::message::{Fields, Message, Records};
 use crate::messages::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -260,7 +260,7 @@ impl Results {
                 }
                 Request::RequestTxn(request) => {
                     let Some(Done::Txn { succeeded, done }) = self.0.next() else {
-                        return Err(Refusal::Malformed.into());
+                        return Err(Rejection::Malformed.into());
                     };
                     let outer = mem::replace(&mut self.0, done.into_iter());
                     let response = self.txn(request, inner_header(0), succeeded, revisions)?;

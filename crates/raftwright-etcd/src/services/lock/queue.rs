@@ -30,7 +30,7 @@ use bytes::Bytes;
 use raftwright_protocol::UserId;
 use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{
-    Command, Compare, CompareOp, Done, KEY_BYTES_MAX, Keys, Op, Range, Refusal, Store, Test, Txn,
+    Command, Compare, CompareOp, Done, KEY_BYTES_MAX, Keys, Op, Range, Rejection, Store, Test, Txn,
 };
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -165,7 +165,7 @@ async fn leave_queue(etcd: &Etcd, name: &Bytes, entry: &QueueEntry, written: u64
         let gives_up = !is_temporary || etcd.phase() != Phase::Open || etcd.node.has_ended();
         let next = if gives_up { "the key stays until its lease expires" } else { "trying again" };
         let why = format!("{}; {next}", status.text);
-        etcd.refusals.log("the release of a lock after a failed call", &why);
+        etcd.rejections.log("the release of a lock after a failed call", &why);
         if gives_up {
             return;
         }
@@ -186,7 +186,7 @@ async fn join_queue(
     // Check the key length first, so that a rejected request leaves no lease behind. The suffix
     // is a slash, a sign and up to 16 hexadecimal digits.
     if name.len() + 18 > KEY_BYTES_MAX {
-        return Err(Refusal::KeyTooLong.into());
+        return Err(Rejection::KeyTooLong.into());
     }
     let lease = match lease {
         0 => grant_lease(etcd, LeaseGrantRequest { ttl: TTL, id: 0 }).await?.id,
@@ -210,7 +210,7 @@ async fn join_queue(
         if is_canceled() {
             return Ok(None);
         }
-        let old = old.records.first().ok_or(Refusal::Malformed)?;
+        let old = old.records.first().ok_or(Rejection::Malformed)?;
         entry.created = old.create_revision().cast_signed();
         // The earlier call may have deleted the key meanwhile.
         if let (revision, true) = run_if_held(etcd, &entry, put.clone()).await? {

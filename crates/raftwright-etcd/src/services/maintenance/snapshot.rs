@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raftwright_protocol::{CANNOT_REPAIR_ADVICE, Consistency};
 use raftwright_store::watcher::compacted_revision;
-use raftwright_store::{Refusal, Store};
+use raftwright_store::{Rejection, Store};
 use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -83,20 +83,20 @@ pub(crate) async fn snapshot(
     // If the client disconnects or stops reading, `send` stops with `BrokenPipe`.
     let send = move || send(&Export::new(&map, compacted, &users, cluster), header, responses);
     let sent =
-        spawn_blocking(send).await.map_err(|error| Status::refusal(Code::Internal, error))?;
+        spawn_blocking(send).await.map_err(|error| Status::rejection(Code::Internal, error))?;
     sent.map_err(|error| {
         if error.kind() != io::ErrorKind::BrokenPipe {
             // etcd's client would retry `Unavailable` forever, on the same member.
             let text = format_args!(
                 "the snapshot is incomplete because {}; take it from another member, or again \
                  after the repair (see: raft why); {CANNOT_REPAIR_ADVICE}",
-                Refusal::Unreadable
+                Rejection::Unreadable
             );
-            return Status::refusal(Code::DataLoss, text);
+            return Status::rejection(Code::DataLoss, text);
         }
         let text = "the snapshot is incomplete because the client stopped reading for 60 s, or \
                     read less than 128 KiB/s; take a new snapshot";
-        Status::refusal(Code::Unavailable, text)
+        Status::rejection(Code::Unavailable, text)
     })
 }
 

@@ -284,7 +284,7 @@ impl WatchStream {
             Some(RequestUnion::ProgressRequest(_)) => {
                 // The feed may not have read the writes that this member has acknowledged yet.
                 let revision = self.etcd.read_own(Store::revision).await;
-                let revision = revision.map_err(|why| Status::refusal(Code::Unavailable, why))?;
+                let revision = revision.map_err(|why| Status::rejection(Code::Unavailable, why))?;
                 self.newest = self.newest.max(revision);
                 self.wants_progress = true;
                 Ok(())
@@ -388,7 +388,7 @@ impl WatchStream {
             return Err("etcdserver: mvcc: required revision has been compacted");
         }
         if let Err(status) = self.etcd.check_access(Access::Read, &selection.keys) {
-            self.etcd.refusals.log("a watch", status.reason().unwrap_or_default());
+            self.etcd.rejections.log("a watch", status.reason().unwrap_or_default());
             return Err(DENIED);
         }
         if selection.keys.is_empty() {
@@ -399,7 +399,7 @@ impl WatchStream {
         }
         if let Err(error) = self.etcd.caller.account.check_room(watcher_bytes(&selection.keys)) {
             let why = format!("{error}; raise --client-memory, or watch fewer keys");
-            self.etcd.refusals.log("a watch", &why);
+            self.etcd.rejections.log("a watch", &why);
             return Err("etcdserver: too many requests");
         }
 
@@ -605,7 +605,7 @@ impl WatchStream {
         let backlog = watcher.backlog.as_mut().expect("large revisions come from the store");
         let abort = |why| {
             let text = format!("the events of revision {revision} {why}; resume the watch");
-            Err(Status::refusal(Code::Unavailable, text))
+            Err(Status::rejection(Code::Unavailable, text))
         };
         let (events, charge) = match backlog.next_piece(revision).await {
             Ok(piece) => piece,

@@ -229,7 +229,7 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
             "give the member the cluster's --backup and --backup-key, and check its credentials. A \
              directory must be a volume that all members share"
         }
-        Kind::BackupRefused => "restart all voters, one at a time, with the same backup settings",
+        Kind::BackupRejected => "restart all voters, one at a time, with the same backup settings",
         Kind::BackupUnverified => {
             "wait if an upload is making progress. Otherwise check that the leader can write to the \
              backup target and read from it, and take a snapshot with etcdctl snapshot save"

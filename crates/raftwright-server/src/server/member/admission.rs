@@ -16,7 +16,7 @@
 
 use raftwright_core::{Index, Input, Member as Peer, Membership, NodeId, Time};
 use raftwright_log::PeerBoot;
-use raftwright_protocol::hello::{ExpectedIdentity, HelloReason, HelloRefused, Role, Welcome};
+use raftwright_protocol::hello::{ExpectedIdentity, HelloReason, HelloRejected, Role, Welcome};
 use raftwright_protocol::report::signals::Dispute;
 use raftwright_protocol::wire::Admit;
 use raftwright_protocol::{MembershipState, Reason, hello};
@@ -56,19 +56,19 @@ impl Member {
             }
             DialOutcome::Failed { why: NoConnection::Failed(_), .. } => {}
             DialOutcome::Failed { number, why: NoConnection::Refused } => {
-                self.replica.handle_input(now, Input::Refused { peer: NodeId(number) });
+                self.replica.handle_input(now, Input::ConnectionRefused { peer: NodeId(number) });
             }
             DialOutcome::Failed { number, why: NoConnection::Denied { cluster } } => {
                 let other = hello::PeerIdentity { cluster: Some(cluster), ..Default::default() };
                 self.claims.note_answer(now, &other, self.address_or_id(NodeId(number)));
             }
-            DialOutcome::Rejected { number, refused } => {
-                if refused.is_between_clusters() {
+            DialOutcome::Rejected { number, rejected } => {
+                if rejected.is_between_clusters() {
                     let address = self.address_or_id(NodeId(number));
-                    self.claims.note_answer(now, &refused.refuser, address);
-                    self.find_other_cluster(now, &refused.refuser);
+                    self.claims.note_answer(now, &rejected.rejecter, address);
+                    self.find_other_cluster(now, &rejected.rejecter);
                 }
-                self.handle_refusal(now, NodeId(number), refused);
+                self.handle_rejection(now, NodeId(number), rejected);
             }
             DialOutcome::SnapshotConnected { peer, connection, hello, welcome } => {
                 self.handle_transfer_welcome(now, peer, connection, &hello, &welcome);
@@ -171,23 +171,23 @@ impl Member {
     /// Handles a peer's rejection of this member's hello. Depending on the reason, this member may
     /// yield to another cluster, start a repair of the peer, or admit the peer to the
     /// cluster.
-    fn handle_refusal(&mut self, now: Time, peer: NodeId, refused: Box<HelloRefused>) {
-        if let HelloReason::Superseded { by, is_final } = refused.reason {
+    fn handle_rejection(&mut self, now: Time, peer: NodeId, rejected: Box<HelloRejected>) {
+        if let HelloReason::Superseded { by, is_final } = rejected.reason {
             return self.yield_to(now, peer, by, is_final);
         }
 
-        if let HelloReason::RolledBack { .. } = refused.reason {
+        if let HelloReason::RolledBack { .. } = rejected.reason {
             // The word of a copy does not count. A peer that has only restarted is verified when it dials.
-            if self.is_verified(&refused.refuser) {
+            if self.is_verified(&rejected.rejecter) {
                 self.disputes.insert(peer, Dispute::RolledBack);
             } else {
                 self.standing.unanswered.insert(peer);
             }
-        } else if let HelloReason::NotAtAddress(found) = &refused.reason {
+        } else if let HelloReason::NotAtAddress(found) = &rejected.reason {
             self.disputes.insert(peer, Dispute::NotAtAddress(found.clone()));
         }
 
-        let server = &refused.refuser;
+        let server = &rejected.rejecter;
         if self.members().members.get(&peer).is_some_and(|it| it.incarnation == server.incarnation)
         {
             // The server reports a former ID, so it is not running as `peer` now. It has run as
@@ -196,7 +196,7 @@ impl Member {
             let is_lost = |former| peer <= former || self.members().is_voter(peer);
             if server.former_id.is_some_and(is_lost) {
                 self.replica.begin_repair(now, peer);
-                return self.handle_peer_refusal(now, peer, refused);
+                return self.handle_peer_rejection(now, peer, rejected);
             }
             if let Some(old) = server.id {
                 self.replica.cancel_repair(now, old, peer);
@@ -208,12 +208,12 @@ impl Member {
         let learns_from_bootstrap = self.members().added_at(peer) == Index(0)
             && self.me.initial_members.iter().any(|member| member.address == self.me.address);
         if let Some(admit) = self.admission(peer, server)
-            && refused.waits_for_a_cluster()
+            && rejected.waits_for_a_cluster()
             && !learns_from_bootstrap
         {
             self.dials.dial(now, DialPurpose::Admit(peer, Box::new(admit)), &mut self.actions);
         } else {
-            self.handle_peer_refusal(now, peer, refused);
+            self.handle_peer_rejection(now, peer, rejected);
         }
     }
 

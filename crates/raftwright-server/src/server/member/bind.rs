@@ -21,9 +21,10 @@ use raftwright_core::{Direction, Index, NodeId, Time};
 use raftwright_log::{MemberIdentity, PEERS_MAX, PeerBoot, Write};
 use raftwright_protocol::bootstrap::{AddressUse, Formed, Report, View};
 use raftwright_protocol::credential::Credential;
-use raftwright_protocol::diagnosis::RefusedItem;
+use raftwright_protocol::diagnosis::RejectedItem;
 use raftwright_protocol::hello::{
-    ExpectedIdentity, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role, Welcome,
+    ExpectedIdentity, HandshakeState, Hello, HelloReason, HelloRejected, PeerIdentity, Role,
+    Welcome,
 };
 use raftwright_protocol::report::signals::Dispute;
 use raftwright_protocol::wire::Frame;
@@ -86,27 +87,27 @@ impl Member {
         let checked = hello::check_hello(&self.handshake_state(), credential, hello);
         let welcome = match checked {
             Ok(welcome) => welcome,
-            Err(mut refused) => {
+            Err(mut rejected) => {
                 if self.claims.note_hello(now, credential, hello)
                     && let Some(reason) = self.meet_other_cluster(now, hello)
                 {
-                    refused.reason = reason;
+                    rejected.reason = reason;
                 }
                 // An older copy that has changed its members since takes the forgotten ones for removed.
-                if let (HelloReason::Removed { .. }, Some(peer)) = (&refused.reason, hello.from.id)
+                if let (HelloReason::Removed { .. }, Some(peer)) = (&rejected.reason, hello.from.id)
                     && hello.to.matches(&self.dials.own)
                     && self.is_outgrown(peer, hello)
                 {
                     self.end_with(End::Superseded(self.me.cluster));
                 }
-                return self.refuse(now, id, hello.from.clone(), refused.reason);
+                return self.reject(now, id, hello.from.clone(), rejected.reason);
             }
         };
 
         if hello.role == Role::Peer
             && let Some(reason) = self.reason_to_wait(now)
         {
-            return self.refuse(now, id, hello.from.clone(), reason);
+            return self.reject(now, id, hello.from.clone(), reason);
         }
 
         match (hello.role, hello.from.id) {
@@ -184,7 +185,7 @@ impl Member {
     ) {
         let Some(peer) = hello.to.id else { return };
         let is_current = self.is_current_question(peer, hello);
-        let mut refused = None;
+        let mut rejected = None;
         let found = match answer {
             Ok(Welcome { from, .. }) if from.cluster.is_none() => {
                 let is_invited =
@@ -197,7 +198,7 @@ impl Member {
             Ok(welcome) => {
                 match hello::check_welcome(&self.handshake_state(), hello, &welcome) {
                     Ok(()) if is_current => self.adopt_process(now, peer, &welcome.from),
-                    checked => refused = checked.err(),
+                    checked => rejected = checked.err(),
                 }
                 "another process is running there as that member".into()
             }
@@ -210,11 +211,11 @@ impl Member {
                 self.handle_hello(now, id, credential, &hello);
                 continue;
             }
-            let reason = match &refused {
-                Some(it) if it.refused.boot(peer) == hello.from.boot(peer) => it.reason.clone(),
+            let reason = match &rejected {
+                Some(it) if it.rejected.boot(peer) == hello.from.boot(peer) => it.reason.clone(),
                 _ => HelloReason::NotAtAddress(format!("{}: {found}", question.address)),
             };
-            self.refuse(now, id, hello.from, reason);
+            self.reject(now, id, hello.from, reason);
         }
     }
 
@@ -241,29 +242,31 @@ impl Member {
 
     /// Rejects a connection by sending the reason. The connection is closed once the reason has
     /// been written, or at its idle deadline.
-    fn refuse(&mut self, now: Time, id: ConnectionId, refused: PeerIdentity, reason: HelloReason) {
-        let refused = Box::new(HelloRefused { reason, refuser: self.dials.own.clone(), refused });
-        self.note_refused_connection(now, &refused);
-        self.actions.push(Action::LogRefusal(refused.clone()));
+    fn reject(&mut self, now: Time, id: ConnectionId, rejected: PeerIdentity, reason: HelloReason) {
+        let rejected =
+            Box::new(HelloRejected { reason, rejecter: self.dials.own.clone(), rejected });
+        self.note_rejected_connection(now, &rejected);
+        self.actions.push(Action::LogRejection(rejected.clone()));
         self.connections.set_kind(id, ConnectionKind::Closing);
         self.connections.set_idle_deadline(id, now + self.settings.idle_connection_timeout());
-        self.push(id, &Frame::Refused(refused));
+        self.push(id, &Frame::Rejected(rejected));
     }
 
     /// Records why a server that claims to be a member was rejected, for later diagnosis.
-    fn note_refused_connection(&mut self, now: Time, refused: &HelloRefused) {
+    fn note_rejected_connection(&mut self, now: Time, rejected: &HelloRejected) {
         // The peer may be looking for a member that used to have this address. That member is
         // reported as missing, and nothing is wrong with the peer.
-        let wants_another = matches!(&refused.reason, HelloReason::WrongNode { believed }
-            if believed.id.is_some() && believed.id != refused.refuser.id);
+        let wants_another = matches!(&rejected.reason, HelloReason::WrongNode { believed }
+            if believed.id.is_some() && believed.id != rejected.rejecter.id);
         // A clone, or a member of another cluster, says nothing about the peer with the same ID.
-        if let Some(peer) = refused.refused.id
+        if let Some(peer) = rejected.rejected.id
             && !wants_another
-            && !refused.is_between_clusters()
+            && !rejected.is_between_clusters()
             && self.connections.inbound(peer).is_none()
             && self.members().members.contains_key(&peer)
         {
-            self.replica.note_refusal(now, RefusedItem::Hello { from: peer, why: refused.why() });
+            self.replica
+                .record_rejected_item(now, RejectedItem::Hello { from: peer, why: rejected.why() });
         }
     }
 
@@ -279,12 +282,12 @@ impl Member {
         if self.is_verified(&welcome.from) || self.is_current_question(peer, hello) {
             match hello::check_welcome(&self.handshake_state(), hello, welcome) {
                 Ok(()) => return self.accept_outbound(now, id, peer, welcome),
-                Err(refused) => {
-                    if let HelloReason::RolledBack { .. } = refused.reason {
+                Err(rejected) => {
+                    if let HelloReason::RolledBack { .. } = rejected.reason {
                         self.disputes.insert(peer, Dispute::PeerRolledBack);
                     }
-                    self.note_refused_connection(now, &refused);
-                    self.actions.push(Action::LogRefusal(refused));
+                    self.note_rejected_connection(now, &rejected);
+                    self.actions.push(Action::LogRejection(rejected));
                 }
             }
         }

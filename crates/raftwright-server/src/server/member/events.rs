@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_core::{
-    ChangeKind, LogId, Membership, Message, NodeId, RoleKind, Term, VoteRefusal, VoteResponse,
+    ChangeKind, LogId, Membership, Message, NodeId, RoleKind, Term, VoteRejection, VoteResponse,
 };
 
 use super::Action;
@@ -105,15 +105,15 @@ fn describe_vote(
     message: &Message,
 ) -> Option<(String, Option<Term>)> {
     let text = match message {
-        Message::RequestVoteResponse(VoteResponse { term, refusal: None }) => {
+        Message::RequestVoteResponse(VoteResponse { term, rejection: None }) => {
             return Some((format!("{voter} voted for {candidate} in term {term}"), Some(*term)));
         }
-        Message::RequestVoteResponse(VoteResponse { term, refusal: Some(why) }) => {
-            let why = describe_vote_refusal(voter, candidate, *why);
+        Message::RequestVoteResponse(VoteResponse { term, rejection: Some(why) }) => {
+            let why = describe_vote_rejection(voter, candidate, *why);
             format!("{voter} did not vote for {candidate} in term {term}: {why}")
         }
-        Message::PreVoteResponse(VoteResponse { refusal: Some(why), .. }) => {
-            let why = describe_vote_refusal(voter, candidate, *why);
+        Message::PreVoteResponse(VoteResponse { rejection: Some(why), .. }) => {
+            let why = describe_vote_rejection(voter, candidate, *why);
             format!("{voter} would not vote for {candidate}: {why}")
         }
         _ => return None,
@@ -122,19 +122,19 @@ fn describe_vote(
 }
 
 /// Describes why a vote was rejected.
-fn describe_vote_refusal(voter: NodeId, candidate: NodeId, why: VoteRefusal) -> String {
+fn describe_vote_rejection(voter: NodeId, candidate: NodeId, why: VoteRejection) -> String {
     match why {
-        VoteRefusal::StaleTerm => format!("the term of {candidate} is stale"),
-        VoteRefusal::AlreadyVoted { candidate: other } if other == voter => {
+        VoteRejection::StaleTerm => format!("the term of {candidate} is stale"),
+        VoteRejection::AlreadyVoted { candidate: other } if other == voter => {
             format!("{voter} is a candidate itself")
         }
-        VoteRefusal::AlreadyVoted { candidate: other } => {
+        VoteRejection::AlreadyVoted { candidate: other } => {
             format!("{voter} already voted for {other}")
         }
-        VoteRefusal::LogBehind { last_log_id: LogId { index, term } } => {
+        VoteRejection::LogBehind { last_log_id: LogId { index, term } } => {
             format!("the log of {candidate} is behind index {index} of term {term}")
         }
-        VoteRefusal::LeaderAlive { leader } => {
+        VoteRejection::LeaderAlive { leader } => {
             format!("{voter} still considers {leader} the leader")
         }
     }
@@ -221,8 +221,8 @@ mod tests {
 
     #[test]
     fn votes_are_described_in_words() {
-        let said = |refusal, pre| {
-            let response = VoteResponse { term: Term(3), refusal };
+        let said = |rejection, pre| {
+            let response = VoteResponse { term: Term(3), rejection };
             let message = if pre {
                 Message::PreVoteResponse(response)
             } else {
@@ -233,21 +233,21 @@ mod tests {
         let granted = ("n1 voted for n2 in term 3".to_owned(), Some(Term(3)));
         assert_eq!(said(None, false), Some(granted));
         assert_eq!(said(None, true), None);
-        let refused = |refusal, pre| said(Some(refusal), pre).map(|(text, _)| text);
+        let rejected = |rejection, pre| said(Some(rejection), pre).map(|(text, _)| text);
         assert_eq!(
-            refused(VoteRefusal::AlreadyVoted { candidate: NodeId(3) }, false).as_deref(),
+            rejected(VoteRejection::AlreadyVoted { candidate: NodeId(3) }, false).as_deref(),
             Some("n1 did not vote for n2 in term 3: n1 already voted for n3")
         );
         assert_eq!(
-            refused(VoteRefusal::AlreadyVoted { candidate: NodeId(1) }, true).as_deref(),
+            rejected(VoteRejection::AlreadyVoted { candidate: NodeId(1) }, true).as_deref(),
             Some("n1 would not vote for n2: n1 is a candidate itself")
         );
         assert_eq!(
-            refused(VoteRefusal::LogBehind { last_log_id: LogId::new(9, 2) }, false).as_deref(),
+            rejected(VoteRejection::LogBehind { last_log_id: LogId::new(9, 2) }, false).as_deref(),
             Some("n1 did not vote for n2 in term 3: the log of n2 is behind index 9 of term 2")
         );
         assert_eq!(
-            refused(VoteRefusal::LeaderAlive { leader: NodeId(3) }, true).as_deref(),
+            rejected(VoteRejection::LeaderAlive { leader: NodeId(3) }, true).as_deref(),
             Some("n1 would not vote for n2: n1 still considers n3 the leader")
         );
     }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use raftwright_core::{Direction, Input, Message, NodeId, Time};
 use raftwright_log::decode_entries;
 use raftwright_protocol::wire::{AppendHead, Frame, PeerContent, PeerMessage};
-use raftwright_protocol::{Reason, Refusal, Reply, Request, UserId};
+use raftwright_protocol::{Reason, Rejection, Reply, Request, UserId};
 
 use super::{Action, ConnectionKind, Member};
 use crate::replica::{Chunk, Origin, entry_metadata};
@@ -184,7 +184,7 @@ impl Member {
         let is_report = matches!(request, Request::Report(_));
         if !self.connections.admit(origin, request, command_cost, &mut self.requests) {
             let what = "too many requests are queued".into();
-            let answer = Refusal::not_applied(Reason::Busy { what }).into();
+            let answer = Rejection::not_applied(Reason::Busy { what }).into();
             self.actions.push(Action::reply(origin, Reply { answer, forwarded_to: None }));
         } else if self.requests.len() == started_before && !is_report {
             self.counts.delayed += 1;

@@ -3,7 +3,7 @@
 
 use raftwright_core::{Index, Membership, Message, NodeId, Time};
 use raftwright_protocol::wire::{Frame, encode_message};
-use raftwright_protocol::{Answer, Reason, Refusal, Reply};
+use raftwright_protocol::{Answer, Reason, Rejection, Reply};
 
 use super::{Action, Connections, End, Member, events};
 use crate::notice::{Notice, Remedy};
@@ -213,7 +213,7 @@ impl Member {
         reply.answer.limit_size();
         match &reply.answer {
             Answer::Written { .. } => self.write_arrivals_us.push(origin.since_us),
-            Answer::Refused(_) => self.counts.refused += 1,
+            Answer::Rejected(_) => self.counts.refused += 1,
             _ => {}
         }
 
@@ -259,7 +259,7 @@ impl Member {
             return self.push(connection, &Frame::Forward { id, client, owner, user, request });
         }
         let what = "requests arrive faster than they can be forwarded to the leader".into();
-        let answer = Refusal::not_applied(Reason::Busy { what }).into();
+        let answer = Rejection::not_applied(Reason::Busy { what }).into();
         let reply = Reply { answer, forwarded_to: None };
         self.replica.handle_forwarded_reply(now, to, id, reply);
     }

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use raftwright_core::{Index, NodeId, Time};
-use raftwright_protocol::hello::HelloRefused;
+use raftwright_protocol::hello::HelloRejected;
 
 use super::{Action, End, Member};
 
@@ -43,17 +43,17 @@ impl RemovedPeers {
 impl Member {
     /// Handles a rejection from a peer that this member dialed. The rejection may report that this
     /// member was removed.
-    pub(super) fn handle_peer_refusal(
+    pub(super) fn handle_peer_rejection(
         &mut self,
         now: Time,
         peer: NodeId,
-        refused: Box<HelloRefused>,
+        rejected: Box<HelloRejected>,
     ) {
-        if let Some(at) = refused.removal_index_of(&self.dials.own) {
+        if let Some(at) = rejected.removal_index_of(&self.dials.own) {
             if let Some(known) = self.members().members.get(&peer)
-                && known.incarnation == refused.refuser.incarnation
+                && known.incarnation == rejected.rejecter.incarnation
             {
-                if self.is_verified(&refused.refuser) || !self.peers.contains_key(&peer) {
+                if self.is_verified(&rejected.rejecter) || !self.peers.contains_key(&peer) {
                     return self.end_with(End::Removed(at));
                 }
                 // A rolled-back peer may never have known this member. Check that before the next dial.
@@ -63,12 +63,12 @@ impl Member {
             }
             // The peer was replaced, or a copy of this cluster has reused its address.
             let why = format!(
-                "this member elects no leader, because {refused}; if that is wrong, stop that \
+                "this member elects no leader, because {rejected}; if that is wrong, stop that \
                  server"
             );
             self.postpone_elections(now, why);
-        } else if !refused.waits_for_a_cluster() {
-            self.actions.push(Action::LogRefusal(refused));
+        } else if !rejected.waits_for_a_cluster() {
+            self.actions.push(Action::LogRejection(rejected));
         }
     }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Random};
 use raftwright_protocol::health::NoAnswer;
-use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Request};
+use raftwright_protocol::{Answer, Outcome, Reason, Rejection, Request};
 use raftwright_server::sessions::{Admission, Sessions};
 
 use super::fixture::Fixture;
@@ -44,13 +44,13 @@ impl Cluster {
                     }
                     Admission::Duplicate { at, response } => Answer::Written { at, response },
                     Admission::Expired => {
-                        Refusal::not_applied(Reason::SessionExpired { session }).into()
+                        Rejection::not_applied(Reason::SessionExpired { session }).into()
                     }
                     Admission::Forgotten => {
-                        Refusal::unknown(Reason::AnswerForgotten { session, sequence }).into()
+                        Rejection::unknown(Reason::AnswerForgotten { session, sequence }).into()
                     }
                     Admission::Withdrawn { at } => {
-                        Refusal::not_applied(Reason::Withdrawn { at: at.index }).into()
+                        Rejection::not_applied(Reason::Withdrawn { at: at.index }).into()
                     }
                     Admission::Invalid(what) => panic!("{what}"),
                 }
@@ -107,7 +107,7 @@ fn run(seed: u64) -> BTreeSet<String> {
             dials = fixture.dials.len();
             if bad && random.below(2) == 0 {
                 fixture.step(&|client, now, out| {
-                    client.refused(now, NoAnswer::silence("refused"), out)
+                    client.connect_failed(now, NoAnswer::silence("refused"), out)
                 });
             } else {
                 fixture.connect();
@@ -159,19 +159,19 @@ fn serve(
             *connected = false;
         }
         // The request is definitely not executed.
-        2 => drop(fixture.refuse(Outcome::NotApplied, Reason::NoLeader)),
-        3 => drop(fixture.refuse(Outcome::NotApplied, Reason::NotLeader { leader: None })),
+        2 => drop(fixture.reject(Outcome::NotApplied, Reason::NoLeader)),
+        3 => drop(fixture.reject(Outcome::NotApplied, Reason::NotLeader { leader: None })),
         // The request is executed later, or never.
         4 | 5 => {
             cluster.held.push(request);
             if way == 4 {
-                fixture.refuse(Outcome::Unknown, Reason::LeaderLost);
+                fixture.reject(Outcome::Unknown, Reason::LeaderLost);
             } else {
                 fixture.sent.remove(0);
             }
         }
         6 if random.below(4) == 0 => {
-            fixture.refuse(Outcome::NotApplied, Reason::DiskFull);
+            fixture.reject(Outcome::NotApplied, Reason::DiskFull);
         }
         _ => {
             let answer = cluster.commit(&request);

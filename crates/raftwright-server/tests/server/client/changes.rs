@@ -68,7 +68,7 @@ fn a_second_membership_change_waits_for_the_first() {
     while fixture.now < 4 * TIMEOUT {
         fixture.wait(50);
         if !fixture.sent.is_empty() {
-            fixture.refuse(Outcome::NotApplied, Reason::ChangeInProgress);
+            fixture.reject(Outcome::NotApplied, Reason::ChangeInProgress);
         }
     }
     assert!(fixture.done.is_empty());

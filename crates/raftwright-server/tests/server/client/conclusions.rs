@@ -12,9 +12,9 @@ use raftwright_protocol::{
 use super::fixture::{Fixture, TIMEOUT, name_of, written};
 
 #[test]
-fn temporary_refusals_are_retried() {
+fn temporary_rejections_are_retried() {
     let mut fixture = Fixture::writing(1, &[1]);
-    let first = fixture.refuse(Outcome::NotApplied, Reason::NoLeader);
+    let first = fixture.reject(Outcome::NotApplied, Reason::NoLeader);
     assert!(fixture.sent.is_empty() && fixture.done.is_empty());
     assert!(matches!(fixture.notices[..], [ClientNotice::Waiting { .. }]));
     fixture.wait(1000);
@@ -26,7 +26,7 @@ fn temporary_refusals_are_retried() {
 #[test]
 fn a_definite_rejection_gives_the_outcome_not_applied() {
     let mut fixture = Fixture::writing(1, &[1]);
-    fixture.refuse(Outcome::NotApplied, Reason::DiskFull);
+    fixture.reject(Outcome::NotApplied, Reason::DiskFull);
     let error = fixture.done[&1].as_ref().expect_err("refused");
     assert_eq!((error.outcome, &error.reason), (Outcome::NotApplied, &Some(Reason::DiskFull)));
 }
@@ -38,13 +38,13 @@ fn the_outcome_stays_unknown_after_one_attempt_with_an_unknown_outcome() {
         let mut fixture = Fixture::writing(2, &[1]);
         fixture.disconnect();
         fixture.connect();
-        fixture.refuse(Outcome::NotApplied, reason.clone());
+        fixture.reject(Outcome::NotApplied, reason.clone());
         assert_eq!(fixture.outcome(1), Some(Outcome::Unknown), "{reason:?}");
         // The server reported an unknown outcome.
         let mut fixture = Fixture::writing(1, &[1]);
-        fixture.refuse(Outcome::Unknown, Reason::LeaderLost);
+        fixture.reject(Outcome::Unknown, Reason::LeaderLost);
         fixture.wait(1000);
-        fixture.refuse(Outcome::NotApplied, reason.clone());
+        fixture.reject(Outcome::NotApplied, reason.clone());
         assert_eq!(fixture.outcome(1), Some(Outcome::Unknown), "{reason:?}");
     }
 }
@@ -52,21 +52,21 @@ fn the_outcome_stays_unknown_after_one_attempt_with_an_unknown_outcome() {
 #[test]
 fn a_withdrawn_request_is_reported_as_not_applied() {
     let mut fixture = Fixture::writing(1, &[1]);
-    fixture.refuse(Outcome::Unknown, Reason::LeaderLost);
+    fixture.reject(Outcome::Unknown, Reason::LeaderLost);
     fixture.wait(1000);
-    fixture.refuse(Outcome::NotApplied, Reason::Withdrawn { at: Index(9) });
+    fixture.reject(Outcome::NotApplied, Reason::Withdrawn { at: Index(9) });
     assert_eq!(fixture.outcome(1), Some(Outcome::NotApplied));
 }
 
 #[test]
 fn an_error_with_an_unknown_outcome_contains_the_request_name() {
     let mut fixture = Fixture::writing(1, &[1]);
-    let request = fixture.refuse(Outcome::Unknown, Reason::LeaderLost);
+    let request = fixture.reject(Outcome::Unknown, Reason::LeaderLost);
     let (session, sequence, _) = name_of(&request);
     while fixture.done.is_empty() {
         fixture.wait(100);
         if !fixture.sent.is_empty() {
-            fixture.refuse(Outcome::NotApplied, Reason::NoLeader);
+            fixture.reject(Outcome::NotApplied, Reason::NoLeader);
         }
     }
     let error = fixture.done[&1].as_ref().expect_err("the cluster has no leader");
@@ -74,14 +74,14 @@ fn an_error_with_an_unknown_outcome_contains_the_request_name() {
     assert_eq!(error.request.as_deref(), Some(&RequestToken { name, secret: 5 }));
     // If the request was definitely not applied, the error contains no request token.
     let mut fixture = Fixture::writing(1, &[1]);
-    fixture.refuse(Outcome::NotApplied, Reason::DiskFull);
+    fixture.reject(Outcome::NotApplied, Reason::DiskFull);
     assert_eq!(fixture.done[&1].as_ref().expect_err("refused").request, None);
 }
 
 #[test]
 fn an_unknown_request_is_applied_if_a_later_attempt_succeeds() {
     let mut fixture = Fixture::writing(1, &[1]);
-    fixture.refuse(Outcome::Unknown, Reason::LeaderLost);
+    fixture.reject(Outcome::Unknown, Reason::LeaderLost);
     fixture.wait(1000);
     fixture.answer(written(8));
     assert!(fixture.done[&1].is_ok());
@@ -90,12 +90,12 @@ fn an_unknown_request_is_applied_if_a_later_attempt_succeeds() {
 #[test]
 fn temporary_rejections_after_an_unknown_outcome_time_out_as_unknown() {
     let mut fixture = Fixture::writing(1, &[1]);
-    fixture.refuse(Outcome::Unknown, Reason::LeaderLost);
+    fixture.reject(Outcome::Unknown, Reason::LeaderLost);
     while fixture.done.is_empty() {
         fixture.wait(100);
         if !fixture.sent.is_empty() {
             let busy = Reason::Busy { what: "all".into() };
-            fixture.refuse(Outcome::NotApplied, busy);
+            fixture.reject(Outcome::NotApplied, busy);
         }
     }
     assert_eq!(fixture.outcome(1), Some(Outcome::Unknown));
@@ -107,7 +107,7 @@ fn a_request_rejected_in_every_attempt_times_out_as_not_applied() {
     while fixture.done.is_empty() {
         fixture.wait(10);
         if !fixture.sent.is_empty() {
-            fixture.refuse(Outcome::NotApplied, Reason::NoLeader);
+            fixture.reject(Outcome::NotApplied, Reason::NoLeader);
         }
     }
     assert_eq!(fixture.now / 100, TIMEOUT / 100);
@@ -135,7 +135,7 @@ fn the_error_explains_why_nothing_was_sent() {
     let mut fixture = Fixture::new(1);
     fixture.write(1);
     fixture.step(&|client, now, out| {
-        client.refused(now, NoAnswer::silence("connection refused"), out)
+        client.connect_failed(now, NoAnswer::silence("connection refused"), out)
     });
     fixture.wait(TIMEOUT);
     assert_eq!(
@@ -148,7 +148,7 @@ fn the_error_explains_why_nothing_was_sent() {
     while fixture.done.is_empty() {
         fixture.wait(10);
         if !fixture.sent.is_empty() {
-            fixture.refuse(Outcome::NotApplied, Reason::NoLeader);
+            fixture.reject(Outcome::NotApplied, Reason::NoLeader);
         }
     }
     let error = fixture.done[&1].as_ref().expect_err("an error");
@@ -165,7 +165,7 @@ fn told(endpoints: &[Option<Reason>]) -> String {
             (*fixture.dials.last().expect("a dial at the start"), fixture.dials.len());
         match &endpoints[at] {
             None => fixture.step(&|client, now, out| {
-                client.refused(now, NoAnswer::silence("connection refused"), out)
+                client.connect_failed(now, NoAnswer::silence("connection refused"), out)
             }),
             Some(reason) => {
                 fixture.connect();
@@ -174,7 +174,7 @@ fn told(endpoints: &[Option<Reason>]) -> String {
                     if fixture.sent.is_empty() {
                         fixture.wait(10);
                     } else {
-                        fixture.refuse(Outcome::NotApplied, reason.clone());
+                        fixture.reject(Outcome::NotApplied, reason.clone());
                     }
                 }
             }

@@ -13,7 +13,7 @@ use super::fixture::{Fixture, TIMEOUT, name_of, written};
 #[test]
 fn after_a_follower_the_next_endpoint_is_tried() {
     let mut fixture = Fixture::writing(2, &[1, 2]);
-    fixture.refuse(Outcome::NotApplied, Reason::NotLeader { leader: None });
+    fixture.reject(Outcome::NotApplied, Reason::NotLeader { leader: None });
     assert_eq!(fixture.closes, 0, "another answer is still expected");
     fixture.answer(written(8));
     assert_eq!((fixture.closes, fixture.dials.as_slice()), (1, &[0, 1][..]));
@@ -46,8 +46,9 @@ fn all_endpoints_are_dialled_in_turn_with_growing_pauses() {
     for _ in 0..200 {
         if fixture.done.is_empty() && fixture.dials.len() < 100 {
             let dialled = fixture.dials.len();
-            fixture
-                .step(&|client, now, out| client.refused(now, NoAnswer::silence("refused"), out));
+            fixture.step(&|client, now, out| {
+                client.connect_failed(now, NoAnswer::silence("refused"), out)
+            });
             while fixture.dials.len() == dialled && fixture.done.is_empty() {
                 fixture.wait(1);
             }

@@ -7,7 +7,7 @@ use raftwright_core::{LogId, Time};
 use raftwright_protocol::client_core::{
     ClientCore, ClientError, ClientNotice, Op, OpId, Output, Settings, Success,
 };
-use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Reply, Request};
+use raftwright_protocol::{Answer, Outcome, Reason, Rejection, Reply, Request};
 
 pub(crate) const TIMEOUT: u64 = 5000;
 
@@ -109,8 +109,8 @@ impl Fixture {
         body
     }
 
-    pub(crate) fn refuse(&mut self, outcome: Outcome, reason: Reason) -> Request {
-        self.answer(Answer::Refused(Refusal { outcome, reason }))
+    pub(crate) fn reject(&mut self, outcome: Outcome, reason: Reason) -> Request {
+        self.answer(Answer::Rejected(Rejection { outcome, reason }))
     }
 
     /// Advances the time, and fires every timer that expires along the way.

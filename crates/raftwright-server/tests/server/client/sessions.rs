@@ -77,11 +77,11 @@ fn the_lowest_unacknowledged_request_moves_up_with_the_answers() {
 }
 
 #[test]
-fn an_expired_session_is_replaced_for_refused_writes() {
+fn an_expired_session_is_replaced_for_rejected_writes() {
     let mut fixture = Fixture::writing(1, &[1, 2]);
-    fixture.refuse(Outcome::NotApplied, Reason::SessionExpired { session: 7 });
+    fixture.reject(Outcome::NotApplied, Reason::SessionExpired { session: 7 });
     // Both writes are rejected, and are then retried in a single new session.
-    fixture.refuse(Outcome::NotApplied, Reason::SessionExpired { session: 7 });
+    fixture.reject(Outcome::NotApplied, Reason::SessionExpired { session: 7 });
     fixture.answer(Answer::Registered { session: 20 });
     let names: Vec<_> = fixture.sent.iter().map(|(_, request)| name_of(request)).collect();
     assert_eq!(names, [(20, 1, 1), (20, 2, 1)]);
@@ -119,7 +119,7 @@ fn a_session_that_cannot_be_opened_ends_the_writes_that_wait_for_it() {
     let mut fixture = Fixture::new(1);
     fixture.write(1);
     fixture.connect();
-    fixture.refuse(Outcome::NotApplied, Reason::DiskFull);
+    fixture.reject(Outcome::NotApplied, Reason::DiskFull);
     assert_eq!(fixture.outcome(1), Some(Outcome::NotApplied));
 }
 

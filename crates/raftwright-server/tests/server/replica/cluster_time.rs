@@ -182,7 +182,7 @@ fn the_next_leader_does_not_confirm_a_response_from_memory() {
     let mut fixture = Fixture::leading();
     let (ask, client) = fixture.asked(renewal());
     fixture.step(vec![ask, fixture.append(LogId::new(1, 1), &[], 1)]);
-    assert_eq!(fixture.refusal(client).reason, Reason::LeaderLost);
+    assert_eq!(fixture.rejection(client).reason, Reason::LeaderLost);
 }
 
 #[test]

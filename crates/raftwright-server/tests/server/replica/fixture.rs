@@ -13,7 +13,9 @@ use raftwright_log::{Kind, Write, decode_entries, encode_entry};
 use raftwright_protocol::format::newest_format;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::wire::FitnessReport;
-use raftwright_protocol::{Answer, Consistency, ReadAnswer, Refusal, Request, WaitCondition, fill};
+use raftwright_protocol::{
+    Answer, Consistency, ReadAnswer, Rejection, Request, WaitCondition, fill,
+};
 use raftwright_server::replica::{
     Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, entry_metadata,
 };
@@ -243,7 +245,7 @@ impl Fixture {
         self.step([N2, N3].map(|peer| link(peer, true)).into());
         self.now = self.replica.next_deadline().expect("a deadline").0;
         self.step(vec![timer()]);
-        let grant = VoteResponse { term: Term(1), refusal: None };
+        let grant = VoteResponse { term: Term(1), rejection: None };
         self.hear(N2, Message::PreVoteResponse(grant), Chunk::default());
         self.persisted();
         self.hear(N2, Message::RequestVoteResponse(grant), Chunk::default());
@@ -358,9 +360,9 @@ impl Fixture {
         self.find(|ready| ready.forwards.first().map(|forward| (forward.to, forward.client)))
     }
 
-    pub(crate) fn refusal(&self, to: Origin) -> Refusal {
+    pub(crate) fn rejection(&self, to: Origin) -> Rejection {
         match self.answer(to) {
-            Some(Answer::Refused(refusal)) => refusal,
+            Some(Answer::Rejected(rejection)) => rejection,
             other => panic!("not refused: {other:?}"),
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
-use raftwright_protocol::{Answer, IdempotencyKey, Reason, Refusal, Request, UserId};
+use raftwright_protocol::{Answer, IdempotencyKey, Reason, Rejection, Request, UserId};
 use raftwright_server::replica::{Limits, Origin};
 
 use super::fixture::{Fixture, N2, asked_by, call, counter_machine, space};
@@ -58,7 +58,7 @@ fn a_repeat_gets_the_first_response_and_another_command_an_error() {
     let mut leader = Leader::new();
     assert_eq!(leader.write("k", b"a"), written(3, "1"));
     assert_eq!(leader.write("k", b"a"), written(3, "1"));
-    let reused = Refusal::not_applied(Reason::IdempotencyKeyReused { at: Index(3) });
+    let reused = Rejection::not_applied(Reason::IdempotencyKeyReused { at: Index(3) });
     assert_eq!(leader.write("k", b"b"), reused.into());
     assert_eq!(leader.write("other", b"a"), written(9, "2"));
 }
@@ -91,7 +91,7 @@ fn a_concurrent_repeat_gets_the_first_response_although_it_is_not_admitted() {
 fn a_write_that_is_not_admitted_is_not_applied_and_leaves_its_key_unused() {
     let mut leader = Leader::new();
     let full = Reason::Full { what: "the counter is full".into() };
-    assert_eq!(leader.write("k", b"too much"), Refusal::not_applied(full).into());
+    assert_eq!(leader.write("k", b"too much"), Rejection::not_applied(full).into());
     assert_eq!(leader.write("k", b"a"), written(5, "1"));
 }
 
@@ -103,13 +103,13 @@ fn a_repeat_gets_the_first_response_while_the_disk_is_full() {
     leader.0.peers_have(0, 0);
     leader.0.step(vec![space(0)]);
     let origin = leader.0.ask(new);
-    assert_eq!(leader.0.refusal(origin), Refusal::not_applied(Reason::DiskFull));
+    assert_eq!(leader.0.rejection(origin), Rejection::not_applied(Reason::DiskFull));
     let origin = leader.0.ask(repeat);
     assert_eq!(leader.0.answer(origin), Some(written(3, "1")));
 }
 
 #[test]
-fn a_full_table_refuses_new_keys_until_old_ones_expire() {
+fn a_full_table_rejects_new_keys_until_old_ones_expire() {
     let limits = Limits { key_table_bytes_max: 1, ..Limits::default() };
     let mut leader = Leader(Fixture::of(counter_machine(Index(0)), limits));
     leader.0.lead();
@@ -117,7 +117,7 @@ fn a_full_table_refuses_new_keys_until_old_ones_expire() {
     assert_eq!(leader.write("old", b"a"), written(4, "1"));
 
     leader.skip_time_to(1000 + RETENTION_MS);
-    let full = Refusal::not_applied(Reason::IdempotencyKeysFull { limit: 1 });
+    let full = Rejection::not_applied(Reason::IdempotencyKeysFull { limit: 1 });
     assert_eq!(leader.write("new", b"a"), full.into());
     assert_eq!(leader.write("old", b"a"), written(4, "1"));
 

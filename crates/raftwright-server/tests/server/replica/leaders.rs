@@ -5,7 +5,7 @@ use raftwright_core::{
     AppendEntriesResponse, AppendResult, Index, LogId, Message, NodeId, Term, Time,
 };
 use raftwright_log::Kind;
-use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Reply, Request};
+use raftwright_protocol::{Answer, Outcome, Reason, Rejection, Reply, Request};
 use raftwright_server::replica::{Chunk, Origin};
 
 use super::fixture::{Fixture, N2, N3, asked_by, call, link, space, timer, write};
@@ -16,7 +16,7 @@ fn writes_appended_by_a_failed_leader_are_unknown() {
     let session = fixture.session();
     let origin = fixture.ask(write(session, 1, b"a"));
     fixture.follow(LogId::new(2, 1), &[], 0);
-    assert_eq!(fixture.refusal(origin), Refusal::unknown(Reason::LeaderLost));
+    assert_eq!(fixture.rejection(origin), Rejection::unknown(Reason::LeaderLost));
     fixture.ask(write(session, 2, b"b"));
     assert!(fixture.forwarded().is_some_and(|(to, _)| to == N2));
 }
@@ -32,7 +32,7 @@ fn forwarded_writes_are_unknown_if_the_leader_is_lost() {
         let origin = fixture.ask(write(1, 1, b"a"));
         assert!(fixture.forwarded().is_some_and(|(to, _)| to == N2));
         lose(&mut fixture);
-        assert_eq!(fixture.refusal(origin), Refusal::unknown(Reason::LeaderLost));
+        assert_eq!(fixture.rejection(origin), Rejection::unknown(Reason::LeaderLost));
     }
 }
 
@@ -103,7 +103,7 @@ fn a_forwarded_transfer_succeeds_if_the_target_becomes_leader() {
         let expected = if ends_well {
             Answer::Transferred { to: ":9993".into() }
         } else {
-            Refusal::unknown(Reason::LeaderLost).into()
+            Rejection::unknown(Reason::LeaderLost).into()
         };
         assert_eq!(fixture.answer(origin), Some(expected));
     }
@@ -117,16 +117,16 @@ fn a_forwarded_request_is_not_forwarded_again() {
     let origin = Origin { connection: 9, request: 1, forwarded: true, ..Origin::default() };
     fixture.step(vec![asked_by(origin, write(1, 1, b"a"))]);
     let leader = Some(":9992".to_owned());
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::NotLeader { leader }));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::NotLeader { leader }));
 }
 
 #[test]
-fn a_refusal_names_a_leader_that_is_not_reachable() {
+fn a_rejection_names_a_leader_that_is_not_reachable() {
     let mut fixture = Fixture::new();
     fixture.follow(LogId::default(), &[], 0);
     let origin = fixture.ask(write(1, 1, b"a"));
     let leader = Some(":9992".to_owned());
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::NotLeader { leader }));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::NotLeader { leader }));
 }
 
 #[test]
@@ -146,11 +146,11 @@ fn a_transfer_without_a_known_new_leader_is_unknown() {
         fixture.now = fixture.replica.next_deadline().expect("a deadline").0;
         fixture.step(vec![timer()]);
     }
-    assert_eq!(fixture.refusal(origin), Refusal::unknown(Reason::LeaderLost));
+    assert_eq!(fixture.rejection(origin), Rejection::unknown(Reason::LeaderLost));
 }
 
 #[test]
-fn a_refused_transfer_may_still_take_place_later() {
+fn a_rejected_transfer_may_still_take_place_later() {
     for has_all in [false, true] {
         let mut fixture = Fixture::leading();
         let origin = fixture.ask(Request::Transfer { to: Some(":9992".into()) });
@@ -163,7 +163,7 @@ fn a_refused_transfer_may_still_take_place_later() {
             fixture.step(vec![timer()]);
         }
         let outcome = if has_all { Outcome::Unknown } else { Outcome::NotApplied };
-        assert_eq!(fixture.refusal(origin).outcome, outcome);
+        assert_eq!(fixture.rejection(origin).outcome, outcome);
     }
 }
 
@@ -180,7 +180,7 @@ fn at_most_one_transfer_starts_per_two_election_timeouts() {
         fixture.step(vec![timer()]);
     }
     let soon = fixture.ask(transfer());
-    assert!(matches!(fixture.refusal(soon).reason, Reason::Busy { .. }));
+    assert!(matches!(fixture.rejection(soon).reason, Reason::Busy { .. }));
     let timeout = 1000;
     while fixture.now < begun + 2 * timeout {
         fixture.now += 100;
@@ -199,5 +199,5 @@ fn a_concurrent_transfer_to_a_different_member_is_rejected() {
     fixture.hear_next_leader();
     assert_eq!(fixture.answer(first), Some(Answer::Transferred { to: ":9993".into() }));
     let leader = Some(":9993".to_owned());
-    assert_eq!(fixture.refusal(second), Refusal::not_applied(Reason::NotLeader { leader }));
+    assert_eq!(fixture.rejection(second), Rejection::not_applied(Reason::NotLeader { leader }));
 }

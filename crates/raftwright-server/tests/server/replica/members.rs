@@ -3,7 +3,7 @@
 
 use raftwright_core::{NodeId, RequestId};
 use raftwright_protocol::{
-    Answer, Changed, MemberChange, MemberName, Outcome, Reason, Refusal, Request,
+    Answer, Changed, MemberChange, MemberName, Outcome, Reason, Rejection, Request,
 };
 use raftwright_server::replica::{Limits, Origin};
 
@@ -67,8 +67,8 @@ impl Fixture {
         panic!("the change does not end: {:?}", self.replica.raft().membership());
     }
 
-    fn refused(&self, origin: Origin, reason: Reason) {
-        assert_eq!(self.refusal(origin), Refusal::not_applied(reason));
+    fn rejected(&self, origin: Origin, reason: Reason) {
+        assert_eq!(self.rejection(origin), Rejection::not_applied(reason));
     }
 }
 
@@ -87,7 +87,7 @@ fn a_voter_becomes_a_learner_and_a_voter_again() {
     assert_eq!(fixture.answer(again), Some(Answer::Changed(already)));
     let replaced = fixture.change(3, replace(by_id(N3), ":9994"));
     fixture.meet(":9994", 4);
-    fixture.refused(replaced, Reason::NotVoter { address: "n3".into() });
+    fixture.rejected(replaced, Reason::NotVoter { address: "n3".into() });
 
     // n3 is connected, so the replica already has its identity.
     let origin = fixture.change(4, MemberChange::Add(address()));
@@ -108,7 +108,7 @@ fn a_wiped_member_is_replaced_at_its_address() {
     assert_eq!((fixture.meets(), fixture.answer(other)), (None, None));
     // The address still refers to the member that is being replaced.
     let removal = fixture.change(3, MemberChange::Remove(by_address(":9993")));
-    fixture.refused(removal, Reason::ChangeInProgress);
+    fixture.rejected(removal, Reason::ChangeInProgress);
 
     let replaced = Answer::Changed(Changed::Replaced {
         id: N5,
@@ -130,11 +130,11 @@ fn a_wiped_member_is_replaced_at_its_address() {
 fn only_a_learner_or_a_new_server_replaces_a_member() {
     let mut fixture = Fixture::leading();
     let origin = fixture.change(1, replace(by_id(N3), ":9992"));
-    fixture.refused(origin, Reason::AddressTaken { address: ":9992".into() });
+    fixture.rejected(origin, Reason::AddressTaken { address: ":9992".into() });
     let origin = fixture.change(2, replace(by_id(N5), ":9994"));
-    fixture.refused(origin, Reason::NotMember { address: "n5".into() });
+    fixture.rejected(origin, Reason::NotMember { address: "n5".into() });
     let origin = fixture.change(3, replace(by_id(N3), "elsewhere:9994"));
-    fixture.refused(origin, Reason::HostlessCluster { address: "elsewhere:9994".into() });
+    fixture.rejected(origin, Reason::HostlessCluster { address: "elsewhere:9994".into() });
 
     fixture.matched(N3, 1);
     let origin = fixture.change(4, MemberChange::Demote(by_id(N2)));
@@ -148,10 +148,10 @@ fn only_a_learner_or_a_new_server_replaces_a_member() {
 fn a_member_can_only_move_to_a_free_address() {
     let mut fixture = Fixture::leading();
     let origin = fixture.change(1, update(by_id(N3), ":9992"));
-    fixture.refused(origin, Reason::AddressTaken { address: ":9992".into() });
+    fixture.rejected(origin, Reason::AddressTaken { address: ":9992".into() });
     for address in ["9995", "elsewhere:9995"] {
         let origin = fixture.change(2, update(by_id(N3), address));
-        assert_eq!(fixture.refusal(origin).outcome, Outcome::NotApplied);
+        assert_eq!(fixture.rejection(origin).outcome, Outcome::NotApplied);
     }
     let origin = fixture.change(3, update(by_address(":9993"), ":9995"));
     let updated = Changed::Updated { id: N3, address: ":9995".into() };
@@ -168,7 +168,7 @@ fn a_new_server_at_the_address_of_a_silent_member_is_identified_first() {
     fixture.step(vec![link(N3, false)]);
     let new = fixture.change(1, MemberChange::Add(":9993".into()));
     fixture.meet(":9993", 33);
-    fixture.refused(new, Reason::AddressTaken { address: ":9993".into() });
+    fixture.rejected(new, Reason::AddressTaken { address: ":9993".into() });
 
     let same = fixture.change(2, MemberChange::Add(":9993".into()));
     let (request, _) = fixture.meets().expect("the server is identified again");
@@ -187,7 +187,7 @@ fn the_last_voter_cannot_be_removed() {
     }
     for change in [MemberChange::Demote(by_id(N1)), MemberChange::Remove(by_id(N1))] {
         let origin = fixture.change(3, change);
-        fixture.refused(origin, Reason::LastMember);
+        fixture.rejected(origin, Reason::LastMember);
     }
 }
 
@@ -216,7 +216,7 @@ fn a_removal_needs_a_quorum_with_disk_space() {
         assert_eq!(fixture.replica.raft().membership().is_joint(), down.is_empty());
         if !down.is_empty() {
             let down = down.into_iter().map(String::from).collect();
-            fixture.refused(origin, Reason::NoNewQuorum { down });
+            fixture.rejected(origin, Reason::NoNewQuorum { down });
         }
     }
 }

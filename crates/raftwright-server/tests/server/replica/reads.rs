@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raftwright_core::{Direction, Index, LogId, Message, ReadIndexResponse, Term, Time};
 use raftwright_log::Kind;
-use raftwright_protocol::{Consistency, Reason, Refusal, Request, ServerRole, WaitCondition};
+use raftwright_protocol::{Consistency, Reason, Rejection, Request, ServerRole, WaitCondition};
 use raftwright_server::replica::{Chunk, Limits, Origin, Replica};
 
 use super::fixture::{Fixture, N2, N3, call, read, timer, told, wait, write};
@@ -44,18 +44,18 @@ fn reads_of_one_call_share_a_round() {
 fn without_a_leader_only_local_reads_are_answered() {
     let mut fixture = Fixture::new();
     let origin = fixture.ask(read(Consistency::Linearizable));
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::NoLeader));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::NoLeader));
     let origin = fixture.ask(read(Consistency::Local));
     assert_eq!(fixture.answer(origin), told(0, 0, true));
 }
 
 #[test]
-fn an_unconfirmed_read_is_refused_when_the_leadership_ends() {
+fn an_unconfirmed_read_is_rejected_when_the_leadership_ends() {
     let mut fixture = Fixture::leading();
     let origin = fixture.ask(read(Consistency::Linearizable));
     fixture.follow(LogId::new(1, 1), &[], 0);
     let leader = Some(":9992".into());
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::NotLeader { leader }));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::NotLeader { leader }));
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn a_waiting_read_returns_on_a_change_or_at_its_timeout() {
     assert_eq!(fixture.answer(origin), told(1, 3, true), "there are no changes");
     let origin = fixture.ask(wait(1));
     fixture.step(vec![call(Replica::begin_stop)]);
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::ShuttingDown));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::ShuttingDown));
 }
 
 #[test]
@@ -134,14 +134,16 @@ fn waiting_reads_are_limited_and_removed_with_their_client() {
         assert_eq!(fixture.answer(origin), None);
     }
     let origin = fixture.ask(wait(7));
-    let Reason::Busy { .. } = fixture.refusal(origin).reason else { panic!("the refusal `busy`") };
+    let Reason::Busy { .. } = fixture.rejection(origin).reason else {
+        panic!("the refusal `busy`")
+    };
     fixture.step(vec![call(|replica, now| replica.drop_requests_of_connection(now, 7))]);
     let origin = fixture.ask(wait(7));
     assert_eq!(fixture.answer(origin), None);
     let (query, consistency) = (Bytes::from_static(b"how many??"), Consistency::Local);
     let origin = fixture.ask(Request::Read { query, consistency, wait: None });
     let reason = Reason::TooLarge { limit: 9, size: 10 };
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(reason));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(reason));
 }
 
 #[test]
@@ -197,7 +199,7 @@ fn a_waiting_read_is_checked_only_after_relevant_writes() {
 }
 
 #[test]
-fn a_panic_in_the_check_for_changes_refuses_only_that_read() {
+fn a_panic_in_the_check_for_changes_rejects_only_that_read() {
     let mut fixture = Fixture::leading();
     let session = fixture.session();
     let panicking = fixture.ask(wait_for_first_change("panic", Consistency::Local));
@@ -207,7 +209,7 @@ fn a_panic_in_the_check_for_changes_refuses_only_that_read() {
     fixture.persisted();
     fixture.matched(N2, 3);
     fixture.step(vec![]);
-    assert!(matches!(fixture.refusal(panicking).reason, Reason::Invalid(_)));
+    assert!(matches!(fixture.rejection(panicking).reason, Reason::Invalid(_)));
     assert_eq!(fixture.answer(other), told(1, 3, true));
 }
 
@@ -216,7 +218,7 @@ fn a_read_does_not_begin_to_wait_at_a_member_that_stops() {
     let mut fixture = Fixture::new();
     let (request, origin) = fixture.asked(wait(0));
     fixture.step(vec![request, call(Replica::begin_stop)]);
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::ShuttingDown));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::ShuttingDown));
 }
 
 #[test]
@@ -230,7 +232,10 @@ fn a_read_of_a_closed_connection_frees_its_memory_when_it_is_confirmed() {
     let close = call(move |replica, now| replica.drop_requests_of_connection(now, connection));
     fixture.step(vec![close]);
     let origin = fixture.ask(wait(0));
-    assert!(matches!(fixture.refusal(origin).reason, Reason::Busy { .. }), "the core has the read");
+    assert!(
+        matches!(fixture.rejection(origin).reason, Reason::Busy { .. }),
+        "the core has the read"
+    );
     fixture.confirmed(N2, 1, 1);
     let origin = fixture.ask(wait(0));
     assert_eq!(fixture.answer(origin), None);

@@ -100,13 +100,13 @@ fn a_client_that_does_not_read_gets_its_answer_later() {
 }
 
 #[test]
-fn a_panic_refuses_only_its_query() {
+fn a_panic_rejects_only_its_query() {
     let mut fixture = Fixture::new();
     let origin = fixture.ask(slow("slow panic"));
     let query = begun(&mut fixture).remove(0);
     finish(&mut fixture, query);
-    let Some(Answer::Refused(refusal)) = fixture.answer(origin) else { panic!("a refusal") };
-    assert!(matches!(refusal.reason, Reason::Invalid(_)));
+    let Some(Answer::Rejected(rejection)) = fixture.answer(origin) else { panic!("a refusal") };
+    assert!(matches!(rejection.reason, Reason::Invalid(_)));
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_member_that_diverges_sends_no_answer_from_its_views() {
     let other = LogDigest { through: Index(1), value: 7, time: 0 };
     fixture.step(vec![call(move |replica, now| replica.receive_digest(now, Term(2), other))]);
     for origin in &origins {
-        assert_eq!(fixture.refusal(*origin).reason, Reason::Diverged { at: Index(1) });
+        assert_eq!(fixture.rejection(*origin).reason, Reason::Diverged { at: Index(1) });
     }
     finish(&mut fixture, running.remove(0));
     assert_eq!(fixture.answer(origins[0]), None);

@@ -10,7 +10,7 @@ use raftwright_core::{Index, Input, LogId, NodeId, Term};
 use raftwright_log::{Kind, ListedFile, RealDisk, SnapshotInfo, Snapshots, StateFiles, Writing};
 use raftwright_protocol::stats::{Stats, complete_status};
 use raftwright_protocol::wire::{LogDigest, SnapshotAnswer};
-use raftwright_protocol::{Answer, Consistency, ProblemKind, Reason, Refusal, Request, fill};
+use raftwright_protocol::{Answer, Consistency, ProblemKind, Reason, Rejection, Request, fill};
 use raftwright_server::replica::{Compaction, InstalledSnapshot, Limits, Machine, SnapshotLimits};
 use raftwright_server::storage::file_repair::{RepairDone, RepairStep};
 use raftwright_server::storage::snapshots::SnapshotJob;
@@ -275,7 +275,7 @@ fn a_failed_snapshot_is_tried_again_later() {
     fixture.commit(2);
     let origin = fixture.ask(Request::Snapshot);
     fixture.written(Err("no room".into()));
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::DiskFull));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::DiskFull));
     assert_eq!((fixture.compaction(), fixture.newest()), (None, LogId::default()));
     fixture.now += 9_999;
     fixture.commit(3);
@@ -428,7 +428,7 @@ fn a_write_waits_for_pending_writes_and_for_reclaimed_space_before_it_is_rejecte
         fixture.step(vec![call(move |replica, now| replica.set_log_space(now, free * MIB, 0))]);
         sequence += 1;
         let origin = fixture.ask(write(session, sequence, b"copy"));
-        fixture.answer(origin).map(|_| fixture.refusal(origin).reason)
+        fixture.answer(origin).map(|_| fixture.rejection(origin).reason)
     };
     assert_eq!([copy(&mut fixture, 30), copy(&mut fixture, 30)], [None, None]);
     assert!(matches!(copy(&mut fixture, 30), Some(Reason::Busy { .. })));
@@ -670,16 +670,16 @@ fn entries_after_a_snapshot_in_transfer_are_not_compacted() {
 #[test]
 fn a_snapshot_that_a_peer_cannot_use_is_written_again_once() {
     let through = LogId::new(5, 1);
-    let refuse = |fixture: &mut Fixture, answer| {
+    let reject = |fixture: &mut Fixture, answer| {
         fixture.step(vec![answered(through, answer)]);
         fixture.begun()
     };
     let useless = || SnapshotAnswer::Useless("it is damaged".into());
     let mut fixture = sending();
-    assert_eq!(refuse(&mut fixture, SnapshotAnswer::NoRoom("no room".into())), None);
-    assert_eq!(refuse(&mut fixture, useless()), Some(through));
+    assert_eq!(reject(&mut fixture, SnapshotAnswer::NoRoom("no room".into())), None);
+    assert_eq!(reject(&mut fixture, useless()), Some(through));
     fixture.written(Ok(9));
-    assert_eq!(refuse(&mut fixture, useless()), None, "a second failure has another cause");
+    assert_eq!(reject(&mut fixture, useless()), None, "a second failure has another cause");
 }
 
 /// If the newest snapshot is corrupt at startup, the member loads an older one. It may still offer
@@ -738,7 +738,7 @@ fn matching_entries_after_a_received_snapshot_are_kept() {
 }
 
 #[test]
-fn a_snapshot_that_is_refused_changes_nothing() {
+fn a_snapshot_that_is_rejected_changes_nothing() {
     let mut ahead = holding(Fixture::new(), 12);
     ahead.commit(10);
     let mut later = holding(Fixture::new(), 1);
@@ -765,7 +765,7 @@ fn lose_files() -> Call {
 }
 
 #[test]
-fn a_member_that_has_halted_and_diverged_refuses_to_rescue_its_state() {
+fn a_member_that_has_halted_and_diverged_rejects_to_rescue_its_state() {
     let mut fixture = Fixture::leading();
     let session = fixture.session();
     fixture.ask(write(session, 1, b"panic"));
@@ -780,7 +780,7 @@ fn a_member_that_has_halted_and_diverged_refuses_to_rescue_its_state() {
 
     let origin = fixture.ask(Request::Snapshot);
     let why = "snapshot failed: the member has no consistent state";
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::Invalid(why.into())));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::Invalid(why.into())));
 }
 
 #[test]

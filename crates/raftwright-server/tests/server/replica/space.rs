@@ -3,7 +3,7 @@
 
 use raftwright_core::{Index, LogId};
 use raftwright_log::{Kind, encoded_len};
-use raftwright_protocol::{Answer, Reason, Refusal, Request};
+use raftwright_protocol::{Answer, Reason, Rejection, Request};
 use raftwright_server::replica::Limits;
 
 use super::fixture::{Fixture, N1, N2, N3, link, space, write};
@@ -14,11 +14,11 @@ fn a_leader_accepts_only_writes_that_a_quorum_can_store() {
     let session = fixture.session();
     fixture.step(vec![space(10)]);
     let origin = fixture.ask(write(session, 1, b"a"));
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::DiskFull));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::DiskFull));
     fixture.step(vec![space(u64::MAX)]);
     fixture.peers_have(10, 10);
     let origin = fixture.ask(write(session, 2, b"a"));
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::DiskFull));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::DiskFull));
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn a_full_leader_transfers_leadership_to_the_voter_with_the_most_space() {
         let reason = to.map_or(Reason::DiskFull, |target| Reason::HandingOver {
             to: fixture.replica.address_of(target).unwrap().to_owned(),
         });
-        assert_eq!(fixture.refusal(origin), Refusal::not_applied(reason));
+        assert_eq!(fixture.rejection(origin), Rejection::not_applied(reason));
         assert_eq!(fixture.replica.raft().handing_over(), to, "{own}, {n2}, {n3}");
     }
 }
@@ -77,7 +77,7 @@ fn accepted_writes_reserve_their_space() {
     let (two, second) = fixture.asked(write(session, 2, b"a"));
     fixture.step(vec![one, two]);
     assert_eq!(fixture.answer(first), None);
-    assert_eq!(fixture.refusal(second), Refusal::not_applied(Reason::DiskFull));
+    assert_eq!(fixture.rejection(second), Rejection::not_applied(Reason::DiskFull));
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn the_reserve_is_only_for_ending_sessions() {
     fixture.step(vec![space(reserve)]);
     fixture.peers_have(reserve, reserve);
     let begin = fixture.ask(Request::Register { one_shot: true });
-    assert_eq!(fixture.refusal(begin), Refusal::not_applied(Reason::DiskFull));
+    assert_eq!(fixture.rejection(begin), Rejection::not_applied(Reason::DiskFull));
     let end = fixture.ask(Request::EndSession { session });
     fixture.persisted();
     fixture.matched(N2, 3);
@@ -114,9 +114,9 @@ fn the_leader_reports_full_disks_exactly_while_it_rejects_writes() {
         let Some(Answer::Members(view)) = fixture.answer(origin) else { panic!("no members") };
         assert_eq!(view.out_of_space, full);
         let origin = fixture.ask(write(session, 1, b"a"));
-        let is_refused =
-            fixture.answer(origin) == Some(Refusal::not_applied(Reason::DiskFull).into());
-        assert_eq!(is_refused, !full.is_empty());
+        let is_rejected =
+            fixture.answer(origin) == Some(Rejection::not_applied(Reason::DiskFull).into());
+        assert_eq!(is_rejected, !full.is_empty());
     }
 }
 
@@ -127,11 +127,11 @@ fn a_disconnected_peer_stays_full_but_is_no_successor() {
     fixture.peers_have(10, 10);
     fixture.step(vec![link(N3, false)]);
     let origin = fixture.ask(write(session, 1, b"a"));
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::DiskFull));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::DiskFull));
 
     fixture.peers_have(1 << 30, 1 << 30);
     fixture.step(vec![link(N3, false), space(10)]);
     assert_eq!(fixture.replica.fitness_report().free_log_bytes, 10);
     let origin = fixture.ask(write(session, 2, b"a"));
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::DiskFull));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::DiskFull));
 }

@@ -59,13 +59,17 @@ fn a_new_cluster_starts_with_the_newest_format() {
 fn an_upgrade_ends_when_every_member_understands_the_new_format() {
     let mut fixture = old_cluster();
     let origin = fixture.ask(Request::FinishUpgrade);
-    let Reason::Invalid(why) = fixture.refusal(origin).reason else {
+    let Reason::Invalid(why) = fixture.rejection(origin).reason else {
         panic!("the refusal `invalid`")
     };
     assert!(why.contains(":9992 supports only format versions up to 3"), "{why}");
     fixture.replica.set_peer_format(N2, NEW);
     let origin = fixture.ask(Request::FinishUpgrade);
-    assert_eq!(fixture.refusal(origin).outcome, Outcome::NotApplied, "n3 does not support it yet");
+    assert_eq!(
+        fixture.rejection(origin).outcome,
+        Outcome::NotApplied,
+        "n3 does not support it yet"
+    );
     fixture.understands(NEW);
     let origin = fixture.ask(Request::FinishUpgrade);
     fixture.commit_last();
@@ -77,14 +81,14 @@ fn an_upgrade_ends_when_every_member_understands_the_new_format() {
 }
 
 #[test]
-fn a_new_command_is_refused_until_the_upgrade_is_finished() {
+fn a_new_command_is_rejected_until_the_upgrade_is_finished() {
     let mut fixture = old_cluster();
     fixture.understands(NEW);
     let origin = fixture.ask(Request::Register { one_shot: false });
     fixture.commit_last();
     let Some(Answer::Registered { session }) = fixture.answer(origin) else { panic!("no session") };
     let origin = fixture.ask(write(session, 1, b"new"));
-    assert!(matches!(fixture.refusal(origin).reason, Reason::Invalid(_)));
+    assert!(matches!(fixture.rejection(origin).reason, Reason::Invalid(_)));
     fixture.ask(Request::FinishUpgrade);
     fixture.commit_last();
     let origin = fixture.ask(write(session, 1, b"new"));
@@ -100,7 +104,7 @@ fn finish_upgrade_is_not_forwarded_to_a_leader_with_an_older_version() {
     fixture.understands(FORMAT_OLDEST);
     let origin = fixture.ask(Request::FinishUpgrade);
     let older = Reason::Invalid("the leader :9992 runs an older version; upgrade it first".into());
-    assert_eq!(fixture.refusal(origin).reason, older);
+    assert_eq!(fixture.rejection(origin).reason, older);
     fixture.understands(NEW);
     fixture.ask(Request::FinishUpgrade);
     assert_eq!(fixture.find(|ready| ready.forwards.first().map(|forward| forward.to)), Some(N2));
@@ -136,9 +140,9 @@ fn only_its_owner_uses_a_session() {
             first_result(session, 2),
         ] {
             let origin = fixture.ask_as(client, request);
-            let refusal = fixture.refusal(origin);
-            assert_eq!(refusal.reason, Reason::OtherClient { session });
-            assert_eq!(refusal.outcome, Outcome::NotApplied);
+            let rejection = fixture.rejection(origin);
+            assert_eq!(rejection.reason, Reason::OtherClient { session });
+            assert_eq!(rejection.outcome, Outcome::NotApplied);
         }
     }
     let origin = fixture.ask_as(owner, write(session, 1, b"x"));
@@ -146,7 +150,7 @@ fn only_its_owner_uses_a_session() {
     assert!(matches!(fixture.answer(origin), Some(Answer::Written { .. })));
     let origin = fixture.ask_as(other, write(session, 1, b"x"));
     assert_eq!(
-        fixture.refusal(origin).reason,
+        fixture.rejection(origin).reason,
         Reason::OtherClient { session },
         "another client does not receive its answers"
     );
@@ -155,13 +159,13 @@ fn only_its_owner_uses_a_session() {
 }
 
 #[test]
-fn a_write_to_a_session_that_is_not_open_is_refused() {
+fn a_write_to_a_session_that_is_not_open_is_rejected() {
     let mut fixture = Fixture::leading();
     let next = fixture.replica.raft().last_log_id().index.0 + 1;
     let origin = fixture.ask(write(next, 1, b"x"));
-    assert_eq!(fixture.refusal(origin).reason, Reason::LeaderNotReady);
+    assert_eq!(fixture.rejection(origin).reason, Reason::LeaderNotReady);
     let origin = fixture.ask(first_result(next, 0));
-    assert!(matches!(fixture.refusal(origin).reason, Reason::Invalid(_)));
+    assert!(matches!(fixture.rejection(origin).reason, Reason::Invalid(_)));
     assert_eq!(fixture.replica.raft().last_log_id().index.0 + 1, next, "nothing was appended");
 }
 
@@ -187,7 +191,7 @@ fn a_member_with_a_different_log_stops_serving() {
     assert_eq!(fixture.replica.digest(), None);
     let query = Bytes::new();
     let origin = fixture.ask(Request::Read { query, consistency: Default::default(), wait: None });
-    assert_eq!(fixture.refusal(origin).reason, Reason::Diverged { at: Index(2) });
+    assert_eq!(fixture.rejection(origin).reason, Reason::Diverged { at: Index(2) });
     fixture.follow(LogId::new(2, 2), &[(Kind::NOOP, b"")], 3);
     assert_eq!(fixture.replica.applied_index(), Index(2));
 }

@@ -81,9 +81,9 @@ impl Cluster {
 
     fn is_denied(&self, origin: Origin) -> bool {
         match self.fixture.answer(origin) {
-            Some(Answer::Refused(refusal)) => {
-                assert!(matches!(refusal.reason, Reason::Denied { .. }), "{refusal:?}");
-                assert_eq!(refusal.outcome, Outcome::NotApplied);
+            Some(Answer::Rejected(rejection)) => {
+                assert!(matches!(rejection.reason, Reason::Denied { .. }), "{rejection:?}");
+                assert_eq!(rejection.outcome, Outcome::NotApplied);
                 true
             }
             _ => false,
@@ -174,7 +174,7 @@ fn a_revocation_applies_to_all_later_writes_in_the_log() {
     cluster.administer(set_user(&["role"]));
     let origin = cluster.ask(alice, copy);
     cluster.commit();
-    let reason = cluster.fixture.refusal(origin).reason;
+    let reason = cluster.fixture.rejection(origin).reason;
     assert!(matches!(reason, Reason::Withdrawn { .. }), "{reason:?}");
 }
 

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
 use raftwright_log::Kind;
-use raftwright_protocol::diagnosis::{Asked, RefusedItem};
+use raftwright_protocol::diagnosis::{Asked, RejectedItem};
 use raftwright_protocol::{
-    Answer, Reason, Refusal, Request, RequestName, RequestToken, Sections, ServerReport,
+    Answer, Reason, Rejection, Request, RequestName, RequestToken, Sections, ServerReport,
     WriteResult,
 };
 use raftwright_server::replica::Origin;
@@ -21,10 +21,10 @@ fn diagnosis(fixture: &mut Fixture) -> ServerReport {
 }
 
 #[test]
-fn refusals_are_recorded_and_equal_ones_are_counted() {
+fn rejections_are_recorded_and_equal_ones_are_counted() {
     let mut fixture = Fixture::leading();
     let session = fixture.session();
-    assert_eq!(diagnosis(&mut fixture).refused, []);
+    assert_eq!(diagnosis(&mut fixture).rejected, []);
     fixture.step(vec![space(10)]);
     for sequence in [1, 2, 3] {
         fixture.now += 100;
@@ -34,33 +34,33 @@ fn refusals_are_recorded_and_equal_ones_are_counted() {
     fixture.now += 50;
     fixture.ask(write(session, 4, b"too much"));
     fixture.now += 7;
-    let refused = diagnosis(&mut fixture).refused;
+    let rejected = diagnosis(&mut fixture).rejected;
     let words: Vec<_> =
-        refused.iter().map(|past| (&past.what, past.count, past.first_ms, past.last_ms)).collect();
+        rejected.iter().map(|past| (&past.what, past.count, past.first_ms, past.last_ms)).collect();
     let client = |reason| {
-        let refusal = Refusal::not_applied(reason);
-        RefusedItem::Client { asked: Asked::Write, refusal }
+        let rejection = Rejection::not_applied(reason);
+        RejectedItem::Client { asked: Asked::Write, rejection }
     };
     let full = client(Reason::Full { what: "the counter is full".into() });
     assert_eq!(words, [(&client(Reason::DiskFull), 3, 257, 57), (&full, 1, 7, 7)]);
-    assert_eq!(refused[0].knew.leader, fixture.replica.raft().leader());
+    assert_eq!(rejected[0].knew.leader, fixture.replica.raft().leader());
 }
 
 #[test]
-fn a_follower_reports_refused_entries_and_unconfirmed_reads() {
+fn a_follower_reports_rejected_entries_and_unconfirmed_reads() {
     let mut fixture = Fixture::new();
     fixture.follow(LogId::default(), &[(Kind::NOOP, b"")], 0);
     fixture.step(vec![space(64 * 1024)]);
     fixture.follow(LogId::new(1, 2), &[(Kind::NOOP, &[0; 100])], 0);
     fixture.ask(read(raftwright_protocol::Consistency::Linearizable));
-    let refused = diagnosis(&mut fixture).refused;
+    let rejected = diagnosis(&mut fixture).rejected;
     assert!(
-        matches!(refused[0].what, RefusedItem::Entries { from: N2, bytes, .. } if bytes > 100),
-        "{refused:?}"
+        matches!(rejected[0].what, RejectedItem::Entries { from: N2, bytes, .. } if bytes > 100),
+        "{rejected:?}"
     );
     assert!(
-        matches!(refused[1].what, RefusedItem::Client { asked: Asked::Read, .. }),
-        "{refused:?}"
+        matches!(rejected[1].what, RejectedItem::Client { asked: Asked::Read, .. }),
+        "{rejected:?}"
     );
 }
 
@@ -103,8 +103,8 @@ fn a_write_is_reported_as_never_applied_only_after_its_withdrawal_commits() {
     // Two delayed copies of the withdrawn write arrive.
     for _ in 0..2 {
         let late = fixture.ask(write(session, 1, b"a"));
-        let refusal = Refusal::not_applied(Reason::Withdrawn { at: at.index });
-        assert_eq!(committed(&mut fixture, late), Some(refusal.into()));
+        let rejection = Rejection::not_applied(Reason::Withdrawn { at: at.index });
+        assert_eq!(committed(&mut fixture, late), Some(rejection.into()));
     }
     // The session's next write is not affected.
     let next = fixture.ask(write(session, 2, b"b"));
@@ -138,7 +138,7 @@ fn a_write_that_precedes_its_result_query_in_the_log_is_reported_as_applied() {
     // Session 77 may still be opened by a future entry.
     let asked = fixture.ask(result(77, 1));
     let answer = fixture.answer(asked);
-    assert!(matches!(answer, Some(Answer::Refused(_))), "{answer:?}");
+    assert!(matches!(answer, Some(Answer::Rejected(_))), "{answer:?}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term};
 use raftwright_log::Kind;
 use raftwright_protocol::stats::{Stats, Usage, complete_status};
-use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Request, fill};
+use raftwright_protocol::{Answer, Outcome, Reason, Rejection, Request, fill};
 use raftwright_server::replica::{Limits, Replica};
 
 use super::fixture::{Fixture, N2, call, write};
@@ -69,33 +69,33 @@ fn two_copies_of_a_write_in_the_log_are_applied_once() {
 }
 
 #[test]
-fn requests_refused_before_the_log_are_not_applied() {
+fn requests_rejected_before_the_log_are_not_applied() {
     let small = Limits { command_bytes_max: 2, uncommitted_bytes_max: 100, ..Limits::default() };
     let mut fixture = Fixture::with(small, Index(0));
     fixture.lead();
     let session = fixture.session();
     let large = fixture.ask(write(session, 1, b"abc"));
     let too_large = Reason::TooLarge { limit: 2, size: 3 };
-    assert_eq!(fixture.refusal(large), Refusal::not_applied(too_large));
+    assert_eq!(fixture.rejection(large), Rejection::not_applied(too_large));
     fixture.ask(write(session, 2, b"a"));
     fixture.ask(write(session, 3, b"a"));
     let busy = fixture.ask(write(session, 4, b"a"));
-    let refusal = fixture.refusal(busy);
-    assert_eq!(refusal.outcome, Outcome::NotApplied);
-    assert!(matches!(refusal.reason, Reason::Busy { .. }));
+    let rejection = fixture.rejection(busy);
+    assert_eq!(rejection.outcome, Outcome::NotApplied);
+    assert!(matches!(rejection.reason, Reason::Busy { .. }));
     assert_eq!(fixture.replica.raft().last_log_id().index, Index(4), "nothing else was appended");
 }
 
 #[test]
-fn commands_that_the_state_machine_refuses_are_not_applied() {
+fn commands_that_the_state_machine_rejects_are_not_applied() {
     let mut fixture = Fixture::leading();
     let session = fixture.session();
     let origin = fixture.ask(write(session, 1, b"too much"));
     let reason = Reason::Full { what: "the counter is full".into() };
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(reason));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(reason));
     let origin = fixture.ask(write(session, 2, b"nonsense"));
     let reason = Reason::Invalid("it is no command".into());
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(reason));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(reason));
     assert_eq!(fixture.replica.raft().last_log_id(), LogId::new(2, 1), "nothing was appended");
 }
 
@@ -106,7 +106,7 @@ fn the_state_machine_knows_the_accepted_commands_in_progress() {
     let first = fixture.ask(write(session, 1, b"much"));
     let second = fixture.ask(write(session, 2, b"much"));
     let reason = Reason::Busy { what: "it may be full soon".into() };
-    assert_eq!(fixture.refusal(second), Refusal::not_applied(reason));
+    assert_eq!(fixture.rejection(second), Rejection::not_applied(reason));
     fixture.persisted();
     fixture.matched(N2, 3);
     assert!(matches!(fixture.answer(first), Some(Answer::Written { .. })));
@@ -167,11 +167,11 @@ fn truncating_and_appending_is_one_disk_operation() {
 }
 
 #[test]
-fn a_stopping_replica_refuses_new_requests() {
+fn a_stopping_replica_rejects_new_requests() {
     let mut fixture = Fixture::leading();
     fixture.step(vec![call(Replica::begin_stop)]);
     let origin = fixture.ask(Request::Register { one_shot: true });
-    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::ShuttingDown));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::ShuttingDown));
 }
 
 #[test]
@@ -180,10 +180,10 @@ fn a_member_that_has_lost_files_acknowledges_nothing() {
     let session = fixture.session();
     let pending = fixture.ask(write(session, 1, b"a"));
     fixture.step(vec![call(|replica, now| replica.lose_files(now, "wal was deleted".into()))]);
-    assert_eq!(fixture.refusal(pending).outcome, Outcome::Unknown);
+    assert_eq!(fixture.rejection(pending).outcome, Outcome::Unknown);
 
     let late = fixture.ask(write(session, 2, b"b"));
-    assert_eq!(fixture.refusal(late), Refusal::not_applied(Reason::FilesLost));
+    assert_eq!(fixture.rejection(late), Rejection::not_applied(Reason::FilesLost));
     fixture.hear_next_leader();
     assert!(fixture.results.iter().all(|ready| ready.messages.is_empty()));
     assert_eq!(fixture.replica.raft().term(), Term(1), "the message was not even received");

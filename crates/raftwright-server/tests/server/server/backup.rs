@@ -183,14 +183,14 @@ impl Cluster {
     /// Returns the cluster's configuration as `TARGET/KEY`, and why the leader refuses another.
     fn outcome(&mut self) -> (String, String) {
         self.net.run(6 * T);
-        let BackupStatus { config, refusal, .. } = self.status(self.leader());
-        (config.map(|it| format!("{}/{}", it.target, it.key)).unwrap_or_default(), refusal)
+        let BackupStatus { config, rejection, .. } = self.status(self.leader());
+        (config.map(|it| format!("{}/{}", it.target, it.key)).unwrap_or_default(), rejection)
     }
 }
 
 #[test]
 fn the_first_backup_configuration_needs_a_majority_and_must_not_drop_a_key() {
-    for (locals, config, refusal) in [
+    for (locals, config, rejection) in [
         (["a", "a", "b"], "a/", ""),
         (["-", "a/k", "a/k"], "a/k", ""),
         (["a/k", "a", "a/k"], "a/k", ""),
@@ -200,7 +200,7 @@ fn the_first_backup_configuration_needs_a_majority_and_must_not_drop_a_key() {
         (["a/none", "a/none", "a/k"], "", "there is one on :3"),
     ] {
         let found = Cluster::start(locals).outcome();
-        let is_expected = found.1.contains(refusal) && found.1.is_empty() == refusal.is_empty();
+        let is_expected = found.1.contains(rejection) && found.1.is_empty() == rejection.is_empty();
         assert!(found.0 == config && is_expected, "{locals:?}: {found:?}");
     }
 }
@@ -229,7 +229,7 @@ fn a_change_needs_all_voters() {
 #[test]
 fn missing_settings_turn_off_neither_the_backup_nor_its_encryption() {
     let mut cluster = Cluster::with_backup();
-    for (locals, config, refusal) in [
+    for (locals, config, rejection) in [
         (["-", "-", "-"], "a/k", ""),
         (["a/none", "a", "a/none"], "a/k", "the key is missing on :2;"),
         (["off", "off", "off"], "", ""),
@@ -238,7 +238,7 @@ fn missing_settings_turn_off_neither_the_backup_nor_its_encryption() {
     ] {
         cluster.restart_all(locals);
         let found = cluster.outcome();
-        assert!(found.0 == config && found.1.contains(refusal), "{locals:?}: {found:?}");
+        assert!(found.0 == config && found.1.contains(rejection), "{locals:?}: {found:?}");
         assert_eq!(cluster.view().is_some(), config == "a/", "{locals:?}");
     }
 }

@@ -4,7 +4,7 @@
 use raftwright_core::{NodeId, RequestId};
 use raftwright_protocol::credential::incarnation_of_key;
 use raftwright_protocol::{
-    Answer, InitObstacle, MemberChange, MemberName, NodeStatus, Reason, Refusal, Request, UserId,
+    Answer, InitObstacle, MemberChange, MemberName, NodeStatus, Reason, Rejection, Request, UserId,
 };
 use raftwright_server::notice::{Notice, Remedy};
 use raftwright_server::replica::Origin;
@@ -48,8 +48,8 @@ fn status(net: &mut Net, address: &str) -> NodeStatus {
     }
 }
 
-fn refused(obstacle: InitObstacle) -> Answer {
-    Refusal::not_applied(Reason::CannotInit(obstacle)).into()
+fn rejected(obstacle: InitObstacle) -> Answer {
+    Rejection::not_applied(Reason::CannotInit(obstacle)).into()
 }
 
 pub(super) fn change(net: &mut Net, address: &str, change: MemberChange) {
@@ -134,15 +134,15 @@ fn only_a_server_on_loopback_creates_a_cluster_alone() {
 fn a_cluster_is_created_once_and_only_by_root() {
     let mut net = Net::default();
     net.start(settings(A, &[A]), 1);
-    let not_ready = Refusal::not_applied(Reason::NotReady).into();
+    let not_ready = Rejection::not_applied(Reason::NotReady).into();
     assert_eq!(ask(&mut net, A, Request::Register { one_shot: true }), not_ready);
     let denied = ask_as(&mut net, A, UserId::of_number(7), Request::Init);
-    assert!(matches!(denied, Answer::Refused(Refusal { reason: Reason::Denied { .. }, .. })));
+    assert!(matches!(denied, Answer::Rejected(Rejection { reason: Reason::Denied { .. }, .. })));
     let created = ask(&mut net, A, Request::Init);
     assert_eq!(created, Answer::Initialized { cluster: net.stored[A].cluster().expect("stored") });
     net.run(T);
     assert_eq!(net.leader(A), Some(NodeId(1)));
-    assert_eq!(ask(&mut net, A, Request::Init), refused(InitObstacle::HasCluster));
+    assert_eq!(ask(&mut net, A, Request::Init), rejected(InitObstacle::HasCluster));
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn a_server_that_joins_creates_no_cluster() {
     for list in [&[][..], &[B], &[A, B]] {
         let mut net = Net::default();
         net.start(settings(A, list), 1);
-        assert_eq!(ask(&mut net, A, Request::Init), refused(InitObstacle::Joining), "{list:?}");
+        assert_eq!(ask(&mut net, A, Request::Init), rejected(InitObstacle::Joining), "{list:?}");
     }
 }
 
@@ -160,7 +160,7 @@ fn a_wiped_bootstrap_server_does_not_create_a_second_cluster() {
     let mut net = grown();
     lose_data(&mut net, A, &[A]);
     let answer = ask(&mut net, A, Request::Init);
-    let claimed = [B, C].map(|by| refused(InitObstacle::Claimed { by: by.into() }));
+    let claimed = [B, C].map(|by| rejected(InitObstacle::Claimed { by: by.into() }));
     assert!(claimed.contains(&answer), "{answer:?}");
     net.run(LONG);
     assert!(!net.stored.contains_key(A));
@@ -176,7 +176,7 @@ fn init_is_rejected_while_a_member_with_another_secret_is_dialling() {
     net.start(settings(A, &[A]), 1);
     let (now, by) = (net.now, String::from("192.0.2.2"));
     net.servers.get_mut(A).expect("a server").handle_denied_member(now, 0xc1, by.clone());
-    assert_eq!(ask(&mut net, A, Request::Init), refused(InitObstacle::Claimed { by }));
+    assert_eq!(ask(&mut net, A, Request::Init), rejected(InitObstacle::Claimed { by }));
     net.run(LONG);
     assert!(matches!(ask(&mut net, A, Request::Init), Answer::Initialized { .. }));
 }
@@ -278,7 +278,7 @@ fn with_the_state_existing_servers_create_no_cluster() {
         }
         net.run(LONG);
         assert!(net.stored.is_empty(), "{list:?}");
-        assert_eq!(ask(&mut net, list[0], Request::Init), refused(InitObstacle::Joining));
+        assert_eq!(ask(&mut net, list[0], Request::Init), rejected(InitObstacle::Joining));
     }
 }
 

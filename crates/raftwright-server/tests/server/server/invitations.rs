@@ -2,7 +2,7 @@
 
 use raftwright_core::{Membership, NodeId, RequestId};
 use raftwright_log::NodeState;
-use raftwright_protocol::{Answer, Changed, MemberChange, MemberName, Reason, Refusal, Request};
+use raftwright_protocol::{Answer, Changed, MemberChange, MemberName, Reason, Rejection, Request};
 use raftwright_server::server::{ClusterState, Settings};
 
 use super::init::{A, B, C, LONG, ask, change, grown};
@@ -123,13 +123,16 @@ fn a_server_that_has_not_started_gets_no_vote_and_can_be_removed() {
     let mut net = grown();
     let id = invite(&mut net, false);
     let again = try_change(&mut net, MemberChange::Invite { address: D.into(), is_learner: true });
-    assert!(matches!(again, Answer::Refused(Refusal { reason: Reason::AddressTaken { .. }, .. })));
+    assert!(matches!(
+        again,
+        Answer::Rejected(Rejection { reason: Reason::AddressTaken { .. }, .. })
+    ));
     let replace = MemberChange::Replace { old: MemberName::Address(C.into()), new: D.into() };
     for change in [MemberChange::Add(D.into()), replace] {
         let answer = try_change(&mut net, change);
         assert!(matches!(
             answer,
-            Answer::Refused(Refusal { reason: Reason::Unreachable { .. }, .. })
+            Answer::Rejected(Rejection { reason: Reason::Unreachable { .. }, .. })
         ));
     }
     change(&mut net, B, MemberChange::Remove(MemberName::Id(id)));
@@ -154,7 +157,7 @@ fn a_running_server_is_added_as_a_learner_once() {
     net.start(settings("e:1", &[]), 4);
     for address in [D, "e:1"] {
         let again = try_change(&mut net, MemberChange::AddLearner(address.into()));
-        let Answer::Refused(Refusal { reason, .. }) = again else { panic!("{again:?}") };
+        let Answer::Rejected(Rejection { reason, .. }) = again else { panic!("{again:?}") };
         assert_eq!(reason, Reason::AddressTaken { address: D.into() });
     }
     change(&mut net, B, MemberChange::Add(D.into()));

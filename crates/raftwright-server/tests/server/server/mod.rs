@@ -19,7 +19,7 @@ use std::io::ErrorKind;
 use raftwright_core::{Index, NodeId, Time};
 use raftwright_log::{InitialMember, MemberIdentity, NodeState, PeerBoot, Space};
 use raftwright_protocol::hello::{
-    ExpectedIdentity, Hello, HelloReason, HelloRefused, PeerIdentity, Protocols, Role, Welcome,
+    ExpectedIdentity, Hello, HelloReason, HelloRejected, PeerIdentity, Protocols, Role, Welcome,
 };
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{Answer, MembershipState, Outcome, Reason, Request};
@@ -301,7 +301,7 @@ fn the_last_start_of_an_absent_member_is_remembered() {
 
 /// Returns a rejection from member `id`. The reason says that either member 1 or member `id` itself
 /// was removed.
-fn refusal(id: u64, reason: HelloReason) -> Frame {
+fn rejection(id: u64, reason: HelloReason) -> Frame {
     let party = |id: u64| PeerIdentity {
         cluster: Some(77),
         id: Some(NodeId(id)),
@@ -309,8 +309,8 @@ fn refusal(id: u64, reason: HelloReason) -> Frame {
         address: format!(":{id}"),
         ..PeerIdentity::default()
     };
-    let refused = HelloRefused { reason, refuser: party(id), refused: party(1) };
-    Frame::Refused(Box::new(refused))
+    let rejected = HelloRejected { reason, rejecter: party(id), rejected: party(1) };
+    Frame::Rejected(Box::new(rejected))
 }
 
 /// Lets member 1 of a five-member cluster connect to its peers, which respond with the given
@@ -322,7 +322,7 @@ fn removed_by(answers: &[(u64, HelloReason)]) -> Option<End> {
     for (id, reason) in answers {
         let connection = ConnectionId(10 + id);
         server.handle_dial_result(Time(0), dials[*id as usize - 2], Ok((connection, NO_KEY)));
-        server.handle_frames(Time(0), connection, vec![refusal(*id, reason.clone())], 0);
+        server.handle_frames(Time(0), connection, vec![rejection(*id, reason.clone())], 0);
     }
     server.step(Time(0), &mut NoHooks);
     take(&mut server);
@@ -346,7 +346,7 @@ fn another_server_at_the_address_of_a_peer_cannot_remove_a_member() {
     server.handle_frames(
         Time(0),
         GUEST,
-        vec![refusal(8, HelloReason::Removed { at: Index(9) })],
+        vec![rejection(8, HelloReason::Removed { at: Index(9) })],
         0,
     );
     server.step(Time(0), &mut NoHooks);
@@ -374,7 +374,7 @@ fn incoming_connections_cannot_remove_a_member() {
         let guest = ConnectionId(20 + id);
         server.handle_inbound_connection(Time(0), guest, NO_KEY);
         let from = PeerIdentity { incarnation: 99, ..PeerIdentity::default() };
-        let removed = refusal(id, HelloReason::Removed { at: Index(1 << 40) });
+        let removed = rejection(id, HelloReason::Removed { at: Index(1 << 40) });
         server.handle_frames(Time(0), guest, vec![hello(role, from), removed], 0);
     }
     server.step(Time(0), &mut NoHooks);
@@ -453,12 +453,12 @@ fn in_process_requests_are_answered() {
     assert!(server.has_work());
     server.step(Time(0), &mut NoHooks);
     let actions = take(&mut server);
-    let refused = actions.iter().find_map(|action| match action {
+    let rejected = actions.iter().find_map(|action| match action {
         Action::Answer { request: 5, reply } => Some(&reply.answer),
         _ => None,
     });
-    let Some(Answer::Refused(refusal)) = refused else { panic!("{actions:?}") };
-    assert_eq!((refusal.outcome, &refusal.reason), (Outcome::NotApplied, &Reason::NoLeader));
+    let Some(Answer::Rejected(rejection)) = rejected else { panic!("{actions:?}") };
+    assert_eq!((rejection.outcome, &rejection.reason), (Outcome::NotApplied, &Reason::NoLeader));
     let reported =
         |action: &Action| matches!(action, Action::Report { origin, .. } if origin.request == 6);
     assert!(actions.iter().any(reported), "{actions:?}");

@@ -300,8 +300,8 @@ impl Net {
                     return;
                 }
                 let (_, other) = way;
-                if let Frame::Refused(refused) = &frame {
-                    self.rejections.insert(other.clone(), refused.reason.clone());
+                if let Frame::Rejected(rejected) = &frame {
+                    self.rejections.insert(other.clone(), rejected.reason.clone());
                 }
                 self.with(&other, |server| server.handle_frames(now, id, vec![frame], 0));
             }

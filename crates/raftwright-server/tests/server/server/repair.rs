@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raftwright_core::{Membership, NodeId, RequestId};
 use raftwright_log::{DataDir, LockHolder, NewIdentity, NodeState, RealDisk};
-use raftwright_protocol::{Answer, MemberChange, MemberName, Reason, Refusal, Request};
+use raftwright_protocol::{Answer, MemberChange, MemberName, Reason, Rejection, Request};
 use raftwright_server::server::{Joining, Server};
 use raftwright_server::storage::repair::Corruption;
 
@@ -47,11 +47,11 @@ fn addresses(net: &Net) -> Vec<&str> {
     members(net).members.values().map(|member| &*member.address).collect()
 }
 
-fn refusal_of(net: &mut Net, change: MemberChange) -> Reason {
+fn rejection_of(net: &mut Net, change: MemberChange) -> Reason {
     let answer = ask(net, A, Request::Change { request: RequestId(net.now.0.into()), change });
     net.run(T);
     match answer {
-        Answer::Refused(Refusal { reason, .. }) => reason,
+        Answer::Rejected(Rejection { reason, .. }) => reason,
         other => panic!("{other:?}"),
     }
 }
@@ -59,7 +59,7 @@ fn refusal_of(net: &mut Net, change: MemberChange) -> Reason {
 #[test]
 fn the_new_id_of_a_repair_cannot_be_removed_alone() {
     let (mut net, old, new) = stalled_repair();
-    let reason = refusal_of(&mut net, MemberChange::Remove(MemberName::Id(new)));
+    let reason = rejection_of(&mut net, MemberChange::Remove(MemberName::Id(new)));
     assert!(matches!(reason, Reason::Invalid(why) if why.ends_with(&format!("remove {old}"))));
     assert_eq!(addresses(&net), [A, B, C, C]);
 }
@@ -68,7 +68,7 @@ fn the_new_id_of_a_repair_cannot_be_removed_alone() {
 fn removing_a_member_ends_its_repair() {
     let (mut net, old, _) = stalled_repair();
     let remove = MemberChange::Remove(MemberName::Id(old));
-    assert_eq!(refusal_of(&mut net, remove.clone()), Reason::ChangeInProgress);
+    assert_eq!(rejection_of(&mut net, remove.clone()), Reason::ChangeInProgress);
     change(&mut net, A, remove);
     assert_eq!(addresses(&net), [A, B]);
 }
@@ -79,7 +79,7 @@ fn replacing_a_member_ends_its_repair() {
         let (mut net, old, _) = stalled_repair();
         net.start(settings(address, &[]), 4);
         let replace = MemberChange::Replace { old: MemberName::Id(old), new: address.into() };
-        assert_eq!(refusal_of(&mut net, replace.clone()), Reason::ChangeInProgress);
+        assert_eq!(rejection_of(&mut net, replace.clone()), Reason::ChangeInProgress);
         change(&mut net, A, replace);
         assert_eq!(addresses(&net), [A, B, address]);
         assert_eq!(members(&net).voters.len(), 3);

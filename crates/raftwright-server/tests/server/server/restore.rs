@@ -286,8 +286,8 @@ fn no_bootstrap_path_creates_a_cluster_before_the_backup_target_is_known_to_be_e
             world.run(10);
             let needs_init = world.hosts[0].settings.needs_init();
             if needs_init {
-                let Answer::Refused(refusal) = world.init() else { panic!("it was created") };
-                assert_eq!(refusal.reason, Reason::Invalid("unreachable".into()));
+                let Answer::Rejected(rejection) = world.init() else { panic!("it was created") };
+                assert_eq!(rejection.reason, Reason::Invalid("unreachable".into()));
             }
             assert!(world.members().is_empty());
 

@@ -113,8 +113,8 @@ fn meet(since_ms: Option<u64>, from: PeerIdentity, name: &str) -> Effect {
         Action::Push { frame, .. } => Some(decoded(frame)),
         _ => None,
     });
-    let Some(Frame::Refused(refused)) = answer else { panic!("{answer:?}") };
-    match (refused.reason, server.take_end()) {
+    let Some(Frame::Rejected(rejected)) = answer else { panic!("{answer:?}") };
+    match (rejected.reason, server.take_end()) {
         (HelloReason::Superseded { is_final: true, .. }, None) => Effect::DialerStops,
         (HelloReason::Superseded { is_final: false, .. }, None) => Effect::DialerPostpones,
         (HelloReason::WrongNode { .. } | HelloReason::WrongCluster, None) => {

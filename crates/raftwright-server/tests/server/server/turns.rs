@@ -296,15 +296,15 @@ fn forwarded_requests_of_many_clients_share_one_limit() {
         let frames = (0..30_000).map(|id| forward(1 + id % 30)(id)).collect();
         leader.server.handle_frames(now, follower, frames, 0);
         let begun = leader.step().len();
-        let refused = leader.unread.iter().filter(|(to, _)| *to == follower).count();
-        assert!((refused..=refused + begun).contains(&(30_000 - 16_384)), "{refused} {begun}");
+        let rejected = leader.unread.iter().filter(|(to, _)| *to == follower).count();
+        assert!((rejected..=rejected + begun).contains(&(30_000 - 16_384)), "{rejected} {begun}");
         leader.server.handle_frames(now, follower, vec![forward(99)(30_000)], 0);
         assert_eq!(leader.step().len(), 1, "a client with little work is served");
         leader.read();
         leader.server.handle_frames(now, follower, (40_000..40_200).map(forward(98)).collect(), 0);
         let begun = leader.step().len();
-        let refused = leader.unread.iter().filter(|(to, _)| *to == follower).count();
-        assert_eq!(begun + refused, 199, "one request of a new busy client waits for its turn");
+        let rejected = leader.unread.iter().filter(|(to, _)| *to == follower).count();
+        assert_eq!(begun + rejected, 199, "one request of a new busy client waits for its turn");
         leader.server.handle_closed_connection(now, follower, None);
     }
 }
@@ -590,7 +590,9 @@ fn a_renewal_is_not_forwarded_behind_a_backlog_of_writes() {
         }
         net.run(100);
         match &net.answers[..] {
-            [Answer::Refused(refusal)] if is_lost => assert_eq!(refusal.outcome, Outcome::Unknown),
+            [Answer::Rejected(rejection)] if is_lost => {
+                assert_eq!(rejection.outcome, Outcome::Unknown)
+            }
             [Answer::Written { .. }] if !is_lost => {}
             other => panic!("{other:?}"),
         }

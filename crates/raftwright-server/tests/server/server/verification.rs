@@ -150,7 +150,7 @@ pub(super) fn open(directory: &TempDir, me: MemberIdentity) -> DataDir {
 
 fn reason(answer: Answer) -> Reason {
     match answer {
-        Answer::Refused(refusal) => refusal.reason,
+        Answer::Rejected(rejection) => rejection.reason,
         other => panic!("{other:?}"),
     }
 }
@@ -163,8 +163,8 @@ fn equal_states_agree_and_are_not_resynced() {
     let mut cluster = Cluster::start(&[7, 7, 7], None);
     assert_eq!(cluster.verify(":2"), [Agrees; 3]);
     for member in [":1", ":3"] {
-        let refused = reason(cluster.resync(":2", member));
-        assert!(refused.to_string().contains("has not stopped"), "{refused}");
+        let rejected = reason(cluster.resync(":2", member));
+        assert!(rejected.to_string().contains("has not stopped"), "{rejected}");
     }
     assert!(matches!(reason(cluster.resync(":2", ":9")), Reason::NotMember { .. }));
     assert_eq!(cluster.seen(), [WELL; 3]);

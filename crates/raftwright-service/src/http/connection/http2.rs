@@ -246,9 +246,9 @@ where
             Err(error) => {
                 // Send only headers. A response body could stay buffered indefinitely and would
                 // itself need memory.
-                let refusal = Endpoint::refuse_at_once(self.connection, &head, error.into());
+                let rejection = Endpoint::reject_at_once(self.connection, &head, error.into());
                 // The client may have reset the stream.
-                let _sent = respond.send_response(refusal.map(drop), true);
+                let _sent = respond.send_response(rejection.map(drop), true);
             }
         }
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use raftwright::ServerCertificates;
 use raftwright::frontend::{common_name_in_certificate, name_in_certificate};
-use raftwright_etcd::{Client, RefusalLog};
+use raftwright_etcd::{Client, RejectionLog};
 use raftwright_protocol::users::CERTIFICATE_PREFIX;
 use tokio::io::AsyncWriteExt;
 use tokio_rustls::TlsAcceptor;
@@ -56,7 +56,7 @@ impl Tls {
 }
 
 /// Logs why a TLS handshake failed, unless the client simply disconnected.
-fn log_failed_handshake(refusals: &RefusalLog, peer: IpAddr, error: &io::Error) {
+fn log_failed_handshake(rejections: &RejectionLog, peer: IpAddr, error: &io::Error) {
     let remedy = match error.get_ref().and_then(|error| error.downcast_ref()) {
         None => return,
         Some(TlsError::NoCertificatesPresented | TlsError::InvalidCertificate(_)) => {
@@ -71,21 +71,21 @@ fn log_failed_handshake(refusals: &RefusalLog, peer: IpAddr, error: &io::Error) 
              in that certificate"
         }
     };
-    refusals.log(format_args!("a TLS connection from {peer}"), &format!("{error}; {remedy}"));
+    rejections.log(format_args!("a TLS connection from {peer}"), &format!("{error}; {remedy}"));
 }
 
 /// Performs the handshake. Returns the encrypted stream and what the handshake proved about the
 /// client, or `None` if it failed.
 pub(super) async fn accept(
     tls: Option<&Tls>,
-    refusals: &RefusalLog,
+    rejections: &RejectionLog,
     mut stream: impl Stream + 'static,
     peer: IpAddr,
     offers_http2: bool,
 ) -> Option<(Box<dyn Stream>, Proof)> {
     let Some(tls) = tls else {
         let cause = "this server has no certificate; use http, or start it with --cert and --key";
-        refusals.log(format_args!("a TLS connection from {peer}"), cause);
+        rejections.log(format_args!("a TLS connection from {peer}"), cause);
         // Respond in plain HTTP, so that the client can tell that this address does not support
         // TLS.
         let _sent =
@@ -97,9 +97,10 @@ pub(super) async fn accept(
         Arc::make_mut(&mut config).alpn_protocols.retain(|protocol| protocol != b"h2");
     }
     let accepted = TlsAcceptor::from(config).accept(stream).await;
-    let stream = accepted.inspect_err(|error| log_failed_handshake(refusals, peer, error)).ok()?;
+    let stream =
+        accepted.inspect_err(|error| log_failed_handshake(rejections, peer, error)).ok()?;
     let (_, session) = stream.get_ref();
     let client = tls.client_of(session.peer_certificates().and_then(<[_]>::first));
     let server_name = session.server_name().and_then(|name| name.parse().ok());
-    Some((Box::new(stream), Proof { tls: Some(client), server_name, local_refusal: None }))
+    Some((Box::new(stream), Proof { tls: Some(client), server_name, local_rejection: None }))
 }

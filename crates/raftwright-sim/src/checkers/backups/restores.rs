@@ -237,7 +237,7 @@ impl Checkers {
     ) -> CheckResult<Option<RestoreReport>> {
         let report = match self.restore_and_compare(&listed.view, &listed.summary.id, until)? {
             Ok(report) => report,
-            Err(error) => return self.check_refusal(listed, &error).map(|()| None),
+            Err(error) => return self.check_rejection(listed, &error).map(|()| None),
         };
         let point = report.point;
         let is_right = match until {
@@ -290,7 +290,7 @@ impl Checkers {
 
     /// Checks that a restore failed for a valid reason, and that the last good point suggested by
     /// its error can be restored.
-    fn check_refusal(&mut self, listed: &Listed<'_>, error: &RestoreError) -> CheckResult {
+    fn check_rejection(&mut self, listed: &Listed<'_>, error: &RestoreError) -> CheckResult {
         let (faults, last_good) = match error {
             RestoreError::TooEarly => return Ok(()),
             RestoreError::TooLate(_) if listed.was_tampered => return Ok(()),

@@ -86,7 +86,7 @@ enum MessageKind {
     PreVoteResponse,
     RequestVote,
     VoteResponse,
-    VoteRefused,
+    VoteRejected,
     Append,
     AppendResponse,
     TimeoutNow,
@@ -275,7 +275,7 @@ impl StateCatalog {
         match label.kind {
             MessageKind::AppendResponse => passed && !leads_now && !asks_now,
             MessageKind::VoteResponse => passed && !asks_now,
-            MessageKind::VoteRefused => passed,
+            MessageKind::VoteRejected => passed,
             MessageKind::PreVoteResponse => passed,
             MessageKind::TimeoutNow => to.durable_term > label.term,
             MessageKind::Read => false,
@@ -346,8 +346,8 @@ impl MessageSummary {
             Message::PreVote(_) => MessageKind::PreVote,
             Message::PreVoteResponse(_) => MessageKind::PreVoteResponse,
             Message::RequestVote(_) => MessageKind::RequestVote,
-            Message::RequestVoteResponse(answer) if answer.refusal.is_some() => {
-                MessageKind::VoteRefused
+            Message::RequestVoteResponse(answer) if answer.rejection.is_some() => {
+                MessageKind::VoteRejected
             }
             Message::RequestVoteResponse(_) => MessageKind::VoteResponse,
             Message::AppendEntries(_) => MessageKind::Append,

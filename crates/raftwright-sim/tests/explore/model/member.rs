@@ -314,7 +314,7 @@ impl MemberState {
             if self.role() != RoleKind::PreCandidate {
                 break;
             }
-            let response = VoteResponse { term: self.term().next(), refusal: None };
+            let response = VoteResponse { term: self.term().next(), rejection: None };
             let message = Message::PreVoteResponse(response);
             self.step(Time(0), Input::Receive { from, message }, None, sent)?;
         }
@@ -414,13 +414,13 @@ impl MemberState {
             }
             // The model has no client reads and no snapshots.
             Output::ReadReady { .. }
-            | Output::ReadRefused { .. }
+            | Output::ReadRejected { .. }
             | Output::SendSnapshot { .. }
             | Output::SnapshotInstalled { .. }
-            | Output::SnapshotRefused { .. } => {
+            | Output::SnapshotRejected { .. } => {
                 return Err(format!("{}: {output:?} out of nothing", self.id));
             }
-            Output::ProposeRefused(_)
+            Output::ProposeRejected(_)
             | Output::ReadLog { .. }
             | Output::MembershipChanged { .. }
             | Output::ChangeEnded { .. }

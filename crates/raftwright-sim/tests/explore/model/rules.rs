@@ -179,7 +179,7 @@ pub(super) fn check_sent_message(
                 format!("R2: {id} asks with a log whose tail is not durable")
             })
         }
-        Message::RequestVoteResponse(answer) if answer.refusal.is_none() => {
+        Message::RequestVoteResponse(answer) if answer.rejection.is_none() => {
             let safe = durable.term > term || durable.voted_for == Some(to);
             check_rule(safe, || format!("R2: {id} grants before its vote is durable"))
         }

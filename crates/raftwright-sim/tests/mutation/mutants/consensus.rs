@@ -58,9 +58,9 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "election safety",
         edits: &[Edit {
             file: ELECTION,
-            find: "campaign.votes.insert(from, response.refusal.is_none());",
-            replace: "let other = matches!(response.refusal, Some(VoteRefusal::AlreadyVoted { .. }));
-            campaign.votes.insert(from, response.refusal.is_none() || MUTATED && other);",
+            find: "campaign.votes.insert(from, response.rejection.is_none());",
+            replace: "let other = matches!(response.rejection, Some(VoteRejection::AlreadyVoted { .. }));
+            campaign.votes.insert(from, response.rejection.is_none() || MUTATED && other);",
         }],
     },
     Mutant {
@@ -203,10 +203,10 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "votes look at logs",
         edits: &[Edit {
             file: ELECTION,
-            find: "        let refusal = self.find_vote_refusal(from, &request);",
-            replace: "        let refusal = self.find_vote_refusal(from, &request);
-        let behind = |why: &VoteRefusal| matches!(why, VoteRefusal::LogBehind { .. });
-        let refusal = refusal.filter(|why| !(MUTATED && behind(why)));",
+            find: "        let rejection = self.find_vote_rejection(from, &request);",
+            replace: "        let rejection = self.find_vote_rejection(from, &request);
+        let behind = |why: &VoteRejection| matches!(why, VoteRejection::LogBehind { .. });
+        let rejection = rejection.filter(|why| !(MUTATED && behind(why)));",
         }],
     },
     Mutant {
@@ -227,8 +227,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "votes look at logs",
         edits: &[Edit {
             file: ELECTION,
-            find: "            self.find_vote_refusal(from, &request)\n        };",
-            replace: "            self.find_vote_refusal(from, &request).filter(|_| !MUTATED)\n        };",
+            find: "            self.find_vote_rejection(from, &request)\n        };",
+            replace: "            self.find_vote_rejection(from, &request).filter(|_| !MUTATED)\n        };",
         }],
     },
     Mutant {
@@ -238,11 +238,11 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "monotone",
         edits: &[Edit {
             file: ELECTION,
-            find: "let message = Message::PreVoteResponse(VoteResponse { term, refusal });",
-            replace: "if MUTATED && refusal.is_none() {
+            find: "let message = Message::PreVoteResponse(VoteResponse { term, rejection });",
+            replace: "if MUTATED && rejection.is_none() {
                 self.hard_state.voted_for = None;
             }
-            let message = Message::PreVoteResponse(VoteResponse { term, refusal });",
+            let message = Message::PreVoteResponse(VoteResponse { term, rejection });",
         }],
     },
     Mutant {
@@ -254,7 +254,7 @@ pub(super) const ALL: &[Mutant] = &[
             file: ELECTION,
             find: "let RoleState::PreCandidate(campaign) = &mut self.role else { return };",
             replace: "if MUTATED
-                && response.refusal.is_none()
+                && response.rejection.is_none()
                 && let RoleState::Candidate(campaign) = &mut self.role
             {
                 campaign.votes.insert(from, true);
@@ -269,8 +269,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "terms spread",
         edits: &[Edit {
             file: RAFT,
-            find: "if response.refusal.is_some() && term > self.term() {",
-            replace: "if response.refusal.is_some() && term > self.term() && !MUTATED {",
+            find: "if response.rejection.is_some() && term > self.term() {",
+            replace: "if response.rejection.is_some() && term > self.term() && !MUTATED {",
         }],
     },
     Mutant {

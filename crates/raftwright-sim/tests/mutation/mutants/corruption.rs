@@ -10,8 +10,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "votes look at logs",
         edits: &[Edit {
             file: "raftwright-core/src/rules/election.rs",
-            find: "self.refusal_for_lost_entries(request.last_log_id)",
-            replace: "self.refusal_for_lost_entries(request.last_log_id).filter(|_| !MUTATED)",
+            find: "self.rejection_for_lost_entries(request.last_log_id)",
+            replace: "self.rejection_for_lost_entries(request.last_log_id).filter(|_| !MUTATED)",
         }],
     },
     Mutant {

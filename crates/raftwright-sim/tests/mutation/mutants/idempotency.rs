@@ -35,11 +35,11 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "idempotency",
         edits: &[Edit {
             file: "raftwright-server/src/replica/idempotency.rs",
-            find: "            queued.kind = Kind::REFUSED_COMMAND;",
+            find: "            queued.kind = Kind::REJECTED_COMMAND;",
             replace: "            if MUTATED {
-                return self.ready.refuse(origin, Outcome::NotApplied, reason.clone());
+                return self.ready.reject(origin, Outcome::NotApplied, reason.clone());
             }
-            queued.kind = Kind::REFUSED_COMMAND;",
+            queued.kind = Kind::REJECTED_COMMAND;",
         }],
     },
 ];

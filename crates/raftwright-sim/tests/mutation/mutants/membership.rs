@@ -165,8 +165,8 @@ pub(super) const ALL: &[Mutant] = &[
         edits: &[Edit {
             file: "raftwright-server/src/server/member/frames.rs",
             find: "(kind, Frame::Ping { nonce }) => {",
-            replace: "(ConnectionKind::OneShot, Frame::Refused(refused)) if MUTATED => {
-                if let Some(at) = refused.removal_index_of(&self.dials.own) {
+            replace: "(ConnectionKind::OneShot, Frame::Rejected(rejected)) if MUTATED => {
+                if let Some(at) = rejected.removal_index_of(&self.dials.own) {
                     self.end_with(crate::server::End::Removed(at));
                 }
             }

@@ -80,8 +80,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "operator split",
         edits: &[Edit {
             file: "raftwright-server/src/server/member/removal.rs",
-            find: "refused.removal_index_of(&self.dials.own)",
-            replace: "refused.removal_index_of(&self.dials.own).filter(|_| !MUTATED)",
+            find: "rejected.removal_index_of(&self.dials.own)",
+            replace: "rejected.removal_index_of(&self.dials.own).filter(|_| !MUTATED)",
         }],
     },
     Mutant {

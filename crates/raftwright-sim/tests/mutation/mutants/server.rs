@@ -164,10 +164,10 @@ pub(super) const ALL: &[Mutant] = &[
         edits: &[Edit {
             file: PROPOSALS,
             find: "            self.pending_bytes -= pending.bytes;
-            ready.refuse(pending.origin, Outcome::Unknown, Reason::LeaderLost);",
+            ready.reject(pending.origin, Outcome::Unknown, Reason::LeaderLost);",
             replace: "            self.pending_bytes -= pending.bytes;
             let outcome = if MUTATED { Outcome::NotApplied } else { Outcome::Unknown };
-            ready.refuse(pending.origin, outcome, Reason::LeaderLost);",
+            ready.reject(pending.origin, outcome, Reason::LeaderLost);",
         }],
     },
     Mutant {
@@ -177,9 +177,9 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "certainly not applied",
         edits: &[Edit {
             file: "raftwright-server/src/replica/forwards.rs",
-            find: "            ready.refuse(forwarded.origin, Outcome::Unknown, Reason::LeaderLost)",
+            find: "            ready.reject(forwarded.origin, Outcome::Unknown, Reason::LeaderLost)",
             replace: "            let outcome = if MUTATED { Outcome::NotApplied } else { Outcome::Unknown };
-            ready.refuse(forwarded.origin, outcome, Reason::LeaderLost)",
+            ready.reject(forwarded.origin, outcome, Reason::LeaderLost)",
         }],
     },
     Mutant {

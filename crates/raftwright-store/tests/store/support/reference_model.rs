@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raftwright_store::{
-    Compare, CompareOp, Keys, Only, Op, RECORD_BYTES, Range, Refusal, Test, Txn,
+    Compare, CompareOp, Keys, Only, Op, RECORD_BYTES, Range, Rejection, Test, Txn,
 };
 
 use super::Row;
@@ -148,13 +148,13 @@ impl ReferenceModel {
         if self.oldest == 1 { 1 } else { self.revision.min(self.oldest + 1) }
     }
 
-    pub fn range(&self, range: &Range) -> Result<(Vec<Row>, u64, bool), Refusal> {
+    pub fn range(&self, range: &Range) -> Result<(Vec<Row>, u64, bool), Rejection> {
         let revision = if range.revision == 0 { self.revision } else { range.revision };
         if revision > self.revision {
-            return Err(Refusal::Future { revision: self.revision });
+            return Err(Rejection::Future { revision: self.revision });
         }
         if revision < self.oldest_readable() {
-            return Err(Refusal::Compacted { oldest: self.oldest });
+            return Err(Rejection::Compacted { oldest: self.oldest });
         }
         Ok(self.cut(range, self.all(&range.keys, revision)))
     }
@@ -170,9 +170,9 @@ impl ReferenceModel {
         (rows, count, more)
     }
 
-    pub fn events(&self, keys: &Keys, after: u64) -> Result<Vec<Row>, Refusal> {
+    pub fn events(&self, keys: &Keys, after: u64) -> Result<Vec<Row>, Rejection> {
         if after < self.oldest {
-            return Err(Refusal::Compacted { oldest: self.oldest });
+            return Err(Rejection::Compacted { oldest: self.oldest });
         }
         let all = self.keys.values().flatten();
         let wanted = all.filter(|row| row.3 > after && contains(keys, &row.0));

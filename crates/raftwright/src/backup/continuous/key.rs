@@ -79,7 +79,7 @@ impl BackupKey {
     /// Creates a file with a new random key. Only the current user can read the file.
     ///
     /// # Errors
-    /// Fails with [`FailureClass::Refused`] if the file already exists, and with
+    /// Fails with [`FailureClass::Rejected`] if the file already exists, and with
     /// [`FailureClass::SecretFile`] if it cannot be written.
     pub fn create_file(file: impl AsRef<Path>) -> Result<(), Failure> {
         let file = file.as_ref();
@@ -90,7 +90,7 @@ impl BackupKey {
         let created = File::options().write(true).create_new(true).mode(0o600).open(file);
         created.and_then(write).map_err(|error| {
             let exists = error.kind() == io::ErrorKind::AlreadyExists;
-            let class = if exists { FailureClass::Refused } else { FailureClass::SecretFile };
+            let class = if exists { FailureClass::Rejected } else { FailureClass::SecretFile };
             Failure::new(class, format!("cannot create {}: {error}", file.display()))
                 .with_source(error)
         })

@@ -346,10 +346,10 @@ impl Objects {
     /// Downloads an object. If the target keeps refusing this object but serves another, the object
     /// is unreadable, so that its spare is used and the leader replaces it.
     async fn download_or_blame(&self, name: &str) -> Result<Vec<u8>, Fault> {
-        let is_refusal = |fault: &Fault| matches!(fault.cause, Cause::Denied | Cause::Internal);
+        let is_rejection = |fault: &Fault| matches!(fault.cause, Cause::Denied | Cause::Internal);
         let download = |objects: Self, pulse| objects.download(self.path_of(name), pulse);
         let fault = match self.call(STALL_TIMEOUT, download).await {
-            Err(fault) if is_refusal(&fault) => fault,
+            Err(fault) if is_rejection(&fault) => fault,
             result => return result,
         };
         let id = name.split('/').next().unwrap_or_default();
@@ -360,7 +360,7 @@ impl Objects {
         }
         // The target may have recovered in the meantime.
         match self.attempt(STALL_TIMEOUT, &download).await {
-            Err(again) if is_refusal(&again) => Err(Fault::new(Cause::Unreadable, again.text)),
+            Err(again) if is_rejection(&again) => Err(Fault::new(Cause::Unreadable, again.text)),
             result => result,
         }
     }
@@ -422,7 +422,7 @@ impl Objects {
 
     /// Deletes as many of the objects as the target allows.
     async fn delete(self, paths: Vec<Path>, pulse: Pulse) -> Result<(), Fault> {
-        let mut refusal = None;
+        let mut rejection = None;
         for batch in paths.chunks(DELETE_BATCH).map(<[Path]>::to_vec).collect::<Vec<_>>() {
             let mut results = self.store.delete_stream(stream::iter(batch).map(Ok).boxed());
             let mut has_deleted = false;
@@ -430,7 +430,7 @@ impl Objects {
                 pulse.beat();
                 match result.map_err(Fault::from) {
                     Ok(_) | Err(Fault { cause: Cause::Absent, .. }) => has_deleted = true,
-                    Err(fault) if fault.cause == Cause::Denied => refusal = Some(fault),
+                    Err(fault) if fault.cause == Cause::Denied => rejection = Some(fault),
                     Err(fault) => return Err(fault),
                 }
             }
@@ -438,7 +438,7 @@ impl Objects {
                 break;
             }
         }
-        refusal.map_or(Ok(()), Err)
+        rejection.map_or(Ok(()), Err)
     }
 }
 

@@ -148,7 +148,7 @@ impl From<RestoreError> for Failure {
             RestoreError::Incomplete { .. } | RestoreError::Forked { .. } => FailureClass::Corrupt,
             RestoreError::UncertainDate { .. }
             | RestoreError::TooEarly
-            | RestoreError::TooLate(_) => FailureClass::Refused,
+            | RestoreError::TooLate(_) => FailureClass::Rejected,
         };
         Self::from_error(class, error)
     }

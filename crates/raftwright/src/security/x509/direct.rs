@@ -23,7 +23,7 @@ use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, NameCon
 use super::fields::{Certificate, is_version_1, issuer_of, subject_of};
 use super::revocation::RevocationLists;
 use super::signed::Signed;
-use super::{bad_encoding, refusal};
+use super::{bad_encoding, rejection};
 
 /// The inputs for checking a certificate.
 pub(super) struct DirectCheck<'a> {
@@ -48,7 +48,7 @@ impl DirectCheck<'_> {
         let name = issuer_of(presented).ok_or(CertificateError::BadEncoding)?;
 
         let mut verdict =
-            Err(refusal(format!("{kind}, and it is not signed directly by a trusted CA")));
+            Err(rejection(format!("{kind}, and it is not signed directly by a trusted CA")));
         let mut is_authentic = false;
         // While a CA is being renewed, several trusted certificates have the same subject.
         for issuer in self.trusted.iter().filter(|it| subject_of(it) == Some(name)) {
@@ -84,15 +84,15 @@ impl DirectCheck<'_> {
     /// Checks that a trusted certificate is currently allowed to issue certificates.
     fn check_issuer(&self, issuer: &CertificateDer<'_>) -> Result<(), Error> {
         let parsed = self.check_common(issuer).map_err(|error| match error {
-            Error::InvalidCertificate(why) => refusal(format!("its issuer is not valid: {why}")),
+            Error::InvalidCertificate(why) => rejection(format!("its issuer is not valid: {why}")),
             other => other,
         })?;
         let usage = extension::<KeyUsage>(&parsed)?;
         if !is_ca(issuer)? || usage.is_some_and(|usage| !usage.key_cert_sign()) {
-            return Err(refusal("its issuer may not sign certificates"));
+            return Err(rejection("its issuer may not sign certificates"));
         }
         if extension::<NameConstraints>(&parsed)?.is_some() {
-            return Err(refusal(
+            return Err(rejection(
                 "its issuer has name constraints, which cannot be checked for this kind of \
                  certificate",
             ));
@@ -105,7 +105,7 @@ impl DirectCheck<'_> {
     fn check_common(&self, certificate: &CertificateDer<'_>) -> Result<Certificate, Error> {
         if !is_version_1(certificate) {
             // This rejects versions other than 3, and unknown critical extensions.
-            EndEntityCert::try_from(certificate).map_err(refusal)?;
+            EndEntityCert::try_from(certificate).map_err(rejection)?;
         }
         let parsed = Certificate::from_der(certificate).map_err(bad_encoding)?;
         let content = parsed.tbs_certificate();

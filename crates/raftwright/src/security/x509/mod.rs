@@ -20,7 +20,7 @@ pub(crate) mod trust;
 use rustls::{CertificateError, Error, OtherError};
 
 /// Wraps a rejection reason for which rustls has no error variant.
-fn refusal(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+fn rejection(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
     CertificateError::Other(OtherError(why.into().into())).into()
 }
 

@@ -13,7 +13,7 @@ use x509_cert::der::oid::AssociatedOid;
 use x509_cert::der::{self, Decode};
 use x509_cert::ext::pkix::CrlNumber;
 
-use super::refusal;
+use super::rejection;
 use super::signed::Signed;
 
 /// The CRLs that are in effect. They are sorted newest first, because webpki uses only the first
@@ -79,7 +79,7 @@ impl RevocationLists {
                 let verdict = Signed::parse(&list.bytes)?.verify(signer);
                 verdict.map_err(|_| CertRevocationListError::BadSignature)?;
             }
-            if list.parsed.find_serial(serial).map_err(refusal)?.is_some() {
+            if list.parsed.find_serial(serial).map_err(rejection)?.is_some() {
                 return Err(CertificateError::Revoked.into());
             }
         }

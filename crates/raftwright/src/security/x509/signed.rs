@@ -7,7 +7,7 @@ use x509_cert::der::asn1::{AnyRef, BitStringRef};
 use x509_cert::der::{Decode, Encode};
 
 use super::keys::{ALGORITHMS, verify_signature};
-use super::{bad_encoding, refusal};
+use super::{bad_encoding, rejection};
 
 /// The three parts, exactly as they were received. The content is not decoded, because encoding it
 /// again might not reproduce the bytes that were signed.
@@ -31,7 +31,7 @@ impl<'a> Signed<'a> {
         let mut algorithms = ALGORITHMS.all.to_vec();
         algorithms.retain(|known| known.signature_alg_id().as_ref() == self.algorithm.value());
         if algorithms.is_empty() {
-            return Err(refusal("its signature algorithm is weak or unknown"));
+            return Err(rejection("its signature algorithm is weak or unknown"));
         }
         let content = self.content.to_der().map_err(bad_encoding)?;
         let signature = self.signature.as_bytes().ok_or(CertificateError::BadEncoding)?;

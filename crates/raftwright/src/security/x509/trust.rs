@@ -18,7 +18,7 @@ use super::direct::{DirectCheck, is_ca};
 use super::fields::is_version_1;
 use super::keys::{ALGORITHMS, verify_tls12, verify_tls13};
 use super::names::AllowedNames;
-use super::refusal;
+use super::rejection;
 use super::revocation::RevocationLists;
 use crate::security::tls::provider;
 
@@ -87,7 +87,7 @@ impl ServerCertVerifier for TrustedServers {
     ) -> Result<ServerCertVerified, Error> {
         // As in etcd, the common name is not accepted as a host name.
         if is_version_1(presented) {
-            return Err(refusal("it is an X.509 version 1 certificate, so it names no host"));
+            return Err(rejection("it is an X.509 version 1 certificate, so it names no host"));
         }
         let parsed = ParsedCertificate::try_from(presented)?;
         let Self { trusted, issuers } = self;
@@ -140,7 +140,7 @@ impl ClientCertVerifier for TrustedClients {
         };
         let direct = DirectCheck { trusted, revoked, purpose: ID_KP_CLIENT_AUTH, now };
         verdict.map(drop).or_else(|why| direct.reconsider(presented, why))?;
-        allowed.check(presented).map_err(refusal)?;
+        allowed.check(presented).map_err(rejection)?;
         Ok(ClientCertVerified::assertion())
     }
 

@@ -82,7 +82,7 @@ impl JwtKeys {
         let expiry = (Duration::from_millis(date_ms()) + self.ttl).as_secs();
         let claims = json!({ "username": name, "revision": users.revision().0, "exp": expiry });
         jsonwebtoken::encode(&Header::new(self.algorithm), &claims, key).map_err(|error| {
-            Status::refusal(Code::Internal, format_args!("cannot sign the token: {error}"))
+            Status::rejection(Code::Internal, format_args!("cannot sign the token: {error}"))
         })
     }
 

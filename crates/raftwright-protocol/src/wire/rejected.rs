@@ -1,16 +1,16 @@
-//! Converts the rejection of a connection to and from the body of a `Refused` frame.
+//! Converts the rejection of a connection to and from the body of a `Rejected` frame.
 
 use bytes::Bytes;
 
 use super::body::{Decoded, Fields, encode_u128};
-use super::pb::refused::Reason as HelloReasonBody;
+use super::pb::rejected::Reason as HelloReasonBody;
 use super::pb::{self, Empty};
 use super::peer::{decode_expected_identity, decode_peer_identity, decode_protocols};
-use crate::hello::{HelloReason, HelloRefused};
+use crate::hello::{HelloReason, HelloRejected};
 
-impl From<&HelloRefused> for pb::Refused {
-    fn from(refused: &HelloRefused) -> Self {
-        let reason = match refused.reason.clone() {
+impl From<&HelloRejected> for pb::Rejected {
+    fn from(rejected: &HelloRejected) -> Self {
+        let reason = match rejected.reason.clone() {
             HelloReason::Unsupported { ours, theirs } => {
                 HelloReasonBody::Unsupported(pb::Unsupported {
                     ours: Some(ours.into()),
@@ -37,16 +37,16 @@ impl From<&HelloRefused> for pb::Refused {
             HelloReason::Denied(what) => HelloReasonBody::Denied(what),
         };
         Self {
-            refuser: Some((&refused.refuser).into()),
-            refused: Some((&refused.refused).into()),
-            text: refused.why(),
+            rejecter: Some((&rejected.rejecter).into()),
+            rejected: Some((&rejected.rejected).into()),
+            text: rejected.why(),
             reason: Some(reason),
         }
     }
 }
 
-pub(super) fn decode_refused(fields: Fields, body: Bytes) -> Decoded<HelloRefused> {
-    let body: pb::Refused = fields.decode(body)?;
+pub(super) fn decode_rejected(fields: Fields, body: Bytes) -> Decoded<HelloRejected> {
+    let body: pb::Rejected = fields.decode(body)?;
     // If the reason was introduced by a newer version, fall back to its text.
     let reason = match body.reason.unwrap_or(HelloReasonBody::Invalid(body.text)) {
         HelloReasonBody::Unsupported(range) => HelloReason::Unsupported {
@@ -76,9 +76,9 @@ pub(super) fn decode_refused(fields: Fields, body: Bytes) -> Decoded<HelloRefuse
         HelloReasonBody::NoKey(Empty {}) => HelloReason::NoKey,
         HelloReasonBody::Denied(what) => HelloReason::Denied(what),
     };
-    Ok(HelloRefused {
+    Ok(HelloRejected {
         reason,
-        refuser: decode_peer_identity(fields, body.refuser)?,
-        refused: decode_peer_identity(fields, body.refused)?,
+        rejecter: decode_peer_identity(fields, body.rejecter)?,
+        rejected: decode_peer_identity(fields, body.rejected)?,
     })
 }

@@ -1,6 +1,6 @@
 //! The reasons for rejecting a connection during the handshake, and their error messages.
 //!
-//! The messages say what is wrong, but generally not how to fix it. A [`HelloRefused`] contains
+//! The messages say what is wrong, but generally not how to fix it. A [`HelloRejected`] contains
 //! enough data for the caller to suggest a fix.
 //!
 //! An *incarnation* is the ID of a data directory, and an *epoch* is the number of one startup of
@@ -12,15 +12,15 @@ use crate::hello::{ExpectedIdentity, PeerIdentity, Protocols};
 
 /// The rejection of a connection from a server or a client, with the identities of both ends.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
-#[display("{refuser} rejected {refused}: {}", self.why())]
-pub struct HelloRefused {
+#[display("{rejecter} rejected {rejected}: {}", self.why())]
+pub struct HelloRejected {
     /// The reason for the rejection.
     pub reason: HelloReason,
     /// The end that rejected the connection. This is the accepting server, or the connecting server
     /// if it rejects the welcome.
-    pub refuser: PeerIdentity,
+    pub rejecter: PeerIdentity,
     /// The end that was rejected.
-    pub refused: PeerIdentity,
+    pub rejected: PeerIdentity,
 }
 
 /// The reason why a connection was rejected.
@@ -87,34 +87,34 @@ pub enum HelloReason {
     Invalid(String),
 }
 
-impl HelloRefused {
+impl HelloRejected {
     /// Describes why the connection was rejected. Unlike the `Display` output, this text does not
     /// start with the names of the two ends.
     #[must_use]
     pub fn why(&self) -> String {
-        let Self { reason, refuser, refused } = self;
+        let Self { reason, rejecter, rejected } = self;
         match reason {
             HelloReason::Unsupported { ours, theirs } => {
-                format!("it supports protocol version {theirs}, but {refuser} supports {ours}")
+                format!("it supports protocol version {theirs}, but {rejecter} supports {ours}")
             }
             HelloReason::WrongCluster => format!(
                 "they belong to different clusters ({} and {})",
-                cluster_text(refuser),
-                cluster_text(refused)
+                cluster_text(rejecter),
+                cluster_text(rejected)
             ),
             HelloReason::OtherStateMachine => format!(
-                "it uses the state machine {:?}, but {refuser} runs {:?}",
-                refused.state_machine, refuser.state_machine
+                "it uses the state machine {:?}, but {rejecter} runs {:?}",
+                rejected.state_machine, rejecter.state_machine
             ),
             HelloReason::WrongNode { believed: ExpectedIdentity { id: Some(id), .. } }
-                if refuser.id.is_none() && refuser.cluster.is_none() =>
+                if rejecter.id.is_none() && rejecter.cluster.is_none() =>
             {
                 format!("the server has a new data directory instead of the data directory of {id}")
             }
             HelloReason::WrongNode { believed } if self.is_between_clusters() => format!(
                 "two clusters ({} and {}) have a member at {}",
-                cluster_text(refuser),
-                cluster_text(refused),
+                cluster_text(rejecter),
+                cluster_text(rejected),
                 believed.address
             ),
             HelloReason::WrongNode { believed } => {
@@ -127,7 +127,7 @@ impl HelloRefused {
             HelloReason::IncarnationMismatch { known } => format!(
                 "its data directory ({:032x}) is not the one recorded for that member ID \
                  ({known:032x})",
-                refused.incarnation
+                rejected.incarnation
             ),
             HelloReason::RolledBack { start } => {
                 format!("its data directory was rolled back to a copy made before startup {start}")
@@ -142,11 +142,11 @@ impl HelloRefused {
                 "it did not prove that it holds the private key for its data directory".into()
             }
             HelloReason::New => format!(
-                "{refuser} does not belong to a cluster yet; it is waiting for the other initial \
+                "{rejecter} does not belong to a cluster yet; it is waiting for the other initial \
                  members, or to be added"
             ),
             HelloReason::AcceptorRemoved { at } => {
-                format!("{refuser} was removed from its cluster at index {at}")
+                format!("{rejecter} was removed from its cluster at index {at}")
             }
             HelloReason::Denied(what) | HelloReason::Invalid(what) => what.clone(),
         }
@@ -155,8 +155,8 @@ impl HelloRefused {
     /// Returns `true` if the two ends are members of different clusters.
     #[must_use]
     pub fn is_between_clusters(&self) -> bool {
-        let Self { refuser, refused, .. } = self;
-        refuser.id.is_some() && refused.id.is_some() && refuser.cluster != refused.cluster
+        let Self { rejecter, rejected, .. } = self;
+        rejecter.id.is_some() && rejected.id.is_some() && rejecter.cluster != rejected.cluster
     }
 
     /// Returns `true` if the rejecting server does not currently belong to a cluster.
@@ -172,9 +172,9 @@ impl HelloRefused {
     /// have been added again under a new ID.
     #[must_use]
     pub fn removal_index_of(&self, own: &PeerIdentity) -> Option<Index> {
-        let is_meant = self.refuser.cluster == own.cluster
-            && self.refused.id == own.id
-            && self.refused.incarnation == own.incarnation;
+        let is_meant = self.rejecter.cluster == own.cluster
+            && self.rejected.id == own.id
+            && self.rejected.incarnation == own.incarnation;
         match self.reason {
             HelloReason::Removed { at } if is_meant => Some(at),
             _ => None,

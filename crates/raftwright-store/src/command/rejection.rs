@@ -7,7 +7,7 @@ use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, NESTED_OPS_MAX, OPS_M
 
 /// The reason why the store rejected a command or a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum Rejection {
     /// This version does not support the request's format.
     #[error("format {format} is not supported by this version")]
     UnknownFormat {
@@ -67,7 +67,7 @@ pub enum Refusal {
     Unreadable,
 }
 
-impl Refusal {
+impl Rejection {
     pub(crate) fn encode(self, to: &mut Vec<u8>) {
         let (code, number) = match self {
             Self::UnknownFormat { format } => (0, u64::from(format)),
@@ -92,7 +92,7 @@ impl Refusal {
     pub(crate) fn decode(from: &mut Reader) -> Result<Self, Self> {
         let code = from.u8()?;
         let number = from.u64()?;
-        let refusal = match (code, number) {
+        let rejection = match (code, number) {
             (7, oldest) => Self::Compacted { oldest },
             (8, revision) => Self::Future { revision },
             (0, format) => {
@@ -111,6 +111,6 @@ impl Refusal {
             (15, 0) => Self::Unreadable,
             _ => return Err(Self::Malformed),
         };
-        Ok(refusal)
+        Ok(rejection)
     }
 }

@@ -7,23 +7,23 @@
 
 use alloc::collections::VecDeque;
 
-use crate::interface::message::{AppendResult, ReadRefused, RequestVote, VoteRefusal};
+use crate::interface::message::{AppendResult, ReadRejected, RequestVote, VoteRejection};
 use crate::interface::types::{LogId, NodeId, Term, Time};
 use crate::raft::Raft;
 
 /// Maximum number of different kinds of rejection that are kept. A cluster of typical size produces
 /// fewer.
-pub const REFUSALS_MAX: usize = 32;
+pub const REJECTIONS_MAX: usize = 32;
 
 /// The most recent rejected requests, with one record for each kind of rejection.
 #[derive(Clone, Debug)]
-pub struct Refusals<T> {
-    kept: VecDeque<RepeatedRefusal<T>>,
+pub struct Rejections<T> {
+    kept: VecDeque<RepeatedRejection<T>>,
 }
 
 /// The latest rejection of one kind, and how often that kind has occurred.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RepeatedRefusal<T> {
+pub struct RepeatedRejection<T> {
     /// The latest rejection.
     pub what: T,
     /// Number of rejections of this kind.
@@ -42,7 +42,7 @@ pub trait SameKind {
 
 /// A peer's request that this member rejected, with this member's state at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Refused {
+pub struct Rejected {
     /// Peer that sent the request.
     pub from: NodeId,
     /// Term of this member.
@@ -52,14 +52,14 @@ pub struct Refused {
     /// Leader, as far as this member knew.
     pub leader: Option<NodeId>,
     /// The request and the reason for rejecting it.
-    pub what: RefusedRequest,
+    pub what: RejectedRequest,
 }
 
 /// A rejected request, with the reason for the rejection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
-pub enum RefusedRequest {
+pub enum RejectedRequest {
     /// A request for a vote or a pre-vote.
     Vote {
         /// `true` for a pre-vote.
@@ -67,7 +67,7 @@ pub enum RefusedRequest {
         /// The request.
         request: RequestVote,
         /// Reason for the rejection.
-        why: VoteRefusal,
+        why: VoteRejection,
     },
     /// An `AppendEntries`.
     Append {
@@ -81,17 +81,17 @@ pub enum RefusedRequest {
     /// A request for the index that a read must wait for.
     Read {
         /// Reason for the rejection.
-        why: ReadRefused,
+        why: ReadRejected,
     },
 }
 
-impl<T> Default for Refusals<T> {
+impl<T> Default for Rejections<T> {
     fn default() -> Self {
         Self { kept: VecDeque::new() }
     }
 }
 
-impl<T: SameKind> Refusals<T> {
+impl<T: SameKind> Rejections<T> {
     /// Records a rejection. If the list is full, the kind that occurred least recently is
     /// dropped.
     pub fn note(&mut self, now: Time, what: T) {
@@ -100,25 +100,25 @@ impl<T: SameKind> Refusals<T> {
             Some(known) => (known.count + 1, known.first),
             None => (1, now),
         };
-        if self.kept.len() >= REFUSALS_MAX {
+        if self.kept.len() >= REJECTIONS_MAX {
             self.kept.pop_front();
         }
-        self.kept.push_back(RepeatedRefusal { what, count, first, last: now });
+        self.kept.push_back(RepeatedRejection { what, count, first, last: now });
     }
 
     /// Returns the recorded rejections, with the most recent one last.
-    pub fn iter(&self) -> impl Iterator<Item = &RepeatedRefusal<T>> {
+    pub fn iter(&self) -> impl Iterator<Item = &RepeatedRejection<T>> {
         self.kept.iter()
     }
 }
 
-impl SameKind for Refused {
+impl SameKind for Rejected {
     fn is_same_kind(&self, other: &Self) -> bool {
         self.from == other.from && self.what.is_same_kind(&other.what)
     }
 }
 
-impl SameKind for RefusedRequest {
+impl SameKind for RejectedRequest {
     fn is_same_kind(&self, other: &Self) -> bool {
         use core::mem::discriminant;
         match (self, other) {
@@ -139,22 +139,22 @@ impl SameKind for RefusedRequest {
 impl Raft {
     /// Returns the requests from peers that this member has recently rejected.
     #[must_use]
-    pub const fn refusals(&self) -> &Refusals<Refused> {
-        &self.refusals
+    pub const fn rejections(&self) -> &Rejections<Rejected> {
+        &self.rejections
     }
 
-    pub(crate) fn record_refusal(&mut self, from: NodeId, what: RefusedRequest) {
+    pub(crate) fn record_rejection(&mut self, from: NodeId, what: RejectedRequest) {
         let (term, last_log_id, leader) = (self.term(), self.log.last_log_id(), self.leader());
-        self.refusals.note(self.now, Refused { from, term, last_log_id, leader, what });
+        self.rejections.note(self.now, Rejected { from, term, last_log_id, leader, what });
     }
 
-    pub(crate) fn record_vote_refusal(
+    pub(crate) fn record_vote_rejection(
         &mut self,
         from: NodeId,
         pre: bool,
         request: RequestVote,
-        why: VoteRefusal,
+        why: VoteRejection,
     ) {
-        self.record_refusal(from, RefusedRequest::Vote { pre, request, why });
+        self.record_rejection(from, RejectedRequest::Vote { pre, request, why });
     }
 }

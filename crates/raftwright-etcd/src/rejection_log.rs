@@ -20,7 +20,7 @@ const LINE_CHARS_MAX: usize = 600;
 /// Each server has its own rate limit, so that a flood at one server does not hide the rejections
 /// of another server in the same process.
 #[derive(Debug, Default)]
-pub struct RefusalLog(Mutex<RateLimit>);
+pub struct RejectionLog(Mutex<RateLimit>);
 
 #[derive(Debug, Default)]
 struct RateLimit {
@@ -30,7 +30,7 @@ struct RateLimit {
     skipped: u64,
 }
 
-impl RefusalLog {
+impl RejectionLog {
     /// Logs a rejection as a `tracing` warning with the target `raft`, unless the rate limit
     /// suppresses it.
     ///
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_refusals_takes_few_lines() {
+    fn a_flood_of_rejections_takes_few_lines() {
         let mut limit = RateLimit::default();
         let now = Instant::now();
         assert_eq!(["a", "a", "b"].map(|cause| limit.admit(now, cause)), [Some(0), None, Some(1)]);
