@@ -6,8 +6,8 @@
 
 use raftwright_core::{EntryKind, EntryMeta, Index, LogId, Time};
 use raftwright_log::Kind;
-use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::format::FormatChange;
+use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::wire::encode_membership;
 
 use super::proposals::{EntryHeader, QueuedRequest};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftwright::budget::Budget;
 use raftwright::client::{ClientOptions, Reason, TypedClient};
-use raftwright::metrics::MetricsPage;
+use raftwright::frontend::MetricsPage;
 use raftwright::testing::Cluster;
 use raftwright::{Bytes, Consistency, IdempotencyKey, IdempotencyKeyError, block_on};
 use raftwright_protocol::ProblemKind;
