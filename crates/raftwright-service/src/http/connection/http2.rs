@@ -178,6 +178,7 @@ where
     /// the socket can accept it. If `is_urgent` is set, this does not wait for the client.
     async fn close(mut self, is_urgent: bool) {
         self.calls.clear();
+        self.socket.leave_queue();
         self.h2.abrupt_shutdown(Reason::NO_ERROR);
         let Self { mut h2, mut socket, .. } = self;
         let close = async {

@@ -6,6 +6,10 @@
 //!
 //! It also applies backpressure. Each round reads a limited number of bytes, and nothing is read
 //! while the client is not reading its responses.
+//!
+//! A connection with much input is *busy*, and must wait for a turn before it reads more. Only a few
+//! busy connections are runnable at once, so a lease renewal on another connection waits for a few
+//! rounds even if thousands of connections flood the thread.
 
 use std::cell::Cell;
 use std::io;
@@ -13,14 +17,17 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
 use raftwright::budget::{Account, Charge};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 use super::server_name::NameCorrection;
 use super::stream::Stream;
 
 /// A round stops reading once it has read this many bytes. The busy connections of a thread share this
-/// amount, down to the minimum, so that another connection does not wait for a full round of each.
+/// amount, down to the minimum, so that none waits for a full round of each of the others.
 const ROUND_BYTES: usize = 128 * 1024;
 const ROUND_BYTES_MIN: usize = 512;
 
@@ -37,8 +44,9 @@ thread_local! {
     /// A reusable output buffer, which is lent to the connection whose round is running. Idle
     /// connections hold no buffer.
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
-    /// Each busy connection holds a clone, so the reference count tells their number.
-    static BUSY: Arc<()> = Arc::default();
+    /// The turns of the busy connections. Each of them holds a clone, so the reference count tells
+    /// their number.
+    static TURNS: Arc<Semaphore> = Arc::new(Semaphore::new(8));
 }
 
 /// A shared handle to the socket. `h2` owns one clone, and the connection's loop owns another.
@@ -50,8 +58,8 @@ struct State {
     names: NameCorrection,
     /// How many bytes this round has read.
     read: usize,
-    /// Set if the last round has left input unread, or was longer than a short round.
-    busy: Option<Arc<()>>,
+    /// Set while the connection is busy.
+    turn: Option<MaybeDone<BoxFuture<'static, Result<OwnedSemaphorePermit, AcquireError>>>>,
     /// Set if this round has left input unread.
     is_held_back: bool,
     output: Vec<u8>,
@@ -64,7 +72,7 @@ struct State {
 
 fn round_bytes(account: &Account) -> usize {
     let is_short = !account.is_authenticated() || account.budget().is_nearly_full();
-    let share = ROUND_BYTES / BUSY.with(Arc::strong_count);
+    let share = ROUND_BYTES / TURNS.with(Arc::strong_count);
     share.clamp(ROUND_BYTES_MIN, if is_short { SHORT_ROUND_BYTES } else { ROUND_BYTES })
 }
 
@@ -74,7 +82,7 @@ impl Socket {
             stream,
             names: NameCorrection::new(),
             read: 0,
-            busy: None,
+            turn: None,
             is_held_back: false,
             output: Vec::new(),
             written: 0,
@@ -91,15 +99,21 @@ impl Socket {
     pub(super) fn end_round(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.state();
         let was_held_back = std::mem::take(&mut state.is_held_back) || state.is_blocked;
-        let is_busy = std::mem::take(&mut state.read) > SHORT_ROUND_BYTES || was_held_back;
-        state.busy = None;
+        let has_read_much = std::mem::take(&mut state.read) > SHORT_ROUND_BYTES;
+        // A turn ends with its round, and a client that does not read loses its place in the queue.
+        let place = state.turn.take().filter(|turn| matches!(turn, MaybeDone::Future(_)));
         ready!(state.poll_send(context))?;
-        state.busy = is_busy.then(|| BUSY.with(Arc::clone));
-        if is_busy {
-            // More input may be waiting. If not, the next round ends the busy state.
+        if was_held_back || has_read_much || place.is_some() {
+            let enqueue = || maybe_done(TURNS.with(Arc::clone).acquire_owned().boxed());
+            ready!(state.turn.insert(place.unwrap_or_else(enqueue)).poll_unpin(context));
             context.waker().wake_by_ref();
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Gives up the connection's turn, because it will run no more rounds.
+    pub(super) fn leave_queue(&self) {
+        self.state().turn = None;
     }
 }
 
@@ -150,9 +164,10 @@ impl AsyncRead for Socket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let state = &mut *self.state();
-        // No waker needs to be registered, because `end_round` wakes the task in both cases.
+        // No waker needs to be registered, because `end_round` wakes the task in all these cases.
         let quota = round_bytes(state.charge.account()).saturating_sub(state.read);
-        if quota == 0 || state.is_blocked || state.is_held_back {
+        let awaits_turn = matches!(state.turn, Some(MaybeDone::Future(_)));
+        if quota == 0 || awaits_turn || state.is_blocked || state.is_held_back {
             state.is_held_back = true;
             return Poll::Pending;
         }
@@ -205,7 +220,6 @@ impl AsyncWrite for Socket {
 mod tests {
     use std::future::poll_fn;
 
-    use futures_util::FutureExt;
     use raftwright::budget::Budget;
     use tokio::io::{AsyncReadExt, join, repeat, sink};
     use tokio::task::unconstrained;
@@ -213,29 +227,32 @@ mod tests {
     use super::*;
 
     /// Runs a round that reads as much as it may, and returns the number of bytes.
-    async fn read_round(socket: &mut Socket) -> usize {
+    fn read_round(socket: &mut Socket) -> usize {
         let mut bytes = 0;
-        while let Some(count) = unconstrained(socket.read(&mut [0; 4096])).now_or_never() {
+        while let Some(count) = socket.read(&mut [0; 4096]).now_or_never() {
             bytes += count.unwrap();
         }
-        poll_fn(|context| socket.end_round(context)).await.unwrap();
+        poll_fn(|context| socket.end_round(context)).now_or_never();
         bytes
     }
 
     #[tokio::test]
-    async fn rounds_are_short_only_while_many_connections_are_busy() {
+    async fn busy_connections_take_turns_and_others_do_not_wait_for_them() {
         let account = Budget::new(1 << 30, usize::MAX).account();
         let flood = || Socket::new(Box::new(join(repeat(0), sink())), &account);
-        let mut sockets: Vec<_> = (0..300).map(|_| flood()).collect();
-        for socket in &mut sockets {
-            read_round(socket).await;
-        }
-        assert_eq!(read_round(&mut flood()).await, ROUND_BYTES_MIN);
+        let test = async {
+            let mut sockets: Vec<_> = (0..300).map(|_| flood()).collect();
+            assert!(sockets.iter_mut().all(|socket| read_round(socket) > 0));
+            assert_eq!(read_round(&mut sockets[8]), 0, "the first eight have the turns");
+            assert_eq!(read_round(&mut flood()), ROUND_BYTES_MIN);
 
-        // The connections stay open, but have rounds without input.
-        for socket in &sockets {
-            poll_fn(|context| socket.end_round(context)).await.unwrap();
-        }
-        assert_eq!(read_round(&mut flood()).await, ROUND_BYTES);
+            assert_eq!(read_round(&mut sockets[0]), ROUND_BYTES_MIN);
+            // The turn is noticed at the end of a round.
+            assert_eq!([0, 1].map(|_| read_round(&mut sockets[8])), [0, ROUND_BYTES_MIN]);
+
+            sockets.iter().for_each(Socket::leave_queue);
+            assert_eq!(read_round(&mut flood()), ROUND_BYTES);
+        };
+        unconstrained(test).await;
     }
 }
