@@ -98,7 +98,7 @@ impl Replica {
             // Reads and membership changes must work on nearly full disks.
             _ => 0,
         };
-        let lag_ms = self.leader.lag_ms(now, self.machine.applied());
+        let lag_ms = self.leader_progress.lag_ms(now, self.machine.applied());
         let missing = if lag_ms.is_some() { self.space.dropped_bytes } else { 0 };
         if let Err(reason) = self.condition.may_serve() {
             Some(reason.to_string())
@@ -147,7 +147,7 @@ impl Replica {
         if !is_local && !self.raft.is_leader() {
             return self.forward_request(origin, request);
         }
-        if needs_sessions && self.is_stuck() {
+        if needs_sessions && self.cannot_unblock() {
             let reason = self.reason_of_block();
             return self.ready.reject(origin, Outcome::NotApplied, reason);
         }
@@ -296,7 +296,7 @@ impl Replica {
     /// Dispatches the postponed requests, if the running job has finished, if this member is no
     /// longer the leader, or if they would wait for a repair that keeps failing.
     pub(super) fn continue_postponed_requests(&mut self, now: Time) {
-        let must_wait = self.is_machine_busy() && self.raft.is_leader() && !self.is_stuck();
+        let must_wait = self.is_machine_busy() && self.raft.is_leader() && !self.cannot_unblock();
         if self.postponed.is_empty() || must_wait {
             return;
         }

@@ -200,7 +200,7 @@ impl Replica {
 
     /// Fails all requests in progress, because this member will never learn their outcome.
     fn fail_all_requests(&mut self, reason: &Reason) {
-        self.leader.forget_digest();
+        self.leader_progress.forget_digest();
         self.fail_pending_requests();
         self.forwards.handle_leader_change(None, &mut self.ready);
         self.queries.reject_all(reason, &mut self.ready);

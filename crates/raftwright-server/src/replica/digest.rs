@@ -82,10 +82,12 @@ impl Replica {
         self.clock.observe_leader(term, digest.time);
         // Do not replace a digest that still awaits comparison. Otherwise a lagging member would
         // never reach the index of the stored digest, and would never compare any.
-        let has_pending =
-            self.leader.digest.is_some_and(|stored| stored.through > self.machine.applied());
+        let has_pending = self
+            .leader_progress
+            .digest
+            .is_some_and(|stored| stored.through > self.machine.applied());
         if digest.through >= self.machine.applied() && !has_pending {
-            self.leader.digest = Some(digest);
+            self.leader_progress.digest = Some(digest);
             let own = self.machine.digest();
             self.compare_digests(own.through, own.value);
         }
@@ -94,7 +96,7 @@ impl Replica {
     /// Compares `own`, this member's digest at `index`, with the leader's digest for that index if
     /// there is one. Stops serving if they differ.
     pub(super) fn compare_digests(&mut self, index: Index, own: u64) {
-        if let Some(leaders) = self.leader.digest.take_if(|it| it.through == index)
+        if let Some(leaders) = self.leader_progress.digest.take_if(|it| it.through == index)
             && leaders.value != own
         {
             self.stop_serving(Divergence::Log(index));

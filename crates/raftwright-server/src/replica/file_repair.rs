@@ -393,13 +393,13 @@ impl Replica {
     }
 
     /// Returns `true` if this member is blocked, and its repair keeps failing.
-    pub(super) const fn is_stuck(&self) -> bool {
+    pub(super) const fn cannot_unblock(&self) -> bool {
         self.machine.is_blocked() && self.file_repair.keeps_failing()
     }
 
     /// Returns why a blocked member rejects a request. Clients retry unless that cannot help.
     pub(super) fn reason_of_block(&self) -> Reason {
-        if !self.is_stuck() {
+        if !self.cannot_unblock() {
             return Reason::Busy { what: REPAIRING.into() };
         }
         let what = format!(

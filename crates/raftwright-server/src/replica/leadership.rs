@@ -144,7 +144,7 @@ impl Replica {
     #[must_use]
     pub fn fitness_report(&self) -> FitnessReport {
         let Leadership { election_timeout: timeout, last_step: now, .. } = self.leadership;
-        let lag_ms = self.leader.lag_ms(now, self.machine.applied()).unwrap_or(0);
+        let lag_ms = self.leader_progress.lag_ms(now, self.machine.applied()).unwrap_or(0);
         let is_slow = self.jobs.running_ms(now) >= timeout || lag_ms >= timeout;
         FitnessReport {
             free_log_bytes: self.space.own_free,

@@ -207,7 +207,7 @@ pub struct Replica {
     /// Tells how long peers have been silent or behind. Kept for diagnostics.
     signals: SignalHistory,
     /// How far the leader has come, compared with this member.
-    leader: LeaderProgress,
+    leader_progress: LeaderProgress,
     step: Step,
     /// Output collected since the last step.
     ready: Ready,
@@ -256,7 +256,7 @@ impl Replica {
         self.continue_early_writes();
         self.wake_state_machine();
         self.continue_verification(now);
-        self.continue_repair(now);
+        self.continue_log_repair(now);
         self.continue_backup_duty(now);
         self.serve_backup(now);
         self.release_log_for_space();
@@ -344,7 +344,7 @@ impl Replica {
         self.space.free.insert(from, fitness.free_log_bytes);
         self.update_room(now, from, fitness.free_log_bytes, fitness.is_full);
         if let Message::AppendEntries(append) = &message {
-            self.leader.note_commit(now, append.commit_index, self.machine.applied());
+            self.leader_progress.note_commit(now, append.commit_index, self.machine.applied());
         }
         if !self.condition.may_vote() || !self.admit_entries(now, from, &chunk) {
             return;

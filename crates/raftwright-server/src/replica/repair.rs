@@ -36,7 +36,7 @@ impl Replica {
     }
 
     /// Proposes the next step of a repair, if one is due.
-    pub(super) fn continue_repair(&mut self, now: Time) {
+    pub(super) fn continue_log_repair(&mut self, now: Time) {
         if let Some(change) = next_repair_step(&self.raft) {
             self.propose_repair_step(now, change);
         }

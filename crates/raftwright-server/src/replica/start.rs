@@ -107,7 +107,7 @@ impl Replica {
             rejections: Rejections::default(),
             signals,
             ready: Ready::default(),
-            leader: LeaderProgress::default(),
+            leader_progress: LeaderProgress::default(),
             snapshot_check: snapshot_check::SnapshotCheck::default(),
         };
 

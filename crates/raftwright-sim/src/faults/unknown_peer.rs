@@ -91,7 +91,7 @@ impl Cluster {
         let (host, waiting) = match claim {
             Claim::Admission => {
                 let waits =
-                    |host: &Host| Some((host.index, host.incarnation_rejecting_to_join(FOREIGN)?));
+                    |host: &Host| Some((host.index, host.incarnation_refusing_to_join(FOREIGN)?));
                 let found = self.hosts.iter().find_map(waits)?;
                 self.world.checkers.probe(Probe::FalseAdmission);
                 found

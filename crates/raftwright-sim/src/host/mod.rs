@@ -217,7 +217,7 @@ impl Host {
 
     /// Returns the incarnation (data directory ID) of the server, if it is not a member and refuses
     /// to join the cluster with the ID `cluster`.
-    pub(crate) fn incarnation_rejecting_to_join(&self, cluster: u128) -> Option<u128> {
+    pub(crate) fn incarnation_refusing_to_join(&self, cluster: u128) -> Option<u128> {
         let process = self.process.as_ref()?;
         let Server::Joining(joining) = &process.server else { return None };
         (!joining.may_join(cluster)).then(|| process.resources.dir.identity().incarnation())

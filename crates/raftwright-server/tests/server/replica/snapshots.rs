@@ -765,7 +765,7 @@ fn lose_files() -> Call {
 }
 
 #[test]
-fn a_member_that_has_halted_and_diverged_rejects_to_rescue_its_state() {
+fn a_member_that_has_halted_and_diverged_does_not_rescue_its_state() {
     let mut fixture = Fixture::leading();
     let session = fixture.session();
     fixture.ask(write(session, 1, b"panic"));

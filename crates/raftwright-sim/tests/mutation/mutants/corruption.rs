@@ -132,8 +132,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "liveness",
         edits: &[Edit {
             file: "raftwright-server/src/replica/mod.rs",
-            find: "self.continue_repair(now);",
-            replace: "if !MUTATED { self.continue_repair(now); }",
+            find: "self.continue_log_repair(now);",
+            replace: "if !MUTATED { self.continue_log_repair(now); }",
         }],
     },
 ];
