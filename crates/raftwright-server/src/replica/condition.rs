@@ -14,9 +14,10 @@
 //! FilesLost    the log or the identity is gone  no    no     no     a restart
 //! ```
 //!
-//! A member that *relays* answers no request from its own state, but forwards requests to the leader.
-//! A new cause only moves a member down this table. A member that has both halted and diverged has
-//! the restrictions of both, until its process exits.
+//! A member that *relays* forwards writes to the leader, and rejects reads. A new cause only moves a
+//! member down this table. A member that has both halted and diverged has the restrictions of both,
+//! until its process exits. A divergence is stored, so a restart does not end it. A member that has lost
+//! its files never exits, because an operator may need its state (see `rescue.rs`).
 //!
 //! A member that may not vote neither sends nor receives Raft messages, as if it were partitioned. Raft
 //! tolerates partitions, so the member can safely resume from a leader's snapshot.
@@ -29,7 +30,7 @@ use super::{Divergence, Halt, Replica, RoleChange};
 /// The state of a member's data, which determines what the member may do. Later variants are worse.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
-    /// Nothing is wrong, or only files that the member has not needed yet.
+    /// The member works normally. It may have a corrupt file that no command has needed yet.
     Healthy,
     /// The state is incomplete, because a corrupt file kept it from loading or interrupted a command.
     Blocked,
@@ -67,7 +68,8 @@ impl Condition {
     /// Checks that the member may accept a client's request, if only to forward it to the leader.
     ///
     /// # Errors
-    /// Returns the reason with which the member rejects all requests except those for its status.
+    /// Returns the reason with which the member rejects all requests, except those for its status and
+    /// for a rescue.
     pub const fn may_serve(&self) -> Result<(), Reason> {
         match self {
             Self::Healthy | Self::Blocked | Self::Halted => Ok(()),
@@ -87,6 +89,13 @@ impl Condition {
             Self::HaltedAndDiverged(_) => Err("it has halted, because it could not apply an entry"),
             Self::FilesLost { .. } => Err("files of its data directory are gone"),
         }
+    }
+
+    /// Returns `true` if the member has lost its files, but its state in memory is worth saving. A
+    /// diverged log may hold the only copy of acknowledged writes.
+    pub(super) fn may_rescue(&self) -> bool {
+        let Self::FilesLost { in_memory, .. } = self else { return false };
+        matches!(**in_memory, Self::Healthy | Self::DivergedLog(_))
     }
 
     /// Returns `true` if the member may check and repair the files of its state.
@@ -113,19 +122,12 @@ impl Condition {
         }
     }
 
-    /// Returns `true` if the member has halted, whatever else has happened to it.
-    pub(super) fn has_halted(&self) -> bool {
-        match self {
-            Self::FilesLost { in_memory, .. } => in_memory.has_halted(),
-            _ => matches!(self, Self::Halted | Self::HaltedAndDiverged(_)),
-        }
-    }
-
     fn worsen(&mut self, to: Self) {
         if let Self::FilesLost { in_memory, .. } = self {
             return in_memory.worsen(to);
         }
-        let has_halted = self.has_halted() || to.has_halted();
+        let has_halted =
+            [&*self, &to].iter().any(|it| matches!(it, Self::Halted | Self::HaltedAndDiverged(_)));
         *self = to.max(self.clone());
         if has_halted && let Some(at) = self.diverged_at() {
             *self = Self::HaltedAndDiverged(at);
@@ -217,12 +219,20 @@ mod tests {
     use super::Index;
 
     #[test]
+    fn a_state_that_is_known_to_be_wrong_is_not_rescued() {
+        let may_rescue =
+            |it| FilesLost { what: "wal".into(), in_memory: Box::new(it) }.may_rescue();
+        assert_eq!([Healthy, DivergedLog(Index(7))].map(may_rescue), [true; 2]);
+        assert_eq!([Blocked, Halted, WrongState(Index(7))].map(may_rescue), [false; 3]);
+    }
+
+    #[test]
     fn a_member_that_halts_and_diverges_has_the_restrictions_of_both() {
         let wrong = WrongState(Index(7));
         for (mut condition, cause) in [(Halted, wrong.clone()), (wrong, Halted)] {
             condition.worsen(cause);
             assert_eq!(condition, HaltedAndDiverged(Index(7)));
-            assert!(condition.has_halted() && !condition.may_vote());
+            assert!(!condition.may_vote());
             assert!(condition.may_serve().is_err());
             assert!(condition.may_install_snapshot().is_err(), "a resync would revive it");
         }

@@ -2,8 +2,8 @@
 //!
 //! Such a member is out of service (see `condition.rs`), but must not exit. If a majority has lost its
 //! files, for example to a wrong `rm -rf`, the running processes hold the last copies of the data.
-//! Their state is correct, so the application can still read it locally, and a client can still
-//! request a snapshot.
+//! The application can still read the state locally, and a client can request a snapshot, unless the
+//! state is known to be wrong.
 
 use std::io;
 
@@ -34,7 +34,7 @@ impl Replica {
     /// Captures the state in a form that lists no files. This runs outside of a job, because a
     /// member that is out of service has no heartbeats that it could delay.
     fn freeze_whole_state(&mut self) -> io::Result<FrozenState> {
-        let is_intact = !self.condition.has_halted() && !self.machine.is_blocked();
+        let is_intact = self.condition.may_rescue() && !self.machine.is_blocked();
         let Some(position) = applied_position(&self.raft, &self.machine).filter(|_| is_intact)
         else {
             return Err(io::Error::other("the member has no consistent state"));
