@@ -15,8 +15,9 @@
 //! 5.0 s  n1 is still busy, and transfers leadership to n3
 //! ```
 //!
-//! Leadership also moves when an operator asks for it, and when the leader stops or is removed. The Raft
-//! core itself replaces a leader whose log writes hang, because only the core knows how long they take.
+//! A leader that stops also hands over to the fittest voter. In three other cases, the Raft core picks the
+//! successor, without regard to fitness: an operator names none, the leader is removed, or its log writes
+//! hang. Only the core knows how long those take.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +42,7 @@ enum Fitness {
     Stuck,
     #[display("has no disk space for writes")]
     Full,
-    /// Only a follower can replace its files with a leader's snapshot.
+    /// A corrupt file can be replaced only by a leader's snapshot, so the member must be a follower.
     #[display("cannot repair a corrupt file")]
     Corrupt,
     #[display("cannot write the backup")]
@@ -122,11 +123,17 @@ impl Leadership {
         now - at >= self.pause(if own.serves_writes() { doublings } else { 0 })
     }
 
+    /// Forgets the attempts once the leader has needed none for a while, so that they neither delay
+    /// nor misdirect the transfer for a later problem.
+    fn forget_old_attempts(&mut self, now: Time) {
+        if self.last_attempt.is_some_and(|(at, doublings)| now - at >= self.pause(doublings + 2)) {
+            self.last_attempt = None;
+            self.tried.clear();
+        }
+    }
+
     fn note_attempt(&mut self, now: Time, to: NodeId) {
-        let doublings = match self.last_attempt {
-            Some((at, doublings)) if now - at < self.pause(doublings + 2) => doublings + 1,
-            _ => 0,
-        };
+        let doublings = self.last_attempt.map_or(0, |(_, doublings)| doublings + 1);
         self.last_attempt = Some((now, doublings.min(DOUBLINGS_MAX)));
         if !self.tried.insert(to) {
             // Every candidate has had its turn.
@@ -176,7 +183,9 @@ impl Replica {
     pub(super) fn yield_to_fitter_member(&mut self, now: Time) {
         self.leadership.last_step = now;
         let mut wanted_bytes = std::mem::take(&mut self.leadership.wanted_bytes);
-        if !self.raft.is_leader() {
+        self.leadership.forget_old_attempts(now);
+        // A member that may not vote sends no messages, so an election replaces it.
+        if !self.raft.is_leader() || !self.condition.may_vote() {
             return self.leadership.tried.clear();
         }
         // The state machine's timer needs an entry too. It would never fire, because the cluster time
@@ -297,6 +306,16 @@ mod tests {
                 [2, 3, 4].map(|id| Candidate { is_tried: is_tried(id), ..candidate(id, Fit) });
             assert_eq!(choose_successor(Stuck, &others), Some(NodeId(expected)));
             leadership.note_attempt(Time(0), NodeId(expected));
+        }
+    }
+
+    #[test]
+    fn a_failed_transfer_is_forgotten_after_a_quiet_period() {
+        let mut leadership = Leadership::new(10);
+        leadership.note_attempt(Time(0), NodeId(2));
+        for (now, is_remembered) in [(79, true), (80, false)] {
+            leadership.forget_old_attempts(Time(now));
+            assert_eq!(leadership.tried.contains(&NodeId(2)), is_remembered);
         }
     }
 
