@@ -294,9 +294,10 @@ impl Replica {
     }
 
     /// Dispatches the postponed requests, if the running job has finished, if this member is no
-    /// longer the leader, or if they would wait for a repair that keeps failing.
+    /// longer a leader that serves, or if they would wait for a repair that keeps failing.
     pub(super) fn continue_postponed_requests(&mut self, now: Time) {
-        let must_wait = self.is_machine_busy() && self.raft.is_leader() && !self.cannot_unblock();
+        let leads = self.raft.is_leader() && self.condition.may_serve().is_ok();
+        let must_wait = self.is_machine_busy() && leads && !self.cannot_unblock();
         if self.postponed.is_empty() || must_wait {
             return;
         }

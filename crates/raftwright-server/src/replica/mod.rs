@@ -34,6 +34,9 @@
 //! 4. The next step puts the entry into a job (`jobs.rs`), which applies it (`machine.rs`).
 //! 5. [`Replica::finish_job`] replies to the client.
 //!
+//! A follower forwards the write to the leader (`forwards.rs`). A write that arrives during a job waits
+//! for it (`postponed.rs`). If the leader loses its office after step 2, the outcome is unknown.
+//!
 //! Reads are in `queries.rs`. `condition.rs` says when a member stops serving, and `leadership.rs`
 //! when leadership moves.
 //!

@@ -784,6 +784,19 @@ fn a_member_that_has_halted_and_diverged_does_not_rescue_its_state() {
 }
 
 #[test]
+fn a_write_that_waits_for_a_job_is_rejected_when_the_files_are_lost() {
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    fixture.ask(write(session, 1, b"a"));
+    fixture.persisted();
+    fixture.is_slow = true;
+    fixture.matched(N3, 3);
+    let waiting = fixture.ask(write(session, 2, b"b"));
+    fixture.step(vec![lose_files()]);
+    assert_eq!(fixture.rejection(waiting), Rejection::not_applied(Reason::FilesLost));
+}
+
+#[test]
 fn a_member_that_has_lost_files_rejects_a_snapshot_for_that_reason() {
     let mut fixture = Fixture::new();
     let arrival = call(|replica, now| replica.receive_snapshot(now, N2, Term(2), machine()));
