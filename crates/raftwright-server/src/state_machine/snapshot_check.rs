@@ -15,7 +15,7 @@
 //!
 //! [`StateMachine::snapshot`] describes what can be checked for each kind of persistence.
 
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -117,8 +117,10 @@ fn restore_and_compare<M: StateMachine>(
 ) -> Result<(), CodecError> {
     let mut bytes = Vec::new();
     snapshot.write(&mut bytes).map_err(as_codec_error)?;
+    // A snapshot file is read in pieces, so a `restore` must not expect everything from one `read`.
+    let (first, rest) = bytes.split_at(bytes.len().min(64 * 1024));
     machine
-        .restore(&mut &bytes[..])
+        .restore(&mut first.chain(rest))
         .map_err(|error| CodecError::with_source("the snapshot could not be restored", error))?;
     drop(bytes);
 

@@ -75,3 +75,39 @@ fn a_second_instance_neither_installs_a_snapshot_nor_replays_the_log() {
     assert!(live.fresh().restore(&mut &snapshot[..], Vec::new()).is_err());
     assert_eq!(number.load(Ordering::Relaxed), 0);
 }
+
+/// A buffer whose `restore` wrongly expects to get all bytes from one call.
+#[derive(Default)]
+struct OneRead(Vec<u8>);
+
+impl StateMachine for OneRead {
+    const NAME: &str = "one-read";
+    type Command = u64;
+    type Response = ();
+
+    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<()> {
+        self.0.resize(entry.command as usize, 1);
+        Ok(())
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.0.encode()?))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.0 = vec![0; 1 << 20];
+        let count = from.read(&mut self.0)?;
+        self.0.truncate(count);
+        Ok(())
+    }
+}
+
+#[test]
+fn the_check_reads_a_large_snapshot_in_pieces() {
+    for (bytes, is_accepted) in [(1000, true), (100_000, false)] {
+        let mut live = Hosted::new(OneRead::default);
+        assert!(set(&mut live, bytes));
+        let snapshot = live.checkpoint().expect("a snapshot");
+        assert_eq!(live.snapshot_check().expect("a check")(&*snapshot).is_ok(), is_accepted);
+    }
+}
