@@ -362,6 +362,7 @@ impl<M: StateMachine> Hosted<M> {
         self.changes += 1;
         if self.changes.is_power_of_two() {
             factory.detect_sharing();
+            factory.ensure_not_shared()?;
         }
         Ok(result)
     }
@@ -578,10 +579,6 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         let command = M::Command::decode(command).map_err(|error| {
             NotAdmitted::Invalid(format!("invalid command for this state machine: {error}"))
         })?;
-
-        if let Backend::Snapshot(factory) = &*self.backend {
-            factory.ensure_not_shared().map_err(|error| NotAdmitted::Invalid(error.to_string()))?;
-        }
 
         let needed = M::needed_version(&command);
         if needed > version {

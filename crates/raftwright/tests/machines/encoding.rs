@@ -346,7 +346,7 @@ impl StateMachine for SharedCounter {
 }
 
 #[test]
-fn shared_state_is_reported_after_the_first_write_and_is_never_restored() {
+fn shared_state_stops_the_node_at_the_first_write_and_is_never_restored() {
     let counter = SharedCounter::default();
     let handle = counter.clone();
     let dir = tempfile::tempdir().expect("a directory");
@@ -356,13 +356,10 @@ fn shared_state_is_reported_after_the_first_write_and_is_never_restored() {
 
     // The state looks like that of a new instance, but the next command may be on its way.
     node.snapshot().wait().expect("a snapshot");
-    node.write(7).wait().expect("written");
+    node.write(7).wait().expect_err("the node stops");
 
-    let error = node.write(8).wait().expect_err("rejected");
-    assert_eq!(error.outcome, Outcome::NotApplied);
-    assert!(error.what.contains("shared state"), "{error}");
-    let error = node.snapshot().wait().expect_err("no snapshot");
-    assert!(error.what.contains("shared state"), "{error}");
+    let failure = node.wait().expect_err("a failure");
+    assert!(failure.to_string().contains("shared state"), "{failure}");
     assert_eq!(counter.count.load(Ordering::Relaxed), 7);
     assert_eq!(counter.restores.load(Ordering::Relaxed), 0);
 }
