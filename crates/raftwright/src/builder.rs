@@ -14,9 +14,10 @@ use raftwright_log::{
 };
 use raftwright_protocol::format::newest_format;
 use raftwright_protocol::status::{MEMBER_DATA_BYTES_MAX, member_data_bytes};
+use raftwright_protocol::wire::FRAME_BYTES_MAX;
 use raftwright_protocol::{Address, MemberData};
 use raftwright_server::notice::Notice;
-use raftwright_server::replica::{Limits, SnapshotLimits, Unusable};
+use raftwright_server::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
 use raftwright_server::server::{ClusterState, Settings};
 use raftwright_server::storage::database::{self, LoadError};
 use raftwright_server::{
@@ -465,12 +466,15 @@ impl Builder {
     }
 
     fn limits(&self, budget: &Budget) -> Limits {
+        // The limit must leave room for at least one response of the maximum size.
+        let unread_bytes_max = (budget.bytes_max() / 8).max(FRAME_BYTES_MAX);
         let defaults = Limits::default();
         // The log buffer holds up to three times this much.
         let uncommitted_bytes_max = (budget.bytes_max() as u64 / 8)
             .clamp(defaults.command_bytes_max, defaults.uncommitted_bytes_max);
         Limits {
             uncommitted_bytes_max,
+            clients: ClientLimits { unread_bytes_max, ..ClientLimits::default() },
             snapshots: self.snapshots,
             key_table_bytes_max: self.key_table_bytes_max,
             verify_interval: Some(timeout_ms(self.verify_interval)).filter(|ms| *ms > 0),

@@ -19,11 +19,14 @@ pub struct ClientLimits {
     /// The default corresponds to one eighth of the default [`Limits::uncommitted_bytes_max`]. If a
     /// commit takes 100 ms, it allows 20,000 requests/s or 80 MiB/s.
     pub shared_max: u32,
+    /// A read with a large response is rejected as busy if the responses that clients have not read
+    /// yet would then exceed this many bytes.
+    pub unread_bytes_max: usize,
 }
 
 impl Default for ClientLimits {
     fn default() -> Self {
-        Self { quantum: 16, shared_max: 2048 }
+        Self { quantum: 16, shared_max: 2048, unread_bytes_max: 256 * 1024 * 1024 }
     }
 }
 

@@ -52,7 +52,8 @@ const USER: &str = "alice";
 const GREEDY_READS: usize = 200;
 
 /// Limits on client requests, low enough for a single greedy client to reach them.
-pub(crate) const CLIENT_LIMITS: ClientLimits = ClientLimits { quantum: 64, shared_max: 64 };
+pub(crate) const CLIENT_LIMITS: ClientLimits =
+    ClientLimits { quantum: 64, shared_max: 64, unread_bytes_max: 256 << 20 };
 
 impl Cluster {
     /// Creates all clients, and schedules their first operations.

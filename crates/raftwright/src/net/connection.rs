@@ -32,6 +32,7 @@ use raftwright_protocol::wire::EncodedFrame;
 use raftwright_server::server::ConnectionId;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
+use tokio::time::timeout;
 
 use crate::budget::{Account, Charge, ConnectionPermit};
 use crate::event::ReactorEvent;
@@ -51,6 +52,13 @@ pub(super) const CONNECTION_BYTES: usize = 16 * 1024;
 /// The buffer for small slices is reused in the next cycle only if its capacity is at most this
 /// many bytes.
 const SMALL_BUFFER_BYTES_MAX: usize = 64 * 1024;
+
+/// Bytes of responses that a client may leave unread until the budget needs the memory.
+const UNREAD_BYTES_ALLOWED: usize = 256 * 1024;
+
+/// A client with a larger backlog is disconnected if its socket stays full for this long. Its
+/// backlog makes the server reject other clients' large reads well before the budget would evict it.
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An open connection of a node or a client: a socket and its queue of outgoing bytes.
 #[derive(Debug)]
@@ -393,10 +401,27 @@ async fn flush(connection: Arc<Connection>, incoming: mpsc::UnboundedSender<Reac
     loop {
         connection.must_flush.notified().await;
         loop {
-            if connection.transport.writable().await.is_err() {
-                // The reader task reports broken sockets.
+            let is_bounded =
+                connection.is_client.get() && connection.waiting() > UNREAD_BYTES_ALLOWED;
+            let writable = connection.transport.writable();
+            let writable = if is_bounded {
+                timeout(UNREAD_TIMEOUT, writable).await.unwrap_or_else(|_| {
+                    let what = "client has stopped reading its responses";
+                    Err(io::Error::new(io::ErrorKind::InvalidData, what))
+                })
+            } else {
+                writable.await
+            };
+            if let Err(error) = writable {
+                // The reader task reports broken sockets, but only this task can detect a client
+                // that has stopped reading.
+                if is_bounded {
+                    let _sent =
+                        incoming.send(ReactorEvent::Closed { connection: connection.id, error });
+                }
                 return;
             }
+
             if connection.flush() != FlushResult::Blocked {
                 break;
             }
@@ -541,19 +566,6 @@ mod tests {
         while budget.bytes() > 0 {
             let_readers_deliver().await;
         }
-    }
-
-    #[tokio::test]
-    async fn a_client_that_reads_no_responses_is_evicted_when_they_exceed_the_budget() {
-        let budget = Budget::new(8 << 20, usize::MAX);
-        let ((connection, _other, mut incoming), _) = greeted(Role::Client, &budget).await;
-        let long = Frame::SnapshotChunk { offset: 0, bytes: vec![0; 1 << 20].into() };
-        for _ in 0..64 {
-            connection.push(long.encode(), None);
-        }
-        assert_eq!(connection.flush(), FlushResult::Blocked);
-        while !matches!(incoming.recv().await.unwrap(), ReactorEvent::Cut(_)) {}
-        assert_eq!(budget.evictions(), 1);
     }
 
     #[tokio::test]

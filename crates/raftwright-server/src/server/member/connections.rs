@@ -36,6 +36,8 @@ pub(super) struct Connections {
     /// unless it belongs to a client or a member by then.
     idle_deadlines: VecDeque<(Time, ConnectionId)>,
     fair_queue: FairQueue,
+    /// See [`ClientLimits::unread_bytes_max`].
+    unread_max: usize,
 }
 
 /// The role of the remote end of a connection.
@@ -90,6 +92,7 @@ impl Connections {
             outbound: BTreeMap::new(),
             idle_deadlines: VecDeque::new(),
             fair_queue: FairQueue::new(limits),
+            unread_max: limits.unread_bytes_max,
         };
         let local = ConnectionKind::Client(ClientId::default(), UserId::default());
         connections.add(ConnectionId(LOCAL), local);
@@ -204,6 +207,13 @@ impl Connections {
         let Some(connection) = self.all.get_mut(&id) else { return false };
         connection.waiting += bytes;
         true
+    }
+
+    /// Returns `true` if a response of this size fits within the limit for unread responses.
+    /// This visits every connection, so call it only for large responses.
+    pub(super) fn has_room_for_answer(&self, bytes: usize) -> bool {
+        let unread: usize = self.all.values().map(Connection::unread_answer_bytes).sum();
+        unread + bytes <= self.unread_max
     }
 
     /// Submits a client's request to the fair queue. If the request can start immediately, it is
@@ -354,7 +364,13 @@ impl Connection {
     /// Returns `true` if more requests from the remote end may be executed. A client must keep its
     /// unread responses below [`REPLY_BYTES_MAX`].
     fn takes_answers(&self) -> bool {
-        !matches!(self.kind, ConnectionKind::Client(..)) || self.waiting < REPLY_BYTES_MAX
+        self.unread_answer_bytes() < REPLY_BYTES_MAX
+    }
+
+    /// Returns the bytes of responses that the client has not read yet, or 0 if the remote end is
+    /// not a client.
+    fn unread_answer_bytes(&self) -> usize {
+        if matches!(self.kind, ConnectionKind::Client(..)) { self.waiting } else { 0 }
     }
 
     /// Drops all requests that arrived on this connection.

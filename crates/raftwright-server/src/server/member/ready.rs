@@ -11,9 +11,9 @@ use crate::replica::{
     Divergence, Forward, Halt, InstalledSnapshot, Origin, OutgoingMessage, Ready, RoleChange,
     URGENT,
 };
-use crate::server::REPLY_BYTES_MAX;
 use crate::server::dials::DialPurpose;
 use crate::server::succession::name_predecessors;
+use crate::server::{LOCAL, REPLY_BYTES_MAX};
 use crate::storage::snapshots::SnapshotJob;
 
 /// The member stops forwarding requests while this many bytes are unsent on its connection to the
@@ -211,6 +211,14 @@ impl Member {
     /// Sends a reply to the client that made the request, or to the member that forwarded it.
     fn send_reply(&mut self, now: Time, origin: Origin, mut reply: Reply) {
         reply.answer.limit_size();
+        if let Answer::Read(answer) = &reply.answer
+            && answer.response.len() > REPLY_BYTES_MAX
+            && origin.connection != LOCAL
+            && !self.connections.has_room_for_answer(answer.response.len())
+        {
+            let what = "too much memory is held by responses that clients have not read".into();
+            reply.answer = Rejection::not_applied(Reason::Busy { what }).into();
+        }
         match &reply.answer {
             Answer::Written { .. } => self.write_arrivals_us.push(origin.since_us),
             Answer::Rejected(_) => self.counts.refused += 1,

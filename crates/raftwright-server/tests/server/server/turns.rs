@@ -357,14 +357,21 @@ fn a_client_that_reads_no_answers_receives_few() {
 }
 
 #[test]
-fn clients_that_read_no_answers_do_not_affect_the_others() {
-    let mut leader = Leader::leading(ClientLimits::default());
+fn unread_answers_of_all_clients_are_limited() {
+    let max = 20 * ANSWER_BYTES;
+    let mut leader =
+        Leader::leading(ClientLimits { unread_bytes_max: max, ..ClientLimits::default() });
     for id in 10..100 {
         leader.connect(id);
-        leader.ask(id, 1, &read());
+        leader.ask(id, 9, &read());
         leader.step();
     }
-    assert_eq!(leader.unread.iter().filter(|(_, bytes)| *bytes > ANSWER_BYTES).count(), 90);
+    let unread: usize = leader.unread.iter().map(|(_, bytes)| bytes).sum();
+    assert!(unread > max - ANSWER_BYTES && unread < max + ANSWER_BYTES, "{unread}");
+    leader.read();
+    leader.ask(10, 1, &read());
+    leader.step();
+    assert!(leader.unread.iter().any(|(_, bytes)| *bytes > ANSWER_BYTES));
 }
 
 #[test]
