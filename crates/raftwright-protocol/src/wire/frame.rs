@@ -32,6 +32,9 @@ pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// buffer is cheaper than writing two.
 const INLINE_BYTES_MAX: usize = 1024;
 
+/// A larger frame does not share its memory with the receive buffer.
+const SHARED_BYTES_MAX: usize = 128 * 1024;
+
 /// Offset of the kind in the header.
 const KIND_AT: usize = 4;
 /// Offset of the checksum in the header.
@@ -258,6 +261,10 @@ impl FrameDecoder {
 
         let kind = header.kind()?;
         let mut body = self.buffer.split_to(whole).freeze();
+        if whole > SHARED_BYTES_MAX {
+            // The rest would keep the frame's memory alive for as long as the connection is open.
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
         body.advance(HEADER_BYTES);
         let trailer = body.split_off(header.body_length as usize);
         Ok(Some(RawFrame { kind, body, trailer }))
@@ -339,4 +346,24 @@ fn encode_length(length: usize) -> u32 {
 fn checksum(head: &[u8]) -> u32 {
     let before = crc32c::crc32c(&head[..CRC_AT]);
     crc32c::crc32c_append(before, &head[CRC_AT + 4..])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::Frame;
+
+    #[test]
+    fn the_decoder_does_not_keep_the_memory_of_a_large_frame() {
+        let large = Frame::SnapshotChunk { offset: 0, bytes: vec![0; 1 << 20].into() };
+        let mut decoder = FrameDecoder::default();
+        decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
+        for frame in [large, Frame::Ping { nonce: 7 }] {
+            frame.encode().slices().for_each(|slice| decoder.buffer().extend_from_slice(slice));
+        }
+        let RawFrame { body, trailer, .. } = decoder.next_frame().unwrap().unwrap();
+        drop(body);
+        assert!(trailer.is_unique());
+        assert!(decoder.next_frame().unwrap().is_some());
+    }
 }
