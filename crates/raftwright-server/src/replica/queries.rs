@@ -180,18 +180,18 @@ impl PendingRead {
         machine: &Machine,
         bytes_left: &mut u64,
     ) -> ReadResult {
+        // An empty query from an in-process client is a read barrier: the caller reads the state
+        // directly once it has the response. The response contains no data, so it needs no permission, and
+        // does not wait behind large responses.
+        let is_barrier = self.origin.connection == LOCAL && self.request.query.is_empty();
         // The job may have stopped before its last entry.
-        if *bytes_left == 0 || machine.applied() < self.index {
+        if *bytes_left == 0 && !is_barrier || machine.applied() < self.index {
             return ReadResult::Postponed;
         }
         // A restored state must not be read until the first leader has bumped its revision.
         if machine.pending_bump.is_some() {
             return ReadResult::Rejected(Reason::NoLeader);
         }
-        // An empty query from an in-process client is a read barrier: the caller reads the state
-        // directly once it has the response. The response contains no data, so no permission is
-        // needed.
-        let is_barrier = self.origin.connection == LOCAL && self.request.query.is_empty();
         if !is_barrier
             && let Err(reason) = machine.permits_query(self.origin.user, &self.request.query)
         {

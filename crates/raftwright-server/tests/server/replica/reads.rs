@@ -4,9 +4,9 @@ use bytes::Bytes;
 use raftwright_core::{Direction, Index, LogId, Message, ReadIndexResponse, Term, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::{Consistency, Reason, Rejection, Request, ServerRole, WaitCondition};
-use raftwright_server::replica::{Chunk, Limits, Origin, Replica};
+use raftwright_server::replica::{Chunk, LOCAL, Limits, Origin, Replica};
 
-use super::fixture::{Fixture, N2, N3, call, read, timer, told, wait, write};
+use super::fixture::{Fixture, N2, N3, asked_by, call, read, timer, told, wait, write};
 
 #[test]
 fn a_leader_answers_a_read_when_a_majority_confirmed_that_it_still_leads() {
@@ -157,6 +157,19 @@ fn reads_beyond_the_budget_are_answered_in_the_next_calls() {
         assert_eq!(fixture.replica.has_backlog(), place < 2);
         fixture.step(vec![]);
     }
+}
+
+#[test]
+fn a_read_barrier_does_not_wait_behind_large_responses() {
+    // The job takes both reads, and the first response uses up its budget.
+    let limits = Limits { answer_bytes_max: 257, ..Limits::default() };
+    let mut fixture = Fixture::with(limits, Index(0));
+    let (first, origin) = fixture.asked(read(Consistency::Local));
+    let local = Origin { connection: LOCAL, ..origin };
+    let barrier =
+        Request::Read { query: Bytes::new(), consistency: Consistency::Local, wait: None };
+    fixture.step(vec![first, asked_by(local, barrier)]);
+    assert!(fixture.answer(local).is_some());
 }
 
 #[test]
