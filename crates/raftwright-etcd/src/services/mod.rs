@@ -170,6 +170,8 @@ pub struct Shared {
     learner_cache: tokio::sync::Mutex<Option<(Instant, bool)>>,
     /// Limits the number of snapshots that are sent concurrently.
     pub(crate) snapshots: Semaphore,
+    /// Held while the store is hashed. Hundreds of scans at once would take most of a thread's time.
+    hashing: tokio::sync::Mutex<()>,
     /// Limits the number of reads that wait for the disk. See [`view::disk_reads_max`].
     disk_reads: Arc<Semaphore>,
     /// The views of the store that long reads use.
@@ -254,6 +256,7 @@ impl Etcd {
             has_passed_rollout: AtomicBool::new(false),
             learner_cache: None.into(),
             snapshots: Semaphore::new(SNAPSHOTS_MAX),
+            hashing: tokio::sync::Mutex::default(),
             disk_reads: Arc::new(Semaphore::new(disk_reads)),
             sources: Sources::default(),
             call_counts: CallCounts::default(),

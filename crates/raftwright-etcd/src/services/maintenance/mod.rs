@@ -222,6 +222,7 @@ async fn hash_newest(etcd: &Etcd, _: HashRequest) -> Result<HashResponse, Status
 async fn hash(etcd: &Etcd, request: HashKvRequest) -> Result<HashKvResponse, Status> {
     let revision = request.revision.max(0).cast_unsigned();
     let oldest_revision = if revision == 0 { NEWEST_ONLY } else { revision };
+    let _guard = etcd.hashing.lock().await;
     let mut view = etcd.view(Consistency::Linearizable, oldest_revision).await?;
 
     // Start at 1, because JSON would omit a hash of 0, and etcd's hash of an empty store is not
