@@ -356,9 +356,10 @@ fn shared_state_stops_the_node_at_the_first_write_and_is_never_restored() {
 
     // The state looks like that of a new instance, but the next command may be on its way.
     node.snapshot().wait().expect("a snapshot");
-    node.write(7).wait().expect_err("the node stops");
+    let error = node.write(7).wait().expect_err("the node stops");
+    assert_eq!(error.outcome, Outcome::Unknown);
 
-    let failure = node.wait().expect_err("a failure");
+    let failure = block_on(node.ended()).expect_err("a failure");
     assert!(failure.to_string().contains("shared state"), "{failure}");
     assert_eq!(counter.count.load(Ordering::Relaxed), 7);
     assert_eq!(counter.restores.load(Ordering::Relaxed), 0);
