@@ -135,7 +135,8 @@ mod tests {
     async fn the_next_leader_continues_the_work() -> Result<(), Box<dyn Error>> {
         let limit = Duration::from_secs(60);
         let mut cluster = Cluster::start(Tasks::default);
-        for node in cluster.nodes().cloned() {
+        for node in cluster.nodes() {
+            let node = node.clone();
             tokio::spawn(async move { work_while_leading(&node).await });
         }
         let leader = cluster.leader();

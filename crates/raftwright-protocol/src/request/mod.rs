@@ -710,14 +710,11 @@ impl Answer {
                 let reason = Reason::TooLarge { limit, size };
                 *self = Rejection { outcome: Outcome::Applied, reason }.into();
             }
-            Self::Rejected(Rejection { reason, .. }) => {
-                if let Reason::Full { what } | Reason::Busy { what } | Reason::Invalid(what) =
-                    reason
-                {
-                    // The frame's body contains the text twice.
-                    what.truncate(what.floor_char_boundary(BODY_BYTES_MAX / 4));
-                }
-            }
+            // The frame's body contains the text twice.
+            Self::Rejected(Rejection {
+                reason: Reason::Full { what } | Reason::Busy { what } | Reason::Invalid(what),
+                ..
+            }) => what.truncate(what.floor_char_boundary(BODY_BYTES_MAX / 4)),
             _ => {}
         }
     }
