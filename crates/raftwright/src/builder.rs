@@ -309,8 +309,8 @@ impl Builder {
     /// use. The instances must therefore not share state, for example through an `Arc`. Use
     /// [`Node::read`] to look at the state.
     ///
-    /// If a new instance is not empty, which usually shows at the first write, the node stops with an
-    /// error that says so.
+    /// If a new instance is not empty, which usually shows after the first write, the node takes and
+    /// installs no more snapshots, and rejects writes while it is the leader. The errors say why.
     ///
     /// If the host name of the listen address does not resolve yet, the node waits until it does.
     /// The node logs to the `tracing` subscriber of the calling thread.

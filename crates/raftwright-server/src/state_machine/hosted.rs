@@ -127,6 +127,12 @@ pub trait DynStateMachine: Send {
     /// `None` for a state in files or in a database; see [`StateMachine::snapshot`].
     fn snapshot_check(&self) -> Option<SnapshotCheck>;
 
+    /// Checks that no instance has been found to share its state with another.
+    ///
+    /// # Errors
+    /// Returns the explanation for the application's author.
+    fn ensure_not_shared(&self) -> Result<(), CodecError>;
+
     /// Gives the state machine the directory in which to create its files.
     fn use_files(&mut self, files: StateFiles);
 
@@ -371,7 +377,6 @@ impl<M: StateMachine> Hosted<M> {
         self.changes += 1;
         if self.changes.is_power_of_two() {
             factory.detect_sharing();
-            factory.ensure_not_shared()?;
         }
         Ok(result)
     }
@@ -537,6 +542,11 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         }
     }
 
+    fn ensure_not_shared(&self) -> Result<(), CodecError> {
+        let Backend::Snapshot(factory) = &*self.backend else { return Ok(()) };
+        factory.ensure_not_shared()
+    }
+
     fn checkpoint(&self) -> io::Result<Box<dyn Snapshot>> {
         match (self.persistence(), M::EXTENSIONS.checkpoint) {
             (Persistence::Files, Some(checkpoint)) => self.state.change(checkpoint),
@@ -590,6 +600,8 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         let command = M::Command::decode(command).map_err(|error| {
             NotAdmitted::Invalid(format!("invalid command for this state machine: {error}"))
         })?;
+
+        self.ensure_not_shared().map_err(|error| NotAdmitted::Invalid(error.to_string()))?;
 
         let needed = M::needed_version(&command);
         if needed > version {

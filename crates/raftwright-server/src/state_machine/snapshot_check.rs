@@ -10,8 +10,8 @@
 //!
 //! A restore must never change the live state. It would if the application's constructor returned a
 //! handle to shared state, as in `start(move || handle.clone())`, and would undo the later commands.
-//! [`Factory`] detects such a constructor by the fact that a new instance is no longer empty. The node
-//! then stops at a command, or its snapshot fails.
+//! [`Factory`] detects such a constructor by the fact that a new instance is no longer empty. From
+//! then on, snapshots fail, no further instance is used, and the leader rejects commands.
 //!
 //! [`StateMachine::snapshot`] describes what can be checked for each kind of persistence.
 

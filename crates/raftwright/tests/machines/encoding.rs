@@ -6,6 +6,7 @@ use std::error::Error;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Instant;
 
 use raftwright::backup::Source;
 use raftwright::client::{Client, ClientOptions, TypedClient};
@@ -346,7 +347,7 @@ impl StateMachine for SharedCounter {
 }
 
 #[test]
-fn shared_state_stops_the_node_at_the_first_write_and_is_never_restored() {
+fn shared_state_is_reported_after_the_first_write_and_is_never_restored() {
     let counter = SharedCounter::default();
     let handle = counter.clone();
     let dir = tempfile::tempdir().expect("a directory");
@@ -356,11 +357,16 @@ fn shared_state_stops_the_node_at_the_first_write_and_is_never_restored() {
 
     // The state looks like that of a new instance, but the next command may be on its way.
     node.snapshot().wait().expect("a snapshot");
-    let error = node.write(7).wait().expect_err("the node stops");
-    assert_eq!(error.outcome, Outcome::Unknown);
+    node.write(7).wait().expect("written");
 
-    let failure = block_on(node.ended()).expect_err("a failure");
-    assert!(failure.to_string().contains("shared state"), "{failure}");
+    let error = node.write(8).wait().expect_err("rejected");
+    assert_eq!(error.outcome, Outcome::NotApplied);
+    assert!(error.what.contains("shared state"), "{error}");
+    // Nobody asks for a snapshot. Each status request waits for the node's event loop.
+    let began = Instant::now();
+    while !snapshot_problem(&node).is_some_and(|details| details.contains("shared state")) {
+        assert!(began.elapsed().as_secs() < 60, "the node looks healthy");
+    }
     assert_eq!(counter.count.load(Ordering::Relaxed), 7);
     assert_eq!(counter.restores.load(Ordering::Relaxed), 0);
 }

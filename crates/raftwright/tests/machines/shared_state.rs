@@ -53,8 +53,7 @@ fn a_check_does_not_undo_the_commands_after_its_snapshot() {
         assert!(set(&mut live, 0) && set(&mut live, 0) && set(&mut live, captured));
         let snapshot = live.checkpoint().expect("a snapshot");
         let check = live.snapshot_check().expect("a check");
-        assert_eq!(set(&mut live, 0), is_accepted, "the fourth command looks for sharing");
-        assert!(set(&mut live, 9));
+        assert!(set(&mut live, 0) && set(&mut live, 9));
         assert_eq!(check(&*snapshot).is_ok(), is_accepted);
         assert_eq!(number.load(Ordering::Relaxed), 9);
     }
@@ -72,7 +71,7 @@ fn a_second_instance_neither_installs_a_snapshot_nor_replays_the_log() {
     assert_eq!(number.load(Ordering::Relaxed), 7);
 
     // The state is still shared after it has become empty again.
-    assert!(!set(&mut live, 0));
+    assert!(set(&mut live, 0));
     assert!(live.fresh().restore(&mut &snapshot[..], Vec::new()).is_err());
     assert_eq!(number.load(Ordering::Relaxed), 0);
 }
