@@ -129,8 +129,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "liveness",
         edits: &[Edit {
             file: "raftwright-server/src/replica/snapshot_check.rs",
-            find: "self.snapshots.request_file();",
-            replace: "if !MUTATED { self.snapshots.request_file() }",
+            find: "self.snapshots.request_file();\n        if !was_logged",
+            replace: "if !MUTATED { self.snapshots.request_file() }\n        if !was_logged",
         }],
     },
     Mutant {
