@@ -98,7 +98,11 @@ fn follow_guide(browser: &Browser, url: &str) {
 /// Checks that every step fits the screen, is counted by the slider, and shows no concept before it
 /// has been introduced.
 fn visit_all_steps(browser: &Browser) {
-    let visited = browser.run(include_str!("learn_steps.js"));
+    browser.run(include_str!("learn_steps.js"));
+    let mut visited = json!(null);
+    while visited.is_null() {
+        visited = browser.run("return visitNextLesson()");
+    }
     assert_eq!(visited["faults"], json!([]));
     assert!(visited["steps"].as_u64() > Some(150), "{visited}");
 }

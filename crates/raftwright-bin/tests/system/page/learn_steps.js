@@ -1,4 +1,5 @@
-// Visits every step of every lesson and of its branches. Returns the number of steps, and all faults.
+// Defines `visitNextLesson`, which visits every step of one lesson and of its branches. After the last lesson, it
+// returns the number of steps, and all faults. One call for all lessons would exceed the timeout on a busy machine.
 
 const one = (selector) => document.querySelector(selector);
 const all = (selector) => [...document.querySelectorAll(selector)]
@@ -107,7 +108,9 @@ function openLesson(hash) {
   dispatchEvent(new Event("hashchange"));
 }
 
-for (const { hash } of all("#lessons a")) {
+const lessons = all("#lessons a").map((link) => link.hash);
+window.visitNextLesson = () => {
+  const hash = lessons.shift();
   openLesson(hash);
   visit(hash);
   for (const [place, { textContent }] of all("#onward .quiet").entries()) {
@@ -117,7 +120,8 @@ for (const { hash } of all("#lessons a")) {
     all("#onward .quiet")[place].click();
     visit(textContent);
   }
-}
-if (!explained.size) faults.push("no message was inspected");
-if (known < IDEAS.length) faults.push(`no sentence has "${IDEAS[known][0]}"`);
-return { steps, faults };
+  if (lessons.length) return null;
+  if (!explained.size) faults.push("no message was inspected");
+  if (known < IDEAS.length) faults.push(`no sentence has "${IDEAS[known][0]}"`);
+  return { steps, faults };
+};
