@@ -59,7 +59,7 @@
 //! # Driving the client
 //!
 //! The caller (the *driver*) owns the socket and executes each [`Output`]. It reports the result of
-//! an [`Output::Dial`] by calling [`ClientCore::connected`] or [`ClientCore::refused`], and
+//! an [`Output::Dial`] by calling [`ClientCore::connected`] or [`ClientCore::connect_failed`], and
 //! reports a lost connection by calling [`ClientCore::disconnected`]. After an [`Output::Close`],
 //! it must not report anything more about that connection.
 
