@@ -110,6 +110,7 @@ impl Observation {
 impl NodeStatus {
     /// Returns why this server is out of service, for an observer whom it cannot authenticate in this
     /// state. The reason reveals no more than the readiness check does.
+    #[doc(hidden)]
     #[must_use]
     pub fn public_reason(&self) -> Option<(ProblemKind, String)> {
         use ProblemKind::{Corrupt, Diverged, Postponed, RolledBack, Superseded, WrongAddress};
