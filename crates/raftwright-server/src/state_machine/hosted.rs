@@ -27,7 +27,7 @@ use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::Permissions;
 
 use super::codec::encode_response;
-use super::snapshot_check::{Factory, FailedSnapshot, SnapshotCheck, Witness, as_codec_error};
+use super::snapshot_check::{Factory, FailedSnapshot, SnapshotCheck, as_codec_error};
 use super::state_lock::StateLock;
 use super::{
     Answering, Codec, CodecError, DiskStateMachine, Entry, FileNeeds, NotAdmitted, Persistence,
@@ -258,9 +258,6 @@ pub struct Hosted<M> {
     changes: u64,
 }
 
-/// After fewer commands than this, a state that started empty is small enough to hash for each of them.
-const SMALL_STATE_CHANGES: u64 = 8;
-
 /// The state machine's kind of [`Persistence`], together with the functions that are specific to
 /// that kind.
 enum Backend<M> {
@@ -336,7 +333,7 @@ impl<M: StateMachine> Hosted<M> {
     #[must_use]
     pub fn with_state(self, state: M) -> Self {
         *self.state.write() = state;
-        Self { changes: SMALL_STATE_CHANGES, ..self }
+        self
     }
 
     /// Prevents the application from reading the state until the server has loaded it from the data
@@ -357,7 +354,6 @@ impl<M: StateMachine> Hosted<M> {
     ///
     /// Sharing is visible only while the state is not empty. To report it long before the first
     /// snapshot at a negligible cost, this also looks for it after change 1, 2, 4, 8 and so on.
-    /// The first changes also check that snapshots do not share the state.
     fn detect_sharing_around<T>(
         &mut self,
         change: impl FnOnce(&StateLock<M>) -> io::Result<T>,
@@ -368,12 +364,7 @@ impl<M: StateMachine> Hosted<M> {
             factory.detect_sharing();
             factory.ensure_not_shared()?;
         }
-        let is_small = self.changes < SMALL_STATE_CHANGES;
-        let witness = if is_small { Witness::capture(&*self.state.read()) } else { None };
         let result = change(&self.state)?;
-        if let Some(witness) = witness {
-            witness.check_unchanged()?;
-        }
         self.changes += 1;
         if self.changes.is_power_of_two() {
             factory.detect_sharing();
@@ -583,9 +574,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn restore(&mut self, from: &mut dyn Read, files: Vec<ListedFile>) -> io::Result<()> {
-        self.detect_sharing_around(|lock| (M::EXTENSIONS.restore)(&mut lock.write(), from, files))?;
-        self.changes = self.changes.max(SMALL_STATE_CHANGES);
-        Ok(())
+        self.detect_sharing_around(|lock| (M::EXTENSIONS.restore)(&mut lock.write(), from, files))
     }
 
     fn open_checkpoint(

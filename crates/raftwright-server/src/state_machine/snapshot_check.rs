@@ -100,31 +100,6 @@ impl<M: StateMachine> Factory<M> {
     }
 }
 
-/// A snapshot and its hash, which show whether a later change of the state also changes the snapshot.
-/// Such a snapshot would contain commands from after its index, which a restart applies again.
-pub(super) struct Witness(Box<dyn Snapshot>, u64);
-
-impl Witness {
-    pub(super) fn capture(machine: &impl StateMachine) -> Option<Self> {
-        let capture = || {
-            let snapshot = machine.snapshot().map_err(as_codec_error)?;
-            hash(&*snapshot).map(|hash| Self(snapshot, hash))
-        };
-        // Such an error is reported when a snapshot is due.
-        without_panic(capture).ok()
-    }
-
-    pub(super) fn check_unchanged(self) -> Result<(), CodecError> {
-        if without_panic(|| hash(&*self.0)).is_ok_and(|hash| hash != self.1) {
-            return Err(CodecError::new(
-                "a snapshot has changed after it was captured; `snapshot` must return a copy, or \
-                 share only data that is never modified, and not an `Arc<Mutex<_>>`",
-            ));
-        }
-        Ok(())
-    }
-}
-
 /// Runs a check, and turns a panic into an error.
 fn without_panic<T>(check: impl FnOnce() -> Result<T, CodecError>) -> Result<T, CodecError> {
     // It is safe to continue after a panic, because only the temporary state machine is modified.

@@ -1,5 +1,5 @@
-//! Tests the safeguards against state machines that share their state with other instances or with
-//! their snapshots, or restore it wrongly. None may change the state. `encoding.rs` tests a whole node.
+//! Tests the safeguards against state machines that share their state with other instances, or restore
+//! it wrongly. None may change the state. `encoding.rs` tests a whole node.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -110,39 +110,4 @@ fn the_check_reads_a_large_snapshot_in_pieces() {
         let snapshot = live.checkpoint().expect("a snapshot");
         assert_eq!(live.snapshot_check().expect("a check")(&*snapshot).is_ok(), is_accepted);
     }
-}
-
-/// A number whose instances are separate, but whose snapshots refer to the live value.
-#[derive(Default)]
-struct Aliased(Shared);
-
-impl Snapshot for Shared {
-    fn write(&self, to: &mut dyn io::Write) -> io::Result<()> {
-        to.write_all(&self.0.load(Ordering::Relaxed).encode()?)
-    }
-}
-
-impl StateMachine for Aliased {
-    const NAME: &str = "aliased";
-    type Command = u64;
-    type Response = ();
-
-    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<()> {
-        self.0.apply(entry)
-    }
-
-    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.clone()))
-    }
-
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.0.restore(from)
-    }
-}
-
-#[test]
-fn a_snapshot_that_follows_the_state_fails_the_first_command_that_changes_it() {
-    let mut live = Hosted::new(Aliased::default);
-    assert!(set(&mut live, 0));
-    assert!(!set(&mut live, 7));
 }
