@@ -216,6 +216,18 @@ impl FrameDecoder {
         &mut self.buffer
     }
 
+    /// Makes room for the next read, and returns the receive buffer. The room is the rest of a large
+    /// frame, or else `room` bytes.
+    ///
+    /// Nothing else allocates a large frame, so a receiver can first wait until it has the memory.
+    pub fn reserve(&mut self, room: usize) -> &mut BytesMut {
+        let whole = self.incoming_frame_bytes().min(HEADER_BYTES + self.frame_bytes_max);
+        let missing = whole.saturating_sub(self.buffer.len());
+        // Asking for more than the rest would double the buffer just before the frame is complete.
+        self.buffer.reserve(if whole > SHARED_BYTES_MAX && missing > 0 { missing } else { room });
+        &mut self.buffer
+    }
+
     /// Returns the total size of the partially received frame, or zero if there is none. If its
     /// header is still incomplete, returns the size of the header.
     #[must_use]
@@ -255,7 +267,6 @@ impl FrameDecoder {
             return Err(FrameError::Checksum { found: header.crc, expected });
         }
         if self.buffer.len() < whole {
-            self.buffer.reserve(whole - self.buffer.len());
             return Ok(None);
         }
 
@@ -364,6 +375,23 @@ mod tests {
         let RawFrame { body, trailer, .. } = decoder.next_frame().unwrap().unwrap();
         drop(body);
         assert!(trailer.is_unique());
+        assert!(decoder.next_frame().unwrap().is_some());
+    }
+
+    #[test]
+    fn a_large_frame_is_allocated_once_and_only_on_request() {
+        let large = Frame::SnapshotChunk { offset: 0, bytes: vec![0; 1 << 20].into() }.encode();
+        let mut decoder = FrameDecoder::default();
+        decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
+        decoder.buffer().extend_from_slice(&large.head);
+        assert_eq!(decoder.next_frame(), Ok(None));
+        assert!(decoder.buffer().capacity() < 1024);
+
+        for piece in large.trailer[0].chunks(1000) {
+            let buffer = decoder.reserve(4096);
+            assert_eq!(buffer.capacity(), large.byte_count());
+            buffer.extend_from_slice(piece);
+        }
         assert!(decoder.next_frame().unwrap().is_some());
     }
 }

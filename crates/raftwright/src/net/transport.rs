@@ -80,7 +80,7 @@ impl Transport {
             // Release a buffer that is much larger than needed now.
             *buffer = BytesMut::new();
         }
-        buffer.reserve(room);
+        let buffer = decoder.reserve(room);
         if let Some(tls) = &self.tls {
             return lock(tls).read(&self.stream, buffer, room);
         }
