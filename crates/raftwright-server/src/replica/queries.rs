@@ -45,8 +45,8 @@ const SLOW_READ_BYTES: u64 = 64 * 1024;
 const WAIT_MS_MAX: u32 = 60_000;
 
 /// Maximum number of slow queries that run concurrently. Each needs a thread, a view of the state,
-/// and memory for its response.
-const SLOW_QUERIES_MAX: usize = 8;
+/// and up to 32 MiB for its response, which no budget covers yet.
+const SLOW_QUERIES_MAX: usize = 2;
 
 /// The index under which a confirmed read is stored if it can run without waiting for any entry to
 /// be applied.

@@ -12,7 +12,7 @@ use crate::mvcc::Record;
 /// Format version of queries and responses, which is stored in their first byte.
 pub const FORMAT: u8 = 1;
 
-/// Maximum total size in bytes of the records in the response to a query. A single record that
+/// Maximum total size in bytes of the records in the response to a transaction. A single record that
 /// exceeds this limit is still returned.
 pub const ANSWER_BYTES_MAX: u64 = 16 * 1024 * 1024;
 

@@ -75,7 +75,8 @@ impl Budget {
 }
 
 impl MvccMap {
-    /// Reads a range at the revision that `range` specifies.
+    /// Reads a range at the revision that `range` specifies, up to about [`BATCH_BYTES`]. The client
+    /// requests the next page itself, so a crowd of clients with long lists needs little memory.
     pub(crate) fn range(&self, range: Range) -> Answering<Answer> {
         if let Err(rejection) = self.check_revision(range.revision) {
             return Answering::Done(Answer::Rejected(rejection));
@@ -83,7 +84,7 @@ impl MvccMap {
         let revision = self.revision;
         let oldest = if range.revision == 0 { revision } else { range.revision };
         self.answer(oldest, move |layers, mode| {
-            let found = layers.read_range(&range, &mut Budget::new(ANSWER_BYTES_MAX), mode)?;
+            let found = layers.read_range(&range, &mut Budget::new(BATCH_BYTES), mode)?;
             Ok(Answer::Range { revision, found })
         })
     }
@@ -145,16 +146,13 @@ impl MvccMap {
         }
         let (revision, instance) = (self.revision, self.instance);
         let reader = ChangeReader::new(&Selection::of(keys), after);
-        let limits_of = move |bytes: u64| ChangeLimits {
-            last_revision: revision,
-            ..ChangeLimits::of_bytes(bytes as usize)
-        };
+        let limits =
+            ChangeLimits { last_revision: revision, ..ChangeLimits::of_bytes(BATCH_BYTES as usize) };
         self.answer(after.min(revision), move |layers, mode| {
             let mut budget = Budget::new(EVENT_BYTES_MAX);
             let mut events = Vec::new();
             let mut seen = 0;
-            let mut batch =
-                reader.read_layers(layers, instance, limits_of(EVENT_BYTES_MAX), mode)?;
+            let mut batch = reader.read_layers(layers, instance, limits, mode)?;
             loop {
                 let is_whole = batch.is_whole();
                 for change in batch.changes {
@@ -173,7 +171,7 @@ impl MvccMap {
                     return Ok(Answer::Events { revision, through, events });
                 }
                 mode.allow_waiting()?;
-                batch = batch.rest.read_layers(layers, instance, limits_of(BATCH_BYTES), mode)?;
+                batch = batch.rest.read_layers(layers, instance, limits, mode)?;
             }
         })
     }

@@ -425,9 +425,8 @@ fn a_transaction_deletes_any_number_of_keys() {
 #[test]
 fn large_answers_are_shortened() {
     let mut store = Store::default();
-    let large = Bytes::from(vec![0; 7 << 20]);
     for key in ["a", "b", "c"] {
-        run(&mut store, Txn::put(key, large.clone()));
+        run(&mut store, Txn::put(key, vec![0; 400 << 10]));
     }
     let ask = |range: Range| match store.ask(&Query::Range(range)) {
         Answer::Range { found, .. } => (found.records.len(), found.count, found.more),
@@ -444,7 +443,10 @@ fn large_answers_are_shortened() {
         other => panic!("{other:?}"),
     };
     assert_eq!((events(1), events(3), events(9)), ((2, 3, 4), (1, 4, 4), (0, 9, 4)));
-    // The same limit applies to the response of a transaction, summed over all its operations.
+    // A transaction cannot be continued, so its limit is higher. It applies to all operations together.
+    for key in ["a", "b", "c"] {
+        run(&mut store, Txn::put(key, vec![0; 7 << 20]));
+    }
     let gets = ["a", "b", "c"].map(|key| Op::Get(Range::of(one(key))));
     let txn = Txn { success: gets.into(), ..Txn::default() };
     let Answer::Txn { done, .. } = run(&mut store, txn) else { panic!("refused") };
@@ -560,7 +562,7 @@ fn a_long_range_is_continued_at_the_same_revision() {
     };
     let (found, answers) =
         all_of(&mut store, everything.clone(), &mut write).expect("the complete range");
-    assert_eq!((&found, answers), (&keys, 4));
+    assert_eq!((&found, answers), (&keys, 8));
     for (range, expected) in [
         (Range { limit: 3, ..everything.clone() }, 3),
         (Range { limit: 4, ..everything.clone() }, 4),

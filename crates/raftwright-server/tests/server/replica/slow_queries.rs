@@ -25,12 +25,12 @@ fn finish(fixture: &mut Fixture, query: SlowQuery) {
     fixture.step(vec![call(|replica, now| replica.handle_slow_answer(now, query.run()))]);
 }
 
-/// Sends ten slow queries. Eight of them start, and the other two wait.
+/// Sends four slow queries. Two of them start, and the other two wait.
 fn ask_many(fixture: &mut Fixture) -> (Vec<Origin>, Vec<SlowQuery>) {
-    let (calls, origins) = (0..10).map(|_| fixture.asked(slow("slow"))).unzip();
+    let (calls, origins) = (0..4).map(|_| fixture.asked(slow("slow"))).unzip();
     fixture.step(calls);
     let running = begun(fixture);
-    assert_eq!(running.len(), 8);
+    assert_eq!(running.len(), 2);
     (origins, running)
 }
 
@@ -65,7 +65,7 @@ fn further_queries_wait_in_their_order() {
 
     fixture.is_slow = false;
     fixture.step(vec![]);
-    for origin in [origins[8], origins[9], newer] {
+    for origin in [origins[2], origins[3], newer] {
         let [query] = begun(&mut fixture).try_into().expect("one query");
         finish(&mut fixture, query);
         assert_eq!(fixture.answer(origin), told(0, 0, true));
