@@ -27,7 +27,7 @@ use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::Permissions;
 
 use super::codec::encode_response;
-use super::snapshot_check::{Factory, FailedSnapshot, SnapshotCheck, as_codec_error};
+use super::snapshot_check::{Constructor, Factory, FailedSnapshot, SnapshotCheck, as_codec_error};
 use super::state_lock::StateLock;
 use super::{
     Answering, Codec, CodecError, DiskStateMachine, Entry, FileNeeds, NotAdmitted, Persistence,
@@ -262,7 +262,7 @@ pub struct Hosted<M> {
 /// that kind.
 enum Backend<M> {
     Snapshot(Arc<Factory<M>>),
-    Files(Arc<Factory<M>>),
+    Files(Constructor<M>),
     Database {
         committed: fn(&M) -> io::Result<Option<Bytes>>,
         commit: fn(&mut M, &[u8]) -> io::Result<()>,
@@ -287,21 +287,20 @@ struct Current<M> {
 impl<M: StateMachine> Hosted<M> {
     /// Creates a hosted state machine from a factory function. `create` must return an empty state
     /// machine on every call. The server calls it again whenever it restores a snapshot or verifies
-    /// a new snapshot, and to check that the instances do not share their state.
+    /// a new snapshot, and once to check that the instances do not share their state.
     #[must_use]
     pub fn new(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
         if M::EXTENSIONS.checkpoint.is_none() {
             return Self::without_files(create);
         }
-        let (factory, first) = Factory::new(create);
-        Self::with_backend(first, Backend::Files(factory))
+        Self::with_backend(create(), Backend::Files(Box::new(create)))
     }
 
     /// Like [`Self::new`], but every snapshot contains the complete state, even if the state
     /// machine implements [`FileStorage`](super::FileStorage).
     #[must_use]
     pub fn without_files(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
-        let (factory, first) = Factory::new(create);
+        let (factory, first) = Factory::new(Box::new(create));
         Self::with_backend(first, Backend::Snapshot(factory))
     }
 
@@ -687,10 +686,16 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn fresh(&self) -> Box<dyn DynStateMachine> {
-        let (Backend::Snapshot(factory) | Backend::Files(factory)) = &*self.backend else {
-            return self.share();
+        let state = match &*self.backend {
+            Backend::Database { .. } => return self.share(),
+            Backend::Files(create) => Arc::new(StateLock::new(create())),
+            Backend::Snapshot(factory) => match factory.create() {
+                Ok(state) => Arc::new(StateLock::new(state)),
+                // A new instance would be the same state. Its first change fails with this error.
+                Err(_) => Arc::clone(&self.state),
+            },
         };
-        Box::new(self.sibling(Arc::new(StateLock::new((factory.create)())), 0))
+        Box::new(self.sibling(state, 0))
     }
 
     fn make_current(&self, users: &Arc<Users>, is_hidden: bool) {

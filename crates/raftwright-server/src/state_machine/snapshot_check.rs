@@ -10,8 +10,10 @@
 //!
 //! A restore must never change the live state. It would if the application's constructor returned a
 //! handle to shared state, as in `start(move || handle.clone())`, and would undo the later commands.
-//! [`Factory`] detects such a constructor by the fact that a new instance is no longer empty. From
-//! then on, snapshots fail, no further instance is used, and the leader rejects commands.
+//! [`Factory`] therefore creates a *witness* at startup, an instance that it never changes. If the
+//! witness stops being empty, the instances share their state. From then on, snapshots fail, no
+//! further instance is used, and the leader rejects commands. Looking at the witness does not call
+//! the constructor, which might clear the shared state.
 //!
 //! [`StateMachine::snapshot`] describes what can be checked for each kind of persistence.
 
@@ -38,29 +40,39 @@ impl Snapshot for FailedSnapshot {
     }
 }
 
+/// The application's function that creates an empty state machine.
+pub(super) type Constructor<M> = Box<dyn Fn() -> M + Send + Sync>;
+
 /// Creates empty state machines with the application's constructor.
 pub(super) struct Factory<M> {
-    pub(super) create: Box<dyn Fn() -> M + Send + Sync>,
+    create: Constructor<M>,
+    witness: M,
     /// The hash of the first instance before its first command, or `None` if it has no snapshot.
     empty_hash: Option<u64>,
-    /// Whether a new instance has ever had a different hash. This is never reset, because a shared
+    /// Whether the witness has ever had a different hash. This is never reset, because a shared
     /// state can become empty again.
     is_shared: AtomicBool,
 }
 
 impl<M: StateMachine> Factory<M> {
     /// Returns the factory, and the first state machine.
-    pub(super) fn new(create: impl Fn() -> M + Send + Sync + 'static) -> (Arc<Self>, M) {
-        let first = create();
+    pub(super) fn new(create: Constructor<M>) -> (Arc<Self>, M) {
+        let (witness, first) = (create(), create());
         // Such an error is reported when a snapshot is due.
         let empty_hash = without_panic(|| hash_state(&first)).ok();
-        let is_shared = AtomicBool::new(false);
-        (Arc::new(Self { create: Box::new(create), empty_hash, is_shared }), first)
+        (Arc::new(Self { create, witness, empty_hash, is_shared: false.into() }), first)
     }
 
-    /// Creates an instance, and remembers if it is not empty.
+    /// Creates an instance, unless the instances share their state.
+    pub(super) fn create(&self) -> Result<M, CodecError> {
+        self.detect_sharing();
+        self.ensure_not_shared()?;
+        Ok((self.create)())
+    }
+
+    /// Remembers if the witness is not empty.
     pub(super) fn detect_sharing(&self) {
-        let hashed = without_panic(|| hash_state(&(self.create)()));
+        let hashed = without_panic(|| hash_state(&self.witness));
         // A state that cannot be encoded proves nothing. Its snapshot fails and reports the error.
         if hashed.is_ok_and(|hash| Some(hash) != self.empty_hash) {
             self.is_shared.store(true, Ordering::Relaxed);
@@ -82,7 +94,7 @@ impl<M: StateMachine> Factory<M> {
     /// Returns the check for a snapshot that has just been captured.
     ///
     /// Call this before the next command is applied, and not on the thread that runs the check. Only
-    /// now is a new instance certain to equal the snapshot if the instances share their state.
+    /// now is the witness certain to equal the snapshot if the instances share their state.
     pub(super) fn snapshot_check(self: &Arc<Self>) -> SnapshotCheck {
         self.detect_sharing();
         let factory = Arc::clone(self);
@@ -94,7 +106,7 @@ impl<M: StateMachine> Factory<M> {
                 if factory.empty_hash == Some(expected) {
                     return Ok(());
                 }
-                restore_and_compare(snapshot, (factory.create)(), expected)
+                restore_and_compare(snapshot, factory.create()?, expected)
             })
         })
     }

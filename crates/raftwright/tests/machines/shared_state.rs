@@ -76,6 +76,22 @@ fn a_second_instance_neither_installs_a_snapshot_nor_replays_the_log() {
     assert_eq!(number.load(Ordering::Relaxed), 0);
 }
 
+#[test]
+fn a_constructor_that_clears_shared_state_is_reported_and_never_called_again() {
+    let handle = Shared::default();
+    let number = Arc::clone(&handle.0);
+    let mut live = Hosted::new(move || {
+        handle.0.store(0, Ordering::Relaxed);
+        handle.clone()
+    });
+    assert!(set(&mut live, 7));
+    assert!(live.ensure_not_shared().is_err());
+    let snapshot = live.checkpoint().expect("a snapshot");
+    assert!(live.snapshot_check().expect("a check")(&*snapshot).is_err());
+    assert!(!set(&mut *live.fresh(), 5));
+    assert_eq!(number.load(Ordering::Relaxed), 7);
+}
+
 /// A buffer whose `restore` wrongly expects to get all bytes from one call.
 #[derive(Default)]
 struct OneRead(Vec<u8>);
