@@ -119,24 +119,29 @@ pub enum Admission {
 
 /// A group of sessions that share the same limits: either all long-lived sessions or all one-shot
 /// sessions.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::PartialEq, Eq)]
 struct SessionClass {
     limits: Limits,
     sessions: BTreeMap<u64, ClientSession>,
     /// The LRU order: maps a log index at which a session was used to the session's ID. The index
     /// may be out of date, because it is only refreshed when `expire_oldest` reaches it. Most
     /// writes therefore do not touch this map.
+    ///
+    /// Comparisons skip it, because it is rebuilt when a snapshot is restored, and can therefore
+    /// differ between replicas.
+    #[partial_eq(skip)]
     by_use: BTreeMap<Index, u64>,
     answer_bytes: u64,
 }
 
 /// One client's session, with the responses to its recent writes.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, derive_more::PartialEq, Eq)]
 struct ClientSession {
     /// ID of the client that registered the session.
     owner: ClientId,
     last_use: Index,
     /// This session's key in [`SessionClass::by_use`].
+    #[partial_eq(skip)]
     listed_at: Index,
     lowest_unacknowledged: u64,
     /// Copy-on-write: snapshots share the responses until the session's next write. The table can
@@ -371,36 +376,6 @@ impl ClientSession {
         bytes
     }
 }
-
-/// Compares only the state that is identical on all replicas. `by_use` is excluded because it is
-/// rebuilt when a snapshot is restored.
-impl PartialEq for SessionClass {
-    fn eq(&self, other: &Self) -> bool {
-        let Self { limits, sessions, by_use: _, answer_bytes } = self;
-        (limits, sessions, answer_bytes) == (&other.limits, &other.sessions, &other.answer_bytes)
-    }
-}
-
-impl Eq for SessionClass {}
-
-impl PartialEq for ClientSession {
-    fn eq(&self, other: &Self) -> bool {
-        let Self {
-            owner,
-            last_use,
-            listed_at: _,
-            lowest_unacknowledged,
-            answers,
-            withdrawn,
-            answer_bytes,
-        } = self;
-        (owner, last_use, answer_bytes) == (&other.owner, &other.last_use, &other.answer_bytes)
-            && *lowest_unacknowledged == other.lowest_unacknowledged
-            && (answers, withdrawn) == (&other.answers, &other.withdrawn)
-    }
-}
-
-impl Eq for ClientSession {}
 
 /// Returns how many bytes a stored response counts toward the size limit.
 fn counted_answer_bytes(response: &Bytes) -> u64 {
