@@ -262,7 +262,7 @@ impl Cluster {
             // Make the member rewrite its snapshot, which can happen even before the bump.
             let (peer, answer) =
                 (id_of((place + 1) % MEMBERS), SnapshotAnswer::Useless(String::new()));
-            process.replica.handle_snapshot_answer(now, peer, LogId::new(1, 1), &answer);
+            process.replica.end_transfer(now, peer, Some((LogId::new(1, 1), &answer)));
         }
         let results = process.step(now);
         drop(process.view.try_read(|store| self.checker.check_store(store)));

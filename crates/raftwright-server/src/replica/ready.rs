@@ -135,7 +135,7 @@ pub struct Ready {
     pub snapshot_answer: Option<SnapshotAnswer>,
     /// Peers to send the newest snapshot to, because they need compacted entries or a resync. Each
     /// comes with this leader's term. Report the result with
-    /// [`super::Replica::handle_snapshot_answer`] or [`super::Replica::handle_snapshot_failed`].
+    /// [`super::Replica::end_transfer`].
     pub snapshot_receivers: Vec<(NodeId, Term)>,
     /// Replies to requests.
     pub replies: Vec<(Origin, Reply)>,

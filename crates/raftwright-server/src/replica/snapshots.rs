@@ -634,24 +634,14 @@ impl Replica {
 
     // ---- snapshots sent to peers ----------------------------------------------------------------
 
-    /// Handles a snapshot that could not be sent to a peer.
-    pub fn handle_snapshot_failed(&mut self, now: Time, peer: NodeId) {
-        self.end_transfer(now, peer, None);
-    }
-
-    /// Handles a peer's final response to the snapshot that this member sent. `through` is the last
-    /// entry that the snapshot covers.
-    pub fn handle_snapshot_answer(
+    /// Handles the end of a snapshot transfer to a peer. `answer` is the last entry that the
+    /// snapshot covers and the peer's final response, or `None` if the transfer failed.
+    pub fn end_transfer(
         &mut self,
         now: Time,
         peer: NodeId,
-        through: LogId,
-        answer: &SnapshotAnswer,
+        answer: Option<(LogId, &SnapshotAnswer)>,
     ) {
-        self.end_transfer(now, peer, Some((through, answer)));
-    }
-
-    fn end_transfer(&mut self, now: Time, peer: NodeId, answer: Option<(LogId, &SnapshotAnswer)>) {
         self.begin_call(now);
         self.snapshots.sent.remove(&peer);
         self.resyncs.end(peer, answer, context!(self, now));

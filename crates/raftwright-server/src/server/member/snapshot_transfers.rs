@@ -149,7 +149,7 @@ impl Member {
         let is_paused = self.transfers.paused.get(&peer).is_some_and(|(until, _)| now < *until);
         if is_paused || !self.replica.prepare_snapshot_to_send() {
             // The core requests the transfer again after this failure.
-            return self.replica.handle_snapshot_failed(now, peer);
+            return self.replica.end_transfer(now, peer, None);
         }
         // Close any transfer from an earlier term of this leader, because its responses refer to
         // that term.
@@ -357,10 +357,7 @@ impl Member {
         } else {
             self.transfers.paused.remove(&peer);
         }
-        match outgoing.info {
-            Some(info) => self.replica.handle_snapshot_answer(now, peer, info.id, &answer),
-            None => self.replica.handle_snapshot_failed(now, peer),
-        }
+        self.replica.end_transfer(now, peer, outgoing.info.map(|info| (info.id, &answer)));
         if let Some(connection) = outgoing.connection {
             self.drop_connection(now, connection);
         }
@@ -371,7 +368,7 @@ impl Member {
         if self.transfers.to.remove(&peer).is_some() {
             self.dials.cancel_snapshot_dial(peer, &mut self.actions);
             self.actions.push(Action::Snapshot(SnapshotJob::Shut(peer)));
-            self.replica.handle_snapshot_failed(now, peer);
+            self.replica.end_transfer(now, peer, None);
         }
     }
 

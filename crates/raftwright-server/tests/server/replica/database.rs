@@ -321,7 +321,7 @@ fn a_snapshot_file_and_the_following_log_are_kept_until_the_peer_installs_it() {
     assert_eq!(fixture.discarded(), None);
     let answer = SnapshotAnswer::Installed;
     fixture.step(vec![call(move |replica, now| {
-        replica.handle_snapshot_answer(now, N3, THIRD, &answer)
+        replica.end_transfer(now, N3, Some((THIRD, &answer)))
     })]);
     assert_eq!(fixture.discarded(), Some(Index(4)));
 }

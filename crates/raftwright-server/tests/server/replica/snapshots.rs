@@ -633,7 +633,7 @@ fn entries_that_a_peer_still_needs_are_not_compacted() {
 
 /// Returns a call that delivers n3's response to the snapshot that ends at `through`.
 fn answered(through: LogId, answer: SnapshotAnswer) -> Call {
-    call(move |replica, now| replica.handle_snapshot_answer(now, N3, through, &answer))
+    call(move |replica, now| replica.end_transfer(now, N3, Some((through, &answer))))
 }
 
 /// Returns a leader whose log is compacted through entry 5, and which is sending the snapshot at
@@ -656,7 +656,7 @@ fn entries_after_a_snapshot_in_transfer_are_not_compacted() {
         (None, at),
         // After installing the snapshot, n3 receives entries again.
         (Some(answered(at, SnapshotAnswer::Installed)), LogId::new(7, 1)),
-        (Some(call(|replica, now| replica.handle_snapshot_failed(now, N3))), at),
+        (Some(call(|replica, now| replica.end_transfer(now, N3, None))), at),
     ] {
         let mut fixture = sending();
         grow(&mut fixture, 7);
