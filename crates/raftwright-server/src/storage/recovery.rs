@@ -242,15 +242,20 @@ pub fn create_member_directory(
     // Write the log only now. A log that begins after `at` is only valid if the snapshot at `at` is
     // durable.
     let hard_state = HardState { term, voted_for: None };
-    log.writer.write(&[Write {
+    log.writer.write(&[reset_log(at, hard_state)])?;
+    log.writer.attest()?;
+    Ok(())
+}
+
+/// Returns the write that makes the log begin after the committed entry `at`.
+pub(super) fn reset_log(at: LogId, hard_state: HardState) -> Write {
+    Write {
         hard_state: Some(hard_state),
         reset: Some(at),
         first: at.index.next(),
         commit_hint: at.index,
         ..Write::default()
-    }])?;
-    log.writer.attest()?;
-    Ok(())
+    }
 }
 
 /// Applies every log entry in a surviving member's data directory to `machine`, including

@@ -17,13 +17,14 @@
 use std::io;
 
 use raftwright_core::{HardState, Index, LogId, Membership};
-use raftwright_log::{DataDir, Log, MemberIdentity, SnapshotError, Write, inspect};
+use raftwright_log::{DataDir, Log, MemberIdentity, SnapshotError, inspect};
 use raftwright_protocol::wire::decode_membership;
 use thiserror::Error;
 
 use crate::replica::{Machine, hash_mismatch_at, initial_membership};
 use crate::state_machine::Persistence;
 use crate::storage::database::LoadError;
+use crate::storage::recovery::reset_log;
 use crate::storage::snapshots;
 
 /// Maximum number of repairs of one server. Each repair keeps the corrupt files, and further
@@ -126,13 +127,7 @@ pub fn continue_after_state(
     if log.recovered.hard_state.term < hard_state.term {
         log.recovered.hard_state = hard_state;
     }
-    let write = Write {
-        hard_state: Some(log.recovered.hard_state),
-        reset: Some(at),
-        first: at.index.next(),
-        commit_hint: at.index,
-        ..Write::default()
-    };
+    let write = reset_log(at, log.recovered.hard_state);
     log.writer.write(&[write]).map_err(|error| failed(io::Error::other(error)))?;
 
     // The member starts from `log.recovered`, so update it to match what was just written.
