@@ -111,7 +111,7 @@ pub struct Machine {
     /// Whether the state machine was full after its last job, or when it last rejected a command.
     pub(super) was_full: bool,
     /// Usage of the state machine's limited parts as of the last job.
-    last_usage: Arc<[Usage]>,
+    pub(super) last_usage: Arc<[Usage]>,
     /// Size of the table of idempotency keys as of the last job.
     pub(super) last_key_bytes: u64,
     /// Whether [`Maintenance::reclaim`](crate::Maintenance::reclaim) has work left. If so, another
@@ -320,12 +320,6 @@ impl Machine {
     pub(super) fn measure_usage(&mut self) {
         self.last_usage = self.apply.usage().into();
         self.last_key_bytes = self.sessions.keys.bytes();
-    }
-
-    /// Returns the usage of the state machine's limited parts as of the last job. Unlike the state
-    /// itself, it is also available while the next job runs.
-    pub(super) fn last_usage(&self) -> Vec<Usage> {
-        self.last_usage.to_vec()
     }
 
     pub(super) fn has_changes(&self, query: &Bytes, since: u64) -> bool {

@@ -50,7 +50,7 @@ impl Replica {
         // A job may be modifying the state, so its size cannot be read now.
         let mut usage = match self.idle_machine() {
             Some(machine) => machine.apply.usage(),
-            None => self.machine.last_usage(),
+            None => self.machine.last_usage.to_vec(),
         };
         let bytes = self.machine.last_key_bytes;
         if bytes > 0 {
