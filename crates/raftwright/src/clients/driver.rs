@@ -15,7 +15,7 @@ use raftwright_core::Time;
 use raftwright_protocol::client_core::{
     ClientCore, ClientError, ClientNotice, OpId, Output, Settings, Success,
 };
-use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
+use raftwright_protocol::hello::{PeerIdentity, Welcome};
 use raftwright_protocol::wire::{COMMAND_BYTES_MAX, Frame};
 use raftwright_protocol::{Address, Rejection, Reply};
 use raftwright_server::server::ConnectionId;
@@ -331,14 +331,8 @@ impl Driver {
         let from = self.identity.clone();
         let tunnel = self.tunnel.clone();
         tokio::spawn(async move {
-            let hello = Hello {
-                protocol: Protocols::OURS,
-                role: Role::Client,
-                from,
-                to: ExpectedIdentity { address: address.clone(), ..ExpectedIdentity::default() },
-            };
             let socket = async {
-                let welcomed = dial_and_handshake(&address, &security, hello, time_limit).await;
+                let welcomed = dial_and_handshake(&address, &security, from, time_limit).await;
                 welcomed.map(Box::new).map(Dialled::Socket)
             };
             let result = match tunnel {

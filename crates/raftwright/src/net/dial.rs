@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftwright_protocol::health::{Absence, NoAnswer};
-use raftwright_protocol::hello::{Hello, HelloReason, Welcome};
+use raftwright_protocol::hello::{HelloReason, PeerIdentity, Welcome};
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
 use raftwright_protocol::{Address, Denial, Reason};
 use raftwright_server::server::NoConnection;
@@ -67,22 +67,22 @@ impl From<io::Error> for DialError {
     }
 }
 
-/// Connects to `address` as a client, sends `hello`, and waits for the server's welcome. The whole
-/// exchange must finish within `time_limit`.
+/// Connects to `address` as the client `from`, sends a hello, and waits for the server's welcome.
+/// The whole exchange must finish within `time_limit`.
 pub(crate) async fn dial_and_handshake(
     address: &str,
     security: &Security,
-    hello: Hello,
+    from: PeerIdentity,
     time_limit: Duration,
 ) -> Result<(HandshakeSocket, Welcome), DialError> {
     let conversation = async {
-        let (stream, address) = connect(address, time_limit).await?;
+        let (stream, reached) = connect(address, time_limit).await?;
         let connection = match &security.login {
-            Some(certificate) => Security::log_in_with(certificate, stream, &address).await?,
-            None => security.secure_dialled(stream, &address, false).await?,
+            Some(certificate) => Security::log_in_with(certificate, stream, &reached).await?,
+            None => security.secure_dialled(stream, &reached, false).await?,
         };
         let mut socket = HandshakeSocket::new(Transport::new(connection)?)?;
-        socket.send_frame(&Frame::Hello(hello)).await?;
+        socket.send_hello(from, address).await?;
         match socket.receive_frame().await? {
             Frame::Welcome(welcome) => {
                 socket.decoder.set_frame_bytes_max(FRAME_BYTES_MAX);

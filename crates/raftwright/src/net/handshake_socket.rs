@@ -6,6 +6,9 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftwright_protocol::hello::{
+    ExpectedIdentity, Hello, HelloReason, HelloRejected, PeerIdentity, Protocols, Role,
+};
 use raftwright_protocol::wire::{Frame, FrameDecoder, RawFrame, WireError};
 use socket2::TcpKeepalive;
 
@@ -44,6 +47,20 @@ impl HandshakeSocket {
     /// Sends a frame during the handshake.
     pub(crate) async fn send_frame(&mut self, frame: &Frame) -> io::Result<()> {
         self.send_slices(frame.encode().into_slices().collect()).await
+    }
+
+    /// Sends the hello of the client `from`, which has dialed `address`.
+    pub(crate) async fn send_hello(&mut self, from: PeerIdentity, address: &str) -> io::Result<()> {
+        let to = ExpectedIdentity { address: address.to_owned(), ..ExpectedIdentity::default() };
+        let hello = Hello { protocol: Protocols::OURS, role: Role::Client, from, to };
+        self.send_frame(&Frame::Hello(hello)).await
+    }
+
+    /// Rejects a hello, and reveals nothing about this server but its `address`.
+    pub(crate) async fn reject(&mut self, address: &str, reason: HelloReason) -> io::Result<()> {
+        let rejecter = PeerIdentity { address: address.to_owned(), ..PeerIdentity::default() };
+        let rejected = HelloRejected { reason, rejecter, rejected: PeerIdentity::default() };
+        self.send_frame(&Frame::Rejected(Box::new(rejected))).await
     }
 
     pub(crate) async fn send_slices(&mut self, mut slices: VecDeque<Bytes>) -> io::Result<()> {

@@ -16,9 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftwright_protocol::hello::{
-    ExpectedIdentity, Hello, HelloReason, HelloRejected, PeerIdentity, Protocols, Role,
-};
+use raftwright_protocol::hello::{HelloReason, PeerIdentity};
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
 use raftwright_protocol::{Address, Answer, NodeStatus, Reply, Request, UserId};
 use tokio::net::{TcpListener, TcpStream};
@@ -125,13 +123,7 @@ impl Rendezvous {
         let mut socket = HandshakeSocket::new(Transport::new(connection)?)?;
         socket.decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
         let data = [(QUESTION.to_owned(), question.to_owned())].into();
-        let hello = Hello {
-            protocol: Protocols::OURS,
-            role: Role::Client,
-            from: PeerIdentity { data, ..PeerIdentity::default() },
-            to: ExpectedIdentity { address: address.to_owned(), ..ExpectedIdentity::default() },
-        };
-        socket.send_frame(&Frame::Hello(hello)).await?;
+        socket.send_hello(PeerIdentity { data, ..PeerIdentity::default() }, address).await?;
         Ok(socket)
     }
 }
@@ -192,14 +184,8 @@ impl Host {
             return Ok((socket, question));
         }
 
-        let rejected = HelloRejected {
-            reason: HelloReason::Invalid(
-                "the server is still preparing its data and is not a member yet".into(),
-            ),
-            rejecter: PeerIdentity { address, ..PeerIdentity::default() },
-            rejected: PeerIdentity::default(),
-        };
-        socket.send_frame(&Frame::Rejected(Box::new(rejected))).await?;
+        let why = "the server is still preparing its data and is not a member yet";
+        socket.reject(&address, HelloReason::Invalid(why.into())).await?;
         Err(ErrorKind::PermissionDenied.into())
     }
 }

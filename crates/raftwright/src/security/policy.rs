@@ -20,8 +20,7 @@ use std::time::Duration;
 
 use raftwright_protocol::UserId;
 use raftwright_protocol::credential::Credential;
-use raftwright_protocol::hello::{HelloReason, HelloRejected, PeerIdentity};
-use raftwright_protocol::wire::Frame;
+use raftwright_protocol::hello::HelloReason;
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -279,13 +278,10 @@ pub(super) async fn reject(
     address: &str,
     why: String,
 ) -> io::Result<io::Error> {
-    let rejecter = PeerIdentity { address: address.to_owned(), ..PeerIdentity::default() };
-    let reason = HelloReason::Denied(why.clone());
-    let rejected = HelloRejected { reason, rejecter, rejected: PeerIdentity::default() };
     let mut socket = HandshakeSocket::new(transport)?;
     // Read the hello first. Closing a socket with unread data resets the connection, which could
     // discard the response.
     let _hello = socket.receive_frame().await?;
-    socket.send_frame(&Frame::Rejected(Box::new(rejected))).await?;
+    socket.reject(address, HelloReason::Denied(why.clone())).await?;
     Ok(io::Error::new(ErrorKind::PermissionDenied, why))
 }
