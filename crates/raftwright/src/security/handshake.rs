@@ -100,16 +100,6 @@ impl Opening {
     }
 }
 
-/// The result of checking a dialer's [`Opening`].
-struct Rights {
-    /// The secret or join token that the dialer has proved it knows.
-    secret: Option<Secret>,
-    /// Set if the dialer is allowed in even without a valid proof.
-    is_allowed: bool,
-    /// The secret that the dialer receives in exchange for its join token.
-    granted_secret: Option<Secret>,
-}
-
 /// A connection that has completed the TLS handshake and is exchanging authentication messages.
 pub(crate) struct SecuredSocket<'a> {
     stream: &'a TcpStream,
@@ -410,9 +400,20 @@ impl Security {
             && self.accepts_local_secret()
             && local_secret::read().is_ok_and(|own| own.proven_by(&opening.proof, &peer).is_some());
         let access = if is_own_user { &LocalAccess::Owner } else { access };
-        let Rights { secret, is_allowed, granted_secret } =
-            self.authenticate_dialler(&opening, &peer, access);
-        if secret.is_none() && !is_allowed {
+        // `secret` is the secret or join token that the dialer has proved it knows. Redeeming a
+        // join token consumes one of its uses, and grants the dialer a secret.
+        let (secret, granted_secret) = match purpose {
+            Purpose::RedeemJoinToken => self.join_tokens.redeem(&opening.proof, &peer).unzip(),
+            _ => (self.secret.proven_by(&opening.proof, &peer), None),
+        };
+        let is_allowed_without_proof = match purpose {
+            Purpose::RedeemJoinToken => false,
+            // A join token can be exchanged for the secret, so creating one requires more than
+            // permission to connect.
+            Purpose::CreateJoinToken { .. } => *access == LocalAccess::Owner,
+            Purpose::Frames { .. } => !matches!(access, LocalAccess::Denied(_)),
+        };
+        if secret.is_none() && !is_allowed_without_proof {
             return Err(self.deny(socket, opening).await);
         }
 
@@ -445,35 +446,6 @@ impl Security {
         };
         socket.send_parts(answer, &[text.as_bytes()]).await?;
         Ok(None)
-    }
-
-    /// Checks the proof of a dialer whose public key has the hash `peer`. If the dialer is
-    /// redeeming a join token, this consumes one use of the token.
-    fn authenticate_dialler(
-        &self,
-        opening: &Opening,
-        peer: &KeyHash,
-        access: &LocalAccess,
-    ) -> Rights {
-        match opening.purpose {
-            Purpose::RedeemJoinToken => {
-                let (secret, granted_secret) =
-                    self.join_tokens.redeem(&opening.proof, peer).unzip();
-                Rights { secret, is_allowed: false, granted_secret }
-            }
-            // A join token can be exchanged for the secret, so creating one requires more than
-            // permission to connect.
-            Purpose::CreateJoinToken { .. } => Rights {
-                secret: self.secret.proven_by(&opening.proof, peer),
-                is_allowed: *access == LocalAccess::Owner,
-                granted_secret: None,
-            },
-            Purpose::Frames { .. } => Rights {
-                secret: self.secret.proven_by(&opening.proof, peer),
-                is_allowed: !matches!(access, LocalAccess::Denied(_)),
-                granted_secret: None,
-            },
-        }
     }
 
     /// Authenticates with a client certificate on an outbound connection. The server's certificate
