@@ -4,11 +4,11 @@
 //! these certificates expires, clients are locked out, but the cluster keeps running. The [peer
 //! certificates](super::peers) that members can use among themselves are loaded by the same code.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
+use std::{fs, io};
 
 use raftwright_protocol::UserId;
 use raftwright_protocol::report::stats::Stats;
@@ -28,6 +28,7 @@ use tokio::time::sleep;
 
 use crate::notice;
 use crate::security::peers::PEER_PROTOCOL;
+use crate::security::policy::denied;
 use crate::security::secret::PEM_BEGIN;
 use crate::security::tls::provider;
 use crate::security::x509::fields::{name_in_certificate, start_of};
@@ -106,8 +107,7 @@ struct TlsConfigs {
 /// Identifies a version of a file by its modification time, inode and size.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct FileStamp {
-    mtime: i64,
-    mtime_nsec: i64,
+    modified: SystemTime,
     inode: u64,
     size: u64,
 }
@@ -123,8 +123,7 @@ impl CertificateFiles {
             // A missing stamp counts as a change, and loading the file then reports the error.
             let found = fs::metadata(file).ok()?;
             Some(FileStamp {
-                mtime: found.mtime(),
-                mtime_nsec: found.mtime_nsec(),
+                modified: found.modified().ok()?,
                 inode: found.ino(),
                 size: found.size(),
             })
@@ -286,8 +285,8 @@ impl ServerCertificates {
     }
 
     /// Returns the TLS configuration for outbound connections to other members.
-    pub(crate) fn peer_config(&self) -> Option<Arc<ClientConfig>> {
-        lock(&self.current).peer.clone()
+    pub(crate) fn peer_config(&self) -> io::Result<Arc<ClientConfig>> {
+        lock(&self.current).peer.clone().ok_or_else(|| denied("no trusted CA is configured"))
     }
 
     /// Returns the number of seconds until the server's certificate, one of its issuers, or the

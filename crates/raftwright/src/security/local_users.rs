@@ -136,28 +136,21 @@ impl LocalUsers {
     }
 
     fn access_of(&self, owner: io::Result<Option<u32>>) -> LocalAccess {
+        let denied = |why: &str| LocalAccess::Denied(why.into());
         if self.is_nobody {
-            return LocalAccess::Denied(
-                "this server requires credentials, even from local users".into(),
-            );
+            return denied("this server requires credentials, even from local users");
         }
         let owner = match owner {
             Ok(Some(owner)) => Uid::from_raw(owner),
             _ if self.is_everybody => return LocalAccess::Allowed,
             _ if !Self::are_identified() => {
-                return LocalAccess::Denied(
-                    "this system cannot identify the connecting user".into(),
-                );
+                return denied("this system cannot identify the connecting user");
             }
             Ok(None) => {
-                return LocalAccess::Denied(
-                    "the connection was closed before its user could be identified".into(),
-                );
+                return denied("the connection was closed before its user could be identified");
             }
             Err(error) => {
-                return LocalAccess::Denied(format!(
-                    "failed to identify the connecting user: {error}"
-                ));
+                return denied(&format!("failed to identify the connecting user: {error}"));
             }
         };
 
@@ -172,9 +165,7 @@ impl LocalUsers {
             Ok(Some(user)) => user.name,
             Ok(None) | Err(_) => owner.to_string(),
         };
-        LocalAccess::Denied(format!(
-            "user {name} may not use this server, which belongs to another user"
-        ))
+        denied(&format!("user {name} may not use this server, which belongs to another user"))
     }
 
     /// Returns `true` if `user` belongs to one of the allowed groups.

@@ -15,7 +15,7 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use raftwright_protocol::credential::{Credential, incarnation_of_key};
 use raftwright_protocol::{Address, UserId};
@@ -33,6 +33,7 @@ use crate::security::policy::{denied, new_connection};
 use crate::security::tls::{self, TlsKey};
 use crate::security::x509::fields::lacks_alternative_names;
 use crate::security::x509::names::{AllowedNames, is_valid_for};
+use crate::threads::lock;
 
 /// The ALPN protocol name for members that authenticate with certificates.
 pub(crate) const PEER_PROTOCOL: &[u8] = b"raft-peer";
@@ -108,8 +109,7 @@ impl PeerCertificates {
     /// # Errors
     /// Returns the reason why the certificate would be rejected.
     pub fn check_own(&self) -> io::Result<()> {
-        let config =
-            self.files.peer_config().ok_or_else(|| denied("no trusted CA is configured"))?;
+        let config = self.files.peer_config()?;
         let name = ServerName::try_from(self.own_host.clone()).map_err(io::Error::other)?;
         let dialer = ClientConnection::new(config, name).map_err(io::Error::other)?;
         let acceptor =
@@ -137,8 +137,7 @@ impl PeerCertificates {
         address: &Address,
         key: &TlsKey,
     ) -> io::Result<NewConnection> {
-        let config =
-            self.files.peer_config().ok_or_else(|| denied("no trusted CA is configured"))?;
+        let config = self.files.peer_config()?;
         let tls = tls::connect(&stream, host_of(address), config).await?;
         if !tls.speaks(PEER_PROTOCOL) {
             return Err(tls::invalid_data_error(rustls::Error::NoApplicationProtocol));
@@ -146,7 +145,7 @@ impl PeerCertificates {
         self.check_allowed(tls.peer_certificate()?)?;
         let mut socket = SecuredSocket::new(&stream, tls);
 
-        let dialed_host = self.dialed_host.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let dialed_host = lock(&self.dialed_host).clone();
         let hosts = format!("{},{dialed_host}", self.own_host);
         socket.send_parts(Vec::new(), &[hosts.as_bytes()]).await?;
         prove_key(&mut socket, key, DIALLER).await?;
@@ -199,7 +198,7 @@ impl PeerCertificates {
         socket.send_parts(Vec::new(), &[rejection.as_bytes()]).await?;
         checked?;
         if let Some(host) = dialed_host {
-            *self.dialed_host.lock().unwrap_or_else(PoisonError::into_inner) = host;
+            *lock(&self.dialed_host) = host;
         }
         prove_key(&mut socket, key, ACCEPTOR).await?;
         let tls = socket.tls;
