@@ -14,6 +14,7 @@
 //! A member that finds corruption in its log also runs as `Server::Joining` while it waits to be
 //! repaired.
 
+use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -85,16 +86,11 @@ pub(crate) async fn run(
         let (server, workers) = match dir.identity().clone() {
             NodeState::Member(me) if decision == Decision::Run => {
                 match load_member(&mut context, &mut dir, &me, &mut carry_over).await {
-                    Ok(Some((log, machine))) => {
-                        let (member, workers) = create_member(
-                            &context,
-                            &dir,
-                            me,
-                            log,
-                            machine,
-                            limits.clone(),
-                            &wal_wake,
-                        )?;
+                    Ok(Some((mut log, machine))) => {
+                        let member =
+                            create_member(&context, me, &mut log, machine, limits.clone())?;
+                        let workers = start_workers(&context, &dir, log, &wal_wake)
+                            .map_err(Failure::cannot("start a thread"))?;
                         (Server::Member(Box::new(member)), Some(workers))
                     }
                     Ok(None) => return Ok(()),
@@ -270,16 +266,14 @@ async fn open_log(context: &mut NodeContext, dir: &mut DataDir) -> Result<Option
     }
 }
 
-/// Creates a member from its recovered log and starts its worker threads.
+/// Creates a member from its recovered log.
 fn create_member(
     context: &NodeContext,
-    dir: &DataDir,
     me: MemberIdentity,
-    log: Log,
+    log: &mut Log,
     machine: Machine,
     limits: Limits,
-    wal_wake: &Arc<Notify>,
-) -> Result<(Member, Workers), Failure> {
+) -> Result<Member, Failure> {
     make_room_at_startup(&log.snapshots);
     let timeout = context.settings.election_timeout;
     let config = Config {
@@ -293,41 +287,38 @@ fn create_member(
         limits,
         me,
         log: &log.recovered,
-        earlier_starts: log.earlier_starts,
+        earlier_starts: std::mem::take(&mut log.earlier_starts),
         machine,
         room: LogSpace::of(&log.spares),
         seed: rand::random(),
         now: context.now(),
     };
-    let member = Member::new(start)?;
+    Ok(Member::new(start)?)
+}
 
+/// Starts the threads that work on a member's log, snapshots and backup.
+fn start_workers(
+    context: &NodeContext,
+    dir: &DataDir,
+    log: Log,
+    wal_wake: &Arc<Notify>,
+) -> io::Result<Workers> {
+    let NodeContext { observed, sender, .. } = context;
     let spares = log.spares.clone();
-    let wal = Wal::start(log.writer, Arc::clone(wal_wake), Arc::clone(&context.observed))
-        .map_err(Failure::cannot("start a thread"))?;
+    let wal = Wal::start(log.writer, Arc::clone(wal_wake), Arc::clone(observed))?;
     #[cfg(feature = "backup")]
     let backup = match &context.backup {
-        Some(state) => {
-            let started = state.start(&log.reader, &log.snapshots, &context.sender);
-            Some(started.map_err(Failure::cannot("start a thread"))?)
-        }
+        Some(state) => Some(state.start(&log.reader, &log.snapshots, sender)?),
         None => None,
     };
     let disk = Arc::clone(dir.disk());
     let state_files = log.snapshots.state_files();
     let scrub = raftwright_log::LogScrub::new(log.reader.clone());
-    context.observed.set_log_corruption(None);
-    let helper = helper::start(log.reader, log.spares, state_files, disk, context.sender.clone())
-        .map_err(Failure::cannot("start a thread"))?;
-    let snapshots = SnapshotThreads::start(&log.snapshots, &context.sender)
-        .map_err(Failure::cannot("start a thread"))?;
-    let host = host::start(
-        Arc::clone(dir.disk()),
-        scrub,
-        Arc::clone(&context.observed),
-        context.sender.clone(),
-    )
-    .map_err(Failure::cannot("start a thread"))?;
-    let workers = Workers {
+    observed.set_log_corruption(None);
+    let helper = helper::start(log.reader, log.spares, state_files, disk, sender.clone())?;
+    let snapshots = SnapshotThreads::start(&log.snapshots, sender)?;
+    let host = host::start(Arc::clone(dir.disk()), scrub, Arc::clone(observed), sender.clone())?;
+    Ok(Workers {
         #[cfg(feature = "backup")]
         backup,
         wal,
@@ -335,6 +326,5 @@ fn create_member(
         host,
         snapshots,
         spares,
-    };
-    Ok((member, workers))
+    })
 }
