@@ -40,7 +40,7 @@ impl Readers {
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
-        let running = self.pool.0.as_ref()?.spawn_blocking(move || {
+        let running = self.pool.get().spawn_blocking(move || {
             let _permit = permit;
             read()
         });
@@ -53,9 +53,7 @@ impl Readers {
     /// Starts `read` on the pool without waiting for it. This bypasses the permits, so the caller
     /// must limit the number of such reads.
     pub(crate) fn spawn(&self, read: impl FnOnce() + Send + 'static) {
-        if let Some(pool) = &self.pool.0 {
-            pool.spawn_blocking(read);
-        }
+        self.pool.get().spawn_blocking(read);
     }
 
     /// Waits until all reads that [`Self::run`] has started are finished.
