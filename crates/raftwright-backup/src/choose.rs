@@ -15,8 +15,6 @@
 //! c   b         lab      current     a drill on another machine, so b may still be in use
 //! ```
 
-use std::fmt::Write;
-
 use crate::folder::Folder;
 use crate::{BackupSummary, Error, Target, Until, backup_ids, list};
 
@@ -44,23 +42,21 @@ pub enum ChoiceError {
 }
 
 fn describe_candidates(candidates: &[BackupSummary]) -> String {
-    let mut text = String::new();
+    let mut texts = Vec::new();
     for BackupSummary { id, cluster, members, bytes, ranges, has_other_key, .. } in candidates {
-        let written = match ranges.last().map(|range| range.end()) {
-            Some(last) => write!(
-                text,
+        texts.push(match ranges.last().map(|range| range.end()) {
+            Some(last) => format!(
                 " {id} (cluster {cluster:032x}, members {}, up to entry {} and revision {}, \
-                 {bytes} bytes);",
+                 {bytes} bytes)",
                 members.join(",").escape_debug(),
                 last.at.index,
                 last.revision
             ),
-            None if *has_other_key => write!(text, " {id} (needs another key);"),
-            None => write!(text, " {id} (no usable checkpoint);"),
-        };
-        written.expect("writing to a string cannot fail");
+            None if *has_other_key => format!(" {id} (needs another key)"),
+            None => format!(" {id} (no usable checkpoint)"),
+        });
     }
-    text.trim_end_matches(';').into()
+    texts.join(";")
 }
 
 /// Returns a summary of every backup in a target, with its [`Standing`], ordered by ID.
