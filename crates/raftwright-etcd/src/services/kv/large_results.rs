@@ -21,7 +21,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use raftwright_protocol::Consistency;
 use raftwright_store::{
-    Command, Done, Found, Keys, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn, permits_txn,
+    Done, Found, Keys, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn, permits_txn,
 };
 
 use crate::messages::request_op::Request;
@@ -65,7 +65,7 @@ pub(super) async fn run_and_read(
     let request_bytes: usize = branches.into_iter().flatten().map(RequestOp::encoded_len).sum();
     let bytes = SMALL_READS_BYTES_MAX as usize;
     let result = etcd.admit(if reads && request_bytes < bytes { bytes } else { 0 }).await;
-    let mut outcome = run(etcd, Command::Txn(txn)).await?;
+    let mut outcome = run(etcd, txn).await?;
     drop(result);
     let operations = branches[usize::from(!outcome.succeeded)];
 

@@ -60,7 +60,7 @@ async fn put(etcd: &Etcd, request: PutRequest) -> Result<Message, Status> {
     if request.lease == 0 && !request.prev_kv && !keeps_value_or_lease && !request.key.is_empty() {
         // Fast path for a plain put, which the store can apply without decoding the command.
         let put = Txn::put(request.key, request.value);
-        let revision = run(etcd, Command::Txn(put)).await?.revision;
+        let revision = run(etcd, put).await?.revision;
         return Ok(Message::of(&PutResponse {
             header: etcd.header(revision).await?,
             prev_kv: None,
@@ -86,8 +86,8 @@ async fn run_operation(etcd: &Etcd, operation: Request) -> Result<TxnOutcome, St
 }
 
 /// Replicates a transaction through the Raft log, and returns its result.
-pub(crate) async fn run(etcd: &Etcd, command: Command) -> Result<TxnOutcome, Status> {
-    match etcd.write(command).await? {
+pub(crate) async fn run(etcd: &Etcd, txn: Txn) -> Result<TxnOutcome, Status> {
+    match etcd.write(Command::Txn(txn)).await? {
         Answer::Txn { revision, succeeded, done } => {
             let results = Results(done.into_iter(), VecDeque::new());
             Ok(TxnOutcome { revision, succeeded, results })

@@ -6,7 +6,7 @@ pub(crate) mod queue;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_store::{Command, Txn};
+use raftwright_store::Txn;
 
 use crate::message::Message;
 use crate::messages::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
@@ -34,7 +34,7 @@ async fn lock(etcd: &Arc<Etcd>, request: LockRequest) -> Result<LockResponse, St
 
 async fn unlock(etcd: &Etcd, request: UnlockRequest) -> Result<UnlockResponse, Status> {
     let delete = Txn::delete(keys_of(&request.key, &Bytes::new())?);
-    let revision = kv::run(etcd, Command::Txn(delete)).await?.revision;
+    let revision = kv::run(etcd, delete).await?.revision;
     Ok(UnlockResponse { header: etcd.header(revision).await? })
 }
 

@@ -203,8 +203,7 @@ async fn join_queue(
         failure: vec![Op::Get(Range::of(Keys::One(key.clone())))],
     };
     loop {
-        let TxnOutcome { revision, mut results, .. } =
-            kv::run(etcd, Command::Txn(txn.clone())).await?;
+        let TxnOutcome { revision, mut results, .. } = kv::run(etcd, txn.clone()).await?;
         let mut entry = QueueEntry { key: key.clone(), created: revision.cast_signed(), lease };
         let Some(Done::Got(old)) = results.0.next() else { return Ok(Some((entry, revision))) };
         if is_canceled() {
@@ -229,7 +228,7 @@ pub(crate) async fn run_if_held(
     let test = Test::Created(CompareOp::Equal, entry.created.cast_unsigned());
     let compares = vec![Compare { key: entry.key.clone(), test }];
     let txn = Txn { compares, success: vec![op], failure: Vec::new() };
-    let TxnOutcome { revision, succeeded: is_held, .. } = kv::run(etcd, Command::Txn(txn)).await?;
+    let TxnOutcome { revision, succeeded: is_held, .. } = kv::run(etcd, txn).await?;
     Ok((revision, is_held))
 }
 
