@@ -14,12 +14,12 @@ use tokio::sync::mpsc;
 use crate::convert::key_value;
 use crate::message::Message;
 use crate::messages::{
-    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    CampaignRequest, CampaignResponse, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, RangeRequest, ResignRequest, ResignResponse,
 };
 use crate::method::Method;
 use crate::services::kv::{keys_of, range};
-use crate::services::lock::queue::{self, QueueEntry, failure, queue_range};
+use crate::services::lock::queue::{self, failure, queue_range};
 use crate::services::watch::subscription::Subscription;
 use crate::services::{Etcd, decode, encode};
 use crate::status::Status;
@@ -43,14 +43,13 @@ async fn campaign(
     etcd: &Arc<Etcd>,
     CampaignRequest { name, lease, value }: CampaignRequest,
 ) -> Result<CampaignResponse, Status> {
-    let (QueueEntry { key, created, lease }, header) =
-        queue::acquire(etcd, name.clone(), lease, value).await?;
-    Ok(CampaignResponse { header, leader: Some(LeaderKey { name, key, rev: created, lease }) })
+    let (entry, header) = queue::acquire(etcd, name, lease, value).await?;
+    Ok(CampaignResponse { header, leader: Some(entry) })
 }
 
 /// Updates the leader's value. Fails if the caller is no longer the leader.
 async fn proclaim(etcd: &Etcd, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
-    let entry = entry_of(request.leader)?;
+    let entry = request.leader.ok_or_else(missing_leader)?;
     let put = Op::Update {
         key: entry.key.clone(),
         value: Some(request.value),
@@ -64,7 +63,7 @@ async fn proclaim(etcd: &Etcd, request: ProclaimRequest) -> Result<ProclaimRespo
 
 /// Gives up leadership by deleting the leader's key. Does nothing if the key no longer exists.
 async fn resign(etcd: &Etcd, request: ResignRequest) -> Result<ResignResponse, Status> {
-    let entry = entry_of(request.leader)?;
+    let entry = request.leader.ok_or_else(missing_leader)?;
     let delete = Op::Delete(Keys::One(entry.key.clone()));
     let (revision, _) = queue::run_if_held(etcd, &entry, delete).await?;
     Ok(ResignResponse { header: etcd.header(revision).await? })
@@ -143,8 +142,6 @@ async fn follow_leader(
     }
 }
 
-/// Converts the `LeaderKey` of a request to the leader's queue entry.
-fn entry_of(leader: Option<LeaderKey>) -> Result<QueueEntry, Status> {
-    let leader = leader.ok_or_else(|| failure("\"leader\" field must be provided"))?;
-    Ok(QueueEntry { key: leader.key, created: leader.rev, lease: leader.lease })
+fn missing_leader() -> Status {
+    failure("\"leader\" field must be provided")
 }

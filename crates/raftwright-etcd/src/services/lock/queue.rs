@@ -37,7 +37,7 @@ use tokio::time::sleep;
 
 use crate::convert::key_value;
 use crate::messages::range_request::{SortOrder, SortTarget};
-use crate::messages::{KeyValue, LeaseGrantRequest, RangeRequest, ResponseHeader};
+use crate::messages::{KeyValue, LeaderKey, LeaseGrantRequest, RangeRequest, ResponseHeader};
 use crate::services::Etcd;
 use crate::services::health::Phase;
 use crate::services::kv::{self, TxnOutcome};
@@ -58,17 +58,9 @@ const TASK_BYTES: usize = 8 * 1024;
 /// A waiter or an observer holds the name of its queue this many times, in keys and range bounds.
 pub(crate) const NAME_COPIES: usize = 6;
 
-/// One client's key in a queue.
-#[derive(Clone, Debug)]
-pub(crate) struct QueueEntry {
-    pub(crate) key: Bytes,
-    /// The revision at which the key was created, which determines its position in the queue.
-    pub(crate) created: i64,
-    pub(crate) lease: i64,
-}
-
-/// The entry that has reached the front of its queue, and the header for the response.
-type Acquired = (QueueEntry, Option<ResponseHeader>);
+/// The entry that has reached the front of its queue, and the header for the response. An entry's
+/// `rev` is the revision at which its key was created, which determines its position in the queue.
+type Acquired = (LeaderKey, Option<ResponseHeader>);
 
 /// Returns an error that etcd reports with the status code `Unknown`.
 pub(crate) fn failure(text: &str) -> Status {
@@ -122,11 +114,11 @@ async fn wait_for_caller(
     };
 
     let outcome = tokio::select! {
-        outcome = wait_until_first(etcd, name, &entry) => outcome,
-        () = caller.closed() => return leave_queue(etcd, name, &entry, written).await,
+        outcome = wait_until_first(etcd, &entry) => outcome,
+        () = caller.closed() => return leave_queue(etcd, &entry, written).await,
         () = etcd.wait_for_phase(|phase| phase != Phase::Open) => {
             // Leave before responding, because the server exits once all calls have finished.
-            leave_queue(etcd, name, &entry, written).await;
+            leave_queue(etcd, &entry, written).await;
             // The call may have been canceled.
             let _sent = caller.send(Err(Status::stopped()));
             return;
@@ -135,22 +127,22 @@ async fn wait_for_caller(
     let is_first = outcome.is_ok();
     let sent = caller.send(outcome.map(|header| (entry.clone(), header)));
     if !is_first || sent.is_err() {
-        leave_queue(etcd, name, &entry, written).await;
+        leave_queue(etcd, &entry, written).await;
     }
 }
 
 /// Deletes the key of a failed call, which wrote it at the revision `written`, unless another
 /// call may hold the lock with it.
-async fn leave_queue(etcd: &Etcd, name: &Bytes, entry: &QueueEntry, written: u64) {
+async fn leave_queue(etcd: &Etcd, entry: &LeaderKey, written: u64) {
     let key = entry.key.clone();
     let mut txn = Txn {
         success: vec![Op::Delete(Keys::One(key.clone()))],
         compares: vec![Compare { key, test: Test::Modified(CompareOp::Equal, written) }],
         failure: Vec::new(),
     };
-    let created = entry.created.cast_unsigned();
+    let created = entry.rev.cast_unsigned();
     if created != written {
-        let RangeRequest { key, range_end, .. } = queue_range(name);
+        let RangeRequest { key, range_end, .. } = queue_range(&entry.name);
         let none_is_older = Box::new(Test::Created(CompareOp::Greater, created - 1));
         let test = Test::Range { end: Some(range_end), test: none_is_older };
         let failure = vec![Op::Txn(Box::new(txn))];
@@ -182,7 +174,7 @@ async fn join_queue(
     lease: i64,
     value: Bytes,
     is_canceled: impl Fn() -> bool,
-) -> Result<Option<(QueueEntry, u64)>, Status> {
+) -> Result<Option<(LeaderKey, u64)>, Status> {
     // Check the key length first, so that a rejected request leaves no lease behind. The suffix
     // is a slash, a sign and up to 16 hexadecimal digits.
     if name.len() + 18 > KEY_BYTES_MAX {
@@ -204,13 +196,14 @@ async fn join_queue(
     };
     loop {
         let TxnOutcome { revision, mut results, .. } = kv::run(etcd, txn.clone()).await?;
-        let mut entry = QueueEntry { key: key.clone(), created: revision.cast_signed(), lease };
+        let mut entry =
+            LeaderKey { name: name.clone(), key: key.clone(), rev: revision.cast_signed(), lease };
         let Some(Done::Got(old)) = results.0.next() else { return Ok(Some((entry, revision))) };
         if is_canceled() {
             return Ok(None);
         }
         let old = old.records.first().ok_or(Rejection::Malformed)?;
-        entry.created = old.create_revision().cast_signed();
+        entry.rev = old.create_revision().cast_signed();
         // The earlier call may have deleted the key meanwhile.
         if let (revision, true) = run_if_held(etcd, &entry, put.clone()).await? {
             return Ok(Some((entry, revision)));
@@ -222,10 +215,10 @@ async fn join_queue(
 /// store's revision, and whether `op` ran.
 pub(crate) async fn run_if_held(
     etcd: &Etcd,
-    entry: &QueueEntry,
+    entry: &LeaderKey,
     op: Op,
 ) -> Result<(u64, bool), Status> {
-    let test = Test::Created(CompareOp::Equal, entry.created.cast_unsigned());
+    let test = Test::Created(CompareOp::Equal, entry.rev.cast_unsigned());
     let compares = vec![Compare { key: entry.key.clone(), test }];
     let txn = Txn { compares, success: vec![op], failure: Vec::new() };
     let TxnOutcome { revision, succeeded: is_held, .. } = kv::run(etcd, txn).await?;
@@ -236,15 +229,14 @@ pub(crate) async fn run_if_held(
 /// deleted, for example because its lease expired.
 async fn wait_until_first(
     etcd: &Arc<Etcd>,
-    name: &Bytes,
-    entry: &QueueEntry,
+    entry: &LeaderKey,
 ) -> Result<Option<ResponseHeader>, Status> {
     let request = RangeRequest {
         limit: 2,
         sort_order: SortOrder::Descend.into(),
-        max_create_revision: entry.created,
+        max_create_revision: entry.rev,
         keys_only: true,
-        ..queue_range(name)
+        ..queue_range(&entry.name)
     };
     loop {
         let (revision, found) = kv::range::find(etcd, &request).await?;
@@ -292,18 +284,17 @@ mod tests {
             |is_canceled| join_queue(&etcd, &name, held.lease, "old".into(), move || is_canceled);
         assert!(join(true).await.unwrap().is_none());
         let (late, written) = join(false).await.unwrap().unwrap();
-        assert_eq!(written, held.created.cast_unsigned() + 1, "the canceled call wrote nothing");
-        leave_queue(&etcd, &name, &late, written).await;
-        assert!(wait_until_first(&etcd, &name, &held).await.is_ok());
+        assert_eq!(written, held.rev.cast_unsigned() + 1, "the canceled call wrote nothing");
+        leave_queue(&etcd, &late, written).await;
+        assert!(wait_until_first(&etcd, &held).await.is_ok());
     }
 
     #[tokio::test]
     async fn a_failed_call_releases_the_lock_even_if_its_user_no_longer_exists() {
         let (_dir, etcd) = crate::services::watch::tests::start().await;
-        let name = Bytes::from("l");
-        let (held, _) = acquire(&etcd, name.clone(), 0, Bytes::new()).await.unwrap();
+        let (held, _) = acquire(&etcd, Bytes::from("l"), 0, Bytes::new()).await.unwrap();
         let removed = Arc::new(etcd.as_user(UserId::of_number(7)));
-        leave_queue(&removed, &name, &held, held.created.cast_unsigned()).await;
-        assert!(wait_until_first(&etcd, &name, &held).await.is_err());
+        leave_queue(&removed, &held, held.rev.cast_unsigned()).await;
+        assert!(wait_until_first(&etcd, &held).await.is_err());
     }
 }
