@@ -30,14 +30,14 @@ use bytes::Bytes;
 use raftwright_protocol::UserId;
 use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{
-    Command, Compare, CompareOp, Done, KEY_BYTES_MAX, Keys, Op, Range, Rejection, Store, Test, Txn,
+    Command, Compare, CompareOp, Done, KEY_BYTES_MAX, Keys, Op, Range, Record, Rejection, Store,
+    Test, Txn,
 };
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use crate::convert::key_value;
 use crate::messages::range_request::{SortOrder, SortTarget};
-use crate::messages::{KeyValue, LeaderKey, LeaseGrantRequest, RangeRequest, ResponseHeader};
+use crate::messages::{LeaderKey, LeaseGrantRequest, RangeRequest, ResponseHeader};
 use crate::services::Etcd;
 use crate::services::health::Phase;
 use crate::services::kv::{self, TxnOutcome};
@@ -240,29 +240,26 @@ async fn wait_until_first(
     };
     loop {
         let (revision, found) = kv::range::find(etcd, &request).await?;
-        let without_value = |record| KeyValue { value: Bytes::new(), ..key_value(record) };
-        let kvs: Vec<KeyValue> = found.iter().map(without_value).collect();
         // The result is this client's key, followed by the key just ahead of it, if there is
         // one.
-        match &kvs[..] {
-            [own] if own.key == entry.key => return etcd.header(revision).await,
-            [own, _] if own.key == entry.key => wait_for_change(etcd, &kvs).await?,
+        match &found[..] {
+            [own] if *own.key() == *entry.key => return etcd.header(revision).await,
+            [own, _] if *own.key() == *entry.key => wait_for_change(etcd, &found).await?,
             _ => return Err(failure("mutex: session is expired")),
         }
     }
 }
 
-/// Waits until one of `kvs` is modified or deleted.
-async fn wait_for_change(etcd: &Arc<Etcd>, kvs: &[KeyValue]) -> Result<(), Status> {
-    let keys = kvs.iter().map(|kv| Keys::One(kv.key.clone()));
+/// Waits until one of `records` is modified or deleted.
+async fn wait_for_change(etcd: &Arc<Etcd>, records: &[Record]) -> Result<(), Status> {
+    let keys = records.iter().map(|old| Keys::One(Bytes::copy_from_slice(old.key())));
     let subscription = Subscription::new(etcd, keys);
     loop {
         let view = Arc::new(etcd.read_own(Store::newest_view).await?);
-        for kv in kvs {
-            let key = kv.key.clone();
+        for old in records {
+            let key = Bytes::copy_from_slice(old.key());
             let record = etcd.read_view(&view, move |map, mode| map.get(&key, mode)).await?;
-            if record.is_none_or(|record| record.mod_revision() != kv.mod_revision.cast_unsigned())
-            {
+            if record.is_none_or(|record| record.mod_revision() != old.mod_revision()) {
                 return Ok(());
             }
         }
