@@ -7,7 +7,7 @@ use raftwright::frontend::new_secret_advice;
 use raftwright::{ClientError, PeerTrust};
 use raftwright_protocol::wire::ADDRESS_BYTES_MAX;
 use raftwright_protocol::{
-    Address, Changed, KnownMember, MemberChange, MemberName, NodeStatus, Outcome, Reason,
+    Address, Changed, KnownMember, MemberChange, MemberName, NodeId, NodeStatus, Outcome, Reason,
 };
 use tokio::time::timeout;
 
@@ -84,7 +84,7 @@ async fn remove_member(
     // removed.
     let mut members = members(etcd).await?;
     members.retain(|member| member.id != request.id);
-    change_members(etcd, MemberChange::Remove(name_of(&member))).await?;
+    change_members(etcd, MemberChange::Remove(MemberName::Id(NodeId(request.id)))).await?;
     if !member.invited && matches!(etcd.node.peers(), PeerTrust::Secret) {
         // The response has no field for advice to the operator, so log it.
         tracing::warn!(target: "raft", "{}", new_secret_advice(&member.address));
@@ -105,7 +105,8 @@ async fn update_member(
     let address = server.to_string();
     if address != member.address {
         check_address_unused(etcd, &server, Some(&member)).await?;
-        change_members(etcd, MemberChange::Update { member: name_of(&member), address }).await?;
+        let member = MemberName::Id(NodeId(request.id));
+        change_members(etcd, MemberChange::Update { member, address }).await?;
     }
     let members = changed_members(etcd).await?;
     Ok(MemberUpdateResponse { header: etcd.header(0).await?, members })
@@ -281,14 +282,6 @@ fn change_error(error: ClientError) -> Status {
 
 fn not_enough_started() -> Status {
     precondition("re-configuration failed due to not enough started members")
-}
-
-/// Identifies a member by its ID, or by its address if it has no ID yet.
-fn name_of(member: &KnownMember) -> MemberName {
-    match member.id {
-        Some(id) => MemberName::Id(id),
-        None => MemberName::Address(member.address.clone()),
-    }
 }
 
 /// Returns `true` if this server is a learner that stays one until it is promoted. Returns `false`
