@@ -364,6 +364,11 @@ impl From<ClientError> for Status {
     }
 }
 
+/// Returns an `InvalidArgument` error with one of etcd's error texts.
+pub(crate) fn invalid(text: &str) -> Status {
+    Status::new(Code::InvalidArgument, text)
+}
+
 /// Creates the error for a call that the current cluster membership does not allow.
 pub(crate) fn precondition(text: &str) -> Status {
     Status::new(Code::FailedPrecondition, text)

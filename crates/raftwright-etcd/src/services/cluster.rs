@@ -19,7 +19,7 @@ use crate::messages::{
 };
 use crate::method::Method;
 use crate::services::{Etcd, REQUEST_TIMEOUT, decode, encode};
-use crate::status::{Code, Status, precondition};
+use crate::status::{Code, Status, invalid, precondition};
 use crate::{MEMBER_CLIENT_URLS, MEMBER_NAME};
 
 /// How long a call waits for a new member to catch up and become a voter. With a large data set
@@ -250,7 +250,7 @@ async fn add_voter(etcd: &Etcd, address: &str) -> Result<bool, Status> {
 }
 
 fn invalid_urls() -> Status {
-    Status::new(Code::InvalidArgument, "given member URLs are invalid").because(
+    invalid("given member URLs are invalid").because(
         "peer URLs must have the form http[s]://HOST:PORT and be reachable from the other members",
     )
 }

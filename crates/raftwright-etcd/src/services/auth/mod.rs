@@ -27,7 +27,7 @@ use crate::messages::{
 use crate::method::Method;
 use crate::password;
 use crate::services::{Etcd, decode, encode};
-use crate::status::{Code, Status};
+use crate::status::{Code, Status, invalid};
 
 /// The command that carries out a request, or the error with which the request is rejected. There is
 /// no command if the request changes nothing.
@@ -164,10 +164,6 @@ async fn read_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<Messa
             encode(&AuthRoleGetResponse { header, perm })
         }
     })
-}
-
-fn invalid(text: &str) -> Status {
-    Status::new(Code::InvalidArgument, text)
 }
 
 fn rejected(text: &str) -> Status {

@@ -19,7 +19,7 @@ use crate::services::kv::keys_of;
 use crate::services::long_responses::Batches;
 use crate::services::view::{NEWEST_ONLY, Totals, View};
 use crate::sort::Order;
-use crate::status::{Code, Status};
+use crate::status::{Status, invalid};
 use crate::unread::{Filter, Selection};
 
 /// Protobuf field number of `RangeResponse.kvs`.
@@ -83,7 +83,7 @@ pub(super) fn selection_of(request: &RangeRequest) -> Result<Selection, Status> 
 pub(crate) fn range_of(request: &RangeRequest) -> Result<Range, Status> {
     let keys = keys_of(&request.key, &request.range_end)?;
     if !SortOrder::is_valid(request.sort_order) || !SortTarget::is_valid(request.sort_target) {
-        return Err(Status::new(Code::InvalidArgument, "invalid sort option"));
+        return Err(invalid("invalid sort option"));
     }
     let needs_values = request.sort_target() == SortTarget::Value;
     let only = match (request.count_only, request.keys_only) {

@@ -28,7 +28,7 @@ use crate::services::kv::large_results::run_and_read;
 use crate::services::kv::range::{Selected, range_of};
 use crate::services::kv::read_only_txn::{is_read_only, read_only_txn};
 use crate::services::kv::{TxnOutcome, keys_of};
-use crate::status::{Code, Status};
+use crate::status::{Status, invalid};
 
 /// Protobuf field numbers of `PutResponse.prev_kv` and `DeleteRangeResponse.prev_kvs`.
 const PREV_KV: u32 = 2;
@@ -90,10 +90,6 @@ pub(super) fn add_response(txn: &mut Message, operation: &Request, response: Mes
     };
     // Wrap the response in a `ResponseOp`, and wrap that in field 3, `TxnResponse.responses`.
     txn.append(response.into_field(kind).into_field(3));
-}
-
-fn invalid(text: &str) -> Status {
-    Status::new(Code::InvalidArgument, text)
 }
 
 /// Unwraps an operation. An empty operation fails with etcd's `key not found`.
