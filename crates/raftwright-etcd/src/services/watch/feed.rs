@@ -249,10 +249,7 @@ impl Feed {
     fn watchers_mut(&mut self, keys: &Keys) -> &mut Watchers {
         match keys {
             Keys::One(key) => self.single.entry(key.clone()).or_default(),
-            Keys::From(from) => self.ranges.entry((from.clone(), None)).or_default(),
-            Keys::Between(from, end) => {
-                self.ranges.entry((from.clone(), Some(end.clone()))).or_default()
-            }
+            Keys::From(_) | Keys::Between(..) => self.ranges.entry(keys.bounds()).or_default(),
         }
     }
 
@@ -293,8 +290,7 @@ impl Feed {
         if watchers.is_empty() {
             match keys {
                 Keys::One(key) => self.single.remove(key),
-                Keys::From(from) => self.ranges.remove(&(from.clone(), None)),
-                Keys::Between(from, end) => self.ranges.remove(&(from.clone(), Some(end.clone()))),
+                Keys::From(_) | Keys::Between(..) => self.ranges.remove(&keys.bounds()),
             };
         }
     }
