@@ -32,7 +32,6 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Mutex, SetOnce};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
 
 use self::stream::{Stream, charge_reads};
 use crate::http::access::{AccessPolicy, Proof};
@@ -172,10 +171,8 @@ pub(crate) async fn open_for_probe(socket: Accepted, tls: Option<&Tls>) -> Optio
         return Some(Box::new(stream));
     }
     // API clients keep trying during an import, so their failed handshakes are not worth logging.
-    let mut config = tls?.certificates.config();
-    Arc::make_mut(&mut config).alpn_protocols.retain(|protocol| protocol != b"h2");
     // The client sees the reason for a failed handshake.
-    Some(Box::new(TlsAcceptor::from(config).accept(stream).await.ok()?))
+    Some(Box::new(tls?.acceptor(false).accept(stream).await.ok()?))
 }
 
 /// Performs the TLS handshake if the client starts one, and waits for the first bytes of HTTP.

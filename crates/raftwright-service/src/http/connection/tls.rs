@@ -30,6 +30,15 @@ pub struct Tls {
 }
 
 impl Tls {
+    /// Returns an acceptor with the current certificates.
+    pub(super) fn acceptor(&self, offers_http2: bool) -> TlsAcceptor {
+        let mut config = self.certificates.config();
+        if !offers_http2 {
+            Arc::make_mut(&mut config).alpn_protocols.retain(|protocol| protocol != b"h2");
+        }
+        TlsAcceptor::from(config)
+    }
+
     /// Returns the identity of a client that presented `certificate`, or that presented none.
     fn client_of(&self, certificate: Option<&CertificateDer<'_>>) -> Client {
         let (name, why) = match certificate {
@@ -92,11 +101,7 @@ pub(super) async fn accept(
             stream.write_all(b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\n").await;
         return None;
     };
-    let mut config = tls.certificates.config();
-    if !offers_http2 {
-        Arc::make_mut(&mut config).alpn_protocols.retain(|protocol| protocol != b"h2");
-    }
-    let accepted = TlsAcceptor::from(config).accept(stream).await;
+    let accepted = tls.acceptor(offers_http2).accept(stream).await;
     let stream =
         accepted.inspect_err(|error| log_failed_handshake(rejections, peer, error)).ok()?;
     let (_, session) = stream.get_ref();
