@@ -83,8 +83,9 @@ fn add_process_metrics(status: &NodeStatus, started_ms: u64, page: &mut MetricsP
     }
 }
 
-/// Adds etcd's metrics about keys, watchers and leases.
-fn add_store_metrics(counts: &Counts, page: &mut MetricsPage) {
+/// Renders the key, lease and watcher metrics of a server with etcd's API.
+pub(crate) fn render_counts(counts: Counts) -> String {
+    let mut page = metrics_page();
     for (name, help, value) in [
         ("mvcc_keys_total", "Keys in the key-value store.", counts.keys),
         ("mvcc_current_revision", "The newest revision.", counts.revision),
@@ -113,12 +114,6 @@ fn add_store_metrics(counts: &Counts, page: &mut MetricsPage) {
     ] {
         page.counter(name, help, value);
     }
-}
-
-/// Renders the key, lease and watcher metrics of a server with etcd's API.
-pub(crate) fn render_counts(counts: Counts) -> String {
-    let mut page = metrics_page();
-    add_store_metrics(&counts, &mut page);
     page.gauge("keys", "Keys in the key-value store.", counts.keys);
     page.gauge("leases", "Active leases.", counts.leases);
     page.gauge("watchers", "Active etcd watchers on this server.", counts.watchers);
