@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use jiff::Timestamp;
 use raftwright::Admin;
 use raftwright::frontend::BoundedRequests;
-use raftwright_etcd::Etcd;
+use raftwright_etcd::{Etcd, date_ms};
 use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{Sections, ServerReport, fill};
 use tokio::sync::{broadcast, mpsc};
@@ -94,7 +93,7 @@ impl ClusterMonitor {
             shared.cluster = ClusterState::new(self.own.clone(), &self.known);
             tokio::spawn(Arc::clone(self).run());
         }
-        (shared.cluster.render_whole_state(milliseconds_since_1970()), changes)
+        (shared.cluster.render_whole_state(date_ms().cast_signed()), changes)
     }
 
     fn lock_state(&self) -> MutexGuard<'_, MonitorState> {
@@ -129,7 +128,7 @@ impl ClusterMonitor {
                     tasks.spawn(Arc::clone(&self).poll_report(at.clone(), updates.clone()))
                 });
             }
-            let text = shared.cluster.render_changes(milliseconds_since_1970());
+            let text = shared.cluster.render_changes(date_ms().cast_signed());
             // An error means that no page is open.
             idle = if shared.changes.send(text.into()).is_ok() { 0 } else { idle + 1 };
             if idle > IDLE_MAX {
@@ -186,7 +185,7 @@ impl ClusterMonitor {
             }
             let answer = answer.map(Box::new).map_err(NoAnswer::from);
             let update = StateUpdate::Member { address: address.clone(), answer };
-            if updates.send((milliseconds_since_1970(), update)).await.is_err() {
+            if updates.send((date_ms().cast_signed(), update)).await.is_err() {
                 return;
             }
         }
@@ -202,7 +201,7 @@ async fn poll_members(asked: Admin, updates: mpsc::Sender<TimedUpdate>) {
         ticks.tick().await;
         // The diagnosis reports a server that does not respond.
         if let Ok(view) = asked.members().await
-            && updates.send((milliseconds_since_1970(), StateUpdate::Members(view))).await.is_err()
+            && updates.send((date_ms().cast_signed(), StateUpdate::Members(view))).await.is_err()
         {
             return;
         }
@@ -216,13 +215,8 @@ async fn poll_store(etcd: Arc<Etcd>, updates: mpsc::Sender<TimedUpdate>) {
     loop {
         ticks.tick().await;
         let update = StateUpdate::Store(etcd.store_problem().await);
-        if updates.send((milliseconds_since_1970(), update)).await.is_err() {
+        if updates.send((date_ms().cast_signed(), update)).await.is_err() {
             return;
         }
     }
-}
-
-/// Returns the time in milliseconds since 1970.
-fn milliseconds_since_1970() -> i64 {
-    Timestamp::now().as_millisecond()
 }
