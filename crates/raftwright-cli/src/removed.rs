@@ -1,9 +1,8 @@
 //! The commands, flags and variables of version 0.5.0 that no longer exist. Using one is an error
 //! that names its replacement.
 
-use std::env;
-
 use crate::errors::Problem;
+use crate::host::environment::non_empty_variable;
 
 /// The only removal that is a warning, because a server that used to join by itself now waits safely.
 pub(crate) const AUTOMATIC_JOIN: &str = "warning: --cluster-state auto was removed in version 0.6.0, \
@@ -44,7 +43,7 @@ const COMMANDS: &[(&str, &str)] = &[
 pub(crate) fn check_variables() -> Result<(), Problem> {
     for (flag, instead) in SETTINGS {
         let name = format!("RAFT_{}", flag.to_uppercase().replace('-', "_"));
-        if env::var_os(&name).is_some_and(|value| !value.is_empty()) {
+        if non_empty_variable(&name).is_some() {
             return Err(removed(&name).hint(format!("unset it; {instead}")));
         }
     }

@@ -21,7 +21,7 @@ use raftwright_service::Credentials;
 
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::host::environment;
+use crate::host::environment::{self, non_empty_variable};
 use crate::values::addresses;
 
 /// The default secret file, relative to the home directory.
@@ -60,8 +60,7 @@ fn find(file: Option<&Path>) -> Result<Secret, Problem> {
     if let Some(file) = file_from_environment(file) {
         return read(&file);
     }
-    let variable = env::var_os("RAFT_SECRET").unwrap_or_default();
-    if !variable.is_empty() {
+    if let Some(variable) = non_empty_variable("RAFT_SECRET") {
         return Secret::parse(&variable.to_string_lossy())
             .map_err(|why| Problem::usage(format!("RAFT_SECRET in the environment: {why}")));
     }
@@ -78,22 +77,21 @@ fn find(file: Option<&Path>) -> Result<Secret, Problem> {
 
 /// Returns `true` if `RAFT_SECRET` is set or the secret file exists.
 pub(crate) fn is_set(named: Option<&Path>) -> bool {
-    let is_given = env::var_os("RAFT_SECRET").is_some_and(|text| !text.is_empty());
     // As when loading the secret, an inaccessible file counts as absent.
-    is_given || file_from_environment(named).or_else(default_file).is_some_and(|file| file.exists())
+    non_empty_variable("RAFT_SECRET").is_some()
+        || named_or_default_file(named).is_some_and(|file| file.exists())
 }
 
 /// Returns the secret file to read: the named file, or else the default file. Returns `None`
 /// instead of the default file if `RAFT_SECRET` is set.
 pub(crate) fn file_to_read(named: Option<&Path>) -> Option<PathBuf> {
-    let is_in_variable = env::var_os("RAFT_SECRET").is_some_and(|text| !text.is_empty());
-    file_from_environment(named).or_else(|| default_file().filter(|_| !is_in_variable))
+    file_from_environment(named)
+        .or_else(|| default_file().filter(|_| non_empty_variable("RAFT_SECRET").is_none()))
 }
 
 /// Returns the path at which to create a new secret file.
 pub(crate) fn file_to_create(named: Option<&Path>) -> Result<PathBuf, Problem> {
-    let file = file_from_environment(named).or_else(default_file);
-    file.ok_or_else(|| {
+    named_or_default_file(named).ok_or_else(|| {
         Problem::usage("cannot choose a default secret file because HOME is not set")
             .hint("specify the file: --secret-file FILE")
     })
@@ -108,6 +106,10 @@ pub(crate) fn creation_problem(file: &Path, error: &io::Error) -> Problem {
 /// Returns the file that `--secret-file` or `RAFT_SECRET_FILE` names.
 fn file_from_environment(named: Option<&Path>) -> Option<PathBuf> {
     environment::or_path_variable(named.map(Path::to_owned), "RAFT_SECRET_FILE")
+}
+
+fn named_or_default_file(named: Option<&Path>) -> Option<PathBuf> {
+    file_from_environment(named).or_else(default_file)
 }
 
 /// Returns the path of the default secret file, or `None` if `HOME` is not an absolute path.
@@ -150,7 +152,7 @@ pub(crate) fn endpoints_file(secret_file: &Path) -> PathBuf {
 
 /// Returns the addresses that `raft auth login` stored with the secret.
 pub(crate) fn known_endpoints(named: Option<&Path>) -> Option<Vec<Address>> {
-    let file = file_from_environment(named).or_else(default_file)?;
+    let file = named_or_default_file(named)?;
     // The file is optional. Without it, the default endpoints are used.
     addresses(fs::read_to_string(endpoints_file(&file)).ok()?.trim()).ok()
 }

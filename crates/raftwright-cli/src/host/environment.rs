@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::env;
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Arg, Command};
@@ -59,6 +60,11 @@ pub(crate) fn without_empty_variables(command: Command) -> Command {
         .mut_subcommands(without_empty_variables)
 }
 
+/// Returns the value of the variable `name`. An empty variable counts as unset.
+pub(crate) fn non_empty_variable(name: &str) -> Option<OsString> {
+    env::var_os(name).filter(|value| !value.is_empty())
+}
+
 /// Returns `true` if the boolean variable `name` is set to true.
 pub(crate) fn is_on(name: &str) -> Result<bool, Problem> {
     Ok(or_variable(None, name, parse_boolean_variable)?.unwrap_or(false))
@@ -74,7 +80,7 @@ pub(crate) fn or_variable<T>(
     if given.is_some() {
         return Ok(given);
     }
-    let Some(value) = env::var_os(name).filter(|value| !value.is_empty()) else { return Ok(None) };
+    let Some(value) = non_empty_variable(name) else { return Ok(None) };
     let text = value.to_string_lossy();
     let problem = |why| Problem::usage(format!("{name}='{text}' in the environment: {why}"));
     parse(&text).map(Some).map_err(problem)
@@ -83,5 +89,5 @@ pub(crate) fn or_variable<T>(
 /// Returns `given` if it is `Some`, and otherwise the path in the variable `name`. An empty
 /// variable counts as unset.
 pub(crate) fn or_path_variable(given: Option<PathBuf>, name: &str) -> Option<PathBuf> {
-    given.or_else(|| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from))
+    given.or_else(|| non_empty_variable(name).map(PathBuf::from))
 }

@@ -17,6 +17,7 @@ use super::{PRINT_BYTES_ON_TERMINAL, joining};
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::host::datadir;
+use crate::host::environment::non_empty_variable;
 use crate::host::select::find_own_address;
 use crate::removed;
 use crate::values::{BACKUP_OFF, backup_key_file};
@@ -74,7 +75,7 @@ impl ServerArgs {
             text_log_max: options.text_log_max,
             print_max: options.print_max.or(is_interactive.then_some(PRINT_BYTES_ON_TERMINAL)),
             verify_interval: options.verify_interval.unwrap_or(defaults.verify_interval),
-            notify_socket: env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()),
+            notify_socket: non_empty_variable("NOTIFY_SOCKET"),
             ..defaults
         };
 
