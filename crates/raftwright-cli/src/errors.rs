@@ -20,9 +20,8 @@ use crate::exit::Exit;
 use crate::route::Route;
 
 pub(crate) use hints::{
-    OTHER_STATE_MACHINE_HINT, UNKNOWN_FORMAT_HINT, WRONG_ENDPOINT_HINT, accept_loss_command,
-    add_command, how_to_join, init_or_join, other_program, replace_command, resync_command,
-    update_command,
+    OTHER_STATE_MACHINE_HINT, UNKNOWN_FORMAT_HINT, WRONG_ENDPOINT_HINT, add_command, how_to_join,
+    init_or_join, other_program, replace_command, resync_command,
 };
 
 /// An error to report to the user: a message, an optional hint and an exit code.

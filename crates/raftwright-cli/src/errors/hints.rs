@@ -51,19 +51,6 @@ pub(crate) fn replace_command(old: &str, address: &str, contact: &str, route: &R
     format!("raft member replace '{old}' '{address}' {}", route.endpoints_option(contact))
 }
 
-/// Returns the command that changes the address of a member.
-pub(crate) fn update_command(member: &str, address: &str, route: &Route) -> String {
-    format!(
-        "raft member update '{member}' '{address}' {}",
-        route.endpoints_option("ADDRESS OF A MEMBER")
-    )
-}
-
-/// Returns the command that tells a cluster to continue without the entries that it has lost.
-pub(crate) fn accept_loss_command(endpoint: &str, route: &Route) -> String {
-    format!("raft member accept-loss {}", route.endpoints_option(endpoint))
-}
-
 /// Returns the command that resyncs a member from the leader's snapshot.
 pub(crate) fn resync_command(member: &str, contact: &str, route: &Route) -> String {
     format!("raft member resync '{member}' {}", route.endpoints_option(contact))

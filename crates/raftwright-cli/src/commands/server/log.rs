@@ -19,7 +19,6 @@ use crate::commands::server::args::ServerArgs;
 use crate::commands::server::log_file::{LogFile, Rotation};
 use crate::errors::{
     Problem, add_command, how_to_join, init_or_join, replace_command, resync_command,
-    update_command,
 };
 use crate::exit::Exit;
 use crate::local_cluster::LeaderNotice;
@@ -230,10 +229,11 @@ impl LogLine {
         let server = field("server");
         Some(match field("remedy") {
             "bind" => route.bind_option(server),
-            "change_address" => update_command(
+            "change_address" => format!(
+                "raft member update '{}' '{}' {}",
                 field("member"),
                 self.text_of("server").unwrap_or("NEW ADDRESS"),
-                route,
+                route.endpoints_option("ADDRESS OF A MEMBER")
             ),
             "init" => init_or_join(server, None),
             "join" => how_to_join(None),

@@ -15,8 +15,8 @@ use raftwright_store::StoreStatus;
 use super::survey::SurveyedServer;
 use crate::commands::backup::recover;
 use crate::errors::{
-    Problem, WRONG_ENDPOINT_HINT, accept_loss_command, add_command, how_to_join, init_or_join,
-    other_program, replace_command, resync_command,
+    Problem, WRONG_ENDPOINT_HINT, add_command, how_to_join, init_or_join, other_program,
+    replace_command, resync_command,
 };
 use crate::exit::Exit;
 use crate::output::text::{format_date, format_seconds};
@@ -289,7 +289,8 @@ impl StatusReport {
                  reach it"
             ),
             Remedy::AcceptLoss { address, start_first } => {
-                let command = accept_loss_command(address, route);
+                let command =
+                    format!("raft member accept-loss {}", route.endpoints_option(address));
                 if start_first.is_empty() {
                     return format!("to continue without those entries: {command}");
                 }
