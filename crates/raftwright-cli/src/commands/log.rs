@@ -75,7 +75,7 @@ impl LogCommand {
             }
             Self::Dump { log, selection } => {
                 let inspection = inspect_log(&log.dir)?;
-                dump::dump_log(&inspection, &selection, output)?;
+                dump::dump_log(&inspection, selection, output)?;
                 verify::note_incomplete_write(&inspection, output);
                 verify::check_log_intact(&inspection, false, output)
             }

@@ -145,11 +145,9 @@ impl TopArgs {
             return output.write_text(&document(&first));
         };
         let mut first = Some(first);
-        let poll = || -> Result<ClusterTop, Problem> {
-            match first.take() {
-                Some(top) => Ok(top),
-                None => Ok(ClusterTop::of(&ask()?, self.depth)),
-            }
+        let poll = || match first.take() {
+            Some(top) => Ok(top),
+            None => ask().map(|surveyed| ClusterTop::of(&surveyed, self.depth)),
         };
         let text = |top: &ClusterTop| view::Layout { fits_height: true, ..layout }.format(top);
         let piped = |top: &ClusterTop| anstream::adapter::strip_str(&document(top)).to_string();
@@ -243,10 +241,9 @@ impl ClusterTop {
 
     /// Returns one line for each server that returned no report.
     fn missing_lines(&self) -> impl Iterator<Item = String> {
-        let line = |(address, why): &(String, _)| {
-            format!("not including {}: {why}", self.name_of(address))
-        };
-        self.missing.iter().map(line).map(|line| escaped(&line).to_string())
+        self.missing.iter().map(|(address, why)| {
+            escaped(&format!("not including {}: {why}", self.name_of(address))).to_string()
+        })
     }
 
     /// Returns the name of a server, or its address if it has none.

@@ -44,13 +44,12 @@ pub(crate) struct EntrySelection {
 
 pub(super) fn dump_log(
     inspection: &Inspection,
-    choice: &EntrySelection,
+    choice: EntrySelection,
     output: &Printer,
 ) -> Result<(), Problem> {
     let mut problem = None;
     output.write_stream(|to| {
         let is_store = inspection.state_machine.as_deref() == Some(Store::NAME);
-        let choice = *choice;
         let format = output.format;
         LogDumper { choice, format, is_store, to, problem: &mut problem }.write_segments(inspection)
     })?;

@@ -1,7 +1,6 @@
 //! `raft log stat`: summarizes a data directory, including the member that owns it, its log
 //! segments and its last entry.
 
-use std::fmt::Write as _;
 use std::path::Path;
 
 use raftwright_log::{InspectedSegment, Inspection, PeerBoot, Shown};
@@ -34,11 +33,11 @@ pub(super) fn show_log_stat(
         Format::Table => {
             let mut text = output.format.facts(&log_facts(inspection, dir), 13);
             if !inspection.segments.is_empty() {
-                let _ = write!(text, "\n{}", table.format_aligned());
+                text += &format!("\n{}", table.format_aligned());
             }
             if !inspection.snapshots.is_empty() {
                 let table = snapshots::snapshot_table(&inspection.snapshots);
-                let _ = write!(text, "\n{}", table.format_aligned());
+                text += &format!("\n{}", table.format_aligned());
             }
             output.write_line(text.trim_end(), Value::Null)
         }

@@ -33,8 +33,7 @@ pub(super) fn run(dry_run: bool, client: ClientArgs, context: &Context) -> Resul
 
     if !dry_run {
         for (row, _) in &losses {
-            config.endpoints =
-                vec![address(&row.address).map_err(|why| Problem::usage(why.to_string()))?];
+            config.endpoints = vec![address(&row.address).map_err(Problem::usage)?];
             let client = config.client(output)?;
             config.wait(client.accept_loss(), "accepted")?;
         }
