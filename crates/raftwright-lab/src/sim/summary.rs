@@ -172,7 +172,7 @@ impl SimulationSummary {
             _ => format!(" (seeds {first} to {last})"),
         };
         let (minutes, reached) = (self.time as f64 / 60_000.0, self.reached_probe_count());
-        let recovered = match self.slowest_recovery.filter(|_| !self.schedules.is_empty()) {
+        let recovered = match self.slowest_recovery {
             Some((after, seed)) => format!("within {after} ms (slowest: seed {seed})"),
             None => "-".into(),
         };
