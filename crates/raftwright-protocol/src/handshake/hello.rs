@@ -67,19 +67,22 @@ pub struct HandshakeState<'a> {
     pub formats: Protocols,
 }
 
-/// The purpose of a connection, such as client requests or Raft messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// The purpose of a connection, such as client requests or Raft messages. The numbers are part of
+/// the wire format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::TryFrom)]
+#[repr(u32)]
+#[try_from(repr)]
 pub enum Role {
     /// Raft messages from one member to another.
-    Peer,
+    Peer = 1,
     /// Requests from a client.
-    Client,
+    Client = 2,
     /// Bootstrap reports between initial members that have not formed a cluster yet.
-    InitialMember,
+    InitialMember = 3,
     /// A member asks for a server's identity, and may then admit the server to the cluster.
-    Admission,
+    Admission = 4,
     /// A snapshot transfer from the leader to another member.
-    Snapshot,
+    Snapshot = 5,
 }
 
 /// The first message on a connection. The dialer sends its own identity, and the identity that it

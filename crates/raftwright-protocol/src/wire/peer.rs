@@ -19,13 +19,7 @@ impl From<&Hello> for pb::Hello {
     fn from(hello: &Hello) -> Self {
         Self {
             protocol: Some(hello.protocol.into()),
-            role: match hello.role {
-                Role::Peer => 1,
-                Role::Client => 2,
-                Role::InitialMember => 3,
-                Role::Admission => 4,
-                Role::Snapshot => 5,
-            },
+            role: hello.role as u32,
             from: Some((&hello.from).into()),
             to: Some((&hello.to).into()),
         }
@@ -34,14 +28,7 @@ impl From<&Hello> for pb::Hello {
 
 pub(super) fn decode_hello(fields: Fields, body: Bytes) -> Decoded<Hello> {
     let body: pb::Hello = fields.decode(body)?;
-    let role = match body.role {
-        1 => Role::Peer,
-        2 => Role::Client,
-        3 => Role::InitialMember,
-        4 => Role::Admission,
-        5 => Role::Snapshot,
-        role => return Err(unknown("role", role)),
-    };
+    let role = Role::try_from(body.role).map_err(|_| unknown("role", body.role))?;
     Ok(Hello {
         protocol: decode_protocols(fields, body.protocol)?,
         role,
