@@ -52,11 +52,9 @@ impl Credential {
 /// Returns the incarnation of the data directory whose public key has this SHA-256 hash.
 #[must_use]
 pub fn incarnation_of_key(hash: &[u8; 32]) -> u128 {
-    let [_, _, _, _, rest @ ..] = *hash;
     let mut bytes = [0; 16];
-    let (tag, part) = bytes.split_at_mut(4);
-    tag.copy_from_slice(&KEY_TAG.to_be_bytes());
-    part.copy_from_slice(&rest[..12]);
+    bytes[..4].copy_from_slice(&KEY_TAG.to_be_bytes());
+    bytes[4..].copy_from_slice(&hash[4..16]);
     u128::from_be_bytes(bytes)
 }
 
