@@ -33,8 +33,9 @@ pub struct SnapshotReader {
     _hold: FileRemovalGuard,
 }
 
-#[derive(Debug)]
-enum SentFile {
+/// One of the files that a snapshot transfer consists of.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum SentFile {
     Main,
     State(StateFileId),
 }

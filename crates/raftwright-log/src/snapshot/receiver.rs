@@ -19,7 +19,7 @@ use std::sync::Arc;
 use raftwright_core::LogId;
 
 use super::file_list::{FileRow, substitute_own_files};
-use super::reader::{SnapshotReader, read_file_rows};
+use super::reader::{SentFile, SnapshotReader, read_file_rows};
 use super::section::{SECTION_BYTES_MAX, SectionReader};
 use super::state_file::{RunningChecksum, StateFile, StateFileId};
 use super::writer::TemporaryFile;
@@ -53,15 +53,9 @@ pub struct SnapshotReceiver {
 /// A file to be received, with its offset and size in the concatenation of all files.
 #[derive(Clone, Debug)]
 struct ExpectedFile {
-    kind: ExpectedKind,
+    kind: SentFile,
     begin: u64,
     bytes: u64,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum ExpectedKind {
-    Main,
-    State(StateFileId),
 }
 
 /// The file that is being received.
@@ -112,7 +106,7 @@ impl SnapshotReceiver {
             hold.add(row.id.file_name());
         }
 
-        let kind = ExpectedKind::Main;
+        let kind = SentFile::Main;
         let piece = ExpectedFile { kind, begin: 0, bytes: info.file_bytes };
         let (store, current, awaited) = (Arc::clone(store), None, Vec::new());
         let mut receiver = Self { store, info, hold, temporary, awaited, file_rows, current };
@@ -255,15 +249,15 @@ impl SnapshotReceiver {
         synced.map_err(|source| self.store.error(&incoming.name, "sync", source))?;
         let IncomingFile { name, piece, .. } = incoming;
         let is_intact = match piece.kind {
-            ExpectedKind::Main => self.is_main_file_intact()?,
-            ExpectedKind::State(id) => self.is_state_file_intact(incoming, id),
+            SentFile::Main => self.is_main_file_intact()?,
+            SentFile::State(id) => self.is_state_file_intact(incoming, id),
         };
         if !is_intact {
             return Err(self.other_snapshot_error());
         }
         match piece.kind {
-            ExpectedKind::Main => self.plan_other_files(),
-            ExpectedKind::State(id) => {
+            SentFile::Main => self.plan_other_files(),
+            SentFile::State(id) => {
                 self.store.rename(name, &id.file_name())?;
                 locked(&self.store.not_reusable).remove(&id.name);
                 Ok(())
@@ -305,7 +299,7 @@ impl SnapshotReceiver {
         let mut lacking: BTreeSet<u64> = lacking.map(|row| row.id.name).collect();
         for FileRow { id, .. } in offered {
             if lacking.remove(&id.name) {
-                let kind = ExpectedKind::State(id);
+                let kind = SentFile::State(id);
                 self.awaited.push(ExpectedFile { kind, begin, bytes: id.bytes });
             }
             begin = begin.saturating_add(id.bytes);
@@ -366,7 +360,7 @@ fn temporary_name(info: &SnapshotInfo) -> String {
 /// main file.
 fn incoming_name(piece: &ExpectedFile, main: &str) -> String {
     match piece.kind {
-        ExpectedKind::Main => main.to_owned(),
-        ExpectedKind::State(id) => format!("{}.recv", id.file_name()),
+        SentFile::Main => main.to_owned(),
+        SentFile::State(id) => format!("{}.recv", id.file_name()),
     }
 }
