@@ -10,7 +10,7 @@ use raftwright_core::LogId;
 
 use super::file_list::{FileRow, ListedFile};
 use super::section::{HEADER_BYTES, SectionKind, SectionReader};
-use super::state_file::{RunningChecksum, StateFile, StateFileId};
+use super::state_file::{RunningChecksum, Source, StateFile, StateFileId};
 use super::{FileRemovalGuard, SnapshotDirectory, SnapshotInfo, locked};
 use crate::error::SnapshotError;
 
@@ -106,8 +106,8 @@ impl SnapshotReader {
         let protection = if must_reopen { self.store.disk.protect(&self.name) } else { None };
         let open = |FileRow { id, span, label }: &FileRow| {
             let mut file = if is_embedded {
-                let file = Arc::clone(&self.main.file);
-                let file = StateFile::new(&self.store, *id, file, base, self.path());
+                let source = Source::Open(Arc::clone(&self.main.file));
+                let file = StateFile::new(&self.store, *id, source, base, self.path());
                 base += id.bytes;
                 file
             } else {

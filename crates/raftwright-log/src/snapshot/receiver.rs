@@ -21,7 +21,7 @@ use raftwright_core::LogId;
 use super::file_list::{FileRow, substitute_own_files};
 use super::reader::{SentFile, SnapshotReader, read_file_rows};
 use super::section::{SECTION_BYTES_MAX, SectionReader};
-use super::state_file::{RunningChecksum, StateFile, StateFileId};
+use super::state_file::{RunningChecksum, Source, StateFile, StateFileId};
 use super::writer::TemporaryFile;
 use super::{
     FileRemovalGuard, SNAPSHOT_DIR, SnapshotDirectory, SnapshotInfo, Snapshots, file_name, locked,
@@ -273,7 +273,8 @@ impl SnapshotReceiver {
         // corruption of this member's own files.
         let throwaway = Arc::new(SnapshotDirectory::new(Arc::clone(&self.store.disk), 0));
         let path = self.store.disk.path(&incoming.name);
-        let file = StateFile::new(&throwaway, id, Arc::clone(&incoming.file), 0, path);
+        let source = Source::Open(Arc::clone(&incoming.file));
+        let file = StateFile::new(&throwaway, id, source, 0, path);
         while checksum.offset < id.bytes {
             if file.read_next(&mut checksum, SECTION_BYTES_MAX).is_err() {
                 return false;

@@ -87,7 +87,7 @@ pub struct StateFile {
 
 /// Where the contents of a state file are.
 #[derive(Debug)]
-enum Source {
+pub(super) enum Source {
     /// In the directory, under the file's own name.
     Named(Handle),
     /// In a file that stays open.
@@ -169,7 +169,7 @@ impl StateFiles {
             let name = format!(".raft-{:016x}.tmp", id.name);
             let (written, base) = scratch.take(store, &name)?;
             let source = Source::Scratch(Mutex::new(Some(Arc::clone(&written))));
-            (written, StateFile::with_source(store, id, source, base, store.disk.path(&name)))
+            (written, StateFile::new(store, id, source, base, store.disk.path(&name)))
         } else {
             let name = id.file_name();
             let mut hold = FileRemovalGuard::new(store);
@@ -270,24 +270,14 @@ impl StateFileWriter {
 }
 
 impl StateFile {
-    pub(super) fn new(
-        store: &Arc<SnapshotDirectory>,
-        id: StateFileId,
-        file: Arc<dyn DiskFile>,
-        base: u64,
-        path: PathBuf,
-    ) -> Self {
-        Self::with_source(store, id, Source::Open(file), base, path)
-    }
-
     /// Returns a file of the directory without checking that it exists. If it is missing, every
     /// read of it fails.
     pub(super) fn unopened(store: &Arc<SnapshotDirectory>, id: StateFileId) -> Self {
         let source = Source::Named(store.descriptors.handle(id.name));
-        Self::with_source(store, id, source, 0, store.disk.path(&id.file_name()))
+        Self::new(store, id, source, 0, store.disk.path(&id.file_name()))
     }
 
-    fn with_source(
+    pub(super) fn new(
         store: &Arc<SnapshotDirectory>,
         id: StateFileId,
         source: Source,
