@@ -317,6 +317,11 @@ fn holder_text(pid: Option<u32>, address: Option<&str>) -> String {
 }
 
 impl SnapshotError {
+    /// Converts the error of an operation on `path`, and tells a full disk from other failures.
+    pub(crate) fn from_io(path: PathBuf, doing: &'static str, source: io::Error) -> Self {
+        if is_full(&source) { Self::NoSpace { path } } else { Self::Io { doing, path, source } }
+    }
+
     /// Converts this error to an `io::Error` that can be passed to a state machine.
     /// [`SnapshotReader::unusable`](crate::SnapshotReader::unusable) converts it back.
     pub(crate) fn into_io(self) -> io::Error {

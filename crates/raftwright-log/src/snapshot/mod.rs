@@ -38,7 +38,7 @@ use raftwright_core::{Index, LogId};
 
 use crate::disk::Disk;
 use crate::disk::budget::Space;
-use crate::error::{SnapshotError, is_full};
+use crate::error::SnapshotError;
 use crate::nonces::NonceGenerator;
 use descriptors::DescriptorCache;
 use file_list::FileRow;
@@ -396,12 +396,7 @@ impl SnapshotDirectory {
     }
 
     fn error(&self, name: &str, doing: &'static str, source: io::Error) -> SnapshotError {
-        let path = self.disk.path(name);
-        if is_full(&source) {
-            SnapshotError::NoSpace { path }
-        } else {
-            SnapshotError::Io { doing, path, source }
-        }
+        SnapshotError::from_io(self.disk.path(name), doing, source)
     }
 
     fn snapshot_id(&self, id: LogId) -> FileId {

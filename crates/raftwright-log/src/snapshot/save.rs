@@ -10,7 +10,7 @@ use super::section::{FileId, SECTION_BYTES_MAX, SectionReader, SectionWriter};
 use super::writer::write_sections;
 use super::{SnapshotReader, Snapshots};
 use crate::disk::{Disk, remove_file_if_exists};
-use crate::error::{SnapshotError, is_full};
+use crate::error::SnapshotError;
 use crate::snapshot::ReadProgress;
 
 /// Maximum number of attempts. A failed attempt is repeated if a running server changed the
@@ -85,14 +85,7 @@ impl SnapshotReader {
         progress: &mut dyn FnMut(ReadProgress),
     ) -> Result<(), SnapshotError> {
         let temporary = format!("{name}.tmp");
-        let failed = |source: io::Error| {
-            let path = to.path(name);
-            if is_full(&source) {
-                SnapshotError::NoSpace { path }
-            } else {
-                SnapshotError::Io { doing: "write", path, source }
-            }
-        };
+        let failed = |source: io::Error| SnapshotError::from_io(to.path(name), "write", source);
         let saved = self.copy_sections(to, &temporary, progress, failed).and_then(|()| {
             to.rename(&temporary, name).and_then(|()| to.sync_dir(".")).map_err(failed)
         });
