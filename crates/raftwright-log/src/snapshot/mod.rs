@@ -277,7 +277,7 @@ impl Snapshots {
             // Its files may be the corrupt ones that `newest` was written to replace.
             let is_old_checkpoint = || has_newest && self.open(id).is_ok_and(|it| it.lists_files());
             if (has_oldest || Some(id.index) <= in_database || is_old_checkpoint())
-                && !store.lock_held().contains_key(&name)
+                && !locked(&store.held).contains_key(&name)
             {
                 if !store.disk.is_protected(&name) {
                     store.remove(&name)?;
@@ -314,7 +314,7 @@ impl Snapshots {
                 let is_awaited = in_database.is_some_and(|at| received_index(&name) > Some(at));
                 parse_id(&name).is_none() && is_temporary(&name) && !is_awaited
             };
-            if !useless || store.lock_held().contains_key(&full) {
+            if !useless || locked(&store.held).contains_key(&full) {
                 continue;
             }
             let state_file = parse_state_file_name(&name);
@@ -387,10 +387,6 @@ impl SnapshotDirectory {
         Ok(self.names()?.iter().map(|name| format!("{SNAPSHOT_DIR}/{name}")).collect())
     }
 
-    fn lock_held(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
-        locked(&self.held)
-    }
-
     fn names(&self) -> Result<Vec<String>, SnapshotError> {
         self.disk.list(SNAPSHOT_DIR).map_err(|source| self.error(SNAPSHOT_DIR, "list", source))
     }
@@ -447,7 +443,7 @@ impl FileRemovalGuard {
     }
 
     fn add(&mut self, name: String) {
-        *self.store.lock_held().entry(name.clone()).or_default() += 1;
+        *locked(&self.store.held).entry(name.clone()).or_default() += 1;
         self.store.descriptors.keep(&name);
         self.names.push(name);
     }
@@ -455,7 +451,7 @@ impl FileRemovalGuard {
 
 impl Drop for FileRemovalGuard {
     fn drop(&mut self) {
-        let mut held = self.store.lock_held();
+        let mut held = locked(&self.store.held);
         for name in &self.names {
             if let Some(count) = held.get_mut(name) {
                 *count -= 1;
