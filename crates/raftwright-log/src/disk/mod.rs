@@ -612,13 +612,7 @@ impl Disk for RealDisk {
         const TEMPORARY: &str = "IDENTITY.tmp";
         let (dir, mut is_written) = (&self.directory, false);
         for (name, number, contents) in self.inventory.lost_identity(&self.canonical_root, dir) {
-            match self.remove(TEMPORARY) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => removed?,
-            }
-            let file = self.create(TEMPORARY)?;
-            file.write_at(&[&contents], 0)?;
-            file.sync_all()?;
+            write_file(self, TEMPORARY, &contents)?;
             let rename = || rustix::fs::renameat(dir, TEMPORARY, dir, name);
             is_written |= self.inventory.replace_if_current(name, number, rename)?;
             self.sync_dir(".")?;
