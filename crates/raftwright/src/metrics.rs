@@ -103,7 +103,7 @@ fn add_corruption_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         || status.lost_entries.is_some()
         || status.signals.corrupt_file.is_some();
     page.gauge(
-        "damaged",
+        "corrupt",
         "Whether this member has corrupt files or lost entries and awaits a leader: 1 or 0.",
         u8::from(is_corrupt),
     );

@@ -117,7 +117,7 @@ fn waiting_for_the_good_copy() -> Three {
     let why =
         three.wait_for_answer(BEHIND, "why", &format!("is waiting for {}", three.address(GOOD)));
     assert!(why.contains("raft member accept-loss"), "{why}");
-    assert_eq!(metric(three.http[BAD], "raft_damaged"), 1);
+    assert_eq!(metric(three.http[BAD], "raft_corrupt"), 1);
     let plan = three.ask(BEHIND, "member accept-loss --dry-run").exits(0);
     assert!(plan.out.contains("Nothing was changed"), "{plan:?}");
     assert_ne!(three.ask(BEHIND, "put early x --timeout 2s").code, Some(0));
@@ -218,7 +218,7 @@ fn a_corrupt_member_keeps_its_files_until_the_other_members_have_a_quorum() {
     three.wait_for_answer(BEHIND, "why", &format!("{} has corrupt data", three.address(BAD)));
     assert_ne!(three.ask(BEHIND, "put early x --timeout 2s").code, Some(0));
     assert_eq!(get(three.http[BAD], "/readyz").0, 503);
-    assert_eq!(metric(three.http[BAD], "raft_damaged"), 1);
+    assert_eq!(metric(three.http[BAD], "raft_corrupt"), 1);
     let list = read_to_string(post(three.http[BAD], "", "cluster/member/list", "{}"));
     assert!(!list.expect("an answer").contains("peerURLs"));
     let url = format!("http://127.0.0.1:{}", three.http[BAD]);

@@ -359,7 +359,7 @@ fn the_only_member_reports_a_corrupt_value_and_restarts_with_the_other_keys() {
     // No client reads the value, so the scrub has to find it.
     cluster.servers[0].process().wait_err("reads of this data fail on this member");
     wait_until("it is reported", || at_member(&cluster, 0, "why").out.contains("corrupt file"));
-    assert_eq!(metric(port, "raft_damaged"), 1);
+    assert_eq!(metric(port, "raft_corrupt"), 1);
 
     cluster.servers[0].terminate();
     cluster.servers[0].start(&cluster.test_dir).wait_err("listening at");
@@ -416,7 +416,7 @@ fn the_only_member_stays_up_and_explains_if_a_committed_command_needs_a_corrupt_
         });
     }
     at_member(&cluster, 0, "why").says(["raft backup salvage"]);
-    assert_eq!(metric(port, "raft_damaged"), 1);
+    assert_eq!(metric(port, "raft_corrupt"), 1);
     cluster.servers[0].terminate();
 }
 

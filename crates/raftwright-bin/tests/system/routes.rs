@@ -192,7 +192,7 @@ fn live_behind(gate: &'static str) {
     Block::with(SECRETS[2], &life.test_dir.join("member-2")).flip();
     let server = start(2, "new");
     server.wait_err("until a leader repairs it");
-    life.shows_nothing("damaged");
+    life.shows_nothing("corrupt");
 
     life.wipe(&server);
     let others = [0, 1].map(|place| start(place, "new"));

@@ -108,10 +108,10 @@ fn corruption_is_reported_and_a_torn_end_is_not_an_error() {
         let object = test_dir.run(&["log", "verify", &dir, "-o", "json"]);
         let object: Value = serde_json::from_str(&object.out).expect("JSON");
         assert_eq!(
-            (&object["intact"], &object["damages"][0]["offset"]),
+            (&object["intact"], &object["corruptions"][0]["offset"]),
             (&false.into(), &12288.into())
         );
-        assert_eq!(object["damages"][0]["first_index"], 2);
+        assert_eq!(object["corruptions"][0]["first_index"], 2);
         // All readable entries are still printed.
         let dump = test_dir.run(&["log", "dump", &dir, "-o", "plain"]);
         assert_eq!(dump.code, Some(7));
@@ -129,7 +129,7 @@ fn corruption_is_reported_and_a_torn_end_is_not_an_error() {
     let dir = corrupt(&test_dir, "headers", "wal/03.seg", 100);
     let object = test_dir.json(&["log", "verify", &dir, "-o", "json"]);
     let copies = serde_json::json!([{ "file": format!("{dir}/wal/03.seg"), "offset": 0 }]);
-    assert_eq!((&object["intact"], &object["damaged_copies"]), (&true.into(), &copies));
+    assert_eq!((&object["intact"], &object["corrupt_copies"]), (&true.into(), &copies));
     let dir = corrupt(&test_dir, "node", "NODE", 30);
     assert_eq!(test_dir.run(&["log", "stat", &dir]).code, Some(7));
 }

@@ -186,7 +186,7 @@ impl SimulationSummary {
             ("acknowledged", format!("{} writes", self.acknowledged)),
             ("faults", format!("{faults} of {} kinds", self.faults.len())),
             (
-                "severe damage",
+                "corruption",
                 format!("{exceeded} runs, with more disk corruption than a cluster must survive"),
             ),
             ("WAN", format!("{} runs, with longer election timeouts", self.wide)),

@@ -76,8 +76,6 @@ pub enum ProblemKind {
     /// The member's state hash differs from another member's, and no hash has a majority.
     StateDiffers,
     /// The member is not serving, because its log or its snapshots are corrupt.
-    #[serde(rename = "damaged")]
-    #[display("damaged")]
     Corrupt,
     /// The member is not serving, because files of its data directory were deleted or replaced.
     FilesLost,

@@ -134,7 +134,6 @@ pub struct NodeStatus {
     /// Describes corruption in the server's log or snapshots. If this is set, the server is not
     /// serving and is waiting for a leader to repair it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "damage")]
     pub corruption: Option<String>,
     /// Describes what was deleted or replaced in the data directory while the server was running. If
     /// this is set, the member neither serves nor votes, but its state can still be saved.

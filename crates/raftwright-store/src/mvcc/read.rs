@@ -146,8 +146,10 @@ impl MvccMap {
         }
         let (revision, instance) = (self.revision, self.instance);
         let reader = ChangeReader::new(&Selection::of(keys), after);
-        let limits =
-            ChangeLimits { last_revision: revision, ..ChangeLimits::of_bytes(BATCH_BYTES as usize) };
+        let limits = ChangeLimits {
+            last_revision: revision,
+            ..ChangeLimits::of_bytes(BATCH_BYTES as usize)
+        };
         self.answer(after.min(revision), move |layers, mode| {
             let mut budget = Budget::new(EVENT_BYTES_MAX);
             let mut events = Vec::new();

@@ -263,7 +263,7 @@ const FAULTS: &[Fault] = &[
     },
     Fault {
         name: "corrupt store file",
-        kinds: &["corrupt_file", "damaged"],
+        kinds: &["corrupt_file", "corrupt"],
         is_ready: None,
         // The partition keeps the member from repairing itself before anyone has looked.
         inject: |lab| {
@@ -279,7 +279,7 @@ const FAULTS: &[Fault] = &[
     },
     Fault {
         name: "truncated store files",
-        kinds: &["corrupt_file", "damaged"],
+        kinds: &["corrupt_file", "corrupt"],
         is_ready: None,
         inject: |lab| {
             lab.put_marker();
@@ -332,7 +332,7 @@ const FAULTS: &[Fault] = &[
     },
     Fault {
         name: "corrupt log",
-        kinds: &["damaged"],
+        kinds: &["corrupt"],
         inject: |lab| {
             let marker = lab.put_marker();
             lab.put_marker();

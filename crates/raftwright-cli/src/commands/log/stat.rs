@@ -223,6 +223,6 @@ fn log_stat_object(inspection: &Inspection, dir: &Path) -> Value {
             "bytes": bytes,
         })).collect::<Vec<_>>(),
         "torn_end": incomplete_write_object(inspection),
-        "damages": corruption_objects(inspection),
+        "corruptions": corruption_objects(inspection),
     })
 }

@@ -62,8 +62,8 @@ fn write_verify_result(inspection: &Inspection, output: &Printer) -> Result<(), 
         "snapshots": snapshots::snapshot_objects(inspection),
         "shown": shown_index(inspection),
         "torn_end": incomplete_write_object(inspection),
-        "damaged_copies": copies.collect::<Value>(),
-        "damages": corruption_objects(inspection),
+        "corrupt_copies": copies.collect::<Value>(),
+        "corruptions": corruption_objects(inspection),
     });
     output.write_line(&text, object)
 }

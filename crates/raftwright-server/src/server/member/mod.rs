@@ -411,7 +411,7 @@ impl Member {
     pub fn handle_lost_files(&mut self, now: Time, what: String) {
         let text =
             format!("files lost: {what}; this member has stopped serving; {LOST_FILES_ADVICE}");
-        self.actions.push(Action::RecordEvent("damage", text.clone()));
+        self.actions.push(Action::RecordEvent("corruption", text.clone()));
         self.actions.push(Action::Log(Notice::Warning(text)));
         self.replica.lose_files(now, what);
     }

@@ -295,13 +295,13 @@ impl Member {
             "{what}; reads of this data fail on this member until it has repaired the file, with \
              data from the other members if necessary"
         );
-        self.actions.push(Action::RecordEvent("damage", text.clone()));
+        self.actions.push(Action::RecordEvent("corruption", text.clone()));
         self.actions.push(Action::Log(Notice::Warning(text)));
     }
 
     fn report_repaired_files(&mut self) {
         let text = "repaired the corrupt files of the state machine";
-        self.actions.push(Action::RecordEvent("damage", text.into()));
+        self.actions.push(Action::RecordEvent("corruption", text.into()));
         self.actions.push(Action::Log(Notice::Fact(text.into())));
     }
 
