@@ -106,7 +106,7 @@ fn no_backup(target: &BackupTarget) -> Problem {
 /// Returns a summary of each backup in a target, with the current backups last. Fails if there are
 /// none.
 pub(crate) fn summarize(target: &BackupTarget) -> Result<Vec<BackupSummary>, Problem> {
-    let mut summaries = target.summaries().map_err(target_problem)?;
+    let mut summaries = target.summaries().map_err(|failure| target_problem(target, failure))?;
     if summaries.is_empty() {
         return Err(no_backup(target));
     }
@@ -128,22 +128,15 @@ fn ask_for_choice(problem: Problem, summaries: &[BackupSummary], output: &Printe
     )
 }
 
-fn target_problem(failure: Failure) -> Problem {
-    let is_s3 = failure.what.starts_with("s3://");
-    let has_waited = failure.what.contains("; gave up after ");
+/// Adds a hint to a failure of the target itself.
+fn target_problem(target: &BackupTarget, failure: Failure) -> Problem {
     let problem = Problem::new(Exit::of_server(failure.class), failure.what);
-    if has_waited {
-        return problem.hint(
-            "check that the target is up, and for S3 check AWS_ENDPOINT_URL. Then run the command \
-             again; to wait longer, add --wait TIME",
-        );
-    }
-    if !is_s3 {
+    if !target.is_s3() {
         return problem;
     }
     problem.hint(
         "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and \
-         AWS_ENDPOINT_URL",
+         AWS_ENDPOINT_URL. If the service is down, add --wait TIME to wait longer for it",
     )
 }
 
@@ -164,7 +157,7 @@ impl PointArgs {
         let until = wanted.into_iter().flatten().next().unwrap_or_default();
 
         // Summaries take long for a large backup, so they are fetched only if there is a choice.
-        let backups = target.backups().map_err(target_problem)?;
+        let backups = target.backups().map_err(|failure| target_problem(&target, failure))?;
         let known = match (&self.backup_id, &backups[..]) {
             (None, [only]) => Some(only),
             (None, _) => None,
@@ -335,7 +328,9 @@ impl Selection {
             _ if matches!(failure.class, FailureClass::Rejected | FailureClass::Corrupt) => {
                 last_good
             }
-            _ if failure.what.starts_with("s3://") => return target_problem(failure),
+            _ if failure.class == FailureClass::Disk => {
+                return target_problem(&self.target, failure);
+            }
             _ => return failure.into(),
         };
         Problem::new(Exit::of_server(failure.class), failure.what)

@@ -237,6 +237,12 @@ impl BackupTarget {
         Ok(ids.into_iter().map(|id| Backup { target: self.clone(), id }).collect())
     }
 
+    /// Returns `true` if the target is an S3 bucket, and `false` if it is a directory.
+    #[must_use]
+    pub const fn is_s3(&self) -> bool {
+        matches!(self.location, Location::S3 { .. })
+    }
+
     /// Fails if the target is a directory that does not exist.
     fn check_exists(&self) -> Result<(), Failure> {
         if matches!(self.location, Location::Directory(_))
