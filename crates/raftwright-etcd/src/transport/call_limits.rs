@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, HeaderName};
 use futures_util::{Stream, StreamExt, stream};
 use tokio::time::timeout;
 
@@ -23,7 +23,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Parses the `grpc-timeout` header, whose value is a number and a unit, such as `5S` or `250m`.
 fn time_limit(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get("grpc-timeout")?.to_str().ok()?;
+    static NAME: HeaderName = HeaderName::from_static("grpc-timeout");
+    let text = headers.get(&NAME)?.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let number: u32 = number.parse().ok()?;
     let unit = match unit {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, HeaderName, header};
 use raftwright::frontend::Users;
 use raftwright_protocol::users::{Access, ROOT_ROLE};
 use raftwright_protocol::{ProblemKind, UserId};
@@ -24,6 +24,17 @@ use crate::status::{Code, Status};
 
 /// How long a call waits after startup for this member to load the users.
 const USERS_TIMEOUT: Duration = Duration::from_secs(1);
+
+// Every call looks for these headers. A lookup by a string would parse the name each time.
+static TOKEN_HEADERS: [HeaderName; 4] = [
+    HeaderName::from_static("token"),
+    header::AUTHORIZATION,
+    HeaderName::from_static("grpc-metadata-token"),
+    HeaderName::from_static("grpc-metadata-authorization"),
+];
+static LEADER_HEADERS: [HeaderName; 2] =
+    [HeaderName::from_static("hasleader"), HeaderName::from_static("grpc-metadata-hasleader")];
+static GO_CLIENT_HEADER: HeaderName = HeaderName::from_static("client-api-version");
 
 /// What the connection itself establishes about a client's identity, before any token is checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,14 +63,12 @@ pub(crate) struct Credentials {
 
 impl Credentials {
     pub(crate) fn new(headers: &HeaderMap, client: &Client) -> Self {
-        let names =
-            ["token", "authorization", "grpc-metadata-token", "grpc-metadata-authorization"];
-        let token = names.into_iter().find_map(|name| headers.get(name)?.to_str().ok());
+        let token = TOKEN_HEADERS.iter().find_map(|name| headers.get(name)?.to_str().ok());
         Self {
             token: token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token).into()),
             client: client.clone(),
             // Only etcd's Go client sends this header.
-            is_go_client: headers.contains_key("client-api-version"),
+            is_go_client: headers.contains_key(&GO_CLIENT_HEADER),
         }
     }
 }
@@ -68,8 +77,7 @@ impl Credentials {
 /// `hasleader` metadata).
 pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
     // The JSON gateway uses the second header name.
-    let is_set = |name: &&str| headers.get(*name).is_some_and(|value| value == "true");
-    ["hasleader", "grpc-metadata-hasleader"].iter().any(is_set)
+    LEADER_HEADERS.iter().any(|name| headers.get(name).is_some_and(|value| value == "true"))
 }
 
 impl Etcd {
