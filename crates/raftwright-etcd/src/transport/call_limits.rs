@@ -1,6 +1,7 @@
 //! Enforces the conditions that a client can set in the headers of a gRPC call: a timeout, and the
 //! requirement that the cluster has a leader.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,9 +42,11 @@ fn time_limit(headers: &HeaderMap) -> Option<Duration> {
 
 /// Runs a call until the client's timeout. The client then gets an error, because a proxy may have set
 /// the header and the client may still be waiting.
+///
+/// The call is borrowed, because this future would otherwise contain two copies of it.
 pub(super) async fn within_time_limit<T>(
     headers: &HeaderMap,
-    call: impl Future<Output = Result<T, Status>>,
+    call: Pin<&mut impl Future<Output = Result<T, Status>>>,
 ) -> Result<T, Status> {
     match time_limit(headers) {
         Some(limit) => timeout(limit, call).await.map_err(|_| Status::timed_out())?,

@@ -92,7 +92,7 @@ async fn answer_within_limits(
         etcd.counters.count_received(call, request.len());
         reader.run(pin!(etcd.call(call, request, recording))).await
     };
-    let message = within_time_limit(headers, answer).await?;
+    let message = within_time_limit(headers, pin!(answer)).await?;
 
     let is_framed = call.row().shape == Shape::Pieces;
     if !is_framed && message.len() > i32::MAX as usize {
@@ -182,7 +182,7 @@ pub(super) fn error_response(status: &Status) -> Response {
 }
 
 fn response(frames: impl Stream<Item = io::Result<Frame<Chunk>>> + Send + 'static) -> Response {
-    with_headers(StreamBody::new(frames).boxed_unsync(), HeaderMap::new())
+    with_headers(StreamBody::new(frames).boxed_unsync(), HeaderMap::with_capacity(1))
 }
 
 fn with_headers(body: ResponseBody, mut headers: HeaderMap) -> Response {
@@ -194,7 +194,7 @@ fn with_headers(body: ResponseBody, mut headers: HeaderMap) -> Response {
 
 /// Returns the headers or trailers that carry the status of a call. `None` means success.
 fn status_headers(status: Option<&Status>) -> HeaderMap {
-    let mut headers = HeaderMap::new();
+    let mut headers = HeaderMap::with_capacity(1);
     let Some(status) = status else {
         headers.insert(STATUS, const { HeaderValue::from_static("0") });
         return headers;

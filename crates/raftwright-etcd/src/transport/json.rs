@@ -139,8 +139,8 @@ pub(super) async fn answer(
     }
     let (request, response) = types_of(method)?;
     let request = only_request(&etcd, &head.headers, &mut reader, request).await?;
-    let call = within_time_limit(&head.headers, etcd.call(method, request, recording));
-    let message = reader.run(pin!(call)).await?;
+    let call = etcd.call(method, request, recording);
+    let message = reader.run(pin!(within_time_limit(&head.headers, pin!(call)))).await?;
 
     let transcoder = Transcoder::new(response, message.len());
     let input = read_chunks(Arc::clone(&etcd), message).await?.boxed();

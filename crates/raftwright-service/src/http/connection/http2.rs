@@ -42,7 +42,7 @@ use super::{Connection, Endpoint, HEADER_BYTES_MAX};
 
 /// The memory charged for a call, in addition to its headers and messages, and that of its handler.
 const CALL_BYTES: usize = 2 * 1024;
-const HANDLER_BYTES: usize = 6 * 1024;
+const HANDLER_BYTES: usize = 5 * 1024;
 
 /// The memory that `h2` needs for each concurrent stream. Its tables never shrink, so a connection is
 /// charged for its largest burst until it closes.
