@@ -156,8 +156,8 @@ pub struct ClientCore {
     left_sessions: VecDeque<u64>,
     /// The next sequence number of the open session.
     next_sequence: u64,
-    /// All unfinished operations.
-    ops: BTreeMap<OpId, PendingOperation>,
+    /// All unfinished operations. They are boxed, because the map moves its values around.
+    ops: BTreeMap<OpId, Box<PendingOperation>>,
     /// Writes that have no sequence number yet, in the order in which they will be sent.
     fresh: VecDeque<OpId>,
     /// All other operations that are ready to be sent.
@@ -293,7 +293,7 @@ impl ClientCore {
         queue.push_back(id);
         let pending = PendingOperation::new(now, timeout, op, request);
         self.deadlines.insert((pending.deadline, id));
-        self.ops.insert(id, pending);
+        self.ops.insert(id, Box::new(pending));
         self.send_pending_operations(now, out);
     }
 
@@ -547,7 +547,7 @@ impl ClientCore {
     /// Registers a session first if none is open.
     fn send_new_writes(&mut self, now: Time, out: &mut Vec<Output>) {
         while let Some(id) = self.fresh.front().copied() {
-            let Some(bytes) = self.ops.get(&id).map(PendingOperation::command_bytes) else {
+            let Some(bytes) = self.ops.get(&id).map(|op| op.command_bytes()) else {
                 self.fresh.pop_front();
                 continue;
             };

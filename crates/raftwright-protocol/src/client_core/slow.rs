@@ -62,8 +62,7 @@ impl ClientCore {
         else {
             return;
         };
-        let is_long_running =
-            |id: &OpId| self.ops.get(id).is_some_and(PendingOperation::is_long_running);
+        let is_long_running = |id: &OpId| self.ops.get(id).is_some_and(|op| op.is_long_running());
         let is_arriving = self.arrived.is_some_and(|arrived| now - arrived < READ_TIME_LIMIT_MAX);
         if is_arriving || self.in_flight.values().any(is_long_running) {
             // Give the server more time, because a large reply is still arriving, or because a
@@ -73,8 +72,7 @@ impl ClientCore {
             return;
         }
 
-        let may_move =
-            |id: &OpId| self.ops.get(id).is_some_and(PendingOperation::may_try_next_server);
+        let may_move = |id: &OpId| self.ops.get(id).is_some_and(|op| op.may_try_next_server());
         let reads: Vec<_> = self.in_flight.extract_if(.., |_, id| may_move(id)).collect();
         for (_, id) in reads {
             self.end_server_time_limit(id);
