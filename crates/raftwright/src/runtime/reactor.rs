@@ -64,6 +64,9 @@ use crate::{Failure, Leadership, Membership};
 /// Maximum number of times that one cycle yields to the reader tasks to collect more events.
 const READ_ROUNDS_MAX: u32 = 32;
 
+/// This many events at once mean that more connections may be waiting to be read.
+const MANY_EVENTS: usize = 8;
+
 /// Interval at which a member checks its files and its resource limits.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -205,15 +208,16 @@ impl<'a> Reactor<'a> {
     /// Handles all events that have arrived, so that the cycle can process them as one batch.
     ///
     /// The runtime polls only a limited number of connections per yield, so this keeps yielding
-    /// until no new event arrives. Each connection delivers at most one batch of frames per cycle.
+    /// while many events arrive. Each connection delivers at most one batch of frames per cycle.
     async fn process_all_events(&mut self) {
         for _ in 0..READ_ROUNDS_MAX {
-            let mut had_events = false;
+            let mut events = 0;
             while let Some(incoming) = self.context.next_ready() {
                 self.handle_event(incoming);
-                had_events = true;
+                events += 1;
             }
-            if !had_events {
+            // A yield costs a system call. After a few events, all ready connections have been read.
+            if events < MANY_EVENTS {
                 return;
             }
             tokio::task::yield_now().await;
