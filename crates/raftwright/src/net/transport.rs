@@ -9,6 +9,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::wire::FrameDecoder;
 use socket2::SockRef;
+use tokio::io::Interest;
 use tokio::net::TcpStream;
 
 use crate::security::tls::TlsStream;
@@ -84,7 +85,7 @@ impl Transport {
         if let Some(tls) = &self.tls {
             return lock(tls).read(&self.stream, buffer, room);
         }
-        match self.stream.try_read_buf(buffer) {
+        match read_socket(&self.stream, buffer) {
             Ok(0) => Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
                 "connection closed by the remote end",
@@ -112,6 +113,20 @@ impl Transport {
         advance(slices, written);
         Ok(written)
     }
+}
+
+/// Reads from a socket into the spare capacity of `buffer`, without blocking.
+///
+/// A read that does not fill the buffer has emptied the socket. This tells the runtime so, which
+/// saves a second read that would only fail with `WouldBlock`.
+pub(crate) fn read_socket(stream: &TcpStream, buffer: &mut BytesMut) -> io::Result<usize> {
+    let mut count = 0;
+    let result = stream.try_io(Interest::READABLE, || {
+        count = stream.try_read_buf(buffer)?;
+        let is_drained = count > 0 && buffer.len() < buffer.capacity();
+        if is_drained { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(count) }
+    });
+    if count > 0 { Ok(count) } else { result }
 }
 
 /// Removes the first `taken` bytes from a queue of slices.

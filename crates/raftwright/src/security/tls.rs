@@ -34,7 +34,7 @@ use rustls::{
 use tokio::net::TcpStream;
 
 use crate::net::handshake_socket::http_address_error;
-use crate::net::transport::advance;
+use crate::net::transport::{advance, read_socket};
 use crate::security::secret::KeyHash;
 
 /// The ALPN protocol name for connections with raw public keys.
@@ -307,7 +307,7 @@ impl TlsStream {
             self.received = BytesMut::new();
         }
         self.received.reserve(room);
-        if ignore_would_block(stream.try_read_buf(&mut self.received))? == Some(0) {
+        if ignore_would_block(read_socket(stream, &mut self.received))? == Some(0) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
 
