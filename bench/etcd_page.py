@@ -88,7 +88,7 @@ class Line:
         if ours:
             self.ratio, self.verdict = 0, f"failed (errors: {ours:,})"
         elif theirs:
-            self.verdict += f" (errors in the other system: {theirs:,})"
+            self.ratio, self.verdict = None, f"no ratio (errors in the other system: {theirs:,})"
 
 
 def main_lines(results, client):
@@ -226,7 +226,8 @@ METHOD = """`raft etcd` and `etcd` get the same flags, which set only the addres
 of workloads starts with fresh data. Values are random bytes, which do not compress.
 
 All results are medians over the runs. "Times better" is the ratio between the two systems, and a value above 1 means
-that Raftwright did better. If any request to Raftwright fails in any run, the row is marked as failed. CPU time and
+that Raftwright did better. If any request to Raftwright fails in any run, the row is marked as failed. If
+one to etcd fails, the row has no ratio. CPU time and
 bytes written are totals over all members.
 
 The column "kind" says how much a result depends on the machine. A *time* varies with the speed of the disk and with any
@@ -239,6 +240,7 @@ with 1 KiB values. The list workload has 64 callers, and each list returns 500 o
 - The **probe client** is a second client in the same process, which sends 50 gets/s during the workload.
 - The **Kubernetes-like mix** consists of equal numbers of gets and compare-and-swaps, with 3 watchers. Values are
   10 KiB, or 4 KiB in the workloads at 500 requests/s.
+- **Lease renewals** renew 256 leases with `KeepAliveOnce`, which opens a stream for each renewal.
 - **5 ms fsync** delays each `fsync` and `fdatasync` by 5 ms.
 - **20 ms RTT** adds a round-trip time of 20 ms between members, using a relay that runs on the same cores. Client
   connections are not delayed.

@@ -40,7 +40,7 @@ class Row:
     exceeds_cache: bool = False
 
     def writes(self):
-        return self.work in ("put", "cas", "watch", "mix", "many-keys")
+        return self.work in ("put", "cas", "watch", "mix", "many-keys", "renew")
 
     def sized(self, scale, memory, cache):
         """Returns the flags and the cluster's setup. Only the rows of the store are scaled."""
@@ -59,6 +59,7 @@ class Row:
 
 def go_rows():
     yield "go-list", Row("lists with a probe client", "go", "go", "list", {**LIGHT, "callers": 64, "keys": 512})
+    yield "go-renew", Row("lease renewals", "go", "go", "renew", {"keys": 256}, 2, ("per_second", "server_us"))
     yield "go-put", Row("puts", "go", "go", "put")
     for group, how in (("go", ""), ("syncs", ", 5 ms fsync"), ("far", ", 20 ms RTT")):
         yield f"{group}-put-light", Row(f"puts with a probe client{how}", group, "go", "put", LIGHT)

@@ -1,4 +1,4 @@
-// This file implements the workloads: put, list and mix.
+// This file implements the workloads: put, list, mix and renew.
 
 package main
 
@@ -38,8 +38,9 @@ type work struct {
 	prefix         string
 	valueSize      int
 	callers        []call
-	revisions      []int64 // the last known revision of each key
-	filled         int64   // the revision at which all keys exist
+	leases         []clientv3.LeaseID // for renew: the lease of each key
+	revisions      []int64            // the last known revision of each key
+	filled         int64              // the revision at which all keys exist
 	watchers       int64
 	writes, events atomic.Int64
 }
@@ -48,7 +49,7 @@ func newWork(client *clientv3.Client, o options) (w *work, err error) {
 	// The prefix includes the key count and value size, so that workloads with different settings
 	// can share a cluster.
 	w = &work{client: client, prefix: fmt.Sprintf("/registry/pods/go-%dx%d/", o.keys, o.valueSize), valueSize: o.valueSize}
-	do := map[string]func(context.Context, int) error{"put": w.put, "list": w.list, "mix": w.mix}[o.work]
+	do := map[string]func(context.Context, int) error{"put": w.put, "list": w.list, "mix": w.mix, "renew": w.renew}[o.work]
 	if do == nil || o.callers < 1 || o.keys < o.callers || o.valueSize < 1 {
 		return nil, errors.New("a load needs a known work, a value, callers, and a key for each caller; see --help")
 	}
@@ -61,7 +62,32 @@ func newWork(client *clientv3.Client, o options) (w *work, err error) {
 		return nil, err
 	}
 	w.filled = slices.Max(w.revisions)
+	if o.work == "renew" {
+		return w, w.grantLeases(o.keys)
+	}
 	return w, nil
+}
+
+// grantLeases attaches each key to a lease of its own, which outlasts the workload.
+func (w *work) grantLeases(count int) error {
+	ctx, cancel := context.WithTimeout(context.Background(), 6*timeout)
+	defer cancel()
+	for key := range count {
+		lease, err := w.client.Grant(ctx, 3600)
+		if err != nil {
+			return err
+		}
+		if _, err := w.client.Put(ctx, w.name(key), "", clientv3.WithLease(lease.ID)); err != nil {
+			return err
+		}
+		w.leases = append(w.leases, lease.ID)
+	}
+	return nil
+}
+
+func (w *work) renew(ctx context.Context, key int) error {
+	_, err := w.client.KeepAliveOnce(ctx, w.leases[key])
+	return err
 }
 
 func (w *work) name(key int) string {
