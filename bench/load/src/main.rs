@@ -41,8 +41,9 @@ Options:
   --watchers N        watchers for watch, on up to 16 separate connections [default: 3]
   --value-size BYTES  size of each value [default: 1024]
   --keys N            number of keys, a multiple of 500; missing keys are put first [default: 10000]
-  --order ORDER       key order: fixed, or random, which differs in each run and requires an
-                      earlier fill [default: fixed]
+  --order ORDER       key order: fixed; grouped, which takes one namespace after another; or
+                      random, which differs in each run and requires an earlier fill
+                      [default: fixed]
   --warm-up SECONDS   duration of the warm-up [default: 0.2]
   --seconds SECONDS   duration of the measurement [default: 2]
   --processes ID,...  report the CPU time and the disk writes of these processes
@@ -63,6 +64,7 @@ struct Options {
     value_size: usize,
     keys: usize,
     is_random: bool,
+    is_grouped: bool,
     warm_up: Duration,
     seconds: Duration,
     processes: Vec<i32>,
@@ -108,10 +110,10 @@ impl Options {
             "--watchers" => self.watchers = value.parse()?,
             "--value-size" => self.value_size = value.parse()?,
             "--keys" => self.keys = value.parse()?,
-            "--order" if value == "fixed" || value == "random" => {
-                self.is_random = value == "random"
+            "--order" if ["fixed", "grouped", "random"].contains(&value.as_str()) => {
+                (self.is_grouped, self.is_random) = (value == "grouped", value == "random");
             }
-            "--order" => return Err("it is fixed or random".into()),
+            "--order" => return Err("it is fixed, grouped or random".into()),
             "--warm-up" => self.warm_up = Duration::try_from_secs_f64(value.parse()?)?,
             "--seconds" => self.seconds = Duration::try_from_secs_f64(value.parse()?)?,
             "--processes" => {

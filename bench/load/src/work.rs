@@ -36,6 +36,8 @@ pub struct Keys {
     /// Callers pass increasing numbers `n`, which map to the key `(first + n * stride) % count`.
     first: usize,
     stride: usize,
+    /// If set, consecutive `n` map to the keys of one namespace instead.
+    is_grouped: bool,
     /// The modification revision of each key, which a compare-and-swap needs.
     revisions: Vec<u64>,
     value_size: usize,
@@ -59,6 +61,7 @@ impl Keys {
             count,
             first,
             stride,
+            is_grouped: options.is_grouped,
             revisions: vec![0; count],
             value_size: options.value_size,
             noise: (0..words).flat_map(|at| random.hash_one(at).to_le_bytes()).collect(),
@@ -120,6 +123,9 @@ impl Keys {
     }
 
     fn key(&self, n: usize) -> usize {
+        if self.is_grouped {
+            return (n / LIST_KEYS + n % LIST_KEYS * (self.count / LIST_KEYS)) % self.count;
+        }
         (self.first + n * self.stride) % self.count
     }
 
