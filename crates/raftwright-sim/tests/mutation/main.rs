@@ -5,15 +5,12 @@
 //! ```console
 //! $ cargo test -p raftwright-sim --test mutation
 //! $ RAFT_MUTANT=no-pre-vote,forwarded-as-root cargo test -p raftwright-sim --test mutation -- --nocapture
-//! $ UPDATE_GOLDENFILES=1 cargo test -p raftwright-sim --test mutation
 //! ```
 //!
 //! 1. The first command tests all mutants. It takes about twenty minutes, so only `.ci/search` runs
 //!    it. `.ci/run` only checks that all mutants still apply and compile.
 //! 2. The second command tests only the mutants in a comma-separated list, and prints what other
 //!    checkers report.
-//! 3. The third command regenerates the table in `docs/internals/mutation-tests.md`, with the
-//!    timings of this machine.
 
 #![allow(
     clippy::print_stdout,
@@ -46,10 +43,6 @@ const CLEAN_RUNS: u64 = 50;
 /// The number of mutants that are tested in parallel.
 const HUNTERS: usize = 2;
 
-fn is_set(variable: &str) -> bool {
-    std::env::var_os(variable).is_some()
-}
-
 #[test]
 fn every_mutant_is_caught_by_its_checker() {
     let only = std::env::var(copy::VARIABLE).ok();
@@ -73,9 +66,6 @@ fn every_mutant_is_caught_by_its_checker() {
     if only.is_none() {
         let median = table::median_runs(&hunts);
         assert!(median <= MEDIAN_RUNS_MAX, "half of the faults need {median} runs or more");
-        if is_set(table::UPDATE) {
-            table::write(&chosen, &hunts);
-        }
     }
 }
 
@@ -136,9 +126,6 @@ fn missed_it(mutant: &Mutant, hunt: &Hunt) -> String {
 fn every_mutant_still_applies() {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("mutation-check");
     copy::check(&copy::mutate_all(&all(), &target), &target);
-    if !is_set(table::UPDATE) {
-        table::compare(&all());
-    }
 }
 
 #[test]
