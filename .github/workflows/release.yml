@@ -8,6 +8,11 @@ permissions:
   contents: read
 
 jobs:
+  # A tag can point to a commit that CI has never tested.
+  test:
+    uses: ./.github/workflows/ci.yml
+
+  # This job has no Rust cache, so that published binaries are compiled entirely from source.
   build:
     runs-on: ubuntu-latest
     timeout-minutes: 90
@@ -38,7 +43,7 @@ jobs:
           if-no-files-found: error
 
   draft:
-    needs: build
+    needs: [test, build]
     runs-on: ubuntu-latest
     permissions:
       contents: write
