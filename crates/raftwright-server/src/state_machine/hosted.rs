@@ -365,7 +365,9 @@ impl<M: StateMachine> Hosted<M> {
         }
         let result = change(&self.state)?;
         self.changes += 1;
-        if self.changes.is_power_of_two() {
+        // A snapshot check in progress holds the factory. Its restore could erase the evidence.
+        let is_checking = Arc::strong_count(factory) > 1;
+        if is_checking || self.changes.is_power_of_two() {
             factory.detect_sharing();
         }
         Ok(result)

@@ -48,15 +48,26 @@ fn set(machine: &mut dyn DynStateMachine, number: u64) -> bool {
 #[test]
 fn a_check_does_not_undo_the_commands_after_its_snapshot() {
     // Sharing is not visible after the first two commands, and nothing looks for it after the third.
-    for (captured, is_accepted) in [(0, true), (7, false)] {
+    for captured in [0, 7] {
         let (number, mut live) = live_instance();
         assert!(set(&mut live, 0) && set(&mut live, 0) && set(&mut live, captured));
         let snapshot = live.checkpoint().expect("a snapshot");
         let check = live.snapshot_check().expect("a check");
         assert!(set(&mut live, 0) && set(&mut live, 9));
-        assert_eq!(check(&*snapshot).is_ok(), is_accepted);
+        assert!(check(&*snapshot).is_err());
         assert_eq!(number.load(Ordering::Relaxed), 9);
     }
+}
+
+#[test]
+fn sharing_that_begins_during_a_check_is_noticed_before_the_check_can_hide_it() {
+    let (number, mut live) = live_instance();
+    assert!(set(&mut live, 0) && set(&mut live, 0));
+    let _check = live.snapshot_check().expect("a check");
+    assert!(set(&mut live, 7));
+    // This is what a restore that is already running would do.
+    number.store(0, Ordering::Relaxed);
+    assert!(live.ensure_not_shared().is_err());
 }
 
 #[test]
