@@ -27,6 +27,10 @@ use crate::{CHANGE_BYTES_MAX, Keys, Op, Txn};
 /// long key twice more.
 const KEY_COPIES_MAX: u64 = 4;
 
+/// A store whose index is not cached wants a checkpoint once this many of its keys have been replaced.
+/// A restart replays the changes since the checkpoint, and reads an index page for each of those keys.
+const REPLACED_KEYS_MAX: usize = 25_000;
+
 /// Calls `visit` for each operation of both branches, including those of nested transactions.
 fn visit_ops(txn: &Txn, visit: &mut impl FnMut(&Op)) {
     for op in txn.success.iter().chain(&txn.failure) {
@@ -146,6 +150,7 @@ impl MvccMap {
             && self.released_through >= self.oldest
             && status.would_need_gc(self.bytes + self.history_bytes);
         let wants_checkpoint = flusher.bytes_since_checkpoint >= flusher.memtable_bytes()
+            || self.layers.active.shadowed_count() >= REPLACED_KEYS_MAX && self.is_index_cold()
             || status.has_space_to_free
             || status.has_defragmented
             || status.defragments_through.is_some_and(is_awaited)

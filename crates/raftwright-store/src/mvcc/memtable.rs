@@ -171,6 +171,11 @@ impl Memtable {
         self.current.count(keys) as i64 - self.shadowed.count(keys) as i64
     }
 
+    /// Returns how many keys of the lower layers this memtable has replaced or deleted.
+    pub(super) const fn shadowed_count(&self) -> usize {
+        self.shadowed.len()
+    }
+
     /// Stores the record that `make` builds. Returns that record and the metadata of the record
     /// that it replaced.
     ///

@@ -451,3 +451,22 @@ fn deletions_on_a_full_volume_wait_until_earlier_ones_are_reclaimed() {
     }
     assert!(waits > 0 && volume.add(&put_jobs(0..100, 100)));
 }
+
+#[test]
+fn updates_of_small_keys_need_an_early_checkpoint_only_if_the_index_is_not_cached() {
+    for (cache_bytes, is_wanted) in [(1 << 20, true), (1 << 30, false)] {
+        let options = StorageOptions { cache_bytes, memtable_bytes: 32 << 20, ..OPTIONS };
+        let mut member = new_member(1, options);
+        let put_all = |member: &mut Member| {
+            for first in (0..25_000).step_by(100) {
+                assert!(!member.store.file_needs().wants_checkpoint);
+                member.apply(&put_jobs(first..first + 100, 1));
+            }
+            member.store.file_needs().wants_checkpoint
+        };
+        // The replay of a new key reads no leaf of the index.
+        assert!(!put_all(&mut member));
+        member.checkpoint();
+        assert_eq!(put_all(&mut member), is_wanted);
+    }
+}
