@@ -21,7 +21,10 @@ mod targets {
     pub mod etcd_wal;
     pub mod hpack;
     pub mod http;
+    pub mod import_messages;
+    pub mod jwt;
     pub mod peer_frames;
+    pub mod peer_secret;
     pub mod store_commands;
     pub mod store_files;
     pub mod wal;
@@ -117,8 +120,8 @@ mod tests {
         )+};
     }
 
-    replay!(backup_objects etcd_database etcd_wal hpack peer_frames);
-    replay!(store_commands store_files wal x509);
+    replay!(backup_objects etcd_database etcd_wal hpack import_messages jwt);
+    replay!(peer_frames peer_secret store_commands store_files wal x509);
 
     // For the next two targets, the counts depend on how fast the server responds.
 

@@ -33,16 +33,16 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(5);
 /// Inputs change the server's state, so it is replaced after this many.
 const INPUTS_PER_SERVER: u32 = 5000;
 
-struct Server {
+pub(crate) struct Server {
     node: Node<Store>,
-    etcd: Arc<Etcd>,
+    pub(crate) etcd: Arc<Etcd>,
     runtime: Runtime,
     inputs: u32,
     _dir: TempDir,
 }
 
 impl Server {
-    fn start() -> Self {
+    pub(crate) fn start(options: ApiOptions) -> Self {
         let (dir, address) = (tempfile::tempdir().expect("a directory"), free_address());
         let builder = raftwright::node(dir.path()).listen(address.clone()).cluster([address]);
         let node = builder.commands_version(COMMANDS_VERSION).start(Store::default);
@@ -50,7 +50,7 @@ impl Server {
         let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
         let etcd = runtime.block_on(async {
             let collector = Collector::start(&node).expect("a thread");
-            let options = ApiOptions { bcrypt_cost: 4, ..ApiOptions::default() };
+            let options = ApiOptions { bcrypt_cost: 4, ..options };
             let etcd = Etcd::start(node.clone(), collector, options, |_| {
                 Err(ErrorKind::Unsupported.into())
             });
@@ -58,6 +58,19 @@ impl Server {
             etcd
         });
         Self { node, etcd, runtime, inputs: 0, _dir: dir }
+    }
+
+    /// Opens a connection. Call this inside the runtime.
+    fn api(&self) -> Api {
+        Api::new(&self.etcd.for_this_thread(), self.node.budget().account(), [127, 0, 0, 1].into())
+    }
+
+    /// Makes a call to the JSON gateway that must succeed.
+    pub(crate) fn post(&self, path: &str, json: &'static str) {
+        let (head, ()) = Request::post(path).body(()).expect("a path").into_parts();
+        let response =
+            self.runtime.block_on(async { answer(&self.api(), head, json.into()).await });
+        assert!(response.status().is_success(), "{path} failed");
     }
 }
 
@@ -73,11 +86,9 @@ pub fn stop_server() {
 /// Runs `call` on a new connection, until it finishes or its time is up.
 fn connect(call: impl AsyncFnOnce(&Api)) {
     let mut running = SERVER.lock().expect("no input has failed");
-    let server = running.get_or_insert_with(Server::start);
+    let server = running.get_or_insert_with(|| Server::start(ApiOptions::default()));
     server.runtime.block_on(async {
-        let account = server.node.budget().account();
-        let api = Api::new(&server.etcd.for_this_thread(), account, [127, 0, 0, 1].into());
-        drop(timeout(RESPONSE_TIMEOUT, call(&api)).await);
+        drop(timeout(RESPONSE_TIMEOUT, call(&server.api())).await);
     });
     server.inputs += 1;
     if server.inputs == INPUTS_PER_SERVER {

@@ -21,6 +21,11 @@ const SNAPSHOT: &[u8] = include_bytes!("../../crates/raftwright-etcd/tests/files
 /// The size of the hash that follows the database in a snapshot.
 const HASH_BYTES: usize = 32;
 
+/// Returns the contents of the file `member/snap/db`.
+pub(crate) fn database_file() -> &'static [u8] {
+    &SNAPSHOT[..SNAPSHOT.len() - HASH_BYTES]
+}
+
 /// Uses the input as a WAL file.
 fn raw_file(input: &[u8]) -> Verdict {
     import(input, None)
@@ -54,7 +59,7 @@ fn import(wal: &[u8], snap_file: Option<(String, Vec<u8>)>) -> Verdict {
     let dir = tempfile::tempdir().expect("a directory");
     let (snap_dir, wal_dir) = (dir.path().join("snap"), dir.path());
     fs::create_dir(&snap_dir).expect("a directory");
-    fs::write(snap_dir.join("db"), &SNAPSHOT[..SNAPSHOT.len() - HASH_BYTES]).expect("written");
+    fs::write(snap_dir.join("db"), database_file()).expect("written");
     fs::write(wal_dir.join("0.wal"), wal).expect("written");
     if let Some((name, bytes)) = snap_file {
         fs::write(snap_dir.join(name), bytes).expect("written");
