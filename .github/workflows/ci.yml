@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 360
     # The weekly searches are split into several jobs, because together they exceed the time limit of one job.
-    # The chart and kubeadm checks do not run here: they need cgroups version 1, which GitHub's runners lack.
+    # The chart and kubeadm checks do not run here: they have never been tried with cgroups version 2.
     # The largest model check needs 16 GB, which is all of a runner's memory. Its name is not on record, so the three
     # candidates are skipped. Each check prints its memory use: stop skipping those that turn out to fit.
     strategy:

@@ -64,11 +64,8 @@ SYSCTLS = {
 BOOT = """
 mount -t proc proc /proc
 mount -t sysfs sysfs /sys
-mount -t tmpfs -o mode=755 none /sys/fs/cgroup
 mount -t tmpfs -o mode=755 none /run
-for hierarchy in {hierarchies}; do
-    mount --mkdir -t cgroup -o "$hierarchy" cgroup "/sys/fs/cgroup/${{hierarchy#name=}}"
-done
+{mount_cgroups}
 for file in $(find sysctl -type f); do
     mount --bind "$file" "/proc/sys/${{file#sysctl/}}"
 done
@@ -84,6 +81,26 @@ hostname {name}
 touch booted
 exec {pause}
 """
+
+MOUNT_CGROUPS_V1 = """
+mount -t tmpfs -o mode=755 none /sys/fs/cgroup
+for hierarchy in {hierarchies}; do
+    mount --mkdir -t cgroup -o "$hierarchy" cgroup "/sys/fs/cgroup/${{hierarchy#name=}}"
+done
+"""
+
+# In version 2, a cgroup that contains processes cannot pass controllers to its children. The node's own processes
+# therefore move from its root to a leaf, which leaves the root to the kubelet. Writing 0 moves the writer itself.
+MOUNT_CGROUPS_V2 = """
+mount -t cgroup2 cgroup2 /sys/fs/cgroup
+mkdir /sys/fs/cgroup/init
+echo 0 >/sys/fs/cgroup/init/cgroup.procs
+"""
+
+# The name of the only hierarchy of cgroups version 2, and the controllers that a kubelet needs in each version.
+UNIFIED = ""
+CONTROLLERS_V1 = {"cpu", "cpuacct", "cpuset", "devices", "freezer", "memory", "pids"}
+CONTROLLERS_V2 = {"cpu", "cpuset", "memory", "pids"}
 
 # kubeadm starts and stops the kubelet through systemctl. The kubelet holds a lock for as long as it runs.
 SYSTEMCTL = """#!/bin/bash
@@ -358,7 +375,7 @@ class Node:
         self.enter = self.folder / "enter"
         # The checksum separates the clusters of different checks and checkouts.
         group = f"raft-compat-{zlib.crc32(bytes(folder)):08x}-{self.name}"
-        self.cgroups = {hierarchy: own / group for hierarchy, own in own_cgroups().items()}
+        self.cgroups = {hierarchy: own / group for hierarchy, own in parent_cgroups().items()}
         self.process = None
 
     def run(self, *command, **options):
@@ -401,12 +418,20 @@ class Node:
                 for setting in "cpuset.cpus", "cpuset.mems":
                     (cgroup / setting).write_text((cgroup.parent / setting).read_text())
         join = "".join(f"echo $$ >{cgroup}/cgroup.procs\n" for cgroup in self.cgroups.values())
-        script = BOOT.format(hierarchies=" ".join(self.cgroups), name=self.name, pause=WORK / "bin/pause")
+        unified = self.cgroups.get(UNIFIED)
+        mount = MOUNT_CGROUPS_V2 if unified else MOUNT_CGROUPS_V1.format(hierarchies=" ".join(self.cgroups))
+        script = BOOT.format(mount_cgroups=mount, name=self.name, pause=WORK / "bin/pause")
         unshare = 'exec unshare --net --mount --uts --ipc --cgroup --pid --kill-child sh -ec "$0"'
         self.process = subprocess.Popen(["sh", "-ec", join + unshare, script], cwd=self.folder, start_new_session=True)
         wait_for(self.name, lambda: (self.folder / "booted").exists() or self.process.poll() is not None)
         if self.process.poll() is not None:
             sys.exit(f"error: {self.name} failed to boot")
+        if unified:
+            # `unshare` is outside the node's PID namespace, so the node could not move it.
+            (unified / "init/cgroup.procs").write_text(str(self.process.pid))
+            controllers = (unified / "cgroup.controllers").read_text().split()
+            (unified / "cgroup.subtree_control").write_text(" ".join(f"+{name}" for name in controllers) + "\n")
+            join = f"echo $$ >{unified}/init/cgroup.procs\n"
         settings = f"export HOME={self.folder}/home\n"
         enter = enter_command(self.process.pid, "net", "mnt", "uts", "ipc", "cgroup", path=f"{self.folder}/bin:")
         write_script(self.enter, join + settings + enter)
@@ -459,9 +484,9 @@ def find_obstacle():
     """Returns what this machine lacks to run kubelets, or None."""
     if os.geteuid() != 0:
         return "root"
-    cgroups = own_cgroups()
-    if not {"cpu", "cpuacct", "cpuset", "devices", "freezer", "memory", "pids"} <= set(",".join(cgroups).split(",")):
-        return "cgroups version 1"
+    cgroups = parent_cgroups()
+    if not cgroups:
+        return f"a cgroup that can pass on the controllers {', '.join(sorted(CONTROLLERS_V2))}"
     if not all(os.access(cgroup, os.W_OK) for cgroup in cgroups.values()):
         return "permission to create cgroups"
     if not os.access("/dev/kmsg", os.R_OK):
@@ -476,10 +501,22 @@ def find_obstacle():
     return None
 
 
-def own_cgroups():
-    """Returns this process's directory in each hierarchy of cgroups version 1, by the hierarchy's mount option."""
+def parent_cgroups():
+    """Returns the directory for the nodes' cgroups in each hierarchy, by the hierarchy's mount option.
+
+    In version 1, these are this process's own cgroups. In version 2, it is the nearest cgroup above this process whose
+    children have all controllers. The result is empty if the machine lacks a controller.
+    """
     rows = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
-    return {names: Path(f"/sys/fs/cgroup/{names.removeprefix('name=')}{path}") for _, names, path in rows if names}
+    own = {names: Path(f"/sys/fs/cgroup/{names.removeprefix('name=')}{path}") for _, names, path in rows}
+    unified = own.pop(UNIFIED, None)
+    if CONTROLLERS_V1.issubset(",".join(own).split(",")):
+        return own
+    for cgroup in [unified, *unified.parents] if unified else []:
+        enabled = cgroup / "cgroup.subtree_control"
+        if enabled.exists() and CONTROLLERS_V2.issubset(enabled.read_text().split()):
+            return {UNIFIED: cgroup}
+    return {}
 
 
 def enter_command(owner, *namespaces, path=""):
