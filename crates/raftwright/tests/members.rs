@@ -11,13 +11,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use raftwright::backup::BackupTarget;
 use raftwright::client::{Changed, Reason};
 use raftwright::frontend::redeem_join_token;
 use raftwright::{
     Address, Builder, Bytes, Changes, FailureClass, JoinToken, KnownMember, Membership,
     MembershipState, Node, Secret, block_on, node,
 };
-use support::{Echo, TIMEOUT, with_messages};
+use support::{Echo, TIMEOUT, on_each_message, with_messages};
 use tempfile::TempDir;
 
 /// Long enough that no member appears unresponsive on a loaded machine. This does not slow down the
@@ -286,6 +287,20 @@ fn health_and_metrics_follow_the_state_of_a_node() {
     let _not_ready = check_until(|| waiting.readiness(), |ready| *ready == has_no_cluster);
     block_on(waiting.shutdown()).expect("a clean end");
     assert!(block_on(waiting.liveness()).is_err() && block_on(waiting.metrics()).is_err());
+}
+
+#[test]
+fn a_panic_of_the_backup_thread_is_reported_and_the_node_keeps_serving() {
+    let (machine, backups) = (Machine::new(), TempDir::new().expect("a directory"));
+    let target = BackupTarget::new(backups.path().to_str().expect("text")).expect("a target");
+    let builder = machine.builder().cluster([machine.address.clone()]).backup(target);
+    // The backup thread logs this after its first upload.
+    let panic = |message: String| assert!(!message.contains("can be restored"), "an injected bug");
+    let node = on_each_message(panic, || start(builder));
+    node.write(Bytes::new()).wait().expect("written");
+    let backup = async || node.status().await.expect("a status").stats.backup.unwrap_or_default();
+    check_until(backup, |backup| backup.takeover_error.contains("backup thread panicked"));
+    node.write(Bytes::new()).wait().expect("written");
 }
 
 #[test]

@@ -248,3 +248,20 @@ pub(crate) fn start(
     }
     Ok(ended)
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::FailureClass;
+
+    #[tokio::test]
+    async fn an_event_loop_that_panics_stops_the_node() {
+        let node = async { panic!("a bug") };
+        let mut ended = start(Arc::default(), Duration::from_millis(100), node).unwrap();
+        let end = timeout(Duration::from_secs(60), ended.wait_for(Option::is_some)).await;
+        let end = end.expect("the node stops").unwrap().clone();
+        assert_eq!(end.unwrap().unwrap_err().class, FailureClass::Panicked);
+    }
+}

@@ -53,3 +53,22 @@ impl<Job: Send + 'static> Worker<Job> {
         let _sent = self.jobs.send(job);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc::unbounded_channel;
+
+    use super::*;
+    use crate::FailureClass;
+
+    #[test]
+    fn a_job_that_panics_is_reported_as_a_failure() {
+        let (answers, mut events) = unbounded_channel();
+        let worker = Worker::start("worker", answers, |()| panic!("a bug")).unwrap();
+        worker.submit(());
+        let Some(ReactorEvent::WorkFailed { failure }) = events.blocking_recv() else {
+            panic!("the reactor would wait for the job forever");
+        };
+        assert_eq!(failure.class, FailureClass::Panicked);
+    }
+}

@@ -217,17 +217,26 @@ pub fn welcome(from: PeerIdentity) -> Frame {
     })
 }
 
-/// A `tracing` subscriber that forwards a node's log messages to the test.
-struct Messages(mpsc::Sender<String>, LevelFilter);
+/// A `tracing` subscriber that passes a node's log messages to a function.
+struct Messages(Box<dyn Fn(String) + Send + Sync>, LevelFilter);
 
 /// Calls `run`, and captures the log messages of the nodes that it starts.
 pub fn with_messages<T>(run: impl FnOnce() -> T) -> (T, mpsc::Receiver<String>) {
+    let (sender, messages) = mpsc::channel();
+    // The test may have dropped the receiver.
+    (on_each_message(move |message| drop(sender.send(message)), run), messages)
+}
+
+/// Calls `run`. The nodes that it starts call `handle` on the thread that logs a message.
+pub fn on_each_message<T>(
+    handle: impl Fn(String) + Send + Sync + 'static,
+    run: impl FnOnce() -> T,
+) -> T {
     // Keep a second subscriber alive. If only one exists, and a thread without it reaches an event
     // first, `tracing` disables that event for all threads. Other tests run such threads.
     static SECOND: OnceLock<Dispatch> = OnceLock::new();
-    SECOND.get_or_init(|| Dispatch::new(Messages(mpsc::channel().0, LevelFilter::OFF)));
-    let (sender, messages) = mpsc::channel();
-    (with_default(Messages(sender, LevelFilter::TRACE), run), messages)
+    SECOND.get_or_init(|| Dispatch::new(Messages(Box::new(drop), LevelFilter::OFF)));
+    with_default(Messages(Box::new(handle), LevelFilter::TRACE), run)
 }
 
 impl Subscriber for Messages {
@@ -240,7 +249,7 @@ impl Subscriber for Messages {
     }
 
     fn event(&self, event: &Event<'_>) {
-        event.record(&mut Message(&self.0));
+        event.record(&mut Message(&*self.0));
     }
 
     // Spans are never enabled, so the span methods do nothing.
@@ -253,13 +262,12 @@ impl Subscriber for Messages {
     fn exit(&self, _: &Id) {}
 }
 
-struct Message<'a>(&'a mpsc::Sender<String>);
+struct Message<'a>(&'a dyn Fn(String));
 
 impl Visit for Message<'_> {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         if field.name() == "message" {
-            // The test may have dropped the receiver.
-            let _sent = self.0.send(format!("{value:?}"));
+            (self.0)(format!("{value:?}"));
         }
     }
 }
