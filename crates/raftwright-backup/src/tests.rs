@@ -104,15 +104,25 @@ impl Memory {
         run(self.folder().create(&CheckpointNumber(number), &[&manifest.encode_to_vec()])).unwrap();
     }
 
-    /// Adds a log object. `clock_error` gives the error of each entry's date in seconds.
+    /// Adds a log object of term 1. `clock_error` gives the error of each entry's date in seconds.
     fn log(&self, indexes: RangeInclusive<u64>, writer: Writer, clock_error: impl Fn(u64) -> i64) {
+        self.log_in_term(Term(1), indexes, writer, clock_error);
+    }
+
+    fn log_in_term(
+        &self,
+        term: Term,
+        indexes: RangeInclusive<u64>,
+        writer: Writer,
+        clock_error: impl Fn(u64) -> i64,
+    ) {
         let (name, last) = (range(&indexes, writer), *indexes.end());
         let header =
             LogHeader { date_ms: date_ms(last, 0), revision: Some(last), ..LogHeader::default() };
         let mut body = header.encode_length_delimited_to_vec();
         for index in indexes {
             let times = [index * 1000, date_ms(index, clock_error(index))].map(u64::to_le_bytes);
-            body.extend(encode_entry(Index(index), Term(1), Kind::TIME, &[times.as_flattened()]));
+            body.extend(encode_entry(Index(index), term, Kind::TIME, &[times.as_flattened()]));
         }
         run(self.folder().create(&name, &[&body])).unwrap();
     }
@@ -121,6 +131,14 @@ impl Memory {
     fn long_log(&self, clock_error: impl Fn(u64) -> i64) {
         for first in (11..5010).step_by(10) {
             self.log(first..=first + 9, FIRST, &clock_error);
+        }
+    }
+
+    /// Adds the entries of one leader in objects of ten. Its clock is wrong by `clock_error` seconds.
+    fn lead(&self, term: u64, indexes: RangeInclusive<u64>, clock_error: i64) {
+        let end = *indexes.end();
+        for first in indexes.step_by(10) {
+            self.log_in_term(Term(term), first..=end.min(first + 9), FIRST, |_| clock_error);
         }
     }
 
@@ -245,6 +263,28 @@ fn a_time_that_occurs_twice_reports_both_candidate_restore_points() {
     let memory = Memory::new();
     memory.checkpoint(2, &manifest(10, -HOUR));
     assert_eq!(memory.stop(5), Err(vec![5, 10]));
+}
+
+/// The leader of term 2 has no checkpoint, and the binary search for the date misses its entries.
+#[test]
+fn a_restore_by_time_compares_the_clock_of_a_leader_in_the_middle_of_the_log() {
+    for (error, stop) in [(0, Ok(1234)), (-HOUR, Err(vec![1234, 4100]))] {
+        let memory = Memory::new();
+        memory.lead(1, 11..=4000, 0);
+        memory.lead(2, 4001..=4100, error);
+        memory.lead(3, 4101..=5010, 0);
+        assert_eq!(memory.stop(1234), stop, "{error}");
+    }
+}
+
+#[test]
+fn a_restore_by_time_compares_the_clock_of_the_leader_at_the_start_of_the_log() {
+    for (error, stop) in [(0, Ok(2000)), (HOUR, Err(vec![1, 2000]))] {
+        let memory = Memory::new();
+        memory.lead(2, 2..=10, error);
+        memory.lead(3, 11..=5010, 0);
+        assert_eq!(memory.stop(2000), stop, "{error}");
+    }
 }
 
 #[test]

@@ -588,6 +588,14 @@ mod tests {
     }
 
     #[test]
+    fn a_log_lacks_an_entry_with_a_higher_index_or_a_higher_term() {
+        let last = LastEntry { index: 10, term: 2 };
+        for (index, term, lacks) in [(5, 1, false), (10, 2, false), (11, 2, true), (9, 3, true)] {
+            assert_eq!(last.lacks(LogId::new(index, term)), lacks, "entry {index} of term {term}");
+        }
+    }
+
+    #[test]
     fn a_new_cluster_keeps_only_the_previous_backup_id_and_the_encryption_flag() {
         let expected =
             BackupState { previous: Some(7), was_encrypted: true, ..BackupState::default() };

@@ -13,6 +13,8 @@ use raftwright_testkit::e2e::{
     Cluster, Ended, append, http, logins, messages_at_the_end, raft, run,
 };
 
+use crate::on_disk::{corrupt_value, pairs, put_all};
+
 /// A single-member cluster that backs up to `target` in the test directory.
 struct Backed {
     cluster: Cluster,
@@ -31,7 +33,11 @@ impl Backed {
 
     /// Starts a member, and waits for its first checkpoints.
     fn running() -> Self {
-        let mut backed = Self::new(&[]);
+        Self::running_with(&[])
+    }
+
+    fn running_with(options: &[&str]) -> Self {
+        let mut backed = Self::new(options);
         backed.start();
         backed.back_up("first");
         backed.wait_for_spare();
@@ -89,6 +95,11 @@ impl Backed {
         self.run(&format!(
             "backup restore target --data-dir data-{port} --listen :{port} {options}"
         ))
+    }
+
+    /// Creates the member's data directory from the directory `copy`.
+    fn salvage_copy(&self) -> Ended {
+        self.run(&format!("backup salvage copy --data-dir data-{}", self.cluster.port(0)))
     }
 
     /// Restores the member with these options, starts it, and returns its messages.
@@ -337,6 +348,51 @@ fn a_recovery_does_not_supersede_a_backup_with_newer_changes() {
             assert!(backed.states().contains(&[complete, "current".into()]));
         }
     }
+}
+
+#[test]
+fn a_salvage_of_an_older_copy_does_not_supersede_the_backup() {
+    let mut backed = Backed::running();
+    backed.cluster.servers[0].terminate();
+    backed.copy(backed.cluster.servers[0].dir(), "copy");
+    backed.start();
+    let complete = backed.back_up("later");
+    backed.destroy();
+
+    backed.salvage_copy().exits(0);
+    backed.start();
+    assert_ne!(backed.back_up("salvaged"), complete);
+    let states = backed.states();
+    assert!(states.contains(&[complete, "current".into()]), "{states:?}");
+}
+
+/// The salvaged directory has every log entry of the backup, but only the backup has the lost value.
+#[test]
+fn a_salvage_that_loses_a_key_does_not_supersede_the_backup() {
+    let mut backed = Backed::running_with(&["--snapshot-bytes", "1MiB", "--cache", "64KiB"]);
+    let dir = backed.cluster.servers[0].dir().to_owned();
+    put_all(backed.http, &pairs(0..200, "a", 20_000), 0);
+    let complete = backed.back_up("complete");
+    backed.run("backup snapshot").exits(0);
+    // A salvage would recover the value from a complete log. A compaction reaches the disk only with
+    // the next segment, so keep writing.
+    let log_stat = format!("log stat data-{} -o json", backed.cluster.port(0));
+    wait_until("the log on disk is compacted", || {
+        put_all(backed.http, &pairs(200..250, "b", 20_000), 0);
+        let stat = serde_json::from_str::<Value>(&backed.run(&log_stat).out);
+        stat.is_ok_and(|it| it["log_start"].as_u64() > Some(0))
+    });
+    backed.back_up("last");
+    backed.cluster.servers[0].terminate();
+    corrupt_value(&backed.cluster, 0, "<a90>");
+    fs::rename(dir, backed.cluster.test_dir.join("copy")).expect("renamed");
+
+    let losses = backed.salvage_copy().exits(12).out;
+    assert!(losses.contains("key/00090"), "{losses}");
+    backed.start();
+    assert_ne!(backed.back_up("salvaged"), complete);
+    let states = backed.states();
+    assert!(states.contains(&[complete, "current".into()]), "{states:?}");
 }
 
 #[test]

@@ -22,6 +22,8 @@ fn a_majority_that_lost_its_directories_stops_serving_but_can_save_a_snapshot() 
         server.process().wait_err("files lost: ");
         let (code, why) = get(http, "/readyz?verbose");
         assert!(code == 503 && why.contains("files lost"), "{why}");
+        let (code, why) = get(http, "/readyz/data_corruption");
+        assert!(code == 503 && why.contains("data_corruption failed: files lost"), "{why}");
 
         let mut client = Http2::open(http, 1 << 24);
         client.call("Maintenance/Snapshot", &[]);

@@ -665,6 +665,26 @@ async fn a_changed_password_stops_calls_that_were_already_authenticated() {
 }
 
 #[tokio::test]
+async fn a_changed_password_ends_an_open_election_observer() {
+    let mut server =
+        Server::start_with(ApiOptions { bcrypt_cost: 4, ..ApiOptions::default() }).await;
+    server.administer(&add_administrator("root")).await;
+    server.administer(&[("enable", json!({}))]).await;
+    server.token = server.log_in("root").await;
+    let won =
+        server.call("election/campaign", json!({ "name": bytes("e"), "value": bytes("a") })).await;
+    let mut observed = server.open("election/observe", json!({ "name": bytes("e") })).await;
+    assert_eq!(next(&mut observed).await["result"]["kv"]["value"], bytes("a"));
+
+    server.administer(&[("user/changepw", json!({ "name": "root", "password": "pw" }))]).await;
+    server.token = server.log_in("root").await;
+    let proclaim = json!({ "leader": won["leader"], "value": bytes("b") });
+    assert_eq!(server.call("election/proclaim", proclaim).await["error"], Value::Null);
+    let last = next(&mut observed).await;
+    assert_eq!(last["error"]["message"], "etcdserver: invalid auth token", "{last}");
+}
+
+#[tokio::test]
 async fn a_forbidden_renewal_does_not_fail_concurrent_ones() {
     let mut server =
         Server::start_with(ApiOptions { bcrypt_cost: 4, ..ApiOptions::default() }).await;

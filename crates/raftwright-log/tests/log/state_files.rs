@@ -251,6 +251,31 @@ fn the_check_finds_lost_files_and_a_deleted_file_stays_readable_while_it_is_open
     assert!(snapshots.check(id, &mut 0).is_some_and(|loss| loss.contains("snap/5-1")));
 }
 
+/// A repair opens the file by its name, and needs the parts that are intact.
+#[test]
+fn a_checkpoint_keeps_the_bytes_of_a_corrupt_file_that_was_deleted_while_it_was_open() {
+    // Files are copied in chunks of 1 MiB. Both faults are in the second chunk.
+    let intact = Vec::from_iter((0..1_200_000u32).map(|at| (at % 251) as u8));
+    let faults: [fn(&mut Vec<u8>); 2] =
+        [|bytes| bytes[1_100_000] ^= 1, |bytes| bytes.truncate(1_100_000)];
+    for fault in faults {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots =
+            Snapshots::new(Arc::new(raftwright_log::RealDisk::open(dir.path()).unwrap()), 1);
+        let files = [state_file(&snapshots.state_files(), None, &intact).unwrap()];
+        checkpoint(&snapshots, 5, &files);
+        let path = dir.path().join(format!("snap/{:016x}.data", files[0].file.name()));
+        let mut corrupt = intact.clone();
+        fault(&mut corrupt);
+        std::fs::write(&path, &corrupt).unwrap();
+        std::fs::remove_file(&path).unwrap();
+
+        checkpoint(&snapshots, 6, &files);
+        assert!(std::fs::read(&path).expect("the file has its name again") == corrupt);
+        assert!(files[0].file.is_corrupt());
+    }
+}
+
 #[test]
 fn restarts_do_not_keep_the_scrub_from_any_file() {
     let intact = MemDisk::default();

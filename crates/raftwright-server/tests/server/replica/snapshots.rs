@@ -12,7 +12,7 @@ use raftwright_protocol::stats::{Stats, complete_status};
 use raftwright_protocol::wire::{LogDigest, SnapshotAnswer};
 use raftwright_protocol::{Answer, Consistency, ProblemKind, Reason, Rejection, Request, fill};
 use raftwright_server::replica::{Compaction, InstalledSnapshot, Limits, Machine, SnapshotLimits};
-use raftwright_server::storage::file_repair::{RepairDone, RepairStep};
+use raftwright_server::storage::file_repair::{RepairDone, RepairJob, RepairStep};
 use raftwright_server::storage::snapshots::SnapshotJob;
 use raftwright_server::{
     DynStateMachine, Entry, Extensions, FileNeeds, FileStats, FileStorage, Hosted, Snapshot,
@@ -131,6 +131,13 @@ fn machine() -> Machine {
     let mut fixture = Fixture::new();
     fixture.follow(LogId::default(), &entries, 9);
     fixture.persisted();
+    let machine = restored_copy(fixture);
+    assert_eq!(machine.restored_snapshot().map(|base| base.at), Some(NINTH));
+    machine
+}
+
+/// Takes a snapshot of the replica, and returns a state machine that was restored from it.
+fn restored_copy(mut fixture: Fixture) -> Machine {
     fixture.ask(Request::Snapshot);
     let (at, own, state) = fixture
         .find(|ready| {
@@ -140,7 +147,6 @@ fn machine() -> Machine {
             Some((frozen.at(), frozen.own(), state))
         })
         .expect("a snapshot that was requested");
-    assert_eq!(at, NINTH);
     let mut machine = fixture.replica.machine().fresh();
     machine.restore(at, &own, &mut &state[..], Vec::new()).expect("a valid snapshot");
     machine
@@ -474,6 +480,38 @@ fn a_checkpoint_follows_a_failed_repair() {
     let failed = RepairDone::Step(1, RepairStep::Failed("no peer has a copy".into()));
     leader.fixture.step(vec![call(move |replica, now| replica.handle_repair_done(now, failed))]);
     assert!(leader.wait(1000) || leader.wait(0));
+}
+
+/// Returns a call that delivers `machine` as the state that the first attempt to repair has loaded.
+fn loaded(machine: Machine) -> Call {
+    let done = RepairDone::Step(1, RepairStep::Loaded(Box::new(machine), None));
+    call(move |replica, now| replica.handle_repair_done(now, done))
+}
+
+/// The leader applies no entries until the repaired state has caught up.
+#[test]
+fn a_leader_hands_over_if_a_repair_replays_the_log_for_an_election_timeout() {
+    let mut at_checkpoint = FileLeader::new();
+    at_checkpoint.apply(b"data");
+    let mut fixture = repairing_leader().fixture;
+    fixture.step(vec![loaded(restored_copy(at_checkpoint.fixture))]);
+    for (ms, successor) in [(500, None), (499, None), (1, Some(N2))] {
+        fixture.now += ms;
+        fixture.matched(N2, fixture.replica.raft().last_log_id().index.0);
+        assert_eq!(fixture.replica.raft().handing_over(), successor, "after {ms} ms more");
+    }
+}
+
+/// The entries between the loaded state and the newer checkpoint may have been compacted.
+#[test]
+fn a_repair_is_canceled_if_its_state_is_older_than_the_newest_checkpoint() {
+    let older = restored_copy(FileLeader::new().fixture);
+    let mut fixture = repairing_leader().fixture;
+    assert!(older.applied() < fixture.newest().index);
+    fixture.step(vec![loaded(older)]);
+    let jobs = fixture.results.iter().flat_map(|ready| &ready.file_jobs);
+    let repairs = Vec::from_iter(jobs.filter(|job| matches!(job, SnapshotJob::Repair(_))));
+    assert!(matches!(repairs[..], [SnapshotJob::Repair(RepairJob::Cancel)]), "{repairs:?}");
 }
 
 #[test]

@@ -4,7 +4,9 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId};
 use raftwright_log::Kind;
 use raftwright_protocol::users::{AdminCommand, Permission, Scope};
-use raftwright_protocol::{Answer, Consistency, Outcome, Reason, Request, Sections, UserId, fill};
+use raftwright_protocol::{
+    Answer, Consistency, Denial, Outcome, Reason, Request, Sections, UserId, fill,
+};
 use raftwright_server::replica::Origin;
 
 use super::fixture::{Fixture, asked_by, read, write};
@@ -153,6 +155,21 @@ fn administrative_requests_need_an_administrator() {
     assert_eq!(view.audit_records[0].user, format!("cert:{ALICE}"));
 }
 
+/// The response can contain deleted values, which even root may not read.
+#[test]
+fn only_a_member_may_fetch_data_for_a_repair() {
+    let mut cluster = Cluster::new();
+    for is_member in [false, true] {
+        let origin = Origin { forwarded: is_member, ..cluster.origin(UserId::ROOT) };
+        let fetch = Request::Fetch { checkpoint: Index(1), request: Bytes::new() };
+        cluster.fixture.step(vec![asked_by(origin, fetch)]);
+        // A member's request gets as far as the files, of which this state machine has none.
+        let expected = if is_member { "has no files" } else { "only a member" };
+        let reason = cluster.fixture.rejection(origin).reason;
+        assert!(matches!(&reason, Reason::Invalid(why) if why.contains(expected)), "{reason:?}");
+    }
+}
+
 /// The leader accepts the write, because the user keeps the permission until the revocation in the
 /// preceding entry is applied. The write must then be denied when it is applied.
 #[test]
@@ -176,6 +193,36 @@ fn a_revocation_applies_to_all_later_writes_in_the_log() {
     cluster.commit();
     let reason = cluster.fixture.rejection(origin).reason;
     assert!(matches!(reason, Reason::Withdrawn { .. }), "{reason:?}");
+}
+
+/// The leader accepts the write, because the token is valid until the preceding entry is applied.
+#[test]
+fn a_password_change_rejects_later_writes_in_the_log_that_used_the_old_token() {
+    let set_password =
+        |hash: &str| AdminCommand::SetPassword { name: format!("cert:{ALICE}"), hash: hash.into() };
+    let log_in = |cluster: &Cluster| {
+        cluster.fixture.replica.machine().users().stamp(UserId::of_certificate(ALICE))
+    };
+    let mut cluster = Cluster::new();
+    cluster.administer(set_role(true, true));
+    cluster.administer(set_user(&["role"]));
+    cluster.administer(set_password("old"));
+    cluster.administer(AdminCommand::SetAuthEnabled(true));
+    let old = log_in(&cluster);
+    let session = cluster.session_of(old);
+
+    let revocation = cluster.command(set_password("new"));
+    let (root, late) = (cluster.origin(UserId::ROOT), cluster.origin(old));
+    cluster.fixture.step(vec![asked_by(root, revocation), asked_by(late, write(session, 1, b"x"))]);
+    assert!(cluster.fixture.answer(late).is_none(), "both are in the log");
+    cluster.commit();
+    let reason = cluster.fixture.rejection(late).reason;
+    assert!(matches!(reason, Reason::Denied { cause: Denial::TokenRevoked, .. }), "{reason:?}");
+
+    let new = log_in(&cluster);
+    let origin = cluster.ask(new, write(session, 2, b"x"));
+    cluster.commit();
+    assert!(matches!(cluster.fixture.answer(origin), Some(Answer::Written { .. })));
 }
 
 #[test]

@@ -14,7 +14,7 @@ use raftwright_protocol::verification::Verdict;
 use raftwright_protocol::{Answer, Request};
 use raftwright_server::replica::{BackupNeeds, BackupView, Limits};
 use raftwright_server::server::{Member, Settings};
-use raftwright_server::{Entry, Extensions, Hosted, Maintenance, Snapshot, StateMachine};
+use raftwright_server::{Codec, Entry, Extensions, Hosted, Maintenance, Snapshot, StateMachine};
 use tempfile::TempDir;
 
 use super::init::ask;
@@ -22,8 +22,10 @@ use super::net::{Net, T, settings};
 use super::verification::open;
 use super::{LIST, identity};
 
-/// A state machine without data, for which the command `renew` is a keep-alive.
-struct Leases;
+/// A state machine that has only a revision, which the command `put` raises and `reset` sets to 0.
+/// The command `renew` is a keep-alive.
+#[derive(Default)]
+struct Leases(u64);
 
 impl StateMachine for Leases {
     const NAME: &str = "echo";
@@ -31,15 +33,25 @@ impl StateMachine for Leases {
     type Command = Bytes;
     type Response = ();
 
-    fn apply(&mut self, _: Entry<'_>) -> io::Result<()> {
+    fn apply(&mut self, entry: Entry<'_>) -> io::Result<()> {
+        match &entry.command[..] {
+            b"put" => self.0 += 1,
+            b"reset" => self.0 = 0,
+            _ => {}
+        }
         Ok(())
     }
 
-    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(Bytes::new()))
+    fn revision(&self) -> u64 {
+        self.0
     }
 
-    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.0.encode()?))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.0 = u64::read_from(from)?;
         Ok(())
     }
 }
@@ -100,7 +112,7 @@ impl Cluster {
             ..identity(&LIST)
         };
         let settings = Settings { backup: local(text), ..settings(address, &LIST) };
-        let machine = Box::new(Hosted::new(|| Leases));
+        let machine = Box::new(Hosted::new(Leases::default));
         self.net.start_from(
             open(&self.directories[at], me),
             settings,
@@ -243,6 +255,21 @@ fn missing_settings_turn_off_neither_the_backup_nor_its_encryption() {
     }
 }
 
+/// The uploader needs this confirmation to start an unencrypted backup beside an encrypted one.
+#[test]
+fn plain_text_is_wanted_only_if_all_voters_have_turned_encryption_off() {
+    for (locals, is_wanted) in [
+        (["a", "a/none", "a/none"], false),
+        (["a/none", "a", "a/none"], false),
+        (["a/none", "a/none", "a"], false),
+        (["a/none", "a/none", "a/none"], true),
+    ] {
+        let mut cluster = Cluster::start(locals);
+        assert_eq!(cluster.outcome().0, "a/", "{locals:?}");
+        assert_eq!(cluster.view().expect("a view").is_plain_text_wanted, is_wanted, "{locals:?}");
+    }
+}
+
 #[test]
 fn a_copy_with_its_own_target_never_uses_the_target_of_the_original() {
     let mut cluster = Cluster::with_backup();
@@ -343,6 +370,22 @@ fn keep_alives_and_internal_entries_do_not_count_as_changes() {
     );
     cluster.write("put");
     assert!(cluster.view().expect("a view").last_change > before);
+}
+
+/// A restore to a revision would be ambiguous if one backup had two states with that revision.
+#[test]
+fn a_command_that_lowers_the_revision_ends_the_backup_on_all_members() {
+    let mut cluster = Cluster::with_backup();
+    for (command, current, previous) in
+        [("put", Some(7), None), ("renew", Some(7), None), ("reset", None, Some(7))]
+    {
+        cluster.write(command);
+        cluster.net.run(T);
+        for at in 0..3 {
+            let state = cluster.member(at).replica().backup_state();
+            assert_eq!((state.id(), state.previous), (current, previous), "{command} on {at}");
+        }
+    }
 }
 
 #[test]
