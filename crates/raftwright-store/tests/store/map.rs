@@ -37,6 +37,36 @@ fn results(done: &Done) -> Vec<(u64, Vec<Row>)> {
     }]
 }
 
+/// Reads all pages of the events after a revision.
+fn all_events(
+    store: &Store,
+    keys: &Keys,
+    mut after: u64,
+    how: &str,
+) -> Result<Vec<Row>, Rejection> {
+    let last = after.max(store.revision());
+    let mut rows = Vec::new();
+    loop {
+        match store.ask(&Query::Events { keys: keys.clone(), after, skip: 0 }) {
+            Answer::Events { events, through, .. } => {
+                assert!(through == last || (after + 1..last).contains(&through), "{how}");
+                assert!(events.is_sorted_by_key(Record::mod_revision), "{how}");
+                assert!(events.iter().all(|event| event.mod_revision() <= through), "{how}");
+                rows.extend(events.iter().map(row));
+                after = through;
+            }
+            Answer::Rejected(rejection) => return Err(rejection),
+            other => panic!("{other:?}"),
+        }
+        if after == last {
+            // The events of one revision are in operation order, so sort them by key for the
+            // comparison.
+            rows.sort_by_key(|row| (row.3, row.0.clone()));
+            return Ok(rows);
+        }
+    }
+}
+
 fn compare_reads(store: &Store, reference_model: &ReferenceModel, chance: &mut Chance, how: &str) {
     assert_eq!(store.revision(), reference_model.revision, "{how}");
     assert_eq!(store.usage()[2].bytes, reference_model.kept_bytes(), "the history\n{how}");
@@ -51,20 +81,7 @@ fn compare_reads(store: &Store, reference_model: &ReferenceModel, chance: &mut C
         assert_eq!(found, expected, "{range:?}\n{how}");
         let keys = chance.some_keys();
         let expected = reference_model.events(&keys, revision);
-        let events =
-            match store.ask(&Query::Events { keys: keys.clone(), after: revision, skip: 0 }) {
-                Answer::Events { events, through, .. } => {
-                    assert_eq!(through, revision.max(reference_model.revision), "{how}");
-                    assert!(events.is_sorted_by_key(Record::mod_revision), "{how}");
-                    let mut events: Vec<Row> = events.iter().map(row).collect();
-                    // The events of one revision are in operation order, so sort them by key for
-                    // the comparison.
-                    events.sort_by_key(|row| (row.3, row.0.clone()));
-                    Ok(events)
-                }
-                Answer::Rejected(rejection) => Err(rejection),
-                other => panic!("{other:?}"),
-            };
+        let events = all_events(store, &keys, revision, how);
         assert_eq!(events, expected, "{keys:?} after {revision}\n{how}");
     }
 }
@@ -566,7 +583,8 @@ fn a_long_range_is_continued_at_the_same_revision() {
     for (range, expected) in [
         (Range { limit: 3, ..everything.clone() }, 3),
         (Range { limit: 4, ..everything.clone() }, 4),
-        (Range::of(Keys::prefix("b")), 5),
+        // The other clients have added `b3` to `b8`.
+        (Range::of(Keys::prefix("b")), 9),
         (Range::of(Keys::One("b".into())), 1),
         (Range::of(Keys::prefix("x")), 0),
     ] {
