@@ -37,6 +37,19 @@ fn results(done: &Done) -> Vec<(u64, Vec<Row>)> {
     }]
 }
 
+/// Reads all pages of a range. Returns their rows, the first page's count and the last one's `more`.
+fn all_rows(store: &Store, range: &Range) -> Result<(Vec<Row>, u64, bool), Rejection> {
+    let (revision, found) = match store.ask(&Query::Range(range.clone())) {
+        Answer::Range { revision, found } => (revision, found),
+        Answer::Rejected(rejection) => return Err(rejection),
+        other => panic!("{other:?}"),
+    };
+    let (page, count, more) = rows(&found);
+    let Some(rest) = range.rest(revision, &found) else { return Ok((page, count, more)) };
+    let (later, _, more) = all_rows(store, &rest)?;
+    Ok(([page, later].concat(), count, more))
+}
+
 /// Reads all pages of the events after a revision.
 fn all_events(
     store: &Store,
@@ -73,12 +86,7 @@ fn compare_reads(store: &Store, reference_model: &ReferenceModel, chance: &mut C
     for revision in (reference_model.oldest - 1..=reference_model.revision + 1).chain([0]) {
         let range = chance.range(revision);
         let expected = reference_model.range(&range);
-        let found = match store.ask(&Query::Range(range.clone())) {
-            Answer::Range { found, .. } => Ok(rows(&found)),
-            Answer::Rejected(rejection) => Err(rejection),
-            other => panic!("{other:?}"),
-        };
-        assert_eq!(found, expected, "{range:?}\n{how}");
+        assert_eq!(all_rows(store, &range), expected, "{range:?}\n{how}");
         let keys = chance.some_keys();
         let expected = reference_model.events(&keys, revision);
         let events = all_events(store, &keys, revision, how);
