@@ -126,4 +126,6 @@ ROWS["list-10k"].flags = {**LARGE, "calls": 3}
 ROWS["put-10k"].seconds = 3
 # Like the steady rows, this one has a low rate and must span more than one flush.
 ROWS["lone-put"].seconds = 8
+# In a run of 1 s at a fixed rate, a single stall of 10 ms would determine the p99 latency.
+ROWS["lone-get"].seconds = 8
 GROUPS = list(dict.fromkeys(row.group for row in ROWS.values()))
