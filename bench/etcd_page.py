@@ -258,7 +258,8 @@ used. Where reads matter, Raftwright's [cache](#runs) is at most a quarter of th
   compacts. In a queue, it deletes each batch of 2,000 keys again. etcd exits when its disk is full, whereas Raftwright
   keeps a reserve and refuses the write, so only the numbers of accepted keys are compared.
 - The **Kubernetes-like mix** sends 500 requests/s: equal numbers of gets and compare-and-swaps of random keys, with 3
-  watchers. The history is compacted nine times. Latency counts from the time at which a request was scheduled.
+  watchers. The history is compacted after five minutes, as Kubernetes does. etcd's compaction visits every stored
+  version, and delays requests by seconds meanwhile. Latency counts from the time at which a request was scheduled.
 - The **small keys** have about 40 bytes and values of 32 bytes. They are loaded in key order, and updated at random.
   The member is then killed and restarted, with its files still in the page cache."""
 

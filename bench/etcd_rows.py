@@ -95,7 +95,8 @@ def store_rows():
             flags, figures = {"keys": keys, "value-size": 16, "leases": leases}, ("used_percent", "accepted")
             yield row(f"full-{kind}{suffix}", title, f"exhaust-{kind}", flags, 0, figures, volume=256_000_000)
     title = "{seconds} s of the Kubernetes-like mix over {megabytes} MB"
-    flags, figures = {**STEADY, "keys": 244_141, "compactions": 9}, ("p99_us", "p999_us", "max_us", "server_us")
+    # Kubernetes compacts every five minutes. More compactions would exaggerate etcd's stalls during each one.
+    flags, figures = {**STEADY, "keys": 244_141, "compactions": 1}, ("p99_us", "p999_us", "max_us", "server_us")
     yield row("long-mix", title, "mix", flags, 600, figures, SIZE, exceeds_cache=True)
     title = "{keys} small keys, after {seconds} s of 2,000 updates/s"
     flags = {"keys": 20_000_000, "value-size": 32, "rate": 2000, "compactions": 2}
