@@ -329,7 +329,7 @@ impl Checkers {
             ReadError::Corrupt { file, .. } => self.corruption.check_named_file(host, file),
             _ => Err(format!("host {host} cannot read its log")),
         };
-        self.record_result("damage", checked.map_err(|why| format!("{why}: {error}")));
+        self.record_result("corruption", checked.map_err(|why| format!("{why}: {error}")));
         self.corruption.corruption_found(host);
     }
 
@@ -377,7 +377,8 @@ impl Checkers {
             } else {
                 continue;
             };
-            return self.fail("damage", format!("host {host} read entry {}, {what}", entry.index));
+            return self
+                .fail("corruption", format!("host {host} read entry {}, {what}", entry.index));
         }
     }
 

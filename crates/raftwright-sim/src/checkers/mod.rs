@@ -264,7 +264,10 @@ impl Checkers {
             Err(error) => return self.fail("recovery", format!("host {host}: {error:?}")),
         };
         self.disks.forget_log_if_repaired(host, id);
-        self.record_result("damage", self.votes.check_loss_kept(id, log.recovered.last_lost_id));
+        self.record_result(
+            "corruption",
+            self.votes.check_loss_kept(id, log.recovered.last_lost_id),
+        );
         let promised = self.disks.last_durable_id(host);
         let forgets = self.corruption.first_forgettable_entry(host);
         let checked = self.disks.check_recovered_log(host, id, held, forgets);
@@ -272,7 +275,7 @@ impl Checkers {
         if log.recovered.last_index < promised.index {
             self.probe(Probe::NewestForgotten);
             self.record_result(
-                "damage",
+                "corruption",
                 self.corruption.check_forgotten_commit(host, promised, log),
             );
         }

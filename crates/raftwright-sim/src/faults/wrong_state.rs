@@ -55,7 +55,7 @@ impl Cluster {
                 _ if self.needs_stopped_member() => Some(Probe::MismatchedMemberNeeded),
                 _ => {
                     let what = format!("wrong states remain after the faults ended: {flaws:?}");
-                    self.world.checkers.fail("resync mends", what);
+                    self.world.checkers.fail("resync", what);
                     None
                 }
             };

@@ -130,7 +130,7 @@ impl Process {
                     self.sim_disk.clear_crash_point();
                     if wal.writer.attest().is_err() {
                         let what = "cannot write an attestation to a healthy disk";
-                        world.checkers.fail("damage", what.into());
+                        world.checkers.fail("corruption", what.into());
                     }
                 }
             }

@@ -29,7 +29,7 @@ pub(super) const ALL: &[Mutant] = &[
         name: "loss-forgotten-at-start",
         what: "after another restart, a member forgets that it lost entries",
         escaped: "our bug",
-        caught_by: "damage",
+        caught_by: "corruption",
         edits: &[Edit {
             file: "raftwright-log/src/recover/replay.rs",
             find: "self.state.last_lost_id = header.last_lost_id;",
@@ -51,7 +51,7 @@ pub(super) const ALL: &[Mutant] = &[
         name: "damage-taken-for-torn",
         what: "a corrupt last write is discarded as if it were torn",
         escaped: "FAST'18, \"Protocol-Aware Recovery\"",
-        caught_by: "damage",
+        caught_by: "corruption",
         edits: &[Edit {
             file: "raftwright-log/src/recover/tail.rs",
             find: "|pages| is_torn(",

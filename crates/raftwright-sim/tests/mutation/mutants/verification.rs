@@ -64,7 +64,7 @@ pub(super) const ALL: &[Mutant] = &[
         name: "resync-with-an-old-snapshot",
         what: "a resync uses a snapshot that is older than the member's state",
         escaped: "synthetic",
-        caught_by: "resync mends",
+        caught_by: "resync",
         edits: &[Edit {
             file: "raftwright-server/src/replica/resync.rs",
             find: "if resync.after <= newest.index {",
