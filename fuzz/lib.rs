@@ -120,8 +120,15 @@ mod tests {
         )+};
     }
 
-    replay!(backup_objects etcd_database etcd_wal hpack import_messages jwt);
+    replay!(backup_objects etcd_database etcd_wal hpack import_messages);
     replay!(peer_frames peer_secret store_commands store_files wal x509);
+
+    #[test]
+    fn jwt() {
+        let counts = replay("jwt", jwt::PARTS);
+        jwt::stop_server();
+        assert!(!counts.as_flattened().contains(&0), "rejected and accepted: {counts:?}");
+    }
 
     // For the next two targets, the counts depend on how fast the server responds.
 

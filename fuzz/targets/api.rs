@@ -60,6 +60,11 @@ impl Server {
         Self { node, etcd, runtime, inputs: 0, _dir: dir }
     }
 
+    /// Stops the server, and deletes its directory.
+    pub(crate) fn stop(self) {
+        block_on(self.node.shutdown()).expect("no input has stopped the node");
+    }
+
     /// Opens a connection. Call this inside the runtime.
     fn api(&self) -> Api {
         Api::new(&self.etcd.for_this_thread(), self.node.budget().account(), [127, 0, 0, 1].into())
@@ -79,7 +84,7 @@ static SERVER: Mutex<Option<Server>> = Mutex::new(None);
 /// Stops the server. The next input starts a new one.
 pub fn stop_server() {
     if let Some(server) = SERVER.lock().expect("no input has failed").take() {
-        block_on(server.node.shutdown()).expect("no input has stopped the node");
+        server.stop();
     }
 }
 

@@ -3,7 +3,7 @@
 //! The server's only user is `root`. No token may be accepted unless it was signed with the server's
 //! secret and names that user.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
@@ -22,8 +22,17 @@ pub const PARTS: &[Part] = &[raw_token, signed_token, key_file];
 const SECRET: &[u8] = b"the secret of the fuzzed server";
 const TTL: Duration = Duration::from_secs(60);
 
-/// No input changes this server's state.
-static SERVER: LazyLock<Server> = LazyLock::new(|| {
+static SERVER: Mutex<Option<Server>> = Mutex::new(None);
+
+/// Stops the server. The next input starts a new one.
+pub fn stop_server() {
+    if let Some(server) = SERVER.lock().expect("no input has failed").take() {
+        server.stop();
+    }
+}
+
+/// Starts a server with authentication. No input changes its state.
+fn start_server() -> Server {
     let keys = JwtKeys::new("HS256", Some(SECRET), None, TTL).expect("a valid secret");
     let server = Server::start(ApiOptions { jwt: Some(Arc::new(keys)), ..ApiOptions::default() });
     server.post("/v3/auth/user/add", r#"{"name": "root", "password": "unknown"}"#);
@@ -31,12 +40,13 @@ static SERVER: LazyLock<Server> = LazyLock::new(|| {
     server.post("/v3/auth/enable", "{}");
     assert!(server.etcd.requires_logins());
     server
-});
+}
 
 fn is_accepted(token: &[u8]) -> bool {
     let Ok(token) = HeaderValue::from_bytes(token) else { return false };
     let headers = HeaderMap::from_iter([(header::AUTHORIZATION, token)]);
-    SERVER.etcd.is_administrator(&headers, &Client::Trusted)
+    let mut running = SERVER.lock().expect("no input has failed");
+    running.get_or_insert_with(start_server).etcd.is_administrator(&headers, &Client::Trusted)
 }
 
 /// Appends the HS256 signature to the encoded header and claims.
