@@ -226,9 +226,8 @@ METHOD = """`raft etcd` and `etcd` get the same flags, which set only the addres
 of workloads starts with fresh data. Values are random bytes, which do not compress.
 
 All results are medians over the runs. "Times better" is the ratio between the two systems, and a value above 1 means
-that Raftwright did better. If any request to Raftwright fails in any run, the row is marked as failed. If
-one to etcd fails, the row has no ratio. CPU time and
-bytes written are totals over all members.
+that Raftwright did better. If any request to Raftwright fails in any run, the row is marked as failed. If a
+request to etcd fails, the row has no ratio. CPU time and bytes written are totals over all members.
 
 The column "kind" says how much a result depends on the machine. A *time* varies with the speed of the disk and with any
 other load, *CPU time* varies much less, and a *count* of bytes or keys hardly at all. Workloads that report only counts
