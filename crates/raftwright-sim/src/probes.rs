@@ -200,8 +200,8 @@ probes! {
         "a server restarted from a snapshot and the entries after it",
     SnapshotUnused "snapshot not used"
         "a server skipped a corrupt snapshot at startup and used an older one, or none",
-    SnapshotCorrupt "snapshot damaged" "all or part of a snapshot was corrupted",
-    SnapshotBeside "snapshot written beside damage"
+    SnapshotCorrupt "snapshot corrupted" "all or part of a snapshot was corrupted",
+    SnapshotBeside "snapshot written beside corruption"
         "a member wrote an intact snapshot although an older one was corrupt",
     RejectedNoSnapshot "refused disk: no snapshot is left"
         "the log starts after a snapshot that is missing",
@@ -388,7 +388,7 @@ probes! {
     SegmentsReused "own segments reused"
         "a member reused its own files and downloaded only part of the leader's checkpoint",
     Scrubbed "files scrubbed" "a member read through its files to check them for corruption",
-    FileCorruptionFound "state file damaged"
+    FileCorruptionFound "state file corrupted"
         "a member found that a file of its store was corrupt or unreadable",
     ReadUnreadable "read refused as unreadable" "a client's read failed because of a corrupt file",
     BlockedByFile "member blocked by a file"
@@ -419,32 +419,32 @@ probes! {
     SegmentGone "segment gone" "a WAL segment file disappeared",
     SegmentReplaced "segment replaced"
         "a WAL segment was replaced with another segment from the same or a different server",
-    BodyCorrupted "block body damaged"
+    BodyCorrupted "block body corrupted"
         "the body of a WAL block that has later blocks after it was corrupted",
-    HeaderCorrupted "block header damaged" "the header of a WAL block was corrupted",
-    SegmentCorrupted "segment header damaged"
+    HeaderCorrupted "block header corrupted" "the header of a WAL block was corrupted",
+    SegmentCorrupted "segment header corrupted"
         "one or both copies of a WAL segment's header were corrupted",
-    UnusedCorrupted "unused space damaged" "unused space in a WAL segment was corrupted",
-    NewestCorrupted "newest commit damaged"
+    UnusedCorrupted "unused space corrupted" "unused space in a WAL segment was corrupted",
+    NewestCorrupted "newest commit corrupted"
         "the last write to the WAL was corrupted before a later block proved it durable",
     NewestForgotten "newest commit forgotten"
         "a server started without the entries of its corrupt last write",
-    NodeCorrupted "NODE damaged" "the file that stores the server's identity was corrupted",
-    WholeSegmentCorrupted "whole segment damaged" "a whole WAL segment was removed or replaced",
-    MarkCorrupted "shown mark damaged"
+    NodeCorrupted "NODE corrupted" "the file that stores the server's identity was corrupted",
+    WholeSegmentCorrupted "whole segment corrupted" "a whole WAL segment was removed or replaced",
+    MarkCorrupted "shown mark corrupted"
         "one or both copies of the last printed index in the file SHOWN were corrupted",
     MarkLost "shown mark lost" "a server lost track of which lines it had printed",
-    CopyCorrupt "damage found in a copy"
+    CopyCorrupt "corruption found in a copy"
         "a checker found corruption in a copy of a disk, taken as after a power loss",
-    RejectedIdentity "refused disk: NODE is damaged"
+    RejectedIdentity "refused disk: NODE is corrupted"
         "a server refused to start because its identity file was corrupt",
     RejectedSegmentOfAnother "refused disk: another's segment"
         "a server refused to start because a WAL segment belonged to another server",
-    RejectedCertified "refused disk: a certified block is damaged"
+    RejectedCertified "refused disk: a certified block is corrupted"
         "a block is corrupt, and the next segment proves that it was durable",
-    RejectedProven "refused disk: a proven block is damaged"
+    RejectedProven "refused disk: a proven block is corrupted"
         "a block is corrupt, and a later block proves that it was durable",
-    RejectedCopies "refused disk: both header copies are damaged"
+    RejectedCopies "refused disk: both header copies are corrupted"
         "a WAL segment cannot be identified",
     RejectedGap "refused disk: a segment is missing"
         "there is a gap in the sequence of WAL segments",
@@ -454,7 +454,7 @@ probes! {
         "a WAL segment refers to a next segment that does not exist",
     RejectedMadeAs "refused disk: a segment by another name"
         "a WAL segment was created under a different file name",
-    RejectedRead "refused disk: a block read back is damaged"
+    RejectedRead "refused disk: a block read back is corrupted"
         "a running server read a corrupt block from its log",
     StartFailed "start failed" "a disk error occurred during startup",
     TailRewritten "tail rewritten"
