@@ -352,6 +352,20 @@ impl ChangeHistory {
         self.next_id().0.saturating_sub(self.first_after(revision).0)
     }
 
+    /// Returns the net number of keys in `keys` that the changes after `revision` have added. Those
+    /// changes must not have been freed.
+    pub(super) fn keys_added_after(&self, keys: &Keys, revision: u64) -> i64 {
+        let mut added = 0;
+        for chunk in self.chunks.range(self.chunk_after(revision)..) {
+            for (summary, KeyChange { record, .. }) in chunk.iter() {
+                if summary.revision > revision && keys.contains(record.key()) {
+                    added += i64::from(!record.is_deleted()) - i64::from(summary.existed);
+                }
+            }
+        }
+        added
+    }
+
     /// Returns the state of a key just before the change `since`, by undoing the key's changes from
     /// newest to oldest.
     ///

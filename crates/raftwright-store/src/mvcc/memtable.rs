@@ -140,13 +140,22 @@ impl Memtable {
     /// Returns the net number of keys in `keys` that this memtable's changes up to `revision` have
     /// added. The result is negative if they deleted more keys than they created.
     pub(super) fn count(&self, keys: &Keys, revision: u64, mode: ReadMode) -> std::io::Result<i64> {
+        if revision < self.start.main {
+            return Ok(0);
+        }
         if self.history.first_after(revision) == self.history.next_id() {
             return Ok(self.count_newest(keys));
         }
 
-        // The trees only have counts for the newest revision, so each key must be visited.
-        if self.current.count(keys) + self.history.deleted.count(keys) > FAST_KEYS_MAX {
+        // The trees only have counts for the newest revision. Either undo the later changes or
+        // visit each key, whichever is less work.
+        let later_changes = self.history.count_after(revision) as usize;
+        let changed_keys = self.current.count(keys) + self.history.deleted.count(keys);
+        if later_changes.min(changed_keys) > FAST_KEYS_MAX {
             mode.allow_waiting()?;
+        }
+        if later_changes < changed_keys {
+            return Ok(self.count_newest(keys) - self.history.keys_added_after(keys, revision));
         }
         let mut scan = self.scan(keys, revision, true);
         let mut count = 0;
