@@ -139,6 +139,8 @@ impl FileScheduler {
     }
 
     fn note_scrub_step(&mut self, now: Time, step: ScrubStep) {
+        // Reads can change what the files need, even on a member that applies no commands.
+        self.needs_refresh = true;
         self.scrubbed_bytes += step.verified_bytes;
         if step.is_full_pass {
             self.scrubbed_at = Some(now);

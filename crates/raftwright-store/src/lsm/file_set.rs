@@ -7,6 +7,7 @@
 use std::io;
 use std::iter;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use raftwright_server::{ListedFile, Span};
 
@@ -31,6 +32,9 @@ pub(crate) struct FileSet {
     pub(crate) index: Index,
     /// The state of the store at the last flush that these files include.
     pub(crate) point: FlushPoint,
+    /// Number of deleted keys that scans have visited since the last
+    /// [purge](super::LsmTree::purge). All file sets of one store share this counter.
+    pub(crate) wasted_visits: Arc<AtomicU64>,
 }
 
 /// The sizes in bytes at which new files are full.

@@ -40,6 +40,11 @@ pub(super) struct Goal {
 }
 
 impl Goal {
+    /// Returns the goal that tolerates nothing that is dead at the revision `through`.
+    pub(super) const fn no_garbage(through: u64) -> Self {
+        Self { garbage_percent: 0, garbage_bytes: 0, through }
+    }
+
     /// Returns `true` if `dead` is too large a part of `total`.
     pub(super) const fn is_exceeded(self, dead: u64, total: u64) -> bool {
         dead as u128 * 100 > total as u128 * self.garbage_percent as u128

@@ -103,6 +103,8 @@ pub(crate) struct FileStatus {
     pub(crate) has_space_to_free: bool,
     /// If a defragmentation is running, the revision up to which it removes garbage.
     pub(crate) defragments_through: Option<u64>,
+    /// The revision up to which the last [purge](LsmTree::purge) drops obsolete index entries.
+    pub(crate) purges_through: u64,
     /// Whether a defragmentation has ended, but the files that it replaced still exist.
     pub(crate) has_defragmented: bool,
     /// Whether background work is due or in progress.
@@ -194,6 +196,14 @@ impl LsmTree {
         shared.refresh(&self.storage);
     }
 
+    /// Starts to drop all index entries that are obsolete at the revision `through`. The value log
+    /// keeps its usual goal. The work waits for a flush that raises the GC watermark that far.
+    pub(crate) fn purge(&self, through: u64) {
+        let shared = &mut *locked(&self.shared);
+        shared.status.purges_through = through;
+        shared.refresh(&self.storage);
+    }
+
     /// Drops `garbage` in the next step of background work. If the background work is falling
     /// behind, drops it immediately.
     pub(crate) fn drop_later(&self, garbage: impl Send + 'static) {
@@ -271,9 +281,10 @@ impl LsmTree {
         let starts_compaction = shared.is_compaction_due && tasks.compaction.is_none();
         let starts_gc = shared.is_gc_due && tasks.gc.is_none();
         let planner = shared.planner(&set, &self.storage);
+        let purge = shared.purge();
         drop(shared);
 
-        if starts_compaction && let Some(plan) = next_compaction(&planner, &goals) {
+        if starts_compaction && let Some(plan) = next_compaction(&planner, &goals, purge) {
             tasks.compaction = Some(Compaction::begin(plan, &set, self, dir)?);
         }
         if starts_gc && let Some(positions) = next_gc(&planner, &goals) {
@@ -303,8 +314,13 @@ impl LsmTree {
     }
 }
 
-fn next_compaction(planner: &Planner<'_>, goals: &[Goal]) -> Option<CompactionPlan> {
-    let of_garbage = || goals.iter().find_map(|goal| planner.compaction_of_garbage(*goal));
+fn next_compaction(
+    planner: &Planner<'_>,
+    goals: &[Goal],
+    purge: Option<Goal>,
+) -> Option<CompactionPlan> {
+    let of_garbage =
+        || goals.iter().chain(&purge).find_map(|goal| planner.compaction_of_garbage(*goal));
     planner.compaction_by_size().or_else(of_garbage)
 }
 
@@ -319,10 +335,16 @@ impl Shared {
         if let (Some(through), Some(usual)) = (self.status.defragments_through, self.status.goal)
             && through <= self.newest.point.gc_watermark
         {
-            let thorough = Goal { garbage_percent: 0, garbage_bytes: 0, through };
+            let thorough = Goal::no_garbage(through);
             goals.push(if self.is_thorough { thorough } else { Goal { through, ..usual } });
         }
         goals
+    }
+
+    /// Returns the goal of the last purge, if that is ready to run. It applies only to the index.
+    fn purge(&self) -> Option<Goal> {
+        let through = self.status.purges_through;
+        (1..=self.newest.point.gc_watermark).contains(&through).then(|| Goal::no_garbage(through))
     }
 
     fn planner<'a>(&self, set: &'a FileSet, storage: &Storage) -> Planner<'a> {
@@ -368,8 +390,9 @@ impl Shared {
         let has_gc = next_gc(&planner, &goals).is_some();
         self.has_compaction_failed &= has_gc;
         self.is_gc_due = !waits && has_gc;
-        self.is_compaction_due =
-            !waits && !self.has_compaction_failed && next_compaction(&planner, &goals).is_some();
+        self.is_compaction_due = !waits
+            && !self.has_compaction_failed
+            && next_compaction(&planner, &goals, self.purge()).is_some();
 
         let debts = [
             set.index.flushed.len().saturating_sub(2 * FLUSHED_RUNS) as u64,

@@ -31,6 +31,9 @@ const KEY_COPIES_MAX: u64 = 4;
 /// A restart replays the changes since the checkpoint, and reads an index page for each of those keys.
 const REPLACED_KEYS_MAX: usize = 25_000;
 
+/// Merging an index entry takes about as long as visiting this many deleted keys in a scan.
+const VISITS_PER_MERGE: u64 = 4;
+
 /// Calls `visit` for each operation of both branches, including those of nested transactions.
 fn visit_ops(txn: &Txn, visit: &mut impl FnMut(&Op)) {
     for op in txn.success.iter().chain(&txn.failure) {
@@ -143,7 +146,7 @@ impl MvccMap {
         let Some(flusher) = &self.flusher else { return FileNeeds::default() };
         let status = flusher.tree.status();
         // Background work only learns of a history compaction through a flush. Ask for a checkpoint
-        // if a defragmentation waits for that flush, or if it would make a value-log GC due.
+        // if a defragmentation or a purge waits for that flush, or if it would make a GC due.
         let known = flusher.checkpoint_gc_watermark;
         let is_awaited = |through| known < through && through <= self.released_through;
         let has_garbage = known < self.released_through
@@ -154,6 +157,7 @@ impl MvccMap {
             || status.has_space_to_free
             || status.has_defragmented
             || status.defragments_through.is_some_and(is_awaited)
+            || is_awaited(status.purges_through)
             || has_garbage;
         // Commands wait for this space, so report it only while something is being done about it.
         let is_reclaiming = wants_checkpoint
@@ -167,6 +171,23 @@ impl MvccMap {
             reclaimable_bytes: if is_reclaiming { reclaimable_bytes } else { 0 },
             expendable_bytes: self.history_bytes.saturating_sub(self.history_room_on_disk()),
             work: status.has_work.then(|| Arc::clone(&flusher.tree) as Arc<dyn FileWork>),
+        }
+    }
+
+    /// Starts to purge the compacted tombstones from the index, once scans have spent as much time
+    /// on deleted keys as that can take.
+    ///
+    /// The usual goal is a share of the whole index, which may all be in one short range that
+    /// clients list often. As with LevelDB's seek compaction, only the reads can tell.
+    pub(super) fn purge_if_scans_are_slow(&self) {
+        let Some(flusher) = &self.flusher else { return };
+        let status = flusher.tree.status();
+        // Even a tiny index needs a checkpoint, which should stay rare.
+        let cost = VISITS_PER_MERGE * status.index_entries + flusher.memtable_bytes() / 512;
+        let wasted = &self.layers.files.wasted_visits;
+        if wasted.load(Ordering::Relaxed) > cost && status.purges_through < self.released_through {
+            wasted.store(0, Ordering::Relaxed);
+            flusher.tree.purge(self.released_through);
         }
     }
 

@@ -21,6 +21,7 @@ use std::borrow::Cow;
 use std::io;
 use std::iter;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
@@ -79,6 +80,8 @@ pub(super) struct Scan<'a> {
     skips: Option<(&'a Layers, ReadMode)>,
     /// Number of deleted keys since the last existing key or the last search.
     deleted_in_a_row: usize,
+    /// See [`FileSet::wasted_visits`].
+    wasted_visits: &'a AtomicU64,
 }
 
 impl Version<'_> {
@@ -316,6 +319,7 @@ impl Layers {
             runs: None,
             skips: None,
             deleted_in_a_row: 0,
+            wasted_visits: &self.files.wasted_visits,
         }
     }
 
@@ -453,8 +457,12 @@ impl<'a> Scan<'a> {
     #[inline]
     fn step_and_skip(&mut self) -> Option<io::Result<Option<Version<'a>>>> {
         let step = self.step()?;
-        self.deleted_in_a_row =
-            if matches!(step, Ok(None)) { self.deleted_in_a_row + 1 } else { 0 };
+        if !matches!(step, Ok(None)) {
+            self.deleted_in_a_row = 0;
+            return Some(step);
+        }
+        self.wasted_visits.fetch_add(1, Ordering::Relaxed);
+        self.deleted_in_a_row += 1;
         if self.deleted_in_a_row == DELETED_BEFORE_SEARCH {
             return Some(self.skip_deleted().map(|()| None));
         }

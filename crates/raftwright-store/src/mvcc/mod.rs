@@ -331,6 +331,7 @@ impl MvccMap {
         // decrease.
         self.released_through = self.released_through.max(unneeded);
         self.adopt_files_quickly();
+        self.purge_if_scans_are_slow();
         if self.has_files() {
             // Each memtable is freed as a whole after its flush. The only remaining work is to wait
             // until the watchers release the compacted changes, so that those changes can be

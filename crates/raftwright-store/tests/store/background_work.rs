@@ -470,3 +470,71 @@ fn updates_of_small_keys_need_an_early_checkpoint_only_if_the_index_is_not_cache
         assert_eq!(put_all(&mut member), is_wanted);
     }
 }
+
+#[test]
+fn frequent_lists_make_the_store_drop_the_compacted_tombstones_in_their_way() {
+    for is_flushed in [false, true] {
+        let mut member = new_member(1, StorageOptions { memtable_bytes: 32 << 20, ..OPTIONS });
+        // The tombstones are a small part of the index, and free little space.
+        for first in (100_000..120_000).step_by(100) {
+            member.apply(&put_jobs(first..first + 100, 100));
+        }
+        member.checkpoint();
+        for first in (0..2000).step_by(100) {
+            member.apply(&put_jobs(first..first + 100, 3));
+            member.apply(&txn([Op::Delete(Keys::Between(job(first + 1), job(first + 100)))]));
+        }
+        if is_flushed {
+            member.checkpoint();
+        }
+        let list = |member: &mut Member, times: usize| {
+            for _ in 1..times {
+                first_keys(member, Keys::Between(job(0), job(2000)), 100);
+                member.settle();
+            }
+            let (keys, visited) = first_keys(member, Keys::Between(job(0), job(2000)), 100);
+            assert_eq!(keys, Vec::from_iter((0..2000).step_by(100).map(job)));
+            visited
+        };
+
+        compact(&mut member);
+        assert_eq!(list(&mut member, 10), 2000, "a few lists are cheaper than a purge");
+        assert_eq!(list(&mut member, 100), 20);
+    }
+}
+
+#[test]
+fn lists_cause_at_most_one_purge_for_each_history_compaction() {
+    let mut member = new_member(1, StorageOptions { memtable_bytes: 32 << 20, ..OPTIONS });
+    member.apply(&put_jobs([0], 3));
+    member.checkpoint();
+    compact(&mut member);
+    for first in (0..2000).step_by(100) {
+        member.apply(&put_jobs(first..first + 100, 3));
+        member.apply(&txn([Op::Delete(Keys::Between(job(first + 1), job(first + 100)))]));
+    }
+    let mut checkpoints = 0;
+    for _ in 0..300 {
+        assert_eq!(first_keys(&member, Keys::prefix("/queue/"), 100).1, 2000);
+        member.store.reclaim();
+        checkpoints += u32::from(member.store.file_needs().wants_checkpoint);
+        member.settle();
+    }
+    assert_eq!(checkpoints, 1);
+}
+
+#[test]
+fn counting_at_a_recent_revision_does_not_visit_all_changed_keys() {
+    let mut member = new_member(1, StorageOptions { memtable_bytes: 32 << 20, ..OPTIONS });
+    for first in (0..10_000).step_by(100) {
+        member.apply(&put_jobs(first..first + 100, 3));
+    }
+    let revision = member.store.revision();
+    member.apply(&put_jobs([5, 20_000, 20_001], 3));
+    member
+        .apply(&txn([Op::Delete(Keys::Between(job(0), job(7))), Op::Put("/x".into(), "".into())]));
+    // A fast read refuses to visit so many keys.
+    let count =
+        member.store.read_view(revision).count(&Keys::prefix("/queue/"), revision, ReadMode::Fast);
+    assert_eq!(count.unwrap(), 10_000);
+}
