@@ -187,15 +187,18 @@ impl Sort {
         Ok(())
     }
 
-    /// A merge sort. The standard library's sorts do not allow a comparison to fail.
+    /// Returns the heads in order. Comparing values can fail, which the standard library's sorts do
+    /// not allow, so values get a merge sort.
     fn sorted<'a>(
         &self,
         heads: &'a [Head],
         view: &ReadView,
         mode: ReadMode,
     ) -> Result<Vec<&'a Head>, ReadError> {
-        if heads.len() < 2 {
-            return Ok(heads.iter().collect());
+        if heads.len() < 2 || self.order.target != SortTarget::Value {
+            let mut sorted = Vec::from_iter(heads);
+            sorted.sort_by(|left, right| self.order.compare(&left.record, &right.record));
+            return Ok(sorted);
         }
         let (left, right) = heads.split_at(heads.len() / 2);
         let mut right = self.sorted(right, view, mode)?.into_iter().peekable();
