@@ -123,14 +123,15 @@ async fn lease_time(etcd: &Etcd, request: LeaseTimeToLiveRequest) -> Result<Mess
     let permits = |user: &Permissions, (_, response): &(u64, LeaseTimeToLiveResponse)| {
         response.keys.iter().all(|key| user.allow(Access::Read, &Scope::key(key)))
     };
-    let (revision, mut response) =
-        etcd.node.read_inline(Consistency::Linearizable, read, permits).await?;
-    if response.granted_ttl > 0 {
-        let question = Command::TimeToLive(vec![id.cast_unsigned()]);
-        match etcd.remaining_ms(question).await?.1[..] {
-            [left_ms] if left_ms > 0 => response.ttl = seconds(left_ms),
-            _ => response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() },
-        }
+    // Both parts need a quorum's confirmation, so wait for them together.
+    let (found, remaining) = tokio::join!(
+        etcd.node.read_inline(Consistency::Linearizable, read, permits),
+        etcd.remaining_ms(Command::TimeToLive(vec![id.cast_unsigned()])),
+    );
+    let (revision, mut response) = found?;
+    match remaining?.1[..] {
+        [left_ms] if left_ms > 0 && response.granted_ttl > 0 => response.ttl = seconds(left_ms),
+        _ => response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() },
     }
     response.header = etcd.header(revision).await?;
     Ok(encode(&response))
