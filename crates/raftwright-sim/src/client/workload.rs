@@ -306,6 +306,13 @@ impl Cluster {
         })
     }
 
+    /// Returns an ID that no lease has. It makes a command distinct, so that the checkers can tell
+    /// commands apart.
+    pub(crate) const fn unique_lease_id(&mut self) -> u64 {
+        self.messages += 1;
+        (1 << 40) + self.messages
+    }
+
     /// Occasionally returns a command that grants, renews, revokes or uses a lease. It uses a
     /// separate random stream, so that runs without leases are unaffected.
     fn random_lease_command(&mut self, index: usize) -> Option<Command> {
@@ -317,9 +324,7 @@ impl Cluster {
         let random = &mut random_stream(self.world.plan.seed, "leases", now * 64 + index as u64);
         let newest = self.leases;
         let lease = newest.saturating_sub(random.below(3)).max(1);
-        // `unique` makes each command distinct, so that the checkers can tell commands apart.
-        self.messages += 1;
-        let unique = (1 << 40) + self.messages;
+        let unique = self.unique_lease_id();
         // A third of the leases use the commands in the logs of version 0.5.0.
         let is_fixed = |id: u64| id.is_multiple_of(3);
         let renew = |id| {

@@ -12,7 +12,7 @@
 //!    leader.
 //! 3. n2 resumes and campaigns. At that moment, n1 is partitioned from the other servers.
 //! 4. n2 wins the election, and a client overwrites all keys through n2.
-//! 5. A client reads the keys from n1, which must not return the old values.
+//! 5. A client reads the keys from n1, which must not return the old values, or renew a lease.
 
 use raftwright_core::Random;
 use raftwright_protocol::Request;
@@ -113,8 +113,8 @@ impl Cluster {
         Some((text, Some(FaultTrigger::Overwritten(transfer, writer))))
     }
 
-    /// Sends reads to the partitioned old leader once `writer` has finished. The old leader must
-    /// not return stale values.
+    /// Sends reads and a renewal to the partitioned old leader once `writer` has finished. The old
+    /// leader must not respond from its stale state.
     pub(super) fn read_old_leader(
         &mut self,
         transfer: LeadershipTransfer,
@@ -125,6 +125,10 @@ impl Cluster {
             return None;
         }
         self.world.checkers.probe_if(self.hosts[old].raft()?.is_leader(), Probe::OldLeaderRead);
+        if self.world.settings.has_leases {
+            let renewal = Command::RenewLeases(vec![self.leases, self.unique_lease_id()]);
+            self.submit(client, Op::Send(Request::without_session(renewal.encode())));
+        }
         for key in KEYS {
             self.submit(client, read_of_key(key));
         }
