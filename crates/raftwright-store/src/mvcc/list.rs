@@ -108,10 +108,13 @@ impl<T: Keyed> SortedList<T> {
 
     /// Returns `Ok` with the position of `key`, or `Err` with the position at which to insert it.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
-        match key.get(..self.shared.len()).unwrap_or(key).cmp(&self.shared) {
-            Ordering::Less => return Err(T::SKIP),
-            Ordering::Greater => return Err(self.items.len()),
-            Ordering::Equal => {}
+        // With AVX-512, `memcmp` is very slow for an empty slice, whose address is not mapped.
+        if !self.shared.is_empty() {
+            match key.get(..self.shared.len()).unwrap_or(key).cmp(&self.shared) {
+                Ordering::Less => return Err(T::SKIP),
+                Ordering::Greater => return Err(self.items.len()),
+                Ordering::Equal => {}
+            }
         }
 
         let target_head = key_head(key, self.shared.len());

@@ -19,6 +19,7 @@
 //! A page is decoded once, when it is read. The cache holds the decoded form, which allows a binary
 //! search.
 
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use super::PAGE_BYTES_MAX;
@@ -32,10 +33,31 @@ const ENTRY_BYTES_MIN: usize = 6;
 pub(super) const HEADER_BYTES_MAX: usize = 32;
 
 /// The key of an SSTable entry. Keys sort by `bytes` first and then by `rev`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Key<'a> {
     pub(crate) bytes: &'a [u8],
     pub(crate) rev: Revision,
+}
+
+/// Compares two slices, but does not pass an empty one to `memcmp`. The value log's keys are all
+/// empty. With AVX-512, `memcmp` then takes hundreds of cycles for a masked load from an unmapped
+/// address.
+#[inline]
+fn compare_bytes(left: &[u8], right: &[u8]) -> Ordering {
+    if left.is_empty() || right.is_empty() { left.len().cmp(&right.len()) } else { left.cmp(right) }
+}
+
+impl Ord for Key<'_> {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        compare_bytes(self.bytes, other.bytes).then(self.rev.cmp(&other.rev))
+    }
+}
+
+impl PartialOrd for Key<'_> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 /// An entry of an SSTable.
@@ -129,13 +151,13 @@ impl Page {
             let value = from.split_off(..header.value_bytes)?;
 
             let previous_rest: &[u8] = keys[key.clone()].get(header.shared_bytes..)?;
-            let is_same_key = previous_rest == rest;
+            let order = compare_bytes(previous_rest, rest);
             if let Some(previous) = slots.last()
-                && (previous_rest, previous.rev) >= (rest, header.rev)
+                && order.then(previous.rev.cmp(&header.rev)).is_ge()
             {
                 return None;
             }
-            if !is_same_key {
+            if order.is_ne() {
                 let start = keys.len();
                 keys.extend_from_within(key.start..key.start + header.shared_bytes);
                 keys.extend_from_slice(rest);
