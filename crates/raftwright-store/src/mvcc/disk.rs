@@ -31,8 +31,8 @@ const KEY_COPIES_MAX: u64 = 4;
 /// A restart replays the changes since the checkpoint, and reads an index page for each of those keys.
 const REPLACED_KEYS_MAX: usize = 25_000;
 
-/// Merging an index entry takes about as long as visiting this many deleted keys in a scan.
-const VISITS_PER_MERGE: u64 = 4;
+/// A scan's visit to a deleted key costs about as much as rewriting this many bytes of the index.
+const BYTES_PER_VISIT: u64 = 4;
 
 /// Calls `visit` for each operation of both branches, including those of nested transactions.
 fn visit_ops(txn: &Txn, visit: &mut impl FnMut(&Op)) {
@@ -183,7 +183,7 @@ impl MvccMap {
         let Some(flusher) = &self.flusher else { return };
         let status = flusher.tree.status();
         // Even a tiny index needs a checkpoint, which should stay rare.
-        let cost = VISITS_PER_MERGE * status.index_entries + flusher.memtable_bytes() / 512;
+        let cost = (status.index_bytes + flusher.memtable_bytes() / 128) / BYTES_PER_VISIT;
         let wasted = &self.layers.files.wasted_visits;
         if wasted.load(Ordering::Relaxed) > cost && status.purges_through < self.released_through {
             wasted.store(0, Ordering::Relaxed);

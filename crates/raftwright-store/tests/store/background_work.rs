@@ -499,7 +499,7 @@ fn frequent_lists_make_the_store_drop_the_compacted_tombstones_in_their_way() {
 
         compact(&mut member);
         assert_eq!(list(&mut member, 10), 2000, "a few lists are cheaper than a purge");
-        assert_eq!(list(&mut member, 100), 20);
+        assert_eq!(list(&mut member, 200), 20);
     }
 }
 
