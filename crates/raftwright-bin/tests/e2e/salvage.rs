@@ -145,3 +145,21 @@ fn a_corrupt_log_is_replayed_up_to_the_corruption() {
     assert!(out.starts_with("any-key\twrites after index "), "{out}");
     serves(&mut cluster, port, &all[..405]);
 }
+
+#[test]
+fn a_corrupt_block_before_the_snapshot_does_not_cost_the_writes_after_it() {
+    let (mut cluster, port, mut all) = stopped_member();
+    cluster.servers[0].start(&cluster.test_dir).wait_err("listening at");
+    wait_until("it serves", || ask(port, "kv/range", r#"{"key":"a"}"#)["error"].is_null());
+    for (at, value) in [(20, "<covered>"), (21, "<next>"), (400, "<first>"), (401, "<last>")] {
+        if value == "<first>" {
+            at_member(&cluster, 0, "backup snapshot").exits(0);
+        }
+        all[at].1 = value.into();
+        put_all(port, &all[at..][..1], 0);
+    }
+    cluster.servers[0].kill();
+    Block::with("<covered>", cluster.servers[0].dir()).flip();
+    salvage(&cluster, "").exits(12);
+    serves(&mut cluster, port, &all);
+}

@@ -361,6 +361,39 @@ impl SegmentContents<'_> {
         Ok(entries.into_iter().map(inspected).collect())
     }
 
+    /// Reads the entries after `base` that lie beyond the corruption in `segment`, up to the next
+    /// corrupt block or the block numbered `end`.
+    ///
+    /// The result does not start right after `base` if the corruption has destroyed that entry.
+    pub fn entries_beyond_corruption(
+        &mut self,
+        segment: &InspectedSegment,
+        base: Index,
+        end: u64,
+    ) -> Vec<Entry> {
+        let mut entries: Vec<Entry> = Vec::new();
+        let (mut offset, mut expected) = (segment.bytes_used, 0);
+        while offset < segment.bytes {
+            // A page that cannot be read is skipped like any other corrupt page.
+            let Ok(Ok(Block { header, body, .. })) = self.scan.read_block_at(offset) else {
+                offset += PAGE_BYTES as u64;
+                continue;
+            };
+            if header.block_seq >= end || header.block_seq != expected && !entries.is_empty() {
+                break;
+            }
+            if header.flags.has(Flags::TRUNCATE) {
+                entries.retain(|entry| entry.index < header.truncate_from);
+            }
+            if header.flags.has(Flags::ENTRIES) {
+                let Ok(found) = decode_entries(&body) else { break };
+                entries.extend(found.into_iter().filter(|entry| entry.index > base));
+            }
+            (offset, expected) = (offset + header.bytes(), header.block_seq + 1);
+        }
+        entries
+    }
+
     /// Returns the error for a block that can no longer be read, because a running server has
     /// recycled its segment.
     fn missing_block_error(&self, block: &InspectedBlock) -> OpenError {

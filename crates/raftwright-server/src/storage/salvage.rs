@@ -7,7 +7,7 @@
 use std::ops::ControlFlow;
 
 use raftwright_core::{Index, LogId};
-use raftwright_log::{Inspection, OpenError, ReadProgress, SnapshotError, Snapshots};
+use raftwright_log::{Entry, Inspection, OpenError, ReadProgress, SnapshotError, Snapshots};
 
 use super::recovery::RecoveryError;
 use super::snapshots::open_for;
@@ -113,7 +113,7 @@ impl Salvage {
         let base = self.at.index;
         let total = log.last_index.0.saturating_sub(base.0);
         let mut show = |at: Index| progress(ReadProgress { done: at.0 - base.0, total });
-        let mut last_corruption = None;
+        let (mut last_corruption, mut passed_corruption) = (None, None);
         for (position, segment) in inspection.segments.iter().enumerate() {
             if let ControlFlow::Break(why) = self.apply_segment(inspection, position, &mut show)? {
                 return Ok(Some(last_corruption.map_or(why, ToString::to_string)));
@@ -125,13 +125,30 @@ impl Salvage {
                     if *file == segment.file)
             });
             let is_last = position + 1 == inspection.segments.len();
-            if let Some(corruption) = corruption.filter(|_| self.at.index > base || is_last) {
+            let is_after_snapshot = self.at.index > base;
+            if corruption.is_some()
+                && !is_after_snapshot
+                && let Some(mut contents) = inspection.contents(segment)
+            {
+                let end = inspection.segments.get(position + 1).map_or(u64::MAX, |next| next.base);
+                for entry in contents.entries_beyond_corruption(segment, base, end) {
+                    if entry.index != self.at.index.next() || entry.term < self.at.term {
+                        break;
+                    }
+                    self.apply(&entry)?;
+                    // Nothing has checked whether a later write has replaced this entry.
+                    passed_corruption = corruption;
+                }
+            }
+            if let Some(corruption) = corruption.filter(|_| is_after_snapshot || is_last) {
                 return Ok(Some(corruption.to_string()));
             }
             last_corruption = corruption.or(last_corruption);
         }
 
-        Ok(if self.at.index < log.last_index {
+        Ok(if let Some(corruption) = passed_corruption {
+            Some(corruption.to_string())
+        } else if self.at.index < log.last_index {
             Some(format!("entry {} is missing from the log", self.at.index.next()))
         } else {
             log.last_lost_id.map(|_| "the last write to the log is corrupt".into())
@@ -165,12 +182,17 @@ impl Salvage {
                     return Ok(ControlFlow::Break(why));
                 }
                 if id.index == next {
-                    let _answer = self.machine.apply_entry(&entry, &mut Output::default())?;
-                    self.at = id;
+                    self.apply(&entry)?;
                     progress(id.index);
                 }
             }
         }
         Ok(ControlFlow::Continue(()))
+    }
+
+    fn apply(&mut self, entry: &Entry) -> Result<(), RecoveryError> {
+        let _answer = self.machine.apply_entry(entry, &mut Output::default())?;
+        self.at = LogId { term: entry.term, index: entry.index };
+        Ok(())
     }
 }

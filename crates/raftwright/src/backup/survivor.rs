@@ -179,7 +179,7 @@ fn inspect_survivor(
     if let (Some(at), None) = (inspection.removed_at, inspection.log.diverged_at) {
         let what = format!(
             "{}: this member was removed from its cluster at index {at}, and lacks all later \
-             entries",
+             entries. If no other copy exists, save its data with raft backup salvage",
             dir.display()
         );
         return Err(Failure::new(FailureClass::Identity, what));
