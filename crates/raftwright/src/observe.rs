@@ -43,6 +43,7 @@ const LATENCY_MAX_US: u64 = 3_600_000_000;
 #[derive(Debug)]
 pub(crate) struct Observed {
     started_at: Instant,
+    run_id: u32,
     pub(crate) counters: Arc<AtomicCounters>,
     /// The size of the data directory at the last disk check, in bytes.
     pub(crate) disk_used: AtomicU64,
@@ -151,6 +152,7 @@ impl Observed {
     pub(crate) fn new(dir: &Path) -> Arc<Self> {
         Arc::new(Self {
             started_at: Instant::now(),
+            run_id: rand::random(),
             counters: Arc::default(),
             disk_used: AtomicU64::new(0),
             // Assume that there is enough space until the first disk check.
@@ -290,6 +292,7 @@ impl Observed {
         };
         fill!(Stats {
             uptime_ms: self.now_us() / 1000,
+            run_id: self.run_id,
             counters: self.counters.map(read),
             syncs: sync_durations.buckets.iter().sum(),
             processor_us: processor_us(),

@@ -116,6 +116,9 @@ counters! {
 pub struct Stats {
     /// Milliseconds since the node started.
     pub uptime_ms: u64,
+    /// A random number that the node draws at startup. It tells apart servers that run on copies of
+    /// one data directory.
+    pub run_id: u32,
     /// Counters since startup.
     #[serde(flatten)]
     pub counters: Counters,

@@ -26,7 +26,8 @@ use crate::route::Route;
 /// authenticate this client without a leader.
 const NO_ANSWER_AT_URLS: &str = "check the client URLs, and start the members that are down. \
     While there is no leader, client URLs support only raft status, raft why and raft member \
-    accept-loss, and password authentication does not work";
+    accept-loss, and these need a client certificate. With a password, use etcdctl endpoint status, \
+    and run etcdctl snapshot save before you stop a member";
 
 /// The hint if all servers that respond are out of service.
 const OUT_OF_SERVICE: &str = "add the client URL of a healthy member to --endpoints; if there is \
@@ -331,6 +332,14 @@ impl StatusReport {
              directories: {}",
             add.collect::<Vec<_>>().join(", ")
         );
+        if !recovery.corrupt.is_empty() {
+            steps = format!(
+                "stop {}, and run `raft backup salvage` there, because {survivor} may lack \
+                 acknowledged writes. Use a salvaged directory if it has a later entry than \
+                 {survivor}. If none has, {steps}",
+                join_words(&Vec::from_iter(recovery.corrupt.iter().map(String::as_str)))
+            );
+        }
         if !recovery.backup.is_empty() {
             steps = format!(
                 "restore the backup if `raft backup verify '{}'` shows a later revision or time \
@@ -350,6 +359,11 @@ impl StatusReport {
             format!(" First {start}, and check again in case there is a newer log.")
         };
         let all = others.len() + 1;
+        if recovery.corrupt.len() == *without_data {
+            return format!(
+                "there is no leader to repair the corrupt data.{first} To recover: {steps}"
+            );
+        }
         let (have, disks) = match without_data {
             1 => ("has", "its old disk is"),
             _ => ("have", "their old disks are"),

@@ -129,6 +129,38 @@ fn without_a_leader_the_hint_says_to_save_the_state_of_members_that_lost_files()
 }
 
 #[test]
+fn a_corrupt_majority_is_salvaged_before_a_possibly_stale_member_is_recovered() {
+    let corrupt = |port| {
+        let absence = raftwright_protocol::health::Absence::OutOfService(ProblemKind::Corrupt);
+        let answer = Err(NoAnswer { absence, what: "block 9 is invalid".into() });
+        SurveyedServer { address: Address::local(port), answer }
+    };
+    let seen = || vec![leaderless(1), corrupt(9991), corrupt(9992)];
+    assert!(missing_leader_reason(seen()).ends_with(":9991 and :9992 have corrupt data"));
+    let hint = hint_for(seen());
+    let (before, _) = hint.split_once("raft backup recover").expect("the last resort");
+    assert!(before.contains("stop :9991 and :9992, and run `raft backup salvage`"), "{hint}");
+    assert!(!before.contains("start "), "{hint}");
+}
+
+#[test]
+fn clones_of_a_leader_are_reported_but_a_second_address_of_one_server_is_not() {
+    let report = |run_id, term| {
+        let mut leader = example_status(1);
+        leader.members.truncate(1);
+        let mut other = fill!(NodeStatus { term: Term(term), ..leader.clone() });
+        other.stats.run_id = run_id;
+        let other = SurveyedServer { address: Address::local(7000), ..answered_server(other) };
+        report_of(vec![answered_server(leader), other])
+    };
+    assert!(report(0, 2).problem().is_none());
+    for term in [2, 5] {
+        assert!(report(1, term).problem().is_some());
+        assert!(report_text(&report(1, term)).contains("run on copies of one data directory"));
+    }
+}
+
+#[test]
 fn a_server_that_runs_but_gives_no_status_gets_a_hint_for_the_cause() {
     let failing = |error| SurveyedServer { address: Address::local(9992), answer: Err(error) };
     let mut leader = example_status(1);
@@ -475,7 +507,7 @@ fn the_json_document_has_all_fields() {
         "appends_received appends_sent apply_durations backup certificate_seconds cluster_time_ms data_dir delayed disk_free disk_used entries_sent \
          free_log_bytes gauges host insecure leader_changes log_bytes log_write_ms log_writes member_data \
          peer_bytes_received peer_bytes_sent probes problems processor_us refused repairs request_p50_us \
-         request_p99_us requests socket_reads socket_writes state_machine sync_durations sync_max_us sync_p50_us \
+         request_p99_us requests run_id socket_reads socket_writes state_machine sync_durations sync_max_us sync_p50_us \
          sync_p99_us syncs uptime_ms usage wakeups"
     );
     assert_eq!(members[0]["stats"]["sync_durations"]["total_us"], 3);

@@ -83,6 +83,8 @@ pub struct Recovery {
     pub can_regain_quorum: bool,
     /// Number of voters whose data is missing or corrupt.
     pub without_data: usize,
+    /// The voters with corrupt data. A salvage of one may have more writes than the survivor.
+    pub corrupt: Vec<String>,
     /// Address of the available voter with the most up-to-date log.
     pub survivor: String,
     /// The survivor's data directory. Empty if unknown.
@@ -167,7 +169,7 @@ const fn severity_of(kind: ProblemKind) -> Severity {
 const fn advice_for(kind: ProblemKind) -> &'static str {
     use ProblemKind as Kind;
     match kind {
-        Kind::TwoLeaders => "stop both leaders, and keep their data directories",
+        Kind::TwoLeaders => "stop all these leaders, and keep their data directories",
         Kind::NoLeader => "if this lasts, check the network between the members, and their disks",
         Kind::Unreachable | Kind::StaleLeader => {
             "check the network and the firewalls between these members, in both directions"

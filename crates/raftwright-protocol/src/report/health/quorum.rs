@@ -113,9 +113,20 @@ impl Diagnosis {
         server.is_available(self.cluster) && self.find_rollback(server).is_none()
     }
 
-    /// Reports two leaders in the same term, which is a safety violation.
+    /// Reports two leaders in the same term, which is a safety violation, or with the same ID.
     pub(super) fn find_two_leaders(&self) -> Option<Finding> {
         let statuses = self.servers.iter().filter_map(Server::status);
+        let has_clone = |it: &&Server| statuses.clone().any(|other| it.is_second_leader(other));
+        let clones: Vec<&Server> = self.servers.iter().filter(has_clone).collect();
+        if let Some(Server { address, .. }) = clones.first() {
+            let cause = format!(
+                "split brain: {} servers run on copies of one data directory, and each accepts \
+                 writes as {address}",
+                clones.len()
+            );
+            return Some(Finding::new(ProblemKind::TwoLeaders, "two leaders", cause));
+        }
+
         let leaders =
             statuses.filter(|it| it.is_member_of(self.cluster) && it.role == ServerRole::Leader);
         let term = leaders.clone().map(|status| status.term).max()?;
@@ -152,7 +163,7 @@ impl Diagnosis {
     /// Returns the addresses of the voters that do not respond.
     #[must_use]
     pub fn silent_voters(&self) -> Vec<String> {
-        addresses(self.voters().filter(|server| server.answer.is_err()))
+        addresses(self.voters().filter(|server| server.answer.is_err() && !server.is_corrupt()))
     }
 
     /// Returns the address to send membership changes to: the leader if it responds, and otherwise
@@ -212,7 +223,7 @@ impl Diagnosis {
         let has_diverged =
             |it: &&Server| it.findings.iter().any(|it| it.kind == ProblemKind::Diverged);
         let (out_of_service, absent): (Vec<_>, Vec<_>) =
-            unavailable.into_iter().partition(|server| server.is_member(self.cluster));
+            unavailable.into_iter().partition(|it| it.is_member(self.cluster) || it.is_corrupt());
         let (diverged, corrupt): (Vec<_>, Vec<_>) =
             out_of_service.into_iter().partition(has_diverged);
         let has_lost_files = |it: &&Server| it.status().is_some_and(|it| it.lost_files.is_some());
@@ -259,21 +270,25 @@ impl Diagnosis {
             let cause = causes.iter().find_map(|kind| findings.iter().find(|it| it.kind == *kind));
             return cause.map(|finding| finding.remedy.clone());
         };
-        let is_corrupt = |server: &Server| {
-            server.status().is_some_and(|it| it.corruption.is_some() || it.lost_files.is_some())
+        let lacks_data = |it: &&Server| {
+            it.is_emptied()
+                || it.is_corrupt()
+                || it.status().is_some_and(|it| it.lost_files.is_some())
         };
-        let without_data = self.voters().filter(|it| it.is_emptied() || is_corrupt(it)).count();
-        let can_regain_quorum =
-            self.has_majority(|it| it.is_available(self.cluster) || it.answer.is_err());
+        let without_data = self.voters().filter(lacks_data).count();
+        let start_first = self.silent_voters();
+        let can_regain_quorum = self
+            .has_majority(|it| it.is_available(self.cluster) || start_first.contains(&it.address));
         if !can_regain_quorum && without_data == 0 {
             return None;
         }
         let backup = status.stats.backup.as_ref().and_then(|backup| backup.config.as_ref());
         Some(Remedy::Recover(Box::new(Recovery {
             backup: backup.map(|config| config.target.clone()).unwrap_or_default(),
-            start_first: self.silent_voters(),
+            start_first,
             can_regain_quorum,
             without_data,
+            corrupt: addresses(self.voters().filter(|server| server.is_corrupt())),
             survivor: survivor.address.clone(),
             data_dir: status.stats.data_dir.clone(),
             state_machine: status.stats.state_machine.clone(),

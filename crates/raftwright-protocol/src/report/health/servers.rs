@@ -190,6 +190,13 @@ impl Server {
         self.is_member(cluster) && !self.status().is_some_and(NodeStatus::is_out_of_service)
     }
 
+    /// Returns `true` if the server is running on corrupt data, whether it has sent a status or only
+    /// the reason why it cannot.
+    pub(super) fn is_corrupt(&self) -> bool {
+        self.absence() == Some(Absence::OutOfService(ProblemKind::Corrupt))
+            || self.status().is_some_and(|status| status.corruption.is_some())
+    }
+
     /// Returns `true` if a server with an empty data directory responds at this member's address,
     /// which means that the member's data is missing.
     pub(super) fn is_emptied(&self) -> bool {
@@ -197,11 +204,21 @@ impl Server {
         self.id.is_some() && self.voter.is_some() && self.status().is_some_and(is_new)
     }
 
+    /// Returns `true` if `other` comes from another process that leads under this server's ID.
+    pub(super) fn is_second_leader(&self, other: &NodeStatus) -> bool {
+        self.status().is_some_and(|own| {
+            (own.id, own.cluster) == (other.id, other.cluster)
+                && [own.role, other.role] == [ServerRole::Leader; 2]
+                && own.stats.run_id != other.stats.run_id
+        })
+    }
+
     /// Returns `true` if `seen` is a response from this server.
     fn has_sent(&self, seen: &Observation) -> bool {
         match (self.status(), seen.status()) {
             (Some(ours), Some(other)) => {
                 (ours.id, ours.cluster, &ours.address) == (other.id, other.cluster, &other.address)
+                    && !self.is_second_leader(other)
             }
             _ => false,
         }
