@@ -273,6 +273,14 @@ impl Store {
         self.map.oldest
     }
 
+    /// Returns `true` if the changes of the newest revision are compacted, as after an import from
+    /// an etcd that was compacted that far. Clients start watches at the revision in a response
+    /// header, so such a store must serve at a higher revision.
+    #[must_use]
+    pub const fn is_newest_revision_compacted(&self) -> bool {
+        self.map.compacted() > self.map.revision
+    }
+
     /// Returns a view for reading the [changes](watcher::ChangeReader) after the revision `after`.
     ///
     /// # Errors

@@ -382,6 +382,58 @@ fn the_bump_of_etcdutl_is_kept_exactly() {
     assert_eq!(fixture.etcdctl(0, "get beer --rev 1002"), "beer\ncold\n");
 }
 
+/// `etcdctl watch` requires a leader, and gives up if it is told that there is none.
+#[test]
+fn a_watch_resumes_after_a_planned_move() {
+    let fixture = Fixture::new(1);
+    let raft = fixture.start_all(Fixture::raft);
+    let mut watch = clean("etcdctl");
+    watch.args(["watch", "beer", "--rev", "1", "--endpoints"]);
+    watch.arg(format!("127.0.0.1:{}", fixture.ports[0][0]));
+    let watch = Process::spawn(watch, "watch", &fixture.test_dir.record("watch"));
+    fixture.etcdctl(0, "put beer lukewarm");
+    watch.wait("the first put", |seen| seen.story().contains("lukewarm").then_some(()));
+    fixture.back_up("saved");
+    stop(raft);
+
+    let (raft, port) = (binary().display(), fixture.ports[0][1]);
+    let options = format!("--data-dir m0 --listen 127.0.0.1:{port} --keep-revisions");
+    fixture.shell(&format!("rm -r m0; {raft} backup restore saved {options}"));
+    let _raft = fixture.start_all(Fixture::raft);
+    fixture.etcdctl(0, "put beer chilled");
+    watch.wait("the second put", |seen| seen.story().contains("chilled").then_some(()));
+}
+
+/// Patroni lists its keys, and then watches from the revision in the header.
+#[test]
+fn the_current_revision_can_be_watched_although_etcd_was_compacted_that_far() {
+    for is_restored in [false, true] {
+        let fixture = Fixture::new(1);
+        let etcd = fixture.start_all(Fixture::etcd);
+        fixture.etcdctl(0, "put beer warm");
+        fixture.etcdctl(0, "put beer cold");
+        fixture.etcdctl(0, "compact 3 --physical");
+        fixture.back_up("saved");
+        stop(etcd);
+        if is_restored {
+            let (raft, port) = (binary().display(), fixture.ports[0][1]);
+            let options = format!("--data-dir m0 --listen 127.0.0.1:{port} --keep-revisions");
+            fixture.shell(&format!("rm -r m0; {raft} backup restore saved {options}"));
+        }
+
+        let _raft = fixture.start_all(Fixture::raft);
+        let got: serde_json::Value =
+            serde_json::from_str(&fixture.etcdctl(0, "get beer -w json")).expect("JSON");
+        let revision = got["header"]["revision"].to_string();
+        fixture.etcdctl(0, "put beer new");
+        let mut watch = clean("etcdctl");
+        watch.args(["watch", "beer", "--rev", &revision, "--endpoints"]);
+        watch.arg(format!("127.0.0.1:{}", fixture.ports[0][0]));
+        let watch = Process::spawn(watch, "watch", &fixture.test_dir.record("watch"));
+        watch.wait("the put", |seen| seen.story().contains("PUT").then_some(()));
+    }
+}
+
 /// Kills the second of two members at each fsync of its import. The test also makes `renameat2`
 /// fail, as on a file system that cannot exchange two names atomically.
 #[test]

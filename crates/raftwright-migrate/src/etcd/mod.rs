@@ -421,6 +421,9 @@ impl Import<'_> {
             bump = 0;
             store.bump_revision(0, 0);
         }
+        if store.is_newest_revision_compacted() {
+            bump = bump.max(1);
+        }
         let revision = store.revision().saturating_add(bump);
         info!(target: "raft", "the cluster will continue at revision {revision}");
         // Once etcd has served the data, this is a migration of that cluster, not a restore.
