@@ -210,7 +210,10 @@ fn a_restore_goes_back_to_a_time_or_a_revision() {
     backed.run(&format!("backup verify target --backup-id {id}")).exits(0).says(["superseded"]);
     backed.run(&format!("backup verify target --to-time {time}")).exits(0).says([&id]);
     backed.restore("--to-index 1").exits(1).says([format!("--backup-id {id}")]);
-    backed.messages_after_restore(&format!("--to-revision {warm}"));
+    // The default amount would repeat the revisions of the restored cluster.
+    let again = format!("--to-revision {warm}");
+    backed.restore(&again).exits(2).says(["would reuse revisions", "--bump-revision 2000000"]);
+    backed.messages_after_restore(&format!("{again} --bump-revision 300000000"));
     assert_eq!(backed.get(""), "warm");
 }
 

@@ -70,6 +70,9 @@ pub(crate) struct Selection {
     predecessor: Option<String>,
     /// ID of an unfinished backup that may have taken the place of the chosen backup.
     pub(crate) possible_successor: Option<String>,
+    /// The highest revision in the target, if the time or revision has led to a superseded backup.
+    /// Otherwise 0.
+    pub(crate) highest_revision: u64,
 }
 
 fn wait_time(text: &str) -> Result<Duration, String> {
@@ -164,8 +167,14 @@ impl PointArgs {
             (Some(id), _) => backups.iter().find(|backup| backup.id() == id),
         };
         if let Some(backup) = known.cloned() {
-            let (predecessor, possible_successor) = (None, None);
-            return Ok(Selection { target, backup, until, predecessor, possible_successor });
+            return Ok(Selection {
+                target,
+                backup,
+                until,
+                predecessor: None,
+                possible_successor: None,
+                highest_revision: 0,
+            });
         }
 
         let all = summarize(&target)?;
@@ -195,7 +204,13 @@ impl PointArgs {
             ));
         }
         let superseded = Standing::SupersededBy(id.clone());
+        let mut highest_revision = 0;
+        if *standing != Standing::Current {
+            let ranges = all.iter().flat_map(|backup| &backup.ranges);
+            highest_revision = ranges.map(|range| range.end().revision).max().unwrap_or(0);
+        }
         Ok(Selection {
+            highest_revision,
             backup: target.backup(chosen),
             target,
             until,

@@ -34,7 +34,7 @@ pub(crate) struct RevisionArgs {
     #[command(flatten)]
     pub(crate) bump: BumpArgs,
     /// Continue at the same revision and keep the history, for a planned migration. Unlike
-    /// --bump-revision 0, this fails if the backup may have later writes
+    /// --bump-revision 0, this fails if a continuous backup may have later writes
     #[arg(long, conflicts_with = "bump_revision")]
     pub(crate) keep_revisions: bool,
     /// Rewind the keys to their state at this revision; `raft backup inspect` and `raft backup ls`

@@ -114,7 +114,7 @@ pub(crate) fn survivor_problem(failure: Failure, dir: &Path) -> Problem {
         ),
         FailureClass::Identity => problem.hint("recover from another member"),
         FailureClass::Corrupt => problem.hint(format!(
-            "recover from another member or restore a backup. If neither is possible, save what \
+            "recover from another member or restore a backup. If those may lack writes, save what \
              is readable: {}",
             salvage_command_line(dir)
         )),

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use bytes::Buf;
 use clap::Args;
 use jiff::Timestamp;
-use raftwright::Builder;
-use raftwright::backup::{NewCluster, Restore, RestoreReport, Source};
+use raftwright::backup::{DEFAULT_REVISION_BUMP, NewCluster, Restore, RestoreReport, Source};
 use raftwright::frontend::ImportedState;
+use raftwright::{Builder, StateMachine};
 use raftwright_etcd::Imported;
 use raftwright_protocol::Address;
 use raftwright_service::host::locate_host;
@@ -105,6 +105,20 @@ fn restore(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
         )
         .hint("omit --keep-revisions; nothing was changed"));
     }
+    let (bump, highest) = (args.revisions.amount(), selection.highest_revision);
+    if report.point.revision.saturating_add(bump) <= highest && bump > 0 {
+        let amount = (highest - report.point.revision) + DEFAULT_REVISION_BUMP;
+        let what = format!(
+            "a later backup has reached revision {highest}, so this restore would reuse revisions \
+             and clients could silently miss changes"
+        );
+        if args.revisions.bump.bump_revision.is_none() {
+            return Err(Problem::usage(what).hint(format!(
+                "nothing was changed; add --bump-revision {amount}, for every member"
+            )));
+        }
+        output.write_note(&format!("warning: {what}"));
+    }
     create(args, restore, Some((selection.backup.id(), &report)), output)
 }
 
@@ -121,7 +135,11 @@ fn create(
         // log entry created several revisions.
         let is_needed = |revision: &u64| backup.is_none() || store.revision() > *revision;
         let to_revision = args.revisions.to_revision.filter(is_needed);
-        RevisionArgs { to_revision, ..args.revisions }.rewind(store, output)
+        RevisionArgs { to_revision, ..args.revisions }.rewind(store, output)?;
+        if args.revisions.amount() == 0 && store.is_newest_revision_compacted() {
+            store.bump_revision(1, 0);
+        }
+        Ok::<_, Problem>(())
     };
     restore.edit(rewind).transpose()?;
 
