@@ -21,7 +21,7 @@ type Change = fn(&Path);
 ///   commit.
 /// - In `compacted`, the log begins at the older snapshot.
 /// - In `installed`, the log begins at the only snapshot.
-const STATES: [(&str, &str, Change); 43] = [
+const STATES: [(&str, &str, Change); 44] = [
     ("whole", "two-starts", |_| {}),
     ("whole, nothing proves the last commit yet", "recycled", |_| {}),
     ("whole, of a removed member", "removed", |_| {}),
@@ -73,6 +73,10 @@ const STATES: [(&str, &str, Change); 43] = [
     ("a segment is lost", "two-starts", |dir| remove(dir, "wal/01.seg")),
     ("the newest segment is lost with its start", "two-starts", |dir| remove(dir, "wal/03.seg")),
     ("the newest segment is lost", "recycled", |dir| remove(dir, "wal/03.seg")),
+    ("the newest segment's header reads as zeros", "recycled", |dir| {
+        zero(dir, "wal/03.seg", 0);
+        zero(dir, "wal/03.seg", 1);
+    }),
     ("a segment was cut", "two-starts", |dir| cut(dir, "wal/01.seg", 5 * PAGE)),
     ("two segments changed places", "two-starts", |dir| {
         let [one, other] = ["wal/00.seg", "wal/01.seg"].map(|name| dir.join(name));

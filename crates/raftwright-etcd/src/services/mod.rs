@@ -136,7 +136,6 @@ pub struct Shared {
     member_id: AtomicU64,
     /// Term of the last known leader, for response headers.
     term: AtomicU64,
-    started_at: Instant,
     /// `true` while this member has a leader and nothing else prevents it from serving.
     pub(crate) is_serving: Sender<bool>,
     /// Connections and streams watch the phase, and close when the server stops or is removed.
@@ -241,7 +240,6 @@ impl Etcd {
             cluster_id: OnceCell::new(),
             member_id: AtomicU64::new(0),
             term: AtomicU64::new(0),
-            started_at: Instant::now(),
             is_serving: Sender::new(false),
             phase: Sender::new(Phase::Open),
             feed: Mutex::new(Feed::new(node.budget().bytes_max())),

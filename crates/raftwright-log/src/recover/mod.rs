@@ -323,21 +323,43 @@ pub(crate) fn replay_segment(
     }
 
     let tail = replay.replay_newest_segment(disk, file, header, watch)?;
-    // During an inspection, a running server may have created the file after the directory was
-    // listed.
-    let is_listed = |number| found.segments.iter().any(|segment| segment.file.number == number);
-    // A file that is not listed and cannot be opened is reported as missing below.
-    let exists = |number| is_listed(number) || disk.open(&segment_name(number)).is_ok();
-    if let Some(number) = tail.successor.filter(|number| !exists(*number)) {
-        let what = format!(
-            "the file is missing, although {} names it as its successor",
-            segment_name(file.number)
-        );
-        let first = Some(replay.state.last().index.next());
-        let file = disk.path(&segment_name(number));
-        return Err(OpenError::Corrupt { file, offset: 0, what, first, last: None });
+    let Some(number) = tail.successor else { return Ok(Some(tail)) };
+
+    // The segment is sealed. That is normal only after a crash before its successor was begun.
+    let name = segment_name(number);
+    let what = match found.segments.iter().find(|segment| segment.file.number == number) {
+        Some(next) if has_durable_block(disk, &next.file, header, replay.last_seq)? => {
+            "the segment's header is lost"
+        }
+        // During an inspection, a running server may have created the file after the directory was
+        // listed.
+        None if disk.open(&name).is_err() => "the file is missing",
+        _ => return Ok(Some(tail)),
+    };
+    let what = format!("{what}, although {} names it as its successor", segment_name(file.number));
+    let first = Some(replay.state.last().index.next());
+    Err(OpenError::Corrupt { file: disk.path(&name), offset: 0, what, first, last: None })
+}
+
+/// Returns `true` if `file` proves that the log went on after the block `last_seq`, which is the last
+/// one in the segment `sealed`.
+fn has_durable_block(
+    disk: &dyn Disk,
+    file: &SegmentFile,
+    sealed: &SegmentHeader,
+    last_seq: u64,
+) -> Result<bool, OpenError> {
+    let name = segment_name(file.number);
+    for offset in (DATA_OFFSET..file.bytes).step_by(PAGE_BYTES) {
+        let page = read_page(disk, &name, &*file.file, offset)?;
+        if let Some((block, _)) = BlockHeader::decode(&page, offset)
+            && block.segment_seq > sealed.segment_seq
+            && block.synced_seq > last_seq
+        {
+            return Ok(true);
+        }
     }
-    Ok(Some(tail))
+    Ok(false)
 }
 
 /// Reads the headers of all segment files, and finds those that form the log.

@@ -17,7 +17,6 @@ use raftwright_protocol::users::{Access, ROOT_ROLE};
 use raftwright_protocol::{ProblemKind, UserId};
 use raftwright_store::Keys;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
 use crate::method::{Callers, Method};
 use crate::services::{Etcd, REQUEST_TIMEOUT, lock};
@@ -25,10 +24,6 @@ use crate::status::{Code, Status};
 
 /// How long a call waits after startup for this member to load the users.
 const USERS_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// For this long after startup, a call that requires a leader waits for the first one. The time covers
-/// an election after a restored cluster has listened for its predecessor.
-const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(6);
 
 // Every call looks for these headers. A lookup by a string would parse the name each time.
 static TOKEN_HEADERS: [HeaderName; 4] = [
@@ -103,15 +98,6 @@ impl Etcd {
         self.is_current.fetch_or(is_current, Ordering::Relaxed) || is_current
     }
 
-    /// Like [`Self::wait_for_users`], but waits longer if this server has just started. The error
-    /// `no leader` would cancel a watch for good, and etcd accepts no call before it has a leader.
-    async fn wait_for_first_leader(&self) -> bool {
-        let left = FIRST_LEADER_TIMEOUT.saturating_sub(self.started_at.elapsed());
-        let mut is_serving = self.is_serving.subscribe();
-        let is_found = timeout(left, is_serving.wait_for(|it| *it)).await.is_ok();
-        is_found && !left.is_zero() && self.wait_for_users().await
-    }
-
     /// Like [`Self::wait_for_users`], but a voter that has no leader may rely on the users stored
     /// on its disk. The risk of stale users is the same as on a running member that becomes
     /// partitioned.
@@ -173,10 +159,7 @@ impl Etcd {
             Method::Snapshot => {
                 self.wait_for_users().await || Box::pin(self.has_stored_users()).await
             }
-            _ => {
-                self.wait_for_users().await
-                    || needs_leader(headers) && Box::pin(self.wait_for_first_leader()).await
-            }
+            _ => self.wait_for_users().await,
         };
         if !knows_users {
             // An operator needs `Status` and `MemberList` while there is no leader, and they reveal
