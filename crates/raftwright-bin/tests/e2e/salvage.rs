@@ -163,3 +163,17 @@ fn a_corrupt_block_before_the_snapshot_does_not_cost_the_writes_after_it() {
     salvage(&cluster, "").exits(12);
     serves(&mut cluster, port, &all);
 }
+
+#[test]
+fn the_loss_of_the_newest_segment_is_reported() {
+    for is_deleted in [false, true] {
+        let (cluster, ..) = stopped_member();
+        let files = contents(&cluster.servers[0].dir().join("member/wal"));
+        let is_newest = |bytes: &[u8]| bytes.windows(9).any(|it| it == b"<tail409>");
+        let (file, mut bytes) = files.into_iter().find(|(_, it)| is_newest(it)).expect("a segment");
+        bytes[..8192].fill(0);
+        if is_deleted { fs::remove_file(file) } else { fs::write(file, bytes) }.expect("changed");
+        let out = salvage(&cluster, " -o plain").exits(12).out;
+        assert!(out.starts_with("any-key"), "{out}");
+    }
+}

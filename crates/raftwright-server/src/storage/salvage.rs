@@ -7,7 +7,9 @@
 use std::ops::ControlFlow;
 
 use raftwright_core::{Index, LogId};
-use raftwright_log::{Entry, Inspection, OpenError, ReadProgress, SnapshotError, Snapshots};
+use raftwright_log::{
+    Entry, InspectedSegment, Inspection, OpenError, ReadProgress, SnapshotError, Snapshots,
+};
 
 use super::recovery::RecoveryError;
 use super::snapshots::open_for;
@@ -66,6 +68,11 @@ pub fn apply_readable_log(
     Ok(salvage)
 }
 
+fn is_in(corruption: &OpenError, segment: &InspectedSegment) -> bool {
+    matches!(corruption, OpenError::Corrupt { file, .. } | OpenError::Io { path: file, .. }
+        if *file == segment.file)
+}
+
 impl Salvage {
     /// Restores the first of the snapshots `ids` whose main file is intact, if there is one.
     /// Returns the corruption in the snapshots before it.
@@ -120,10 +127,7 @@ impl Salvage {
             }
             // Corruption before the snapshot is harmless. After it, the unreadable blocks may even
             // have replaced entries that were just applied.
-            let corruption = inspection.corruptions.iter().find(|corruption| {
-                matches!(corruption, OpenError::Corrupt { file, .. } | OpenError::Io { path: file, .. }
-                    if *file == segment.file)
-            });
+            let corruption = inspection.corruptions.iter().find(|it| is_in(it, segment));
             let is_last = position + 1 == inspection.segments.len();
             let is_after_snapshot = self.at.index > base;
             if corruption.is_some()
@@ -146,7 +150,10 @@ impl Salvage {
             last_corruption = corruption.or(last_corruption);
         }
 
-        Ok(if let Some(corruption) = passed_corruption {
+        // For example, the newest segment may be lost.
+        let is_elsewhere = |it: &&OpenError| !inspection.segments.iter().any(|at| is_in(it, at));
+        let other_corruption = inspection.corruptions.iter().find(is_elsewhere);
+        Ok(if let Some(corruption) = passed_corruption.or(other_corruption) {
             Some(corruption.to_string())
         } else if self.at.index < log.last_index {
             Some(format!("entry {} is missing from the log", self.at.index.next()))
