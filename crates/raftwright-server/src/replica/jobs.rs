@@ -137,10 +137,13 @@ impl MachineJob {
             }
         }
 
-        let mut bytes_left = if halt.is_none() { self.answer_bytes_max } else { 0 };
+        let mut bytes_left = self.answer_bytes_max;
         let mut reads = Vec::with_capacity(self.reads.len());
         for (number, read) in self.reads {
-            let result = read.result(number, self.now, &self.machine, &mut bytes_left);
+            let result = match halt {
+                None => read.result(number, self.now, &self.machine, &mut bytes_left),
+                Some(_) => ReadResult::Postponed,
+            };
             reads.push((number, read, result));
         }
 

@@ -13,7 +13,8 @@ use raftwright_log::{
 };
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Consistency, Request};
-use raftwright_server::replica::{CommitRecord, Halt, Limits, Machine};
+use raftwright_server::replica::{CommitRecord, Halt, Limits, Machine, Origin};
+use raftwright_server::server::LOCAL;
 use raftwright_server::storage::database::{LoadError, Mismatch, attach, load_state};
 use raftwright_server::storage::snapshots::{self, SnapshotDone, SnapshotJob, SnapshotWorker};
 use raftwright_server::{
@@ -22,7 +23,7 @@ use raftwright_server::{
 };
 use tempfile::TempDir;
 
-use super::fixture::{Fixture, N2, N3, call, initial_members, link, read, told, write};
+use super::fixture::{Fixture, N2, N3, asked_by, call, initial_members, link, read, told, write};
 
 const THIRD: LogId = LogId { index: Index(3), term: Term(1) };
 
@@ -247,6 +248,19 @@ fn clients_cannot_read_the_state_after_a_failed_commit() {
     data.tally.is_disk_full.store(true, Ordering::Relaxed);
     fixture.now += 1000;
     let origin = fixture.ask(read(Consistency::Local));
+    assert!(matches!(fixture.find(|ready| ready.halt.clone()), Some(Halt::StateMachine(..))));
+    assert_eq!(fixture.answer(origin), None);
+}
+
+#[test]
+fn a_read_barrier_does_not_complete_after_a_failed_commit() {
+    let (data, mut fixture) = leader();
+    data.tally.is_disk_full.store(true, Ordering::Relaxed);
+    fixture.now += 1000;
+    let origin = Origin { connection: LOCAL, request: 1, ..Origin::default() };
+    let barrier =
+        Request::Read { query: Bytes::new(), consistency: Consistency::Local, wait: None };
+    fixture.step(vec![asked_by(origin, barrier)]);
     assert!(matches!(fixture.find(|ready| ready.halt.clone()), Some(Halt::StateMachine(..))));
     assert_eq!(fixture.answer(origin), None);
 }
