@@ -396,7 +396,7 @@ fn a_watch_resumes_after_a_planned_move() {
     fixture.back_up("saved");
     stop(raft);
 
-    let (raft, port) = (binary().display(), fixture.ports[0][1]);
+    let (raft, port) = (binary(), fixture.ports[0][1]);
     let options = format!("--data-dir m0 --listen 127.0.0.1:{port} --keep-revisions");
     fixture.shell(&format!("rm -r m0; {raft} backup restore saved {options}"));
     let _raft = fixture.start_all(Fixture::raft);
@@ -416,7 +416,7 @@ fn the_current_revision_can_be_watched_although_etcd_was_compacted_that_far() {
         fixture.back_up("saved");
         stop(etcd);
         if is_restored {
-            let (raft, port) = (binary().display(), fixture.ports[0][1]);
+            let (raft, port) = (binary(), fixture.ports[0][1]);
             let options = format!("--data-dir m0 --listen 127.0.0.1:{port} --keep-revisions");
             fixture.shell(&format!("rm -r m0; {raft} backup restore saved {options}"));
         }

@@ -115,12 +115,12 @@ fn a_call_can_require_a_leader_and_has_a_time_limit() {
     let (headers, _) = call(leases, "x: y");
     assert!(headers.contains("raft-reason: "), "{headers}");
 
-    // Even right after startup, only calls with `hasleader` may get the `no leader` error, because
-    // that error permanently cancels a watch in the Go client.
+    // Before the first leader, no call may get the `no leader` error, because that error permanently
+    // cancels a watch in the Go client. etcd would not accept the call yet.
     cluster.servers[1 - leader].kill();
     cluster.servers[1 - leader].start(&cluster.test_dir).wait_err("listening at");
-    let (headers, _) = call("etcdserverpb.Watch/Watch", "x: y");
-    assert!(headers.contains("grpc-message: etcdserver: request timed out"), "{headers}");
-    let (headers, _) = call("etcdserverpb.Watch/Watch", "hasleader: true");
-    assert!(headers.contains("grpc-message: etcdserver: no leader"), "{headers}");
+    for header in ["x: y", "hasleader: true"] {
+        let (headers, _) = call("etcdserverpb.Watch/Watch", header);
+        assert!(headers.contains("grpc-message: etcdserver: request timed out"), "{headers}");
+    }
 }

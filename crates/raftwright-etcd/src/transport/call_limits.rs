@@ -3,6 +3,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName};
@@ -59,10 +60,12 @@ pub(super) async fn within_time_limit<T>(
 pub(super) async fn check_leader(etcd: &Etcd) -> Result<(), Status> {
     let mut is_serving = etcd.is_serving.subscribe();
     let found = timeout(HANDOVER_TIMEOUT, is_serving.wait_for(|is_serving| *is_serving)).await;
-    if found.is_err() {
-        return Err(Status::no_leader());
+    match found {
+        Ok(_) => Ok(()),
+        Err(_) if etcd.is_current.load(Ordering::Relaxed) => Err(Status::no_leader()),
+        // That error cancels a watch for good. etcd accepts no call before it has had a leader.
+        Err(_) => Err(Status::starting()),
     }
-    Ok(())
 }
 
 /// Wraps a response stream so that it finishes after its first error.

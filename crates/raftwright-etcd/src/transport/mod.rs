@@ -217,7 +217,7 @@ impl Api {
         let (user, is_authenticated) = match method {
             // `/version` and health checks need no authentication.
             None | Some(Method::Check | Method::HealthWatch) => (UserId::ANONYMOUS, false),
-            Some(call) => self.any_service().find_user(call, &head.headers, &credentials).await?,
+            Some(call) => self.any_service().find_user(call, &credentials).await?,
         };
         Ok(Call { method, protocol, user, credentials, is_authenticated })
     }

@@ -142,7 +142,6 @@ impl Etcd {
     pub(crate) async fn find_user(
         &self,
         call: Method,
-        headers: &HeaderMap,
         credentials: &Credentials,
     ) -> Result<(UserId, bool), Status> {
         let knows_users = match call {
@@ -172,8 +171,7 @@ impl Etcd {
             {
                 return Err(error);
             }
-            let error =
-                if needs_leader(headers) { Status::no_leader() } else { Status::starting() };
+            let error = Status::starting();
             if matches!(call, Method::Connect | Method::Authenticate)
                 && let Some((kind, reason)) = Box::pin(self.out_of_service_reason()).await
             {
