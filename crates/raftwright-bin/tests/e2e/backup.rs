@@ -212,7 +212,10 @@ fn a_restore_goes_back_to_a_time_or_a_revision() {
     backed.restore("--to-index 1").exits(1).says([format!("--backup-id {id}")]);
     // The default amount would repeat the revisions of the restored cluster.
     let again = format!("--to-revision {warm}");
-    backed.restore(&again).exits(2).says(["would reuse revisions", "--bump-revision 2000000"]);
+    for more in ["", " --salvage", &format!(" --backup-id {id}")] {
+        let refused = backed.restore(&format!("{again}{more}")).exits(2);
+        refused.says(["would reuse revisions", "--bump-revision 2000000"]);
+    }
     backed.messages_after_restore(&format!("{again} --bump-revision 300000000"));
     assert_eq!(backed.get(""), "warm");
 }

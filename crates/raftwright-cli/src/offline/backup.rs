@@ -5,6 +5,7 @@
 //! restored or recovered cluster starts its own.
 
 use std::cell::RefCell;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -70,9 +71,9 @@ pub(crate) struct Selection {
     predecessor: Option<String>,
     /// ID of an unfinished backup that may have taken the place of the chosen backup.
     pub(crate) possible_successor: Option<String>,
-    /// The highest revision in the target, if the time or revision has led to a superseded backup.
-    /// Otherwise 0.
-    pub(crate) highest_revision: u64,
+    /// If the chosen backup is superseded: the revisions from its start to the highest one in the
+    /// target. Clients may have seen any of them.
+    pub(crate) used_revisions: Option<RangeInclusive<u64>>,
 }
 
 fn wait_time(text: &str) -> Result<Duration, String> {
@@ -143,6 +144,14 @@ fn target_problem(target: &BackupTarget, failure: Failure) -> Problem {
     )
 }
 
+/// Computes [`Selection::used_revisions`].
+fn used_revisions(chosen: &BackupSummary, all: &[BackupSummary]) -> Option<RangeInclusive<u64>> {
+    let Standing::SupersededBy(_) = chosen.standing else { return None };
+    let lowest = chosen.ranges.first().map_or(0, |range| range.start().revision);
+    let ranges = all.iter().flat_map(|backup| &backup.ranges);
+    Some(lowest..=ranges.map(|range| range.end().revision).max()?)
+}
+
 impl PointArgs {
     /// Chooses the backup that `--backup-id` names, or else the current backup in `target`.
     /// `revision` is the value of `--to-revision`.
@@ -161,26 +170,28 @@ impl PointArgs {
 
         // Summaries take long for a large backup, so they are fetched only if there is a choice.
         let backups = target.backups().map_err(|failure| target_problem(&target, failure))?;
-        let known = match (&self.backup_id, &backups[..]) {
-            (None, [only]) => Some(only),
-            (None, _) => None,
-            (Some(id), _) => backups.iter().find(|backup| backup.id() == id),
+        let selection = |target, backup, used_revisions| Selection {
+            target,
+            backup,
+            until,
+            predecessor: None,
+            possible_successor: None,
+            used_revisions,
         };
-        if let Some(backup) = known.cloned() {
-            return Ok(Selection {
-                target,
-                backup,
-                until,
-                predecessor: None,
-                possible_successor: None,
-                highest_revision: 0,
-            });
+        if let [only] = &backups[..]
+            && self.backup_id.as_ref().is_none_or(|id| id == only.id())
+        {
+            return Ok(selection(target, only.clone(), None));
         }
 
         let all = summarize(&target)?;
         if let Some(id) = &self.backup_id {
-            let problem = Problem::new(Exit::NotFound, format!("{target} has no backup {id}"));
-            return Err(ask_for_choice(problem, &all, output));
+            let Some(named) = all.iter().find(|backup| backup.id == *id) else {
+                let problem = Problem::new(Exit::NotFound, format!("{target} has no backup {id}"));
+                return Err(ask_for_choice(problem, &all, output));
+            };
+            let backup = target.backup(named);
+            return Ok(selection(target, backup, used_revisions(named, &all)));
         }
         let chosen = choose_backup(&all, until).map_err(|error| match error {
             ChoiceError::NoBackup => Problem::new(Exit::NotFound, format!("{target}: {error}"))
@@ -204,13 +215,8 @@ impl PointArgs {
             ));
         }
         let superseded = Standing::SupersededBy(id.clone());
-        let mut highest_revision = 0;
-        if *standing != Standing::Current {
-            let ranges = all.iter().flat_map(|backup| &backup.ranges);
-            highest_revision = ranges.map(|range| range.end().revision).max().unwrap_or(0);
-        }
         Ok(Selection {
-            highest_revision,
+            used_revisions: used_revisions(chosen, &all),
             backup: target.backup(chosen),
             target,
             until,

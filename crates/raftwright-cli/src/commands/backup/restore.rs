@@ -1,6 +1,7 @@
 //! `raft backup restore`: creates the data directory of a new cluster from a continuous backup, a
 //! saved snapshot or an etcd snapshot.
 
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use bytes::Buf;
@@ -90,6 +91,9 @@ fn restore(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
     };
     let target = args.backup.access.open(location, output)?;
     let selection = args.backup.select(target, to_revision, output)?;
+    if let Some(used) = &selection.used_revisions {
+        check_revision_reuse(args, used, output)?;
+    }
     // A salvage drops the history of the keys, so it is the second choice even if it was requested.
     let (restore, report) = match selection.read(&builder, token, output) {
         Err(problem) if args.salvage && problem.exit == Exit::Corrupt => {
@@ -105,21 +109,35 @@ fn restore(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
         )
         .hint("omit --keep-revisions; nothing was changed"));
     }
-    let (bump, highest) = (args.revisions.amount(), selection.highest_revision);
-    if report.point.revision.saturating_add(bump) <= highest && bump > 0 {
-        let amount = (highest - report.point.revision) + DEFAULT_REVISION_BUMP;
-        let what = format!(
-            "a later backup has reached revision {highest}, so this restore would reuse revisions \
-             and clients could silently miss changes"
-        );
-        if args.revisions.bump.bump_revision.is_none() {
-            return Err(Problem::usage(what).hint(format!(
-                "nothing was changed; add --bump-revision {amount}, for every member"
-            )));
-        }
-        output.write_note(&format!("warning: {what}"));
-    }
     create(args, restore, Some((selection.backup.id(), &report)), output)
+}
+
+/// Fails if the new cluster could repeat revisions of a cluster that has replaced the backup's. Only
+/// warns if the user has chosen the amount.
+fn check_revision_reuse(
+    args: &RestoreArgs,
+    used: &RangeInclusive<u64>,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let (lowest, highest) = (*used.start(), *used.end());
+    if lowest.saturating_add(args.revisions.amount()) > highest {
+        return Ok(());
+    }
+    let what = format!(
+        "a later backup has reached revision {highest}, so a new cluster would reuse revisions and \
+         clients could silently miss changes"
+    );
+    // The members that were restored first may have started, and written that later backup.
+    let may_be_late_member = args.cluster.is_some() && args.backup.backup_id.is_some();
+    if args.revisions.bump.bump_revision.is_some() || may_be_late_member {
+        output.write_note(&format!(
+            "warning: {what}. Ignore this if that backup is from other members of this same restore"
+        ));
+        return Ok(());
+    }
+    let amount = (highest - lowest).saturating_add(DEFAULT_REVISION_BUMP);
+    Err(Problem::usage(what)
+        .hint(format!("nothing was changed; use --bump-revision {amount} for every member")))
 }
 
 /// Writes the data directory, and prints the result. `backup` is the ID and the report of a
