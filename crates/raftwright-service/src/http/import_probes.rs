@@ -1,9 +1,11 @@
 //! Answers health probes while the server imports etcd's data, so that a supervisor does not kill an
 //! import that takes long or waits for other members. The server is alive, but not ready.
 //!
-//! Only HTTP/1.1 is served. A gRPC client therefore fails to connect, and uses another member.
+//! Only probes are answered, and only over HTTP/1.1. All other clients find the member down, and try
+//! again or use another one. An error response would be worse: Patroni demotes its primary on an error
+//! that it does not know.
 
-use std::convert::Infallible;
+use std::future::ready;
 use std::io;
 use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -99,11 +101,16 @@ async fn serve(listener: &Listener, tls: Option<&Tls>, probes: &Mutex<KubeletPro
 async fn answer(socket: Accepted, tls: Option<&Tls>, probes: &Mutex<KubeletProbes>) {
     let Some(stream) = open_for_probe(socket, tls).await else { return };
     let respond = service_fn(|request: Request<_>| {
+        let path = request.uri().path();
+        if !["/livez", "/readyz", "/health"].iter().any(|probe| path.starts_with(probe)) {
+            // This closes the connection.
+            return ready(Err(IMPORTING));
+        }
         let agent = request.headers().get(header::USER_AGENT);
         let is_kubelet = agent.is_some_and(|agent| agent.as_bytes().starts_with(b"kube-probe/"));
         let mut probes = probes.lock().unwrap_or_else(PoisonError::into_inner);
         let response = response_to(request.uri(), probes.passes(request.uri(), is_kubelet));
-        async { Ok::<_, Infallible>(response) }
+        ready(Ok(response))
     });
     let mut builder = http1::Builder::new();
     // The client sees any error.
