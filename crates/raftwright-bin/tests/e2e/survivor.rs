@@ -69,7 +69,8 @@ fn without_a_quorum_a_member_can_save_its_local_state_but_cannot_export() {
     check_saves_own_state(&cluster, port, "");
     restart_survivor(&mut cluster);
     check_saves_own_state(&cluster, port, "");
-    snapshot_command(&cluster, &format!("export none.db {endpoints}")).exits(4).says(["no leader"]);
+    let refused = snapshot_command(&cluster, &format!("export none.db {endpoints}")).exits(4);
+    refused.says(["has not caught up with a leader"]);
     assert!(!cluster.test_dir.join("none.db").exists());
 }
 

@@ -115,6 +115,8 @@ fn a_cluster_moves_by_a_restart_with_the_newest_database() {
     let fixture = Fixture::new(3);
     let mut etcd = fixture.start_all(Fixture::etcd);
     stop([etcd.remove(0)]);
+    // etcd loses a write that it forwards to the stopped member. A read waits for the new leader.
+    fixture.etcdctl(1, "get leader");
     fill(fixture.ports[1][0]);
     add_users(&fixture.test_dir, fixture.ports[1][0]);
     let before = state(&fixture.test_dir, fixture.ports[1][0]);
@@ -210,6 +212,15 @@ fn the_import_waits_for_a_dead_voter_until_etcd_has_removed_it() {
     let files = [fixture.files(0), fixture.files(1)];
     let second = fixture.raft(1);
     second.wait_err(&format!("waiting for etcd member {}", dead.trim_start_matches('0')));
+    // Patroni survives a member that is down, but not an unknown error.
+    let url = format!("http://127.0.0.1:{}", fixture.ports[1][0]);
+    let status = |path| {
+        fixture.shell(&format!("curl -so /dev/null -w '%{{http_code}}\\n' {url}{path} || true"))
+    };
+    assert_eq!(
+        ["/livez", "/readyz", "/version", "/v3/lease/keepalive"].map(status),
+        ["200\n", "503\n", "000\n", "000\n"]
+    );
     stop([first, second]);
     assert_eq!([fixture.files(0), fixture.files(1)], files);
 
