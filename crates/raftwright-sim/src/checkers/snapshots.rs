@@ -292,7 +292,11 @@ impl Checkers {
         if !self.corruption.has_only_old_snapshot_corruption(host) {
             return;
         }
-        let files = sim_disk.cached_files(|name| name == "NODE" || name.starts_with("snap"));
+        // A corrupt snapshot of an earlier run may have a higher index than the one just written.
+        let index_of = |name: &str| name.strip_prefix("snap/")?.split_once('-')?.0.parse().ok();
+        let is_later = |name: &str| index_of(name).is_some_and(|index: u64| index > id.index.0);
+        let files = sim_disk
+            .cached_files(|name| name == "NODE" || name.starts_with("snap") && !is_later(name));
         let (found, wrong) = disks::list_snapshots(&files, &[]).unwrap_or_default();
         if found.iter().any(|info| info.id == id) {
             self.probe(Probe::SnapshotBeside);
