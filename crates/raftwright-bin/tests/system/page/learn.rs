@@ -56,6 +56,14 @@ fn is_at_end(browser: &Browser) -> bool {
     browser.run("return document.body.dataset.atEnd") == "true"
 }
 
+/// Goes to another lesson. The page is not loaded again, so it changes only after a moment.
+fn switch_lesson(browser: &Browser, url: &str) {
+    let title = "document.querySelector('#title').textContent";
+    let old = browser.run(&format!("return {title}"));
+    browser.go(url);
+    browser.until(&format!("{title} !== {old}"));
+}
+
 /// Steps forward until the displayed sentence contains `text`.
 fn read_until(browser: &Browser, text: &str) {
     while !text_of(browser, "document.querySelector('#sentence')").contains(text) {
@@ -206,7 +214,7 @@ fn messages_and_the_progress_of_followers_can_be_inspected() {
     assert_eq!(browser.run(row_of_n3), "snapshot,x=4,7,6");
 
     // The same dialog can be opened with the keyboard, and the arrow keys move through its list.
-    browser.go(&format!("{}#election", learn.url));
+    switch_lesson(&browser, &format!("{}#election", learn.url));
     read_until(&browser, "votes for n2");
     browser.press("#inspect", &ENTER.to_string());
     assert_eq!(inspected(&browser), "n3 → n2: RequestVote response term 2 voteGranted true");
