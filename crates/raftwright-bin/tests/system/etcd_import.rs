@@ -393,25 +393,27 @@ fn the_bump_of_etcdutl_is_kept_exactly() {
     assert_eq!(fixture.etcdctl(0, "get beer --rev 1002"), "beer\ncold\n");
 }
 
-/// `etcdctl watch` requires a leader, and gives up if it is told that there is none.
+/// `etcdctl watch` gives up if it is told that there is no leader, or if its login fails.
 #[test]
 fn a_watch_resumes_after_a_planned_move() {
     let fixture = Fixture::new(1);
     let raft = fixture.start_all(Fixture::raft);
+    fixture.etcdctl(0, "user add root:pw");
+    fixture.etcdctl(0, "auth enable");
     let mut watch = clean("etcdctl");
-    watch.args(["watch", "beer", "--rev", "1", "--endpoints"]);
+    watch.args(["watch", "beer", "--rev", "1", "--user", "root:pw", "--endpoints"]);
     watch.arg(format!("127.0.0.1:{}", fixture.ports[0][0]));
     let watch = Process::spawn(watch, "watch", &fixture.test_dir.record("watch"));
-    fixture.etcdctl(0, "put beer lukewarm");
+    fixture.etcdctl(0, "--user root:pw put beer lukewarm");
     watch.wait("the first put", |seen| seen.story().contains("lukewarm").then_some(()));
-    fixture.back_up("saved");
+    fixture.back_up("saved --user root:pw");
     stop(raft);
 
     let (raft, port) = (binary(), fixture.ports[0][1]);
     let options = format!("--data-dir m0 --listen 127.0.0.1:{port} --keep-revisions");
     fixture.shell(&format!("rm -r m0; {raft} backup restore saved {options}"));
     let _raft = fixture.start_all(Fixture::raft);
-    fixture.etcdctl(0, "put beer chilled");
+    fixture.etcdctl(0, "--user root:pw put beer chilled");
     watch.wait("the second put", |seen| seen.story().contains("chilled").then_some(()));
 }
 

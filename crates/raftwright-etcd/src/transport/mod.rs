@@ -31,7 +31,7 @@ use crate::locked;
 use crate::message::Chunk;
 use crate::method::{Method, Service};
 use crate::services::Etcd;
-use crate::services::auth::login::{Client, Credentials};
+use crate::services::auth::login::{Client, Credentials, needs_leader};
 use crate::status::{Code, Status};
 use crate::top::{ClientName, NAME_BYTES};
 
@@ -214,6 +214,12 @@ impl Api {
         };
 
         let credentials = Credentials::new(&head.headers, client);
+        if method == Some(Method::Authenticate)
+            && credentials.is_go_client
+            && needs_leader(&head.headers)
+        {
+            Box::pin(self.any_service().wait_for_first_leader()).await;
+        }
         let (user, is_authenticated) = match method {
             // `/version` and health checks need no authentication.
             None | Some(Method::Check | Method::HealthWatch) => (UserId::ANONYMOUS, false),

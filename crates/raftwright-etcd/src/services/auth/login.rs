@@ -17,6 +17,7 @@ use raftwright_protocol::users::{Access, ROOT_ROLE};
 use raftwright_protocol::{ProblemKind, UserId};
 use raftwright_store::Keys;
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use crate::method::{Callers, Method};
 use crate::services::{Etcd, REQUEST_TIMEOUT, lock};
@@ -96,6 +97,16 @@ impl Etcd {
         }
         let is_current = Box::pin(self.has_latest_users()).await;
         self.is_current.fetch_or(is_current, Ordering::Relaxed) || is_current
+    }
+
+    /// Holds a call for up to [`REQUEST_TIMEOUT`] if there has been no leader since startup, as etcd
+    /// does. The Go client logs in whenever it reopens a watch, and gives up the watch if that fails.
+    pub(crate) async fn wait_for_first_leader(&self) {
+        if !self.is_current.load(Ordering::Relaxed) {
+            let mut is_serving = self.is_serving.subscribe();
+            // Without a leader, the call goes on to fail with the usual error.
+            let _found = timeout(REQUEST_TIMEOUT, is_serving.wait_for(|it| *it)).await;
+        }
     }
 
     /// Like [`Self::wait_for_users`], but a voter that has no leader may rely on the users stored
