@@ -36,8 +36,16 @@ impl Cluster {
         }
         let client = self.write_through_host(followers[0]);
         if are_all_stuck {
-            self.run_until(self.world.time() + time_limit);
-            if self.leader_and_term() != Some(before) {
+            // A state machine hangs only once it has a job. If the leader hangs in a job of its own
+            // first, the write reaches no follower, and the leader rightly hands over to an idle one.
+            let began = self.world.time();
+            self.run_until(began + self.world.settings.t);
+            let is_busy = |host: &usize| {
+                self.hosts[*host].member().is_some_and(|it| it.replica().is_machine_busy())
+            };
+            let do_all_hang = followers.iter().all(is_busy);
+            self.run_until(began + time_limit);
+            if do_all_hang && self.leader_and_term() != Some(before) {
                 let what = "leadership moved, although all state machines hang";
                 self.world.checkers.fail(CHECKER, what.into());
             }
