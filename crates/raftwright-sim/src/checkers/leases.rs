@@ -13,7 +13,7 @@
 //!   long it was queued there.
 //! - `lease overdue`: once a leader has served for the whole TTL without a renewal, the lease no
 //!   longer exists for any command that arrives afterward. If the leader times the lease, it gets a
-//!   few round trips to propose the expiry.
+//!   few rounds to propose the expiry. A round ends when the leader itself has applied a command.
 //!
 //! For example, a client sends a grant with a TTL of 5 s at time 0, and there is no leader from 2 s
 //! to 6 s. Expiry at 4 s violates `lease lasts`. Expiry at 7 s violates `lease kept`, because the
@@ -27,7 +27,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use raftwright_core::{LogId, Term, Time};
+use raftwright_core::{Index, LogId, Term, Time};
 use raftwright_protocol::Request;
 use raftwright_server::replica::{Origin, Ready, Replica};
 use raftwright_store::{Answer, Command, LEASE_FORMAT, TIMER_FORMAT};
@@ -43,7 +43,7 @@ use crate::probes::Probe;
 /// milliseconds.
 const ROUNDING: u64 = 5;
 
-/// How many consecutive commands may still find a lease whose timer has run out. The leader has
+/// For how many rounds commands may still find a lease whose timer has run out. The leader has
 /// only one proposal of its own in progress, so an expiry may have to wait for others.
 const ROUNDS_MAX: u32 = 6;
 
@@ -88,6 +88,8 @@ struct Moment {
 struct Arrival {
     /// How long this leader had certainly been serving when the first copy arrived.
     first_served: u64,
+    /// The leader's applied index at that time.
+    first_applied: Index,
     /// Time on the fastest clock when the last copy arrived.
     last: u64,
 }
@@ -104,14 +106,14 @@ struct Lease {
     is_timed: bool,
     /// What a new leader has added to the TTL.
     grace: u64,
-    /// How many consecutive commands have found the lease overdue, and `applied` for the last one.
-    overdue: (u32, (Term, u64)),
+    /// How many rounds have found the lease overdue, and the entry that began the last one.
+    overdue: (u32, Index),
 }
 
 impl Lease {
     /// Starts the time after which the lease is overdue again.
     const fn restart(&mut self, applied: (Term, u64)) {
-        (self.applied, self.overdue) = (applied, (0, applied));
+        (self.applied, self.overdue) = (applied, (0, Index(0)));
     }
 
     fn renew(&mut self, sent: Moment) {
@@ -165,7 +167,6 @@ impl LeaseChecker {
     /// Looks for a lease that should have expired before this command arrived. Returns a
     /// description of the violation if there is one.
     fn find_overdue(&mut self, seen: &AppliedCommand, arrival: Arrival) -> Option<String> {
-        let now = (seen.at.term, self.service.certain(seen.at.term));
         for (id, lease) in &mut self.leases {
             let Lease { ttl, applied: (term, before), overdue: (rounds, last), .. } = *lease;
             let before = if term == seen.at.term { before } else { 0 };
@@ -173,8 +174,8 @@ impl LeaseChecker {
             if served < ttl + lease.grace {
                 continue;
             }
-            if (seen.at.term, arrival.first_served) > last {
-                lease.overdue = (rounds + 1, now);
+            if arrival.first_applied >= last {
+                lease.overdue = (rounds + 1, seen.at.index);
             }
             if !lease.is_timed || rounds > ROUNDS_MAX {
                 return Some(format!(
@@ -219,9 +220,10 @@ impl Checkers {
             return;
         }
         let first_served = checker.service.certain(raft.term());
+        let first_applied = replica.applied_index();
         let last = checker.fastest_clock(self.observer.now);
         let arrival = checker.arrivals.entry((raft.term(), message_text(command)));
-        arrival.or_insert(Arrival { first_served, last }).last = last;
+        arrival.or_insert(Arrival { first_served, first_applied, last }).last = last;
         if let Ok(Command::RenewLeases(ids) | Command::RenewFixedLeases(ids)) =
             Command::decode(command)
         {
@@ -330,7 +332,8 @@ impl Checkers {
                 sent,
                 Command::GrantLease { id, ttl_ms } | Command::GrantFixedLease { id, ttl_ms },
             )) => {
-                let (is_timed, overdue) = (self.applied.map.timed.contains_key(&id), (0, applied));
+                let is_timed = self.applied.map.timed.contains_key(&id);
+                let overdue = (0, Index(0));
                 let lease = Lease { ttl: ttl_ms, sent, applied, is_timed, grace: 0, overdue };
                 self.leases.leases.insert(id, lease);
             }
