@@ -167,13 +167,21 @@ fn a_corrupt_block_before_the_snapshot_does_not_cost_the_writes_after_it() {
 #[test]
 fn the_loss_of_the_newest_segment_is_reported() {
     for is_deleted in [false, true] {
-        let (cluster, ..) = stopped_member();
+        // Without a snapshot or a restart, only the previous segment shows that the log went on.
+        let mut cluster = Cluster::new(1);
+        let port = start(&mut cluster)[0];
+        put_all(port, &pairs(0..75, "a", 20_000), 0);
+        for value in ["<newest>", "<proof>"] {
+            put_all(port, &[("key/last".into(), value.into())], 0);
+        }
+        cluster.servers[0].kill();
+
         let files = contents(&cluster.servers[0].dir().join("member/wal"));
-        let is_newest = |bytes: &[u8]| bytes.windows(9).any(|it| it == b"<tail409>");
+        let is_newest = |bytes: &[u8]| bytes.windows(8).any(|it| it == b"<newest>");
         let (file, mut bytes) = files.into_iter().find(|(_, it)| is_newest(it)).expect("a segment");
         bytes[..8192].fill(0);
         if is_deleted { fs::remove_file(file) } else { fs::write(file, bytes) }.expect("changed");
         let out = salvage(&cluster, " -o plain").exits(12).out;
-        assert!(out.starts_with("any-key"), "{out}");
+        assert!(out.starts_with("any-key") && out.contains("as its successor"), "{out}");
     }
 }
