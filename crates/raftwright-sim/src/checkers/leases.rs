@@ -43,7 +43,7 @@ use crate::probes::Probe;
 /// milliseconds.
 const ROUNDING: u64 = 5;
 
-/// For how many rounds commands may still find a lease whose timer has run out. The leader has
+/// The number of rounds for which a lease may still exist after its timer has run out. The leader has
 /// only one proposal of its own in progress, so an expiry may have to wait for others.
 const ROUNDS_MAX: u32 = 6;
 

@@ -43,9 +43,9 @@ impl Cluster {
             let is_busy = |host: &usize| {
                 self.hosts[*host].member().is_some_and(|it| it.replica().is_machine_busy())
             };
-            let do_all_hang = followers.iter().all(is_busy);
+            let all_have_jobs = followers.iter().all(is_busy);
             self.run_until(began + time_limit);
-            if do_all_hang && self.leader_and_term() != Some(before) {
+            if all_have_jobs && self.leader_and_term() != Some(before) {
                 let what = "leadership moved, although all state machines hang";
                 self.world.checkers.fail(CHECKER, what.into());
             }
