@@ -80,6 +80,7 @@ impl Exit {
             FailureClass::NotFound => Self::NotFound,
             FailureClass::Rejected => Self::Rejected,
             FailureClass::Identity
+            | FailureClass::NotMember
             | FailureClass::OtherStateMachine
             | FailureClass::OtherDatabase
             | FailureClass::OtherSecret => Self::Identity,

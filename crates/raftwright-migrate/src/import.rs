@@ -17,6 +17,9 @@
 //!    member.
 //! 4. Once all have moved, each one starts serving.
 //!
+//! A directory that `etcdutl` has restored needs none of this, because all members have the same data,
+//! and etcd has never served it. Each member imports it alone ([`Plan::restored`]).
+//!
 //! A plan lists the offers of its members, and an offer that has changed never returns. So once one
 //! offer has changed, the plan is *dead*, and it is safe to abandon it. A member that wants to leave a
 //! live plan first *withdraws*, which changes its offer.
@@ -39,6 +42,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use raftwright::Address;
 use serde::{Deserialize, Serialize};
 
 /// A member's description of its etcd data directory.
@@ -64,8 +68,6 @@ pub struct Offer {
     pub tail: u128,
     /// Whether the directory was created by a snapshot restore and etcd has not run on it since.
     pub is_restored: bool,
-    /// The revision bump in the settings of a member whose directory was restored.
-    pub bump_revision: Option<u64>,
     /// Whether the `CORRUPT` alarm is active at the end of the log.
     pub has_corrupt_alarm: bool,
     /// The cluster members at the end of the log, by member ID.
@@ -146,17 +148,11 @@ pub enum Step {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages describe the variants")]
 pub enum Conflict {
-    #[error("{restored} was restored from a snapshot, but {other} has older or newer etcd data")]
-    PartlyRestored { restored: String, other: String },
     #[error(
         "{0} has applied log entries that no majority of the members has, so it may have missed a \
          restore"
     )]
     OtherHistory(String),
-    #[error("{0} and {1} were restored from different snapshots")]
-    DifferentSnapshots(String, String),
-    #[error("{0} and {1} have different settings for the revision bump")]
-    DifferentBumps(String, String),
     #[error(
         "etcd on {0} has an active CORRUPT alarm: either the data of etcd's members differs, or a \
          client has fenced this cluster"
@@ -175,8 +171,11 @@ type Statuses<'a> = BTreeMap<u64, &'a Status>;
 pub fn next_step(own: &Status, round: &Round) -> Result<Step, Conflict> {
     // The only voter of a cluster cannot be behind. If other servers claim to be voters, their data
     // dates from before a `--force-new-cluster`, so ignore their offers.
-    let is_relevant =
-        |other: &&Status| other.offer.cluster == own.offer.cluster && !own.offer.is_only_voter();
+    let is_relevant = |other: &&Status| {
+        let Offer { cluster, is_restored, .. } = other.offer;
+        // A restore can reuse etcd's IDs, but begins another cluster.
+        cluster == own.offer.cluster && !is_restored && !own.offer.is_only_voter()
+    };
     let others = round.statuses.iter().filter(is_relevant);
     let all: Statuses<'_> = others.chain([own]).map(|it| (it.offer.member, it)).collect();
 
@@ -185,9 +184,6 @@ pub fn next_step(own: &Status, round: &Round) -> Result<Step, Conflict> {
         // all members had moved.
         Stage::Moved(_) if round.peer_is_serving => Ok(Step::Serve),
         Stage::Moved(plan) => {
-            // A member that was restored since may have served the new cluster before.
-            let mut all = all;
-            all.retain(|_, it| plan.winner.is_restored || !it.offer.is_restored);
             if plan.is_dead(&all) {
                 return Ok(Step::MoveBack);
             }
@@ -240,7 +236,7 @@ fn elect(all: &Statuses<'_>) -> Result<Plan, BTreeMap<u64, Listed>> {
     if offers.is_empty() || !missing.is_empty() {
         return Err(missing);
     }
-    Ok(Plan { winner: winner.clone(), offers, keeps_revisions: !winner.is_restored })
+    Ok(Plan { winner: winner.clone(), offers, keeps_revisions: true })
 }
 
 impl Offer {
@@ -279,6 +275,26 @@ impl Plan {
         Ok(plan)
     }
 
+    /// Returns the plan for a directory that `etcdutl` has restored. It is the same on all members that
+    /// were restored from the same snapshot with the same flags, so they need not meet, and a majority
+    /// is enough to serve.
+    #[must_use]
+    pub fn restored(own: &Offer) -> Self {
+        let Offer { cluster, content, .. } = *own;
+        let common = Offer { cluster, content, is_restored: true, ..Offer::default() };
+        let mut offers = Vec::new();
+        for (member, listed) in own.voters() {
+            let parsed = listed.addresses.iter().filter_map(|address| address.parse().ok());
+            // The only member may have another address than etcd had, or a Unix socket.
+            let address = match Address::any_of(parsed) {
+                Some(address) if !own.is_only_voter() => address.to_string(),
+                _ => own.address.clone(),
+            };
+            offers.push(Offer { member, address, ..common.clone() });
+        }
+        Self { winner: common, offers, keeps_revisions: false }
+    }
+
     /// Returns `false` for a plan that only a majority of the voters has agreed on, which version
     /// 0.5.0 may have left on disk.
     #[must_use]
@@ -306,30 +322,6 @@ impl Plan {
     /// Checks that importing the winner's data is safe.
     fn check(&self) -> Result<(), Conflict> {
         let winner = &self.winner;
-        for offer in &self.offers {
-            let address = offer.address.clone();
-            // Either all members or none must have been restored. A restore can reuse the old
-            // cluster's IDs, so a member that was not restored could win with its higher term and
-            // undo the restore.
-            match (offer.is_restored, winner.is_restored) {
-                (true, false) => {
-                    let other = winner.address.clone();
-                    return Err(Conflict::PartlyRestored { restored: address, other });
-                }
-                (false, true) => {
-                    let restored = winner.address.clone();
-                    return Err(Conflict::PartlyRestored { restored, other: address });
-                }
-                (true, true) if offer.content != winner.content => {
-                    return Err(Conflict::DifferentSnapshots(winner.address.clone(), address));
-                }
-                (true, true) if offer.bump_revision != winner.bump_revision => {
-                    return Err(Conflict::DifferentBumps(winner.address.clone(), address));
-                }
-                _ => {}
-            }
-        }
-
         // Each entry that the winner has applied was committed, so at most half of the voters can
         // lack it, even if that entry changed the members. A restore resets the indexes, so a winner
         // that missed a restore fails this check.

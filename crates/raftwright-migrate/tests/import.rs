@@ -111,25 +111,25 @@ fn a_member_of_another_cluster_does_not_count() {
 }
 
 #[test]
-fn all_members_must_be_restored_from_one_snapshot() {
-    let step = step_after(|offer| offer.is_restored = true);
-    assert!(matches!(step, Ok(Step::Prepare(plan)) if !plan.keeps_revisions));
-    for exception in 0..3 {
-        let step = step_after(|offer| offer.is_restored = offer.member == exception);
-        assert!(matches!(step, Err(Conflict::PartlyRestored { .. })), "{step:?}");
-        let step = step_after(|offer| offer.is_restored = offer.member != exception);
-        assert!(matches!(step, Err(Conflict::PartlyRestored { .. })), "{step:?}");
-    }
-    let step = step_after(|offer| {
-        offer.is_restored = true;
-        offer.content = (offer.member / 2).into();
-    });
-    assert_eq!(step, Err(Conflict::DifferentSnapshots("m0".into(), "m2".into())));
-    let step = step_after(|offer| {
-        offer.is_restored = true;
-        offer.bump_revision = Some(offer.member / 2);
-    });
-    assert_eq!(step, Err(Conflict::DifferentBumps("m0".into(), "m2".into())));
+fn restored_members_have_the_same_plan_without_meeting() {
+    let plan = |member, change: fn(&mut Offer)| {
+        let mut offer = Offer { is_restored: true, ..offered(member, 3).offer };
+        (offer.content, offer.attempt) = (7, member as u64);
+        for (id, listed) in &mut offer.members {
+            listed.addresses = vec![format!("host{id}:2380")];
+        }
+        change(&mut offer);
+        Plan::restored(&offer)
+    };
+    assert_eq!(plan(0, |_| ()), plan(1, |_| ()));
+    assert_ne!(plan(0, |_| ()), plan(1, |offer| offer.content += 1), "another snapshot");
+    assert_ne!(plan(0, |_| ()), plan(1, |offer| offer.cluster += 1), "another token");
+}
+
+#[test]
+fn a_restored_member_takes_no_part_in_the_import_of_the_others() {
+    let step = step_after(|offer| offer.is_restored = offer.member == 2);
+    assert!(matches!(step, Ok(Step::Wait(_))), "{step:?}");
 }
 
 #[test]

@@ -76,17 +76,13 @@ pub struct PeerIdentity {
     pub recorded_at: u64,
     #[prost(bytes = "bytes", repeated, tag = "12")]
     pub predecessors: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    #[prost(uint64, optional, tag = "13")]
-    pub since_ms: ::core::option::Option<u64>,
     #[prost(message, optional, tag = "14")]
     pub service: ::core::option::Option<Service>,
+    #[prost(bytes = "bytes", repeated, tag = "15")]
+    pub replaced: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Service {
-    #[prost(uint64, tag = "1")]
-    pub from_ms: u64,
-    #[prost(uint64, tag = "2")]
-    pub until_ms: u64,
     #[prost(bool, tag = "3")]
     pub has_quorum: bool,
 }
@@ -174,8 +170,8 @@ pub struct Admit {
     pub at: u64,
     #[prost(bytes = "bytes", repeated, tag = "7")]
     pub predecessors: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    #[prost(uint64, optional, tag = "8")]
-    pub since_ms: ::core::option::Option<u64>,
+    #[prost(bytes = "bytes", repeated, tag = "9")]
+    pub replaced: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Rejected {
@@ -221,7 +217,7 @@ pub mod rejected {
         #[prost(string, tag = "26")]
         NotAtAddress(::prost::alloc::string::String),
         #[prost(message, tag = "27")]
-        Superseded(super::Superseded),
+        Replaced(super::Replaced),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -232,11 +228,13 @@ pub struct Unsupported {
     pub theirs: ::core::option::Option<Protocols>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Superseded {
+pub struct Replaced {
     #[prost(bytes = "bytes", tag = "1")]
     pub by: ::prost::bytes::Bytes,
     #[prost(bool, tag = "2")]
     pub is_final: bool,
+    #[prost(bool, tag = "3")]
+    pub is_explicit: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerMessage {

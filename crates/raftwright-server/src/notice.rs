@@ -159,7 +159,7 @@ impl Notice {
                 ("if the original data directory is lost, replace the member", Some(remedy))
             }
             HelloReason::WrongNode { .. } if rejection.is_between_clusters() => {
-                ("stop the obsolete cluster, or remove its member at that address", None)
+                ("both clusters go on; run `raft why` to compare them", None)
             }
             HelloReason::WrongNode { .. } => ("check which server listens on that address", None),
             HelloReason::Itself => ("give every member its own address", None),
@@ -172,18 +172,14 @@ impl Notice {
                 replace,
             ),
             // Several members may have been rolled back, so this one may still have the newest data.
-            HelloReason::RolledBack { .. } => (
-                "keep that directory, and run `raft why`; with a leader, replace the member; without \
-                 a quorum, restart only the member with the newest log with --force-new-cluster",
-                None,
-            ),
+            HelloReason::RolledBack { .. } => ("keep that directory, and run `raft why`", None),
             HelloReason::NotAtAddress(_) => (
                 "stop the server if it is a clone; otherwise check DNS and the firewall, or, if it \
                  has moved, run raft member update",
                 None,
             ),
             HelloReason::NoKey => ("start the server with its own data directory", None),
-            HelloReason::Superseded { .. }
+            HelloReason::Replaced { .. }
             | HelloReason::Denied(_)
             | HelloReason::New
             | HelloReason::AcceptorRemoved { .. }

@@ -53,6 +53,9 @@ pub struct Config {
     /// `address`, the server waits until it is added to the cluster. Once the data directory
     /// contains data, the list no longer affects membership.
     pub initial_members: Vec<Address>,
+    /// The names and addresses in etcd's `--initial-cluster`, if the directory already has data. They
+    /// are ignored, with a warning about those that are not members.
+    pub ignored_members: Vec<(String, Address)>,
     /// Whether a server with an empty data directory creates the cluster or joins an existing one
     /// (`--cluster-state`). If this is `None`, a single server that other machines can reach waits
     /// for [`Admin::init`](raftwright::Admin::init).
@@ -68,8 +71,9 @@ pub struct Config {
     /// that etcdutl has restored without `--bump-revision`. `None` selects
     /// [the default](raftwright::backup::DEFAULT_REVISION_BUMP).
     pub bump_revision: Option<u64>,
-    /// Stops the service when it is removed from the cluster, as etcd does. By default, a removed
-    /// server keeps running and waits to be added again.
+    /// Stops the service where etcd exits because of its membership: if it is removed, if its cluster is
+    /// replaced, or if its data directory is empty and the running cluster does not expect it. By
+    /// default, the server keeps running and waits for an operator.
     pub stops_when_removed: bool,
     /// How long a member waits without hearing from a leader before it starts an election
     /// (`--election-timeout`). The default is 1 s and the minimum is 50 ms.
@@ -248,6 +252,7 @@ impl Config {
             force_new_cluster: false,
             bump_revision: None,
             stops_when_removed: false,
+            ignored_members: Vec::new(),
             election_timeout: Duration::from_secs(1),
             http: vec![Address::local(CLIENT_PORT).into()],
             http_allow_plaintext: false,

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use raftwright::backup::{NewCluster, Restore, Survivor};
 use raftwright_store::{Answer, Keys, Only, Query, Range};
 
+pub use crate::startup::force_new_cluster::check_former_peers;
+
 /// A summary of what the state machine in a snapshot contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ItemCounts {

@@ -3,8 +3,9 @@
 
 mod backup;
 pub(crate) mod dry_run;
-mod force_new_cluster;
+pub(crate) mod force_new_cluster;
 mod former_standby;
+mod ignored_members;
 pub(crate) mod listeners;
 mod quota;
 mod readiness;
@@ -254,6 +255,7 @@ fn node_builder(config: &Config, loaded: &Loaded) -> Builder {
     let mut builder = member_builder(config, &config.data_dir, &loaded.credentials)
         .budget(Budget::of_process(config.client_memory))
         .election_timeout(config.election_timeout)
+        .exit_if_left_out(config.stops_when_removed)
         .verify_interval(config.verify_interval)
         .snapshots(config.snapshots);
     if let Some(join_token) = &config.join {

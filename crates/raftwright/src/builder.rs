@@ -74,6 +74,9 @@ pub struct Builder {
     pub(crate) is_cancelled: Box<dyn Fn() -> bool + Send>,
     pub(crate) commands_version: u32,
     pub(crate) bump: u64,
+    /// Set if a restored cluster replaces the old one. Holds further clusters to replace.
+    pub(crate) replaces: Option<Vec<u128>>,
+    pub(crate) exits_if_left_out: bool,
     #[cfg(feature = "backup")]
     pub(crate) backup: Option<crate::backup::BackupTarget>,
     #[cfg(feature = "backup")]
@@ -107,6 +110,8 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         is_cancelled: Box::new(|| false),
         commands_version: 0,
         bump: crate::backup::DEFAULT_REVISION_BUMP,
+        replaces: None,
+        exits_if_left_out: false,
         #[cfg(feature = "backup")]
         backup: None,
         #[cfg(feature = "backup")]
@@ -454,6 +459,7 @@ impl Builder {
             bind: self.bind.clone(),
             cluster: self.cluster.clone(),
             cluster_state,
+            exits_if_left_out: self.exits_if_left_out,
             election_timeout: u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX),
             member_data: self.member_data.clone(),
             #[cfg(feature = "backup")]

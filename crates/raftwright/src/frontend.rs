@@ -324,6 +324,14 @@ impl Builder {
         self
     }
 
+    /// Makes a node with an empty data directory fail with [`NotMember`](crate::FailureClass::NotMember)
+    /// where etcd would exit, instead of waiting for an operator to add it.
+    #[must_use]
+    pub const fn exit_if_left_out(mut self, exits: bool) -> Self {
+        self.exits_if_left_out = exits;
+        self
+    }
+
     /// Describes how to recognize members of the system that this application replaces. If such a
     /// member connects to this node, both sides get an explanation of why the connection fails.
     #[must_use]

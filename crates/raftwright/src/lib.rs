@@ -229,6 +229,9 @@ pub enum FailureClass {
     Locked,
     /// The data directory belongs to a different cluster, or contains unrelated files.
     Identity,
+    /// The node cannot run as a member until an operator adds it to a cluster. A node normally waits
+    /// for that instead of failing.
+    NotMember,
     /// The data directory was written by a state machine with a different [`StateMachine::NAME`].
     OtherStateMachine,
     /// The database of a [`DiskStateMachine`] does not match the data directory. Either it belongs

@@ -19,7 +19,7 @@ const ELSEWHERE: &str = "it does not answer at its recorded address";
 const ROLLED_BACK: &str = "was rolled back to a copy made before startup 2";
 
 /// Copies a directory, like `cp -a`.
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     fs::create_dir(to).expect("a folder");
     fs::set_permissions(to, fs::metadata(from).expect("readable metadata").permissions())
         .expect("ours");

@@ -1,4 +1,4 @@
-//! Tests of etcd's `--force-new-cluster`, and of old members that meet a recovered or restored cluster.
+//! Tests of etcd's `--force-new-cluster`.
 
 use std::fs;
 use std::net::TcpListener;
@@ -7,33 +7,31 @@ use serde_json::json;
 
 use raftwright_log::{RealDisk, set_forced};
 use raftwright_testkit::e2e::as_etcd::{READY, command};
-use raftwright_testkit::e2e::http::get;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::peers::Peer;
 use raftwright_testkit::e2e::{Ended, Process, TestDir, raft, run};
 
-const FORCE: &str = "--force-new-cluster";
+pub(crate) const FORCE: &str = "--force-new-cluster";
 const RECOVERED: &str = "the old data is now in";
-const SUPERSEDED: &str = "this member is superseded";
 const IGNORED: &str = "--force-new-cluster is ignored";
 
 /// Three servers that use etcd's flags. Their data directories are `m0`, `m1` and `m2`.
-struct Servers {
-    test_dir: TestDir,
-    peers: [Peer; 3],
+pub(crate) struct Servers {
+    pub(crate) test_dir: TestDir,
+    pub(crate) peers: [Peer; 3],
 }
 
 impl Servers {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { test_dir: TestDir::new(), peers: [(); 3].map(|()| Peer::reserve()) }
     }
 
-    fn url(&self, at: usize) -> String {
+    pub(crate) fn url(&self, at: usize) -> String {
         format!("http://{}", self.peers[at].address())
     }
 
     /// Returns the flags of a server, with the first `size` servers as its initial cluster.
-    fn flags(&self, at: usize, size: usize, more: &str) -> String {
+    pub(crate) fn flags(&self, at: usize, size: usize, more: &str) -> String {
         let cluster = Vec::from_iter((0..size).map(|at| format!("m{at}={}", self.url(at))));
         format!(
             "--name m{at} --data-dir m{at} --listen-peer-urls {0} --initial-advertise-peer-urls {0} \
@@ -44,12 +42,12 @@ impl Servers {
         )
     }
 
-    fn spawn(&self, at: usize, size: usize, more: &str) -> Process {
+    pub(crate) fn spawn(&self, at: usize, size: usize, more: &str) -> Process {
         let command = command(&self.test_dir, &self.flags(at, size, more));
         Process::spawn(command, "etcd", &self.test_dir.record("etcd"))
     }
 
-    fn start(&self, at: usize, size: usize, more: &str) -> Process {
+    pub(crate) fn start(&self, at: usize, size: usize, more: &str) -> Process {
         let server = self.spawn(at, size, more);
         server.wait_err(READY);
         server
@@ -60,7 +58,7 @@ impl Servers {
     }
 
     /// Starts all three servers as a cluster, and writes one key.
-    fn start_cluster(&self) -> [Process; 3] {
+    pub(crate) fn start_cluster(&self) -> [Process; 3] {
         let all = [0, 1, 2].map(|at| self.spawn(at, 3, ""));
         all.iter().for_each(|server| _ = server.wait_err(READY));
         self.peers[0].call("kv/put", json!({ "key": "beer" }));
@@ -69,7 +67,7 @@ impl Servers {
     }
 
     /// Checks that a server has the key and lists `members` members. Returns its revision.
-    fn check(&self, at: usize, members: usize) -> u64 {
+    pub(crate) fn check(&self, at: usize, members: usize) -> u64 {
         let found = self.peers[at].call("kv/range", json!({ "key": "beer" }));
         assert_eq!(found["count"], "1", "{found}");
         let list = self.peers[at].call("cluster/member/list", json!({}));
@@ -77,27 +75,24 @@ impl Servers {
         found["header"]["revision"].as_str().and_then(|text| text.parse().ok()).expect("a revision")
     }
 
-    fn raft(&self, line: &str) {
+    pub(crate) fn raft(&self, line: &str) -> Ended {
         let mut command = raft(line.split_whitespace());
         command.current_dir(self.test_dir.path());
-        run(&self.test_dir, command).exits(0);
+        run(&self.test_dir, command)
     }
 
-    /// Saves the cluster's data, kills the first server, and restores it as a cluster of its own.
-    fn restore_first(&self, first: &Process) {
-        let peer = self.peers[0];
-        self.raft(&format!("backup export saved.db --endpoints http://127.0.0.1:{}", peer.http));
-        first.kill();
-        fs::remove_dir_all(self.test_dir.join("m0")).expect("removed");
-        self.raft(&format!("backup restore saved.db --data-dir m0 --listen {}", peer.address()));
+    /// Saves the cluster's data in `saved.db`.
+    pub(crate) fn export(&self) {
+        let port = self.peers[0].http;
+        self.raft(&format!("backup export saved.db --endpoints http://127.0.0.1:{port}")).exits(0);
     }
 
-    /// Checks that a server is superseded, and serves not even stale data.
-    fn check_superseded(&self, at: usize, server: &Process) {
-        server.wait_err(SUPERSEDED);
-        assert_eq!(get(self.peers[at].http, "/readyz").status, 503);
-        let read = self.peers[at].call("kv/range", json!({ "key": "beer", "serializable": true }));
-        assert!(read["error"].is_string(), "{read}");
+    /// Restores `saved.db` for a server, as one of three members.
+    pub(crate) fn restore_member(&self, at: usize) {
+        let (own, all) = (self.peers[at].address(), self.peers.map(Peer::address).join(","));
+        let line =
+            format!("backup restore saved.db --data-dir m{at} --listen {own} --cluster {all}");
+        self.raft(&format!("{line} --token t")).exits(0);
     }
 
     /// Adds the second server, with an empty data directory, to the first server's cluster.
@@ -107,6 +102,13 @@ impl Servers {
         assert!(id.is_string());
         self.start(1, 2, "--initial-cluster-state existing")
     }
+}
+
+/// Checks that a server exits as a removed member of etcd does, because its cluster was replaced.
+pub(crate) fn expect_replaced(server: &Process) {
+    server.wait_err("its cluster was replaced");
+    server.wait_err("the member has been permanently removed from the cluster");
+    assert_eq!(server.wait_end().code(), Some(0));
 }
 
 #[test]
@@ -120,12 +122,7 @@ fn force_new_cluster_takes_effect_again_only_after_a_start_without_it() {
 
     let again = command(&servers.test_dir, &servers.flags(1, 3, FORCE));
     run(&servers.test_dir, again).exits(1).says(["another cluster is serving"]);
-    let former = servers.spawn(1, 3, "");
-    former.wait_err(SUPERSEDED);
-    let rejected =
-        servers.peers[0].call("cluster/member/add", json!({ "peerURLs": [servers.url(1)] }));
-    assert!(rejected["error"].to_string().contains(SUPERSEDED), "{rejected}");
-    former.kill();
+    expect_replaced(&servers.spawn(1, 3, ""));
     fs::remove_dir_all(servers.test_dir.join("m1")).expect("removed");
     let second = servers.grow();
     wait_until("the new member is no learner", || {
@@ -148,48 +145,6 @@ fn force_new_cluster_takes_effect_again_only_after_a_start_without_it() {
 }
 
 #[test]
-fn members_of_a_superseded_cluster_stay_out_of_service() {
-    for is_forced in [true, false] {
-        let servers = Servers::new();
-        let all = servers.start_cluster();
-        if is_forced {
-            all[0].kill();
-        } else {
-            servers.restore_first(&all[0]);
-        }
-        all[1..].iter().for_each(|server| _ = server.kill());
-        let first = servers.start(0, 3, if is_forced { FORCE } else { "" });
-        let return_to_service = || {
-            for (at, server) in [1, 2].map(|at| (at, servers.spawn(at, 3, ""))) {
-                servers.check_superseded(at, &server);
-                server.kill();
-            }
-        };
-        return_to_service();
-        servers.check(0, 1);
-        // The successor's silence changes nothing.
-        first.kill();
-        return_to_service();
-    }
-}
-
-#[test]
-fn a_restore_beside_a_serving_quorum_waits_until_it_is_forced() {
-    let servers = Servers::new();
-    let [first, others @ ..] = servers.start_cluster();
-    servers.restore_first(&first);
-    let has_leader = || get(servers.peers[1].http, "/readyz").status == 200;
-    wait_until("the other members serve", has_leader);
-    let restored = servers.spawn(0, 3, "");
-    servers.check_superseded(0, &restored);
-    assert_eq!(servers.check(1, 3), 2);
-
-    others.iter().chain([&restored]).for_each(|server| _ = server.kill());
-    let _first = servers.start(0, 3, FORCE);
-    servers.check(0, 1);
-}
-
-#[test]
 fn the_flag_is_rejected_while_the_former_cluster_serves() {
     let servers = Servers::new();
     let [first, _others @ ..] = servers.start_cluster();
@@ -200,6 +155,7 @@ fn the_flag_is_rejected_while_the_former_cluster_serves() {
     for _ in 0..2 {
         servers.run_first(FORCE).exits(1).says(["is still serving", "nothing was changed"]);
     }
+    servers.raft("backup recover m0 --force-new-cluster --yes").exits(1).says(["is still serving"]);
     let _first = servers.start(0, 3, "");
     assert_eq!(servers.check(0, 3), 2);
 }
@@ -236,18 +192,11 @@ fn starting_on_an_empty_directory_consumes_force_new_cluster() {
 fn a_leftover_flag_does_not_split_a_restored_cluster() {
     let servers = Servers::new();
     let all = servers.start_cluster();
-    servers.raft(&format!(
-        "backup export saved.db --endpoints http://127.0.0.1:{}",
-        servers.peers[0].http
-    ));
+    servers.export();
     all.iter().for_each(|server| _ = server.kill());
-    let addresses = [0, 1, 2].map(|at| servers.peers[at].address());
-    for (at, address) in addresses.iter().enumerate() {
+    for at in 0..3 {
         fs::remove_dir_all(servers.test_dir.join(format!("m{at}"))).expect("removed");
-        servers.raft(&format!(
-            "backup restore saved.db --data-dir m{at} --listen {address} --cluster {} --token t",
-            addresses.join(",")
-        ));
+        servers.restore_member(at);
     }
 
     let first = servers.spawn(0, 3, FORCE);

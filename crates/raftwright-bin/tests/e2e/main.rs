@@ -43,6 +43,7 @@ mod grpc;
 mod health;
 mod http;
 mod input;
+mod lifecycle;
 mod listening;
 mod logs;
 mod lost_files;

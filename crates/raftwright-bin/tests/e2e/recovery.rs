@@ -21,8 +21,7 @@ fn json(test_dir: &TestDir, args: &[&str]) -> Value {
 }
 
 /// The hint that is logged when servers of the two clusters reject each other.
-const REJECTED: &str = "stop the obsolete cluster";
-const SUPERSEDED: &str = "this member is superseded";
+const REJECTED: &str = "both clusters go on";
 
 /// Returns the cluster ID stored in a data directory.
 fn cluster_of(test_dir: &TestDir, dir: &Path) -> Value {
@@ -171,9 +170,10 @@ fn a_restore_does_not_stop_the_members_that_keep_serving() {
     restore(&cluster.test_dir, &file, &new, &["--listen", &format!(":{port}")]).exits(0);
     // The other members of the old cluster keep running, and connect to the lost member's address.
     let server = start(&cluster.test_dir, port, &new);
-    server.process().wait_err(SUPERSEDED);
+    server.process().wait_err("two clusters");
     append(&cluster.test_dir, "count", cluster.port(1));
     cluster.servers[1].wait_shown("Count 5");
+    append(&cluster.test_dir, "count", port);
 }
 
 #[test]
@@ -283,7 +283,9 @@ fn the_last_member_of_a_lost_cluster_can_start_a_new_one() {
     assert_ne!(cluster_of(&cluster.test_dir, &dir), cluster_of(&cluster.test_dir, &kept));
 
     // A member of the old cluster is rejected when it comes back.
-    cluster.servers[1].start(&cluster.test_dir).wait_err(SUPERSEDED);
+    cluster.servers[1].start(&cluster.test_dir).wait_err("its cluster was replaced");
+    let why = run(&cluster.test_dir, raft(["why", "--endpoints", &cluster.servers[1].address()]));
+    why.exits(3).says(["point clients and --endpoints at the new cluster"]);
     cluster.servers[1].kill();
 
     // The server can be added once its data directory is empty.

@@ -351,8 +351,8 @@ fn members_with_missing_or_outdated_initial_flags_keep_their_stored_addresses() 
 }
 
 #[test]
-fn members_that_etcdutl_has_restored_compare_their_data_and_form_a_cluster() {
-    let fixture = Fixture::new(2);
+fn a_majority_that_etcdutl_has_restored_from_one_snapshot_serves() {
+    let fixture = Fixture::new(3);
     let raft = fixture.start_all(Fixture::raft);
     fixture.etcdctl(0, "put beer cold");
     fixture.back_up("first");
@@ -362,14 +362,20 @@ fn members_that_etcdutl_has_restored_compare_their_data_and_form_a_cluster() {
     stop(raft);
 
     fixture.restore(0, "first");
-    fixture.restore(1, "second");
-    for rejected in [fixture.raft(0), fixture.raft(1)] {
-        rejected.wait_err("were restored from different snapshots");
-        rejected.wait_end();
-    }
     fixture.restore(1, "first");
-    let _raft = fixture.start_all(Fixture::raft);
+    let majority = [fixture.raft(0), fixture.raft(1)];
+    majority.iter().for_each(|server| _ = server.wait_err(READY));
     assert_eq!(fixture.etcdctl(1, "get beer"), "beer\ncold\n");
+
+    // A member with another snapshot belongs to another cluster.
+    fixture.restore(2, "second");
+    let wrong = fixture.raft(2);
+    wrong.wait_err("two clusters");
+    stop([wrong]);
+    fixture.restore(2, "first");
+    let late = fixture.raft(2);
+    late.wait_err(READY);
+    assert_eq!(fixture.etcdctl(2, "get beer"), "beer\ncold\n");
     assert_eq!(fixture.shell("sed -n 's/^predecessor //p' m1/member/NODE"), old_id);
     assert_eq!(old_id.trim().len(), 32);
     let put: serde_json::Value =

@@ -6,11 +6,13 @@
 //!
 //! - `evidence` supports each finding with what the servers have observed.
 //! - `load` adds notes from the load statistics that `raft top` shows.
+//! - `split` compares the clusters of a split brain.
 //! - `wording` describes the requests that servers have recently rejected.
 //! - `view` formats the findings as text or JSON.
 
 mod evidence;
 mod load;
+mod split;
 mod view;
 mod wording;
 
@@ -47,7 +49,9 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
         ClusterTop::of(&ask()?, None)
     };
 
-    context.output.write_text(&render(&report, &surveyed, &top.report, context.output.format))?;
+    let rivals = split::survey_rivals(&config, &surveyed)?;
+    let text = render(&report, &surveyed, &rivals, &top.report, context.output.format);
+    context.output.write_text(&text)?;
     if top.needs_secret {
         context.output.write_note(
             "only the status was checked; checking rejected requests and the load requires the \
@@ -61,16 +65,18 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
 /// wrong. Load statistics, fences and alarms are not included.
 pub fn explain(surveyed: &[SurveyedServer], format: Format) -> (String, Option<Problem>) {
     let report = StatusReport::of(surveyed, &Route::default());
-    (render(&report, surveyed, &Report::default(), format), report.problem())
+    (render(&report, surveyed, &[], &Report::default(), format), report.problem())
 }
 
 fn render(
     report: &StatusReport,
     surveyed: &[SurveyedServer],
+    rivals: &[SurveyedServer],
     top: &Report,
     format: Format,
 ) -> String {
-    let statements = evidence::explain_findings(report, surveyed, top);
+    let mut statements = evidence::explain_findings(report, surveyed, top);
+    statements.extend(split::compare_clusters(surveyed.iter().chain(rivals)));
     match format {
         Format::Table => view::format_findings(&statements),
         Format::Plain => view::format_findings_plain(&statements),

@@ -218,6 +218,10 @@ pub(super) fn hint_after_server_failure(
             "nothing was changed; use an empty directory with --data-dir, or restore the \
              directory's original files"
         }
+        FailureClass::NotMember => {
+            "to join a cluster that serves, move the data directory aside, start this server again, \
+             and add it with raft member add"
+        }
         FailureClass::OtherStateMachine | FailureClass::OtherDatabase => {
             "nothing was changed; use another directory with --data-dir, or start the application \
              that wrote this data"

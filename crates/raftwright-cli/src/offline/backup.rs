@@ -74,6 +74,8 @@ pub(crate) struct Selection {
     /// If the chosen backup is superseded: the revisions from its start to the highest one in the
     /// target. Clients may have seen any of them.
     pub(crate) used_revisions: Option<RangeInclusive<u64>>,
+    /// The clusters whose backups come before or after the chosen backup, through earlier restores.
+    pub(crate) clusters: Vec<u128>,
 }
 
 fn wait_time(text: &str) -> Result<Duration, String> {
@@ -152,6 +154,21 @@ fn used_revisions(chosen: &BackupSummary, all: &[BackupSummary]) -> Option<Range
     Some(lowest..=ranges.map(|range| range.end().revision).max()?)
 }
 
+/// Computes [`Selection::clusters`].
+fn clusters_in_line(chosen: &BackupSummary, all: &[BackupSummary]) -> Vec<u128> {
+    let last_in_line = |first: &BackupSummary| {
+        let next = |id: &String| match &all.iter().find(|it| it.id == *id)?.standing {
+            Standing::SupersededBy(next) => Some(next.clone()),
+            _ => None,
+        };
+        // Forged manifests could supersede each other in a circle.
+        std::iter::successors(Some(first.id.clone()), next).take(all.len()).last()
+    };
+    let in_line =
+        all.iter().filter(|it| it.cluster != 0 && last_in_line(it) == last_in_line(chosen));
+    in_line.map(|it| it.cluster).collect()
+}
+
 impl PointArgs {
     /// Chooses the backup that `--backup-id` names, or else the current backup in `target`.
     /// `revision` is the value of `--to-revision`.
@@ -170,18 +187,19 @@ impl PointArgs {
 
         // Summaries take long for a large backup, so they are fetched only if there is a choice.
         let backups = target.backups().map_err(|failure| target_problem(&target, failure))?;
-        let selection = |target, backup, used_revisions| Selection {
+        let selection = |target, backup, used_revisions, clusters| Selection {
             target,
             backup,
             until,
             predecessor: None,
             possible_successor: None,
             used_revisions,
+            clusters,
         };
         if let [only] = &backups[..]
             && self.backup_id.as_ref().is_none_or(|id| id == only.id())
         {
-            return Ok(selection(target, only.clone(), None));
+            return Ok(selection(target, only.clone(), None, Vec::new()));
         }
 
         let all = summarize(&target)?;
@@ -191,7 +209,8 @@ impl PointArgs {
                 return Err(ask_for_choice(problem, &all, output));
             };
             let backup = target.backup(named);
-            return Ok(selection(target, backup, used_revisions(named, &all)));
+            let clusters = clusters_in_line(named, &all);
+            return Ok(selection(target, backup, used_revisions(named, &all), clusters));
         }
         let chosen = choose_backup(&all, until).map_err(|error| match error {
             ChoiceError::NoBackup => Problem::new(Exit::NotFound, format!("{target}: {error}"))
@@ -217,6 +236,7 @@ impl PointArgs {
         let superseded = Standing::SupersededBy(id.clone());
         Ok(Selection {
             used_revisions: used_revisions(chosen, &all),
+            clusters: clusters_in_line(chosen, &all),
             backup: target.backup(chosen),
             target,
             until,

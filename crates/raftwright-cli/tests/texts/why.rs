@@ -495,33 +495,34 @@ fn clusters_with_copies() -> Vec<(&'static str, Heard)> {
 }
 
 fn clusters_that_meet_another() -> Vec<(&'static str, Heard)> {
-    let claimed = |is_related: bool, is_idle: bool| {
+    let claimed = |is_related: bool| {
         let mut said = diagnosis(1);
         let (address, by) = (":9990".to_owned(), ":9995".to_owned());
-        said.status.claims =
-            vec![fill!(AddressClaim { address, by, cluster: 7, is_related, is_idle })];
+        said.status.claims = vec![fill!(AddressClaim { address, by, cluster: 7, is_related })];
         vec![answer(with_own_problems(said)), answer(diagnosis(2)), answer(diagnosis(3))]
     };
-    let yielding = |id, is_superseded| {
+    let replaced = |id| {
         let mut said = leaderless(id);
-        said.status.succession = Some("the server's explanation".into());
-        said.status.is_superseded = is_superseded;
-        if is_superseded {
-            said.status.members.clear();
-        }
+        let why = MemberProblem::new(ProblemKind::Replaced, "replaced", "the server's explanation");
+        said.status.dismissal = Some(Box::new(why));
+        said.status.members.clear();
         answer(with_own_problems(said))
     };
+    let mut dialed = leaderless(1);
+    for id in [2, 3] {
+        let rejected = Some("it does not answer at its recorded address".into());
+        dialed.status.signals.contacts.push(fill!(Contact { id: NodeId(id), rejected }));
+    }
     let mut successor = diagnosis(1);
     successor.status.cluster = Some(7);
     successor.status.members.truncate(1);
     successor.peers.clear();
     vec![
-        ("an unrelated cluster dials", claimed(false, false)),
-        ("a related cluster dials, and does not serve", claimed(true, true)),
-        ("a related cluster serves too", claimed(true, false)),
-        ("elections are postponed", (1..=3).map(|id| yielding(id, false)).collect()),
-        ("only a superseded member is queried", vec![yielding(2, true)]),
-        ("two are superseded", vec![yielding(2, true), yielding(3, true), answer(successor)]),
+        ("an unrelated cluster dials", claimed(false)),
+        ("a related cluster dials", claimed(true)),
+        ("only a replaced member is queried", vec![replaced(2)]),
+        ("two are replaced", vec![replaced(2), replaced(3), answer(successor)]),
+        ("DNS is stale for a majority", vec![answer(dialed), silent(2), silent(3)]),
     ]
 }
 

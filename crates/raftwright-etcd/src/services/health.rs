@@ -46,9 +46,10 @@ pub enum Phase {
     /// The server was removed from its cluster. It closes its connections, because gRPC clients
     /// switch to another server only when their connection closes.
     Removed,
-    /// A related cluster serves instead of the server's own. The server closes its connections and
-    /// streams, but accepts new connections in order to tell an operator why it refuses all calls.
-    Superseded,
+    /// The member serves nothing until it is restarted, for example because its cluster was replaced.
+    /// The server closes its connections and streams, but accepts new connections in order to tell an
+    /// operator why it refuses all calls.
+    Dismissed(ProblemKind),
     /// The process is shutting down.
     Stopping,
 }
@@ -169,10 +170,10 @@ impl Etcd {
 
     /// Enters the phase that `status` calls for.
     fn follow_phase(&self, status: &NodeStatus) {
-        if status.is_superseded {
+        if let Some(dismissal) = &status.dismissal {
             // The users are as obsolete as the data, so they must not authorize another call.
             self.is_current.store(false, Ordering::Relaxed);
-            self.set_phase(Phase::Superseded);
+            self.set_phase(Phase::Dismissed(dismissal.kind));
         } else if let MembershipState::Removed { .. } = status.membership_state {
             self.set_phase(Phase::Removed);
         } else {
@@ -351,8 +352,8 @@ impl Etcd {
         let unreadable = |why: &str| format!("RANGE ERROR:{why}");
         let status = self.own_status().await.map_err(|why| unreadable(&why))?;
 
-        // A member that yields to a related cluster may have no state, so do not wait for its alarms.
-        let asks_leader = !has("exclude=NOSPACE") && status.succession.is_none();
+        // A dismissed member has no state, so do not wait for its alarms.
+        let asks_leader = !has("exclude=NOSPACE") && status.dismissal.is_none();
         let alarms = maintenance::known_alarms(self, asks_leader)
             .await
             .map_err(|it| unreadable(&it.text))?;

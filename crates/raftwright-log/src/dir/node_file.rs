@@ -55,19 +55,20 @@ pub struct MemberIdentity {
     /// Initial members of the cluster, which form the configuration at index 0. They are sorted by
     /// address, and have the IDs 1, 2, 3 and so on in that order.
     pub initial_members: Vec<InitialMember>,
-    /// The cluster's relation to the clusters before and after it.
+    /// The clusters that this cluster's data came from.
     pub lineage: Lineage,
 }
 
-/// Relates a cluster to those that a restore or a forced recovery has derived from the same data.
+/// Relates a cluster to those from whose data it was restored or recovered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lineage {
-    /// IDs of the clusters that this cluster replaces, newest first. There are at most
-    /// [`Self::PREDECESSORS_MAX`].
+    /// IDs of those clusters, newest first. There are at most [`Self::PREDECESSORS_MAX`].
     pub predecessors: Vec<u128>,
-    /// When a cluster with predecessors entered service, in milliseconds since the Unix epoch.
-    pub since_ms: Option<u64>,
-    /// ID of the related cluster that serves instead. The member never runs again if this is set.
+    /// The predecessors that an operator has replaced with this cluster. Their members stop serving
+    /// when they reach it.
+    pub replaced: Vec<u128>,
+    /// ID of the cluster in whose favor version 0.6.0 has taken this member out of service for good.
+    /// Later versions only preserve and obey this mark.
     pub superseded_by: Option<u128>,
 }
 
@@ -75,10 +76,17 @@ impl Lineage {
     /// Maximum number of predecessors that a cluster remembers.
     pub const PREDECESSORS_MAX: usize = 64;
 
-    /// Returns `true` if the cluster replaces another one, and has not served yet.
-    #[must_use]
-    pub const fn awaits_service(&self) -> bool {
-        !self.predecessors.is_empty() && self.since_ms.is_none()
+    /// Adds a predecessor that is older than the known ones, unless the list is full.
+    pub fn add(&mut self, cluster: u128, is_replaced: bool) {
+        if !self.predecessors.contains(&cluster) {
+            if self.predecessors.len() >= Self::PREDECESSORS_MAX {
+                return;
+            }
+            self.predecessors.push(cluster);
+        }
+        if is_replaced && !self.replaced.contains(&cluster) {
+            self.replaced.push(cluster);
+        }
     }
 }
 
@@ -174,10 +182,9 @@ impl NodeFile {
                 line("founder", format!("{:032x} {address}", initial_member.incarnation));
             }
             for cluster in &identity.lineage.predecessors {
-                line("predecessor", format!("{cluster:032x}"));
-            }
-            if let Some(date_ms) = identity.lineage.since_ms {
-                line("in-service-since", date_ms.to_string());
+                // Version 0.6.0 rejects an unknown line, but ignores the sign of a number.
+                let sign = if identity.lineage.replaced.contains(cluster) { "+" } else { "" };
+                line("predecessor", format!("{sign}{cluster:032x}"));
             }
             if let Some(cluster) = identity.lineage.superseded_by {
                 line("superseded-by", format!("{cluster:032x}"));
@@ -293,12 +300,10 @@ impl<'a> NodeFileLines<'a> {
     fn lineage(&mut self) -> Result<Lineage, NodeFileError> {
         let mut lineage = Lineage::default();
         while let Some(value) = self.optional_value("predecessor") {
-            lineage.predecessors.push(hex(value)?);
+            lineage.add(hex(value)?, value.starts_with('+'));
         }
-        if let Some(value) = self.optional_value("in-service-since") {
-            let invalid = |_| NodeFileError::Corrupt(format!("invalid date {value:?}"));
-            lineage.since_ms = Some(value.parse().map_err(invalid)?);
-        }
+        // Only version 0.6.0 writes and uses this date.
+        self.optional_value("in-service-since");
         lineage.superseded_by = self.optional_value("superseded-by").map(hex).transpose()?;
         Ok(lineage)
     }
@@ -354,7 +359,7 @@ mod tests {
             initial_members: vec![initial_member(":9990", 1), initial_member(":9991", 0xabc)],
             lineage: Lineage {
                 predecessors: vec![7, 5],
-                since_ms: Some(9),
+                replaced: vec![7],
                 superseded_by: Some(8),
             },
         }
@@ -368,6 +373,17 @@ mod tests {
     fn a_member_with_a_lineage_is_read_back() {
         let node = named(NodeState::Member(identity()), 3);
         assert_eq!(NodeFile::decode(node.encode().unwrap().as_bytes()), Ok(node));
+    }
+
+    #[test]
+    fn the_lineage_of_the_previous_version_is_read_and_replaces_nothing() {
+        let text = named(NodeState::Member(identity()), 3).encode().unwrap();
+        let (body, _) = text.split_once("checksum ").unwrap();
+        let body = body.replace('+', "").replace("superseded", "in-service-since 9\nsuperseded");
+        let old = format!("{body}checksum {:08x}\n", crc32c::crc32c(body.as_bytes()));
+        let mut expected = identity();
+        expected.lineage.replaced.clear();
+        assert_eq!(NodeFile::decode(old.as_bytes()), Ok(named(NodeState::Member(expected), 3)));
     }
 
     #[test]

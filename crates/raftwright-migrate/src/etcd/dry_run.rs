@@ -127,6 +127,10 @@ impl Import<'_> {
             preview.warnings.push("--force-new-cluster would drop all other members".into());
             return reject_live_cluster(own, &answers);
         }
+        if own.is_restored {
+            // Such a directory is imported without the other members.
+            return Ok(());
+        }
         if !own.voters().any(|(id, _)| id == own.member) {
             return Err(ImportError::NotVoter);
         }
@@ -184,10 +188,12 @@ fn describe(directory: &Directory, bytes: u64) -> [String; 2] {
         None => "etcd".into(),
     };
     let data = format!(
-        "{version} has a database of {} MiB up to log index {}, and a log up to index {}",
+        "{version} has a database of {} MiB up to log index {}, and a log up to index {} of \
+         term {}",
         bytes.div_ceil(1 << 20),
         directory.consistent_index,
-        directory.last_index
+        directory.last_index,
+        directory.last_term
     );
     let mut names = Vec::new();
     for member in &directory.members {

@@ -25,6 +25,7 @@ use raftwright::backup::DEFAULT_REVISION_BUMP;
 use raftwright::frontend::{ImportedState, scratch_files};
 use raftwright::{Address, Builder, Failure, StateMachine};
 use raftwright_etcd::{Database, Imported, LogTail, is_database};
+use raftwright_log::layout::Staging;
 use raftwright_log::{is_data_dir, layout, member_dir};
 use raftwright_store::{Storage, StorageOptions};
 use tracing::{info, warn};
@@ -130,6 +131,8 @@ impl Import<'_> {
             layout::sync(self.dir).map_err(self.failed())?;
             if self.force_new_cluster {
                 self.import_alone(importer)?;
+            } else if importer.status.offer.is_restored {
+                self.import_restored(importer)?;
             } else {
                 self.import_with_others(importer)?;
             }
@@ -305,6 +308,18 @@ impl Import<'_> {
         self.finish()
     }
 
+    /// Imports a directory that `etcdutl` has restored, without waiting for the other members.
+    fn import_restored(&self, mut own: Importer) -> Result<(), ImportError> {
+        if !matches!(own.status.stage, Stage::Moved(_)) {
+            self.withdraw(&mut own)?;
+            let staging = self.files().create_staging().map_err(self.failed())?;
+            let (plan, data) = (Plan::restored(&own.status.offer), own.data());
+            self.write_prepared(&mut own, plan, &staging, data)?;
+            self.move_files(&mut own)?;
+        }
+        self.finish()
+    }
+
     /// Starts serving this member's status, and collects the addresses at which to look for the
     /// other members.
     fn start_discovery(&self, own: &Importer) -> Result<PeerDiscovery, ImportError> {
@@ -348,7 +363,7 @@ impl Import<'_> {
         peers.publish(&own.status);
         let staging = self.files().create_staging().map_err(self.failed())?;
         let scratch = staging.path();
-        let (database, tail) = match self.fetch(own, &plan.winner, peers, &scratch.join("db")) {
+        let data = match self.fetch(own, &plan.winner, peers, &scratch.join("db")) {
             Ok(fetched) => fetched,
             Err(error) if error.kind() == ErrorKind::StorageFull => {
                 return Err(self.failed()(error));
@@ -359,9 +374,21 @@ impl Import<'_> {
                 return Ok(());
             }
         };
-        let cluster = self.create_member(scratch, &plan, &database, tail)?;
+        self.write_prepared(own, plan, &staging, data)
+    }
+
+    /// Imports a database and its log entries into `staging`, and enters [`Stage::Prepared`].
+    fn write_prepared(
+        &self,
+        own: &mut Importer,
+        plan: Plan,
+        staging: &Staging,
+        (database, tail): (Arc<File>, LogTail),
+    ) -> Result<(), ImportError> {
+        let member = own.status.offer.member;
+        let cluster = self.create_member(staging.path(), &plan, member, &database, tail)?;
         let agreement = Agreement { own: own.status.offer.clone(), plan, cluster };
-        self.files().prepare(&staging, &agreement).map_err(self.failed())?;
+        self.files().prepare(staging, &agreement).map_err(self.failed())?;
         own.status.stage = Stage::Prepared(agreement.plan);
         own.cluster = Some(cluster);
         Ok(())
@@ -398,17 +425,22 @@ impl Import<'_> {
         Ok((Arc::new(file), tail))
     }
 
-    /// Writes the files of this member of the new cluster to `dir`. Returns the cluster's ID.
+    /// Writes the files of etcd's `member` in the new cluster to `dir`. Returns the cluster's ID.
     fn create_member(
         &self,
         dir: &Path,
         plan: &Plan,
+        member: u64,
         database: &File,
         tail: LogTail,
     ) -> Result<u128, ImportError> {
         let addresses = plan.offers.iter().map(|offer| offer.address.parse());
         let addresses: Vec<Address> = addresses.collect::<Result<_, _>>()?;
-        let builder = (self.builder_in)(dir).cluster(addresses);
+        let mut builder = (self.builder_in)(dir).cluster(addresses);
+        // The settings may have another name for the address in the plan.
+        if let Some(own) = plan.offers.iter().find(|offer| offer.member == member) {
+            builder = builder.listen(own.address.parse::<Address>()?);
+        }
         let token = serde_json::to_string(&plan).expect("a plan can always be serialized as JSON");
         let mut bump = self.bump_for(plan);
         let Imported { mut store, users, has_corrupt_alarm, cluster, is_bumped, .. } =
@@ -431,6 +463,9 @@ impl Import<'_> {
         if !plan.winner.is_restored && !plan.keeps_revisions {
             // The import was forced, so other members may return with etcd.
             cluster = u128::from(plan.winner.cluster) << 64;
+        }
+        if self.force_new_cluster && cluster != 0 {
+            builder = builder.replace_old_cluster([]);
         }
         let state = ImportedState { state: store, users, hash: plan.winner.content, cluster };
         let mut restore = builder.bump_revision(bump).import(&token, || Ok::<_, Failure>(state))?;
@@ -472,11 +507,11 @@ impl Import<'_> {
         };
         let revisions =
             if plan.keeps_revisions { "are preserved" } else { "continue as after a restore" };
-        info!(
-            target: "raft",
-            "imported etcd's data up to log index {} for {members}; revisions {revisions}",
-            plan.winner.last_index
-        );
+        let data = match plan.winner.is_restored {
+            true => "the restored snapshot".to_owned(),
+            false => format!("etcd's data up to log index {}", plan.winner.last_index),
+        };
+        info!(target: "raft", "imported {data} for {members}; revisions {revisions}");
         for warning in learner_warnings(&plan.winner) {
             warn!(target: "raft", "{warning}");
         }
@@ -502,6 +537,11 @@ impl Import<'_> {
 }
 
 impl Importer {
+    /// Returns this member's own database, and the log entries that it lacks.
+    fn data(&self) -> (Arc<File>, LogTail) {
+        (Arc::clone(&self.database), self.tail.clone())
+    }
+
     /// Extracts what the protocol needs from one round of answers, and extends the list of addresses
     /// to poll with those that they reveal.
     fn read_answers(&self, answers: &BTreeMap<String, Answer>, peers: &mut PeerDiscovery) -> Round {

@@ -95,7 +95,6 @@ impl Import<'_> {
             content,
             tail: directory.tail.hash(),
             is_restored: directory.is_restored,
-            bump_revision: self.bump_revision.filter(|_| directory.is_restored),
             has_corrupt_alarm: directory.has_corrupt_alarm,
             members: listed_members(directory),
         }

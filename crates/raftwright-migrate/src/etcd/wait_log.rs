@@ -15,7 +15,7 @@ const LOG_DELAY: Duration = Duration::from_millis(500);
 const MIGRATION_ADVICE: &str = "etcd's files are unchanged, and no clients are served. Stop etcd on \
     every voter and start this server on its data directory, or start etcd here again to give up. If a \
     voter is permanently lost, start etcd again on the others, and remove it first: etcdctl member \
-    remove. Only if etcd cannot regain a quorum, start one member with --force-new-cluster";
+    remove";
 
 /// How a member that took no part in the import joins the new cluster.
 const JOIN_ADVICE: &str = "stop this server, move member/ out of its data directory, run etcdctl \
@@ -55,9 +55,10 @@ fn describe_wait(
     if let Some((address, _)) = answers.iter().find(|(_, answer)| answer.has_cluster()) {
         return format!(
             "the import is waiting, because {address} already belongs to a cluster that was created \
-             without this member. If that server was started without etcd's data by mistake, stop it \
-             and correct its data directory. To join its cluster and get the data from there, \
-             {JOIN_ADVICE}"
+             without this member, and may lack this member's writes. If that server was restored, \
+             restore the same snapshot here. If it was started on the wrong data, stop it, and \
+             correct its data directory or remove it from etcd. To join its cluster and get the data \
+             from there, {JOIN_ADVICE}"
         );
     }
     if missing.is_empty() {
@@ -77,11 +78,7 @@ fn describe_wait(
         Stage::Moved(_) => {
             "The members have agreed on the import, so restart the missing server. If it is \
              permanently lost and etcd has not run since, stop all other servers and start one of them \
-             with --force-new-cluster"
-        }
-        _ if own.offer.is_restored => {
-            "Restore the same snapshot on all members, and start this server on each. To leave out a \
-             lost member, restore with an --initial-cluster that does not list it"
+             with --force-new-cluster; they all have the same data"
         }
         _ => MIGRATION_ADVICE,
     };
@@ -101,9 +98,6 @@ fn describe_answer(own: &Status, address: &str, answers: &BTreeMap<String, Answe
                 "it cannot be reached at {address}, which is its address in its own files; if it has \
                  moved, run etcdctl member update, and let it catch up in etcd"
             )
-        }
-        Some(Answer::Importing(other)) if other.offer.is_restored && !own.offer.is_restored => {
-            "it was restored from a snapshot, and this member was not".into()
         }
         Some(Answer::Importing(_)) => "it is not ready yet; see its log".into(),
         Some(Answer::Node(_)) => "it was started without etcd's data".into(),

@@ -146,25 +146,13 @@ pub struct PeerIdentity {
     pub recorded_at: Index,
     /// The predecessors of the server's cluster. [`Lineage::superseded_by`] is not transmitted.
     pub lineage: Lineage,
-    /// The current period of service of the member's cluster, or `None` if it is not serving.
-    pub service: Option<Service>,
+    /// Whether the member is connected to a quorum of its cluster.
+    pub has_quorum: bool,
     /// Name of the state machine that the server runs, or that the client sends commands for. Empty
     /// if the client works with any state machine.
     pub state_machine: String,
     /// The metadata that the member publishes, such as its client URLs.
     pub data: crate::MemberData,
-}
-
-/// A period in which a cluster has had a leader, apart from short elections. Dates are in milliseconds
-/// since the Unix epoch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Service {
-    /// When the period began.
-    pub from_ms: u64,
-    /// When the member last knew of a leader.
-    pub until_ms: u64,
-    /// Whether the member is connected to a quorum now.
-    pub has_quorum: bool,
 }
 
 /// The identity that the dialer expects the acceptor to have. Fields that are `None` are not
@@ -253,6 +241,11 @@ fn check_dialler(
 
     if role != Role::Client && !credential.allows(from.incarnation) {
         return Err(HelloReason::NoKey);
+    }
+    if let (Role::Peer, Some(by), Some(old)) = (role, own.cluster, from.cluster)
+        && own.lineage.replaced.contains(&old)
+    {
+        return Err(HelloReason::Replaced { by });
     }
     if role != Role::Client && from.incarnation == own.incarnation {
         // Both ends have the same data directory. If the startup is also the same, the server has
@@ -368,6 +361,13 @@ impl Protocols {
 }
 
 impl PeerIdentity {
+    /// Returns `true` if the clusters of the two servers are known to have data of the same origin.
+    #[must_use]
+    pub fn is_related_to(&self, other: &Self) -> bool {
+        let is_theirs = |id| other.cluster == Some(id) || other.lineage.predecessors.contains(&id);
+        self.cluster.iter().chain(&self.lineage.predecessors).copied().any(is_theirs)
+    }
+
     /// Returns the startup that this identity describes, as a startup of the member `id`.
     #[must_use]
     pub const fn boot(&self, id: NodeId) -> PeerBoot {

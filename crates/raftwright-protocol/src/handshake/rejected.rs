@@ -64,12 +64,10 @@ pub enum HelloReason {
     /// The rejected server is not the process that answers at its member's recorded address. The string
     /// says what the rejecting server has found there.
     NotAtAddress(String),
-    /// A related cluster takes precedence over the cluster of the rejected server.
-    Superseded {
-        /// ID of that cluster.
+    /// An operator has replaced the rejected server's cluster, so that server must stop serving.
+    Replaced {
+        /// ID of the new cluster.
         by: u128,
-        /// Whether the rejected server must stop for good. Otherwise it only postpones elections.
-        is_final: bool,
     },
     /// The rejected server did not prove that it holds the private key of its data directory.
     NoKey,
@@ -135,8 +133,8 @@ impl HelloRejected {
             HelloReason::NotAtAddress(found) => {
                 format!("it does not answer at its recorded address: {found}")
             }
-            HelloReason::Superseded { by, .. } => {
-                format!("cluster {by:032x} replaces its cluster after a restore or recovery")
+            HelloReason::Replaced { by } => {
+                format!("a forced recovery or a restore has replaced its cluster with {by:032x}")
             }
             HelloReason::NoKey => {
                 "it did not prove that it holds the private key for its data directory".into()

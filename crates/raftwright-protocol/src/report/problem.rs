@@ -58,14 +58,12 @@ pub struct MemberProblem {
 #[display(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ProblemKind {
-    /// A restored or recovered cluster and its predecessor share an address, and both may be serving.
+    /// Two clusters with data of the same origin share an address, and both may be serving.
     TwoClusters,
-    /// A cluster that is unrelated, or does not serve beside this one, uses one of its addresses.
+    /// An unrelated cluster uses one of this cluster's addresses.
     OtherCluster,
-    /// The member has stopped for good, because a related cluster serves instead of its own.
-    Superseded,
-    /// The member elects no leader for now, because a related cluster may take precedence.
-    Postponed,
+    /// The member has stopped serving, because an operator has replaced its cluster.
+    Replaced,
     /// The member's data directory is an older copy, so a peer rejects the member.
     RolledBack,
     /// The member does not know of a leader.
@@ -204,7 +202,7 @@ impl MemberProblem {
 /// Returns the problems that a member's status reveals. `election_timeout` is in milliseconds.
 pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<MemberProblem> {
     let of_identity = [
-        find_succession(status),
+        status.dismissal.as_deref().cloned(),
         find_other_cluster(status),
         find_rollback(status),
         find_wrong_address(status),
@@ -288,19 +286,9 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     problems
 }
 
-fn find_succession(status: &NodeStatus) -> Option<MemberProblem> {
-    let why = status.succession.as_ref()?;
-    Some(if status.is_superseded {
-        MemberProblem::new(ProblemKind::Superseded, "superseded", why)
-    } else {
-        MemberProblem::new(ProblemKind::Postponed, "postponed", why)
-    })
-}
-
 /// Addresses get reused, so a shared address means split brain only between related clusters.
 fn find_other_cluster(status: &NodeStatus) -> Option<MemberProblem> {
-    let is_split = |it: &&AddressClaim| it.is_related && !it.is_idle && status.leader.is_some();
-    let (claim, kind, summary) = match status.claims.iter().find(is_split) {
+    let (claim, kind, summary) = match status.claims.iter().find(|it| it.is_related) {
         Some(claim) => (claim, ProblemKind::TwoClusters, "two clusters"),
         None => (status.claims.first()?, ProblemKind::OtherCluster, "shared address"),
     };

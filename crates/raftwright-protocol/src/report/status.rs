@@ -8,6 +8,7 @@ use raftwright_core::{Index, LogId, NodeId, RoleKind, Term};
 use serde::{Deserialize, Serialize};
 
 use super::json::{self, LastEntry, Leader, SnapshotEntry};
+use super::problem::MemberProblem;
 use super::signals::{Dispute, Signals};
 use crate::stats::Stats;
 
@@ -108,6 +109,10 @@ pub struct NodeStatus {
     pub commit_index: Index,
     /// Last index that the state machine has applied.
     pub applied_index: Index,
+    /// The revision of the state machine, or zero if it has no revisions.
+    #[serde(skip_serializing_if = "is_zero")]
+    #[doc(hidden)]
+    pub revision: u64,
     /// Version of the server binary.
     pub version: String,
     /// Counters, latencies and disk usage. The replica sets `usage`, `cluster_time_ms` and
@@ -151,13 +156,10 @@ pub struct NodeStatus {
     /// Describes what the server is waiting for, and what the operator can do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub awaits_backup: Option<String>,
-    /// Set if the member does not serve because of a cluster that was restored from its data, or from
-    /// whose data it was restored. Describes the situation, and what the operator can do.
+    /// Set if the member serves nothing until it is restarted, because of what another server has
+    /// told it: for example, that an operator has replaced its cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub succession: Option<String>,
-    /// Whether the situation in `succession` is permanent. The member then never serves again.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_superseded: bool,
+    pub dismissal: Option<Box<MemberProblem>>,
     /// The clusters from whose data this cluster was restored or recovered, as 32 hex digits each.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub predecessors: Vec<String>,
@@ -168,6 +170,10 @@ pub struct NodeStatus {
     #[serde(skip_serializing_if = "Signals::is_empty")]
     #[doc(hidden)]
     pub signals: Box<Signals>,
+}
+
+const fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// A range of entries that a member has lost. See [`NodeStatus::lost_entries`].
@@ -215,12 +221,9 @@ pub struct AddressClaim {
     /// ID of the member that the other cluster's server tried to reach. `None` if that server uses
     /// a different cluster secret, or if this server opened the connection.
     pub member: Option<NodeId>,
-    /// Whether one of the two clusters is known to replace the other after a restore or recovery.
+    /// Whether the two clusters are known to have data of the same origin.
     #[serde(default)]
     pub is_related: bool,
-    /// Whether the other cluster's server has said that it is not part of a serving quorum.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_idle: bool,
 }
 
 impl NodeStatus {
@@ -230,14 +233,14 @@ impl NodeStatus {
         self.membership_state == MembershipState::Member && self.cluster == cluster
     }
 
-    /// Returns `true` if the member neither serves requests nor votes, because it has diverged, is
-    /// superseded, or its data is corrupt or lost.
+    /// Returns `true` if the member neither serves requests nor votes, because it has diverged, was
+    /// dismissed, or its data is corrupt or lost.
     #[must_use]
     pub const fn is_out_of_service(&self) -> bool {
         self.diverged_at.is_some()
             || self.corruption.is_some()
             || self.lost_files.is_some()
-            || self.is_superseded
+            || self.dismissal.is_some()
     }
 
     /// Returns why this member and the member `peer` do not accept each other, if that is the case.
@@ -259,7 +262,9 @@ impl NodeStatus {
             MembershipState::Removed { at } => {
                 Some(format!("this server was removed from its cluster at index {at}"))
             }
-            MembershipState::Member if self.succession.is_some() => self.succession.clone(),
+            MembershipState::Member if self.dismissal.is_some() => {
+                self.dismissal.as_ref().map(ToString::to_string)
+            }
             MembershipState::Member => {
                 use crate::ProblemKind::{
                     Corrupt, DiskHangs, Diverged, FilesLost, ReadHangs, RolledBack, WrongAddress,

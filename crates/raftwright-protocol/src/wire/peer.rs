@@ -12,7 +12,7 @@ use super::body::{Decoded, Fields, encode_u128, unknown};
 use super::pb::bootstrap::View as ViewBody;
 use super::pb::{self, Empty};
 use crate::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
-use crate::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Service, Welcome};
+use crate::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use crate::status::{MEMBER_DATA_BYTES_MAX, MembershipState, member_data_bytes};
 
 impl From<&Hello> for pb::Hello {
@@ -83,12 +83,8 @@ impl From<&PeerIdentity> for pb::PeerIdentity {
             address: party.address.clone(),
             recorded_at: party.recorded_at.0,
             predecessors: party.lineage.predecessors.iter().copied().map(encode_u128).collect(),
-            since_ms: party.lineage.since_ms,
-            service: party.service.map(|Service { from_ms, until_ms, has_quorum }| pb::Service {
-                from_ms,
-                until_ms,
-                has_quorum,
-            }),
+            replaced: party.lineage.replaced.iter().copied().map(encode_u128).collect(),
+            service: party.has_quorum.then_some(pb::Service { has_quorum: true }),
             former_id: party.former_id.map(|id| id.0),
             state_machine: party.state_machine.clone(),
             data: party.data.clone(),
@@ -115,12 +111,8 @@ pub(super) fn decode_peer_identity(
         nonce: body.nonce,
         address: body.address,
         recorded_at: fields.index(body.recorded_at)?,
-        lineage: decode_lineage(fields, &body.predecessors, body.since_ms)?,
-        service: body.service.map(|pb::Service { from_ms, until_ms, has_quorum }| Service {
-            from_ms,
-            until_ms,
-            has_quorum,
-        }),
+        lineage: decode_lineage(fields, &body.predecessors, &body.replaced)?,
+        has_quorum: body.service.is_some_and(|service| service.has_quorum),
         former_id: body.former_id.map(|id| fields.node_id(id)).transpose()?,
         state_machine: body.state_machine,
         data: body.data,
@@ -248,7 +240,7 @@ impl From<&Admit> for pb::Admit {
             initial_members: initial_member_bodies(&admit.initial_members),
             at: admit.at.0,
             predecessors: admit.lineage.predecessors.iter().copied().map(encode_u128).collect(),
-            since_ms: admit.lineage.since_ms,
+            replaced: admit.lineage.replaced.iter().copied().map(encode_u128).collect(),
         }
     }
 }
@@ -265,17 +257,20 @@ pub(super) fn decode_admit(fields: Fields, body: Bytes) -> Decoded<Admit> {
         incarnation: fields.decode_u128(&body.incarnation)?,
         address: body.address,
         initial_members: decode_initial_members(fields, body.initial_members)?,
-        lineage: decode_lineage(fields, &body.predecessors, body.since_ms)?,
+        lineage: decode_lineage(fields, &body.predecessors, &body.replaced)?,
         at,
     })
 }
 
-fn decode_lineage(fields: Fields, ids: &[Bytes], since_ms: Option<u64>) -> Decoded<Lineage> {
+fn decode_lineage(fields: Fields, ids: &[Bytes], replaced: &[Bytes]) -> Decoded<Lineage> {
     if ids.len() > Lineage::PREDECESSORS_MAX {
         return Err(fields.invalid("the cluster has too many predecessors"));
     }
-    let predecessors = ids.iter().map(|id| fields.decode_u128(id)).collect::<Decoded<_>>()?;
-    Ok(Lineage { predecessors, since_ms, superseded_by: None })
+    let mut lineage = Lineage::default();
+    for id in ids {
+        lineage.add(fields.decode_u128(id)?, replaced.contains(id));
+    }
+    Ok(lineage)
 }
 
 fn initial_member_bodies(initial_members: &[InitialMember]) -> Vec<pb::InitialMember> {

@@ -25,9 +25,11 @@ impl From<&HelloRejected> for pb::Rejected {
                 HelloReasonBody::IncarnationMismatch(encode_u128(known))
             }
             HelloReason::NotAtAddress(found) => HelloReasonBody::NotAtAddress(found),
-            HelloReason::Superseded { by, is_final } => {
-                HelloReasonBody::Superseded(pb::Superseded { by: encode_u128(by), is_final })
-            }
+            HelloReason::Replaced { by } => HelloReasonBody::Replaced(pb::Replaced {
+                by: encode_u128(by),
+                is_final: true,
+                is_explicit: true,
+            }),
             HelloReason::New => HelloReasonBody::New(Empty {}),
             HelloReason::AcceptorRemoved { at } => HelloReasonBody::AcceptorRemoved(at.0),
             HelloReason::Invalid(what) => HelloReasonBody::Invalid(what),
@@ -63,9 +65,10 @@ pub(super) fn decode_rejected(fields: Fields, body: Bytes) -> Decoded<HelloRejec
             HelloReason::IncarnationMismatch { known: fields.decode_u128(&known)? }
         }
         HelloReasonBody::NotAtAddress(found) => HelloReason::NotAtAddress(found),
-        HelloReasonBody::Superseded(pb::Superseded { by, is_final }) => {
-            HelloReason::Superseded { by: fields.decode_u128(&by)?, is_final }
+        HelloReasonBody::Replaced(pb::Replaced { by, is_explicit: true, .. }) => {
+            HelloReason::Replaced { by: fields.decode_u128(&by)? }
         }
+        HelloReasonBody::Replaced(_) => HelloReason::WrongCluster,
         HelloReasonBody::New(Empty {}) => HelloReason::New,
         HelloReasonBody::AcceptorRemoved(at) => {
             HelloReason::AcceptorRemoved { at: fields.index(at)? }

@@ -14,9 +14,7 @@ use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, 
 use raftwright_protocol::diagnosis::{
     Asked, ChangeView, PastRejection, PeerView, RejectedItem, RejectedRequest, StateAtRejection,
 };
-use raftwright_protocol::hello::{
-    ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Service, Welcome,
-};
+use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use raftwright_protocol::rejected::{HelloReason, HelloRejected};
 use raftwright_protocol::report::{RecentEvent, TailEntry, TailKind};
 use raftwright_protocol::stats::{Stats, Usage};
@@ -131,7 +129,7 @@ fn hello_reasons() -> Vec<HelloReason> {
         HelloReason::Invalid("why".into()),
         HelloReason::RolledBack { start: 5 },
         HelloReason::NotAtAddress("why".into()),
-        HelloReason::Superseded { by: 0xc2, is_final: true },
+        HelloReason::Replaced { by: 0xc2 },
         HelloReason::NoKey,
         HelloReason::OtherStateMachine,
         HelloReason::Denied("why".into()),
@@ -157,10 +155,13 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
     let corrupt = PeerIdentity { id: None, former_id: Some(NodeId(2)), ..party(2) };
     let named = Hello { from, ..hello.clone() };
     let lineage =
-        Lineage { predecessors: vec![0xc0, 0xbf], since_ms: Some(5), superseded_by: None };
-    let service = Some(Service { from_ms: 6, until_ms: 7, has_quorum: true });
-    let from =
-        PeerIdentity { recorded_at: Index(4), lineage: lineage.clone(), service, ..party(1) };
+        Lineage { predecessors: vec![0xc0, 0xbf], replaced: vec![0xc0], superseded_by: None };
+    let from = PeerIdentity {
+        recorded_at: Index(4),
+        lineage: lineage.clone(),
+        has_quorum: true,
+        ..party(1)
+    };
     let restored = Hello { from, ..hello.clone() };
     let mut frames = vec![
         ("hello", Frame::Hello(hello)),

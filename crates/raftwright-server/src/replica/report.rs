@@ -79,6 +79,7 @@ impl Replica {
             durable_index: status.durable_index,
             commit_index: status.commit_index,
             applied_index: self.machine.applied(),
+            revision: self.machine.revision,
             version: env!("CARGO_PKG_VERSION").into(),
             cluster: None,
             stats: Box::new(fill!(Stats {

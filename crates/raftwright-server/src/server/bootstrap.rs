@@ -137,6 +137,8 @@ pub struct Bootstrap {
     /// Set if a cluster was formed without this server. Holds the index of the newest configuration
     /// that any member has reported, and the obstacle that follows from that configuration.
     left_out: Option<(Index, Obstacle)>,
+    /// Whether that cluster had an initial member at this server's address.
+    was_bootstrapped_here: bool,
     /// Obstacles that have already been reported.
     reported: BTreeSet<Obstacle>,
 }
@@ -153,6 +155,8 @@ struct BootstrapConnection {
     agrees: bool,
     /// `true` if the peer takes part in a bootstrap with the same addresses.
     has_same_addresses: bool,
+    /// Whether the peer belongs to a cluster, or `None` if it has not reported yet.
+    has_cluster: Option<bool>,
     /// Whether the peer waits for its backup target. `None` unless the peer has reported that it is
     /// an initial member without a cluster.
     awaits_backup: Option<bool>,
@@ -177,6 +181,7 @@ impl Bootstrap {
             links: BTreeMap::new(),
             formed: None,
             left_out: None,
+            was_bootstrapped_here: false,
             reported: BTreeSet::new(),
         }
     }
@@ -197,6 +202,23 @@ impl Bootstrap {
     /// reported that the cluster exists already.
     pub(super) fn is_peer_bootstrapping(&self) -> bool {
         self.left_out.is_none() && self.links.values().any(|link| link.has_same_addresses)
+    }
+
+    /// Returns why a running cluster has no place for this server, in the cases in which etcd exits.
+    pub(super) fn describe_exclusion(&self) -> Option<String> {
+        match &self.left_out.as_ref()?.1 {
+            taken @ Obstacle::Replaced { .. } => {
+                Some(format!("this member has already been bootstrapped: {taken}"))
+            }
+            // The other server may run on a leftover directory, and take part once that is gone.
+            _ if self.takes_part && !self.was_bootstrapped_here => None,
+            other => Some(format!("{other}, which has no member at {}", self.own.address)),
+        }
+    }
+
+    /// Returns `true` if the peer on `connection` has sent a report.
+    pub(super) fn has_report(&self, connection: ConnectionId) -> bool {
+        self.links.get(&connection).is_some_and(|link| link.has_cluster.is_some())
     }
 
     /// Returns `true` if this server is an initial member, and all the others are connected and
@@ -248,6 +270,16 @@ impl Bootstrap {
         if self.formed.is_some() {
             return None;
         }
+        if let Some((_, obstacle @ Obstacle::NotMember { address, member })) = &self.left_out
+            && self.takes_part
+            && !self.was_bootstrapped_here
+        {
+            let text = format!(
+                "{obstacle}; if that cluster is left over from an earlier start, stop its server and \
+                 move its data directory aside; otherwise this server is waiting to be added"
+            );
+            return Some(Notice::ChangeNeeded { text, remedy: Remedy::add(address, member) });
+        }
         // A server that does not take part was started in order to be added, so it is no
         // surprise that the cluster does not know it.
         if let Some((_, obstacle)) = &self.left_out
@@ -294,6 +326,7 @@ impl Bootstrap {
             seen: 0,
             agrees: false,
             has_same_addresses: false,
+            has_cluster: None,
             awaits_backup: None,
         };
         self.links.insert(connection, link);
@@ -341,6 +374,7 @@ impl Bootstrap {
         }
         let peer = link.initial_member.address.clone();
         (link.awaits_backup, link.agrees, link.has_same_addresses) = (None, false, false);
+        link.has_cluster = Some(matches!(view, View::Formed(..)));
         match view {
             View::Gathering { revision, seen, initial_members, awaits_backup } => {
                 let is_new = link.seen != revision;
@@ -364,6 +398,10 @@ impl Bootstrap {
                 self.adopt_formed_cluster(peer, formed, address_use, out)
             }
             View::Joining => {}
+        }
+        let is_empty = |address| self.links_to(address).any(|it| it.has_cluster == Some(false));
+        if self.addresses_to_dial().all(is_empty) && self.addresses_to_dial().next().is_some() {
+            self.left_out = None;
         }
     }
 
@@ -405,6 +443,8 @@ impl Bootstrap {
                 Obstacle::NotMember { address, member }
             };
             self.left_out = Some((address_use.at, obstacle.clone()));
+            self.was_bootstrapped_here =
+                formed.initial_members.iter().any(|it| it.address == self.own.address);
             self.report_obstacle(obstacle, out);
         }
     }

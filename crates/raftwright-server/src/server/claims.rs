@@ -6,8 +6,7 @@
 //! Each such contact is recorded as a claim, which expires unless it is repeated.
 //!
 //! A claim prevents a server from creating a cluster by itself, and appears in the status. It never
-//! stops a member, because addresses are reused and any host can make a claim. Only related clusters
-//! stop each other (see `succession.rs`).
+//! stops a member, because addresses are reused and any host can make a claim.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +15,7 @@ use raftwright_protocol::credential::Credential;
 use raftwright_protocol::hello::{Hello, PeerIdentity, Role};
 use raftwright_protocol::{Address, AddressClaim, fill};
 
-use super::dials::redial_time_max;
-use super::succession::is_predecessor;
+use super::dials::evidence_lifetime;
 
 /// Maximum number of claims to keep. Beyond this limit, the oldest claim is evicted.
 const CLAIMS_MAX: usize = 16;
@@ -35,37 +33,28 @@ pub(super) struct Claims {
 impl Claims {
     /// Creates an empty set of claims for the server `own`. `election_timeout` is in milliseconds.
     pub(super) const fn new(own: PeerIdentity, election_timeout: u64) -> Self {
-        // A claim lasts for two redial intervals, so that it survives one lost dial.
-        Self { expires_at: BTreeMap::new(), lifetime: 2 * redial_time_max(election_timeout), own }
+        Self { expires_at: BTreeMap::new(), lifetime: evidence_lifetime(election_timeout), own }
     }
 
     /// Records a claim if this hello comes from a member of another cluster that expects one of its
-    /// peers at this address. Returns `true` if it recorded a claim.
-    pub(super) fn note_hello(&mut self, now: Time, credential: Credential, hello: &Hello) -> bool {
+    /// peers at this address.
+    pub(super) fn note_hello(&mut self, now: Time, credential: Credential, hello: &Hello) {
         let Hello { role, from, to, .. } = hello;
         let (Some(cluster), Ok(by)) = (from.cluster, from.address.parse::<Address>()) else {
-            return false;
+            return;
         };
         // A cluster also dials a new server that it has just added. That is not a claim.
         let is_added = self.own.cluster.is_none() && to.matches(&self.own);
-        let is_claim = *role == Role::Peer && credential.allows(from.incarnation) && !is_added;
-        if is_claim {
-            let address = self.own.address.clone();
-            let by = by.to_string();
-            let is_related = self.is_related(from);
+        // The rejection of this hello stops a member of a replaced cluster.
+        let is_replaced = self.own.lineage.replaced.contains(&cluster);
+        if *role == Role::Peer && credential.allows(from.incarnation) && !is_added && !is_replaced {
+            let (address, by) = (self.own.address.clone(), by.to_string());
+            let is_related = self.own.is_related_to(from);
             self.record(
                 now,
-                fill!(AddressClaim {
-                    address,
-                    cluster,
-                    by,
-                    is_related,
-                    is_idle: is_idle(from),
-                    member: to.id
-                }),
+                fill!(AddressClaim { address, cluster, by, is_related, member: to.id }),
             );
         }
-        is_claim && Some(cluster) != self.own.cluster
     }
 
     /// Records that a member of `cluster` with a different cluster secret dialed this server from
@@ -79,13 +68,8 @@ impl Claims {
     /// Records that `other` responded at the address of one of this server's peers.
     pub(super) fn note_answer(&mut self, now: Time, other: &PeerIdentity, address: String) {
         let Some(cluster) = other.cluster else { return };
-        let (by, is_related) = (address.clone(), self.is_related(other));
-        let is_idle = is_idle(other);
-        self.record(now, fill!(AddressClaim { address, cluster, by, is_related, is_idle }));
-    }
-
-    fn is_related(&self, other: &PeerIdentity) -> bool {
-        is_predecessor(&self.own.lineage, other) || is_predecessor(&other.lineage, &self.own)
+        let (by, is_related) = (address.clone(), self.own.is_related_to(other));
+        self.record(now, fill!(AddressClaim { address, cluster, by, is_related }));
     }
 
     /// Adds or renews a claim, unless it comes from this server's own cluster.
@@ -110,9 +94,4 @@ impl Claims {
     pub(super) fn iter(&self) -> impl Iterator<Item = &AddressClaim> {
         self.expires_at.keys()
     }
-}
-
-/// A server with another cluster secret reveals neither its ID nor whether it serves.
-fn is_idle(other: &PeerIdentity) -> bool {
-    other.id.is_some() && other.service.is_none_or(|service| !service.has_quorum)
 }

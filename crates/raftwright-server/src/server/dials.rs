@@ -59,6 +59,12 @@ pub(super) const fn redial_time_max(election_timeout: u64) -> u64 {
     election_timeout + 2 * BACKOFF_MAX
 }
 
+/// Returns how long what a dial has revealed remains valid, in milliseconds. It lasts for two dials, so
+/// that one may be lost.
+pub(super) const fn evidence_lifetime(election_timeout: u64) -> u64 {
+    2 * redial_time_max(election_timeout)
+}
+
 /// Tracks the dials and handshakes in progress, and the peers to which this server stays connected.
 #[derive(Debug)]
 pub(super) struct Dials {
@@ -372,7 +378,7 @@ impl Dials {
             Frame::Rejected(mut rejected)
                 if matches!(
                     rejected.reason,
-                    HelloReason::Superseded { .. } | HelloReason::Removed { .. }
+                    HelloReason::Replaced { .. } | HelloReason::Removed { .. }
                 ) && !credential.is_server() =>
             {
                 rejected.reason = HelloReason::WrongCluster;

@@ -1,10 +1,9 @@
 //! A server that does not run as a member. It serves only status requests and the request to create a
 //! cluster, collects what other servers say, and does what [`decide`] makes of that.
 //!
-//! There are four ways to become a member:
+//! There are three ways to become a member:
 //!
 //! - The server bootstraps a cluster, alone or with the other initial members (`bootstrap.rs`).
-//! - It is the only member of a restored cluster, and no predecessor objects (`succession.rs`).
 //! - The leader of an existing cluster adds it, and sends its new identity in an [`Admit`] frame.
 //! - It is a member with corrupt files, and the leader [adds it again under a new
 //!   ID](crate::storage::repair).
@@ -14,7 +13,7 @@
 //! In each case, the server persists its member identity and finishes with [`End::Member`]. The
 //! runtime then replaces it with a [`Member`](super::Member).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_core::{NodeId, Time};
 use raftwright_log::{Lineage, MemberIdentity, NodeState};
@@ -27,8 +26,9 @@ use raftwright_protocol::hello::{
 };
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{
-    Address, AddressClaim, Answer, InitObstacle, KnownMember, MembershipState, NodeStatus, Reason,
-    Rejection, Reply, Request, Sections, ServerReport, ServerRole, UserId, fill,
+    Address, AddressClaim, Answer, InitObstacle, KnownMember, MemberProblem, MembershipState,
+    NodeStatus, Reason, Rejection, Reply, Request, Sections, ServerReport, ServerRole, UserId,
+    fill,
 };
 
 use super::action::{Action, DialId, DialResult, WriteStatus};
@@ -36,8 +36,7 @@ use super::backup_gate::{BackupGate, BackupJob, BackupResult};
 use super::claims::Claims;
 use super::dials::{DialOutcome, Dials, Redial};
 use super::startup::{Answers, Decision, Wait, decide};
-use super::succession::{Verdict, describe_superseded, is_predecessor, judge, name_predecessors};
-use super::{End, REPLY_BYTES_MAX, Settings, limit_request_of_peer};
+use super::{Dismissal, End, REPLY_BYTES_MAX, Settings, limit_request_of_peer, name_predecessors};
 use crate::notice::{Notice, Remedy};
 use crate::replica::{Origin, known_members};
 use crate::server::ConnectionId;
@@ -48,7 +47,7 @@ use crate::storage::repair::Corruption;
 /// The first check comes one interval after startup.
 const REPORT_DELAY: u64 = 500;
 
-/// A server that is not yet a member of a cluster, was removed or superseded, or is waiting for a
+/// A server that is not yet a member of a cluster, was removed or dismissed, or is waiting for a
 /// repair.
 #[derive(Debug)]
 pub struct Joining {
@@ -58,8 +57,8 @@ pub struct Joining {
     /// The state of the data directory.
     directory: NodeState,
     answers: Answers,
-    /// The wall-clock time, in milliseconds since the Unix epoch.
-    pub(super) date_ms: u64,
+    /// Why the member in the directory does not run, if it was dismissed.
+    dismissal: Option<MemberProblem>,
     bootstrap: Option<Bootstrap>,
     /// `None` unless the server is new and has a backup target.
     gate: Option<BackupGate>,
@@ -71,6 +70,10 @@ pub struct Joining {
     /// The cluster ID of each dialed server that is already a member, keyed by position in the
     /// list.
     clusters: BTreeMap<u64, u128>,
+    /// The positions in the list of the servers that could not be reached at the last attempt.
+    unreachable: BTreeSet<u64>,
+    /// The time before which the server does not exit, because it may be about to be admitted.
+    patient_until: Time,
     pub(super) claims: Claims,
     /// The time by which any running cluster with a member at this address will have dialed this
     /// server.
@@ -169,7 +172,9 @@ impl Joining {
         let mut joining = Self {
             directory: state.clone(),
             answers: Answers::default(),
-            date_ms: 0,
+            dismissal: None,
+            unreachable: BTreeSet::new(),
+            patient_until: now + settings.listening_time(),
             claims: Claims::new(own.clone(), timeout),
             claims_due: now + settings.listening_time(),
             pending_init: None,
@@ -198,6 +203,20 @@ impl Joining {
         let mut joining = Self::new(settings, &NodeState::Member(corruption.me.clone()), seed, now);
         joining.actions.push(Action::Log(Notice::Corrupt(corruption.what.clone())));
         joining.corruption = Some(corruption);
+        joining
+    }
+
+    /// Creates the server for the member `me`, which was dismissed. It only says why it does not serve,
+    /// except that a removed member can be added again.
+    #[must_use]
+    pub fn dismissed(settings: Settings, me: MemberIdentity, why: Dismissal, now: Time) -> Self {
+        if let Dismissal::Removed { at } = why {
+            return Self::new(settings, &NodeState::Removed(me, at), 0, now);
+        }
+        let mut joining = Self::new(settings, &NodeState::Member(me), 0, now);
+        joining.dismissal = why.problem();
+        let notice = joining.dismissal.iter().map(|it| Notice::Warning(it.details.clone()));
+        joining.actions.extend(notice.map(Action::Log));
         joining
     }
 
@@ -231,17 +250,26 @@ impl Joining {
         match outcome {
             Some(DialOutcome::Welcomed { number, connection, welcome, .. }) => {
                 self.add_connection(now, connection, RemoteRole::InitialMember(Some(number)));
-                if let Some(cluster) = welcome.from.cluster {
-                    self.clusters.insert(number, cluster);
-                }
+                self.unreachable.remove(&number);
+                match welcome.from.cluster {
+                    Some(cluster) => self.clusters.insert(number, cluster),
+                    None => self.clusters.remove(&number),
+                };
                 self.handle_member_connection(connection, &welcome.from);
             }
-            Some(DialOutcome::Rejected { rejected, .. }) => {
+            // Failed dials are retried automatically.
+            Some(DialOutcome::Rejected { number, rejected }) => {
+                self.note_unreachable(number);
                 self.actions.push(Action::LogRejection(rejected));
             }
-            // Failed dials are retried automatically.
+            Some(DialOutcome::Failed { number, .. }) => self.note_unreachable(number),
             _ => {}
         }
+    }
+
+    fn note_unreachable(&mut self, position: u64) {
+        self.clusters.remove(&position);
+        self.unreachable.insert(position);
     }
 
     /// Handles frames from a connection.
@@ -291,10 +319,9 @@ impl Joining {
     /// Accepts or rejects the hello on an inbound connection.
     fn handle_hello(&mut self, now: Time, id: ConnectionId, credential: Credential, hello: &Hello) {
         if hello.role != Role::Client
-            && let Some(why) = self.describe_succession()
+            && let Some(dismissal) = &self.dismissal
         {
-            let reason =
-                self.meet_other_server(now, credential, hello).unwrap_or(HelloReason::Denied(why));
+            let reason = HelloReason::Denied(dismissal.details.clone());
             // A former ID would ask the leader for a repair.
             let rejecter = PeerIdentity { former_id: None, ..self.own.clone() };
             let rejected = HelloRejected { reason, rejecter, rejected: hello.from.clone() };
@@ -339,53 +366,8 @@ impl Joining {
         }
     }
 
-    /// Handles another server's hello to a member that is superseded or has not entered service. Returns
-    /// the reason for the rejection if that server must yield.
-    fn meet_other_server(
-        &mut self,
-        now: Time,
-        credential: Credential,
-        hello: &Hello,
-    ) -> Option<HelloReason> {
-        let NodeState::Member(me) = &self.directory else { return None };
-        if let Some(by) = me.lineage.superseded_by {
-            // Tell the peers, because they may not reach the other cluster. A predecessor never dials
-            // members that were added later, so for them this is the only notice.
-            let is_final = me.lineage.predecessors.contains(&by);
-            let is_peer = hello.from.cluster == Some(me.cluster) && hello.to.id == Some(me.id);
-            return (is_peer && by != me.cluster)
-                .then_some(HelloReason::Superseded { by, is_final });
-        }
-        if !self.claims.note_hello(now, credential, hello)
-            || !is_predecessor(&me.lineage, &hello.from)
-        {
-            return None;
-        }
-        if judge(me, hello, self.settings.listening_time()) == Verdict::OldServes {
-            self.answers.serving_predecessor = hello.from.cluster;
-            return None;
-        }
-        Some(HelloReason::Superseded { by: me.cluster, is_final: false })
-    }
-
     fn decision(&self) -> Decision {
         decide(&self.directory, &self.settings, &self.answers)
-    }
-
-    /// Says why the member in the data directory may not run, if a related cluster is the reason.
-    fn describe_succession(&self) -> Option<String> {
-        let NodeState::Member(me) = &self.directory else { return None };
-        match self.decision() {
-            Decision::Run => None,
-            Decision::Yield(by) | Decision::Wait(Wait::Superseded(by)) => {
-                Some(describe_superseded(me, by))
-            }
-            Decision::Wait(Wait::DialedBy(by)) => Some(format!(
-                "this restored member does not serve, because the old cluster still has a member \
-                 running at {by}; stop the old members, and restart this server"
-            )),
-            _ => Some("listening for members of the old cluster before serving".into()),
-        }
     }
 
     /// Handles a connection to another initial member, or to a member of an existing cluster.
@@ -457,14 +439,13 @@ impl Joining {
             newest_format: self.settings.newest_format,
             awaits_init: self.awaits_init(),
             awaits_backup: self.describe_backup_wait(),
-            succession: self.describe_succession(),
+            dismissal: self.dismissal.clone().map(Box::new),
             claims: self.claims.iter().cloned().collect()
         });
         if let NodeState::Member(me) = &self.directory {
             // The server reports itself as the member that its peers still know.
             status.id = Some(me.id);
-            status.is_superseded = me.lineage.superseded_by.is_some();
-            status.predecessors = name_predecessors(&me.lineage);
+            status.predecessors = name_predecessors(me);
             status.membership_state = MembershipState::Member;
         }
         if let Some(corruption) = &self.corruption {
@@ -509,6 +490,13 @@ impl Joining {
         let Some(OpenConnection { party, .. }) = self.connections.remove(&id) else { return };
         self.actions.push(Action::Close(id));
         self.pending_init.take_if(|origin| origin.connection == id.0);
+        // A member that has invited this server closes the connection without a report.
+        if let RemoteRole::InitialMember(Some(number)) = party
+            && self.clusters.contains_key(&number)
+            && !self.bootstrap.as_ref().is_some_and(|it| it.has_report(id))
+        {
+            self.patient_until = now + self.settings.listening_time();
+        }
         if let RemoteRole::InitialMember(_) = party {
             self.update_bootstrap(|bootstrap, out| bootstrap.handle_closed_connection(id, out));
         }
@@ -597,16 +585,8 @@ impl Joining {
     /// Brings [`Self::answers`] up to date.
     fn collect_answers(&mut self, now: Time) {
         self.claims.expire(now);
-        // A restored member judges the hellos of its predecessor, unless the secrets differ.
-        let is_restored = matches!(self.directory, NodeState::Member(_));
-        let mut claims = self.claims.iter();
-        let claim = claims.find(|it| !is_restored || it.is_related && it.member.is_none());
         let answers = &mut self.answers;
-        // A cluster that has stopped dialing may only be cut off. Its claim therefore lasts until this
-        // server restarts, unless the server waits for an operator's command anyway.
-        if answers.dialed_by.is_none() || self.settings.needs_init() && !is_restored {
-            answers.dialed_by = claim.map(|claim| claim.by.clone());
-        }
+        answers.dialed_by = self.claims.iter().next().map(|claim| claim.by.clone());
         answers.has_listened = self.claims_due <= now;
         answers.is_init_requested = self.pending_init.is_some();
         answers.is_peer_bootstrapping =
@@ -625,27 +605,36 @@ impl Joining {
         let awaits_backup = self.gate.as_ref().is_some_and(|gate| !gate.allows_empty_start());
         self.update_bootstrap(|bootstrap, out| bootstrap.set_part(takes_part, awaits_backup, out));
 
-        match (decision, &mut self.directory) {
-            (Decision::EnterService, NodeState::Member(me)) => {
-                let lineage = Lineage { since_ms: Some(self.date_ms), ..me.lineage.clone() };
-                let me = MemberIdentity { lineage, ..me.clone() };
-                self.actions.push(Action::Store(NodeState::Member(me)));
-                self.end = Some(End::Member);
-            }
-            (Decision::Yield(cluster), NodeState::Member(me)) => {
-                me.lineage.superseded_by = Some(cluster);
-                self.actions.push(Action::Store(self.directory.clone()));
-            }
-            (Decision::Wait(Wait::DialedBy(by)), _) => {
+        match decision {
+            Decision::Wait(Wait::DialedBy(by)) => {
                 self.reject_waiting_init(Reason::CannotInit(InitObstacle::Claimed { by }));
             }
-            (Decision::Bootstrap, _) => {
+            Decision::Bootstrap => {
                 if let Some(why) = self.describe_backup_wait() {
                     self.reject_waiting_init(Reason::Invalid(why));
                 }
             }
             _ => {}
         }
+    }
+
+    /// Returns why this new server cannot become a member, if etcd would exit in its place.
+    fn describe_exclusion(&self) -> Option<String> {
+        let bootstrap = self.bootstrap.as_ref()?;
+        if let Some(why) = bootstrap.describe_exclusion() {
+            return Some(why);
+        }
+        let others: Vec<&str> = bootstrap.addresses_to_dial().collect();
+        if self.decision() != Decision::Wait(Wait::Addition)
+            || self.unreachable.len() < others.len()
+        {
+            return None;
+        }
+        let why = match &others[..] {
+            [] => "the list of members has no other server".into(),
+            _ => format!("no member answers at {}", others.join(", ")),
+        };
+        Some(format!("cannot fetch cluster info from peer urls: {why}"))
     }
 
     /// Describes what this server is waiting for, if that has to do with a backup.
@@ -750,6 +739,9 @@ impl Joining {
         if self.end.is_none() {
             self.follow_decision();
         }
+        if self.end.is_none() && self.settings.exits_if_left_out && self.patient_until <= now {
+            self.end = self.describe_exclusion().map(End::LeftOut);
+        }
         if self.report_at <= now && self.end != Some(End::Member) {
             self.report_waiting();
         }
@@ -788,10 +780,7 @@ impl Joining {
                 let text = format!("removed from its cluster at index {at}; it can be added again");
                 Some(Notice::ChangeNeeded { text, remedy: Remedy::add(&self.own.address, contact) })
             }
-            (None, _) if self.decision() == Decision::Wait(Wait::Listening) => {
-                self.describe_succession().map(Notice::Fact)
-            }
-            (None, _) => self.describe_succession().map(Notice::Warning),
+            (None, _) => None,
         };
         let notice = self.describe_backup_wait().map(Notice::Warning).or(notice);
         if notice != self.reported {
@@ -816,7 +805,7 @@ impl Joining {
                     "this server will not create a cluster, because {by} belongs to another \
                      cluster that has a member at this address; check that the data volume is \
                      mounted; if the data is lost, replace the member in that cluster; if that \
-                     cluster is obsolete, stop its members and restart this server"
+                     cluster is obsolete, stop its members"
                 )));
             }
             _ => {}

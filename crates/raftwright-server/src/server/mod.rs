@@ -21,11 +21,11 @@ mod backup_gate;
 pub mod bootstrap;
 mod claims;
 mod dials;
+mod dismissal;
 mod joining;
 mod local_clients;
 mod member;
 pub mod startup;
-mod succession;
 
 use raftwright_core::{Index, Time};
 use raftwright_log::{MemberIdentity, NodeState};
@@ -40,6 +40,7 @@ use crate::replica::{Halt, Machine, Origin};
 pub use crate::replica::LOCAL;
 pub use action::{Action, ConnectionId, DialId, DialResult, NoConnection, WriteStatus};
 pub use backup_gate::{BackupJob, BackupResult};
+pub use dismissal::Dismissal;
 pub use joining::Joining;
 pub use local_clients::{LocalClients, Operation};
 pub use member::{LogSpace, Member, NoHooks, ReplicaHooks, Start, UNIT_BYTES};
@@ -54,7 +55,7 @@ const TEMPORARY_TIMEOUTS: u64 = 5;
 /// Lower bound for the timeout that results from [`TEMPORARY_TIMEOUTS`], in milliseconds.
 const TEMPORARY_TIMEOUT_MIN: u64 = 1000;
 
-/// How long a server that starts gives other clusters to object, in election timeouts.
+/// How long a server waits for the members that expect it to dial, in election timeouts.
 const LISTENING_TIMEOUTS: u64 = 3;
 
 /// Settings of a server that do not change while it runs.
@@ -70,6 +71,9 @@ pub struct Settings {
     /// Whether to create a new cluster or to join an existing one. `None` if the operator did not
     /// specify it.
     pub cluster_state: Option<ClusterState>,
+    /// Whether a server with an empty data directory exits, as etcd does, if it cannot become a member
+    /// without an operator. Otherwise it waits for the operator.
+    pub exits_if_left_out: bool,
     /// Election timeout T, in milliseconds.
     pub election_timeout: u64,
     /// Name of the state machine that this server runs.
@@ -105,9 +109,10 @@ pub enum End {
     Member,
     /// The configuration at this index removed the member.
     Removed(Index),
-    /// The related cluster with this ID serves instead of the member's own. The member's own ID means
-    /// that its cluster has grown since this copy of the directory was made.
-    Superseded(u128),
+    /// The member must serve nothing until it is restarted.
+    Dismissed(Dismissal),
+    /// The server cannot become a member. See [`Settings::exits_if_left_out`]. The string says why.
+    LeftOut(String),
     /// The member's files are corrupt. The string describes the corruption.
     Corrupt(String),
     /// The member cannot continue: the state machine failed, or a newer version wrote an entry.
@@ -117,16 +122,20 @@ pub enum End {
 /// What the runtime must do after a run of a [`Server`] has finished: start another run, or exit.
 #[derive(Debug)]
 pub enum Next {
-    /// Exit normally. If the member has retired, first store the given state in the data directory.
+    /// Exit normally. If the member was removed, first store the given state in the data directory.
     Stop(Option<Box<NodeState>>),
     /// Exit, because the state machine failed or a newer version wrote an entry.
     Halted(Halt),
     /// Exit, because the member's files are corrupt and it has no peer that could repair it.
     Corrupt(String),
+    /// Exit, because the server cannot become a member. The string says why.
+    LeftOut(String),
+    /// Start a run with [`Joining::dismissed`], and keep the state machine for a later run.
+    Dismissed(Dismissal, Box<Machine>),
     /// Start a run that waits for a repair, because the member found corruption in its log. The
     /// string describes the corruption. Keep the state machine for the run that follows the repair.
     Repair(String, Box<Machine>),
-    /// Start another run from the state in the data directory. If the member has retired, first
+    /// Start another run from the state in the data directory. If the member was removed, first
     /// store the given state there, and pass the given state machine on to the next run.
     Live(Option<Box<(NodeState, Machine)>>),
 }
@@ -218,6 +227,11 @@ fn is_same_address(one: &str, other: &str) -> bool {
         (Ok(one), Ok(other)) => one.is_same_address(&other),
         _ => one == other,
     }
+}
+
+/// Returns the IDs of the predecessors of a member's cluster, as they appear in a status.
+fn name_predecessors(me: &MemberIdentity) -> Vec<String> {
+    me.lineage.predecessors.iter().map(|cluster| format!("{cluster:032x}")).collect()
 }
 
 /// Enforces the permissions of [`UserId::PEER`], which may only request the status. Members fetch
@@ -346,9 +360,8 @@ impl Server {
 
     /// Sets the wall-clock time, in milliseconds since the Unix epoch. Call this before each step.
     pub const fn set_date(&mut self, date_ms: u64) {
-        match self {
-            Self::Joining(joining) => joining.date_ms = date_ms,
-            Self::Member(member) => member.set_date(date_ms),
+        if let Self::Member(member) = self {
+            member.replica_mut().set_date(date_ms);
         }
     }
 
@@ -409,7 +422,13 @@ impl Server {
         match (end, self) {
             (End::Stopped, _) => Next::Stop(None),
             (End::Halted(why), _) => Next::Halted(why),
-            (End::Corrupt(_), Self::Member(member)) if member.is_stopping() => Next::Stop(None),
+            (End::LeftOut(why), _) => Next::LeftOut(why),
+            (End::Corrupt(_) | End::Dismissed(_), Self::Member(member)) if member.is_stopping() => {
+                Next::Stop(None)
+            }
+            (End::Dismissed(why), Self::Member(member)) => {
+                Next::Dismissed(why, Box::new(member.into_machine()))
+            }
             (End::Corrupt(what), Self::Member(member)) => {
                 Next::Repair(what, Box::new(member.into_machine()))
             }
@@ -418,12 +437,7 @@ impl Server {
                 let state = NodeState::Removed(member.identity().clone(), at);
                 member.retire(state)
             }
-            (End::Superseded(cluster), Self::Member(member)) => {
-                let mut me = member.identity().clone();
-                me.lineage.superseded_by = Some(cluster);
-                member.retire(NodeState::Member(me))
-            }
-            (End::Member | End::Removed(_) | End::Superseded(_), _) => Next::Live(None),
+            (End::Member | End::Removed(_) | End::Dismissed(_), _) => Next::Live(None),
         }
     }
 

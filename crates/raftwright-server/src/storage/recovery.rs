@@ -139,14 +139,29 @@ impl InitialMembers {
         Some(Self { me, bump: origin.bump })
     }
 
-    /// Makes the new cluster also replace the clusters that its origin has replaced, and the cluster
-    /// that has superseded the origin.
+    /// Makes the new cluster replace its origin and the clusters in `others`, so that their members
+    /// stop serving when they reach it. Only an operator may ask for that.
     #[must_use]
-    pub fn inheriting(mut self, origin: &Lineage) -> Self {
-        let predecessors = &mut self.me.lineage.predecessors;
-        predecessors.extend(origin.superseded_by.iter().chain(&origin.predecessors));
-        predecessors.truncate(Lineage::PREDECESSORS_MAX);
+    pub fn replacing(mut self, others: &[u128]) -> Self {
+        let lineage = &mut self.me.lineage;
+        lineage.replaced.clone_from(&lineage.predecessors);
+        for cluster in others {
+            lineage.add(*cluster, true);
+        }
         self
+    }
+
+    /// Makes the new cluster replace its origin, and take the origin's place toward other clusters.
+    ///
+    /// A predecessor that the origin did not replace is not replaced now. For example, forcing a staging
+    /// cluster must not stop the production cluster from whose backup it was restored.
+    #[must_use]
+    pub fn forced(self, origin: &Lineage) -> Self {
+        let mut members = self.replacing(&origin.replaced);
+        for cluster in origin.superseded_by.iter().chain(&origin.predecessors) {
+            members.me.lineage.add(*cluster, false);
+        }
+        members
     }
 
     /// Returns this member's identity, which includes the cluster ID.

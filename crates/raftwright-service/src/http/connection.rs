@@ -83,7 +83,7 @@ pub(crate) async fn serve(
     let mut charge = permit.account().charge(0);
     let begin = async {
         let is_open =
-            etcd.is_none_or(|etcd| matches!(etcd.phase(), Phase::Open | Phase::Superseded));
+            etcd.is_none_or(|etcd| matches!(etcd.phase(), Phase::Open | Phase::Dismissed(_)));
         // As in etcd, a client may stay silent. It is evicted if its descriptor or memory is needed.
         let (stream, proof) = open(socket, &endpoint, is_open, &mut charge).await?;
         let is_http2 = stream.buffer().starts_with(b"PR");
@@ -128,7 +128,7 @@ pub(crate) async fn serve(
     // A removed server still serves new HTTP/1.1 connections, so that operators can inspect it.
     let closing = match etcd.map(Etcd::phase) {
         Some(Phase::Removed) if !is_http2 => wait_for_phase(etcd, |phase| phase == Phase::Stopping),
-        Some(Phase::Superseded) => wait_for_phase(etcd, |phase| phase == Phase::Stopping),
+        Some(Phase::Dismissed(_)) => wait_for_phase(etcd, |phase| phase == Phase::Stopping),
         _ => wait_for_phase(etcd, |phase| phase != Phase::Open),
     };
     if is_http2 {

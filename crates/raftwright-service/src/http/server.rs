@@ -175,6 +175,7 @@ async fn run(
     mut closed: mpsc::Receiver<()>,
 ) {
     let Some((node, etcd)) = own else { return future::pending().await };
+    let is_replaced = |phase| phase == Phase::Dismissed(raftwright_protocol::ProblemKind::Replaced);
     tokio::select! {
         () = stop.requested() => {}
         () = etcd.wait_for_phase(|phase| phase == Phase::Removed), if stops_when_removed => {
@@ -183,6 +184,16 @@ async fn run(
                 target: "raft",
                 "stopping, because the member has been permanently removed from the cluster; to \
                  add it again, move its data directory aside and use etcdctl member add"
+            );
+        }
+        () = etcd.wait_for_phase(is_replaced), if stops_when_removed => {
+            // To etcd, the members that a forced recovery leaves behind are removed members.
+            tracing::warn!(
+                target: "raft",
+                "stopping, because the member has been permanently removed from the cluster by a \
+                 forced recovery or a restore; to join the new cluster, move the data directory \
+                 aside and use etcdctl member add; if the new cluster was a mistake, stop it and \
+                 start this server again"
             );
         }
         _ = node.ended() => return,

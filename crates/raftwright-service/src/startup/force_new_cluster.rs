@@ -78,8 +78,10 @@ fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
         read => read.map_err(Error::Recovery)?,
     };
     let survivor = recovery.survivor.clone().expect("a restore from a survivor describes it");
-    let peers = ask_former_peers(config, credentials, &recovery, &survivor)?;
-    reject_serving_cluster(peers, survivor.old_id, &config.address.to_string())?;
+    // The log may be outdated, so the configured members are asked too.
+    let listed = config.ignored_members.iter().map(|(_, address)| address);
+    let listed = config.initial_members.iter().chain(listed);
+    check_former_peers(&recovery, &survivor, listed, credentials)?;
     for fact in describe_recovery(&recovery, &survivor) {
         warn!(target: "raft", "--force-new-cluster: {fact}");
     }
@@ -92,19 +94,22 @@ fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the status of each member of the old cluster, or of a related one, that responds.
+/// Checks that the cluster of `survivor` is gone, as far as this machine can see.
 ///
-/// This queries the voters recorded in the log. It also queries the configured initial members,
-/// because the log may be outdated, and this member's old address, because the data directory may
-/// be a copy.
-fn ask_former_peers(
-    config: &Config,
-    credentials: &Credentials,
+/// This queries the voters in the survivor's log, the servers in `listed`, and the survivor's own
+/// address, because its data directory may be a copy.
+///
+/// # Errors
+/// Returns [`Error::FormerClusterServes`] or [`Error::RelatedClusterServes`] if the servers that
+/// respond can accept writes.
+pub fn check_former_peers<'a>(
     recovery: &Restore,
     survivor: &Survivor,
-) -> Result<Vec<NodeStatus>, Error> {
+    listed: impl Iterator<Item = &'a Address>,
+    credentials: &Credentials,
+) -> Result<(), Error> {
     let logged = survivor.other_voters.iter().chain([&recovery.new.address]).cloned();
-    let configured = config.initial_members.iter().map(Address::to_string);
+    let configured = listed.map(Address::to_string);
     let mut probes = Vec::new();
     for address in logged.chain(configured).collect::<BTreeSet<_>>() {
         let Ok(address) = address.parse::<Address>() else { continue };
@@ -120,7 +125,11 @@ fn ask_former_peers(
             status.cluster == Some(*id) || status.predecessors.contains(&format!("{id:032x}"))
         }) && status.membership_state == MembershipState::Member
     };
-    Ok(statuses.filter(is_member).collect())
+    reject_serving_cluster(
+        statuses.filter(is_member).collect(),
+        survivor.old_id,
+        &recovery.new.address,
+    )
 }
 
 /// Fails if the old cluster or a related one can accept writes, because forcing a new one would then
@@ -130,30 +139,23 @@ fn reject_serving_cluster(
     old_id: u128,
     own: &str,
 ) -> Result<(), Error> {
-    peers.retain(|peer| !peer.is_superseded);
     peers.sort_by_key(|peer| peer.cluster);
     for members in peers.chunk_by(|one, other| one.cluster == other.cluster) {
-        let addresses = members.iter().map(|peer| peer.address.clone()).collect();
-        if members[0].cluster == Some(old_id) {
-            if can_serve(members, own) {
+        if can_serve(members, own) {
+            let addresses = members.iter().map(|peer| peer.address.clone()).collect();
+            if members[0].cluster == Some(old_id) {
                 return Err(Error::FormerClusterServes(addresses));
             }
-        } else if can_serve(members, own) || members.iter().any(is_about_to_serve) {
             return Err(Error::RelatedClusterServes(addresses));
         }
     }
     Ok(())
 }
 
-/// Returns `true` for the only member of a new cluster that is still listening for its predecessor.
-const fn is_about_to_serve(peer: &NodeStatus) -> bool {
-    peer.succession.is_some() && peer.members.is_empty()
-}
-
 /// Returns `true` if `peers` can serve without the member at address `own`. That is the case if
 /// they have another leader, or if they form a quorum and can elect one.
 fn can_serve(peers: &[NodeStatus], own: &str) -> bool {
-    let is_active = |peer: &&NodeStatus| !peer.is_out_of_service() && peer.succession.is_none();
+    let is_active = |peer: &&NodeStatus| !peer.is_out_of_service();
     peers.iter().filter(is_active).any(|peer| {
         let accepts = |other: &NodeStatus| {
             peer.dispute_with(other.id).is_none() && other.dispute_with(peer.id).is_none()
@@ -195,8 +197,6 @@ mod tests {
         );
         let corrupt = fill!(NodeStatus { corruption: Some("its log".into()), ..status(3, None) });
         assert!(!serves(&[status(2, None), corrupt]));
-        let postponed = fill!(NodeStatus { succession: Some("why".into()), ..status(3, None) });
-        assert!(!serves(&[status(2, None), postponed]));
         let rejected_by = |id| {
             let mut third = status(3, None);
             let dispute = Some(Dispute::RolledBack);
@@ -208,15 +208,13 @@ mod tests {
     }
 
     #[test]
-    fn a_related_cluster_prevents_a_recovery_unless_it_is_superseded() {
+    fn a_related_cluster_prevents_a_recovery_while_it_serves() {
         let rejects = |peer: NodeStatus| {
             let old = fill!(NodeStatus { cluster: Some(1), ..status(3, None) });
             let peers = vec![old, fill!(NodeStatus { cluster: Some(2), ..peer })];
             reject_serving_cluster(peers, 1, ":1").is_err()
         };
-        let listening = fill!(NodeStatus { succession: Some("why".into()) });
-        assert!(rejects(status(2, Some(2))) && rejects(listening.clone()));
+        assert!(rejects(status(2, Some(2))));
         assert!(!rejects(status(2, None)), "members of two clusters are no quorum");
-        assert!(!rejects(fill!(NodeStatus { is_superseded: true, ..listening })));
     }
 }

@@ -10,7 +10,7 @@ use raftwright::frontend::spawn_thread;
 use raftwright_store::{Storage, Store};
 
 use super::systemd::Systemd;
-use super::{quota, readiness, root_password};
+use super::{ignored_members, quota, readiness, root_password};
 use crate::{Config, StopHandle};
 
 /// Keeps the quota up to date, reports readiness, and carries out stop requests.
@@ -41,6 +41,7 @@ impl Supervisor {
         let systemd = config.notify_socket.as_deref().and_then(Systemd::connect);
         tokio::join!(
             quota::follow_smallest_disk(config, node, storage),
+            ignored_members::warn_about_unknown(config, node),
             root_password::keep_in_effect(config, node),
             self.stop_on_request(systemd.as_ref()),
             async {

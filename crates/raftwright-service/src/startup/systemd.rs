@@ -14,7 +14,7 @@ use tracing::warn;
 
 use crate::system;
 
-/// How often the role is checked, because a member can be superseded without a leader change.
+/// How often the role is checked, because a member can be dismissed without a leader change.
 const ROLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A connection to systemd's notification socket.

@@ -192,6 +192,7 @@ impl Cluster {
                     bind: None,
                     cluster: Vec::new(),
                     cluster_state: None,
+                    exits_if_left_out: false,
                     election_timeout: self.world.settings.t,
                     newest_format: NEWEST_FORMAT,
                     member_data: Default::default(),

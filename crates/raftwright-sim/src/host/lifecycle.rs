@@ -29,8 +29,9 @@ use raftwright_server::notice::Notice;
 use raftwright_server::replica::{
     Halt, Limits, LogRead, Machine, initial_membership, read_shown_mark,
 };
-use raftwright_server::server::startup::{Answers, Decision, decide};
-use raftwright_server::server::{End, Joining, LogSpace, Member, Next, Server, Settings, Start};
+use raftwright_server::server::{
+    Dismissal, End, Joining, LogSpace, Member, Next, Server, Settings, Start,
+};
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::repair::{Corruption, NoRepair, continue_after_state};
 use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
@@ -78,6 +79,8 @@ pub(super) struct ProcessResources {
     machine: Option<Machine>,
     /// A description of the corruption that the previous start found in its log.
     corruption: Option<String>,
+    /// Why the previous run was dismissed.
+    dismissal: Option<Dismissal>,
     sim_disk: SimulatedDisk,
     pub(super) store_observer: StoreObserver,
     /// Stores the log index up to which the state machine's output was printed.
@@ -101,11 +104,16 @@ impl ProcessResources {
         let (seed, now) = (world.random.next_u64(), world.now());
         let settings = self.settings.clone();
         world.checkers.check_read_identity(self.index, self.dir.identity());
-        let decision = decide(self.dir.identity(), &settings, &Answers::default());
-        let (Decision::Run, NodeState::Member(me)) = (decision, self.dir.identity().clone()) else {
+        let NodeState::Member(me) = self.dir.identity().clone() else {
             let joining = Joining::new(settings, self.dir.identity(), seed, now);
             return Ok((Server::Joining(Box::new(joining)), None));
         };
+        if let Some(why) = self.dismissal.take() {
+            return Ok((
+                Server::Joining(Box::new(Joining::dismissed(settings, me, why, now))),
+                None,
+            ));
+        }
         for notice in settings.member_start_notices(&me) {
             world.trace(format_args!("{}: {notice}", me.address));
         }
@@ -305,6 +313,7 @@ impl Process {
             bind: host.is_reachable.then(|| "0.0.0.0:1".parse().expect("an address")),
             cluster: host.cluster.clone(),
             cluster_state: None,
+            exits_if_left_out: false,
             election_timeout: world.settings.t,
             newest_format: host.newest_format,
             member_data: name.into_iter().collect(),
@@ -318,6 +327,7 @@ impl Process {
             dir,
             machine: None,
             corruption: None,
+            dismissal: None,
             sim_disk: host.sim_disk.clone(),
             store_observer,
             mark: None,
@@ -395,6 +405,13 @@ impl Process {
                 self.record_removal(world, state);
             }
             Next::Live(None) => {}
+            Next::Dismissed(why @ Dismissal::Removed { .. }, machine) => {
+                self.resources.machine = Some(*machine);
+                self.resources.dismissal = Some(why);
+            }
+            // There is only one cluster, and its servers wait to be added.
+            Next::Dismissed(why, _) => world.checkers.fail("starts", format!("{why:?}")),
+            Next::LeftOut(why) => world.checkers.fail("starts", why),
             Next::Repair(what, machine) => {
                 self.resources.machine = Some(*machine);
                 self.resources.corruption = Some(what);

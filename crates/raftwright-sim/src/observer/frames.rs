@@ -105,7 +105,7 @@ impl Observer {
             HelloReason::AcceptorRemoved { .. } => Probe::RejectedByRemoved,
             HelloReason::Unsupported { .. }
             | HelloReason::Itself
-            | HelloReason::Superseded { .. }
+            | HelloReason::Replaced { .. }
             | HelloReason::Denied(_)
             | HelloReason::Invalid(_) => return,
         });

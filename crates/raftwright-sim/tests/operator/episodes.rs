@@ -24,13 +24,15 @@ pub(super) const ALL: &[(&str, Episode)] = &[
     ("reuse an address", Operator::reuse_address),
     ("force after a power loss", Operator::force_after_power_loss),
     ("restore after a power loss", Operator::restore_after_power_loss),
-    ("recover beside silent members", Operator::recover_beside_silent_members),
-    ("revert all members", Operator::revert_all),
+    ("fail over to another site", Operator::fail_over),
+    ("revert all members to different times", Operator::revert_all),
+    ("revert one machine after another", Operator::revert_in_turn),
     ("restore one machine after another", Operator::restore_in_turn),
-    ("recover one member by mistake", Operator::recover_one_by_mistake),
-    ("recover behind a firewall by mistake", Operator::recover_behind_firewall),
-    ("restore several members by mistake", Operator::restore_several_by_mistake),
+    ("undo a restore", Operator::undo_restore),
+    ("replace the cluster by mistake", Operator::replace_by_mistake),
+    ("restore beside production", Operator::restore_beside),
     ("restore elsewhere", Operator::restore_elsewhere),
+    ("add a member beside a drill", Operator::add_beside_drill),
 ];
 
 impl Operator {
@@ -142,6 +144,26 @@ impl Operator {
         Ok(())
     }
 
+    /// Reverts all machines to snapshots from the same moment, one after another.
+    fn revert_in_turn(&mut self) -> Checked {
+        let members = self.members.clone();
+        let snapshots: Vec<_> = members.iter().map(|at| self.copy(*at).0).collect();
+        let (cluster, kept) = (self.cluster(), self.ledger().promised.keys().copied().collect());
+        for at in &members {
+            self.site.start(*at);
+            self.site.run(2 * T)?;
+            self.await_production(RECOVERY)?;
+        }
+        self.ledger().excused = Some(cluster);
+        for (at, snapshot) in members.iter().zip(snapshots) {
+            self.swap_disk(*at, snapshot);
+            self.wait_up_to(4 * T)?;
+        }
+        // The operator gives up the writes since the snapshots.
+        (self.ledger().excused, self.ledger().successor) = (None, Some((cluster, kept)));
+        Ok(())
+    }
+
     fn revert_promotions(&mut self) -> Checked {
         let (members, addresses) = (self.members.clone(), self.addresses());
         for address in &addresses[1..] {
@@ -211,7 +233,7 @@ impl Operator {
         Ok(())
     }
 
-    fn replace(&mut self, victim: usize) -> Checked {
+    pub(super) fn replace(&mut self, victim: usize) -> Checked {
         self.site.unplug(victim);
         self.members.retain(|at| *at != victim);
         self.await_production(RECOVERY)?;

@@ -9,9 +9,6 @@ use raftwright_server::{Entry, Snapshot, StateMachine};
 
 use super::{Checked, LOSS, SPLIT, fail};
 
-/// Two clusters serve at once if they acknowledge writes within this many milliseconds.
-const OVERLAP_MS: u64 = 1000;
-
 /// A bitmap of write numbers. Each write responds with the whole bitmap, which reveals any loss.
 #[derive(Clone, Default)]
 pub(super) struct Writes(Vec<u8>);
@@ -20,7 +17,7 @@ pub(super) struct Writes(Vec<u8>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Purpose {
     Production,
-    /// A restore of production's backup at other addresses.
+    /// A cluster with production's data that was created for a test or by mistake.
     Staging,
     /// A cluster that has nothing in common with production except for a reused address.
     Unrelated,
@@ -29,7 +26,6 @@ pub(super) enum Purpose {
 /// A write, as its client sees it.
 pub(super) struct Acknowledgment {
     pub(super) cluster: u128,
-    pub(super) addresses: BTreeSet<String>,
     pub(super) index: Index,
     pub(super) number: u64,
     pub(super) sent: Time,
@@ -42,12 +38,11 @@ pub(super) struct Acknowledgment {
 pub(super) struct Ledger {
     /// The time at which each write was acknowledged.
     pub(super) promised: BTreeMap<u64, Time>,
-    /// The latest write of each cluster.
-    pub(super) latest: BTreeMap<u128, Acknowledgment>,
+    pub(super) latest: Option<Acknowledgment>,
     /// A cluster that the operator has created on purpose, and the writes that its source is known to
     /// have. All other writes are given up when that cluster first serves.
     pub(super) successor: Option<(u128, BTreeSet<u64>)>,
-    /// A cluster whose writes do not count, because it has had no chance to meet its rival.
+    /// A cluster whose writes do not count, because it has had no chance to learn that it must stop.
     pub(super) excused: Option<u128>,
 }
 
@@ -79,16 +74,10 @@ impl Ledger {
         if self.excused == Some(cluster) {
             return Ok(());
         }
-        for (other, theirs) in &self.latest {
-            if *other != cluster
-                && write.received - theirs.received < OVERLAP_MS
-                && let Some(shared) = write.addresses.intersection(&theirs.addresses).next()
-            {
-                return fail(SPLIT, format!("{cluster:x} and {other:x} serve, and share {shared}"));
-            }
-        }
         if let Some((_, kept)) = self.successor.take_if(|(new, _)| *new == cluster) {
             self.promised.retain(|number, _| kept.contains(number));
+        } else if let Some(other) = self.latest.as_ref().filter(|it| it.cluster != cluster) {
+            return fail(SPLIT, format!("{cluster:x} serves after {:x}", other.cluster));
         }
         for (number, at) in &self.promised {
             let (byte, mask) = position(*number);
@@ -100,7 +89,7 @@ impl Ledger {
             }
         }
         self.promised.insert(write.number, write.received);
-        self.latest.insert(cluster, write);
+        self.latest = Some(write);
         Ok(())
     }
 }

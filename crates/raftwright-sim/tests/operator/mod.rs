@@ -28,10 +28,12 @@ use site::{Site, T};
 
 /// No acknowledged write is lost.
 const LOSS: &str = "operator loss";
-/// No two clusters with a shared member address serve at once.
+/// Only the cluster that the operator has chosen last serves.
 const SPLIT: &str = "operator split";
-/// A clone, an unrelated cluster, a removal or a restore does not stop a quorum that is serving.
+/// A quorum keeps serving beside a clone, and beside any cluster that does not replace it.
 const OUTAGE: &str = "operator outage";
+/// Related clusters that share an address both report split brain.
+const SILENCE: &str = "operator silence";
 /// After the documented remedy, all members serve again.
 const RECOVERY: &str = "operator recovery";
 
@@ -53,8 +55,8 @@ struct Operator {
     /// What each machine held when it was last seen serving.
     contents: BTreeMap<usize, Contents>,
     backups: Vec<(SimulatedDisk, Contents)>,
-    /// The clusters that each new cluster should remember.
-    ancestors: BTreeMap<u128, BTreeSet<u128>>,
+    /// The clusters that each new cluster should replace.
+    replaced: BTreeMap<u128, BTreeSet<u128>>,
 }
 
 /// What the operator knows to be on a disk.
@@ -74,7 +76,7 @@ pub(crate) fn run(seed: u64) -> (Option<Violation>, Vec<String>) {
         retired: Vec::new(),
         contents: BTreeMap::new(),
         backups: Vec::new(),
-        ancestors: BTreeMap::new(),
+        replaced: BTreeMap::new(),
     };
     let result = catch_unwind(AssertUnwindSafe(|| operator.work())).unwrap_or_else(|panic| {
         fail("panic", panic.downcast_ref::<String>().cloned().unwrap_or_default())
@@ -130,7 +132,7 @@ impl Operator {
             self.site.run(100)?;
             let ledger = self.site.ledgers.entry(purpose).or_default();
             if goal.is_none()
-                && let Some(write) = ledger.latest.values().find(|it| it.sent > since)
+                && let Some(write) = ledger.latest.as_ref().filter(|it| it.sent > since)
             {
                 let writes: BTreeSet<u64> = ledger.promised.keys().copied().collect();
                 goal = Some((write.cluster, write.index, writes));

@@ -9,9 +9,8 @@ use raftwright_log::{
 use raftwright_protocol::credential::incarnation_without_key;
 use raftwright_protocol::{Answer, Request, UserId};
 use raftwright_server::replica::{Limits, Machine, Origin, initial_membership};
-use raftwright_server::server::startup::{Answers, Decision, decide};
 use raftwright_server::server::{
-    Action, DialId, Joining, LOCAL, LogSpace, Member, Server, Settings, Start,
+    Action, DialId, Dismissal, Joining, LOCAL, LogSpace, Member, Server, Settings, Start,
 };
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::recovery::{
@@ -48,20 +47,25 @@ pub(super) struct Process {
 pub(super) enum Method {
     Force,
     Restore,
+    /// A restore that replaces the old cluster.
+    Replace,
 }
 
 impl Process {
     pub(super) fn start(
         disk: &SimulatedDisk,
         settings: Settings,
+        dismissal: Option<Dismissal>,
         random: &mut Random,
         now: Time,
     ) -> Self {
         let mut dir = open(disk, random.next_u128());
         let seed = random.next_u64();
-        let decision = decide(dir.identity(), &settings, &Answers::default());
-        let (server, log) = match (decision, dir.identity().clone()) {
-            (Decision::Run, NodeState::Member(me)) => {
+        let (server, log) = match (dismissal, dir.identity().clone()) {
+            (Some(why), NodeState::Member(me)) => {
+                (Server::Joining(Box::new(Joining::dismissed(settings, me, why, now))), None)
+            }
+            (None, NodeState::Member(me)) => {
                 let options = Options {
                     segment_bytes_start: 128 << 10,
                     segment_bytes_max: 128 << 10,
@@ -189,7 +193,6 @@ impl Process {
                 let member = self.server.member()?;
                 return Some(Acknowledgment {
                     cluster: member.identity().cluster,
-                    addresses: member_addresses(member),
                     index: at.index,
                     number,
                     sent,
@@ -229,11 +232,13 @@ pub(super) fn new_cluster(
 
     let (mut cluster, mut disks) = (0, Vec::new());
     for own in addresses {
-        let mut members =
+        let members =
             InitialMembers::of(own, addresses, &token.to_string(), &origin).expect("listed");
-        if method == Method::Force {
-            members = members.inheriting(&old.lineage);
-        }
+        let members = match method {
+            Method::Force => members.forced(&old.lineage),
+            Method::Replace => members.replacing(&[]),
+            Method::Restore => members,
+        };
         let (disk, state) = (SimulatedDisk::new(token), FirstState::Snapshot);
         create_member_directory(disk.mount(), holder(), &members, &machine, at, at.term, state)
             .expect("a disk");

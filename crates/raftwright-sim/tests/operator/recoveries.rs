@@ -2,18 +2,19 @@
 
 use std::collections::BTreeSet;
 
+use raftwright_protocol::{MemberChange, MemberName, ProblemKind};
 use raftwright_sim::disk::SimulatedDisk;
 
 use super::ledger::Purpose;
 use super::process::{Method, new_cluster};
 use super::site::T;
-use super::{Checked, Contents, OUTAGE, Operator, RECOVERY};
+use super::{Checked, Contents, OUTAGE, Operator, RECOVERY, SILENCE, SPLIT, fail};
 
 /// The time within which two clusters meet once they can: a dial that times out, and the next one.
 const MEETING_MS: u64 = 3 * T;
 
-/// The time after which no member still believes that a cluster without a quorum is serving.
-const OUTAGE_MS: u64 = 7 * T;
+/// A time in which a quorum elects a leader and accepts writes.
+const SERVICE_MS: u64 = 5 * T;
 
 impl Operator {
     /// Forces a survivor or a machine that was retired earlier, and sometimes forces it again.
@@ -34,37 +35,37 @@ impl Operator {
         let count = self.pick(&[0, self.size - 1]);
         let list = [vec![self.address(first)], self.free_addresses(count)].concat();
         self.retire_all();
-        let hosts = self.create(Method::Restore, Purpose::Production, backup, &list);
+        let hosts = self.create(Method::Replace, Purpose::Production, backup, &list);
         self.adopt(&hosts);
         hosts.iter().for_each(|at| self.site.start(*at));
         self.finish_recovery()
     }
 
-    /// Forces a member while the others are paused or isolated, and lets them continue afterward.
-    pub(super) fn recover_beside_silent_members(&mut self) -> Checked {
-        let (old, since) = (self.cluster(), self.site.now);
-        let (survivor, silent) = self.some_members(1);
-        let are_paused = !self.one_in(3);
-        for at in &silent {
-            self.site.hosts[*at].is_paused = are_paused;
-            self.site.hosts[*at].partition = 1 + at;
+    /// Recovers on one machine while the others are paused, or serve behind a partition, and lets the
+    /// link return after the new cluster has grown.
+    pub(super) fn fail_over(&mut self) -> Checked {
+        let old = self.cluster();
+        let (survivor, cut_off) = self.some_members(1);
+        let (survivor, are_paused) = (survivor[0], self.one_in(3));
+        for at in &cut_off {
+            (self.site.hosts[*at].is_paused, self.site.hosts[*at].partition) = (are_paused, 1);
         }
-        self.site.run(OUTAGE_MS)?;
-        self.force(survivor[0]);
+        // Exception: the old cluster serves until it reaches the new one.
+        self.ledger().excused = Some(old);
+        self.site.run(SERVICE_MS)?;
+        self.site.unplug(survivor);
+        let (method, source) = (self.pick(&[Method::Force, Method::Replace]), self.copy(survivor));
+        let hosts = self.create(method, Purpose::Production, source, &[self.address(survivor)]);
+        self.adopt(&hosts);
+        self.site.start(hosts[0]);
         self.await_production(RECOVERY)?;
-        if are_paused && self.one_in(2) {
-            // The clocks have stood still.
-            for at in &silent {
-                self.site.hosts[*at].date_ms -= self.site.now - since;
-            }
+        for address in self.free_addresses(2) {
+            self.join(&address, MemberChange::Add(address.clone()))?;
         }
-        self.let_meet(old)?;
+        self.let_meet()?;
         self.expect_no_effect()?;
-        for at in silent {
-            self.site.unplug(at);
-            self.site.hosts[at].date_ms = self.site.hosts[survivor[0]].date_ms;
-            self.retired.push(at);
-        }
+        cut_off.iter().for_each(|at| self.site.unplug(*at));
+        self.retired.extend(cut_off);
         Ok(())
     }
 
@@ -92,59 +93,97 @@ impl Operator {
 
     pub(super) fn restore_in_turn(&mut self) -> Checked {
         let (old, backup) = (self.members.clone(), self.any_backup());
-        let new = self.create(Method::Restore, Purpose::Production, backup, &self.addresses());
+        let method = self.pick(&[Method::Restore, Method::Replace]);
+        let new = self.create(method, Purpose::Production, backup, &self.addresses());
         self.adopt(&new);
-        for (old, new) in old.into_iter().zip(new) {
-            self.site.unplug(old);
-            self.retired.push(old);
-            self.site.start(new);
-            self.wait_up_to(6 * T)?;
-        }
+        self.swap_in_turn(&old, &new)?;
+        self.retired.extend(old);
         Ok(())
     }
 
-    pub(super) fn recover_one_by_mistake(&mut self) -> Checked {
-        let (victim, others) = self.some_members(1);
-        let mistake = self.recover_alone(victim[0]);
-        self.site.run(4 * T)?;
-        self.undo_mistake(mistake, victim[0], &others)
+    /// Restores the wrong backup, and puts the original directories back, one machine after another.
+    pub(super) fn undo_restore(&mut self) -> Checked {
+        let (old, backup) = (self.members.clone(), self.any_backup());
+        let wrong = self.create(Method::Restore, Purpose::Staging, backup, &self.addresses());
+        self.swap_in_turn(&old, &wrong)?;
+        self.await_service(RECOVERY, &wrong)?;
+        self.swap_in_turn(&wrong, &old)?;
+        self.site.ledgers.remove(&Purpose::Staging);
+        Ok(())
     }
 
-    pub(super) fn recover_behind_firewall(&mut self) -> Checked {
+    /// Replaces the serving cluster with one member. Stopping that member and restarting the others
+    /// undoes the mistake.
+    pub(super) fn replace_by_mistake(&mut self) -> Checked {
         let (victim, others) = self.some_members(1);
-        let mistake = self.recover_alone(victim[0]);
-        let cluster = self.contents[&mistake].cluster;
-        self.site.hosts[mistake].partition = 1;
-        self.ledger().excused = Some(cluster);
-        self.site.run(5 * T)?;
-        if self.size > 3 {
-            // A rolling restart does not interrupt the service.
-            for at in &others {
-                self.site.start(*at);
-                self.await_service(RECOVERY, &others)?;
+        let (method, source) = (self.pick(&[Method::Force, Method::Replace]), self.copy(victim[0]));
+        let mistake = self.create(method, Purpose::Staging, source, &[self.address(victim[0])]);
+        self.swap_in_turn(&victim, &mistake)?;
+        // The connections to the old server have to time out first.
+        self.site.run(2 * MEETING_MS)?;
+        self.site.unplug(mistake[0]);
+        self.site.ledgers.remove(&Purpose::Staging);
+        self.site.run(SERVICE_MS)?;
+        for at in others {
+            if !self.site.problems(at)?.contains(&ProblemKind::Replaced) {
+                return fail(SPLIT, format!("#{at} serves, although its cluster was replaced"));
             }
         }
-        self.let_meet(cluster)?;
-        self.undo_mistake(mistake, victim[0], &others)
+        self.members.clone().iter().for_each(|at| self.site.start(*at));
+        Ok(())
     }
 
-    /// Restores three members, some of them at the addresses of a minority, which may keep running.
-    pub(super) fn restore_several_by_mistake(&mut self) -> Checked {
+    /// Restores one or three members, some of them at the addresses of a minority of production.
+    pub(super) fn restore_beside(&mut self) -> Checked {
         let (victims, others) = self.some_members(self.size / 2);
         let mut list: Vec<String> = victims.iter().map(|at| self.address(*at)).collect();
-        list.extend(self.free_addresses(3 - victims.len()));
-        let backup = self.any_backup();
-        let hosts = self.create(Method::Restore, Purpose::Production, backup, &list);
-        for at in &victims {
-            if !self.one_in(3) {
-                self.site.unplug(*at);
+        if list.len() > 1 || self.one_in(2) {
+            list.extend(self.free_addresses(3 - victims.len()));
+        }
+        let (hosts, origin) = self.restore_staging(&list);
+        victims.iter().for_each(|at| self.site.unplug(*at));
+        hosts.iter().for_each(|at| self.site.start(*at));
+        self.site.run(2 * MEETING_MS)?;
+        self.await_service(OUTAGE, &others)?;
+        self.await_service(OUTAGE, &hosts)?;
+        // Exception: a backup names only its own cluster, so later clusters may seem unrelated.
+        for at in [hosts[0], others[0]] {
+            let problems = self.site.problems(at)?;
+            if origin == self.cluster() && !problems.contains(&ProblemKind::TwoClusters) {
+                return fail(SILENCE, format!("#{at} reports only {problems:?}"));
             }
         }
-        hosts.iter().for_each(|at| self.site.start(*at));
-        self.site.run(8 * T)?;
-        self.await_service(OUTAGE, &others)?;
         hosts.iter().for_each(|at| self.site.unplug(*at));
+        self.site.ledgers.remove(&Purpose::Staging);
         victims.iter().for_each(|at| self.site.start(*at));
+        Ok(())
+    }
+
+    /// Forces a copy of production at an address that production has left, but that a new member finds
+    /// in its initial configuration.
+    pub(super) fn add_beside_drill(&mut self) -> Checked {
+        let Some(member) = self.site.member(self.members[0]) else { return Ok(()) };
+        let address = member.identity().initial_members[0].address.clone();
+        if let Some(at) = self.members.iter().copied().find(|at| self.address(*at) == address) {
+            let new = self.free_addresses(1).remove(0);
+            self.site.unplug(at);
+            self.members.retain(|other| *other != at);
+            self.await_production(RECOVERY)?;
+            let old = MemberName::Address(address.clone());
+            self.join(&new, MemberChange::Replace { old, new: new.clone() })?;
+        }
+        // Dials that are under way have to end.
+        self.site.run(MEETING_MS)?;
+        let source = self.copy(self.members[0]);
+        let drill = self.create(Method::Force, Purpose::Staging, source, &[address])[0];
+        self.site.start(drill);
+        let victim = self.any_member();
+        self.replace(victim)?;
+        if self.site.hosts[drill].dialed > 0 {
+            return fail(OUTAGE, "a new member has dialed another cluster".into());
+        }
+        self.site.unplug(drill);
+        self.site.ledgers.remove(&Purpose::Staging);
         Ok(())
     }
 
@@ -152,8 +191,7 @@ impl Operator {
     pub(super) fn restore_elsewhere(&mut self) -> Checked {
         let list: Vec<String> =
             (0..self.pick(&[1, 3])).map(|it| format!("staging{it}:1")).collect();
-        let backup = self.any_backup();
-        let hosts = self.create(Method::Restore, Purpose::Staging, backup, &list);
+        let (hosts, _) = self.restore_staging(&list);
         hosts.iter().for_each(|at| self.site.start(*at));
         self.expect_no_effect()?;
         self.await_service(RECOVERY, &hosts)?;
@@ -186,39 +224,29 @@ impl Operator {
             return Ok(());
         }
         hosts.iter().for_each(|at| self.site.start(*at));
-        if old != self.cluster() && self.one_in(4) {
+        if old != self.cluster() && self.one_in(2) {
+            // Exception: the old cluster serves until it reaches the new one.
             self.ledger().excused = Some(old);
-            self.interrupt(&self.members.clone())?;
-            self.let_meet(old)?;
+            if self.one_in(2) {
+                self.interrupt(&self.members.clone())?;
+            } else {
+                hosts.iter().for_each(|at| self.site.hosts[*at].partition = 1);
+                self.site.run(SERVICE_MS)?;
+            }
+            self.let_meet()?;
             self.await_production(RECOVERY)?;
-        } else if self.one_in(2) {
-            // They reach each other, and could elect a leader, before they reach production.
-            hosts.iter().for_each(|at| self.site.hosts[*at].partition = 1);
-            self.site.run(2 * T)?;
-            self.site.heal();
         }
         self.expect_no_effect()?;
-        if self.one_in(3) {
-            // The successor's silence must not bring them back.
-            hosts.iter().for_each(|at| self.site.start(*at));
-            self.interrupt(&self.members.clone())?;
-        }
         hosts.iter().for_each(|at| self.site.unplug(*at));
         self.await_production(RECOVERY)
     }
 
-    /// Exception: a machine stays off if production cannot know its cluster, or no longer has an
-    /// initial address that it dials.
+    /// Exception: a machine stays off if production does not replace its cluster, or has no address
+    /// that it dials.
     fn draw_old_machines(&mut self) -> (u128, Vec<usize>) {
         let any = self.pick(&self.retired.clone());
-        let (old, mut addresses) = (self.contents[&any].cluster, self.addresses());
-        if old != self.cluster()
-            && let Some(member) = self.site.member(self.members[0])
-        {
-            let initial = &member.identity().initial_members;
-            addresses.retain(|address| initial.iter().any(|it| it.address == *address));
-        }
-        let is_known = !self.family(old).is_disjoint(&self.family(self.cluster()));
+        let (old, addresses) = (self.contents[&any].cluster, self.addresses());
+        let is_known = self.family(self.cluster()).contains(&old);
         let mut hosts = self.retired.clone();
         hosts.retain(|at| {
             let contents = &self.contents[at];
@@ -243,32 +271,40 @@ impl Operator {
         Ok(())
     }
 
-    /// Exception: the writes of the cluster that must yield do not count until it has met the other.
-    fn let_meet(&mut self, loser: u128) -> Checked {
-        self.ledger().excused = Some(loser);
+    /// Heals the network, after which the writes of a replaced cluster count again.
+    fn let_meet(&mut self) -> Checked {
         self.site.heal();
         self.site.run(MEETING_MS)?;
         self.ledger().excused = None;
         Ok(())
     }
 
-    /// Requires that `mistake` has yielded for good, and gives its address back to `victim`.
-    fn undo_mistake(&mut self, mistake: usize, victim: usize, others: &[usize]) -> Checked {
-        self.await_service(OUTAGE, others)?;
-        if self.one_in(2) {
-            self.site.start(mistake);
-            self.interrupt(others)?;
-            self.await_service(OUTAGE, others)?;
+    /// Gives the addresses of the `old` machines to the `new` ones, one after another.
+    fn swap_in_turn(&mut self, old: &[usize], new: &[usize]) -> Checked {
+        for (old, new) in old.iter().zip(new) {
+            self.site.unplug(*old);
+            self.site.start(*new);
+            self.wait_up_to(6 * T)?;
         }
-        self.site.unplug(mistake);
-        self.site.start(victim);
         Ok(())
+    }
+
+    /// Adds the stopped machines of a restore that does not replace production. A single one may have
+    /// been forced since. Also returns the cluster that wrote the backup.
+    fn restore_staging(&mut self, list: &[String]) -> (Vec<usize>, u128) {
+        let backup = self.any_backup();
+        let origin = backup.1.cluster;
+        let mut hosts = self.create(Method::Restore, Purpose::Staging, backup, list);
+        if hosts.len() == 1 && self.one_in(2) {
+            hosts = self.create(Method::Force, Purpose::Staging, self.copy(hosts[0]), list);
+        }
+        (hosts, origin)
     }
 
     /// Stops `hosts` for long enough that another cluster could begin to serve.
     fn interrupt(&mut self, hosts: &[usize]) -> Checked {
         hosts.iter().for_each(|at| self.site.stop(*at));
-        self.site.run(OUTAGE_MS)?;
+        self.site.run(SERVICE_MS)?;
         hosts.iter().for_each(|at| self.site.start(*at));
         Ok(())
     }
@@ -276,16 +312,6 @@ impl Operator {
     fn retire_all(&mut self) {
         self.members.iter().for_each(|at| self.site.unplug(*at));
         self.retired.append(&mut self.members);
-    }
-
-    /// Starts a forced or restored single member in place of `victim`.
-    fn recover_alone(&mut self, victim: usize) -> usize {
-        let method = self.pick(&[Method::Force, Method::Restore]);
-        let source = if method == Method::Force { self.copy(victim) } else { self.any_backup() };
-        let at = self.create(method, Purpose::Production, source, &[self.address(victim)])[0];
-        self.site.unplug(victim);
-        self.site.start(at);
-        at
     }
 
     /// Makes production a single member with the data and the address of `survivor`.
@@ -315,9 +341,13 @@ impl Operator {
         let (cluster, disks) = new_cluster(method, &source, list, self.site.random.next_u64());
         let old = contents.cluster;
         self.site.trace.push(format!("{method:?} creates {cluster:x} from {old:x} at {list:?}"));
-        // Exception: a backup names only its own cluster.
-        let known = if method == Method::Force { self.family(old) } else { BTreeSet::from([old]) };
-        self.ancestors.insert(cluster, known);
+        let replaced = match method {
+            Method::Force => self.family(old),
+            // Exception: a backup names only its own cluster.
+            Method::Replace => BTreeSet::from([old]),
+            Method::Restore => BTreeSet::new(),
+        };
+        self.replaced.insert(cluster, replaced);
         let mut hosts = Vec::new();
         for (address, disk) in list.iter().zip(disks) {
             let at = self.site.add_host(purpose, address, list);
@@ -328,15 +358,15 @@ impl Operator {
         hosts
     }
 
-    /// Returns a backup of production, or of a cluster that production remembers.
+    /// Returns a backup of production, or of a cluster that production replaces.
     fn any_backup(&mut self) -> (SimulatedDisk, Contents) {
         let family = self.family(self.cluster());
         self.backups.retain(|(_, contents)| family.contains(&contents.cluster));
         self.pick(&self.backups.clone())
     }
 
-    /// Returns `cluster` and the clusters that it should remember.
+    /// Returns `cluster` and the clusters that it should replace.
     fn family(&self, cluster: u128) -> BTreeSet<u128> {
-        self.ancestors.get(&cluster).into_iter().flatten().copied().chain([cluster]).collect()
+        self.replaced.get(&cluster).into_iter().flatten().copied().chain([cluster]).collect()
     }
 }

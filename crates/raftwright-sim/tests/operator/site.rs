@@ -6,11 +6,13 @@ use std::fmt::Display;
 use raftwright_core::{Random, Time};
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::format::FORMAT_NEWEST;
+use raftwright_protocol::stats::{Stats, complete_status};
 use raftwright_protocol::wire::{EncodedFrame, FRAME_BYTES_MAX, Frame, FrameDecoder, RawFrame};
-use raftwright_protocol::{Answer, Request, UserId};
+use raftwright_protocol::{Answer, NodeStatus, ProblemKind, Request, UserId};
 use raftwright_server::StateMachine;
 use raftwright_server::server::{
-    Action, ClusterState, ConnectionId, Member, Next, NoConnection, NoHooks, Settings, WriteStatus,
+    Action, ClusterState, ConnectionId, Dismissal, Member, Next, NoConnection, NoHooks, Settings,
+    WriteStatus,
 };
 use raftwright_sim::disk::SimulatedDisk;
 
@@ -36,8 +38,8 @@ pub(super) struct Host {
     /// Machines reach each other only within one partition.
     pub(super) partition: usize,
     pub(super) is_paused: bool,
-    /// The wall-clock time at which the run began, according to this machine.
-    pub(super) date_ms: u64,
+    /// How many connections other servers have opened to this machine.
+    pub(super) dialed: usize,
     /// Whether a member has ever accepted this machine as its peer.
     pub(super) was_linked: bool,
     process: Option<Process>,
@@ -61,6 +63,8 @@ pub(super) struct Site {
     pub(super) names: BTreeMap<String, usize>,
     pub(super) ledgers: BTreeMap<Purpose, Ledger>,
     pub(super) trace: Vec<String>,
+    /// The latest response to a status request.
+    status: Option<NodeStatus>,
     last_connection: u64,
     last_request: u64,
 }
@@ -74,6 +78,7 @@ impl Site {
             names: BTreeMap::new(),
             ledgers: BTreeMap::new(),
             trace: Vec::new(),
+            status: None,
             last_connection: 0,
             last_request: 0,
         }
@@ -88,7 +93,7 @@ impl Site {
             disk: SimulatedDisk::new(self.random.next_u64()),
             partition: 0,
             is_paused: false,
-            date_ms: 1_800_000_000_000 + self.random.below(T),
+            dialed: 0,
             was_linked: false,
             process: None,
             due: self.now,
@@ -99,6 +104,10 @@ impl Site {
 
     /// Starts or restarts a server. Its machine gets its address, unless another machine has it.
     pub(super) fn start(&mut self, at: usize) {
+        self.start_run(at, None);
+    }
+
+    fn start_run(&mut self, at: usize, dismissal: Option<Dismissal>) {
         self.end_process(at, 0);
         let host = &mut self.hosts[at];
         let owner = *self.names.entry(host.address.clone()).or_insert(at);
@@ -107,13 +116,14 @@ impl Site {
             bind: None,
             cluster: host.flags.1.iter().map(|it| it.parse().expect("an address")).collect(),
             cluster_state: Some(host.flags.0),
+            exits_if_left_out: false,
             election_timeout: T,
             state_machine: Writes::NAME,
             newest_format: FORMAT_NEWEST,
             member_data: Default::default(),
             backup: Default::default(),
         };
-        let process = Process::start(&host.disk, settings, &mut self.random, self.now);
+        let process = Process::start(&host.disk, settings, dismissal, &mut self.random, self.now);
         let cluster = process.dir.identity().cluster().unwrap_or(0);
         (host.process, host.due) = (Some(process), self.now);
         self.log(at, format_args!("starts in cluster {cluster:x}; its name leads to #{owner}"));
@@ -158,6 +168,18 @@ impl Site {
         }
     }
 
+    /// Returns the problems that a running server reports.
+    pub(super) fn problems(&mut self, at: usize) -> Checked<Vec<ProblemKind>> {
+        self.last_request += 1;
+        let number = self.last_request;
+        self.process(at).request(number, Request::STATUS);
+        self.hosts[at].due = self.now;
+        self.run(TICK_MS)?;
+        let mut status = self.status.take().expect("a status");
+        complete_status(&mut status, Stats::default(), T);
+        Ok(status.stats.problems.iter().map(|problem| problem.kind).collect())
+    }
+
     pub(super) fn log(&mut self, at: usize, what: impl Display) {
         self.trace.push(format!("{} #{at} {}: {what}", self.now.0, self.hosts[at].address));
     }
@@ -190,8 +212,8 @@ impl Site {
     }
 
     fn tick(&mut self, at: usize) -> Checked {
-        let (now, date_ms, number) = (self.now, self.hosts[at].date_ms, self.last_request + 1);
-        self.process(at).server.set_date(date_ms + now.0);
+        let (now, number) = (self.now, self.last_request + 1);
+        self.process(at).server.set_date(1_800_000_000_000 + now.0);
         if self.process(at).write(now, number) {
             (self.last_request, self.hosts[at].due) = (number, now);
         }
@@ -216,14 +238,16 @@ impl Site {
             if let Some(end) = server.take_end() {
                 self.log(at, format_args!("ends its run: {end:x?}"));
                 let mut process = self.hosts[at].process.take().expect("a running server");
+                let mut dismissal = None;
                 match process.server.into_next(end) {
-                    Next::Live(Some(retired)) => {
-                        process.dir.set_identity(retired.0).expect("a disk")
+                    Next::Live(Some(removed)) => {
+                        process.dir.set_identity(removed.0).expect("a disk")
                     }
                     Next::Live(None) => {}
+                    Next::Dismissed(why, _) => dismissal = Some(why),
                     other => panic!("#{at} exits: {other:?}"),
                 }
-                self.start(at);
+                self.start_run(at, dismissal);
                 return Ok(());
             }
             if !server.has_work() {
@@ -264,6 +288,7 @@ impl Site {
 
     fn connect(&mut self, from: usize, to: usize) -> ConnectionId {
         self.last_connection += 2;
+        self.hosts[to].dialed += 1;
         let (now, id) = (self.now, self.last_connection);
         for (at, id, remote) in [(from, id, to), (to, id ^ 1, from)] {
             let socket = Socket { remote, inbox: VecDeque::new(), is_reading: true };
@@ -358,6 +383,11 @@ impl Site {
                 }
                 if let Some(write) = self.process(at).handle_answer(now, request, reply.answer) {
                     self.ledgers.entry(self.hosts[at].purpose).or_default().check(write)?;
+                }
+            }
+            Action::Report { reply, .. } => {
+                if let Answer::Report(report) = reply.answer {
+                    self.status = Some(report.status);
                 }
             }
             Action::Log(notice) => self.log(at, notice),

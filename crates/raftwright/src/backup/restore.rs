@@ -71,6 +71,18 @@ pub struct Restore {
 }
 
 impl Builder {
+    /// Makes the cluster that [`Self::restore`] creates replace the cluster that wrote the source, and
+    /// the clusters with the IDs in `others`, such as those that wrote later backups.
+    ///
+    /// A member of a replaced cluster stops serving, until it is restarted, when it dials a peer's
+    /// address and reaches the new cluster. By default, the clusters ignore each other and only report
+    /// the conflict. A [survivor](Source::survivor) always replaces its cluster.
+    #[must_use]
+    pub fn replace_old_cluster(mut self, others: impl IntoIterator<Item = u128>) -> Self {
+        self.replaces = Some(others.into_iter().collect());
+        self
+    }
+
     /// Reads and validates `source`, in preparation for making this node a member of a new cluster
     /// with that state.
     ///
@@ -222,9 +234,19 @@ impl Builder {
 
         let own = own.to_string();
         let all: Vec<_> = all.iter().map(Address::to_string).collect();
+        let replaces = self.replaces.clone();
         Ok(move |machine, origin: Origin| {
-            let initial_members =
+            let mut initial_members =
                 InitialMembers::of(&own, &all, &token, &origin).ok_or_else(not_listed)?;
+            if let Some(others) = replaces {
+                if origin.cluster == 0 {
+                    return Err(usage(
+                        "cannot replace the old cluster, because the source does not name it; stop \
+                         its members yourself, and restore without that option",
+                    ));
+                }
+                initial_members = initial_members.replacing(&others);
+            }
             let new = NewCluster::from_members(&initial_members, origin.at, dir);
             Ok(Restore { secret_file, unused_dir, ..Restore::new(new, initial_members, machine) })
         })

@@ -35,7 +35,7 @@ use crate::{Address, Builder, Failure, FailureClass};
 pub struct Survivor {
     /// The ID of the lost cluster.
     pub old_id: u128,
-    /// The IDs of that cluster's predecessors, and of the cluster that has superseded this member.
+    /// The IDs of the other clusters that are known to have data of the same origin.
     pub related_ids: Vec<u128>,
     /// The addresses of the other voters of the lost cluster.
     pub other_voters: Vec<String>,
@@ -105,7 +105,7 @@ impl Builder {
         let alone = std::slice::from_ref(address);
         let initial_members = InitialMembers::of(address, alone, &random_token(), &origin)
             .ok_or_else(absent)?
-            .inheriting(&old.lineage);
+            .forced(&old.lineage);
 
         let others = membership
             .members
@@ -214,20 +214,19 @@ fn warnings(inspection: &Inspection, machine: &Machine, notices: &[Notice]) -> V
                 .into(),
         );
     }
-    if let Some(by) = me.lineage.superseded_by {
-        facts
-            .push(format!("cluster {by:032x} has superseded this member; its writes will be lost"));
-    }
     facts.extend(notices.iter().map(Notice::to_string));
     facts.push(match inspection.log.diverged_at {
         Some(at) => format!(
             "this member's log diverges from the other members' logs at entry {at}, and their \
              cluster may still be running. To read its data, recover only a copy of this directory"
         ),
-        None => "continue only if a majority of the members is permanently lost. Never restart \
-                 the other members with their old data directories, because a majority of them \
-                 would revive the old cluster while they cannot reach this member"
-            .into(),
+        None => {
+            "continue only if a majority of the members is permanently lost. The other members \
+                 stop serving when they reach this one. Never restart them with their old data \
+                 directories, because a majority of them would revive the old cluster while they \
+                 cannot reach this member"
+                .into()
+        }
     });
     facts
 }

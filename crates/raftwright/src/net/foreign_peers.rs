@@ -51,7 +51,7 @@ pub(crate) async fn reject_http(
 
     let id = head.lines().find_map(|line| line.strip_prefix(cluster_header)?.strip_prefix(": "));
     let cluster = id.and_then(|id| u64::from_str_radix(id, 16).ok()).map(|id| u128::from(id) << 64);
-    let is_replaced = cluster.is_some_and(|id| lock(&security.predecessors).contains(&id));
+    let is_replaced = cluster.is_some_and(|id| lock(&security.replaced).contains(&id));
     // 403 tells the remote member that it was removed from its cluster, and makes it exit.
     let status = if is_replaced { "403 Forbidden" } else { "412 Precondition Failed" };
     let length = advice.len();

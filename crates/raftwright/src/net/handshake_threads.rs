@@ -109,7 +109,7 @@ impl HandshakeThreads {
     pub(crate) fn set_cluster(&self, cluster: Option<u128>, directory: &NodeState) {
         *lock(&self.security.cluster) = cluster;
         if let NodeState::Member(me) = directory {
-            lock(&self.security.predecessors).clone_from(&me.lineage.predecessors);
+            lock(&self.security.replaced).clone_from(&me.lineage.replaced);
         }
     }
 

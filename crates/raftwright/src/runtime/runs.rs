@@ -12,7 +12,7 @@
 //! ```
 //!
 //! A member that finds corruption in its log also runs as `Server::Joining` while it waits to be
-//! repaired.
+//! repaired, and so does a [dismissed](Dismissal) member.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -25,8 +25,7 @@ use raftwright_log::{DataDir, Log, MemberIdentity, NodeState, OpenError, Options
 use raftwright_server::DynStateMachine;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Halt, Limits, Machine, initial_membership, read_shown_mark};
-use raftwright_server::server::startup::{Answers, Decision, decide};
-use raftwright_server::server::{Joining, LogSpace, Member, Next, Server, Start};
+use raftwright_server::server::{Dismissal, Joining, LogSpace, Member, Next, Server, Start};
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::group_commit::NO_SPACE_RETRY_MS;
 use raftwright_server::storage::repair::{Corruption, continue_after_state};
@@ -54,6 +53,8 @@ struct CarryOver {
     output: Option<OutputThread>,
     /// A description of the corruption that the previous run found in the log.
     corruption: Option<String>,
+    /// Why the previous run was dismissed.
+    dismissal: Option<Dismissal>,
 }
 
 /// Runs a node until it stops. The server is restarted whenever it becomes a member or is removed.
@@ -75,6 +76,7 @@ pub(crate) async fn run(
         machine: None,
         output: None,
         corruption: None,
+        dismissal: None,
     };
     loop {
         context.begin_run(dir.identity());
@@ -82,9 +84,12 @@ pub(crate) async fn run(
         context.observed.repairs.store(repairs as u64, Ordering::Relaxed);
 
         let wal_wake = Arc::new(Notify::new());
-        let decision = decide(dir.identity(), &context.settings, &Answers::default());
-        let (server, workers) = match dir.identity().clone() {
-            NodeState::Member(me) if decision == Decision::Run => {
+        let (server, workers) = match (dir.identity().clone(), carry_over.dismissal.take()) {
+            (NodeState::Member(me), Some(why)) => {
+                let joining = Joining::dismissed(context.settings.clone(), me, why, context.now());
+                (Server::Joining(Box::new(joining)), None)
+            }
+            (NodeState::Member(me), None) => {
                 match load_member(&mut context, &mut dir, &me, &mut carry_over).await {
                     Ok(Some((mut log, machine))) => {
                         let member =
@@ -167,6 +172,12 @@ fn end_run(
             carry_over.corruption = Some(what);
             Ok(ControlFlow::Continue(()))
         }
+        Next::Dismissed(why, machine) => {
+            carry_over.machine = Some(*machine);
+            carry_over.dismissal = Some(why);
+            Ok(ControlFlow::Continue(()))
+        }
+        Next::LeftOut(why) => Err(Failure::new(FailureClass::NotMember, why)),
         Next::Halted(Halt::UnknownFormat(what)) => {
             Err(Failure::new(FailureClass::UnknownFormat, what))
         }
@@ -189,6 +200,15 @@ async fn load_member(
         return Err(Failure::new(FailureClass::Corrupt, what));
     }
 
+    if let Some(cluster) = me.lineage.superseded_by {
+        let what = format!(
+            "version 0.6.0 has marked this member as superseded by cluster {cluster:032x}, so it \
+             does not start; its data is unchanged. If no cluster serves, force a new one from the \
+             member with the newest log. This server cannot tell which that is: compare the last \
+             entries with raft log stat DIR"
+        );
+        return Err(Failure::new(FailureClass::NotMember, what));
+    }
     for notice in context.settings.member_start_notices(me) {
         notice::emit(&notice);
     }
@@ -236,7 +256,7 @@ fn await_repair(
     Ok(Server::Joining(Box::new(joining)))
 }
 
-/// Records in the data directory that the member was removed or superseded.
+/// Records in the data directory that the member was removed.
 fn store_removal(dir: &mut DataDir, state: NodeState) -> Result<(), Failure> {
     dir.set_identity(state)
         .map_err(Failure::cannot("record the member's removal in the data directory"))

@@ -106,7 +106,7 @@ pub(crate) struct Security {
     /// discover its old cluster.
     pub(crate) cluster: Mutex<Option<u128>>,
     /// The IDs of the clusters that this one replaces.
-    pub(crate) predecessors: Mutex<Vec<u128>>,
+    pub(crate) replaced: Mutex<Vec<u128>>,
 }
 
 /// The cause of a denied connection whose remote end claims to be a member of `cluster`, but has a

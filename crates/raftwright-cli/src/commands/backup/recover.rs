@@ -9,12 +9,13 @@ use clap::Args;
 use raftwright::backup::{Source, Survivor};
 use raftwright::frontend::Progress;
 use raftwright::{Failure, FailureClass};
-use raftwright_service::recovery::describe_recovery;
+use raftwright_service::recovery::{check_former_peers, describe_recovery};
 use raftwright_store::COMMANDS_VERSION;
 use serde_json::json;
 
 use super::salvage::salvage_command_line;
 use super::with_new_cluster;
+use crate::client::EndpointArgs;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -63,6 +64,17 @@ impl RecoverArgs {
         recovery.edit(|store| self.revisions.rewind(store, output)).transpose()?;
 
         let survivor = recovery.survivor.clone().expect("the source is a survivor");
+        // A diverged log is recovered in order to read it, while its cluster goes on.
+        if !survivor.has_diverged {
+            let client = EndpointArgs { endpoints: None, timeout: None }.load(context)?;
+            let checked = check_former_peers(&recovery, &survivor, [].iter(), &client.credentials);
+            checked.map_err(|error| {
+                Problem::new(Exit::Rejected, error.to_string()).hint(
+                    "to rejoin that cluster, start this member as usual; to abandon it, first stop \
+                     all its members",
+                )
+            })?;
+        }
         output.write_notes(describe_recovery(&recovery, &survivor));
         let Survivor { old_id, other_voters: others, committed, has_diverged, .. } = survivor;
         confirm_recovery(&self, output)?;

@@ -52,6 +52,10 @@ pub(crate) struct RestoreArgs {
     /// When restoring an etcd file: the servers' --quota; a file with more data is rejected
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size, env = "RAFT_QUOTA")]
     quota: Option<u64>,
+    /// Make members of the old cluster stop serving, until they are restarted, when they reach this
+    /// member at a peer's address [default: both clusters serve, and report split brain]
+    #[arg(long)]
+    replace_old_cluster: bool,
     #[command(flatten)]
     revisions: RevisionArgs,
     #[command(flatten)]
@@ -71,11 +75,14 @@ pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
 
 fn restore(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
     let keep = args.revisions.keep_revisions;
-    let builder = raftwright::node(&args.data_dir)
+    let mut builder = raftwright::node(&args.data_dir)
         .listen(own_address(args)?)
         .cluster(args.cluster.iter().flat_map(|cluster| cluster.iter().cloned()))
         .commands_version(COMMANDS_VERSION)
         .bump_revision(args.revisions.amount());
+    if args.replace_old_cluster {
+        builder = builder.replace_old_cluster([]);
+    }
     let to_revision = args.revisions.to_revision;
 
     // The revision becomes part of the token, and therefore of the cluster ID. Members that were
@@ -91,6 +98,9 @@ fn restore(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
     };
     let target = args.backup.access.open(location, output)?;
     let selection = args.backup.select(target, to_revision, output)?;
+    if args.replace_old_cluster {
+        builder = builder.replace_old_cluster(selection.clusters.iter().copied());
+    }
     if let Some(used) = &selection.used_revisions {
         check_revision_reuse(args, used, output)?;
     }

@@ -43,6 +43,8 @@ pub(super) struct Peers {
     pub(super) own: Address,
     /// The addresses of the initial members, which a member with data does not need.
     pub(super) cluster: Vec<Address>,
+    /// The names and addresses in `--initial-cluster`, if the member has data.
+    pub(super) ignored: Vec<(String, Address)>,
     /// The local address to listen on, or `None` to listen on `own`.
     pub(super) bind: Option<Address>,
     pub(super) args: PeerArgs,
@@ -67,6 +69,7 @@ pub(super) fn peers(settings: &mut Settings, name: &str, dir: &Path) -> Result<P
     let is_new = !is_data_dir(dir) && !has_etcd_data(dir);
     let wal_dir = settings.text("wal-dir").map(Path::new);
     let stored = member_address(dir).or_else(|| etcd_member_address(dir, wal_dir));
+    let ignored = if stored.is_some() { ignored_members(settings) } else { Vec::new() };
     let (mut own, cluster) = match stored {
         // The scheme is not stored. `--listen-peer-urls` sets it below, but the absence of that flag
         // must not turn TLS off.
@@ -93,7 +96,13 @@ pub(super) fn peers(settings: &mut Settings, name: &str, dir: &Path) -> Result<P
     let bind = listen.map(|url| url.address).filter(|at| *at != own.address);
     let route = Route::of_etcd_flags(if own.is_tls { "https" } else { "http" });
     let args = peer_args(settings, &own, !cluster.is_empty(), is_new)?;
-    Ok(Peers { own: own.address, cluster, bind, args, route })
+    Ok(Peers { own: own.address, cluster, ignored, bind, args, route })
+}
+
+fn ignored_members(settings: &Settings) -> Vec<(String, Address)> {
+    // As in etcd, an invalid list does not keep a member with data from starting.
+    let listed = settings.list("initial-cluster", named_url).unwrap_or_default();
+    join_by_name(&listed).into_iter().map(|(name, url)| (name, url.address)).collect()
 }
 
 fn has_initial_https(settings: &Settings) -> bool {
@@ -115,6 +124,7 @@ fn without_network(settings: &Settings, name: &str) -> Result<Peers, Problem> {
     Ok(Peers {
         own: own.address.clone(),
         cluster: vec![own.address],
+        ignored: Vec::new(),
         bind: None,
         args: PeerArgs { cluster_state: Some(StateFlag::New), ..PeerArgs::default() },
         route: Route::default(),

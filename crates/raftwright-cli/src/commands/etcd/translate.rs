@@ -48,7 +48,7 @@ pub(super) fn translate(
 ) -> Result<(ServerProcess, Result<Config, Problem>), Problem> {
     let name = settings.parse("name", parse_member_name)?.unwrap_or_default();
     let dir = settings.text("data-dir").map_or_else(|| format!("{name}.etcd"), Into::into);
-    let Peers { own, cluster, bind, args, route } = peers(settings, &name, dir.as_ref())?;
+    let Peers { own, cluster, ignored, bind, args, route } = peers(settings, &name, dir.as_ref())?;
     let quota = settings.parse("quota-backend-bytes", integer::<i64>)?.unwrap_or_default();
     let variables = own_variables()?;
     let mut options = ServerOptions {
@@ -107,6 +107,7 @@ pub(super) fn translate(
     }
     let config = Config {
         initial_members: cluster,
+        ignored_members: ignored,
         client_urls,
         metrics_urls,
         api: ApiOptions { progress_interval: config.api.progress_interval, ..api },

@@ -77,6 +77,14 @@ fn config_problem(error: &ConfigError) -> Problem {
 /// listeners first. That case gets its own hint.
 fn node_problem(failure: &Failure, config: &Config, route: &Route) -> Problem {
     let own = &config.address;
+    if failure.class == FailureClass::NotMember && config.stops_when_removed {
+        return Problem::from(failure.clone()).hint(format!(
+            "check that the data volume is mounted, and that --initial-cluster lists the running \
+             members. To join them: if etcdctl member list shows {own} as started, run etcdctl \
+             member remove ID; then run etcdctl member add NAME --peer-urls URL, and start this \
+             server with an empty data directory and --initial-cluster-state existing"
+        ));
+    }
     let others: Vec<Address> =
         config.initial_members.iter().filter(|address| *address != own).cloned().collect();
     let problem = Problem::of_server(failure, own, &others, route);
@@ -177,17 +185,6 @@ const fn conflict_hint(conflict: &Conflict) -> &'static str {
         Conflict::OtherHistory(_) => {
             "stop the server named above, run etcd on the others, and remove that member with etcdctl \
              member remove. Add it again after the import"
-        }
-        Conflict::PartlyRestored { .. } => {
-            "restore the same snapshot on all members, and start them again. If etcd has served since \
-             the restore, run etcd on all members instead, until they have caught up"
-        }
-        Conflict::DifferentSnapshots(..) => {
-            "restore the same snapshot with the same --bump-revision on all members, and start them \
-             again"
-        }
-        Conflict::DifferentBumps(..) => {
-            "set the same RAFT_BUMP_REVISION on all members or on none, and start them again"
         }
         Conflict::Corrupt(_) => {
             "to keep this data, start etcd, run etcdctl alarm disarm, and stop etcd again; \

@@ -35,8 +35,7 @@ const OUT_OF_SERVICE: &str = "add the client URL of a healthy member to --endpoi
 
 /// The advice for these kinds comes first, because they cause other findings, such as a partition or
 /// a missing leader.
-const CAUSES: [ProblemKind; 5] = [
-    ProblemKind::Postponed,
+const CAUSES: [ProblemKind; 4] = [
     ProblemKind::RolledBack,
     ProblemKind::WrongAddress,
     ProblemKind::CertificateExpired,
@@ -238,7 +237,7 @@ impl StatusReport {
             Remedy::Recover(_) | Remedy::Force { .. } | Remedy::AcceptLoss { .. } => 0,
             Remedy::CorrectEndpoints | Remedy::Authenticate => 1,
             // Starting more members of a cluster that has been replaced would not help.
-            Remedy::Advice { .. } if finding.kind == ProblemKind::Superseded => 1,
+            Remedy::Advice { .. } if finding.kind == ProblemKind::Replaced => 1,
             Remedy::Start { .. } => 2,
             Remedy::Resync { .. } => 3,
             Remedy::Preserve { .. } => 4,
@@ -286,8 +285,8 @@ impl StatusReport {
             Remedy::Resync { address, contact } => resync_command(address, contact, route),
             Remedy::Preserve { address } => format!(
                 "stop {address}, and keep its data directory. To read its data, run `raft backup \
-                 recover` on a copy of the directory, and start that copy where no client can \
-                 reach it"
+                 recover` on a copy of the directory, and start that copy where no client or \
+                 member can reach it"
             ),
             Remedy::AcceptLoss { address, start_first } => {
                 let command =
@@ -304,15 +303,17 @@ impl StatusReport {
                     Some(name) => format!("recover only {address} with the `{name}` application"),
                     None => format!("restart only {address} with --force-new-cluster"),
                 };
-                if start_first.is_empty() {
-                    return format!(
-                        "keep all data directories, and {force}; it has the newest log"
-                    );
-                }
+                let newest = if start_first.is_empty() {
+                    format!("{address} has the newest log")
+                } else {
+                    let start = how_to_start(start_first);
+                    format!(
+                        "{address} has the newest log that is known, but first {start}, and check again"
+                    )
+                };
                 format!(
-                    "keep all data directories, {}, and check again in case there is a newer log. \
-                     If that is impossible, {force}",
-                    how_to_start(start_first)
+                    "keep all data directories. If you are reverting all machines, go on. Otherwise \
+                     {newest}. To keep its writes, stop all other members, and then {force}"
                 )
             }
         }
@@ -351,7 +352,10 @@ impl StatusReport {
         let start = how_to_start(start_first);
         if recovery.can_regain_quorum {
             let disks = if start_first.len() == 1 { "its disk is" } else { "their disks are" };
-            return format!("{start}. Only if {disks} permanently lost: {steps}");
+            return format!(
+                "{start}. Only if {disks} permanently lost, recover from {survivor}, which has the \
+                 newest log of those that respond, but may lack acknowledged writes: {steps}"
+            );
         }
         let first = if start_first.is_empty() {
             String::new()

@@ -123,13 +123,13 @@ impl Statement {
         Self { about, says, evidence: Vec::new(), finding: None }
     }
 
-    fn with_evidence(self, evidence: Vec<Evidence>) -> Self {
+    pub(super) fn with_evidence(self, evidence: Vec<Evidence>) -> Self {
         Self { evidence, ..self }
     }
 }
 
 impl Evidence {
-    fn current(who: impl Into<String>, says: String) -> Self {
+    pub(super) fn current(who: impl Into<String>, says: String) -> Self {
         Self { who: who.into(), ago: None, times: 1, says }
     }
 }

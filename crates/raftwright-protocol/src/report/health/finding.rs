@@ -69,8 +69,9 @@ pub enum Remedy {
     AcceptLoss { address: String, start_first: Vec<String> },
     /// Start a new cluster from the data of one member.
     Recover(Box<Recovery>),
-    /// Force a new cluster on the member at `address`, which runs `state_machine`. Its log is the
-    /// newest, unless one of the servers in `start_first` has a newer one.
+    /// Stop all other members, and force a new cluster on the member at `address`, which runs
+    /// `state_machine`. Its log is the newest, unless one of the servers in `start_first` has a newer
+    /// one.
     Force { address: String, state_machine: String, start_first: Vec<String> },
 }
 
@@ -85,7 +86,7 @@ pub struct Recovery {
     pub without_data: usize,
     /// The voters with corrupt data. A salvage of one may have more writes than the survivor.
     pub corrupt: Vec<String>,
-    /// Address of the available voter with the most up-to-date log.
+    /// Address of the available member with the most up-to-date log.
     pub survivor: String,
     /// The survivor's data directory. Empty if unknown.
     pub data_dir: String,
@@ -142,8 +143,7 @@ const fn severity_of(kind: ProblemKind) -> Severity {
     match kind {
         Kind::Unknown | Kind::AccessDenied => Severity::Unknown,
         Kind::TwoClusters
-        | Kind::Superseded
-        | Kind::Postponed
+        | Kind::Replaced
         | Kind::RolledBack
         | Kind::TwoLeaders
         | Kind::NoLeader
@@ -166,7 +166,7 @@ const fn severity_of(kind: ProblemKind) -> Severity {
     }
 }
 
-const fn advice_for(kind: ProblemKind) -> &'static str {
+pub(super) const fn advice_for(kind: ProblemKind) -> &'static str {
     use ProblemKind as Kind;
     match kind {
         Kind::TwoLeaders => "stop all these leaders, and keep their data directories",
@@ -253,32 +253,30 @@ const fn advice_for_membership(kind: ProblemKind) -> &'static str {
     use ProblemKind as Kind;
     match kind {
         Kind::TwoClusters => {
-            "decide which cluster has the correct data, and immediately stop all servers of the \
-             other cluster. Keep their data directories, and move their secret files away if the \
-             secrets differ. Then start them with empty directories, and run raft status again"
+            "no server can tell which cluster has the correct data, and each may have writes that \
+             the other lacks. Compare them with raft why, stop all servers of one, and keep their \
+             data directories. If you are restoring one member after another, go on, with the same \
+             snapshot, member list and token for all"
         }
         Kind::OtherCluster => {
             "make sure that clients reach only the intended cluster. Then stop the other cluster's \
-             servers, or remove its member at that address"
+             servers, or remove its member at that address. Restored members form one cluster only \
+             with the same snapshot, member list and token"
         }
-        Kind::Superseded => {
-            "point clients and --endpoints at the cluster that serves, and keep the superseded \
-             data directory until you know that none of its writes are needed"
-        }
-        Kind::Postponed => {
-            "if this lasts for more than a few seconds, stop all servers of the cluster that should \
-             not serve, and keep their data directories"
+        Kind::Replaced => {
+            "point clients and --endpoints at the new cluster, and keep this data directory until \
+             you know that none of its writes are needed. If the new cluster was a mistake, stop all \
+             its servers, and restart the old members"
         }
         Kind::RolledBack => {
-            "keep all data directories. If rolled-back members have elected a leader, it may lack \
-             writes; to get those back, stop these members, and restart the member that rejects \
-             them with --force-new-cluster"
+            "keep all data directories. No server can tell which has the newest data, because the \
+             rolled-back members and the members that reject them may each have writes that the \
+             others lack; see \"A rolled-back member\" in the troubleshooting guide"
         }
         Kind::WrongAddress => {
-            "if the server is a clone, stop it. Otherwise restart it at the expected address, check \
-             that DNS and firewalls let every member dial it there, or change that address with \
-             raft member update. If a majority has moved, restart one member with \
-             --force-new-cluster"
+            "if DNS is stale, this ends by itself. If the server is a clone, stop it. Otherwise \
+             restart it at the expected address, check that firewalls let every member dial it \
+             there, or change that address with raft member update"
         }
         Kind::ConnectionsRejected => {
             "read the member's log, and check that its peers can dial it at its address"

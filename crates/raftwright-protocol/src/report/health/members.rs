@@ -93,6 +93,9 @@ impl Diagnosis {
             it if it.is_silent() && server.voter.is_none() && self.initial_members_differ() => {
                 silent
             }
+            it if it.is_silent() && self.is_running_unseen(server) => {
+                silent.with_remedy(Remedy::Advice { text: super::quorum::RUNNING })
+            }
             Absence::Silent | Absence::Stopped | Absence::Closed => {
                 silent.with_remedy(Remedy::Start { servers: vec![server.address.clone()] })
             }
@@ -104,8 +107,7 @@ impl Diagnosis {
             Absence::OutOfService(kind) => {
                 let summary = match kind {
                     ProblemKind::Corrupt => "corrupt",
-                    ProblemKind::Superseded => "superseded",
-                    ProblemKind::Postponed => "postponed",
+                    ProblemKind::Replaced => "replaced",
                     ProblemKind::RolledBack => "rolled back",
                     ProblemKind::WrongAddress => "wrong address",
                     _ => "diverged",
@@ -179,7 +181,7 @@ impl Diagnosis {
                 Finding::new(ProblemKind::NoCluster, "no cluster", cause).with_remedy(add)
             }
             // The server says why it does not serve, and may not have read its configuration.
-            MembershipState::Member if status.succession.is_some() => return None,
+            MembershipState::Member if status.dismissal.is_some() => return None,
             MembershipState::Member if status.cluster != self.cluster => {
                 let other = status.cluster.unwrap_or_default();
                 let cause = format!("a member of another cluster ({other:032x})");

@@ -1,5 +1,6 @@
 //! Findings about the whole cluster: why it has no leader, and how it can get one again.
 
+use super::finding::advice_for;
 use super::members::UNTRUSTED;
 use super::servers::{addresses, join_names};
 use super::{Absence, Diagnosis, Finding, Recovery, Remedy, Server, VotingRights};
@@ -10,6 +11,11 @@ type VoterSet = fn(VotingRights) -> bool;
 
 const OLD: VoterSet = |vote| vote.old;
 const NEW: VoterSet = |vote| vote.new;
+
+/// The advice for members that are running, but do not respond to the observer.
+pub(super) const RUNNING: &str = "the members that do not respond are running, but not reachable at \
+    their recorded addresses. If DNS is stale, this ends by itself. Otherwise check the firewalls, \
+    and read their logs";
 
 impl Diagnosis {
     /// Says why there is no status, assuming that no server has reported one.
@@ -56,7 +62,8 @@ impl Diagnosis {
             Finding::new(ProblemKind::InitialMembersDiffer, "no cluster", cause)
         } else if self.cluster.is_none() {
             Finding::new(ProblemKind::NoCluster, "no cluster", self.describe_no_cluster())
-        } else if let Some(finding) = self.explain_succession().or_else(|| self.explain_rollbacks())
+        } else if let Some(finding) =
+            self.explain_replacement().or_else(|| self.explain_rollbacks())
         {
             finding
         } else if self.servers.iter().all(|server| server.voter.is_none()) {
@@ -74,13 +81,13 @@ impl Diagnosis {
         })
     }
 
-    /// Explains a missing leader by a related cluster. Advice to recover would create a third one.
-    fn explain_succession(&self) -> Option<Finding> {
+    /// Explains a missing leader by a cluster that replaces this one. Advice to recover would
+    /// create a third one.
+    fn explain_replacement(&self) -> Option<Finding> {
         let members = self.servers.iter().filter(|it| it.votes() || it.is_member(self.cluster));
-        let found = members
-            .flat_map(|server| &server.findings)
-            .find(|it| matches!(it.kind, ProblemKind::Superseded | ProblemKind::Postponed))?;
-        let cause = "no leader: after a restore or recovery, only one of the clusters may serve";
+        let mut findings = members.flat_map(|server| &server.findings);
+        let found = findings.find(|it| it.kind == ProblemKind::Replaced)?;
+        let cause = "no leader: a forced recovery or a restore has replaced this cluster";
         Some(
             Finding::new(ProblemKind::NoLeader, "no leader", cause)
                 .with_remedy(found.remedy.clone()),
@@ -94,15 +101,24 @@ impl Diagnosis {
         if rejected.is_empty() || self.has_majority(|it| self.can_vote(it)) {
             return None;
         }
-        // A rolled-back member can still have the newest log.
-        let logs = self.available_voters().filter_map(|it| Some((it, it.status()?)));
-        let (newest, status) =
-            logs.max_by_key(|(it, status)| (status.last_log_id, self.can_vote(it)))?;
         let cause = format!(
             "no leader: there is no quorum without {}, whose data was rolled back",
             join_names(rejected)
         );
-        Some(Finding::new(ProblemKind::NoLeader, "no leader", cause).with_remedy(Remedy::Force {
+        let finding = Finding::new(ProblemKind::NoLeader, "no leader", cause);
+        let logs = self.available_voters().filter_map(|it| Some((it, it.status()?)));
+        let logs: Vec<(&Server, &NodeStatus)> = logs.collect();
+        let (newest, status) =
+            *logs.iter().max_by_key(|(it, status)| (status.last_log_id, self.can_vote(it)))?;
+        // Rolled-back members may have elected a leader, whose log lacks what the others have.
+        let is_rival = |(it, other): (&Server, &NodeStatus)| {
+            self.can_vote(it) && other.last_log_id.term < status.last_log_id.term
+        };
+        if !self.can_vote(newest) && logs.into_iter().any(is_rival) {
+            let text = advice_for(ProblemKind::RolledBack);
+            return Some(finding.with_remedy(Remedy::Advice { text }));
+        }
+        Some(finding.with_remedy(Remedy::Force {
             address: newest.address.clone(),
             state_machine: status.stats.state_machine.clone(),
             start_first: self.silent_voters(),
@@ -259,8 +275,14 @@ impl Diagnosis {
     /// Voters that are merely down should be started. If their data is permanently lost, the
     /// surviving member with the most up-to-date log should start a new cluster.
     fn plan_recovery(&self) -> Option<Remedy> {
-        let survivors = self.available_voters().filter_map(|it| Some((it, it.status()?)));
-        let Some((survivor, status)) = survivors.max_by_key(|(_, status)| status.last_log_id)
+        if self.has_majority(|it| it.is_available(self.cluster) || self.is_running_unseen(it)) {
+            return Some(Remedy::Advice { text: RUNNING });
+        }
+        let members = self.servers.iter().filter(|it| it.voter.is_some());
+        let survivors = members.filter(|it| it.is_available(self.cluster));
+        let survivors = survivors.filter_map(|it| Some((it, it.status()?)));
+        let Some((survivor, status)) =
+            survivors.max_by_key(|(it, status)| (status.last_log_id, it.votes()))
         else {
             // Every voter that responds is out of service, and has a remedy of its own. Lost files
             // come first, because a restart would destroy what is left of them.
@@ -294,6 +316,18 @@ impl Diagnosis {
             state_machine: status.stats.state_machine.clone(),
             others: addresses(self.voters().filter(|other| other.address != survivor.address)),
         })))
+    }
+
+    /// Returns `true` if `server` has sent no status, but is evidently running with its data: it
+    /// says why it cannot respond, or a member hears from it.
+    pub(super) fn is_running_unseen(&self, server: &Server) -> bool {
+        use ProblemKind::{NoLeader, WrongAddress};
+        let Some(absence) = server.absence() else { return false };
+        let members = self.servers.iter().filter(|it| it.is_member(self.cluster));
+        let mut contacts = members.filter_map(Server::status).flat_map(|it| &it.signals.contacts);
+        matches!(absence, Absence::OutOfService(NoLeader | WrongAddress))
+            || absence.is_silent()
+                && contacts.any(|it| Some(it.id) == server.id && it.rejected.is_some())
     }
 
     /// Explains why there is no leader although enough voters respond.

@@ -113,11 +113,11 @@ impl NodeStatus {
     #[doc(hidden)]
     #[must_use]
     pub fn public_reason(&self) -> Option<(ProblemKind, String)> {
-        use ProblemKind::{Corrupt, Diverged, Postponed, RolledBack, Superseded, WrongAddress};
+        use ProblemKind::{Corrupt, Diverged, Replaced, RolledBack, WrongAddress};
         if let Some(why) = &self.awaits_backup {
             return Some((ProblemKind::NoCluster, why.clone()));
         }
-        let kinds = [Corrupt, Diverged, Superseded, Postponed, RolledBack, WrongAddress];
+        let kinds = [Corrupt, Diverged, Replaced, RolledBack, WrongAddress];
         kinds.into_iter().find_map(|kind| Some((kind, self.stats.problem(kind)?.to_string())))
     }
 }
@@ -226,12 +226,11 @@ impl Server {
 }
 
 /// Chooses the cluster to report on, and returns its ID. This is the cluster that the most servers
-/// belong to. In a tie, the cluster of the first server wins. Members that yield to a related cluster
-/// do not count.
+/// belong to. In a tie, the cluster of the first server wins. Dismissed members do not count.
 pub fn choose_cluster<'a>(statuses: impl Iterator<Item = &'a NodeStatus>) -> Option<u128> {
     let statuses: Vec<&NodeStatus> = statuses.collect();
     let count = |cluster: &u128| {
-        statuses.iter().filter(|it| it.cluster == Some(*cluster) && it.succession.is_none()).count()
+        statuses.iter().filter(|it| it.cluster == Some(*cluster) && it.dismissal.is_none()).count()
     };
     // `max_by_key` returns the last of several maxima, so reverse the order to get the first.
     statuses.iter().filter_map(|status| status.cluster).rev().max_by_key(count)

@@ -13,6 +13,12 @@
 //! A server can also be *invited*, which adds it to the configuration before its incarnation is
 //! known. The incarnation is filled in when the server has dialed the cluster, and has answered at
 //! the invited address.
+//!
+//! Until a new member has received the entry that added it, its configuration is that of the initial
+//! members, whose addresses may belong to other clusters by now. It therefore dials nobody, and gets the
+//! log on the connections that its cluster opens.
+
+use std::sync::Arc;
 
 use raftwright_core::{Index, Input, Member as Peer, Membership, NodeId, Time};
 use raftwright_log::PeerBoot;
@@ -21,10 +27,10 @@ use raftwright_protocol::report::signals::Dispute;
 use raftwright_protocol::wire::Admit;
 use raftwright_protocol::{MembershipState, Reason, hello};
 
-use super::Member;
+use super::{End, Member};
 use crate::server::action::{DialId, DialResult, NoConnection};
 use crate::server::dials::{DialOutcome, DialPurpose};
-use crate::server::is_same_address;
+use crate::server::{Dismissal, is_same_address};
 
 impl Member {
     /// Handles the result of an attempt to connect to another server.
@@ -36,15 +42,8 @@ impl Member {
 
     /// Handles the result of a dial and its handshake.
     pub(super) fn handle_dial_outcome(&mut self, now: Time, outcome: DialOutcome) {
-        if let DialOutcome::Welcomed { number, .. } | DialOutcome::Rejected { number, .. } = outcome
-        {
-            self.standing.unanswered.remove(&NodeId(number));
-        }
-        if let DialOutcome::Rejected { number, .. } | DialOutcome::Failed { number, .. } = outcome
-            // The peer's silence does not undo a rollback.
-            && self.disputes.get(&NodeId(number)) != Some(&Dispute::RolledBack)
-        {
-            self.disputes.remove(&NodeId(number));
+        if let DialOutcome::Rejected { number, .. } | DialOutcome::Failed { number, .. } = outcome {
+            self.end_dispute(now, NodeId(number));
         }
         match outcome {
             DialOutcome::Verified { hello, answer } => {
@@ -58,6 +57,10 @@ impl Member {
             DialOutcome::Failed { number, why: NoConnection::Refused } => {
                 self.replica.handle_input(now, Input::ConnectionRefused { peer: NodeId(number) });
             }
+            // A joining member has dialed an outdated address, where another cluster means nothing.
+            DialOutcome::Failed { why: NoConnection::Denied { .. }, .. } if self.is_joining() => {}
+            DialOutcome::Rejected { rejected, .. }
+                if self.is_joining() && rejected.rejecter.cluster != Some(self.me.cluster) => {}
             DialOutcome::Failed { number, why: NoConnection::Denied { cluster } } => {
                 let other = hello::PeerIdentity { cluster: Some(cluster), ..Default::default() };
                 self.claims.note_answer(now, &other, self.address_or_id(NodeId(number)));
@@ -66,7 +69,6 @@ impl Member {
                 if rejected.is_between_clusters() {
                     let address = self.address_or_id(NodeId(number));
                     self.claims.note_answer(now, &rejected.rejecter, address);
-                    self.find_other_cluster(now, &rejected.rejecter);
                 }
                 self.handle_rejection(now, NodeId(number), rejected);
             }
@@ -84,6 +86,12 @@ impl Member {
     /// Connects to every other member of the configuration, and stops dialing servers that are not
     /// in it.
     pub(super) fn dial_members(&mut self, now: Time, membership: &Membership) {
+        if !self.is_joining() {
+            self.joining_dials_at = None;
+        }
+        if self.joining_dials_at.is_some() {
+            return;
+        }
         let own = self.dials.own.address.clone();
         for (id, member) in membership.members.iter() {
             // Also skip a member that has this server's address. That member is this same server
@@ -95,6 +103,24 @@ impl Member {
             self.dials.keep_connected(now, id.0, Role::Peer, to, &mut self.actions);
         }
         self.cancel_dials_to_non_members();
+    }
+
+    /// Returns `true` if this member has yet to receive the configuration that added it.
+    pub(super) fn is_joining(&self) -> bool {
+        let latest = self.replica.raft().membership_at(Index::MAX);
+        latest.is_some_and(|(at, membership)| at < membership.added_at(self.me.id))
+    }
+
+    /// Lets a joining member dial the members that it knows if none has connected for a while. It may
+    /// have been removed again, and has no other way to find out.
+    pub(super) fn dial_if_forsaken(&mut self, now: Time) {
+        let Some(due) = self.joining_dials_at else { return };
+        if self.connections.peers().next().is_some() {
+            self.joining_dials_at = Some(now + self.settings.listening_time());
+        } else if due <= now {
+            self.joining_dials_at = None;
+            self.dial_members(now, &Arc::clone(self.replica.raft().membership()));
+        }
     }
 
     /// Returns the identity that this member expects to find when it dials the member `id`.
@@ -145,43 +171,49 @@ impl Member {
         }
     }
 
-    /// Looks for a new server that has dialed this member at its invited address. Returns `false` if the
-    /// server was not invited.
+    /// Looks for a new server that has dialed this member at the invited addresses. Returns `true` if
+    /// the server is certainly invited or added, and only has to wait for its admission.
     ///
     /// Members never dial an invited address first, because any process on that machine could be
-    /// listening there.
+    /// listening there. They try all invited addresses, because the server may know its address by
+    /// another name.
     pub(super) fn verify_invitation(&mut self, now: Time, server: &hello::PeerIdentity) -> bool {
-        let is_invitation = |(_, member): &(&NodeId, &Peer)| {
-            member.is_invited() && is_same_address(&member.address, &server.address)
-        };
-        let members = &self.members().members;
-        // A known incarnation belongs to an initial member that is starting late. It must get the
-        // bootstrap report, even if its former address has since been invited.
-        let is_known = members.values().any(|member| member.incarnation == server.incarnation);
-        let Some((id, invited)) = members.iter().find(is_invitation) else { return false };
-        if server.cluster.is_some() || is_known {
+        // An initial member that is starting late must get the bootstrap report, even if its former
+        // address has since been invited.
+        let initial = &self.me.initial_members;
+        if server.cluster.is_some() || initial.iter().any(|it| it.incarnation == server.incarnation)
+        {
             return false;
         }
-        let incarnation = Some(server.incarnation);
-        let to = ExpectedIdentity { incarnation, ..self.expected_identity(*id, invited) };
-        self.dials.verify(now, to, &mut self.actions);
-        true
+        let membership = Arc::clone(self.replica.raft().membership());
+        if membership.members.values().any(|member| member.incarnation == server.incarnation) {
+            return true;
+        }
+        let mut is_named = false;
+        for (id, invited) in membership.members.iter().filter(|(_, it)| it.is_invited()) {
+            let incarnation = Some(server.incarnation);
+            let to = ExpectedIdentity { incarnation, ..self.expected_identity(*id, invited) };
+            self.dials.verify(now, to, &mut self.actions);
+            is_named |= is_same_address(&invited.address, &server.address);
+        }
+        is_named
     }
 
     /// Handles a peer's rejection of this member's hello. Depending on the reason, this member may
-    /// yield to another cluster, start a repair of the peer, or admit the peer to the
+    /// stop serving, start a repair of the peer, or admit the peer to the
     /// cluster.
     fn handle_rejection(&mut self, now: Time, peer: NodeId, rejected: Box<HelloRejected>) {
-        if let HelloReason::Superseded { by, is_final } = rejected.reason {
-            return self.yield_to(now, peer, by, is_final);
+        if let HelloReason::Replaced { by: cluster } = rejected.reason {
+            let by = self.address_or_id(peer);
+            return self.end_with(End::Dismissed(Dismissal::Replaced { cluster, by }));
         }
 
         if let HelloReason::RolledBack { .. } = rejected.reason {
-            // The word of a copy does not count. A peer that has only restarted is verified when it dials.
+            // The word of a copy does not count, so a new process is verified before the next dial.
             if self.is_verified(&rejected.rejecter) {
-                self.disputes.insert(peer, Dispute::RolledBack);
-            } else {
-                self.standing.unanswered.insert(peer);
+                self.note_own_rollback(now, peer);
+            } else if let Some(member) = self.members().members.get(&peer) {
+                self.dials.verify(now, self.expected_identity(peer, member), &mut self.actions);
             }
         } else if let HelloReason::NotAtAddress(found) = &rejected.reason {
             self.disputes.insert(peer, Dispute::NotAtAddress(found.clone()));

@@ -30,7 +30,7 @@ use raftwright_protocol::report::signals::Dispute;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{ClientId, MembershipState, hello};
 
-use super::{Action, ConnectionKind, End, Member};
+use super::{Action, ConnectionKind, Member};
 use crate::server::dials::Redial;
 use crate::server::{ConnectionId, is_same_address};
 
@@ -87,28 +87,18 @@ impl Member {
         let checked = hello::check_hello(&self.handshake_state(), credential, hello);
         let welcome = match checked {
             Ok(welcome) => welcome,
-            Err(mut rejected) => {
-                if self.claims.note_hello(now, credential, hello)
-                    && let Some(reason) = self.meet_other_cluster(now, hello)
-                {
-                    rejected.reason = reason;
-                }
+            Err(rejected) => {
+                self.claims.note_hello(now, credential, hello);
                 // An older copy that has changed its members since takes the forgotten ones for removed.
                 if let (HelloReason::Removed { .. }, Some(peer)) = (&rejected.reason, hello.from.id)
                     && hello.to.matches(&self.dials.own)
                     && self.is_outgrown(peer, hello)
                 {
-                    self.end_with(End::Superseded(self.me.cluster));
+                    self.end_as_outgrown(hello);
                 }
                 return self.reject(now, id, hello.from.clone(), rejected.reason);
             }
         };
-
-        if hello.role == Role::Peer
-            && let Some(reason) = self.reason_to_wait(now)
-        {
-            return self.reject(now, id, hello.from.clone(), reason);
-        }
 
         match (hello.role, hello.from.id) {
             (Role::Client, _) => {
@@ -122,11 +112,16 @@ impl Member {
                     .insert(id, UnverifiedHello { credential, hello: hello.clone(), question });
             }
             (Role::Peer, Some(peer)) if self.is_outgrown(peer, hello) => {
-                self.end_with(End::Superseded(self.me.cluster));
+                self.end_as_outgrown(hello);
             }
             (Role::Peer, Some(peer)) => {
                 if let Some(old) = self.connections.inbound(peer) {
                     self.drop_connection(now, old);
+                }
+                // A peer that has seen a forgotten startup is going to reject the welcome. It may be
+                // reverted too, and would then not remember its present startup.
+                if !self.has_forgotten(hello) {
+                    self.remember_process(peer, &hello.from);
                 }
                 self.reached_at = Some(hello.to.address.clone());
                 self.send_welcome(id, ConnectionKind::Inbound(peer), welcome);
@@ -138,13 +133,15 @@ impl Member {
                 self.send_welcome(id, ConnectionKind::SnapshotFrom(peer), welcome);
                 self.actions.push(Action::SetUserTimeout(id));
             }
-            // The server was invited (added to the configuration before it started). Close the
-            // connection, so that the server tries again if this member cannot accept the invitation.
+            // Close the connection, so that the server tries again until it is admitted.
             (Role::InitialMember, _) if self.verify_invitation(now, &hello.from) => {
                 self.send_welcome(id, ConnectionKind::Closing, welcome);
             }
             (Role::InitialMember, _) => {
-                self.send_welcome(id, ConnectionKind::OneShot, welcome);
+                let may_be_invited = self.members().members.values().any(|it| it.is_invited());
+                let kind =
+                    if may_be_invited { ConnectionKind::Closing } else { ConnectionKind::OneShot };
+                self.send_welcome(id, kind, welcome);
                 self.push(id, &Frame::Bootstrap(self.bootstrap_report(&hello.from)));
             }
             (Role::Admission | Role::Peer | Role::Snapshot, _) => {
@@ -155,7 +152,7 @@ impl Member {
 
     /// Returns `true` if `server` is the process that last answered at its member's recorded address.
     pub(super) fn is_verified(&self, server: &PeerIdentity) -> bool {
-        server.id.is_some_and(|id| self.peers.get(&id) == Some(&server.boot(id)))
+        server.id.is_some_and(|id| self.verified.get(&id) == Some(&server.boot(id)))
     }
 
     /// Returns where to look for `server`, which claims to be the member `peer`, and what to ask there.
@@ -227,9 +224,16 @@ impl Member {
 
     /// Makes `server`, which has sent a valid welcome from the address of `peer`, that peer's process.
     fn adopt_process(&mut self, now: Time, peer: NodeId, server: &PeerIdentity) {
+        if self.verified.insert(peer, server.boot(peer)) != Some(server.boot(peer)) {
+            self.drop_peer(now, peer);
+        }
+    }
+
+    /// Requires that all later processes of `peer` remember `server`, because this member is about to
+    /// count its votes and acknowledgments.
+    fn remember_process(&mut self, peer: NodeId, server: &PeerIdentity) {
         if self.peers.insert(peer, server.boot(peer)) != Some(server.boot(peer)) {
             self.store_peer_starts();
-            self.drop_peer(now, peer);
         }
     }
 
@@ -301,6 +305,7 @@ impl Member {
             self.end_connection(now, old);
         }
         self.adopt_process(now, peer, &welcome.from);
+        self.remember_process(peer, &welcome.from);
         self.replica.set_peer_format(peer, welcome.protocol);
         let text = format!("connected to {}", self.address_or_id(peer));
         self.actions.push(Action::RecordEvent("link", text));
@@ -321,7 +326,6 @@ impl Member {
         self.actions.push(Action::SetUserTimeout(id));
         self.replica.handle_link(now, peer, direction, true);
         self.note_member_data(peer, from.data.clone());
-        self.learn_service(from);
     }
 
     /// Persists the last known boot of every peer in the log, so that this member recognizes an
@@ -331,8 +335,11 @@ impl Member {
     /// [`PEERS_MAX`] peers remain, current members take precedence.
     fn store_peer_starts(&mut self) {
         let (at, membership) = self.replica.machine().final_membership();
-        self.peers
-            .retain(|id, _| !membership.has_removed(*id, at) || self.connections.is_connected(*id));
+        let is_needed = |id: &NodeId, _: &mut PeerBoot| {
+            !membership.has_removed(*id, at) || self.connections.is_connected(*id)
+        };
+        self.peers.retain(is_needed);
+        self.verified.retain(is_needed);
         let mut peers: Vec<PeerBoot> = self.peers.values().copied().collect();
         for peer in &peers {
             self.dials.note_peer_start(peer.id.0, peer.start());

@@ -8,7 +8,7 @@
 //!   for the operator.
 //! - `bind` establishes connections between members.
 //! - `admission`, `removal` and `address` handle servers that join, leave or change their address.
-//! - `standing` keeps a restored cluster and its predecessor from both serving.
+//! - `rollback` keeps a member that runs on an older copy of its directory from doing harm.
 //! - `snapshot_transfers` sends and receives snapshots.
 //! - `published` tracks the data that members publish.
 //! - `space` monitors the disk space for the log.
@@ -23,9 +23,9 @@ mod frames;
 mod published;
 mod ready;
 mod removal;
+mod rollback;
 mod snapshot_transfers;
 mod space;
-mod standing;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +53,6 @@ use published::Published;
 use removal::RemovedPeers;
 use snapshot_transfers::SnapshotTransfers;
 use space::DiskMonitor;
-use standing::Standing;
 
 pub use fair_queue::UNIT_BYTES;
 pub use space::LogSpace;
@@ -80,8 +79,12 @@ pub struct Member {
     me: MemberIdentity,
     /// The Raft core, the log buffer and the state machine.
     replica: Replica,
-    /// The boot (process startup) that last answered at each peer's recorded address.
+    /// The last boot (process startup) of each peer that has worked with this member. It is stored in
+    /// the log, and later boots must remember it.
     peers: BTreeMap<NodeId, PeerBoot>,
+    /// The last acceptable boot that has answered at each peer's recorded address. It differs from the
+    /// one in `peers` if it rejects this member.
+    verified: BTreeMap<NodeId, PeerBoot>,
     /// Hellos from other boots, which wait until this member has dialed the peer's address.
     unverified: BTreeMap<ConnectionId, UnverifiedHello>,
     /// Earlier boots (process startups) of this data directory, which peers ask about to detect a
@@ -103,10 +106,12 @@ pub struct Member {
     removed_peers: RemovedPeers,
     /// The peers that the last dial has reached in vain, for the status.
     disputes: BTreeMap<NodeId, Dispute>,
+    /// When the last report that this member was rolled back expires.
+    rollback_expires: Time,
     /// The address at which a peer last reached this member.
     reached_at: Option<String>,
-    /// Whether this cluster may serve beside related clusters.
-    standing: Standing,
+    /// When a member that [is joining](Self::is_joining) starts to dial, unless a peer connects.
+    joining_dials_at: Option<Time>,
     /// The data that each member has published about itself.
     published: Published,
     /// Client requests that the fair queue has released. The next step passes them to the replica.
@@ -180,7 +185,7 @@ impl Member {
         let mismatched = hash_mismatch_at(me.id, log, machine.applied()).map(Divergence::State);
         machine.divergence = log.diverged_at.map(Divergence::Log).or(mismatched);
 
-        let peers = log.peers.iter().map(|peer| (peer.id, *peer)).collect();
+        let peers: BTreeMap<_, _> = log.peers.iter().map(|peer| (peer.id, *peer)).collect();
         let own = hello::PeerIdentity {
             cluster: Some(me.cluster),
             id: Some(me.id),
@@ -191,7 +196,7 @@ impl Member {
             address: me.address.clone(),
             recorded_at: Index(0),
             lineage: me.lineage.clone(),
-            service: None,
+            has_quorum: false,
             data: settings.member_data.clone(),
             state_machine: settings.state_machine.into(),
         };
@@ -202,6 +207,7 @@ impl Member {
         let mut replica = Replica::new(config, recovered, machine, limits, random.next_u64(), now);
         replica.set_local_backup(settings.backup.clone());
         let mut member = Self {
+            verified: peers.clone(),
             peers,
             unverified: BTreeMap::new(),
             starts: start.earlier_starts,
@@ -209,7 +215,8 @@ impl Member {
             dials: Dials::new(own, formats, settings.election_timeout, random.next_u64()),
             disputes: BTreeMap::new(),
             reached_at: None,
-            standing: Standing::default(),
+            rollback_expires: now,
+            joining_dials_at: None,
             published: Published::new(me.id, settings.member_data.clone()),
             elections: ElectionEvents::new(me.id),
             settings,
@@ -240,7 +247,7 @@ impl Member {
         if let Some(lost) = self.replica.lost_entries() {
             self.actions.push(Action::Log(Notice::LostEntries(lost)));
         }
-        self.begin_standing(now);
+        self.joining_dials_at = Some(now + self.settings.listening_time());
         self.follow_recorded_address();
         self.dial_members(now, &membership);
         self.space.request_segment(&mut self.actions);
@@ -270,7 +277,7 @@ impl Member {
         self.replica.into_machine()
     }
 
-    /// Ends the run of a member that was removed or superseded. The runtime must store `state`.
+    /// Ends the run of a member that was removed. The runtime must store `state`.
     pub(super) fn retire(self, state: NodeState) -> Next {
         if self.is_stopping() {
             return Next::Stop(Some(Box::new(state)));
@@ -305,7 +312,7 @@ impl Member {
             self.space.next_deadline(),
             self.transfers.next_deadline(),
             self.removed_peers.next_deadline(),
-            self.standing_deadline(),
+            self.joining_dials_at,
             self.step_due,
             self.stop_by,
         ];
@@ -347,7 +354,9 @@ impl Member {
         }
         self.send_backup_reports(now);
         self.notify_removed_peers(now);
-        self.update_standing(now);
+        self.dial_if_forsaken(now);
+        let is_linked = |id| id == self.me.id || self.connections.outbound(id).is_some();
+        self.dials.own.has_quorum = self.members().is_quorum(is_linked);
         self.connections.set_disk_backlog(self.replica.has_disk_backlog());
         self.step_due = self.next_step_time(now);
         self.continue_stop(now);
@@ -386,12 +395,6 @@ impl Member {
         self.replica.finish_job(now, result, &mut ready);
         self.end_step(now, ready, hooks);
         self.continue_stop(now);
-    }
-
-    /// See [`Server::set_date`](super::Server::set_date).
-    pub(super) const fn set_date(&mut self, date_ms: u64) {
-        self.standing.date_ms = date_ms;
-        self.replica.set_date(date_ms);
     }
 
     /// Handles corruption that was found while reading the log. If the member has not applied the
@@ -498,11 +501,12 @@ impl Member {
         !is_transferring && self.requests.is_empty() && !self.replica.has_unanswered_requests()
     }
 
-    /// Sets the reason why this member stops, replacing an earlier reason except in two cases:
+    /// Sets the reason why this member stops, replacing an earlier reason except in these cases:
     ///
     /// - [`End::Halted`] is never replaced, because the server cannot continue in any role.
     /// - [`End::Removed`] does not replace [`End::Corrupt`], because a removed member must first
     ///   apply the rest of its log, which is corrupt.
+    /// - [`End::Dismissed`] replaces nothing.
     ///
     /// A member that has lost files stops only on request, because its state would be lost with it.
     fn end_with(&mut self, end: End) {
@@ -511,7 +515,9 @@ impl Member {
         }
         if !matches!(
             (&self.end, &end),
-            (Some(End::Halted(_)), _) | (Some(End::Corrupt(_)), End::Removed(_))
+            (Some(End::Halted(_)), _)
+                | (Some(End::Corrupt(_)), End::Removed(_))
+                | (Some(_), End::Dismissed(_))
         ) {
             self.end = Some(end);
         }
@@ -525,7 +531,7 @@ impl Member {
         let catches_up = matches!(self.end, Some(End::Removed(_)))
             && !self.is_stopping()
             && (self.replica.is_behind() || self.replica.is_machine_busy());
-        let awaits_machine = matches!(self.end, Some(End::Corrupt(_) | End::Superseded(_)))
+        let awaits_machine = matches!(self.end, Some(End::Corrupt(_) | End::Dismissed(_)))
             && !self.is_stopping()
             && self.replica.is_machine_busy();
         // A blocked state machine would never finish.

@@ -12,8 +12,7 @@ use crate::replica::{
     URGENT,
 };
 use crate::server::dials::DialPurpose;
-use crate::server::succession::name_predecessors;
-use crate::server::{LOCAL, REPLY_BYTES_MAX};
+use crate::server::{LOCAL, REPLY_BYTES_MAX, name_predecessors};
 use crate::storage::snapshots::SnapshotJob;
 
 /// The member stops forwarding requests while this many bytes are unsent on its connection to the
@@ -64,7 +63,9 @@ impl Member {
         }
 
         for message in messages.drain(..) {
-            self.send_or_hold(message);
+            if !self.must_withhold(&message.message) {
+                self.send_message(&message);
+            }
         }
         if let Some(compaction) = compaction.take() {
             self.actions.push(Action::Compact(compaction));
@@ -175,10 +176,7 @@ impl Member {
     ///
     /// If that connection does not exist, the message is dropped. This is safe because the core
     /// retransmits whatever a peer is missing.
-    pub(super) fn send_message(
-        &mut self,
-        OutgoingMessage { to, message, entries }: &OutgoingMessage,
-    ) {
+    fn send_message(&mut self, OutgoingMessage { to, message, entries }: &OutgoingMessage) {
         let link = if message.is_response() { Connections::inbound } else { Connections::outbound };
         let Some(id) = link(&self.connections, *to) else { return };
         self.elections.record_vote(*to, message, &mut self.actions);
@@ -229,8 +227,11 @@ impl Member {
             let status = &mut report.status;
             status.cluster = Some(self.me.cluster);
             status.claims = self.claims.iter().cloned().collect();
-            status.succession = self.describe_postponement();
-            status.predecessors = name_predecessors(&self.me.lineage);
+            status.predecessors = name_predecessors(&self.me);
+            if self.is_joining() {
+                // The member dials nobody, and its configuration is outdated.
+                status.signals.contacts.clear();
+            }
             status.signals.other_address = self.unexpected_address();
             for contact in &mut status.signals.contacts {
                 contact.is_inbound_connected = self.connections.inbound(contact.id).is_some();

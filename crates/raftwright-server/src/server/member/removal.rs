@@ -2,9 +2,9 @@
 //! lets a member detect that it was removed, and notifies removed peers.
 //!
 //! Any server that can reach a member's port can claim that the member was removed. The member
-//! therefore trusts only a peer that it knows, and that answers at its own address. As in etcd, one
-//! such answer is enough, because it reports a committed configuration. Waiting for a majority would
-//! let old copies of two removed members elect a leader.
+//! therefore trusts only a server that answers at a peer's address, and records the removal only if it
+//! knows that server. As in etcd, one answer is enough, because it reports a committed configuration.
+//! Waiting for a majority would let old copies of two removed members elect a leader.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +12,7 @@ use raftwright_core::{Index, NodeId, Time};
 use raftwright_protocol::hello::HelloRejected;
 
 use super::{Action, End, Member};
+use crate::server::Dismissal;
 
 /// How long a leader may keep sending entries to a removed member, in election timeouts.
 const REPLICATION_TIMEOUTS: u64 = 10;
@@ -58,15 +59,10 @@ impl Member {
                 }
                 // A rolled-back peer may never have known this member. Check that before the next dial.
                 let to = self.expected_identity(peer, known);
-                self.standing.unanswered.insert(peer);
                 return self.dials.verify(now, to, &mut self.actions);
             }
             // The peer was replaced, or a copy of this cluster has reused its address.
-            let why = format!(
-                "this member elects no leader, because {rejected}; if that is wrong, stop that \
-                 server"
-            );
-            self.postpone_elections(now, why);
+            self.end_with(End::Dismissed(Dismissal::Removed { at }));
         } else if !rejected.waits_for_a_cluster() {
             self.actions.push(Action::LogRejection(rejected));
         }

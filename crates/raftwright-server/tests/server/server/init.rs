@@ -238,11 +238,9 @@ fn with_cluster_state_new_a_reachable_server_waits_three_timeouts_before_bootstr
 }
 
 #[test]
-fn with_cluster_state_new_a_server_does_not_bootstrap_after_a_former_peer_has_dialled() {
+fn with_cluster_state_new_a_server_does_not_bootstrap_while_a_former_peer_dials() {
     let mut net = grown();
     start_new(&mut net, A);
-    net.run(2 * T);
-    net.servers.retain(|address, _| address == A);
     net.run(2 * LONG);
     assert!(!net.stored.contains_key(A));
     assert!(
@@ -250,6 +248,9 @@ fn with_cluster_state_new_a_server_does_not_bootstrap_after_a_former_peer_has_di
             .iter()
             .any(|(_, notice)| notice.to_string().contains("will not create a cluster"))
     );
+    net.servers.retain(|address, _| address == A);
+    net.run(2 * LONG);
+    assert!(serves(&mut net, A), "the wait has outlasted its cause");
 }
 
 #[test]

@@ -26,7 +26,8 @@ use raftwright_protocol::{Answer, MembershipState, Outcome, Reason, Request};
 use raftwright_server::replica::Origin;
 use raftwright_server::server::ConnectionId;
 use raftwright_server::server::{
-    Action, DialId, End, Joining, LOCAL, Next, NoConnection, NoHooks, Server, WriteStatus,
+    Action, DialId, Dismissal, End, Joining, LOCAL, Next, NoConnection, NoHooks, Server,
+    WriteStatus,
 };
 
 use net::{
@@ -339,7 +340,7 @@ fn one_peer_is_enough_to_report_a_removal() {
 }
 
 #[test]
-fn another_server_at_the_address_of_a_peer_cannot_remove_a_member() {
+fn a_removal_that_an_unknown_server_reports_is_obeyed_but_not_recorded() {
     let mut server = member(&settings(":1", &[]), identity(&LIST), Time(0));
     let dial = dials(&take(&mut server))[0];
     server.handle_dial_result(Time(0), dial, Ok((GUEST, NO_KEY)));
@@ -351,11 +352,11 @@ fn another_server_at_the_address_of_a_peer_cannot_remove_a_member() {
     );
     server.step(Time(0), &mut NoHooks);
     take(&mut server);
-    assert_eq!(server.take_end(), None);
+    assert_eq!(server.take_end(), Some(End::Dismissed(Dismissal::Removed { at: Index(9) })));
 }
 
 #[test]
-fn a_sole_voter_is_superseded_only_by_an_unknown_member_that_has_the_log() {
+fn a_sole_voter_is_dismissed_only_by_an_unknown_member_that_has_the_log() {
     for (recorded_at, yields) in [(Index(0), false), (Index(8), true)] {
         let mut server = member(&settings(":1", &[]), identity(&[":1"]), Time(0));
         let Frame::Welcome(mut answer) = welcome(2) else { panic!("a welcome") };
@@ -363,7 +364,12 @@ fn a_sole_voter_is_superseded_only_by_an_unknown_member_that_has_the_log() {
         answer.from = PeerIdentity { cluster, id, epoch: 1, recorded_at, ..answer.from };
         connect_peer(&mut server, Time(0), GUEST, answer);
         take(&mut server);
-        assert_eq!(server.take_end(), yields.then_some(End::Superseded(77)));
+        let end = server.take_end();
+        assert_eq!(
+            matches!(end, Some(End::Dismissed(Dismissal::Outgrown { .. }))),
+            yields,
+            "{end:?}"
+        );
     }
 }
 

@@ -42,6 +42,7 @@ pub fn settings(address: &str, cluster: &[&str]) -> Settings {
         bind: None,
         cluster: cluster.iter().map(parse).collect(),
         cluster_state: None,
+        exits_if_left_out: false,
         election_timeout: T,
         state_machine: "echo",
         newest_format: FORMAT_NEWEST,
