@@ -14,6 +14,8 @@ import ssl
 import subprocess
 import threading
 import time
+from ipaddress import ip_address
+from urllib.parse import urlsplit
 
 from harness import kubernetes, podman
 from harness.kubernetes import GATEWAY
@@ -22,6 +24,8 @@ from harness.servers import ROOT, TARGET, WORK, encode, install_conda, install_d
 
 PAGE, CHART = "docs/operate/kubernetes.md", ROOT / "packaging/chart"
 S3 = {"AWS_ACCESS_KEY_ID": "raft", "AWS_SECRET_ACCESS_KEY": "beer", "AWS_ENDPOINT_URL": f"http://{GATEWAY}:8333"}
+# The commit of chart 0.6.0, whose members have names in the headless Service.
+HEADLESS_CHART = "a29cf25b"
 PAUSE_MAX = 2.0
 # Some commands of the guide repeat until they succeed.
 COMMAND_TIMEOUT = 600
@@ -137,6 +141,11 @@ class Release:
         found = self.cluster.get("pods", "--selector", "app.kubernetes.io/component=member") or {"items": []}
         return {pod["metadata"]["name"]: pod for pod in found["items"]}
 
+    def hosts(self):
+        """Returns the host names that the cluster has recorded for its members."""
+        members = Client(self).must("cluster/member/list")["members"]
+        return sorted(urlsplit(url).hostname for member in members for url in member["peerURLs"])
+
     def wait_until_ready(self, count):
         def is_ready(pod):
             statuses = pod["status"].get("containerStatuses", [{}])
@@ -177,6 +186,7 @@ class Release:
 
     def uninstall(self):
         self.shell("helm uninstall raft --wait --ignore-not-found; kubectl delete job,pvc,secret --all")
+        self.shell("kubectl delete configmap raft --ignore-not-found")
         self.ledger.clear()
 
 
@@ -222,6 +232,41 @@ def check_sizes(release):
     release.uninstall()
 
 
+def check_stable_addresses(release):
+    """No cached DNS answer can delay a restarted pod, because the members' names keep their IP addresses."""
+
+    def addresses():
+        return [ip_address(release.cluster.get("service", host)["spec"]["clusterIP"]) for host in release.hosts()]
+
+    before = addresses()
+    with release.under_load("Upgrade", 3):
+        release.follow("Upgrade")
+    assert addresses() == before, "the IP address of a member has changed"
+
+
+def check_headless_release(release):
+    """A release of chart 0.6.0 keeps the addresses that its members have recorded."""
+    release.shell(f"mkdir -p old; git -C {ROOT} archive {HEADLESS_CHART} packaging | tar -x -C old")
+    release.shell("helm install raft old/packaging/chart --wait --set image.tag=next")
+    with release.under_load("upgrading from chart 0.6.0", 3):
+        # Like Argo CD, `helm template` has no `lookup`.
+        render = "helm template raft packaging/chart --show-only templates/rollout.yaml --set image.tag=next"
+        assert "-peer" not in release.shell(f"{render},headlessAddresses=true")
+        [hook] = [job for job in release.shell(render).split("---\n") if "helm.sh/hook:" in job]
+        release.cluster.kubectl("create", "-f", "-", input=hook)
+        release.shell("kubectl wait --for=condition=Failed --timeout=5m job/raft-rollout")
+        release.shell("kubectl logs job/raft-rollout | grep 'none of the listed servers is a voter'")
+
+        release.shell(UPGRADE)
+        release.shell(f"helm upgrade raft packaging/chart --reset-values --wait --set {SMALL}")
+        release.shell("helm rollback raft 1 --wait")
+    release.shell("helm uninstall raft --wait")
+    release.shell("helm install raft packaging/chart --wait")
+    release.check(3)
+    assert release.hosts() == [f"raft-{pod}.raft" for pod in range(3)]
+    release.uninstall()
+
+
 def check_drains(release):
     for node in sorted({pod["spec"]["nodeName"] for pod in release.pods().values()}):
         with release.under_load(f"draining {node}", 3):
@@ -238,7 +283,7 @@ def check_unsafe_changes(release):
         for change in "replicas=1", "env.RAFT_QUOTA=1GiB":
             command = f"{UPGRADE} {tolerant} --set {change}"
             done = subprocess.run(command, shell=True, capture_output=True, text=True, cwd=ROOT, check=False)
-            assert done.returncode != 0 and "raft-0.raft:9990 is down" in done.stderr, done
+            assert done.returncode != 0 and "raft-0-peer:9990 is down" in done.stderr, done
         release.shell(f"{UPGRADE} --set replicas=1,storage.size=30Gi 2>&1 | grep 'cannot change the storage'")
         eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "raft-1"}}
         (release.cluster.folder / "eviction.json").write_text(json.dumps(eviction))
@@ -280,7 +325,7 @@ def main():
         (cluster.folder / "packaging").unlink(missing_ok=True)
         (cluster.folder / "packaging").symlink_to(ROOT / "packaging")
         cluster.kubectl("label", "--overwrite", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
-        cluster.add_volumes(23)
+        cluster.add_volumes(26)
         cluster.tag_image("raft:next")
         start_s3(cluster)
         release = Release(cluster)
@@ -290,15 +335,17 @@ def main():
         release.follow("Install")
         release.check(3)
         generated = [release.secret(name) for name in ("raft", "raft-tls", "raft-root")]
-        for heading in "Use your own Secrets", "Scale", "Replace a lost volume", "Upgrade":
+        for heading in "Use your own Secrets", "Scale", "Replace a lost volume":
             with release.under_load(heading, 3):
                 release.follow(heading)
+        check_stable_addresses(release)
         check_drains(release)
         check_unsafe_changes(release)
         check_restores(release)
         assert generated == [release.secret(name) for name in ("raft", "raft-tls", "raft-root")], "a Secret changed"
         release.uninstall()
         check_sizes(release)
+        check_headless_release(release)
     print("ok")
 
 

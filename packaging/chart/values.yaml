@@ -11,6 +11,11 @@ image:
 # With 0, all members stop and keep their data.
 replicas: 3
 
+# If true, members have addresses such as raft-0.raft instead of one Service each, and DNS delays every restarted pod.
+# Set this only for a release that was installed with chart 0.6.0, and only if your tool lacks Helm's `lookup`, as
+# Argo CD does. The addresses of an existing release cannot change.
+headlessAddresses: false
+
 storage:
   # Size of each member's volume. The storage quota defaults to a fifth of this size.
   size: 20Gi

@@ -18,9 +18,25 @@ app.kubernetes.io/component: member
 {{ .Values.auth.rootPasswordSecretName | default (printf "%s-root" .Release.Name) }}
 {{- end }}
 
+{{/*
+Not empty if the members have names in the headless Service, as in every release that chart 0.6.0 has installed. Such a
+release keeps these addresses, because they are recorded in its log. If a tool without `lookup` tries to change them,
+the rollout hook fails.
+*/}}
+{{- define "raft.hasHeadlessAddresses" -}}
+{{- $members := dig "data" "members" "" (lookup "v1" "ConfigMap" .Release.Namespace .Release.Name) }}
+{{- if or .Values.headlessAddresses (contains (printf ".%s:" .Release.Name) $members) }}true{{ end }}
+{{- end }}
+
+{{/* A member's address is the name of its pod, followed by this suffix. */}}
+{{- define "raft.addressSuffix" -}}
+{{ if include "raft.hasHeadlessAddresses" . }}.{{ .Release.Name }}{{ else }}-peer{{ end }}:9990
+{{- end }}
+
 {{/* The addresses of the members. A restore creates a cluster of the first pod alone. */}}
 {{- define "raft.members" -}}
-{{- range $pod := until (ternary 1 (int .Values.replicas) .Values.restore.enabled) }}{{ if $pod }},{{ end }}{{ $.Release.Name }}-{{ $pod }}.{{ $.Release.Name }}:9990{{ end }}
+{{- $suffix := include "raft.addressSuffix" . }}
+{{- range $pod := until (ternary 1 (int .Values.replicas) .Values.restore.enabled) }}{{ if $pod }},{{ end }}{{ $.Release.Name }}-{{ $pod }}{{ $suffix }}{{ end }}
 {{- end }}
 
 {{- define "raft.claim" -}}

@@ -86,7 +86,7 @@ spec:
             - --data-dir=/var/lib/raft
             - --cluster=$(MEMBERS)
             - --cluster-state=new
-            - --listen=$(POD_NAME).{{ .Release.Name }}:9990
+            - --listen=$(POD_NAME){{ include "raft.addressSuffix" . }}
             - --bind=0.0.0.0:9990
             # Without this flag, anyone who can use kubectl port-forward would have root access.
             - --local-users=none

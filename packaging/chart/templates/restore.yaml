@@ -35,7 +35,7 @@ spec:
             - restore
             - {{ required "restore.enabled requires backup.target to be set" .Values.backup.target | quote }}
             - --data-dir=/var/lib/raft
-            - --listen={{ .Release.Name }}-0.{{ .Release.Name }}:9990
+            - --listen={{ .Release.Name }}-0{{ include "raft.addressSuffix" . }}
             {{- range .Values.restore.arguments }}
             - {{ quote . }}
             {{- end }}
