@@ -313,7 +313,7 @@ def check_restores(release):
         release.shell(command, output)
     release.shell(scale_up[0].replace(" --wait", ""))
     for pod in "raft-1", "raft-2":
-        until_success("sh", "-c", f"kubectl logs {pod} | grep superseded")
+        until_success("sh", "-c", f"kubectl logs {pod} | grep 'its cluster was replaced'")
         assert not succeeds("kubectl", "exec", pod, "--", "etcdctl", "get", "beer"), f"{pod} serves its old volume"
     release.shell("kubectl delete --wait=false pvc data-raft-1 data-raft-2 && kubectl delete pod raft-1 raft-2")
     release.check(3)

@@ -34,6 +34,8 @@ spec:
             - backup
             - restore
             - {{ required "restore.enabled requires backup.target to be set" .Values.backup.target | quote }}
+            # The other pods may still have their old volumes, and must not serve beside the restored member.
+            - --replace-old-cluster
             - --data-dir=/var/lib/raft
             - --listen={{ .Release.Name }}-0{{ include "raft.addressSuffix" . }}
             {{- range .Values.restore.arguments }}
