@@ -248,6 +248,8 @@ pub struct PeerMessage {
     pub is_stuck: bool,
     #[prost(bool, tag = "14")]
     pub is_corrupt: bool,
+    #[prost(bool, tag = "15")]
+    pub has_lost_entries: bool,
     #[prost(oneof = "peer_message::Content", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub content: ::core::option::Option<peer_message::Content>,
 }

@@ -247,6 +247,7 @@ impl Cluster {
             ScheduledEvent::Inspect => {
                 self.inspect_disks();
                 self.check_corruption_is_reported();
+                self.check_dropped_writes();
                 self.accept_harmless_losses();
                 // Check again later in the run.
                 let pause = 5 * self.world.settings.t;

@@ -145,6 +145,25 @@ fn accept_loss_resumes_writes_without_the_only_intact_member() {
 }
 
 #[test]
+fn the_leader_reports_a_follower_whose_disk_has_dropped_synced_writes() {
+    let mut three = Three::start();
+    let (leader, follower) = (three.cluster.leader(), three.cluster.follower());
+    three.put("precious");
+    three.put("more");
+    three.cluster.servers[follower].kill();
+    three.block(follower, "precious").forget();
+    three.restart(follower, "listening at");
+
+    three.cluster.servers[leader].process().wait_err("its disk dropped synced writes");
+    assert!(three.has(follower, "precious"));
+    let finding = format!("{}: dropped writes: it lost entries ", three.address(follower));
+    for line in ["status", "why"] {
+        three.wait_for_answer(follower, line, &finding);
+    }
+    assert!(get(three.http[leader], "/metrics").1.contains("dropped_writes"));
+}
+
+#[test]
 fn two_members_with_torn_writes_form_a_quorum_without_intervention() {
     let mut three = Three::start();
     three.put("unfinished");

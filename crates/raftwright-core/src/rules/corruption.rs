@@ -19,10 +19,13 @@
 //! A loss that goes undetected can still violate Leader Completeness. Only a member that still has
 //! the committed entry can notice the violation, and it then reports [`Output::Contradicted`].
 
-use crate::interface::message::{AppendEntries, VoteRejection};
+use core::ops::RangeInclusive;
+
+use crate::interface::message::{AppendEntries, AppendResult, Message, VoteRejection};
 use crate::interface::output::Output;
 use crate::interface::types::{Index, LogId, NoTerm, NodeId};
 use crate::raft::Raft;
+use crate::state::role::RoleState;
 
 impl Raft {
     /// Returns the last entry that this member's log may have contained before disk corruption
@@ -34,6 +37,29 @@ impl Raft {
     #[must_use]
     pub const fn last_lost_id(&self) -> Option<LogId> {
         self.last_lost_id
+    }
+
+    /// Returns the entries that the follower `from` has acknowledged to this leader, if `message`
+    /// proves that it no longer has them. Call this before the message is passed to the core, which
+    /// simply sends the entries again.
+    ///
+    /// Only an acknowledgment from an earlier connection is compared, because it is certain to be
+    /// older than the rejection. On one connection, a rejection that has waited for the disk can
+    /// arrive after a later acknowledgment.
+    #[must_use]
+    pub fn dropped_entries(
+        &self,
+        from: NodeId,
+        message: &Message,
+    ) -> Option<RangeInclusive<Index>> {
+        let RoleState::Leader(leader) = &self.role else { return None };
+        let Message::AppendEntriesResponse(response) = message else { return None };
+        let AppendResult::Conflict { prev_index, hint } = response.result else { return None };
+        let progress = leader.progress.get(&from)?;
+        let is_proof = response.term == self.term()
+            && progress.match_index < progress.confirmed.min(prev_index)
+            && hint.index < progress.confirmed;
+        is_proof.then(|| hint.index.next()..=progress.confirmed)
     }
 
     /// Returns a rejection if a candidate whose log ends at `candidate` may lack an entry that this

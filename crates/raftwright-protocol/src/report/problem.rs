@@ -80,6 +80,8 @@ pub enum ProblemKind {
     /// The member's last log write is corrupt, and may have contained entries that the member
     /// acknowledged.
     LostEntries,
+    /// A leader has recently found that the member lacked entries which it had acknowledged.
+    DroppedWrites,
     /// A write to the log has been in progress for longer than the election timeout.
     DiskHangs,
     /// The 99th percentile of fsync latency exceeds a tenth of the election timeout, or the median

@@ -3,7 +3,9 @@
 //!
 //! Times are ages in milliseconds on the reporting member's clock, because the clocks may differ.
 
-use raftwright_core::NodeId;
+use std::fmt;
+
+use raftwright_core::{Index, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// How long a peer may be silent or behind, and a committed entry may remain unapplied, before that
@@ -68,6 +70,37 @@ pub struct Contact {
     /// Set if the member's last dial reached the peer, but one of them did not accept the other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dispute: Option<Dispute>,
+    /// Set for some minutes after the member, as the leader, has found that the peer had lost entries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dropped: Option<DroppedEntries>,
+}
+
+/// Log entries that a follower acknowledged as durable, and later lacked without knowing it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DroppedEntries {
+    /// Index of the first entry that was missing.
+    pub first: Index,
+    /// Index of the last entry that was acknowledged.
+    pub last: Index,
+}
+
+impl DroppedEntries {
+    /// What an operator should do about the follower.
+    pub const ADVICE: &str = "the leader sends the entries again, but the same fault on a majority \
+        would lose writes. Make sure that the member's disk and its write cache honor fsync, or move \
+        the member to another disk, and never revert its machine to a snapshot";
+}
+
+impl fmt::Display for DroppedEntries {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self { first, last } if first == last => write!(f, "lost entry {last}")?,
+            Self { first, last } => write!(f, "lost entries {first} to {last}")?,
+        }
+        f.write_str(
+            ", which it had acknowledged; its disk dropped synced writes, or its machine was reverted",
+        )
+    }
 }
 
 /// The reason why a member and a running peer do not work together.

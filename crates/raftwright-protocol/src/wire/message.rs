@@ -53,12 +53,13 @@ const fn body(
     fitness: FitnessReport,
     digest: Option<pb::LogDigest>,
 ) -> pb::PeerMessage {
-    let FitnessReport { free_log_bytes, is_full, is_stuck, is_corrupt } = fitness;
+    let FitnessReport { free_log_bytes, is_full, is_stuck, is_corrupt, has_lost_entries } = fitness;
     pb::PeerMessage {
         free_log_bytes,
         is_full,
         is_stuck,
         is_corrupt,
+        has_lost_entries,
         content: Some(content),
         digest,
     }
@@ -102,8 +103,9 @@ fn seal_append(
 /// Decodes and validates a Raft message. The entries of an `AppendEntries` are left encoded.
 pub(super) fn decode(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<PeerMessage> {
     let body: pb::PeerMessage = fields.decode(body)?;
-    let pb::PeerMessage { free_log_bytes, is_full, is_stuck, is_corrupt, .. } = body;
-    let fitness = FitnessReport { free_log_bytes, is_full, is_stuck, is_corrupt };
+    let pb::PeerMessage { free_log_bytes, is_full, is_stuck, is_corrupt, has_lost_entries, .. } =
+        body;
+    let fitness = FitnessReport { free_log_bytes, is_full, is_stuck, is_corrupt, has_lost_entries };
     let content = body.content.ok_or_else(|| unknown("Raft message type", 0))?;
     if !matches!(content, Content::AppendEntries(_)) {
         fields.no_trailer(&trailer)?;

@@ -230,6 +230,9 @@ pub struct FitnessReport {
     pub is_stuck: bool,
     /// Whether a file of the sender's state is known to be corrupt.
     pub is_corrupt: bool,
+    /// Whether the sender knows that the end of its log is missing, because its last write was
+    /// corrupt.
+    pub has_lost_entries: bool,
 }
 
 /// A Raft message between members, together with the sender's fitness and a digest of its log.

@@ -121,8 +121,12 @@ fn entries_are_not_copied_when_sent_or_received() {
     });
     let slices = [Bytes::from(ENTRY.to_vec()), Bytes::from(ENTRY.to_vec())];
     let digest = LogDigest { through: Index(4), value: 0xd1, time: 70 };
-    let fitness =
-        FitnessReport { free_log_bytes: 77, is_full: true, is_stuck: true, is_corrupt: false };
+    let fitness = FitnessReport {
+        free_log_bytes: 77,
+        is_full: true,
+        is_stuck: true,
+        ..FitnessReport::default()
+    };
     let encoded = encode_message(&message, &slices, fitness, Some(digest));
     let sent: Vec<*const u8> = encoded.trailer.iter().map(|slice| slice.as_ptr()).collect();
     assert_eq!(sent, slices.each_ref().map(|slice| slice.as_ptr()));
@@ -135,7 +139,13 @@ fn entries_are_not_copied_when_sent_or_received() {
     assert_eq!(raw.trailer.as_ptr(), arrived);
     let Ok(Frame::Message(PeerMessage {
         fitness:
-            FitnessReport { free_log_bytes: 77, is_full: true, is_stuck: true, is_corrupt: false },
+            FitnessReport {
+                free_log_bytes: 77,
+                is_full: true,
+                is_stuck: true,
+                is_corrupt: false,
+                has_lost_entries: false,
+            },
         content,
         digest: Some(said),
     })) = raw.decode()

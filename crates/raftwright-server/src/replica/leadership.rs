@@ -158,6 +158,7 @@ impl Replica {
             is_full: self.raft.room_of(self.raft.id()) < Room::Everything,
             is_stuck: self.cannot_apply() || is_slow || self.file_repair.is_replaying(),
             is_corrupt: self.file_repair.is_needed(),
+            has_lost_entries: self.raft.last_lost_id().is_some(),
         }
     }
 

@@ -355,6 +355,7 @@ impl Replica {
         if matches!(message, Message::TimeoutNow { .. }) {
             self.members.note_transfer(now);
         }
+        self.note_dropped_entries(now, from, &message, fitness.has_lost_entries);
         self.step_core_with(now, Input::Receive { from, message }, &chunk);
     }
 

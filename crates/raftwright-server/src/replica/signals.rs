@@ -15,10 +15,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use raftwright_core::{Index, NodeId, PeerStatus, Term, Time};
+use raftwright_core::{Index, Message, NodeId, PeerStatus, Term, Time};
 use raftwright_protocol::diagnosis::RejectedItem;
 use raftwright_protocol::fill;
-use raftwright_protocol::report::signals::{Contact, Signals};
+use raftwright_protocol::report::signals::{Contact, DroppedEntries, Signals};
 
 use super::Replica;
 
@@ -39,6 +39,10 @@ const REJECTED_CONNECTION_MS: u64 = 4_000;
 /// apart. This includes a client that retries once a minute.
 const REJECTION_GAP_MS: u64 = 90_000;
 
+/// How long a follower that has lost acknowledged entries is reported, in milliseconds. It catches up
+/// at once, so the finding has to outlast its cause for an alert to fire.
+const DROPPED_ENTRIES_MS: u64 = 15 * 60_000;
+
 /// The history that is needed to tell how long something has been going on.
 #[derive(Debug, Default)]
 pub(super) struct SignalHistory {
@@ -55,6 +59,22 @@ pub(super) struct SignalHistory {
     /// The followers of this member in `term`. Empty unless this member is the leader.
     followers: BTreeMap<NodeId, Follower>,
     term: Term,
+    /// The latest loss that this member, as a leader, has found on each peer.
+    losses: BTreeMap<NodeId, Loss>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Loss {
+    found_at: Time,
+    entries: DroppedEntries,
+    /// Whether the follower knew of the loss, and so has reported it itself.
+    was_known: bool,
+}
+
+impl Loss {
+    fn is_reported(&self, now: Time) -> bool {
+        !self.was_known && now - self.found_at < DROPPED_ENTRIES_MS
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -131,6 +151,7 @@ impl Replica {
 
         // A peer that has never been connected has caused no call of `note_link`.
         history.disconnected_since.retain(|id, _| expected.contains(id));
+        history.losses.retain(|id, _| expected.contains(id));
         for id in &expected {
             history.note_link(now, *id, self.peers.is_linked(*id));
         }
@@ -147,6 +168,31 @@ impl Replica {
         }
     }
 
+    /// Warns if a follower's message shows that it has lost entries which it had acknowledged.
+    /// `is_known` is `true` if the follower says that it knows of a loss.
+    pub(super) fn note_dropped_entries(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        message: &Message,
+        is_known: bool,
+    ) {
+        let Some(range) = self.raft.dropped_entries(from, message) else { return };
+        let entries = DroppedEntries { first: *range.start(), last: *range.end() };
+        // Each rejection shows the same loss again, until the follower has caught up.
+        if let Some(loss) = self.signals.losses.get(&from)
+            && loss.entries.last == entries.last
+            && (loss.was_known || loss.is_reported(now))
+        {
+            return;
+        }
+        self.signals.losses.insert(from, Loss { found_at: now, entries, was_known: is_known });
+        if !is_known {
+            let address = self.address_or_empty(from);
+            self.ready.warning = Some(format!("{address} {entries}; {}", DroppedEntries::ADVICE));
+        }
+    }
+
     /// Returns what this member observes about its own progress and about its peers.
     #[must_use]
     pub fn signals(&self, now: Time) -> Signals {
@@ -156,7 +202,9 @@ impl Replica {
             let silent_ms = history.disconnected_since.get(&id).map_or(0, |since| now - *since);
             let connected = self.peers.is_linked(id);
             let rejected = self.rejected_connection(now, id);
-            let mut contact = fill!(Contact { id, connected, silent_ms, rejected });
+            let loss = history.losses.get(&id).filter(|loss| loss.is_reported(now));
+            let dropped = loss.map(|loss| loss.entries);
+            let mut contact = fill!(Contact { id, connected, silent_ms, rejected, dropped });
             if history.term == status.term
                 && let Some(follower) = history.followers.get(&id)
                 && let Some(peer) = status.peers.iter().find(|peer| peer.id == id)

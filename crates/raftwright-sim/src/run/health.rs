@@ -2,6 +2,7 @@
 //! that are really active.
 //!
 //! - A member that has found a corrupt file must report it.
+//! - A member whose disk is intact must never be reported to have dropped writes.
 //! - A cluster that has recovered must have no findings about its running members.
 //! - A lasting fault must be blamed on the right member, and on no other.
 //!
@@ -102,12 +103,33 @@ impl Cluster {
         }
     }
 
+    /// Checks that only members with a corrupted disk are reported to have dropped writes.
+    pub(crate) fn check_dropped_writes(&mut self) {
+        if self.world.settings.byzantine.is_some() {
+            return;
+        }
+        for host in 0..self.hosts.len() {
+            let Some(member) = self.hosts[host].member() else { continue };
+            let now = self.world.clock_of(host).local_time_at(self.world.time());
+            for contact in member.replica().signals(now).contacts {
+                let checkers = &mut self.world.checkers;
+                if let Some(dropped) = contact.dropped
+                    && checkers.host_of(contact.id).is_some_and(|it| !checkers.is_corrupt(it))
+                {
+                    let what = format!("the disk of {} is intact, but it {dropped}", contact.id);
+                    checkers.fail(CHECKER, what);
+                }
+            }
+        }
+    }
+
     /// Checks the diagnosis of the recovered cluster and, in some runs, that of a lasting fault.
     pub(super) fn test_health(&mut self) {
         // A member that sends invalid messages never stops being a fault.
         if self.world.settings.byzantine.is_some() {
             return;
         }
+        self.check_dropped_writes();
         self.expect_recovered_health();
         let random = &mut random_stream(self.world.plan.seed, "health", 0);
         if random.below(2) == 0
@@ -129,7 +151,10 @@ impl Cluster {
             let recovered = diagnosis.servers.iter().filter(|server| server.answer.is_ok());
             let findings = recovered.flat_map(|server| &server.findings);
             let mut findings = findings.chain(&diagnosis.cluster_findings);
-            let Some(finding) = findings.next() else { return };
+            // Dropped writes are meant to be reported long after the recovery.
+            let Some(finding) = findings.find(|it| it.kind != ProblemKind::DroppedWrites) else {
+                return;
+            };
             if self.world.time() > give_up {
                 let what = format!("the cluster has recovered, but the diagnosis is \"{finding}\"");
                 self.world.checkers.fail(CHECKER, what);

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
+use crate::report::signals::DroppedEntries;
 use crate::{MemberProblem, ProblemKind};
 
 /// One thing that is wrong with a cluster, or that is not known about it.
@@ -180,6 +181,7 @@ pub(super) const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::Corrupt | Kind::CorruptFile | Kind::LostEntries => {
             "keep the other members running, because a repair needs them, and check its disk"
         }
+        Kind::DroppedWrites => DroppedEntries::ADVICE,
         Kind::FilesLost => crate::LOST_FILES_ADVICE,
         Kind::Diverged | Kind::StateDiffers => {
             "keep the data directories, and compare the members with raft verify"

@@ -39,6 +39,11 @@ impl Link<'_> {
     fn excessive_lag(&self) -> Option<u64> {
         self.contact.behind_ms.filter(|ms| *ms > self.delay_ms_max)
     }
+
+    fn find_dropped_writes(&self) -> Option<Finding> {
+        let cause = format!("dropped writes: it {}", self.contact.dropped?);
+        Some(Finding::new(ProblemKind::DroppedWrites, "dropped writes", cause))
+    }
 }
 
 impl Diagnosis {
@@ -59,6 +64,7 @@ impl Diagnosis {
                 .collect();
             let found = [
                 inbound().find_map(|link| self.find_rejection(link)),
+                inbound().find_map(Link::find_dropped_writes),
                 self.describe_broken_links(at, &blamed),
                 inbound().find_map(|link| self.find_lag(link)),
                 self.describe_bad_links(at, &bad),

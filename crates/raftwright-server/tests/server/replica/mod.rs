@@ -4,6 +4,7 @@
 mod applying;
 mod cluster_time;
 mod database;
+mod dropped_writes;
 mod fixture;
 mod idempotency;
 mod jobs;
