@@ -82,6 +82,15 @@ impl ClientArgs {
     /// - No endpoints are configured, and the only server found on this machine is at
     ///   `127.0.0.1:2379`.
     pub(crate) fn load(self, context: &Context) -> Result<ClientConfig, Problem> {
+        self.resolve(context, false)
+    }
+
+    /// Like [`Self::load`], for a command that must also work with a password and without a quorum.
+    pub(crate) fn load_for_diagnosis(self, context: &Context) -> Result<ClientConfig, Problem> {
+        self.resolve(context, true)
+    }
+
+    fn resolve(self, context: &Context, is_for_diagnosis: bool) -> Result<ClientConfig, Problem> {
         let named = self.servers.endpoints.clone();
         let mut config = self.servers.load(context)?;
         // The credential flags only work with client URLs. If we used the member port anyway, the
@@ -104,7 +113,8 @@ impl ClientArgs {
         if let Some(endpoints) = client_urls {
             config.endpoints = endpoints.addresses();
             config.timeout = or_variable(config.timeout, "ETCDCTL_COMMAND_TIMEOUT", duration)?;
-            config.route = Route::through(endpoints.open_tunnel(self.credentials)?);
+            config.route =
+                Route::through(endpoints.open_tunnel(self.credentials, is_for_diagnosis)?);
         }
         Ok(config)
     }

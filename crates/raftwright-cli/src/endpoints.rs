@@ -70,8 +70,12 @@ impl Endpoints {
 
     /// Returns a tunnel that sends requests through these endpoints, treating them as client URLs.
     /// As in `etcdctl`, an address without a scheme uses TLS if any TLS option is set.
-    pub(crate) fn open_tunnel(self, args: CredentialArgs) -> Result<AdminTunnel, Problem> {
-        let credentials = args.load()?;
+    pub(crate) fn open_tunnel(
+        self,
+        args: CredentialArgs,
+        is_for_diagnosis: bool,
+    ) -> Result<AdminTunnel, Problem> {
+        let credentials = args.load(is_for_diagnosis)?;
         let is_tls = credentials.ca.is_some()
             || credentials.certificate.is_some()
             || credentials.skips_verification;
@@ -91,7 +95,7 @@ impl Endpoints {
 impl CredentialArgs {
     /// Combines the flags with the `ETCDCTL_*` variables, and prompts for the password if
     /// necessary.
-    fn load(self) -> Result<Credentials, Problem> {
+    fn load(self, is_for_diagnosis: bool) -> Result<Credentials, Problem> {
         let cert = or_path_variable(self.client_cert, "ETCDCTL_CERT");
         let key = or_path_variable(self.client_key, "ETCDCTL_KEY");
         if cert.is_some() != key.is_some() {
@@ -112,6 +116,7 @@ impl CredentialArgs {
                 || is_on("ETCDCTL_INSECURE_SKIP_TLS_VERIFY")?,
             certificate: cert.zip(key),
             login: user.map(login).transpose()?,
+            is_for_diagnosis,
         })
     }
 }

@@ -95,7 +95,7 @@ async fn log_in(channel: &Channel) -> String {
         AuthPasswordRequest { name: "root".into(), password: "beer".into(), ..Default::default() };
     let (begun, mut pace) = (Instant::now(), tokio::time::interval(Duration::from_millis(20)));
     loop {
-        let metadata = Metadata { token: String::new(), needs_leader: false };
+        let metadata = Metadata { token: String::new(), needs_leader: false, is_diagnosis: false };
         match channel.call::<AuthenticateResponse>(Method::Authenticate, &request, metadata).await {
             Ok(response) => return response.token,
             Err(error) => assert!(begun.elapsed() < TIMEOUT, "{error}"),
@@ -135,7 +135,8 @@ impl Cluster {
         method: Method,
         request: &impl prost::Message,
     ) -> R {
-        let metadata = Metadata { token: self.token.clone(), needs_leader: false };
+        let metadata =
+            Metadata { token: self.token.clone(), needs_leader: false, is_diagnosis: false };
         self.channel.call(method, request, metadata).await.expect("the call succeeds")
     }
 

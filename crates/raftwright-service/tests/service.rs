@@ -26,7 +26,8 @@ use raftwright_testkit::e2e::{TIMEOUT, free_ports};
 /// The name prefixes of a server's threads.
 const THREADS: [&str; 5] = ["raft", "http", "supervisor", "top", "tokio"];
 
-const METADATA: Metadata = Metadata { token: String::new(), needs_leader: false };
+const METADATA: Metadata =
+    Metadata { token: String::new(), needs_leader: false, is_diagnosis: false };
 
 /// Serializes the tests, so that all server threads in the process belong to the running test.
 struct Alone {

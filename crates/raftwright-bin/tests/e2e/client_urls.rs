@@ -150,6 +150,40 @@ fn a_member_that_restarts_without_a_majority_says_why_and_shows_no_keys() {
     assert!(why.out.contains(&members.address(1)), "{why:?}");
 }
 
+#[test]
+fn a_password_is_enough_to_diagnose_a_quorum_loss() {
+    let mut members = Members::start();
+    logins::require_logins(members.clients[0], "app/");
+    // A snapshot makes sure that the users are known after a restart without a leader.
+    members.ask("backup snapshot --user root:pw").exits(0);
+    members.running.drain(1..).for_each(|process| drop(process.kill()));
+    for is_restarted in [false, true] {
+        if is_restarted {
+            members.running[0].kill();
+            members.running[0] = members.spawn(0);
+        }
+        let deadline = Instant::now() + TIMEOUT;
+        while !members
+            .ask("why --user root:pw --timeout 6s")
+            .out
+            .contains("2 of 3 voters are needed")
+        {
+            assert!(may_poll_again(deadline), "no diagnosis");
+        }
+        members.ask("status --user root:pw").exits(3).says(["the cluster has no leader"]);
+        for (user, why) in [
+            ("root:wrong", "wrong name or password"),
+            ("nobody:pw", "wrong name or password"),
+            ("alice:pw", "role root"),
+        ] {
+            let denied = members.ask(&format!("status --user {user}")).exits(6);
+            assert!(format!("{}{}", denied.out, denied.err).contains(why), "{denied:?}");
+        }
+        let read = members.ask("get app/a --consistency local --user root:pw --timeout 2s");
+        read.exits(4).shows_nothing();
+    }
+}
+
 /// Waits until `raft status` has a finding of this kind at the endpoint, and returns its report.
 fn wait_for_finding(cluster: &Cluster, endpoint: &str, kind: &str) -> Value {
     let deadline = Instant::now() + TIMEOUT;

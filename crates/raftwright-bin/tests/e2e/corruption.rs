@@ -7,7 +7,7 @@ use std::io::read_to_string;
 use raftwright_testkit::e2e::corruption::Block;
 use raftwright_testkit::e2e::health::{get, metric};
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::logins::post;
+use raftwright_testkit::e2e::logins::{post, require_logins};
 use raftwright_testkit::e2e::{Cluster, Ended, Server, free_ports, raft, run, shell};
 
 /// The positions of the members. `GOOD` has all writes, `BAD` has the faulty disk, and `BEHIND` may
@@ -161,6 +161,33 @@ fn the_leader_reports_a_follower_whose_disk_has_dropped_synced_writes() {
         three.wait_for_answer(follower, line, &finding);
     }
     assert!(get(three.http[leader], "/metrics").1.contains("dropped_writes"));
+}
+
+/// Neither running member accepts the token of the other one.
+#[test]
+fn accept_loss_works_with_a_password_at_a_client_url() {
+    let mut three = Three::start();
+    require_logins(three.http[GOOD], "app/");
+    three.put("authenticated");
+    // A snapshot makes sure that the users are known after a restart without a leader.
+    (0..3).for_each(|member| drop(three.ask(member, "backup snapshot").exits(0)));
+    three.cluster.servers[BEHIND].kill();
+    three.put("precious");
+    three.cluster.kill_all();
+    three.block(BAD, "precious").as_last_write().flip();
+    three.restart(BAD, "this member's last log write is corrupt");
+    three.restart(BEHIND, "listening at");
+    three.wait_for_answer(BEHIND, "why", "raft member accept-loss");
+
+    let accept_as = |user: &str| {
+        let url = format!("http://127.0.0.1:{}", three.http[BEHIND]);
+        let line = format!("member accept-loss --endpoints {url} --user {user} --timeout 30s");
+        run(&three.cluster.test_dir, raft(line.split(' ')))
+    };
+    accept_as("alice:pw").exits(6);
+    accept_as("root:wrong").exits(6);
+    accept_as("root:pw").exits(0);
+    three.put("later");
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub(crate) struct StatusArgs {
 
 impl StatusArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let config = &self.client.load(context)?;
+        let config = &self.client.load_for_diagnosis(context)?;
         let output = &context.output;
         let Some(interval) = self.watch else {
             let report = read_report(config)?;

@@ -32,7 +32,7 @@ use crate::output::{Format, json_line};
 use crate::route::Route;
 
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
-    let config = client.load(context)?;
+    let config = client.load_for_diagnosis(context)?;
     let surveyed = survey_servers(&config, Sections::DIAGNOSIS)?;
     let report = StatusReport::of(&surveyed, &config.route).with_store_problem();
 

@@ -19,6 +19,7 @@ use tokio_rustls::TlsConnector;
 
 use super::ClientUrl;
 use crate::method::Method;
+use crate::services::auth::login::DIAGNOSIS_HEADER;
 
 /// HTTP/2 flow-control window of each stream: how much data the server may send before the client
 /// reads it.
@@ -69,6 +70,9 @@ pub struct Metadata {
     /// Whether to send the `hasleader` header. A member that has no leader then rejects the call,
     /// or cancels it if it is already running.
     pub needs_leader: bool,
+    /// Whether to send the `raft-diagnosis` header. A member that has no quorum then rejects wrong
+    /// credentials according to its own copy of the users, instead of waiting for a leader.
+    pub is_diagnosis: bool,
 }
 
 /// The stream of response messages of a call.
@@ -135,6 +139,9 @@ impl Channel {
             .header("user-agent", "raft");
         if metadata.needs_leader {
             head = head.header("hasleader", "true");
+        }
+        if metadata.is_diagnosis {
+            head = head.header(&DIAGNOSIS_HEADER, "true");
         }
         if !metadata.token.is_empty() {
             head = head.header("token", metadata.token);

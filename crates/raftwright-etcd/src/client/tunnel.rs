@@ -68,6 +68,9 @@ pub struct Credentials {
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// User name and password.
     pub login: Option<(String, String)>,
+    /// Whether to log in even at a member without a quorum, which accepts only administrators and
+    /// may know only an old password. Otherwise the login fails there, and is tried elsewhere.
+    pub is_for_diagnosis: bool,
 }
 
 /// A [`Tunnel`] that reaches servers through their client URLs. Clones share the authentication
@@ -82,9 +85,10 @@ struct Shared {
     login: Option<AuthPasswordRequest>,
     /// Whether the user supplied a password, a client certificate or a CA file.
     has_credentials: bool,
-    /// The authentication token, which is valid on every member. Empty until the tunnel has
-    /// authenticated.
-    token: Mutex<String>,
+    is_for_diagnosis: bool,
+    /// The latest authentication token from each URL, newest first. A token is valid on every member,
+    /// unless it comes from one without a quorum.
+    tokens: Mutex<Vec<(ClientUrl, String)>>,
     /// Maps each member address to the member's client URLs. The URL that worked most recently
     /// comes first.
     members: Mutex<BTreeMap<String, Vec<ClientUrl>>>,
@@ -93,6 +97,7 @@ struct Shared {
 /// A direct connection to the target server.
 struct Direct {
     tunnel: AdminTunnel,
+    url: ClientUrl,
     channel: Channel,
     server: ConnectResponse,
 }
@@ -171,7 +176,8 @@ impl AdminTunnel {
             tls,
             login,
             has_credentials,
-            token: Mutex::default(),
+            is_for_diagnosis: credentials.is_for_diagnosis,
+            tokens: Mutex::default(),
             members: Mutex::default(),
         })))
     }
@@ -212,8 +218,7 @@ impl AdminTunnel {
     /// Fails if the server is unreachable, has no leader, or rejects the request.
     pub async fn snapshot(&self, url: &ClientUrl) -> Result<SnapshotDownload, DialError> {
         let direct = self.open(url).await?;
-        let token = locked(&self.0.token).clone();
-        let metadata = Metadata { token, needs_leader: true };
+        let metadata = Metadata { token: direct.token(), needs_leader: true, is_diagnosis: false };
         let parts =
             direct.channel.begin(Method::Snapshot, &(), metadata).await.map_err(dial_error)?;
         Ok(SnapshotDownload { parts, _connection: direct })
@@ -228,8 +233,8 @@ impl AdminTunnel {
     /// preferred one for that member.
     async fn open(&self, url: &ClientUrl) -> Result<Direct, DialError> {
         let channel = Channel::open(url, &self.0.tls).await.map_err(dial_error)?;
-        let mut direct =
-            Direct { tunnel: self.clone(), channel, server: ConnectResponse::default() };
+        let server = ConnectResponse::default();
+        let mut direct = Direct { tunnel: self.clone(), url: url.clone(), channel, server };
         direct.server = direct.call(Method::Connect, &()).await?;
         let mut members = locked(&self.0.members);
         let urls = members.entry(direct.server.address.clone()).or_default();
@@ -342,7 +347,7 @@ impl Direct {
     ) -> Result<R, DialError> {
         // Authenticate first. Without a token, the server would identify the user by the client
         // certificate instead of the supplied user name.
-        if method == Method::Connect && locked(&self.tunnel.0.token).is_empty() {
+        if method == Method::Connect && self.token().is_empty() {
             self.log_in().await?;
         }
         match self.call_once(method, request).await {
@@ -359,9 +364,17 @@ impl Direct {
         method: Method,
         request: &impl Message,
     ) -> Result<R, Failure> {
-        let token = locked(&self.tunnel.0.token).clone();
-        let metadata = Metadata { token, needs_leader: method == Method::Authenticate };
+        let is_diagnosis = self.tunnel.0.is_for_diagnosis;
+        let needs_leader = method == Method::Authenticate && !is_diagnosis;
+        let metadata = Metadata { token: self.token(), needs_leader, is_diagnosis };
         self.channel.call(method, request, metadata).await
+    }
+
+    /// Returns the token from this server, or else the newest one. It is empty before the first login.
+    fn token(&self) -> String {
+        let tokens = locked(&self.tunnel.0.tokens);
+        let found = tokens.iter().find(|(url, _)| *url == self.url).or(tokens.first());
+        found.map(|(_, token)| token.clone()).unwrap_or_default()
     }
 
     /// Exchanges the user name and password for a new token. Does nothing if the user supplied no
@@ -369,10 +382,16 @@ impl Direct {
     async fn log_in(&self) -> Result<(), DialError> {
         let Some(login) = &self.tunnel.0.login else { return Ok(()) };
         match self.call_once(Method::Authenticate, login).await {
-            Ok(AuthenticateResponse { token, .. }) => *locked(&self.tunnel.0.token) = token,
+            Ok(AuthenticateResponse { token, .. }) => {
+                let mut tokens = locked(&self.tunnel.0.tokens);
+                tokens.retain(|(url, _)| *url != self.url);
+                tokens.insert(0, (self.url.clone(), token));
+            }
             // Authentication is disabled on this cluster.
             Err(error) if has_code(&error, Code::FailedPrecondition) => {}
-            Err(error) if has_code(&error, Code::Unavailable) => {
+            Err(error)
+                if has_code(&error, Code::Unavailable) && !self.tunnel.0.is_for_diagnosis =>
+            {
                 if let DialError::Failed(why) = dial_error(error)
                     && names_a_problem(&why)
                 {

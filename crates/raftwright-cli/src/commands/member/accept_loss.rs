@@ -18,7 +18,7 @@ use crate::exit::Exit;
 use crate::values::address;
 
 pub(super) fn run(dry_run: bool, client: ClientArgs, context: &Context) -> Result<(), Problem> {
-    let mut config = client.load(context)?;
+    let mut config = client.load_for_diagnosis(context)?;
     let output = &context.output;
     let report = StatusReport::of(&survey_servers(&config, Sections::STATUS)?, &config.route);
     if let Some(problem) = report.overriding_problem() {

@@ -22,12 +22,8 @@ use crate::exit::Exit;
 use crate::output::text::{format_date, format_seconds};
 use crate::route::Route;
 
-/// Hint for when no client URL returns a report. The servers may be running but unable to
-/// authenticate this client without a leader.
-const NO_ANSWER_AT_URLS: &str = "check the client URLs, and start the members that are down. \
-    While there is no leader, client URLs support only raft status, raft why and raft member \
-    accept-loss, and these need a client certificate. With a password, use etcdctl endpoint status, \
-    and run etcdctl snapshot save before you stop a member";
+/// Hint for when no client URL returns a report.
+const NO_ANSWER_AT_URLS: &str = "check the client URLs, and start the members that are down";
 
 /// The hint if all servers that respond are out of service.
 const OUT_OF_SERVICE: &str = "add the client URL of a healthy member to --endpoints; if there is \

@@ -36,6 +36,7 @@ static TOKEN_HEADERS: [HeaderName; 4] = [
 static LEADER_HEADERS: [HeaderName; 2] =
     [HeaderName::from_static("hasleader"), HeaderName::from_static("grpc-metadata-hasleader")];
 static GO_CLIENT_HEADER: HeaderName = HeaderName::from_static("client-api-version");
+pub(crate) static DIAGNOSIS_HEADER: HeaderName = HeaderName::from_static("raft-diagnosis");
 
 /// What the connection itself establishes about a client's identity, before any token is checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,6 +61,9 @@ pub(crate) struct Credentials {
     token: Option<String>,
     client: Client,
     pub(crate) is_go_client: bool,
+    /// Whether the client asks about a cluster that may have no leader. It then prefers a rejection
+    /// that is based on stale users to a timeout. This grants no access.
+    pub(super) is_diagnosis: bool,
 }
 
 impl Credentials {
@@ -70,6 +74,7 @@ impl Credentials {
             client: client.clone(),
             // Only etcd's Go client sends this header.
             is_go_client: headers.contains_key(&GO_CLIENT_HEADER),
+            is_diagnosis: headers.contains_key(&DIAGNOSIS_HEADER),
         }
     }
 }
@@ -242,6 +247,8 @@ impl Etcd {
         // The Go client drops its token once another member says that authentication is disabled.
         let may_know_more = || credentials.is_go_client && self.is_serving();
         match self.identify(credentials) {
+            // The client can log in at this member instead.
+            Err(status) if credentials.is_diagnosis && !self.is_serving() => Err(status),
             // This member may not have applied the token or its user yet. Catch up and try again.
             Err(status) if status.code == Code::Unauthenticated || may_know_more() => {
                 Box::pin(self.node.as_user(UserId::ROOT).ready()).await?;

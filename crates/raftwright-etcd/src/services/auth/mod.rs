@@ -58,17 +58,15 @@ async fn authenticate(etcd: &Etcd, request: AuthPasswordRequest) -> Result<Messa
         return Ok(encode(&response));
     }
     let AuthPasswordRequest { name, password, .. } = request;
-    // Keep the name out of the error, which is logged. It could be a password that was typed
-    // into the wrong field.
     let wrong = || {
-        invalid("authentication failed, invalid user ID or password").because(
-            "wrong name or password; to set a password: etcdctl user passwd NAME, or for root, \
-             with the cluster secret: raft auth set-admin root",
+        wrong_password(
+            "to set a password: etcdctl user passwd NAME, or for root, with the cluster secret: \
+             raft auth set-admin root",
         )
     };
     let hash_in = |users: &Users| {
         if !users.is_auth_enabled() {
-            return Err(rejected("authentication is not enabled"));
+            return Err(not_enabled());
         }
         Ok(users.whole_view().users.get(&name).map(|user| user.password_hash.clone()))
     };
@@ -164,6 +162,17 @@ async fn read_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<Messa
             encode(&AuthRoleGetResponse { header, perm })
         }
     })
+}
+
+/// The error omits the name, because it is logged. The name could be a password that was typed into
+/// the wrong field.
+fn wrong_password(advice: &str) -> Status {
+    invalid("authentication failed, invalid user ID or password")
+        .because(format_args!("wrong name or password; {advice}"))
+}
+
+fn not_enabled() -> Status {
+    rejected("authentication is not enabled")
 }
 
 fn rejected(text: &str) -> Status {

@@ -1,5 +1,5 @@
-//! Lets an administrator authenticate on a member that has lost quorum, in order to take a snapshot
-//! of that member.
+//! Lets an administrator authenticate on a member that has lost quorum, in order to diagnose the
+//! cluster or to take a snapshot of that member.
 //!
 //! Such a member may have missed a password change, and so accept an old password. The resulting
 //! token is bound to the old password hash (or, for a JWT, to the old auth revision), so every
@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use raftwright_protocol::MembershipState;
 use raftwright_store::Store;
 
+use super::{not_enabled, wrong_password};
 use crate::messages::{AuthPasswordRequest, AuthenticateResponse};
 use crate::services::Etcd;
 use crate::status::Status;
@@ -19,22 +20,28 @@ impl Etcd {
     /// administrator's password.
     ///
     /// Returns `None` in all other cases, including a wrong password. The caller then authenticates
-    /// the normal way, because even a rejection has to be based on the latest users.
+    /// the normal way, because even a rejection has to be based on the latest users. Only a
+    /// diagnosis is rejected here, because it cannot wait for a quorum.
     pub(super) async fn log_in_without_quorum(
         &self,
         AuthPasswordRequest { name, password, .. }: &AuthPasswordRequest,
     ) -> Result<Option<AuthenticateResponse>, Status> {
-        if self.is_serving() || !self.requires_logins() {
+        if self.is_serving() {
             return Ok(None);
+        }
+        let is_diagnosis = self.credentials.is_diagnosis;
+        if !self.requires_logins() {
+            return if is_diagnosis { Err(not_enabled()) } else { Ok(None) };
         }
         let users = self.node.users();
         let user = users.whole_view().users.get(name);
-        let administrator = user.filter(|user| self.check_administrator(user.id(name)).is_ok());
+        let permission = user.map(|user| self.check_administrator(user.id(name)));
         let is_right = async {
-            let Some(user) = administrator else { return Ok(false) };
-            self.passwords
-                .verify(self.caller.address, name, Some(&user.password_hash), password)
-                .await
+            if !is_diagnosis && permission != Some(Ok(())) {
+                return Ok(false);
+            }
+            let hash = user.map(|user| user.password_hash.as_str());
+            self.passwords.verify(self.caller.address, name, hash, password).await
         };
         // If this member has not reached a quorum since startup, the connection has already waited
         // for one, so do not wait again.
@@ -42,9 +49,14 @@ impl Etcd {
             async { !self.is_current.load(Ordering::Relaxed) || self.lacks_quorum().await };
         // Run both checks concurrently, because `etcdctl` allows only 2 s for authentication.
         let (lacks_quorum, is_right) = tokio::join!(lacks_quorum, is_right);
-        if !lacks_quorum || !is_right? {
+        if !lacks_quorum {
             return Ok(None);
         }
+        if !is_right? {
+            let advice = "this member has no quorum, so it may have missed a new password";
+            return if is_diagnosis { Err(wrong_password(advice)) } else { Ok(None) };
+        }
+        permission.transpose()?;
         // A member that does not report its status may still be the only survivor.
         let state = self.own_status().await.map(|status| status.membership_state).ok();
         // A member that is just joining or leaving must not issue a token that only it accepts,
