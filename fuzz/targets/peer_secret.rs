@@ -49,7 +49,7 @@ static FIXTURES: LazyLock<Fixtures> = LazyLock::new(|| {
         .listen(address)
         .secret(Secret::parse(SECRET).expect("a valid secret"))
         .local_users(LocalUsers::parse("none").expect("a valid setting"))
-        .rendezvous(|_| Ok(Box::new(empty())));
+        .rendezvous(|_| Ok(Box::new(empty())), String::new);
 
     let provider = default_provider();
     let key = PrivatePkcs8KeyDer::from(KeyPair::generate().expect("a key").serialize_der());

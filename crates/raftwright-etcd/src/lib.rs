@@ -63,6 +63,7 @@ pub use services::request_limits::RequestLimits;
 pub use services::{Counts, Etcd};
 pub use status::{Code, Status};
 pub use store_problem::store_problem;
+pub use transport::importing::response_during_import;
 pub use transport::request_body::request_window;
 pub use transport::websocket::{accept_websocket, is_websocket};
 pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, reject};

@@ -23,7 +23,7 @@ use raftwright::frontend::ClusterState;
 use raftwright::{Builder, FailureClass, Node, PeerCertificates, PeerTrust, ServerCertificates};
 use raftwright_etcd::top::Collector;
 use raftwright_etcd::{ETCD_PEERS, MEMBER_CLIENT_URLS, MEMBER_NAME};
-use raftwright_migrate::etcd::{Import, ImportError};
+use raftwright_migrate::etcd::{Activity, Import, ImportError};
 use raftwright_store::{COMMANDS_VERSION, Limits, Storage, Store};
 use tracing::warn;
 
@@ -59,7 +59,7 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
     let limits = store_limits(&config);
 
     // Convert etcd's data to this member's initial state before the node opens the directory. The
-    // import may wait days for the other members, so only probes are answered meanwhile.
+    // import may wait days for the other members, so probes and status requests are answered meanwhile.
     import_etcd_data(&config, &loaded, &stop)?;
 
     // Bind the HTTP ports before the node starts. Otherwise a port conflict would shut down a
@@ -192,7 +192,11 @@ fn import_etcd_data(config: &Config, loaded: &Loaded, stop: &StopHandle) -> Resu
         // A running etcd also occupies the ports, but its lock explains the problem better.
         import.reject_running_etcd().map_err(failed)?;
         let listeners = listeners::open_all(config)?;
-        let started = http::ImportProbes::start(listeners, loaded.client_tls.clone());
+        let started = http::ImportProbes::start(
+            listeners,
+            loaded.client_tls.clone(),
+            import.activity.clone(),
+        );
         probes = Some(started.map_err(Error::Http)?);
         if let Some(systemd) = config.notify_socket.as_deref().and_then(systemd::Systemd::connect) {
             systemd.report_import();
@@ -220,6 +224,7 @@ fn import_settings<'a>(
         storage: config.storage_options(),
         builder_in,
         is_cancelled,
+        activity: Activity::default(),
     }
 }
 

@@ -371,16 +371,18 @@ impl Builder {
     /// cluster can agree on its initial state.
     ///
     /// `answer` handles each incoming request, and should not block for long. It is called only for
-    /// peers that would be allowed to connect as members. Returns `None` if the host name of the
-    /// address does not resolve yet.
+    /// peers that would be allowed to connect as members. If such a peer asks for the node's status,
+    /// it gets the text from `activity`. Returns `None` if the host name of the address does not
+    /// resolve yet.
     ///
     /// # Errors
     /// Fails if no listen address is set, or if the node cannot listen on it.
     pub fn rendezvous(
         self,
         answer: impl Fn(&str) -> io::Result<Box<dyn Read + Send>> + Send + Sync + 'static,
+        activity: impl Fn() -> String + Send + Sync + 'static,
     ) -> Result<Option<Rendezvous>, Failure> {
-        Rendezvous::open(self, Box::new(answer))
+        Rendezvous::open(self, Box::new(answer), Box::new(activity))
     }
 }
 

@@ -187,6 +187,53 @@ fn a_torn_write_is_dropped_but_a_corrupt_wal_changes_nothing() {
 }
 
 #[test]
+fn an_import_tells_operators_what_it_waits_for_and_disturbs_no_client() {
+    let fixture = Fixture::new(3);
+    let mut etcd = fixture.start_all(Fixture::etcd);
+    stop([etcd.remove(0)]);
+    // A read waits for the new leader.
+    fixture.etcdctl(1, "get leader");
+    let importing = fixture.raft(0);
+    importing.wait_err("it still runs etcd");
+
+    let [client, peer] = fixture.ports[0].map(|port| format!("127.0.0.1:{port}"));
+    let all_say = |text: &str| {
+        let raft = binary();
+        for (line, code) in [
+            (format!("{raft} status --timeout 30s --endpoints {peer}"), 3),
+            (format!("{raft} why --timeout 30s --endpoints http://{client}"), 3),
+            (format!("{raft} status --timeout 30s --endpoints {client} --user root:pw"), 3),
+            (format!("etcdctl endpoint status --command-timeout 30s --endpoints {client}"), 1),
+            (
+                format!(
+                    "etcdctl endpoint status --dial-timeout 4s --endpoints {client} --user a:b"
+                ),
+                2,
+            ),
+        ] {
+            let shown = fixture.shell(&format!("{line} 2>&1 || echo exit $?"));
+            assert!(shown.contains(text) && shown.ends_with(&format!("exit {code}\n")), "{shown}");
+        }
+    };
+    all_say("it still runs etcd");
+
+    // Each lock is held for longer than the server delays a connection, so some writes reach it.
+    let all = Vec::from_iter(fixture.ports.iter().map(|[port, _]| format!("127.0.0.1:{port}")));
+    let put = format!("etcdctl --command-timeout 30s --endpoints {} lock a sleep 1", all.join(","));
+    fixture.shell(&format!("for round in 1 2 3 4 5; do {put}; done"));
+
+    // A client that has no other endpoint waits for the import.
+    let mut put = clean("etcdctl");
+    put.args(["put", "beer", "cold", "--command-timeout", "60s", "--endpoints", &client]);
+    let put = Process::spawn(put, "put", &fixture.test_dir.record("put"));
+    stop(etcd);
+    importing.wait_err("Connection refused");
+    all_say("Connection refused");
+    let _others = [fixture.raft(1), fixture.raft(2)];
+    assert_eq!(put.wait_end().code(), Some(0));
+}
+
+#[test]
 fn the_import_waits_for_a_dead_voter_until_etcd_has_removed_it() {
     let fixture = Fixture::new(3);
     let mut etcd = fixture.start_all(Fixture::etcd);

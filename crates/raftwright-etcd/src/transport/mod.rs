@@ -6,6 +6,7 @@
 
 mod call_limits;
 mod grpc;
+pub(crate) mod importing;
 mod json;
 pub(crate) mod request_body;
 mod streams;

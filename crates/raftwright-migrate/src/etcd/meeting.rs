@@ -16,6 +16,7 @@ use raftwright::{Builder, Failure};
 use raftwright_etcd::LogTail;
 use raftwright_protocol::NodeStatus;
 
+use super::Activity;
 use crate::import::{Offer, Status};
 
 /// The names of the requests, as sent over the network.
@@ -75,6 +76,7 @@ impl PeerDiscovery {
         status: &Status,
         database: &Arc<File>,
         tail: &LogTail,
+        activity: &Activity,
     ) -> Result<Option<Self>, Failure> {
         let published = Arc::new(Mutex::new(encode(status)));
         let shared_status = Arc::clone(&published);
@@ -91,7 +93,7 @@ impl PeerDiscovery {
                 _ => Err(ErrorKind::Unsupported.into()),
             }
         };
-        let rendezvous = builder.rendezvous(answer)?;
+        let rendezvous = builder.rendezvous(answer, activity.reader())?;
         Ok(rendezvous.map(|rendezvous| Self { rendezvous, published, addresses: BTreeSet::new() }))
     }
 

@@ -6,6 +6,7 @@
 //! `offer.rs` reads etcd's files, `meeting.rs` polls the other members, and `files.rs` makes each
 //! stage durable.
 
+mod activity;
 mod dry_run;
 mod error;
 mod files;
@@ -31,6 +32,7 @@ use raftwright_store::{Storage, StorageOptions};
 use tracing::{info, warn};
 
 use crate::import::{Offer, Plan, Round, Stage, Status, Step, next_step};
+pub use activity::Activity;
 pub use dry_run::ImportPreview;
 pub use error::ImportError;
 use files::{Agreement, Files};
@@ -92,6 +94,8 @@ pub struct Import<'a> {
     /// Returns `true` if the import should stop. It is called between steps and while waiting for
     /// other members.
     pub is_cancelled: &'a dyn Fn() -> bool,
+    /// Receives what the import is doing or waiting for.
+    pub activity: Activity,
 }
 
 /// This member's state during an import.
@@ -168,6 +172,10 @@ impl Import<'_> {
         self.check_settings()?;
         let lock = offer::lock_database(&self.files().database())?;
         info!(target: "raft", "importing the etcd data in {}", self.dir.display());
+        self.activity.set("the import is reading etcd's files");
+        // Reading may take minutes, and the peer port should say so.
+        let not_yet = |_: &str| Err(io::Error::other("it is still reading etcd's files"));
+        let _port = (self.builder_in)(self.dir).rendezvous(not_yet, self.activity.reader())?;
         let directory = offer::read_directory(self.dir, self.wal_dir)?;
         for warning in self.check_directory(&directory)? {
             warn!(target: "raft", "{warning}");
@@ -248,6 +256,7 @@ impl Import<'_> {
             match next_step(&own.status, &round) {
                 Ok(Step::Wait(missing)) => {
                     wait_log.report(&own.status, &missing, &answers);
+                    self.activity.set(wait_log.text());
                     thread::sleep(ROUND_PAUSE);
                 }
                 Ok(Step::Prepare(plan)) => self.prepare(&mut own, *plan, &peers)?,
@@ -327,16 +336,24 @@ impl Import<'_> {
         let mut peers = loop {
             self.check_cancelled()?;
             let builder = (self.builder_in)(self.dir);
-            let opened = PeerDiscovery::open(builder, &own.status, &own.database, &own.tail)?;
+            let opened = PeerDiscovery::open(
+                builder,
+                &own.status,
+                &own.database,
+                &own.tail,
+                &self.activity,
+            )?;
             if let Some(peers) = opened {
                 break peers;
             }
             if !is_logged {
                 is_logged = true;
                 warn!(target: "raft", "waiting for {} to resolve", self.address);
+                self.activity.set(format!("the import is waiting for {} to resolve", self.address));
             }
             thread::sleep(ROUND_PAUSE);
         };
+        self.activity.set("the import is contacting the other members");
         let offer = &own.status.offer;
         peers.add_members_of(offer, offer);
         // Also poll the configured addresses, which may differ from those that etcd used.
@@ -370,6 +387,7 @@ impl Import<'_> {
             }
             Err(error) => {
                 warn!(target: "raft", "cannot download etcd's data, retrying: {error}");
+                self.activity.set(format!("the import cannot download etcd's data: {error}"));
                 thread::sleep(PROGRESS_INTERVAL);
                 return Ok(());
             }
@@ -385,6 +403,7 @@ impl Import<'_> {
         staging: &Staging,
         (database, tail): (Arc<File>, LogTail),
     ) -> Result<(), ImportError> {
+        self.activity.set("the import is converting etcd's database");
         let member = own.status.offer.member;
         let cluster = self.create_member(staging.path(), &plan, member, &database, tail)?;
         let agreement = Agreement { own: own.status.offer.clone(), plan, cluster };
@@ -416,6 +435,7 @@ impl Import<'_> {
         }
 
         info!(target: "raft", "downloading the newest etcd database from {from}");
+        self.activity.set(format!("the import is downloading etcd's database from {from}"));
         let mut file = File::create_new(path)?;
         peers.download(from, &mut file)?;
         let mut progress = log_progress("checking the download");

@@ -32,6 +32,10 @@ pub(super) struct WaitLog {
 }
 
 impl WaitLog {
+    pub(super) fn text(&self) -> &str {
+        &self.text
+    }
+
     pub(super) fn report(
         &mut self,
         own: &Status,

@@ -130,6 +130,8 @@ pub enum ProblemKind {
     AccessDenied,
     /// The server has not created or joined a cluster yet.
     NoCluster,
+    /// The server is importing the data of another system, and does not serve yet.
+    Importing,
     /// The server was removed from its cluster.
     Removed,
     /// The server is not the member that the configuration expects, or is not in the configuration.

@@ -6,6 +6,7 @@
 //! each request.
 
 mod http2;
+pub(super) mod import_calls;
 mod server_name;
 mod socket;
 mod stream;
@@ -26,7 +27,7 @@ use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use raftwright::budget::{Charge, ConnectionPermit};
-use raftwright_etcd::{Api, Etcd, Phase, is_websocket};
+use raftwright_etcd::{Api, Client, Etcd, Phase, is_websocket};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Mutex, SetOnce};
@@ -158,34 +159,36 @@ async fn wait_for_catch_up(etcd: &Etcd) {
     }
 }
 
-/// Performs the TLS handshake if the client starts one, without offering HTTP/2. Returns `None` if
-/// the client has disconnected or the handshake has failed.
-pub(crate) async fn open_for_probe(socket: Accepted, tls: Option<&Tls>) -> Option<Box<dyn Stream>> {
-    // These calls fail only if the client has disconnected.
-    let mut stream: BufReader<Box<dyn Stream>> = BufReader::new(match socket {
-        Accepted::Tcp(stream, _) => Box::new(TcpStream::from_std(stream).ok()?),
-        Accepted::Unix(stream) => Box::new(UnixStream::from_std(stream).ok()?),
-    });
+/// Like [`open`], but during an import. Returns the stream and its client, which is `None` if the
+/// policy requires TLS and the connection does not use it.
+pub(crate) async fn open_during_import(
+    socket: Accepted,
+    tls: Option<&Tls>,
+    policy: &AccessPolicy,
+) -> Option<(BufReader<Box<dyn Stream>>, Option<Client>)> {
+    let (stream, check) = register(socket)?;
+    let mut stream = BufReader::new(stream);
+    let mut proof = Proof::default();
     // A read error means that the client has disconnected.
-    if *stream.fill_buf().await.ok()?.first()? != tls::TLS_START {
-        return Some(Box::new(stream));
+    if *stream.fill_buf().await.ok()?.first()? == tls::TLS_START {
+        // API clients keep trying during an import, so their failed handshakes are not worth logging.
+        // The client sees the reason for a failed handshake.
+        let (encrypted, client) = tls?.accept_during_import(stream).await.ok()?;
+        (stream, proof.tls) = (BufReader::new(encrypted), Some(client));
+        // A read error means that the client has disconnected.
+        stream.fill_buf().await.ok()?.first()?;
     }
-    // API clients keep trying during an import, so their failed handshakes are not worth logging.
-    // The client sees the reason for a failed handshake.
-    Some(Box::new(tls?.acceptor(false).accept(stream).await.ok()?))
+    check_local_user(policy, check, &mut proof).await?;
+    // The caller treats such a client like one that finds the server down.
+    Some((stream, policy.client(&proof).ok()))
 }
 
-/// Performs the TLS handshake if the client starts one, and waits for the first bytes of HTTP.
-/// Returns the stream and what it proves about the client, or `None` if the setup failed.
-async fn open(
-    socket: Accepted,
-    endpoint: &Endpoint,
-    offers_http2: bool,
-    charge: &mut Charge,
-) -> Option<(BufReader<Box<dyn Stream>>, Proof)> {
-    let peer = socket.peer();
-    type Check = Box<dyn FnOnce(raftwright::LocalUsers) -> Result<(), String> + Send>;
-    let (stream, check): (Box<dyn Stream>, Check) = match socket {
+/// Checks which local user is at the other end of a socket.
+type UserCheck = Box<dyn FnOnce(raftwright::LocalUsers) -> Result<(), String> + Send>;
+
+/// Registers a socket with the current runtime. Returns `None` if the client has disconnected.
+fn register(socket: Accepted) -> Option<(Box<dyn Stream>, UserCheck)> {
+    Some(match socket {
         Accepted::Tcp(stream, peer) => {
             // The socket calls in this function fail only if the client has disconnected.
             let own = stream.local_addr().ok()?;
@@ -200,8 +203,34 @@ async fn open(
             let user = stream.peer_cred().ok()?.uid();
             (Box::new(stream), Box::new(move |users| users.check_user(user)))
         }
-    };
+    })
+}
 
+/// Adds the result of `check` to `proof`, if the policy depends on it. Returns `None` if the check
+/// has panicked.
+async fn check_local_user(
+    policy: &AccessPolicy,
+    check: UserCheck,
+    proof: &mut Proof,
+) -> Option<()> {
+    if let AccessPolicy::LocalUsers(users) = policy {
+        let users = users.clone();
+        // If the check panics, the client is disconnected.
+        proof.local_rejection = spawn_blocking(|| check(users)).await.ok()?.err();
+    }
+    Some(())
+}
+
+/// Performs the TLS handshake if the client starts one, and waits for the first bytes of HTTP.
+/// Returns the stream and what it proves about the client, or `None` if the setup failed.
+async fn open(
+    socket: Accepted,
+    endpoint: &Endpoint,
+    offers_http2: bool,
+    charge: &mut Charge,
+) -> Option<(BufReader<Box<dyn Stream>>, Proof)> {
+    let peer = socket.peer();
+    let (stream, check) = register(socket)?;
     let mut stream = BufReader::with_capacity(PEEKED_BYTES, stream);
     let mut proof = Proof::default();
     // A read error means that the client has disconnected.
@@ -218,11 +247,7 @@ async fn open(
     }
 
     charge.set(CONNECTION_BYTES + if is_tls { TLS_BYTES } else { 0 });
-    if let AccessPolicy::LocalUsers(users) = &endpoint.policy {
-        let users = users.clone();
-        // If the check panics, the client is disconnected.
-        proof.local_rejection = spawn_blocking(|| check(users)).await.ok()?.err();
-    }
+    check_local_user(&endpoint.policy, check, &mut proof).await?;
     Some((stream, proof))
 }
 

@@ -1,9 +1,10 @@
 //! Answers health probes while the server imports etcd's data, so that a supervisor does not kill an
 //! import that takes long or waits for other members. The server is alive, but not ready.
 //!
-//! Only probes are answered, and only over HTTP/1.1. All other clients find the member down, and try
-//! again or use another one. An error response would be worse: Patroni demotes its primary on an error
-//! that it does not know.
+//! Over HTTP/1.1, only probes are answered. All other clients find the member down, and try again or
+//! use another one. An error response would be worse: Patroni demotes its primary on an error that it
+//! does not know. gRPC calls are [rejected](super::connection::import_calls) with what the import is
+//! doing, which `raft status` and `etcdctl endpoint status` show.
 
 use std::future::ready;
 use std::io;
@@ -19,14 +20,22 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use raftwright::frontend::spawn_thread;
-use tokio::sync::oneshot;
+use raftwright_etcd::Client;
+use raftwright_migrate::etcd::Activity;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
-use super::connection::{Tls, open_for_probe};
-use super::listen::{Accepted, HttpListeners, Listener};
+use super::access::AccessPolicy;
+use super::connection::import_calls::reject_calls;
+use super::connection::{Tls, open_during_import};
+use super::listen::{Accepted, Content, HttpListeners, Listener};
 
 /// Maximum number of connections that one address serves at a time.
-const CONNECTIONS_MAX: usize = 64;
+const CONNECTIONS_MAX: usize = 64 + GRPC_CONNECTIONS_MAX;
+
+/// Maximum number of gRPC connections, which must leave room for probes. A kube-apiserver has one for
+/// each type of resource.
+const GRPC_CONNECTIONS_MAX: usize = 512;
 
 /// How long a connection may take for its only request.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,6 +51,21 @@ pub(crate) struct ImportProbes {
     thread: Option<JoinHandle<()>>,
 }
 
+/// What the connections to all addresses share.
+struct Shared {
+    tls: Option<Tls>,
+    activity: Activity,
+    probes: Mutex<KubeletProbes>,
+    grpc_connections: Semaphore,
+}
+
+/// A listening socket with the rules of its address.
+struct Port {
+    listener: Listener,
+    policy: AccessPolicy,
+    serves_grpc: bool,
+}
+
 /// Recognizes a kubelet's startup probe.
 ///
 /// kubeadm uses the same URL for etcd's startup probe and for its readiness probe, and the kubelet
@@ -55,19 +79,28 @@ struct KubeletProbes {
 }
 
 impl ImportProbes {
-    pub(crate) fn start(addresses: Vec<HttpListeners>, tls: Option<Tls>) -> io::Result<Self> {
+    pub(crate) fn start(
+        addresses: Vec<HttpListeners>,
+        tls: Option<Tls>,
+        activity: Activity,
+    ) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let entered = runtime.enter();
-        let mut listeners = Vec::new();
+        let mut ports = Vec::new();
         for address in addresses {
-            listeners.extend(address.register()?);
+            let policy = address.policy.clone();
+            let serves_grpc = address.serves_grpc && address.content() == Content::Everything;
+            for listener in address.register()? {
+                ports.push(Port { listener, policy: policy.clone(), serves_grpc });
+            }
         }
         drop(entered);
 
         let (stop, stopped) = oneshot::channel();
         let thread = spawn_thread("http", move || {
-            let probes = Mutex::default();
-            let serve_all = listeners.iter().map(|it| serve(it, tls.as_ref(), &probes));
+            let grpc_connections = Semaphore::new(GRPC_CONNECTIONS_MAX);
+            let shared = Shared { tls, activity, probes: Mutex::default(), grpc_connections };
+            let serve_all = ports.iter().map(|port| serve(port, &shared));
             runtime.block_on(async {
                 tokio::select! {
                     _ = join_all(serve_all) => {}
@@ -87,19 +120,34 @@ impl Drop for ImportProbes {
     }
 }
 
-async fn serve(listener: &Listener, tls: Option<&Tls>, probes: &Mutex<KubeletProbes>) {
-    let sockets = stream::repeat(()).then(|()| listener.accept());
+async fn serve(port: &Port, shared: &Shared) {
+    let sockets = stream::repeat(()).then(|()| port.listener.accept());
     let handle = async |socket: io::Result<Accepted>| match socket {
         // A probe that gets no response is repeated.
-        Ok(socket) => _ = timeout(TIMEOUT, answer(socket, tls, probes)).await,
+        Ok(socket) => _ = timeout(TIMEOUT, answer(socket, port, shared)).await,
         // The process may be out of file descriptors for a moment.
         Err(_) => sleep(TIMEOUT).await,
     };
     sockets.for_each_concurrent(CONNECTIONS_MAX, handle).await;
 }
 
-async fn answer(socket: Accepted, tls: Option<&Tls>, probes: &Mutex<KubeletProbes>) {
-    let Some(stream) = open_for_probe(socket, tls).await else { return };
+async fn answer(socket: Accepted, port: &Port, shared: &Shared) {
+    let opened = open_during_import(socket, shared.tls.as_ref(), &port.policy).await;
+    let Some((stream, client)) = opened else { return };
+    if stream.buffer().starts_with(b"PR") {
+        let Some(client) = client.filter(|_| port.serves_grpc) else { return };
+        let Ok(_permit) = shared.grpc_connections.try_acquire() else { return };
+        // Passwords cannot be checked yet. As on a member without a leader, a client learns about the
+        // other members only if the address itself admits it.
+        let activity = || match client {
+            Client::Untrusted(_) => IMPORTING.to_owned(),
+            _ => shared.activity.get(),
+        };
+        // The client sees any error.
+        let _served = reject_calls(stream, activity).await;
+        return;
+    }
+
     let respond = service_fn(|request: Request<_>| {
         let path = request.uri().path();
         if !["/livez", "/readyz", "/health"].iter().any(|probe| path.starts_with(probe)) {
@@ -108,7 +156,7 @@ async fn answer(socket: Accepted, tls: Option<&Tls>, probes: &Mutex<KubeletProbe
         }
         let agent = request.headers().get(header::USER_AGENT);
         let is_kubelet = agent.is_some_and(|agent| agent.as_bytes().starts_with(b"kube-probe/"));
-        let mut probes = probes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut probes = shared.probes.lock().unwrap_or_else(PoisonError::into_inner);
         let response = response_to(request.uri(), probes.passes(request.uri(), is_kubelet));
         ready(Ok(response))
     });
@@ -121,7 +169,8 @@ impl KubeletProbes {
     /// Returns `true` if the request for `uri` succeeds.
     fn passes(&mut self, uri: &Uri, is_kubelet: bool) -> bool {
         let is_serializable = uri.query().unwrap_or_default().contains("serializable=true");
-        let is_liveness = uri.path() == "/livez" || (uri.path() == "/health" && is_serializable);
+        let is_liveness =
+            uri.path().starts_with("/livez") || (uri.path() == "/health" && is_serializable);
         if is_liveness || !is_kubelet {
             self.has_seen_liveness_probe |= is_kubelet;
             return is_liveness;
@@ -157,7 +206,9 @@ mod tests {
         assert_eq!(passing(&["/readyz"; 5], true), [0, 0, 1, 0, 0]);
         assert_eq!(passing(&["/health?serializable=false"; 4], true), [0, 0, 1, 0]);
         assert_eq!(passing(&["/readyz"; 4], false), [0, 0, 0, 0]);
-        for liveness in ["/livez", "/health?exclude=NOSPACE&serializable=true"] {
+        for liveness in
+            ["/livez", "/livez/serializable_read", "/health?exclude=NOSPACE&serializable=true"]
+        {
             assert_eq!(passing(&["/readyz", liveness, "/readyz", "/readyz"], true), [0, 1, 0, 0]);
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftwright_protocol::health::{Absence, NoAnswer};
 use raftwright_protocol::hello::{HelloReason, PeerIdentity, Welcome};
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
-use raftwright_protocol::{Address, Denial, Reason};
+use raftwright_protocol::{Address, Denial, ProblemKind, Reason};
 use raftwright_server::server::NoConnection;
 use rand::seq::SliceRandom;
 use tokio::net::{TcpStream, lookup_host};
@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::net::handshake_socket::HandshakeSocket;
+use crate::net::rendezvous::IMPORTING;
 use crate::net::transport::Transport;
 use crate::security::policy::{DeniedMember, Security};
 use crate::security::tls::is_untrusted;
@@ -90,6 +91,10 @@ pub(crate) async fn dial_and_handshake(
             }
             Frame::Rejected(rejected) => Err(match rejected.reason {
                 HelloReason::Denied(what) => DialError::Denied(Reason::denied(what)),
+                HelloReason::Invalid(what) if rejected.rejecter.data.contains_key(IMPORTING) => {
+                    let absence = Absence::OutOfService(ProblemKind::Importing);
+                    DialError::Failed(NoAnswer { absence, what })
+                }
                 HelloReason::OtherStateMachine => DialError::Denied(Reason::OtherStateMachine {
                     name: rejected.rejecter.state_machine,
                 }),

@@ -9,14 +9,15 @@
 //! ```
 //!
 //! If a regular node is already running at the address, it treats the request as an ordinary client
-//! hello. The caller then asks for its status.
+//! hello. The caller then asks for its status. Conversely, an ordinary client that reaches a
+//! [`Rendezvous`] is rejected with a description of what the server is doing.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftwright_protocol::hello::{HelloReason, PeerIdentity};
+use raftwright_protocol::hello::{HelloReason, HelloRejected, PeerIdentity, Role};
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
 use raftwright_protocol::{Address, Answer, NodeStatus, Reply, Request, UserId};
 use tokio::net::{TcpListener, TcpStream};
@@ -34,6 +35,9 @@ use crate::{Builder, Failure};
 /// Key of the request text in the data of a hello.
 const QUESTION: &str = "question";
 
+/// Key in the data of a rejecting server, which marks the reason as the activity of an import.
+pub(super) const IMPORTING: &str = "importing";
+
 /// Timeout for establishing a TCP connection.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 
@@ -48,6 +52,9 @@ const CHUNK_BYTES: u64 = 256 * 1024;
 
 /// A function that returns the response to a request.
 type Answerer = dyn Fn(&str) -> io::Result<Box<dyn Read + Send>> + Send + Sync;
+
+/// A function that says what the server is doing or waiting for.
+type Activity = dyn Fn() -> String + Send + Sync;
 
 /// Exchanges requests with the other members of a future cluster, before any node is started. It
 /// serves incoming requests until it is dropped.
@@ -70,7 +77,11 @@ pub enum Responder {
 
 impl Rendezvous {
     /// See [`Builder::rendezvous`].
-    pub(crate) fn open(builder: Builder, answer: Box<Answerer>) -> Result<Option<Self>, Failure> {
+    pub(crate) fn open(
+        builder: Builder,
+        answer: Box<Answerer>,
+        activity: Box<Activity>,
+    ) -> Result<Option<Self>, Failure> {
         let own = builder.own_address()?.clone();
         let Some(listeners) = ListenAddress::open(&own, builder.bind)?.listeners else {
             return Ok(None);
@@ -78,7 +89,7 @@ impl Rendezvous {
         let thread =
             RuntimeThread::start("raft-rendezvous").map_err(Failure::cannot("start a thread"))?;
         let security = Arc::new(builder.security);
-        let host = Arc::new(Host { security: Arc::clone(&security), own, answer });
+        let host = Arc::new(Host { security: Arc::clone(&security), own, answer, activity });
         for listener in listeners {
             let _guard = thread.runtime.enter();
             let listener = TcpListener::from_std(listener)
@@ -133,6 +144,7 @@ struct Host {
     security: Arc<Security>,
     own: Address,
     answer: Box<Answerer>,
+    activity: Box<Activity>,
 }
 
 impl Host {
@@ -155,7 +167,13 @@ impl Host {
     /// Receives one request and streams the response back in chunks.
     async fn serve_request(&self, stream: TcpStream) -> io::Result<()> {
         let (mut socket, question) = timeout(IDLE_TIMEOUT, self.receive_question(stream)).await??;
-        let mut answer = (self.answer)(&question)?;
+        let mut answer = match (self.answer)(&question) {
+            Ok(answer) => answer,
+            Err(error) => {
+                let reason = HelloReason::Invalid(error.to_string());
+                return timeout(IDLE_TIMEOUT, socket.reject(&self.own.to_string(), reason)).await?;
+            }
+        };
         let mut offset = 0;
         loop {
             let mut bytes = Vec::new();
@@ -177,15 +195,25 @@ impl Host {
         let connection = connection.ok_or(ErrorKind::UnexpectedEof)?;
         let may_be_member = [UserId::ROOT, UserId::PEER].contains(&connection.credential.user);
         let mut socket = HandshakeSocket::new(Transport::new(connection)?)?;
+        let mut why = "the server is still preparing its data and is not a member yet".to_owned();
         if let Frame::Hello(mut hello) = socket.receive_frame().await?
             && may_be_member
-            && let Some(question) = hello.from.data.remove(QUESTION)
         {
-            return Ok((socket, question));
+            if let Some(question) = hello.from.data.remove(QUESTION) {
+                return Ok((socket, question));
+            }
+            if matches!(hello.role, Role::Client) {
+                why = (self.activity)();
+            }
         }
 
-        let why = "the server is still preparing its data and is not a member yet";
-        socket.reject(&address, HelloReason::Invalid(why.into())).await?;
+        let data = [(IMPORTING.to_owned(), String::new())].into();
+        let rejected = HelloRejected {
+            reason: HelloReason::Invalid(why),
+            rejecter: PeerIdentity { address, data, ..PeerIdentity::default() },
+            rejected: PeerIdentity::default(),
+        };
+        socket.send_frame(&Frame::Rejected(Box::new(rejected))).await?;
         Err(ErrorKind::PermissionDenied.into())
     }
 }

@@ -72,11 +72,15 @@ impl Credentials {
         Self {
             token: token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token).into()),
             client: client.clone(),
-            // Only etcd's Go client sends this header.
-            is_go_client: headers.contains_key(&GO_CLIENT_HEADER),
+            is_go_client: is_go_client(headers),
             is_diagnosis: headers.contains_key(&DIAGNOSIS_HEADER),
         }
     }
+}
+
+/// Returns `true` if a call has the header that only etcd's Go client sends.
+pub(crate) fn is_go_client(headers: &HeaderMap) -> bool {
+    headers.contains_key(&GO_CLIENT_HEADER)
 }
 
 /// Returns `true` if the client wants the call to fail when this member has no leader (etcd's

@@ -160,6 +160,7 @@ const fn severity_of(kind: ProblemKind) -> Severity {
         | Kind::Alarm
         | Kind::Fenced
         | Kind::InitialMembersDiffer
+        | Kind::Importing
         | Kind::CannotCreateFiles
         | Kind::CertificateExpired
         | Kind::ConnectionLimit => Severity::Critical,
@@ -245,6 +246,10 @@ pub(super) const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::BackupWarning => {
             "find out what else writes to the backup target, such as a copy of this cluster, and \
              check the backups with raft backup ls"
+        }
+        Kind::Importing => {
+            "keep the data directories. If the import waits for something, do what its message says; \
+             otherwise let it finish"
         }
         Kind::Unknown | Kind::BeingReplaced => "check again in a moment",
         _ => advice_for_membership(kind),

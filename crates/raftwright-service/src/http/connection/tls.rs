@@ -31,12 +31,25 @@ pub struct Tls {
 
 impl Tls {
     /// Returns an acceptor with the current certificates.
-    pub(super) fn acceptor(&self, offers_http2: bool) -> TlsAcceptor {
+    fn acceptor(&self, offers_http2: bool) -> TlsAcceptor {
         let mut config = self.certificates.config();
         if !offers_http2 {
             Arc::make_mut(&mut config).alpn_protocols.retain(|protocol| protocol != b"h2");
         }
         TlsAcceptor::from(config)
+    }
+
+    /// Performs the handshake during an import. It selects HTTP/2 only for a client that offers
+    /// nothing else, as gRPC clients do.
+    pub(super) async fn accept_during_import(
+        &self,
+        stream: impl Stream + 'static,
+    ) -> io::Result<(Box<dyn Stream>, Client)> {
+        let mut config = self.certificates.config();
+        Arc::make_mut(&mut config).alpn_protocols.sort_by_key(|protocol| protocol == b"h2");
+        let stream = TlsAcceptor::from(config).accept(stream).await?;
+        let client = self.client_of(stream.get_ref().1.peer_certificates().and_then(<[_]>::first));
+        Ok((Box::new(stream), client))
     }
 
     /// Returns the identity of a client that presented `certificate`, or that presented none.
