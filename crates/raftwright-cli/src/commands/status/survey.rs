@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftwright::client::{Client, ClientOptions};
+use raftwright_etcd::client::AdminTunnel;
 pub use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{Address, NodeStatus, Sections, ServerReport, ServerRole, fill, health};
 
@@ -163,6 +164,27 @@ fn known_addresses(status: &NodeStatus) -> impl Iterator<Item = &String> {
 
 /// Queries all `targets` in parallel. The results are in the same order as `targets`.
 pub(in crate::commands) fn ask_servers(
+    config: &ClientConfig,
+    targets: &[Address],
+    sections: Sections,
+) -> Result<Vec<SurveyedServer>, Problem> {
+    let mut seen = ask_once(config, targets, sections)?;
+    // A member without a quorum waits a second for one, which leaves little time to hash a password.
+    // It finishes the hash anyway and remembers the result, so a second login is faster.
+    if config.route.tunnel().is_some_and(AdminTunnel::logs_in_without_quorum) {
+        let is_silent = |server: &&mut SurveyedServer| {
+            server.answer.as_ref().is_err_and(|error| error.absence == health::Absence::Silent)
+        };
+        let silent: Vec<_> = seen.iter_mut().filter(is_silent).collect();
+        let addresses: Vec<_> = silent.iter().map(|server| server.address.clone()).collect();
+        for (server, again) in silent.into_iter().zip(ask_once(config, &addresses, sections)?) {
+            *server = again;
+        }
+    }
+    Ok(seen)
+}
+
+fn ask_once(
     config: &ClientConfig,
     targets: &[Address],
     sections: Sections,
