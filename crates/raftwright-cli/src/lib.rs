@@ -22,7 +22,6 @@ pub mod local_cluster;
 mod offline;
 pub mod output;
 mod program;
-mod removed;
 mod route;
 mod secret;
 mod usage;

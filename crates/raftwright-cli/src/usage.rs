@@ -20,7 +20,6 @@ use strsim::levenshtein;
 
 use crate::commands::etcd::table;
 use crate::errors::Problem;
-use crate::removed;
 use suggestion::commands_with_option;
 
 pub(crate) use suggestion::Position;
@@ -57,9 +56,6 @@ pub fn describe_parse_error(error: &Error, args: &[OsString], root: &Command) ->
     if let Some(what) = describe_invalid_variable(error, command) {
         return Problem::usage(what);
     }
-    if let Some(problem) = describe_removed(error, &position) {
-        return problem;
-    }
     let hint = hint_quotes(error, &args)
         .or_else(|| hint_other_command(error, root, &position))
         .or_else(|| hint_other_syntax(error, &path, &args))
@@ -69,19 +65,6 @@ pub fn describe_parse_error(error: &Error, args: &[OsString], root: &Command) ->
         .or_else(|| hint_similar_name(error))
         .unwrap_or_else(|| format!("for usage, run: {path} -h"));
     Problem::usage(parser_message(error)).hint(hint)
-}
-
-/// Returns the error for a flag or a subcommand that an earlier version had.
-fn describe_removed(error: &Error, position: &Position<'_>) -> Option<Problem> {
-    let argument = invalid_argument(error)?;
-    let path = position.name();
-    if argument.starts_with('-') && ["raft", "raft server"].contains(&path.as_str()) {
-        return removed::flag(&argument);
-    }
-    if argument == "--user" && path == "raft member join-token" {
-        return Some(removed::join_token_for_user());
-    }
-    removed::command(&format!("{path} {}", position.rest.join(" ")))
 }
 
 /// If an invalid value came from an environment variable, returns a message that names the

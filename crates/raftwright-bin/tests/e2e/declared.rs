@@ -42,20 +42,19 @@ impl Declared {
         }
     }
 
-    /// Invites and starts servers that list all servers. They have the flags of version 0.5.0.
+    /// Invites and starts servers that list all servers.
     fn grow_by_two(&mut self) {
         let [first, second, first_http, second_http] = free_ports();
         let list = address_list(&[self.cluster.running(), vec![first, second]].concat());
         for (port, http) in [(first, first_http), (second, second_http)] {
             let mut server = Server::new(&self.cluster.test_dir, &list, port);
-            server.add_arguments(&["--cluster-state", "auto", "--http", &format!(":{http}")]);
+            server.add_arguments(&["--cluster-state", "new", "--http", &format!(":{http}")]);
             self.cluster.servers.push(server);
             self.http.push(http);
         }
         let size = self.http.len();
         self.prepare_rollout(size - 2, size, "50s").exits(0);
         self.start_missing();
-        self.wait_log(size - 1, "--cluster-state auto was removed");
     }
 
     fn prepare_rollout(&self, from: usize, to: usize, wait: &str) -> Ended {

@@ -83,43 +83,6 @@ fn variables_that_a_server_ignores_are_named() {
     assert!(ignored.iter().zip(warnings).all(|(line, text)| line.contains(text)), "{lines:?}");
 }
 
-#[test]
-fn a_removed_variable_stops_a_server_in_every_syntax() {
-    let test_dir = TestDir::new();
-    let data = test_dir.join("data");
-    let variables = [
-        ("RAFT_SOURCE", "etcdctl make-mirror"),
-        ("RAFT_SOURCE_PASSWORD_FILE", "raft backup restore"),
-        ("RAFT_LEADER_PRIORITY", "raft member move-leader"),
-    ];
-    for line in ["server --cluster :1 --listen :1", "-c :1 -p 1", "etcd", "etcd --dry-run"] {
-        for (name, instead) in variables {
-            let mut command = raft(line.split(' '));
-            command.arg("--data-dir").arg(&data).env(name, "1");
-            run(&test_dir, command).exits(2).says([name, "was removed", instead]);
-            assert!(!data.exists(), "{line} has created the data directory");
-        }
-    }
-}
-
-#[test]
-fn removed_flags_and_commands_name_their_replacements() {
-    let test_dir = TestDir::new();
-    for (line, instead) in [
-        ("server --source=http://a:2379", "etcdctl make-mirror"),
-        ("-c :1 -p 1 --leader-priority 2", "raft member move-leader"),
-        ("standby cutover", "raft etcd"),
-        ("standby fence", "raft member fence"),
-        ("txn", "etcdctl txn"),
-        ("-o plain auth user passwd root", "raft auth set-admin"),
-        ("member join-token --user alice", "etcdctl user add"),
-        ("auth role list", "etcdctl role"),
-        ("bench --clients 3", "etcdctl check perf"),
-    ] {
-        run(&test_dir, raft(line.split(' '))).exits(2).says(["was removed", instead]);
-    }
-}
-
 #[cfg(target_os = "linux")]
 #[test]
 fn help_that_cannot_be_written_is_a_failure() {

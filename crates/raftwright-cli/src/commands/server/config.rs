@@ -19,7 +19,6 @@ use crate::errors::Problem;
 use crate::host::datadir;
 use crate::host::environment::non_empty_variable;
 use crate::host::select::find_own_address;
-use crate::removed;
 use crate::values::{BACKUP_OFF, backup_key_file};
 
 impl ServerArgs {
@@ -30,7 +29,6 @@ impl ServerArgs {
         context: &Context,
         notes: &mut Vec<String>,
     ) -> Result<Config, Problem> {
-        removed::check_variables()?;
         let options = self.options.clone();
         let initial_members = self.cluster.clone().unwrap_or_default();
         let address = self.own_address(&initial_members)?;
@@ -48,7 +46,7 @@ impl ServerArgs {
             if_backup_exists: options.if_backup_exists.unwrap_or_default(),
             name: options.name,
             bind: options.bind,
-            cluster_state: options.peers.chosen_cluster_state(notes),
+            cluster_state: options.peers.chosen_cluster_state(),
             election_timeout: options.election_timeout.unwrap_or(defaults.election_timeout),
             http: options.http.unwrap_or_default(),
             http_allow_plaintext: options.http_allow_plaintext,

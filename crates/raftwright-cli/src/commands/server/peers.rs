@@ -10,7 +10,6 @@ use raftwright_protocol::fill;
 use raftwright_service::{PeerAuth, PeerTls};
 
 use crate::errors::Problem;
-use crate::removed;
 use crate::values::parse_boolean_variable;
 
 #[derive(Clone, Debug, Default, PartialEq, Args)]
@@ -59,9 +58,6 @@ pub(crate) struct PeerArgs {
 pub(crate) enum StateFlag {
     New,
     Existing,
-    // This is still accepted, so that the manifests of version 0.5.0 start.
-    #[value(hide = true)]
-    Auto,
 }
 
 pub(crate) fn cluster_state(text: &str) -> Result<StateFlag, String> {
@@ -73,15 +69,11 @@ pub(crate) fn cluster_state(text: &str) -> Result<StateFlag, String> {
 }
 
 impl PeerArgs {
-    /// Returns what to do with an empty data directory. Any warning is appended to `notes`.
-    pub(super) fn chosen_cluster_state(&self, notes: &mut Vec<String>) -> Option<ClusterState> {
+    /// Returns what to do with an empty data directory.
+    pub(super) fn chosen_cluster_state(&self) -> Option<ClusterState> {
         match self.cluster_state? {
             StateFlag::New => Some(ClusterState::New),
             StateFlag::Existing => Some(ClusterState::Existing),
-            StateFlag::Auto => {
-                notes.push(removed::AUTOMATIC_JOIN.into());
-                Some(ClusterState::New)
-            }
         }
     }
 
