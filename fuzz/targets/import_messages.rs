@@ -29,7 +29,10 @@ fn statuses(input: &[u8]) -> Verdict {
         })
     };
     match next_step(&own, &round).map_err(text)? {
-        Step::Prepare(plan) => assert!(plan.offers.contains(&own.offer) && plan.has_every_voter()),
+        Step::Prepare(plan) => {
+            assert!(plan.offers.contains(&own.offer));
+            assert_eq!(plan.offers.len(), plan.winner.voters().count());
+        }
         Step::Move => assert!(all_have(&|stage| stage.plan() == own.stage.plan())),
         Step::Serve => {
             assert!(matches!(own.stage, Stage::Moved(_)));

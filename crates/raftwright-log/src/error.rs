@@ -9,6 +9,11 @@ use thiserror::Error;
 
 use crate::disk::Disk;
 
+/// The error for data from before the previous release, which is the oldest that a release reads.
+pub const TOO_OLD: &str = "it has data from before version 0.6.0, which this version cannot read. \
+    To convert it, run version 0.6.0 on it (restore it first if it is a backup), save a snapshot \
+    with etcdctl snapshot save, and restore that with this version's raft backup restore";
+
 /// Reason why a data directory or its log cannot be opened.
 #[derive(Debug, Error)]
 pub enum OpenError {
@@ -81,6 +86,12 @@ pub enum OpenError {
         file: PathBuf,
         /// Version or feature of the format.
         version: String,
+    },
+    /// The file is from before the previous release.
+    #[error("{}: {TOO_OLD}", file.display())]
+    TooOld {
+        /// The file that no supported release writes.
+        file: PathBuf,
     },
     /// The directory is new, or its member was removed, so there is no log to open.
     #[error("{}: cannot open the log, because this server is not a member of a cluster", dir.display())]

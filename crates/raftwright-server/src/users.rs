@@ -591,7 +591,6 @@ mod tests {
         assert_eq!(after([false, true].map(AdminCommand::SetAuthEnabled).into()), revoked);
     }
 
-    /// In the logs of 0.5.0, `--no-password` is an empty hash, and a password may follow.
     #[test]
     fn an_empty_hash_can_be_replaced_but_the_no_password_marker_cannot() {
         for (first, last) in [("", "new"), (User::NO_PASSWORD, User::NO_PASSWORD)] {

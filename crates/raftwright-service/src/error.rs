@@ -33,12 +33,12 @@ pub enum Error {
     /// The data directory belongs to etcd, and importing it failed.
     #[error(transparent)]
     Import(ImportError),
-    /// The data directory depends on a feature that this version does not have.
+    /// The data directory has data from before the previous release.
     #[error("cannot use {}: {source}", dir.display())]
     Unsupported {
         /// The data directory, which was not changed.
         dir: PathBuf,
-        /// The feature, and how to convert the data.
+        /// How to convert the data.
         source: io::Error,
     },
     /// The recovery for [`Config::force_new_cluster`](crate::Config::force_new_cluster) failed.

@@ -4,7 +4,6 @@
 mod backup;
 pub(crate) mod dry_run;
 pub(crate) mod force_new_cluster;
-mod former_standby;
 mod ignored_members;
 pub(crate) mod listeners;
 mod quota;
@@ -12,6 +11,7 @@ mod readiness;
 mod root_password;
 mod supervisor;
 mod systemd;
+mod too_old;
 
 use std::io;
 use std::path::Path;
@@ -113,7 +113,7 @@ fn check(config: &Config) -> Result<Loaded, Error> {
     config.validate()?;
     let loaded = load_files(config)?;
     node_builder(config, &loaded).validate().map_err(Error::Node)?;
-    former_standby::check(&config.data_dir)?;
+    too_old::check(&config.data_dir)?;
     Ok(loaded)
 }
 

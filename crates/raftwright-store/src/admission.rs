@@ -40,7 +40,7 @@ use crate::mvcc::cost::{scanning_txn, txn_in};
 use crate::permissions::leases_of;
 use crate::{
     Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Rejection, Store,
-    TIMER_FORMAT, TXN_FORMAT, status,
+    TIMER_FORMAT, TXN_FORMAT, status, too_old,
 };
 
 /// Upper bound on the size of the stored records, as a multiple of the encoded size of their
@@ -72,6 +72,10 @@ impl Area {
     fn of(command: &Bytes) -> Result<Self, NotAdmitted> {
         match command.first().copied() {
             Some(MESSAGE_FORMAT) => Ok(Self::MessageLog),
+            // In the log, this command would stop every member.
+            Some(LEASE_FORMAT) if too_old::is_retired(command) => {
+                Err(invalid(Rejection::Malformed))
+            }
             Some(TXN_FORMAT | OVERLAPPING_TXN_FORMAT | LEASE_FORMAT | TIMER_FORMAT) => {
                 Ok(Self::Map)
             }
@@ -206,7 +210,7 @@ impl Store {
         let needs_memory = |command| match command {
             Command::Txn(txn) => leases_of(&txn).iter().any(|id| *id != 0),
             command => {
-                matches!(command, Command::GrantLease { .. } | Command::GrantFixedLease { .. })
+                matches!(command, Command::GrantLease { .. })
             }
         };
         if memory.room() == 0 && Command::decode(command).is_ok_and(needs_memory) {
@@ -337,7 +341,7 @@ fn invalid(rejection: Rejection) -> NotAdmitted {
 fn added_map_bytes(command: &Command) -> u64 {
     match command {
         Command::Txn(txn) => txn.max_added_bytes(),
-        Command::GrantLease { .. } | Command::GrantFixedLease { .. } => LEASE_BYTES,
+        Command::GrantLease { .. } => LEASE_BYTES,
         _ => 0,
     }
 }

@@ -41,7 +41,6 @@
 mod admission;
 mod alarms;
 mod command;
-pub mod former_standby;
 mod lsm;
 mod message_files;
 mod messages;
@@ -52,6 +51,7 @@ mod retention;
 mod snapshot;
 mod snapshot_codec;
 mod status;
+pub mod too_old;
 mod watch;
 
 use std::io::{self, Read};
@@ -114,7 +114,7 @@ pub const MESSAGE_BYTES: u64 = 4;
 ///
 /// The leader checks each command against its own [`Limits`] before appending it to the Raft log
 /// (`admission.rs`). Once the command is committed, every member applies it. The fields from
-/// `messages` to `promotion_record` are replicated state and are saved in snapshots.
+/// `messages` to `fences` are replicated state and are saved in snapshots.
 #[derive(Debug, Default)]
 pub struct Store {
     limits: Limits,
@@ -131,8 +131,6 @@ pub struct Store {
     alarms: Alarms,
     /// `CORRUPT` alarms, which this project calls fences. While any is set, no key can change.
     fences: Alarms,
-    /// See [`former_standby`]. Empty in most stores.
-    promotion_record: Bytes,
     /// Log index of the last applied command.
     index: Index,
     /// Whether leases have expired by a command since the last history compaction.
@@ -364,9 +362,7 @@ impl Store {
                 Ok(command)
             }
             // As in etcd, a fenced store still renews leases.
-            Command::RenewLeases(_) | Command::RenewFixedLeases(_) | Command::TimeToLive(_) => {
-                Ok(command)
-            }
+            Command::RenewLeases(_) | Command::TimeToLive(_) => Ok(command),
             _ if self.is_fenced() => Err(Rejection::Fenced),
             _ => Ok(command),
         }
@@ -407,7 +403,6 @@ impl Store {
             files: None,
             alarms: self.alarms.clone(),
             fences: self.fences.clone(),
-            promotion_record: self.promotion_record.clone(),
             timed_leases: self.map.leases.timed(),
         }
     }
@@ -443,8 +438,8 @@ impl StateMachine for Store {
     /// Applies a command. The response is an encoded [`Answer`], unless the command is a message.
     ///
     /// # Errors
-    /// Returns [`io::ErrorKind::Unsupported`] if the command has an unknown format, and any I/O
-    /// error from the store's files.
+    /// Returns [`io::ErrorKind::Unsupported`] if the command has an unknown or retired format, and
+    /// any I/O error from the store's files.
     fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
         self.index = entry.id.index;
 
@@ -458,6 +453,7 @@ impl StateMachine for Store {
             return Ok(encode_txn(revision, true, &[Done::Put]));
         }
 
+        too_old::check_command(&entry.command)?;
         let command =
             Command::decode(&entry.command).and_then(|command| self.check_writable(command));
         if *self.rejected_bytes.get_mut() > 0 && command.as_ref().is_ok_and(clears_rejected_bytes) {
@@ -496,8 +492,6 @@ impl StateMachine for Store {
                 self.map.end_leases(self.map.leases.unrenewed(ids, now))?;
                 Answer::Changed { revision: self.revision() }
             }
-            Ok(Command::GrantFixedLease { id, ttl_ms }) => self.map.grant_lease(id, ttl_ms, now),
-            Ok(Command::RenewFixedLeases(ids)) => self.map.renew_leases(&ids, now),
             Ok(Command::RevokeLease(id)) => self.map.revoke_lease(id)?,
             Ok(Command::Compact(revision)) => self.compact(revision)?,
             Ok(Command::MarkCompacted(revision)) => {
@@ -515,7 +509,6 @@ impl StateMachine for Store {
             // A newer version sent this command, and members that run that version may have applied
             // it. Skipping the command would make this member's state diverge.
             Err(rejection @ Rejection::UnknownFormat { .. }) => {
-                former_standby::check_command(&entry.command)?;
                 return Err(io::Error::new(io::ErrorKind::Unsupported, rejection.to_string()));
             }
             Err(rejection) => Answer::Rejected(rejection),
@@ -543,7 +536,7 @@ impl StateMachine for Store {
 
     /// Prepares a store that was restored from a backup: removes all fences and jumps to a higher
     /// revision.
-    fn bump_revision(&mut self, amount: u64, _date_ms: u64) {
+    fn bump_revision(&mut self, amount: u64) {
         self.fences = Alarms::default();
         self.map.bump_revision(amount);
     }
@@ -614,14 +607,17 @@ impl FileStorage for Store {
     }
 }
 
+/// A retired command passes both checks, so that `apply` sees it in a log and fails. A denial would
+/// silently skip it. Admission rejects such a command for every user.
 impl Authorization for Store {
     fn permits(permissions: &Permissions, command: &Bytes) -> bool {
         Command::decode(command).is_ok_and(|command| permissions::permits(permissions, &command))
+            || too_old::is_retired(command)
     }
 
     fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
-        let command = Command::decode(command);
-        command.is_ok_and(|command| permits_leases(self, permissions, &command))
+        Command::decode(command).is_ok_and(|command| permits_leases(self, permissions, &command))
+            || too_old::is_retired(command)
     }
 
     fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
@@ -708,11 +704,5 @@ impl Maintenance for Store {
 
     fn reclaim(&mut self) -> bool {
         self.map.free_slice(self.storage.held_after.0.load(Ordering::Relaxed))
-    }
-
-    /// Recognizes [`Command::RenewFixedLeases`]. The state hashes in the logs and backups of
-    /// 0.5.0 depend on it.
-    fn is_keep_alive(command: &Bytes) -> bool {
-        command.starts_with(&[LEASE_FORMAT, 1])
     }
 }

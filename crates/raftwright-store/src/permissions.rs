@@ -23,8 +23,8 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
             permissions.allow(Access::Write, &Scope::Log)
                 && (!reads || permissions.allow(Access::Read, &Scope::Log))
         }
-        // An empty range has no effect. Version 0.5.0 has logged transactions with such ranges
-        // outside the user's permissions, and they must still be applied.
+        // An empty range has no effect. Logs may have such ranges outside the user's permissions,
+        // and all members must apply them alike.
         Command::Txn(txn) => txn.all_accesses(&|access, keys| {
             keys.is_empty() || permissions.allow(access, &keys.scope())
         }),
@@ -32,9 +32,7 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
         Command::GrantLease { .. }
         | Command::RenewLeases(_)
         | Command::RevokeLease(_)
-        | Command::TimeToLive(_)
-        | Command::GrantFixedLease { .. }
-        | Command::RenewFixedLeases(_) => true,
+        | Command::TimeToLive(_) => true,
         // These commands can delete the history of any key, or block all puts.
         Command::Compact(_) | Command::MarkCompacted(_) | Command::SetAlarm { .. } => {
             permissions.allow(Access::Write, &Scope::all_keys())
@@ -50,7 +48,7 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
 #[must_use]
 pub fn permits_leases(store: &Store, permissions: &Permissions, command: &Command) -> bool {
     let ids = match command {
-        Command::RenewLeases(ids) | Command::RenewFixedLeases(ids) => ids.iter().copied().collect(),
+        Command::RenewLeases(ids) => ids.iter().copied().collect(),
         Command::RevokeLease(id) => BTreeSet::from([*id]),
         Command::Txn(txn) => leases_of(txn),
         _ => BTreeSet::new(),

@@ -15,7 +15,7 @@
 //! u64      the revision recorded by Command::MarkCompacted
 //! ...      NOSPACE alarms (see alarms.rs)
 //! ...      fences, which are CORRUPT alarms
-//! piece    the promotion record, which is usually empty (see former_standby.rs)
+//! piece    reserved, and empty (see too_old.rs)
 //! u64      number of leases that the leader times (see mvcc/leases.rs)
 //! u64s     if there are any: the term of that leader, and their IDs
 //! ```
@@ -32,7 +32,7 @@ use crate::message_files::{MessageFiles, has_messages};
 use crate::messages::Messages;
 use crate::mvcc::{CheckpointFiles, MapView, MvccMap};
 use crate::snapshot_codec::{SnapshotReader, corruption_error, write_piece};
-use crate::{Store, former_standby};
+use crate::{Store, too_old};
 
 /// First byte of a full snapshot.
 const FORMAT: u8 = 4;
@@ -53,7 +53,6 @@ pub(crate) struct StoreSnapshot {
     pub(crate) files: Option<CheckpointFiles>,
     pub(crate) alarms: Alarms,
     pub(crate) fences: Alarms,
-    pub(crate) promotion_record: Bytes,
     pub(crate) timed_leases: (Term, Vec<u64>),
 }
 
@@ -100,7 +99,7 @@ impl StoreSnapshot {
         to.write_all(&self.map.marked_compacted.to_le_bytes())?;
         self.alarms.write(to)?;
         self.fences.write(to)?;
-        write_piece(to, &self.promotion_record)?;
+        write_piece(to, &[])?;
         let (term, ids) = &self.timed_leases;
         to.write_all(&(ids.len() as u64).to_le_bytes())?;
         if !ids.is_empty() {
@@ -153,7 +152,7 @@ pub(crate) fn read_after_messages(
     map_files: Vec<ListedFile>,
     storage: &Arc<Storage>,
 ) -> io::Result<Store> {
-    former_standby::check_files(&map_files)?;
+    too_old::check_files(&map_files)?;
     let mut map = match format {
         CHECKPOINT_FORMAT => MvccMap::read_checkpoint(from, map_files, storage)?,
         _ => MvccMap::read(from)?,
@@ -161,8 +160,7 @@ pub(crate) fn read_after_messages(
     map.marked_compacted = from.u64()?;
     let alarms = Alarms::read(from)?;
     let fences = Alarms::read(from)?;
-    let promotion_record = Bytes::copy_from_slice(from.piece()?);
-    former_standby::check_record(&promotion_record)?;
+    too_old::reject_if(!from.piece()?.is_empty())?;
     let timed_count = from.u64()?;
     if timed_count > 0 {
         map.leases.take_over(Term(from.u64()?), 0);
@@ -173,12 +171,5 @@ pub(crate) fn read_after_messages(
         }
     }
     from.end()?;
-    Ok(Store {
-        map,
-        alarms,
-        fences,
-        promotion_record,
-        storage: Arc::clone(storage),
-        ..Store::default()
-    })
+    Ok(Store { map, alarms, fences, storage: Arc::clone(storage), ..Store::default() })
 }

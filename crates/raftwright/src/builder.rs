@@ -424,17 +424,6 @@ impl Builder {
         layout::settle(&self.dir)?;
         let files = layout::member_dir(&self.dir);
         let unusable = |error: std::io::Error| Failure::of_directory("use", &self.dir, error);
-        // Version 0.5.0 marked members this way. Only an operator may return them to service.
-        let fenced = files.join("FENCED");
-        // If the directory cannot be examined, opening it reports why.
-        if fenced.exists() {
-            let what = format!(
-                "this member was stopped, because another cluster had a member at its address; if \
-                 that cluster is obsolete or unrelated, remove {}",
-                fenced.display()
-            );
-            return Err(Failure::new(FailureClass::Identity, what));
-        }
         let disk =
             Arc::new(RealDisk::open(&files).and_then(RealDisk::keeping_owner).map_err(unusable)?);
         let (dir, key) = open_data_dir(Arc::clone(&disk), holder, state_machine)?;
@@ -671,7 +660,9 @@ impl From<OpenError> for Failure {
             | OpenError::OtherIdentity { .. }
             | OpenError::NotMember { .. } => FailureClass::Identity,
             OpenError::OtherStateMachine(_) => FailureClass::OtherStateMachine,
-            OpenError::UnknownFormat { .. } => FailureClass::UnknownFormat,
+            OpenError::UnknownFormat { .. } | OpenError::TooOld { .. } => {
+                FailureClass::UnknownFormat
+            }
         };
         Self::from_error(class, error)
     }

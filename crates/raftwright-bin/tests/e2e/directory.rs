@@ -137,15 +137,6 @@ fn the_lock_of_a_killed_process_is_released() {
 }
 
 #[test]
-fn a_member_that_version_0_5_has_fenced_stays_out_of_service() {
-    let mut cluster = Cluster::start(1);
-    cluster.servers[0].terminate();
-    let marker = cluster.servers[0].dir().join("member/FENCED");
-    fs::write(&marker, "").expect("a file");
-    rejected(&cluster.test_dir, &mut cluster.servers[0]).exits(10).says([text(&marker)]);
-}
-
-#[test]
 fn unknown_files_are_preserved_and_are_an_error_only_in_the_member_directory() {
     let test_dir = TestDir::new();
     let [port] = free_ports();

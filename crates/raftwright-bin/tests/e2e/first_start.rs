@@ -151,22 +151,6 @@ fn a_start_without_the_volume_does_not_fork_the_cluster() {
 }
 
 #[test]
-fn a_directory_in_which_0_5_0_began_a_restore_waits_and_can_be_restored() {
-    let mut backed = Backed::new(1);
-    backed.start(0, "wait");
-    let id = backed.back_up("old");
-    backed.lose_volumes();
-    backed.start(0, "wait");
-    backed.wait_log(0, "not creating a cluster");
-    backed.cluster.kill_all();
-    let marker = format!("member/PROPOSED-{id}-5-0123456789abcdef");
-    fs::write(backed.cluster.servers[0].dir().join(marker), "").expect("written");
-
-    backed.restore_as_suggested();
-    assert_eq!(backed.messages(), ["old"]);
-}
-
-#[test]
 fn a_new_cluster_waits_for_a_target_that_cannot_be_read() {
     let mut backed = Backed::new(1);
     let target = backed.cluster.test_dir.join("target");

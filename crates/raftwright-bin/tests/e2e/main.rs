@@ -38,7 +38,6 @@ mod fake_s3;
 mod fence;
 mod first_start;
 mod force_new_cluster;
-mod former_standby;
 mod grpc;
 mod health;
 mod http;

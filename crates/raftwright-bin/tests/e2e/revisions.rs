@@ -11,10 +11,7 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::{ask, open};
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::{
-    Cluster, Ended, Process, Server, TIMEOUT, TestDir, address_list, clean, free_ports, raft, run,
-};
-use raftwright_testkit::in_project;
+use raftwright_testkit::e2e::{Cluster, Ended, Process, TIMEOUT, address_list, raft, run};
 
 /// A cluster with a backup that lacks its last writes.
 struct Disaster {
@@ -266,27 +263,4 @@ fn a_client_whose_session_was_lost_continues() {
     // outcome.
     client.read(Query::Count.encode(), Consistency::Linearizable).wait().expect("read");
     put().expect("written in a new session");
-}
-
-/// Version 0.5.0 has restored both directories in the archive. It has never run in `pending`. The
-/// log of `applied` has the entry that bumped the revision to the date, and one put.
-#[test]
-fn directories_that_version_0_5_has_restored_keep_their_bump() {
-    let test_dir = TestDir::new();
-    let archive = in_project("crates/raftwright-bin/tests/e2e/bumped_by_date.tar.gz");
-    let mut unpack = clean("tar");
-    unpack.arg("-xzf").arg(archive).current_dir(test_dir.path());
-    run(&test_dir, unpack).exits(0);
-    let next_revision = |dir: &str| {
-        let mut server = Server::with_dir(":19473", 19473, &test_dir.join(dir));
-        [server.port] = free_ports();
-        let address = server.address();
-        server.add_arguments(&["--bind", &address]);
-        server.start(&test_dir).wait_err("this server is the leader");
-        let put = raft(["put", "beer", "new", "-o", "json", "--endpoints", &address]);
-        let out = run(&test_dir, put).exits(0).out;
-        serde_json::from_str::<Value>(&out).expect("JSON")["revision"].as_u64().expect("a revision")
-    };
-    assert_eq!(next_revision("applied"), 1_798_934_833_746_002);
-    assert!(next_revision("pending") > 1_000_000_000);
 }

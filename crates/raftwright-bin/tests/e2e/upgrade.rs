@@ -1,4 +1,4 @@
-//! Tests of a rolling upgrade to the next version, and of data in unknown formats.
+//! Tests of a rolling upgrade to the next version, and of data in unknown or retired formats.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -8,8 +8,13 @@ use raftwright::{Address, Node, block_on};
 use raftwright_store::{COMMANDS_VERSION, Store};
 
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::{Cluster, Server, TestDir, append, free_ports, raft, rejected, run};
+use raftwright_testkit::e2e::{
+    Cluster, Server, TestDir, append, clean, free_ports, raft, rejected, run,
+};
 use raftwright_testkit::in_project;
+
+const UNKNOWN_FORMAT: [&str; 2] = [" format ", "use the version that wrote"];
+const TOO_OLD: [&str; 2] = ["run version 0.6.0 on it", "etcdctl snapshot save"];
 
 /// Starts a member with a simulated next version, which is the built-in store with a higher
 /// commands version.
@@ -55,7 +60,7 @@ fn a_member_can_go_back_until_the_upgrade_is_finished() {
     rejected(&cluster.test_dir, &mut cluster.servers[0]).exits(11).says(["format version"]);
 }
 
-/// Version 0.5.0 recorded a `leader-priority` in the member data.
+/// Another release may record member data that this one does not know.
 #[test]
 fn a_directory_with_unknown_member_data_opens() {
     let (test_dir, [port]) = (TestDir::new(), free_ports());
@@ -65,7 +70,7 @@ fn a_directory_with_unknown_member_data_opens() {
     server.terminate();
 
     let builder = raftwright::node(server.dir()).listen(Address::local(port));
-    let builder = builder.commands_version(COMMANDS_VERSION).member_data("leader-priority", "9");
+    let builder = builder.commands_version(COMMANDS_VERSION).member_data("unknown", "9");
     let node = builder.start(Store::default).expect("a node");
     run(&test_dir, raft(["put", "beer", "cold", "--endpoints", &server.address()])).exits(0);
     block_on(node.shutdown()).expect("a clean stop");
@@ -100,15 +105,18 @@ fn tree(dir: &Path) -> Vec<(PathBuf, u32, Vec<u8>)> {
     all
 }
 
-/// Runs commands in the directory `old`. Each must reject the data there, name its format,
-/// and change nothing.
-fn assert_rejected(test_dir: &TestDir, lines: &[&str]) {
+/// Runs commands in the directory `old`. Each must reject the data there with these words, and
+/// change nothing.
+fn assert_rejected(test_dir: &TestDir, words: [&str; 2], lines: &[&str]) {
     let dir = test_dir.join("old");
     let before = tree(&dir);
     for line in lines {
         let mut command = raft(line.split(' '));
         command.current_dir(&dir);
-        run(test_dir, command).exits(11).says([" format ", "use the version that wrote"]);
+        let ended = run(test_dir, command).exits(11);
+        // A dry run prints its findings to standard output.
+        let says = |text: &&str| ended.err.contains(text) || ended.out.contains(text);
+        assert!(words.iter().all(says), "{ended:?}");
         assert!(tree(&dir) == before, "`{line}` has changed a file");
     }
 }
@@ -122,6 +130,7 @@ fn a_data_directory_in_an_unknown_format_is_rejected_unchanged() {
         place_old_file("NODE", &test_dir.join("old/data").join(place).join("NODE"));
         assert_rejected(
             &test_dir,
+            UNKNOWN_FORMAT,
             &[
                 "-c :1 -p 1 --data-dir data",
                 "server --listen :1 --data-dir data --backup backup",
@@ -145,6 +154,7 @@ fn a_snapshot_or_backup_in_an_unknown_format_is_rejected_unchanged() {
     place_old_file("manifest", &test_dir.join("old/backup").join(OLD_MANIFEST));
     assert_rejected(
         &test_dir,
+        UNKNOWN_FORMAT,
         &[
             "backup inspect snapshot",
             "backup restore snapshot --data-dir new --listen :1",
@@ -168,4 +178,46 @@ fn a_new_cluster_does_not_start_beside_a_backup_in_an_unknown_format() {
     let command = server.command();
     server.start_as(command, &test_dir).wait_err("has format 1, but this version reads only");
     assert!(tree(&old) == before, "the backup was changed");
+}
+
+/// Version 0.5.0 has written the archive:
+///
+/// - `leases` and `continuous`: a directory and a backup with retired commands in their logs.
+/// - `applied`: a restored directory, whose snapshot awaits a revision bump without an amount.
+/// - `restored` and `promoted.snap`: a directory and a snapshot that use the store's reserved field.
+#[test]
+fn data_from_before_the_previous_release_is_rejected_unchanged() {
+    let test_dir = TestDir::new();
+    fs::create_dir(test_dir.join("old")).expect("a folder");
+    let archive = in_project("crates/raftwright-bin/tests/e2e/too_old.tar.gz");
+    let mut unpack = clean("tar");
+    unpack.arg("-xzf").arg(archive).current_dir(test_dir.join("old"));
+    run(&test_dir, unpack).exits(0);
+    for dir in ["leases", "applied", "restored"] {
+        for command in ["server --listen :1", "etcd", "etcd --dry-run", "etcd --force-new-cluster"]
+        {
+            assert_rejected(&test_dir, TOO_OLD, &[&format!("{command} --data-dir {dir}")]);
+        }
+    }
+    for source in ["promoted.snap", "continuous --backup-key backup.key"] {
+        let line = format!("backup restore {source} --data-dir ../new --listen :1");
+        assert_rejected(&test_dir, TOO_OLD, &[&line]);
+        assert!(!test_dir.join("new/member").exists());
+    }
+}
+
+#[test]
+fn a_directory_with_a_retired_marker_file_is_rejected_unchanged() {
+    for marker in ["member/FENCED", "member.etcd/JOIN"] {
+        let test_dir = TestDir::new();
+        let file = test_dir.join("old/data").join(marker);
+        fs::create_dir_all(file.parent().expect("a parent")).expect("a folder");
+        fs::write(file, "").expect("a file");
+        let lines = [
+            "server --listen :1 --data-dir data",
+            "etcd --data-dir data",
+            "etcd --data-dir data --dry-run",
+        ];
+        assert_rejected(&test_dir, TOO_OLD, &lines);
+    }
 }

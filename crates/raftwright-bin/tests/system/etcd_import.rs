@@ -291,18 +291,6 @@ fn the_import_waits_for_a_dead_voter_until_etcd_has_removed_it() {
 }
 
 #[test]
-fn a_join_that_version_0_5_0_has_not_finished_is_rejected_unchanged() {
-    let fixture = Fixture::new(1);
-    fixture.shell(r#"mkdir -p m0/member.etcd; echo '["b:2380"]' >m0/member.etcd/JOIN"#);
-    let files = fixture.files(0);
-    assert!(fixture.dry_run(0, "").expect_err("refused").contains("cannot resume"));
-    let rejected = fixture.raft(0);
-    rejected.wait_err("--initial-cluster-state existing");
-    assert_ne!(rejected.wait_end().code(), Some(0));
-    assert_eq!(fixture.files(0), files);
-}
-
-#[test]
 fn only_the_last_survivor_can_force_a_new_cluster() {
     let fixture = Fixture::new(3);
     let mut etcd = fixture.start_all(Fixture::etcd);

@@ -1,6 +1,6 @@
-//! Tests that this version can read the data directory and the backups of every release.
+//! Tests that this version can read the data directory and the backups of the previous release.
 //!
-//! For each release, the `record` script writes these files to a directory in `tests/released/`.
+//! At each release, the `record` script writes these files to a directory in `tests/released/`.
 //! The test also runs the script on the current version, to make sure that it keeps working.
 
 use std::fs::{self, DirBuilder};

@@ -144,7 +144,7 @@ impl<'a, R: Read + Seek> Database<'a, R> {
     pub fn content_hash(mut self) -> io::Result<u128> {
         let mut hash = Context::new(&SHA256);
         hash.update(&self.meta.compacted.to_be_bytes());
-        // An import that version 0.5.0 has prepared must keep its hash.
+        // Members of different releases compare this hash, so its input must not change.
         if self.meta.cluster != 0 {
             hash.update(&self.meta.cluster.to_be_bytes());
         }

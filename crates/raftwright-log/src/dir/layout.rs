@@ -37,8 +37,6 @@ pub const NEW_MEMBER_DIR: &str = "member.new";
 const SWAPPING_DIR: &str = "member.swapping";
 /// Prefix of the names of [`Staging`] directories.
 const STAGING_PREFIX: &str = "member.making-";
-/// The staging directory of an import by version 0.5.0.
-const FORMER_STAGING_DIR: &str = "member.importing";
 /// The subdirectory of `member/` that keeps the old files after a recovery.
 pub const BEFORE_RECOVERY: &str = "before-recovery";
 
@@ -129,8 +127,16 @@ fn has_member_files(dir: &Path) -> bool {
 /// changing anything.
 ///
 /// # Errors
-/// Only [`OpenError::UnknownFormat`]. Other problems are reported when the directory is opened.
+/// Only [`OpenError::UnknownFormat`] and [`OpenError::TooOld`]. Other problems are reported when the
+/// directory is opened.
 pub fn reject_unknown_format(dir: &Path) -> Result<(), OpenError> {
+    // Ignoring these files would return a stopped member to service, or create an empty cluster.
+    for file in [member_dir(dir).join("FENCED"), dir.join("member.etcd/JOIN")] {
+        // If the directory cannot be examined, opening it reports why.
+        if file.exists() {
+            return Err(OpenError::TooOld { file });
+        }
+    }
     // Check `member.new` too, because an interrupted import would resume with the files there.
     for place in NODE_PLACES.into_iter().chain([NEW_MEMBER_DIR]) {
         if let Ok(disk) = RealDisk::open_read_only(dir.join(place).components().as_path())
@@ -240,7 +246,7 @@ pub fn superseded_files(member: &Path) -> io::Result<Vec<PathBuf>> {
 
 fn discard_abandoned_files(dir: &Path) -> io::Result<()> {
     for name in RealDisk::open_read_only(dir)?.list(".")? {
-        if name.starts_with(STAGING_PREFIX) || name == FORMER_STAGING_DIR {
+        if name.starts_with(STAGING_PREFIX) {
             let lock = File::open(dir.join(&name))?;
             // Only the lock proves that the directory's process is gone.
             if lock.try_lock().is_ok() {
@@ -310,7 +316,7 @@ mod tests {
     fn unfinished_files_are_deleted_unless_their_process_is_alive() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path();
-        for name in ["member.making-7/NODE", "member.importing/db", "member.new/NODE"] {
+        for name in ["member.making-7/NODE", "member.new/NODE"] {
             create(dir, name, "");
         }
         let in_use = Staging::create(dir).unwrap();

@@ -59,13 +59,6 @@ pub enum ImportError {
     /// etcd's `member/` directory is a mount point, so it cannot be exchanged for the new one.
     #[error("{} is a mount point, which the import cannot replace; nothing was changed", .0.display())]
     MemberIsMounted(PathBuf),
-    /// Version 0.5.0 has moved etcd's files to this directory, and has not finished joining the others.
-    #[error(
-        "{}: version 0.5.0 set etcd's files aside to join a cluster that had imported without this \
-         member, and this version cannot resume that; nothing was changed",
-        .0.display()
-    )]
-    UnfinishedJoin(PathBuf),
     /// etcd was serving these keys through its v2 API, which this server does not have.
     #[error("etcd has v2 keys, and this server has no v2 API: {0}; nothing was changed")]
     V2Keys(String),

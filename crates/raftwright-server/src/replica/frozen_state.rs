@@ -14,7 +14,6 @@ use raftwright_protocol::member_data::{DataByMember, encode_member_data};
 use raftwright_protocol::wire::{decode_membership, encode_membership, encode_users};
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::bump::PendingBump;
 use crate::sessions::{Sessions, SessionsBody};
 use crate::state_machine::{self, CodecError, SnapshotCheck};
 use crate::users::Users;
@@ -42,7 +41,7 @@ pub struct FrozenState {
     pub(super) time: u64,
     pub(super) users: Arc<Users>,
     pub(super) member_data: Arc<DataByMember>,
-    pub(super) pending_bump: Option<PendingBump>,
+    pub(super) pending_bump: Option<u64>,
     pub(super) backup: Arc<BackupState>,
     pub(super) changed_at: Index,
     pub(super) hash_mismatch_at: Index,
@@ -78,8 +77,9 @@ pub(super) struct ReplicaStateBody {
     pub(super) users: Bytes,
     #[prost(string, tag = "12")]
     state_machine: String,
+    /// Whether `bump` is present. The previous release reads this field, and it is part of the hash.
     #[prost(bool, tag = "13")]
-    pub(super) awaits_bump: bool,
+    awaits_bump: bool,
     #[prost(fixed64, optional, tag = "20")]
     supersedes: Option<u64>,
     #[prost(bytes = "bytes", tag = "21")]
@@ -165,7 +165,7 @@ impl FrozenState {
             users: encode_users(self.users.whole_view()),
             state_machine: self.state_machine.into(),
             awaits_bump: self.pending_bump.is_some(),
-            bump: self.pending_bump.and_then(|bump| bump.fixed),
+            bump: self.pending_bump,
             member_data: encode_member_data(&self.member_data).into(),
             supersedes: self.supersedes,
             backup: Some(BackupState::clone(&self.backup))
@@ -180,7 +180,7 @@ impl FrozenState {
 /// [`FrozenState::own`].
 ///
 /// # Errors
-/// Returns an error if `own` is corrupt.
+/// Returns an error if `own` is corrupt or too old.
 pub fn decode_configuration(own: &[u8]) -> io::Result<(Index, Membership)> {
     let own = decode_replica_state(own)?;
     let membership = decode_membership(&own.membership).map_err(invalid_data)?;
@@ -200,7 +200,11 @@ pub(crate) fn decode_superseded(own: &[u8]) -> io::Result<Option<u64>> {
 
 /// Decodes the replica's own state from the first part of a snapshot.
 pub(super) fn decode_replica_state(own: &[u8]) -> io::Result<ReplicaStateBody> {
-    ReplicaStateBody::decode(own).map_err(invalid_data)
+    let own = ReplicaStateBody::decode(own).map_err(invalid_data)?;
+    if own.awaits_bump && own.bump.is_none() {
+        return Err(io::Error::new(io::ErrorKind::Unsupported, raftwright_log::TOO_OLD));
+    }
+    Ok(own)
 }
 
 pub(super) fn invalid_data(what: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {

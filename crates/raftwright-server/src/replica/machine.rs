@@ -33,7 +33,6 @@ use raftwright_protocol::{
     Answer, CANNOT_REPAIR_ADVICE, Reason, Rejection, RequestName, UserId, WriteResult,
 };
 
-use super::bump::PendingBump;
 use super::commit_record::Database;
 use super::digest;
 use super::frozen_state::{FrozenState, decode_replica_state, invalid_data};
@@ -96,7 +95,7 @@ pub struct Machine {
     /// Set if the state was restored from another cluster, whose clients may have seen later
     /// writes. Reads are rejected until the first leader's entry has bumped the revision. See
     /// [`crate::storage::recovery`].
-    pub(super) pending_bump: Option<PendingBump>,
+    pub(super) pending_bump: Option<u64>,
     /// The configuration, the writers and the verified point of the continuous backup.
     pub(super) backup: Arc<BackupState>,
     /// Index of the last entry that reported a state hash mismatch between a member and the
@@ -492,7 +491,7 @@ impl Machine {
     /// applied it and served clients after the state was saved.
     #[must_use]
     pub fn bump_of_new_cluster(&self, wanted: u64) -> u64 {
-        wanted.saturating_add(self.pending_bump.map_or(0, |bump| bump.amount(0, 0)))
+        wanted.saturating_add(self.pending_bump.unwrap_or(0))
     }
 
     /// Copies the state as the first snapshot of a new cluster.
@@ -521,7 +520,7 @@ impl Machine {
             // No member of the new cluster runs an older version.
             format: self.newest_format,
             digest: 0,
-            pending_bump: (bump > 0).then_some(PendingBump { fixed: Some(bump) }),
+            pending_bump: (bump > 0).then_some(bump),
             backup: Arc::new(self.backup.for_new_cluster()),
             changed_at: Index(0),
             users,
@@ -603,7 +602,7 @@ impl Machine {
         self.digest = own.digest;
         self.time = own.time;
         self.users = Arc::new(Users::new(users));
-        self.pending_bump = own.awaits_bump.then_some(PendingBump { fixed: own.bump });
+        self.pending_bump = own.bump;
         self.backup = Arc::new(own.backup.unwrap_or_default());
         self.hash_mismatch_at = Index(own.hash_mismatch_at);
         self.member_data = Arc::new(member_data);
@@ -803,9 +802,8 @@ impl Machine {
 
     /// Applies an entry that contains only a timestamp, and wakes the state machine.
     fn apply_time(&mut self, at: LogId, time: EntryTime, output: &mut Output) -> Result<(), Halt> {
-        if let Some(bump) = self.pending_bump.take() {
-            let amount = bump.amount(self.apply.revision(), time.date_ms);
-            self.apply.bump_revision(amount, time.date_ms);
+        if let Some(amount) = self.pending_bump.take() {
+            self.apply.bump_revision(amount);
         }
         self.advance_time(time.cluster_ms);
         let entry = state_machine::Entry {

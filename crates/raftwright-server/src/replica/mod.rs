@@ -87,7 +87,6 @@ use verification::Verifier;
 mod backup;
 mod backup_adoption;
 mod backup_duty;
-mod bump;
 mod clients;
 mod cluster_time;
 mod commit_record;

@@ -104,7 +104,7 @@ pub trait DynStateMachine: Send {
 
     /// Raises the revision of a state that was restored from a backup or recovered, and then lets
     /// the application read the state.
-    fn bump_revision(&mut self, amount: u64, date_ms: u64);
+    fn bump_revision(&mut self, amount: u64);
 
     /// Calls `edit` to modify the state directly, bypassing the log. Use this only to build the
     /// initial state of a new cluster.
@@ -501,8 +501,8 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         self.state.read().revision()
     }
 
-    fn bump_revision(&mut self, amount: u64, date_ms: u64) {
-        self.state.write().bump_revision(amount, date_ms);
+    fn bump_revision(&mut self, amount: u64) {
+        self.state.write().bump_revision(amount);
         self.state.set_hidden(false);
     }
 

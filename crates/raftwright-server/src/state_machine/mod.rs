@@ -217,10 +217,9 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// out the same numbers twice.
     ///
     /// Each member of the new cluster calls it once, before any command or read, unless the amount
-    /// is zero. `date_ms` is the [date](Entry::date_ms) of the cluster's first entry. Version 0.5.0
-    /// passed only the date, so an implementation that has used it needs it to replay its logs.
-    fn bump_revision(&mut self, amount: u64, date_ms: u64) {
-        let _ = (amount, date_ms);
+    /// is zero.
+    fn bump_revision(&mut self, amount: u64) {
+        let _ = amount;
     }
 }
 

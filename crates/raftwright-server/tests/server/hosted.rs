@@ -49,9 +49,9 @@ fn a_state_is_not_read_before_it_is_loaded_and_bumped() {
     assert!(!is_readable());
     let mut loaded = counter.fresh();
     loaded.make_current(&Arc::default(), true);
-    counter.bump_revision(1, 0);
+    counter.bump_revision(1);
     assert!(!is_readable(), "that was the replaced state");
-    loaded.bump_revision(1, 0);
+    loaded.bump_revision(1);
     assert!(is_readable());
 }
 

@@ -152,10 +152,8 @@ impl Rights {
     fn allow_command(&self, command: &Command, keys_of: KeysOfLease<'_>) -> bool {
         match command {
             Command::Txn(txn) => self.allow_txn(txn, keys_of),
-            Command::GrantLease { .. } | Command::GrantFixedLease { .. } => true,
-            Command::RenewLeases(ids) | Command::RenewFixedLeases(ids) => {
-                ids.iter().all(|id| self.allow_lease(*id, keys_of))
-            }
+            Command::GrantLease { .. } => true,
+            Command::RenewLeases(ids) => ids.iter().all(|id| self.allow_lease(*id, keys_of)),
             Command::RevokeLease(id) => self.allow_lease(*id, keys_of),
             _ => self.allow_keys(Access::Write, &Keys::prefix("")),
         }

@@ -224,9 +224,7 @@ impl Checkers {
         let last = checker.fastest_clock(self.observer.now);
         let arrival = checker.arrivals.entry((raft.term(), message_text(command)));
         arrival.or_insert(Arrival { first_served, first_applied, last }).last = last;
-        if let Ok(Command::RenewLeases(ids) | Command::RenewFixedLeases(ids)) =
-            Command::decode(command)
-        {
+        if let Ok(Command::RenewLeases(ids)) = Command::decode(command) {
             checker.open_renewals.push((raft.term(), *origin, ids));
             checker.service.renewal_arrived(host, *origin);
             self.probe_if(replica.is_machine_busy(), Probe::RenewalWaits);
@@ -328,16 +326,13 @@ impl Checkers {
             self.fail("lease overdue", what);
         }
         match sent.zip(command) {
-            Some((
-                sent,
-                Command::GrantLease { id, ttl_ms } | Command::GrantFixedLease { id, ttl_ms },
-            )) => {
+            Some((sent, Command::GrantLease { id, ttl_ms })) => {
                 let is_timed = self.applied.map.timed.contains_key(&id);
                 let overdue = (0, Index(0));
                 let lease = Lease { ttl: ttl_ms, sent, applied, is_timed, grace: 0, overdue };
                 self.leases.leases.insert(id, lease);
             }
-            Some((sent, Command::RenewLeases(ids) | Command::RenewFixedLeases(ids))) => {
+            Some((sent, Command::RenewLeases(ids))) => {
                 for id in ids {
                     if let Some(lease) = self.leases.leases.get_mut(&id) {
                         lease.renew(sent);

@@ -138,11 +138,11 @@ impl MapModel {
             Ok(Command::Message(_) | Command::SetFence { .. } | Command::TimeToLive(_)) => {
                 return Ok(());
             }
-            Ok(Command::GrantLease { id, ttl_ms } | Command::GrantFixedLease { id, ttl_ms }) => {
+            Ok(Command::GrantLease { id, ttl_ms }) => {
                 self.leases.insert(id, (ttl_ms, now + ttl_ms));
                 Answer::Changed { revision: self.revision() }
             }
-            Ok(Command::RenewLeases(ids) | Command::RenewFixedLeases(ids)) => {
+            Ok(Command::RenewLeases(ids)) => {
                 let ttls_ms = ids.iter().map(|id| self.renew_lease(*id, now)).collect();
                 Answer::Renewed { revision: self.revision(), ttls_ms }
             }

@@ -325,12 +325,7 @@ impl Cluster {
         let newest = self.leases;
         let lease = newest.saturating_sub(random.below(3)).max(1);
         let unique = self.unique_lease_id();
-        // A third of the leases use the commands in the logs of version 0.5.0.
-        let is_fixed = |id: u64| id.is_multiple_of(3);
-        let renew = |id| {
-            let ids = vec![id, unique];
-            if is_fixed(id) { Command::RenewFixedLeases(ids) } else { Command::RenewLeases(ids) }
-        };
+        let renew = |id| Command::RenewLeases(vec![id, unique]);
         let leader = self.current_leader().and_then(|host| self.hosts[host].member());
         if leader.is_some_and(|leader| leader.replica().is_machine_busy())
             && let Some((ends_next, _)) = self.world.checkers.next_lease_end()
@@ -343,12 +338,7 @@ impl Cluster {
         Some(match random.below(16) {
             0 | 6 => {
                 self.leases += 1;
-                let (id, ttl_ms) = (self.leases, t / 2 + random.below(3 * t));
-                if is_fixed(id) {
-                    Command::GrantFixedLease { id, ttl_ms }
-                } else {
-                    Command::GrantLease { id, ttl_ms }
-                }
+                Command::GrantLease { id: self.leases, ttl_ms: t / 2 + random.below(3 * t) }
             }
             1 | 2 if newest > 0 => renew(lease),
             7 => renew(self.world.checkers.next_lease_end()?.0),

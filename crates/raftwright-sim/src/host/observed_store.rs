@@ -417,8 +417,8 @@ impl StateMachine for ObservedStore {
         lock(&self.state).store.revision()
     }
 
-    fn bump_revision(&mut self, amount: u64, date_ms: u64) {
-        lock(&self.state).store.bump_revision(amount, date_ms);
+    fn bump_revision(&mut self, amount: u64) {
+        lock(&self.state).store.bump_revision(amount);
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
@@ -574,10 +574,6 @@ impl Maintenance for ObservedStore {
 
     fn reclaim(&mut self) -> bool {
         lock(&self.state).store.reclaim()
-    }
-
-    fn is_keep_alive(command: &Bytes) -> bool {
-        Store::is_keep_alive(command)
     }
 }
 

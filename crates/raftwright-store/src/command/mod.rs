@@ -21,15 +21,13 @@ pub const MESSAGE_FORMAT: u8 = 1;
 /// First byte of a transaction.
 pub const TXN_FORMAT: u8 = 2;
 /// First byte of a transaction whose puts and deletions overlap in a way that etcd accepts. It is
-/// rejected only if the operations that run conflict. With [`TXN_FORMAT`], it is always rejected,
-/// and the logs of version 0.5.0 depend on that.
+/// rejected only if the operations that run conflict. With [`TXN_FORMAT`], it is always rejected.
 pub(crate) const OVERLAPPING_TXN_FORMAT: u8 = 5;
 
 /// First byte of a command that concerns leases, history compaction or alarms.
 pub const LEASE_FORMAT: u8 = 3;
 
-/// First byte of a command for leases that the leader times. Version 0.5.0 stops at an unknown
-/// format, but would skip an unknown command of [`LEASE_FORMAT`].
+/// First byte of a command for leases that the leader times.
 pub const TIMER_FORMAT: u8 = 6;
 
 /// Version of the store's command set.
@@ -70,15 +68,6 @@ pub enum Command {
     TimeToLive(Vec<u64>),
     /// The leader's decision that these leases have expired.
     ExpireLeases(Vec<u64>),
-    /// The grant of version 0.5.0, which fixes the expiry time in the log.
-    GrantFixedLease {
-        /// ID of the lease.
-        id: u64,
-        /// Time to live in milliseconds.
-        ttl_ms: u64,
-    },
-    /// The renewal of version 0.5.0.
-    RenewFixedLeases(Vec<u64>),
     /// Revokes a lease immediately.
     RevokeLease(u64),
     /// Compacts the history up to and including this revision. Afterward, a read at this revision
@@ -124,8 +113,6 @@ impl Command {
                 txn.encode(&mut bytes);
                 bytes.into()
             }
-            Self::GrantFixedLease { id, ttl_ms } => encode_numbers(0, &[*id, *ttl_ms]),
-            Self::RenewFixedLeases(ids) => encode_numbers(1, ids),
             Self::RevokeLease(id) => encode_numbers(2, &[*id]),
             Self::Compact(revision) => encode_numbers(3, &[*revision]),
             Self::MarkCompacted(revision) => encode_numbers(4, &[*revision]),
@@ -165,8 +152,6 @@ impl Command {
         reader.end()?;
         Ok(match (kind, &*numbers) {
             _ if format != format_of(kind) => return Err(Rejection::Malformed),
-            (0, &[id, ttl_ms]) if id > 0 => Self::GrantFixedLease { id, ttl_ms },
-            (1, _) => Self::RenewFixedLeases(numbers),
             (2, &[id]) => Self::RevokeLease(id),
             (3, &[revision]) => Self::Compact(revision),
             (4, &[revision @ 1..=2]) => Self::MarkCompacted(revision),

@@ -30,7 +30,7 @@ use super::memtable::Memtable;
 const RECORD_OVERHEAD: u64 = 128;
 
 /// The [sequence](Flusher::sequence) of a store that started empty. An import from etcd's database
-/// or a full snapshot uses 0. A checkpoint of version 0.5.0 may have a higher number.
+/// or a full snapshot uses 0. A checkpoint keeps its number, which may be higher.
 const FIRST_SEQUENCE: u64 = 1;
 
 /// The applying thread flushes by itself once this many memtables' worth of changes are waiting for

@@ -13,7 +13,7 @@ use raftwright_store::{
 
 use crate::changes::changes_of;
 use crate::support::chance::Chance;
-use crate::support::member::{Member, TINY, apply_at, empty_store};
+use crate::support::member::{COMMAND_MS, Member, TINY, apply_at, empty_store};
 use crate::support::saved;
 
 fn options(chance: &mut Chance) -> StorageOptions {
@@ -32,8 +32,7 @@ fn command(chance: &mut Chance, store: &Store) -> Bytes {
     let only = |op| Command::Txn(Txn { success: vec![op], ..Txn::default() });
     let command = match chance.below(40) {
         0 | 1 => Command::Compact(oldest + chance.below(newest - oldest + 1)),
-        2 => Command::GrantFixedLease { id: lease, ttl_ms: 1 + chance.below(100) },
-        3 => Command::GrantLease { id: lease, ttl_ms: 1 + chance.below(100) },
+        2 | 3 => Command::GrantLease { id: lease, ttl_ms: (1 + chance.below(100)) * COMMAND_MS },
         4..10 => {
             let value = (chance.below(3) > 0).then(|| chance.value());
             only(Op::Update {
@@ -683,7 +682,7 @@ fn a_store_from_a_full_snapshot_moves_to_files() {
     for seed in 0..4 {
         let (_, mut oracle, _) = after_random_commands(seed, 300);
         if seed == 0 {
-            oracle.bump_revision(1, 0);
+            oracle.bump_revision(1);
         }
         let mut member = Member::new(seed, TINY);
         member.store.restore(&mut &saved(&oracle)[..]).unwrap();

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_server::{Admission, Entry, Maintenance, Output, StateMachine, Term};
+use raftwright_server::{
+    Admission, Authorization, Entry, Maintenance, Output, Permissions, StateMachine, Term,
+};
 use raftwright_store::{
     Answer, Command, Compare, CompareOp, Done, Keys, LARGE_OPS_MAX, Limits, Only, Op, Query, Range,
     Rejection, Store, Test, Txn,
@@ -53,25 +55,26 @@ fn row(key: &str, value: &str, lease: u64) -> (String, String, u64) {
 #[test]
 fn the_keys_of_a_lease_are_deleted_when_it_expires() {
     let mut store = Store::default();
-    let granted = at(&mut store, 100, Command::GrantFixedLease { id: 7, ttl_ms: 1000 });
+    let granted = at(&mut store, 100, Command::GrantLease { id: 7, ttl_ms: 1000 });
     assert_eq!(granted, Answer::Changed { revision: 1 });
-    assert_eq!(store.next_wake(), Some(1100));
     let leased = ops(vec![update("b", Some("1"), Some(7)), update("a", Some("2"), Some(7))]);
     at(&mut store, 200, leased);
     at(&mut store, 200, Command::from(Txn::put("stays", "3")));
-    let renewed = at(&mut store, 900, Command::RenewFixedLeases(vec![7, 8]));
+    let renewed = at(&mut store, 900, Command::RenewLeases(vec![7, 8]));
     assert_eq!(renewed, Answer::Renewed { revision: 3, ttls_ms: vec![1000, 0] });
-    assert_eq!(store.next_wake(), Some(1900));
+    // The next leader fixes the expiry time, at a full TTL and the grace period from now.
+    in_term(&mut store, 2, 900, Command::ExpireLeases(Vec::new()));
+    assert_eq!(store.next_wake(), Some(3900));
     // A put without a lease detaches the key from its lease.
     at(&mut store, 900, Command::from(Txn::put("a", "4")));
-    wake(&mut store, 1899);
+    wake(&mut store, 3899);
     assert_eq!(contents(&store).len(), 3);
     // Snapshots contain the leases.
     let saved = support::saved(&store);
     let mut store = Store::default();
     store.restore(&mut &*saved).expect("a snapshot");
     assert!(support::saved(&store) == saved);
-    wake(&mut store, 1900);
+    wake(&mut store, 3900);
     assert_eq!(contents(&store), [row("a", "4", 0), row("stays", "3", 0)]);
     assert_eq!((store.revision(), store.next_wake()), (5, None));
     let unknown = ops(vec![update("x", Some("1"), Some(7))]);
@@ -249,4 +252,19 @@ fn leases_count_toward_the_quota() {
     );
     at(&mut store, 0, Command::RevokeLease(1));
     assert!(admits(&store, grant(12)));
+}
+
+/// Another release has applied such a command, so skipping it would make the state diverge.
+#[test]
+fn a_retired_command_is_not_admitted_and_never_skipped() {
+    let grant = Command::GrantLease { id: 7, ttl_ms: 1000 }.encode();
+    for start in [[3, 0], [3, 1], [4, 0]] {
+        let (mut store, command) = (Store::default(), [&start, &grant[2..]].concat().into());
+        assert!(store.admits(&command, 0).is_err());
+        let user = Permissions::default();
+        assert!(Store::permits(&user, &command) && store.permits_now(&user, &command));
+        let error = support::try_apply(&mut store, &command).expect_err("refused");
+        assert_eq!(error.kind(), std::io::ErrorKind::Unsupported);
+        assert!(error.to_string().contains("etcdctl snapshot save"), "{error}");
+    }
 }

@@ -7,7 +7,6 @@ mod commands;
 mod cost;
 mod fence;
 mod files;
-mod former_standby;
 mod history;
 mod large_transactions;
 mod leases;

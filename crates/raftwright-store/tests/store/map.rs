@@ -399,7 +399,7 @@ fn overlaps_that_etcd_accepts_are_rejected_only_if_they_run() {
         put(&mut store, "a", "1");
         let txn = Txn { success, ..Txn::default() };
         let duplicate = Answer::Rejected(Rejection::DuplicateKey);
-        // Version 0.5.0 has logged all of these with format 2, and has rejected them.
+        // With format 2, all of these are rejected.
         let logged = [&[2][..], &Command::Txn(txn.clone()).encode()[1..]].concat();
         assert_eq!(apply(&mut store, &logged.into()), duplicate.encode());
         assert_eq!(run(&mut store, txn.clone()) != duplicate, is_applied, "{txn:?}");

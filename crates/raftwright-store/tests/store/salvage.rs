@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::support::chance::Chance;
-use crate::support::member::{Member, TINY};
+use crate::support::member::{COMMAND_MS, Member, TINY, apply_at};
 use bytes::Bytes;
-use raftwright_core::LogId;
-use raftwright_server::{Entry, FileStorage, ListedFile, Output, StateMachine};
+use raftwright_server::{FileStorage, ListedFile, StateMachine};
 use raftwright_store::{
     Answer, Command, Compare, CompareOp, Keys, Loss, Op, Query, Range, Record, Salvage,
     SalvageSummary, StorageOptions, Store, Test, Txn, has_messages, message,
@@ -63,8 +62,7 @@ fn random_command(chance: &mut Chance, store: &Store) -> Bytes {
     let (id, revision) = (1 + chance.below(3), store.revision());
     let single = |op| Command::Txn(Txn { success: vec![op], ..Txn::default() });
     let command = match chance.below(32) {
-        0 if id > 1 => Command::GrantFixedLease { id, ttl_ms: 20 + chance.below(300) },
-        0 => Command::GrantLease { id, ttl_ms: 20 + chance.below(300) },
+        0 => Command::GrantLease { id, ttl_ms: (20 + chance.below(300)) * COMMAND_MS },
         1 if chance.below(3) == 0 => Command::RevokeLease(id),
         1 => Command::Compact(revision - chance.below(revision.min(8))),
         2..5 => {
@@ -152,14 +150,8 @@ impl Original {
         salvage
             .restore_checkpoint(&mut reader.contents().expect("intact"), listed)
             .expect("rebuilt");
-        for (position, command) in (self.checkpoint as u64..).zip(&self.log) {
-            let (id, output) = (LogId::new(position + 2, 1), &mut Output::default());
-            let mut wake = Entry::new(id, (), output);
-            wake.time_ms = position;
-            salvage.wake(wake).expect("no error");
-            let mut entry = Entry::new(id, command.clone(), output);
-            entry.time_ms = position;
-            salvage.apply(entry).expect("no error");
+        for (position, command) in (self.checkpoint..).zip(&self.log) {
+            apply_at(&mut salvage, position, command).expect("no error");
         }
         let mut losses = Vec::new();
         let mut collect = |loss| {
@@ -330,7 +322,7 @@ fn changes_that_a_rewind_has_undone_do_not_return() {
     let revision = original.member.store.revision();
     original.apply(put("key3", "bad"));
     original.member.store.rewind(revision).expect("in the history");
-    original.member.store.bump_revision(1, 0);
+    original.member.store.bump_revision(1);
     // Make LSM compaction merge the rewound run with newer ones.
     for number in 0..120 {
         original.apply(put(&format!("more{number}"), ""));

@@ -84,8 +84,8 @@ impl Opening {
         };
         let uses = u16::from_le_bytes([u0, u1]);
         let seconds = u32::from_le_bytes([s0, s1, s2, s3]);
-        // Version 0.5.0 named a user in the reserved bytes. If they were ignored, its request for a
-        // join token with limited permissions would yield a token for the cluster secret.
+        // Another version may restrict its request in the reserved bytes. Ignoring them would grant
+        // more access than it asked for.
         let rest = rest.strip_prefix(&[0; 16])?;
         let (cluster, proof) = rest.split_first_chunk()?;
         let cluster = Some(u128::from_le_bytes(*cluster)).filter(|cluster| *cluster != 0);

@@ -59,8 +59,8 @@ impl Secret {
     /// used to authenticate, and all of them are accepted from others.
     ///
     /// # Errors
-    /// Fails if the text is empty, if a secret is shorter than 16 bytes, or if it is a per-user
-    /// secret of version 0.5.0.
+    /// Fails if the text is empty, if a secret is shorter than 16 bytes, or if it has the reserved
+    /// form `user-<number>-<64 hex digits>`.
     pub fn parse(text: &str) -> Result<Self, String> {
         let lines: Vec<&str> = text
             .trim_start_matches('\u{feff}')
@@ -75,9 +75,9 @@ impl Secret {
             return Err(format!("a secret must have at least {SECRET_BYTES_MIN} characters"));
         }
         if lines.iter().any(|line| is_per_user_secret(line)) {
-            let why = "it is a per-user secret of version 0.5.0, which is no longer supported; \
-                       remove it, and use a password or a client certificate instead (a server \
-                       needs the cluster secret)";
+            let why = "it has the reserved form of a per-user secret, which must not grant full \
+                       access; remove it, and use a password or a client certificate instead (a \
+                       server needs the cluster secret)";
             return Err(why.into());
         }
         Ok(Self::new(lines.into_iter().map(str::to_owned).collect()))

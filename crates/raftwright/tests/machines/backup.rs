@@ -64,7 +64,7 @@ impl StateMachine for Sum {
         Ok(self.sum)
     }
 
-    fn bump_revision(&mut self, amount: u64, _: u64) {
+    fn bump_revision(&mut self, amount: u64) {
         self.sum += amount;
     }
 

@@ -165,7 +165,7 @@ fn create(
         let to_revision = args.revisions.to_revision.filter(is_needed);
         RevisionArgs { to_revision, ..args.revisions }.rewind(store, output)?;
         if args.revisions.amount() == 0 && store.is_newest_revision_compacted() {
-            store.bump_revision(1, 0);
+            store.bump_revision(1);
         }
         Ok::<_, Problem>(())
     };

@@ -140,10 +140,6 @@ fn failed_import_problem(error: ImportError) -> Problem {
             "stop etcd, move the volume's snap/ and wal/ into a new directory member/ on that \
              volume, and mount the volume at the data directory. etcd can use that layout too",
         ),
-        ImportError::UnfinishedJoin(_) => Problem::new(Exit::Rejected, what).hint(
-            "move that directory out of the data directory, and start this server with \
-             --initial-cluster-state existing and an --initial-cluster that lists all members",
-        ),
         ImportError::V2Keys(_) => Problem::new(Exit::Rejected, what).hint(
             "move the clients of these keys to the v3 API while etcd is running. To leave the keys \
              behind, remove --enable-v2",

@@ -20,8 +20,6 @@ use raftwright_protocol::backup::{
     BackupChange, BackupConfig, BackupStart, BackupState, LocalBackup,
 };
 use raftwright_protocol::payload::Payload;
-use raftwright_server::Maintenance;
-use raftwright_store::Store;
 
 use super::commits::is_quorum;
 use super::{CheckResult, Checkers, NamedCheckResult};
@@ -116,9 +114,7 @@ impl Checkers {
             let payload = Payload::decode(entry.kind, &entry.payload);
             self.backups.scanned = at.index;
             match payload {
-                Ok(Payload::Command { bytes, .. }) if !Store::is_keep_alive(&bytes) => {
-                    self.backups.last_write = at.index;
-                }
+                Ok(Payload::Command { .. }) => self.backups.last_write = at.index,
                 Ok(Payload::Backup { change, time_ms })
                     if !self.backups.state.reflects(&change) =>
                 {

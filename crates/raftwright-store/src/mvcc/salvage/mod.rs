@@ -244,8 +244,8 @@ impl StateMachine for Salvage {
         self.store.revision()
     }
 
-    fn bump_revision(&mut self, amount: u64, date_ms: u64) {
-        self.store.bump_revision(amount, date_ms);
+    fn bump_revision(&mut self, amount: u64) {
+        self.store.bump_revision(amount);
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {

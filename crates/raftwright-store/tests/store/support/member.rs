@@ -4,13 +4,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_core::LogId;
+use raftwright_core::{LogId, Term};
 use raftwright_log::{DataDir, Scrub, Snapshots};
 use raftwright_server::state_machine::{RepairPoll, RunningRepair};
 use raftwright_server::{
     Entry, FileStorage, Maintenance, Output, Snapshot, StateMachine, StoredCheckpoint,
 };
 use raftwright_store::{Limits, Retention, Storage, StorageOptions, Store};
+
+/// The cluster time between two commands.
+pub const COMMAND_MS: u64 = 100;
 use raftwright_testkit::log::{MemDisk, open};
 
 /// Sizes so small that a few commands fill pages, memtables and value-log files.
@@ -36,14 +39,20 @@ pub fn empty_store() -> Store {
     Store::new(Limits { history: Retention::MANUAL, ..Limits::default() })
 }
 
-/// Applies a command at the given log position. The cluster time advances by 1 ms per position.
-pub fn apply_at(store: &mut Store, position: usize, command: &Bytes) -> std::io::Result<Bytes> {
-    let (id, output) = (id_after(position + 1), &mut Output::default());
+/// Applies a command at the given log position.
+pub fn apply_at(
+    store: &mut impl StateMachine<Command = Bytes, Response = Bytes>,
+    position: usize,
+    command: &Bytes,
+) -> std::io::Result<Bytes> {
+    // The term changes regularly, because a lease expires by time only after a change of leader.
+    let id = LogId { term: Term(1 + position as u64 / 10), ..id_after(position + 1) };
+    let output = &mut Output::default();
     let mut wake = Entry::new(id, (), output);
-    wake.time_ms = position as u64;
+    wake.time_ms = position as u64 * COMMAND_MS;
     store.wake(wake)?;
     let mut entry = Entry::new(id, command.clone(), output);
-    entry.time_ms = position as u64;
+    entry.time_ms = position as u64 * COMMAND_MS;
     store.apply(entry)
 }
 

@@ -1,6 +1,7 @@
-//! Refuses a data directory that depends on [a standby of version 0.5.0](former_standby).
+//! Refuses a data directory that has [data from before the previous release](too_old).
 //!
-//! The store would refuse the data too, but only after the node has written to the directory.
+//! The store would refuse the data too, but only after the node has written to the directory, and
+//! perhaps after it has joined a cluster that is being upgraded.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use raftwright::StateMachine;
 use raftwright_log::{Disk, InspectedEntry, RealDisk, inspect, is_data_dir, snapshots_of};
 use raftwright_protocol::payload::Payload;
-use raftwright_store::{Store, former_standby};
+use raftwright_store::{Store, too_old};
 
 /// Checks the directory without changing it.
 pub(super) fn check(dir: &Path) -> Result<(), crate::Error> {
@@ -28,31 +29,26 @@ pub(super) fn check(dir: &Path) -> Result<(), crate::Error> {
 fn read(dir: &Path) -> Result<(), Box<dyn Error>> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::open_data_dir_read_only(dir)?);
     let (_, snapshots) = snapshots_of(&disk)?;
-    if let Some(newest) = snapshots.list()?.into_iter().max_by_key(|id| id.index)
-        && !former_standby::check_checkpoint(&mut snapshots.open(newest)?.contents()?)?
-    {
-        return Ok(());
+    if let Some(newest) = snapshots.list()?.into_iter().max_by_key(|id| id.index) {
+        let mut contents = snapshots.open(newest)?.contents()?;
+        too_old::check_checkpoint(&contents.take_server_bytes(), &mut contents)?;
     }
 
     let inspection = inspect(&disk, &mut |_| {})?;
     if inspection.state_machine.as_deref() != Some(Store::NAME) {
         return Ok(());
     }
-    // Until the log is first compacted, a new member receives all of it instead of a snapshot.
-    let replayed_after = match inspection.log.snapshot {
-        Some(snapshot) if inspection.log.start.index.0 > 0 => snapshot.index,
-        _ => inspection.log.start.index,
-    };
+    // Entries that a snapshot covers count too, because a leader may send them to a follower.
     for segment in &inspection.segments {
         let Some(mut contents) = inspection.contents(segment) else { continue };
         for block in &segment.blocks {
             for InspectedEntry { entry, void } in contents.entries(block)? {
                 if !void
-                    && entry.index > replayed_after
+                    && entry.index > inspection.log.start.index
                     && let Payload::Command { bytes, .. } =
                         Payload::decode(entry.kind, &entry.payload)?
                 {
-                    former_standby::check_command(&bytes)?;
+                    too_old::check_command(&bytes)?;
                 }
             }
         }
