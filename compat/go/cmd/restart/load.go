@@ -101,7 +101,8 @@ func (l *load) grant(ctx context.Context) (clientv3.LeaseID, error) {
 	return lease.ID, nil
 }
 
-// follow consumes the watch. Only the callers write, so each revision must have exactly one event.
+// follow consumes the watch. Each write puts one watched key, so each revision must have exactly one
+// event.
 func (l *load) follow(watch clientv3.WatchChan) {
 	for response := range watch {
 		if err := response.Err(); err != nil {

@@ -96,9 +96,12 @@ func (u upgrade) replaceAll(load *load, program string) error {
 	return nil
 }
 
-// checkUnfinished checks that the client commands of both binaries work, and that the members still
-// use the old format.
+// checkUnfinished checks that the members have the same state hash, that the client commands of both
+// binaries work, and that the members still use the old format.
 func (u upgrade) checkUnfinished() error {
+	if err := u.Run(u.current, "verify"); err != nil {
+		return err
+	}
 	_, known, err := u.formats(u.current)
 	if err != nil {
 		return err
@@ -110,7 +113,8 @@ func (u upgrade) checkUnfinished() error {
 		fmt.Println("finishing too early gives the error:", u.Run(u.current, "member", "finish-upgrade"))
 	}
 	for _, program := range []string{u.previous, u.current} {
-		if err := u.Run(program, "put", "from", "a client"); err != nil {
+		// The key has the load's prefix, because the load's watch must see every revision.
+		if err := u.Run(program, "put", prefix+"command", "a client"); err != nil {
 			return err
 		}
 		used, _, err := u.formats(program)

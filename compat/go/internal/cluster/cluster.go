@@ -286,7 +286,7 @@ func (c *Cluster) KeepRights() error {
 }
 
 // Run runs a client command of a raft binary against this cluster. The first element of command is
-// the binary. The cluster must have a cluster secret (see Options.IsNative).
+// the binary. The cluster must have a cluster secret (see Options.IsNative), or use passwords.
 func (c *Cluster) Run(command ...string) error {
 	return run(c.withAccess(command)...)
 }
@@ -298,7 +298,7 @@ func (c *Cluster) Output(command ...string) ([]byte, error) {
 
 // OutputVia is like Output, but connects to a member's client URL. The cluster must use passwords.
 func (c *Cluster) OutputVia(m *Member, arguments ...string) ([]byte, error) {
-	access := []string{"--endpoints", m.URL(), "--cacert", c.path("ca.pem"), "--user", "root:" + rootPassword}
+	access := c.rootAccess(m.URL())
 	output, err := exec.Command(c.options.Program, slices.Concat(arguments, access)...).Output()
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
 		err = fmt.Errorf("%w: %s", err, exit.Stderr)
@@ -307,8 +307,16 @@ func (c *Cluster) OutputVia(m *Member, arguments ...string) ([]byte, error) {
 }
 
 func (c *Cluster) withAccess(command []string) []string {
-	return append(command, "--timeout", Timeout.String(),
-		"--secret-file", c.path("secret"), "--endpoints", c.list((*Member).peerAddress))
+	access := c.rootAccess(c.list((*Member).URL))
+	if c.options.IsNative {
+		access = []string{"--secret-file", c.path("secret"), "--endpoints", c.list((*Member).peerAddress)}
+	}
+	return slices.Concat(command, access, []string{"--timeout", Timeout.String()})
+}
+
+// rootAccess returns the options with which a raft subcommand connects to client URLs as root.
+func (c *Cluster) rootAccess(urls string) []string {
+	return []string{"--endpoints", urls, "--cacert", c.path("ca.pem"), "--user", "root:" + rootPassword}
 }
 
 // command returns the command line of a server.
