@@ -36,6 +36,9 @@ jobs:
       options: --privileged --cgroupns=host
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The upgrade check of --long builds the previous release from the history. 0 fetches all of it.
+          fetch-depth: ${{ contains(matrix.command, '--long') && '0' || '1' }}
       - uses: actions/setup-go@v5
         with:
           go-version-file: compat/go/go.mod
