@@ -99,7 +99,7 @@ func (u upgrade) replaceAll(load *load, program string) error {
 // checkUnfinished checks that the members have the same state hash, that the client commands of both
 // binaries work, and that the members still use the old format.
 func (u upgrade) checkUnfinished() error {
-	if err := u.Run(u.current, "verify"); err != nil {
+	if err := u.checkHashes(); err != nil {
 		return err
 	}
 	_, known, err := u.formats(u.current)
@@ -124,6 +124,28 @@ func (u upgrade) checkUnfinished() error {
 		if slices.Max(used) != u.oldFormat {
 			return fmt.Errorf("the upgrade from format version %d is not finished, but the members use %v", u.oldFormat, used)
 		}
+	}
+	return nil
+}
+
+// checkHashes checks that all members have the same state hash. It ignores the command's exit code,
+// because the command fails if a member is the only one with its version.
+func (u upgrade) checkHashes() error {
+	output, failure := u.Output(u.current, "verify", "-o", "json")
+	var result struct {
+		Members []struct{ State struct{ Hash string } }
+	}
+	if err := json.Unmarshal(output, &result); err != nil {
+		return errors.Join(failure, err)
+	}
+	var hashes []string
+	for _, m := range result.Members {
+		if m.State.Hash != "" {
+			hashes = append(hashes, m.State.Hash)
+		}
+	}
+	if len(hashes) != len(u.Members) || slices.Min(hashes) != slices.Max(hashes) {
+		return fmt.Errorf("a state hash differs or is missing: %s", output)
 	}
 	return nil
 }
