@@ -17,6 +17,7 @@ use std::fmt::Write as _;
 
 use bytes::{BufMut, Bytes};
 use raftwright_core::{AppendEntries, EntryKind, EntryMeta, Index, LogId, Message, Term};
+use raftwright_protocol::hello::HelloReason;
 use raftwright_protocol::wire::{
     FitnessReport, Frame, Kind, LogDigest, PeerContent, PeerMessage, decode_membership,
     encode_membership, encode_message,
@@ -50,6 +51,23 @@ fn the_bytes_never_change() {
         assert_eq!(found, golden);
     }
     assert_eq!(found.lines().count(), golden.lines().count());
+}
+
+/// `wire_previous.txt` has the golden lines of the previous release that this one no longer writes.
+#[test]
+fn the_frames_of_the_previous_release_are_read_but_replace_no_cluster() {
+    for line in include_str!("../wire_previous.txt").lines() {
+        let (name, text) = line.split_once(": ").expect("a name");
+        let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).expect("hexadecimal digits");
+        let bytes: Vec<u8> = (0..text.len()).step_by(2).map(byte).collect();
+        let lineage = match decode(&bytes) {
+            Ok(Some(Frame::Hello(hello))) => hello.from.lineage,
+            Ok(Some(Frame::Admit(admit))) => admit.lineage,
+            Ok(Some(Frame::Rejected(it))) if it.reason == HelloReason::WrongCluster => continue,
+            other => panic!("{name}: {other:?}"),
+        };
+        assert_eq!((lineage.predecessors, lineage.replaced), (vec![0xc0, 0xbf], vec![]), "{name}");
+    }
 }
 
 #[test]
