@@ -83,20 +83,21 @@ impl Member {
         }
     }
 
-    /// Connects to every other member of the configuration, and stops dialing servers that are not
+    /// Connects to every other member of the latest configuration, and stops dialing servers that are not
     /// in it.
-    pub(super) fn dial_members(&mut self, now: Time, membership: &Membership) {
+    pub(super) fn dial_members(&mut self, now: Time) {
         if !self.is_joining() {
             self.joining_dials_at = None;
         }
         if self.joining_dials_at.is_some() {
             return;
         }
-        let own = self.dials.own.address.clone();
+        let (own, membership) =
+            (self.dials.own.address.clone(), Arc::clone(self.replica.raft().membership()));
         for (id, member) in membership.members.iter() {
             // Also skip a member that has this server's address. That member is this same server
             // under an earlier ID.
-            if *id == self.me.id || member.address == own || !is_dialled(*id, membership) {
+            if *id == self.me.id || member.address == own || !is_dialled(*id, &membership) {
                 continue;
             }
             let to = self.expected_identity(*id, member);
@@ -119,7 +120,7 @@ impl Member {
             self.joining_dials_at = Some(now + self.settings.listening_time());
         } else if due <= now {
             self.joining_dials_at = None;
-            self.dial_members(now, &Arc::clone(self.replica.raft().membership()));
+            self.dial_members(now);
         }
     }
 

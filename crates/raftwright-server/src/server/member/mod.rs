@@ -28,7 +28,6 @@ mod snapshot_transfers;
 mod space;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use raftwright_core::{Config, Index, Input, Membership, NodeId, Random, Time, WriteId};
 use raftwright_log::{MemberIdentity, NodeState, PeerBoot, RecoveredLog, Space, SpareSegmentError};
@@ -243,13 +242,12 @@ impl Member {
 
     /// Produces the first actions of a new member.
     fn begin(&mut self, now: Time) {
-        let membership = Arc::clone(self.replica.raft().membership());
         if let Some(lost) = self.replica.lost_entries() {
             self.actions.push(Action::Log(Notice::LostEntries(lost)));
         }
         self.joining_dials_at = Some(now + self.settings.listening_time());
         self.follow_recorded_address();
-        self.dial_members(now, &membership);
+        self.dial_members(now);
         self.space.request_segment(&mut self.actions);
         self.space.request_check(&mut self.actions);
     }

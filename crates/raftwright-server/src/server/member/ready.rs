@@ -168,7 +168,7 @@ impl Member {
         let text = events::describe_membership(membership);
         self.actions.push(Action::RecordEvent("membership", text));
         self.follow_recorded_address();
-        self.dial_members(now, membership);
+        self.dial_members(now);
     }
 
     /// Sends a Raft message. Requests use the connection that this member dialed, and responses use
