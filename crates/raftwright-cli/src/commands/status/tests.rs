@@ -342,7 +342,8 @@ fn without_a_majority_the_advice_is_to_recover() {
         hint(vec![answered_server(left.clone()), silent_server(9991), silent_server(9992)]),
         format!(
             "start :9991 and :9992, or check the network connection to them. Only if their disks \
-             are permanently lost: {recover}"
+             are permanently lost, recover from :9990, which has the newest log of those that \
+             respond, but may lack acknowledged writes: {recover}"
         )
     );
     // The member that does not respond may come back and form a quorum with the survivor.
