@@ -155,12 +155,18 @@ impl Cluster {
     /// Returns the 10th percentile of each count.
     async fn count(&self, request: impl AsyncFn()) -> Counts {
         let mut samples: [Vec<u64>; COUNTS.len()] = Default::default();
+        // A status request makes its member check the disk, so allocations are counted without one.
         for _ in 0..REQUESTS {
-            let (before, region) = (self.totals().await, Region::new(ALLOCATOR));
+            let region = Region::new(ALLOCATOR);
             request().await;
-            let (allocated, after) = (region.change(), self.totals().await);
+            let allocated = region.change();
             samples[0].push((allocated.allocations + allocated.reallocations) as u64);
             samples[1].push(allocated.bytes_allocated as u64);
+        }
+        for _ in 0..REQUESTS {
+            let before = self.totals().await;
+            request().await;
+            let after = self.totals().await;
             for at in 0..after.len() {
                 samples[2 + at].push(after[at] - before[at]);
             }
