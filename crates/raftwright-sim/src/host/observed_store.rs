@@ -575,6 +575,10 @@ impl Maintenance for ObservedStore {
     fn reclaim(&mut self) -> bool {
         lock(&self.state).store.reclaim()
     }
+
+    fn is_keep_alive(command: &Bytes) -> bool {
+        Store::is_keep_alive(command)
+    }
 }
 
 /// Reads what [`ObservedSnapshot::write_own`] has written: the trail, the alarm times and the flaw.
