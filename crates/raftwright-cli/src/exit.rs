@@ -78,9 +78,8 @@ impl Exit {
             | FailureClass::Address(_) => Self::Io,
             FailureClass::Locked => Self::Locked,
             FailureClass::NotFound => Self::NotFound,
-            FailureClass::Rejected => Self::Rejected,
+            FailureClass::Rejected | FailureClass::NotMember => Self::Rejected,
             FailureClass::Identity
-            | FailureClass::NotMember
             | FailureClass::OtherStateMachine
             | FailureClass::OtherDatabase
             | FailureClass::OtherSecret => Self::Identity,

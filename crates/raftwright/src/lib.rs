@@ -229,8 +229,9 @@ pub enum FailureClass {
     Locked,
     /// The data directory belongs to a different cluster, or contains unrelated files.
     Identity,
-    /// The node cannot run as a member until an operator adds it to a cluster. A node normally waits
-    /// for that instead of failing.
+    /// The data directory is empty, and the listed members do not expect the node. Only the
+    /// etcd-compatible server fails in this way. Other nodes wait to be added.
+    #[doc(hidden)]
     NotMember,
     /// The data directory was written by a state machine with a different [`StateMachine::NAME`].
     OtherStateMachine,

@@ -198,13 +198,13 @@ fn a_server_joins_although_it_was_added_under_another_name() {
 fn a_server_exits_where_etcd_does_and_names_the_remedy() {
     let servers = Servers::new();
     let remedy = "etcdctl member add";
-    servers.run(2, EXISTING).exits(10).says(["cannot fetch cluster info", remedy]);
+    servers.run(2, EXISTING).exits(1).says(["cannot fetch cluster info", remedy]);
 
     let [_first, _second, third] = servers.start_cluster();
     third.kill();
     servers.wipe(2);
     for state in ["", EXISTING] {
-        servers.run(2, state).exits(10).says(["has already been bootstrapped", remedy]);
+        servers.run(2, state).exits(1).says(["has already been bootstrapped", remedy]);
     }
 
     let listed = servers.peers[0].call("cluster/member/list", json!({}));
@@ -214,7 +214,7 @@ fn a_server_exits_where_etcd_does_and_names_the_remedy() {
         servers.peers[0].call("cluster/member/remove", json!({ "ID": id }))["header"].is_object()
     });
     for state in ["", EXISTING] {
-        servers.run(2, state).exits(10).says(["is not a member of the cluster", remedy]);
+        servers.run(2, state).exits(1).says(["is not a member of the cluster", remedy]);
     }
 
     servers.peers[0].call("cluster/member/add", json!({ "peerURLs": [servers.url(2)] }));

@@ -193,9 +193,10 @@ pub(super) fn hint_after_server_failure(
     route: &Route,
 ) -> String {
     let text = match class {
-        FailureClass::Usage | FailureClass::NotFound | FailureClass::Rejected => {
-            "for usage, run: raft server -h"
-        }
+        FailureClass::Usage
+        | FailureClass::NotFound
+        | FailureClass::Rejected
+        | FailureClass::NotMember => "for usage, run: raft server -h",
         FailureClass::Exposed => {
             "create a cluster secret with raft auth secret and copy it to every machine, or use an \
              address without a host to serve only this machine"
@@ -217,10 +218,6 @@ pub(super) fn hint_after_server_failure(
         FailureClass::Identity => {
             "nothing was changed; use an empty directory with --data-dir, or restore the \
              directory's original files"
-        }
-        FailureClass::NotMember => {
-            "to join a cluster that serves, move the data directory aside, start this server again, \
-             and add it with raft member add"
         }
         FailureClass::OtherStateMachine | FailureClass::OtherDatabase => {
             "nothing was changed; use another directory with --data-dir, or start the application \

@@ -207,7 +207,7 @@ async fn load_member(
              member with the newest log. This server cannot tell which that is: compare the last \
              entries with raft log stat DIR"
         );
-        return Err(Failure::new(FailureClass::NotMember, what));
+        return Err(Failure::new(FailureClass::Identity, what));
     }
     for notice in context.settings.member_start_notices(me) {
         notice::emit(&notice);

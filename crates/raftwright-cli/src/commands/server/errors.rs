@@ -77,7 +77,7 @@ fn config_problem(error: &ConfigError) -> Problem {
 /// listeners first. That case gets its own hint.
 fn node_problem(failure: &Failure, config: &Config, route: &Route) -> Problem {
     let own = &config.address;
-    if failure.class == FailureClass::NotMember && config.stops_when_removed {
+    if failure.class == FailureClass::NotMember {
         return Problem::from(failure.clone()).hint(format!(
             "check that the data volume is mounted, and that --initial-cluster lists the running \
              members. To join them: if etcdctl member list shows {own} as started, run etcdctl \
