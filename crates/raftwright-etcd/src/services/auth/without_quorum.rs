@@ -58,13 +58,19 @@ impl Etcd {
         }
         permission.transpose()?;
         // A member that does not report its status may still be the only survivor.
-        let state = self.own_status().await.map(|status| status.membership_state).ok();
+        let status = self.own_status().await.ok();
+        let state = status.as_ref().map(|status| status.membership_state);
         // A member that is just joining or leaving must not issue a token that only it accepts,
         // because the client would take it to the other members.
         if self.is_serving() || matches!(state, Some(MembershipState::Removed { .. })) {
             return Ok(None);
         }
-        let header = self.header(self.read_own(Store::revision).await?).await?;
+        // A restored member serves no reads before its first leader, but has a status.
+        let revision = match status {
+            Some(status) => status.revision,
+            None => self.read_own(Store::revision).await?,
+        };
+        let header = self.header(revision).await?;
         let token = self.issue_jwt(&users, name).await?;
         let token = token.or_else(|| self.issue_local_token(users.whole_view(), name));
         Ok(token.map(|token| AuthenticateResponse { header, token }))
