@@ -36,13 +36,10 @@ impl Members {
     }
 
     fn spawn(&self, at: usize) -> Process {
-        let list =
-            Vec::from_iter((0..=at.max(2)).map(|at| format!("m{at}={}", url(self.peers[at]))))
-                .join(",");
-        let state = if at < 3 { "new" } else { "existing" };
+        let list = [0, 1, 2].map(|at| format!("m{at}={}", url(self.peers[at]))).join(",");
         let [client, peer] = [self.clients[at], self.peers[at]].map(url);
         let flags = format!(
-            "--name m{at} --initial-cluster {list} --initial-cluster-state {state} --listen-peer-urls {peer} \
+            "--name m{at} --initial-cluster {list} --listen-peer-urls {peer} \
              --initial-advertise-peer-urls {peer} --listen-client-urls {client} --advertise-client-urls {client}"
         );
         let process = Process::spawn(
@@ -51,6 +48,22 @@ impl Members {
             &self.test_dir.record("etcd"),
         );
         process.wait_err("data in");
+        process
+    }
+
+    /// Starts the fourth server, which waits to be added. With etcd's flags, it would exit instead.
+    fn spawn_newcomer(&self) -> Process {
+        let line = format!(
+            "server --listen {} --peer-plaintext --cluster-state existing --cluster {} --http :{} \
+             --data-dir m3",
+            self.address(3),
+            [0, 1, 2, 3].map(|at| self.address(at)).join(","),
+            self.clients[3]
+        );
+        let mut command = raft(line.split(' '));
+        command.current_dir(self.test_dir.path());
+        let process = Process::spawn(command, "server", &self.test_dir.record("server"));
+        process.wait_err("listening at");
         process
     }
 
@@ -93,7 +106,7 @@ fn one_client_url_is_enough_for_the_commands() {
 
     // A server that has not joined yet reveals nothing at its own client URL, so an existing member
     // has to query it.
-    let _fourth = members.spawn(3);
+    let _fourth = members.spawn_newcomer();
     let early = members.ask(&format!("status --endpoints {}", url(members.clients[3])));
     assert!(!early.out.contains(&members.address(0)), "{early:?}");
     members.ask(&format!("member add {} --dry-run", members.address(3))).exits(0);

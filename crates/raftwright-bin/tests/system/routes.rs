@@ -198,7 +198,11 @@ fn live_behind(gate: &'static str) {
     let others = [0, 1].map(|place| start(place, "new"));
     life.wait_for_leader();
     let server = start(2, "new");
-    life.shows_nothing("waiting to be replaced");
+    if gate.is_empty() {
+        server.wait_end();
+    } else {
+        life.shows_nothing("waiting to be replaced");
+    }
     life.wipe(&server);
 
     let urls = json!([format!("http://{}", life.peers[2].address())]);
