@@ -91,7 +91,8 @@ pub(super) fn unreachable_server_problem(
 ) -> Problem {
     let what = format!("{address} does not respond ({error}); the cluster is unchanged");
     let hint = if route.uses_client_urls() {
-        "start it first, with the flags of the other members and --initial-cluster-state existing"
+        "start it first. A server with etcd's flags does not wait to be added, so use etcdctl member \
+         remove and etcdctl member add, and then start it with --initial-cluster-state existing"
             .into()
     } else {
         format!("start it first: raft -c '{}' -p '{address}'", addresses_of(members))

@@ -268,6 +268,12 @@ impl StatusReport {
             Remedy::Add { address, contact } => {
                 format!("to add {address}: {}", add_command(address, contact, route))
             }
+            // A server with etcd's flags exits instead of waiting for a replacement.
+            Remedy::Replace { member, address, contact } if route.uses_client_urls() => format!(
+                "if the old directory is lost, and the server has etcd's flags, run etcdctl member \
+                 remove and etcdctl member add before you start it; otherwise run: {}",
+                replace_command(member, address, contact, route)
+            ),
             Remedy::Replace { member, address, contact } => format!(
                 "if the old directory is lost, run: {}",
                 replace_command(member, address, contact, route)
@@ -308,7 +314,7 @@ impl StatusReport {
                     )
                 };
                 format!(
-                    "keep all data directories. If you are reverting all machines, go on. Otherwise \
+                    "keep all data directories. If more machines are still to be reverted, go on. Otherwise \
                      {newest}. To keep its writes, stop all other members, and then {force}"
                 )
             }

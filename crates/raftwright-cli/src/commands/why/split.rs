@@ -59,9 +59,18 @@ pub(super) fn compare_clusters<'a>(
         }
     }
     for status in &statuses {
+        // A claim may be from a server that has since been restored.
+        running.values_mut().for_each(|servers| _ = servers.remove(&*status.address));
+    }
+    for status in statuses.iter().filter(|status| !status.address.is_empty()) {
         if let Some(servers) = status.cluster.and_then(|cluster| running.get_mut(&cluster)) {
             servers.insert(&status.address);
         }
+    }
+
+    running.retain(|_, servers| !servers.is_empty());
+    if running.len() < 2 {
+        return Vec::new();
     }
 
     let mut notes = Vec::new();
@@ -78,7 +87,8 @@ pub(super) fn compare_clusters<'a>(
             "to keep it, stop {}, and keep the data there, which may have the only copy of some writes",
             join_words(&Vec::from_iter(others))
         );
-        let newest = ours.iter().max_by_key(|status| status.applied_index);
+        let newest =
+            ours.iter().max_by_key(|status| (status.leader.is_some(), status.applied_index));
         let about = match newest {
             Some(status) => describe(status),
             None => format!("no status from {}", join_words(&Vec::from_iter(own.iter().copied()))),

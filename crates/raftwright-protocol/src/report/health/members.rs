@@ -108,6 +108,7 @@ impl Diagnosis {
                 let summary = match kind {
                     ProblemKind::Corrupt => "corrupt",
                     ProblemKind::Replaced => "replaced",
+                    ProblemKind::WrongServer => "new directory",
                     ProblemKind::Importing => "importing",
                     ProblemKind::RolledBack => "rolled back",
                     ProblemKind::WrongAddress => "wrong address",

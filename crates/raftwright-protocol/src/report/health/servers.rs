@@ -117,6 +117,14 @@ impl NodeStatus {
         if let Some(why) = &self.awaits_backup {
             return Some((ProblemKind::NoCluster, why.clone()));
         }
+        if let (MembershipState::New, Some(claim)) = (self.membership_state, self.claims.first()) {
+            let why = format!(
+                "its data directory is empty, and it serves nothing while {} expects a member with \
+                 data at its address",
+                claim.by
+            );
+            return Some((ProblemKind::WrongServer, why));
+        }
         let kinds = [Corrupt, Diverged, Replaced, RolledBack, WrongAddress];
         kinds.into_iter().find_map(|kind| Some((kind, self.stats.problem(kind)?.to_string())))
     }
