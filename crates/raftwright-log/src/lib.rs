@@ -51,7 +51,7 @@ mod snapshot;
 mod write;
 
 pub use buffer::LogBuffer;
-pub use dir::forced::{is_forced, set_forced};
+pub use dir::forced::ForceMark;
 pub use dir::layout::{self, is_data_dir, member_dir};
 pub use dir::node_file::{
     InitialMember, Lineage, MemberIdentity, NodeState, is_state_machine_name,

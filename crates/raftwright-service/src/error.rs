@@ -52,6 +52,14 @@ pub enum Error {
         .0.join(", ")
     )]
     FormerClusterServes(Vec<String>),
+    /// A new cluster was forced, but servers that do not reveal their status run at these addresses,
+    /// which belong to a majority of the old cluster's voters.
+    #[error(
+        "cannot force a new cluster (--force-new-cluster) because the old cluster may still be \
+         serving: {} are running, but do not reveal their status; nothing was changed",
+        .0.join(", ")
+    )]
+    FormerClusterMayServe(Vec<String>),
     /// A new cluster was forced, but a cluster with the same origin is serving at these addresses.
     #[error(
         "cannot force a new cluster (--force-new-cluster) because, after an earlier restore or \

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use serde_json::json;
 
-use raftwright_log::{RealDisk, set_forced};
+use raftwright_log::{ForceMark, RealDisk};
 use raftwright_testkit::e2e::as_etcd::{READY, command};
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::peers::Peer;
@@ -147,17 +147,50 @@ fn force_new_cluster_takes_effect_again_only_after_a_start_without_it() {
 #[test]
 fn the_flag_is_rejected_while_the_former_cluster_serves() {
     let servers = Servers::new();
-    let [first, _others @ ..] = servers.start_cluster();
+    let [first, others @ ..] = servers.start_cluster();
     servers.run_first(FORCE).exits(8);
     first.kill();
-    // A rejected attempt does not count as a use of the flag, so the second attempt fails in the
-    // same way.
-    for _ in 0..2 {
-        servers.run_first(FORCE).exits(1).says(["is still serving", "nothing was changed"]);
-    }
     servers.raft("backup recover m0 --force-new-cluster --yes").exits(1).says(["is still serving"]);
-    let _first = servers.start(0, 3, "");
+    servers.run_first(FORCE).exits(1).says(["is still serving", "nothing was changed"]);
+
+    // A supervisor tries again. The flag must not act when the other members are down for a moment.
+    let first = servers.start(0, 3, FORCE);
+    first.wait_err(IGNORED);
     assert_eq!(servers.check(0, 3), 2);
+    others.iter().chain([&first]).for_each(|server| _ = server.kill());
+    let first = servers.spawn(0, 3, FORCE);
+    first.wait_err(IGNORED);
+    let _second = servers.start(1, 3, "");
+    assert_eq!(servers.check(1, 3), 2);
+}
+
+#[test]
+fn a_refused_recovery_succeeds_once_the_other_members_are_stopped() {
+    let servers = Servers::new();
+    let [first, others @ ..] = servers.start_cluster();
+    first.kill();
+    servers.run_first(FORCE).exits(1);
+    others.iter().for_each(|server| _ = server.kill());
+    let _first = servers.start(0, 3, FORCE);
+    servers.check(0, 1);
+}
+
+#[test]
+fn the_command_refuses_if_a_majority_runs_but_does_not_reveal_its_status() {
+    let servers = Servers::new();
+    let all = [0, 1, 2].map(|at| {
+        let flags = servers.flags(at, 3, "");
+        let mut command = command(&servers.test_dir, &flags);
+        command.env("RAFT_SECRET", "the secret of the old cluster 123");
+        Process::spawn(command, "etcd", &servers.test_dir.record("etcd"))
+    });
+    all.iter().for_each(|server| _ = server.wait_err(READY));
+    all[0].kill();
+    let mut recover = raft("backup recover m0 --force-new-cluster --yes".split(' '));
+    recover
+        .current_dir(servers.test_dir.path())
+        .env("RAFT_SECRET", "the secret of another cluster 456");
+    run(&servers.test_dir, recover).exits(1).says(["serving", "nothing was changed"]);
 }
 
 #[test]
@@ -171,7 +204,7 @@ fn a_startup_that_fails_after_a_forced_recovery_can_be_retried() {
 
     // Without the record that the flag was used, the recovery is repeated.
     let disk = RealDisk::open(servers.test_dir.join("m0/member")).expect("a directory");
-    set_forced(&disk, false).expect("removed");
+    ForceMark::Used.set(&disk, false).expect("removed");
     let first = servers.start(0, 3, FORCE);
     first.wait_err(RECOVERED);
     assert!(servers.check(0, 1) > 100_000_000);

@@ -419,6 +419,42 @@ fn a_majority_that_etcdutl_has_restored_from_one_snapshot_serves() {
 }
 
 #[test]
+fn a_restored_directory_replaces_no_cluster_even_if_it_is_forced() {
+    let fixture = Fixture::new(3);
+    let mut raft = fixture.start_all(Fixture::raft);
+    fixture.back_up("saved");
+    stop([raft.remove(0)]);
+    let own = fixture.peer_url(0);
+    fixture.shell(&format!(
+        "rm -r m0/member; etcdutl snapshot restore saved --data-dir m0 --name m0 --initial-cluster \
+         m0={own} --initial-advertise-peer-urls {own}"
+    ));
+    let _forced = fixture.raft_with(0, "--force-new-cluster");
+    raft.iter().for_each(|server| _ = server.wait_err("two clusters"));
+    fixture.etcdctl(1, "get beer");
+}
+
+#[test]
+fn a_restored_member_without_a_majority_is_diagnosed_with_a_password() {
+    let fixture = Fixture::new(2);
+    let raft = fixture.start_all(Fixture::raft);
+    for line in ["user add root:beer", "user grant-role root root", "auth enable"] {
+        fixture.etcdctl(0, line);
+    }
+    let saved = fixture.test_dir.join("saved");
+    fixture.etcdctl(0, &format!("snapshot save {} --user root:beer", saved.display()));
+    stop(raft);
+    fixture.restore(0, "saved");
+    let alone = fixture.raft(0);
+    alone.wait_err("cannot reach");
+    let mut why = clean(binary());
+    let url = format!("http://127.0.0.1:{}", fixture.ports[0][0]);
+    why.args(["why", "--user", "root:beer", "--endpoints", &url]);
+    let why = run(&fixture.test_dir, why).exits(3);
+    assert!(why.out.contains("2 of 2 voters are needed"), "{why:?}");
+}
+
+#[test]
 fn the_bump_of_etcdutl_is_kept_exactly() {
     let fixture = Fixture::new(1);
     let raft = fixture.start_all(Fixture::raft);

@@ -35,6 +35,7 @@ fn files_that_root_restores_or_recovers_belong_to_the_directory_owner() {
     };
     succeeds(&format!("backup snapshot --endpoints :{port}"));
     succeeds(&format!("backup save data-{port} backup"));
+    server.terminate();
     for name in ["empty", "parent"] {
         fs::create_dir(test_dir.join(name)).expect("a new folder");
         chown(test_dir.join(name), Some(NOBODY), Some(NOBODY)).expect("allowed");
@@ -48,7 +49,6 @@ fn files_that_root_restores_or_recovers_belong_to_the_directory_owner() {
     }
 
     // If root starts the server, all files still belong to the directory's owner.
-    server.terminate();
     let mut restored = Server::with_dir(&format!(":{port}"), port, &test_dir.join("empty"));
     restored.start(&test_dir).wait_err("this server is the leader");
     restored.terminate();

@@ -1,29 +1,44 @@
-//! The marker file `FORCED`, which records that the server was last started with
-//! `--force-new-cluster`. While the file exists, a restart with the same flag does not force a new
-//! cluster again. A restore of several members also creates it.
+//! The marker files that keep a forgotten `--force-new-cluster` from acting at some later startup.
 
 use std::io;
 
 use crate::disk::Disk;
 
-pub(super) const FORCED_NAME: &str = "FORCED";
-
-/// Returns `true` if the data directory contains the file `FORCED`.
-pub fn is_forced(disk: &dyn Disk) -> io::Result<bool> {
-    Ok(disk.list(".")?.iter().any(|name| name == FORCED_NAME))
+/// What has become of `--force-new-cluster`. Each mark is an empty file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ForceMark {
+    /// The server was last started with the flag, which therefore has no effect. A restore of several
+    /// members also sets this mark.
+    Used,
+    /// The last startup had the flag, and exited because the old cluster was serving.
+    Refused,
 }
 
-/// Durably creates or removes the file `FORCED`. No other process may be using the data directory.
-pub fn set_forced(disk: &dyn Disk, forced: bool) -> io::Result<()> {
-    match (is_forced(disk)?, forced) {
-        (false, false) => return Ok(()),
-        (false, true) => {
-            disk.create(FORCED_NAME)?;
+impl ForceMark {
+    const fn file_name(self) -> &'static str {
+        match self {
+            Self::Used => "FORCED",
+            Self::Refused => "FORCE-REFUSED",
         }
-        (true, false) => disk.remove(FORCED_NAME)?,
-        // Still fsync, because the process that created the file may have been killed before it
-        // did.
-        (true, true) => {}
     }
-    disk.sync_dir(".")
+
+    /// Returns `true` if the data directory has this mark.
+    pub fn is_set(self, disk: &dyn Disk) -> io::Result<bool> {
+        Ok(disk.list(".")?.iter().any(|name| name == self.file_name()))
+    }
+
+    /// Durably sets or removes this mark. No other process may be using the data directory.
+    pub fn set(self, disk: &dyn Disk, is_wanted: bool) -> io::Result<()> {
+        match (self.is_set(disk)?, is_wanted) {
+            (false, false) => return Ok(()),
+            (false, true) => {
+                disk.create(self.file_name())?;
+            }
+            (true, false) => disk.remove(self.file_name())?,
+            // Still fsync, because the process that created the file may have been killed before it
+            // did.
+            (true, true) => {}
+        }
+        disk.sync_dir(".")
+    }
 }

@@ -480,9 +480,8 @@ impl Import<'_> {
         let mut cluster = if plan.winner.is_restored { cluster } else { 0 };
         if !plan.winner.is_restored && !plan.keeps_revisions {
             // The import was forced, so other members may return with etcd.
+            // A restored directory replaces nothing even if it is forced, as in etcd.
             cluster = u128::from(plan.winner.cluster) << 64;
-        }
-        if self.force_new_cluster && cluster != 0 {
             builder = builder.replace_old_cluster([]);
         }
         let state = ImportedState { state: store, users, hash: plan.winner.content, cluster };

@@ -13,6 +13,10 @@
 //! ```
 //!
 //! A recovery writes the record together with the new files, so a crash cannot make it act twice.
+//!
+//! While the old cluster serves, the recovery is refused and the server exits. A supervisor would keep
+//! trying, and succeed days later, when the other members happen to restart. So if the next run is
+//! refused too, it ignores the flag and runs as the member that it was.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,7 +24,8 @@ use std::time::Duration;
 
 use raftwright::FailureClass;
 use raftwright::backup::{DEFAULT_REVISION_BUMP, Restore, Source, Survivor};
-use raftwright_log::{RealDisk, is_data_dir, is_forced, member_dir, set_forced};
+use raftwright_log::{ForceMark, RealDisk, is_data_dir, member_dir};
+use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{Address, MembershipState, NodeStatus};
 use raftwright_store::{COMMANDS_VERSION, Storage, Store};
 use tracing::{info, warn};
@@ -37,7 +42,7 @@ pub(super) fn recover_once(config: &Config, credentials: &Credentials) -> Result
     if !config.force_new_cluster || !is_data_dir(&config.data_dir) {
         return Ok(());
     }
-    if was_forced(&config.data_dir)? {
+    if has_mark(&config.data_dir, ForceMark::Used)? {
         warn!(
             target: "raft",
             "--force-new-cluster is ignored because the previous run also had it, or the member \
@@ -49,17 +54,22 @@ pub(super) fn recover_once(config: &Config, credentials: &Credentials) -> Result
     recover(config, credentials)
 }
 
-fn was_forced(dir: &Path) -> Result<bool, Error> {
-    let found = RealDisk::open_data_dir_read_only(dir).and_then(|disk| is_forced(&disk));
+fn has_mark(dir: &Path, mark: ForceMark) -> Result<bool, Error> {
+    let found = RealDisk::open_data_dir_read_only(dir).and_then(|disk| mark.is_set(&disk));
     found.map_err(|source| Error::DataDir { dir: dir.into(), source })
+}
+
+fn set_mark(dir: &Path, mark: ForceMark, is_wanted: bool) -> Result<(), Error> {
+    let recorded = RealDisk::open(member_dir(dir))
+        .and_then(RealDisk::keeping_owner)
+        .and_then(|disk| mark.set(&disk, is_wanted));
+    recorded.map_err(|source| Error::DataDir { dir: dir.into(), source })
 }
 
 /// Records in the data directory whether this run has the flag.
 pub(super) fn record(dir: &Path, forced: bool) -> Result<(), Error> {
-    let recorded = RealDisk::open(member_dir(dir))
-        .and_then(RealDisk::keeping_owner)
-        .and_then(|disk| set_forced(&disk, forced));
-    recorded.map_err(|source| Error::DataDir { dir: dir.into(), source })
+    set_mark(dir, ForceMark::Used, forced)?;
+    set_mark(dir, ForceMark::Refused, false)
 }
 
 /// Makes the member in the data directory the only member of a new cluster.
@@ -81,7 +91,22 @@ fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
     // The log may be outdated, so the configured members are asked too.
     let listed = config.ignored_members.iter().map(|(_, address)| address);
     let listed = config.initial_members.iter().chain(listed);
-    check_former_peers(&recovery, &survivor, listed, credentials)?;
+    match check_former_peers(&recovery, &survivor, listed, credentials) {
+        Ok(()) => {}
+        Err(error @ Error::Thread(_)) => return Err(error),
+        Err(refusal) if has_mark(dir, ForceMark::Refused)? => {
+            warn!(
+                target: "raft",
+                "{refusal}. --force-new-cluster is ignored from now on, and the server runs as the \
+                 member that it was; remove the flag"
+            );
+            return set_mark(dir, ForceMark::Used, true);
+        }
+        Err(refusal) => {
+            set_mark(dir, ForceMark::Refused, true)?;
+            return Err(refusal);
+        }
+    }
     for fact in describe_recovery(&recovery, &survivor) {
         warn!(target: "raft", "--force-new-cluster: {fact}");
     }
@@ -101,7 +126,8 @@ fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
 ///
 /// # Errors
 /// Returns [`Error::FormerClusterServes`] or [`Error::RelatedClusterServes`] if the servers that
-/// respond can accept writes.
+/// respond can accept writes, and [`Error::FormerClusterMayServe`] if a majority of the voters is
+/// running but does not accept `credentials`.
 pub fn check_former_peers<'a>(
     recovery: &Restore,
     survivor: &Survivor,
@@ -111,13 +137,24 @@ pub fn check_former_peers<'a>(
     let logged = survivor.other_voters.iter().chain([&recovery.new.address]).cloned();
     let configured = listed.map(Address::to_string);
     let mut probes = Vec::new();
-    for address in logged.chain(configured).collect::<BTreeSet<_>>() {
-        let Ok(address) = address.parse::<Address>() else { continue };
+    for name in logged.chain(configured).collect::<BTreeSet<_>>() {
+        let Ok(address) = name.parse::<Address>() else { continue };
         let client = credentials.probe(address, PROBE_TIMEOUT).map_err(Error::Thread)?;
-        probes.push((client.status(), client));
+        probes.push((name, client.status(), client));
     }
-    // Servers are expected to be down. Only a response proves anything.
-    let statuses = probes.into_iter().filter_map(|(status, _client)| status.wait().ok());
+    let (mut statuses, mut unverified) = (Vec::new(), Vec::new());
+    for (name, status, _client) in probes {
+        match status.wait().map_err(NoAnswer::from) {
+            Ok(status) => statuses.push(status),
+            // Servers are expected to be down.
+            Err(error) if error.absence.is_silent() => {}
+            Err(_) if survivor.other_voters.contains(&name) => unverified.push(name),
+            Err(_) => {}
+        }
+    }
+    if 2 * unverified.len() > survivor.other_voters.len() + 1 {
+        return Err(Error::FormerClusterMayServe(unverified));
+    }
 
     let ids = || survivor.related_ids.iter().chain([&survivor.old_id]);
     let is_member = |status: &NodeStatus| {
@@ -126,7 +163,7 @@ pub fn check_former_peers<'a>(
         }) && status.membership_state == MembershipState::Member
     };
     reject_serving_cluster(
-        statuses.filter(is_member).collect(),
+        statuses.into_iter().filter(is_member).collect(),
         survivor.old_id,
         &recovery.new.address,
     )

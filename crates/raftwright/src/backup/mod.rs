@@ -85,6 +85,8 @@ pub struct NewCluster {
     /// [survivor](Source::survivor), normally `DIR/member/before-recovery`. This is `None` before
     /// that call, and for all other sources.
     pub old_files: Option<PathBuf>,
+    /// The IDs of the clusters that the new one [replaces](Builder::replace_old_cluster).
+    pub replaced: Vec<u128>,
 }
 
 impl NewCluster {
@@ -99,6 +101,7 @@ impl NewCluster {
             address: me.address.clone(),
             dir,
             old_files: None,
+            replaced: me.lineage.replaced.clone(),
         }
     }
 }

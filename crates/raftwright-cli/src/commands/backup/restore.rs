@@ -188,6 +188,14 @@ fn create(
         output.write_notes(describe_report(report));
     }
     output.write_note(&describe_revisions(&new, counts));
+    if args.replace_old_cluster {
+        let ids: Vec<String> = new.replaced.iter().map(|id| format!("{id:032x}")).collect();
+        output.write_note(&format!(
+            "it replaces the cluster {}, but no other, not even one that was restored from the same \
+             source; raft status shows the ID of a cluster",
+            ids.join(" and the cluster ")
+        ));
+    }
 
     // The ID matters, because the first members that start supersede the backup.
     let source = match (backup, args.revisions.to_revision) {

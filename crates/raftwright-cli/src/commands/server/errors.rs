@@ -31,10 +31,12 @@ pub(crate) fn service_problem(error: Error, config: &Config, route: &Route) -> P
         }
         Error::Import(error) => failed_import_problem(error),
         Error::Recovery(failure) => survivor_problem(failure, &config.data_dir),
-        Error::FormerClusterServes(_) => Problem::new(Exit::Rejected, what).hint(
-            "to rejoin that cluster, start without --force-new-cluster; to abandon it, first \
+        Error::FormerClusterServes(_) | Error::FormerClusterMayServe(_) => {
+            Problem::new(Exit::Rejected, what).hint(
+                "to rejoin that cluster, start without --force-new-cluster; to abandon it, first \
              stop all its other members",
-        ),
+            )
+        }
         Error::RelatedClusterServes(_) => Problem::new(Exit::Rejected, what).hint(
             "to join that cluster, move the data directory aside, start without \
              --force-new-cluster, and add this server; to abandon it, first stop all its members",
