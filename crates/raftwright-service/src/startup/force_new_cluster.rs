@@ -148,7 +148,9 @@ pub fn check_former_peers<'a>(
             Ok(status) => statuses.push(status),
             // Servers are expected to be down.
             Err(error) if error.absence.is_silent() => {}
+            // The server runs, so why it gives no status makes no difference.
             Err(_) if survivor.other_voters.contains(&name) => unverified.push(name),
+            // Only voters can form a quorum.
             Err(_) => {}
         }
     }
