@@ -80,6 +80,7 @@ impl Exit {
             FailureClass::NotFound => Self::NotFound,
             FailureClass::Rejected | FailureClass::NotMember => Self::Rejected,
             FailureClass::Identity
+            | FailureClass::UnfinishedRestore
             | FailureClass::OtherStateMachine
             | FailureClass::OtherDatabase
             | FailureClass::OtherSecret => Self::Identity,

@@ -422,6 +422,10 @@ impl Builder {
         stopping::wait_for(&self.dir);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
         layout::settle(&self.dir)?;
+        if let Some(files) = layout::unfinished_restore(&self.dir) {
+            let what = format!("{}: a restore has not finished", files.display());
+            return Err(Failure::new(FailureClass::UnfinishedRestore, what));
+        }
         let files = layout::member_dir(&self.dir);
         let unusable = |error: std::io::Error| Failure::of_directory("use", &self.dir, error);
         let disk =

@@ -229,6 +229,8 @@ pub enum FailureClass {
     Locked,
     /// The data directory belongs to a different cluster, or contains unrelated files.
     Identity,
+    /// A restore into the data directory is running, or was killed.
+    UnfinishedRestore,
     /// The data directory is empty, and the listed members do not expect the node. Only the
     /// etcd-compatible server fails in this way. Other nodes wait to be added.
     #[doc(hidden)]

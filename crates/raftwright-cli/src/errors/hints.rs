@@ -219,6 +219,9 @@ pub(super) fn hint_after_server_failure(
             "nothing was changed; use an empty directory with --data-dir, or restore the \
              directory's original files"
         }
+        FailureClass::UnfinishedRestore => {
+            "repeat the restore; to start without its data instead, delete that directory"
+        }
         FailureClass::OtherStateMachine | FailureClass::OtherDatabase => {
             "nothing was changed; use another directory with --data-dir, or start the application \
              that wrote this data"

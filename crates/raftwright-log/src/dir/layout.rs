@@ -10,7 +10,8 @@
 //! 3. [`swap_member_dir`] exchanges the two.
 //! 4. [`keep_old_files`] moves the old files into `member/`.
 //!
-//! After a crash, [`settle`] deletes the files of step 1, and completes step 3.
+//! After a crash, [`settle`] deletes the files of step 1, and completes step 3. If there is no
+//! `member/`, the files of step 1 stay as the evidence of an [`unfinished_restore`].
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -155,8 +156,9 @@ pub fn reject_unknown_format(dir: &Path) -> Result<(), OpenError> {
 /// If the directory has an unknown format, or if the replacement cannot be examined or renamed.
 pub fn settle(dir: &Path) -> Result<(), OpenError> {
     reject_unknown_format(dir)?;
-    // Leftovers only take space, so they must not prevent a startup, for example if root owns them.
-    let _discarded = discard_abandoned_files(dir);
+    if member_dir(dir).exists() {
+        discard_abandoned_files(dir);
+    }
     let failed = |source| OpenError::Io {
         doing: "finish replacing the member directory",
         path: dir.to_owned(),
@@ -244,7 +246,26 @@ pub fn superseded_files(member: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-fn discard_abandoned_files(dir: &Path) -> io::Result<()> {
+/// Returns the [`Staging`] directory of a restore into `dir` that is running or was killed, if `dir`
+/// has no member's files. A server must not start with an empty state then.
+#[must_use]
+pub fn unfinished_restore(dir: &Path) -> Option<PathBuf> {
+    if member_dir(dir).exists() {
+        return None;
+    }
+    // If the directory cannot be examined, opening it reports why.
+    let mut entries = fs::read_dir(dir).ok()?.flatten();
+    let found = entries.find(|it| it.file_name().to_string_lossy().starts_with(STAGING_PREFIX))?;
+    Some(found.path())
+}
+
+/// Deletes the [`Staging`] directories whose process is gone, as far as possible.
+pub fn discard_abandoned_files(dir: &Path) {
+    // Leftovers only take space, so they must not prevent a startup, for example if root owns them.
+    let _discarded = try_discard_abandoned_files(dir);
+}
+
+fn try_discard_abandoned_files(dir: &Path) -> io::Result<()> {
     for name in RealDisk::open_read_only(dir)?.list(".")? {
         if name.starts_with(STAGING_PREFIX) {
             let lock = File::open(dir.join(&name))?;
@@ -319,11 +340,16 @@ mod tests {
         for name in ["member.making-7/NODE", "member.new/NODE"] {
             create(dir, name, "");
         }
+        settle(dir).unwrap();
+        assert_eq!(unfinished_restore(dir), Some(dir.join("member.making-7")));
+
+        fs::rename(dir.join(NEW_MEMBER_DIR), dir.join(MEMBER_DIR)).unwrap();
+        assert_eq!(unfinished_restore(dir), None);
         let in_use = Staging::create(dir).unwrap();
         settle(dir).unwrap();
         assert!(in_use.path().exists());
         drop(in_use);
-        assert_eq!(RealDisk::open(dir).unwrap().list(".").unwrap(), [NEW_MEMBER_DIR]);
+        assert_eq!(RealDisk::open(dir).unwrap().list(".").unwrap(), [MEMBER_DIR]);
     }
 
     #[test]

@@ -426,6 +426,7 @@ fn check_new_database(machine: &impl DiskStateMachine) -> Result<(), Failure> {
 /// never joined a cluster, returns the lock on them.
 fn check_unused(dir: &Path, address: &Address) -> Result<Option<DataDir>, Failure> {
     layout::settle(dir)?;
+    layout::discard_abandoned_files(dir);
     let files = member_dir(dir);
     match fs::read_dir(&files).map(|mut names| names.next()) {
         Ok(Some(_)) => {
