@@ -151,6 +151,11 @@ impl Status {
         Self::new(Code::InvalidArgument, "user name is empty").because(why)
     }
 
+    /// Returns `true` if a failure to authenticate lasts until the client has other credentials.
+    pub(crate) const fn is_about_credentials(&self) -> bool {
+        matches!(self.code, Code::Unauthenticated | Code::InvalidArgument | Code::PermissionDenied)
+    }
+
     pub(crate) fn permission_denied(reason: Reason) -> Self {
         match reason {
             // The leader may know of a change that this member has not applied yet. etcd's clients

@@ -224,7 +224,21 @@ impl Api {
         let (user, is_authenticated) = match method {
             // `/version` and health checks need no authentication.
             None | Some(Method::Check | Method::HealthWatch) => (UserId::ANONYMOUS, false),
-            Some(call) => self.any_service().find_user(call, &credentials).await?,
+            Some(call) => {
+                let etcd = self.any_service();
+                match etcd.find_user(call, &credentials).await {
+                    // As in etcd, the stream opens, and each of its watchers is canceled. jetcd then
+                    // logs in again, but gives up a watcher whose stream fails.
+                    Err(status)
+                        if (call, protocol) == (Method::Watch, Protocol::Grpc)
+                            && status.is_about_credentials()
+                            && etcd.requires_logins() =>
+                    {
+                        (UserId::ANONYMOUS, false)
+                    }
+                    found => found?,
+                }
+            }
         };
         Ok(Call { method, protocol, user, credentials, is_authenticated })
     }

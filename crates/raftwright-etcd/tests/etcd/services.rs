@@ -13,7 +13,10 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Buf;
 use http_body_util::BodyExt;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use prost::Message;
 use raftwright::{Address, Node};
+use raftwright_etcd::messages::watch_request::RequestUnion;
+use raftwright_etcd::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 use raftwright_etcd::{
     Api, ApiOptions, Client, Database, Etcd, JwtKeys, RequestLimits, ResponseBody, error_response,
 };
@@ -571,6 +574,45 @@ async fn a_request_that_arrives_after_its_jwt_has_expired_is_rejected() {
     server.token = server.log_in("root").await;
     server.call("kv/put", request).await;
     assert!(next(&mut watch).await["result"]["events"].is_array(), "the old watcher continues");
+}
+
+#[tokio::test]
+async fn a_grpc_watch_stream_without_a_valid_token_opens_and_reveals_nothing() {
+    let server = start_with_jwt().await;
+    let head = Request::post("/etcdserverpb.Watch/Watch")
+        .header("content-type", "application/grpc")
+        .header("token", "expired");
+    let (sender, mut requests) = mpsc::unbounded_channel::<std::io::Result<Vec<u8>>>();
+    let body = futures_util::stream::poll_fn(move |context| requests.poll_recv(context));
+    let (head, body) = head.body(Body::from_stream(body)).expect("valid").into_parts();
+    let call = server.api.find_call(&head, &Client::Trusted).await.expect("the stream opens");
+    assert!(!call.is_authenticated);
+    let mut responses = server.api.answer(call, &head, body).await.into_body();
+
+    let mut create = async || {
+        let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
+        for request in
+            [RequestUnion::ProgressRequest(Default::default()), RequestUnion::CreateRequest(create)]
+        {
+            let request = WatchRequest { request_union: Some(request) }.encode_to_vec();
+            let length = (request.len() as u32).to_be_bytes();
+            sender.send(Ok([&[0][..], &length, &request].concat())).expect("an open stream");
+        }
+        let frame = responses.frame().await.expect("more").expect("no error");
+        let mut data = frame.into_data().expect("data");
+        data.advance(5);
+        WatchResponse::decode(data).expect("a response")
+    };
+    for _ in 0..2 {
+        let response = create().await;
+        let reason = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
+        assert!(response.created && response.canceled, "{response:?}");
+        assert_eq!(response.cancel_reason, reason);
+        assert_eq!(response.header.expect("a header").revision, 0);
+    }
+    server.administer(&[("disable", json!({}))]).await;
+    let response = create().await;
+    assert!(response.created && !response.canceled, "{response:?}");
 }
 
 #[tokio::test]

@@ -125,6 +125,9 @@ struct WatchStream {
     requests: Pin<Box<dyn Stream<Item = Result<WatchRequest, Status>> + Send>>,
     /// The transport needs this many bytes of memory for each byte of events.
     copies: usize,
+    /// `false` until the credentials have been valid once. The client learns nothing meanwhile, not
+    /// even the revision.
+    has_user: bool,
     /// The error that ends the stream once `responses` have been sent.
     end: Option<Status>,
     /// Identifies this stream in the feed.
@@ -171,6 +174,7 @@ impl WatchStream {
         let number = etcd.feed().allocate_stream_number();
         Self {
             copies,
+            has_user: etcd.login != UserId::ANONYMOUS || !etcd.requires_logins(),
             end: None,
             charge: etcd.charge(0),
             marks: Arc::new(Marks::new(Arc::clone(&etcd.client))),
@@ -272,6 +276,10 @@ impl WatchStream {
     async fn handle_request(&mut self, request: WatchRequest) -> Result<(), Status> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => self.handle_create(request).await,
+            _ if !self.has_user => {
+                self.work += RESPONSE_WORK;
+                Ok(())
+            }
             Some(RequestUnion::CancelRequest(request)) => {
                 let watch_id = request.watch_id;
                 if !self.remove(watch_id) {
@@ -296,11 +304,23 @@ impl WatchStream {
     /// Creates a watcher, and queues the response that confirms or rejects it.
     async fn handle_create(&mut self, mut request: WatchCreateRequest) -> Result<(), Status> {
         let received_bytes = request.encoded_len() as u64;
-        let load = Load { calls: 1, received_bytes, ..Load::default() };
-        self.etcd.record_messages("WatchCreate", &request.key, load);
+        if self.has_user {
+            let load = Load { calls: 1, received_bytes, ..Load::default() };
+            self.etcd.record_messages("WatchCreate", &request.key, load);
+        }
         // A request can repeat a filter a million times, and is kept while this function waits.
         let filters: BTreeSet<FilterType> = request.filters().collect();
         request.filters = filters.into_iter().map(i32::from).collect();
+        if !self.has_user {
+            if let Err(status) = self.etcd.authenticate(Method::Watch).await {
+                if !status.is_about_credentials() {
+                    return Err(status);
+                }
+                self.etcd.rejections.log("a watch", status.reason().unwrap_or(&status.text));
+                return self.reject(0, cancel_reason(&status)).await;
+            }
+            self.has_user = true;
+        }
         // After startup, wait until the node has replayed its old commands and the feed has
         // started.
         let started = timeout(START_TIMEOUT, self.etcd.wait_for_feed(1)).await;
@@ -312,10 +332,7 @@ impl WatchStream {
             Err(status) if should_resume(&self.etcd, &status) => {
                 return self.ask_to_resume(status).await;
             }
-            Err(Status { code, text, .. }) => {
-                let reason = format!("rpc error: code = {code:?} desc = {text}");
-                return self.reject(revision, reason).await;
-            }
+            Err(status) => return self.reject(revision, cancel_reason(&status)).await,
         }
 
         let cursor = Cursor::new(request.start_revision.max(0).cast_unsigned(), revision);
@@ -724,6 +741,11 @@ impl From<&WatchCreateRequest> for Selection {
 /// up a canceled watcher whatever the reason, but logs in for each stream that it opens.
 fn should_resume(etcd: &Etcd, error: &Status) -> bool {
     etcd.credentials.is_go_client || error.code == Code::Unavailable
+}
+
+/// Formats an error as etcd does when it cancels a watcher. Clients search this text.
+fn cancel_reason(Status { code, text, .. }: &Status) -> String {
+    format!("rpc error: code = {code:?} desc = {text}")
 }
 
 /// Splits a large batch of events into fragments of up to [`FRAGMENT_BYTES`], if the client accepts
