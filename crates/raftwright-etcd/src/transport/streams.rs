@@ -92,8 +92,9 @@ pub(super) async fn open(
             }
         }
     };
+    let token = etcd.hold_token();
     Ok(limit_stream(etcd, needs_leader, responses).inspect(move |_| {
-        let _charged_until_stream_ends = &charge;
+        let _held_until_stream_ends = (&charge, &token);
     }))
 }
 

@@ -616,6 +616,27 @@ async fn a_grpc_watch_stream_without_a_valid_token_opens_and_reveals_nothing() {
 }
 
 #[tokio::test]
+async fn the_token_of_an_open_stream_does_not_expire() {
+    let token_ttl = Duration::from_secs(4);
+    let options = ApiOptions { bcrypt_cost: 4, token_ttl, ..ApiOptions::default() };
+    let mut server = Server::start_with(options).await;
+    for name in ["root", "alice"] {
+        server.administer(&add_administrator(name)).await;
+    }
+    server.administer(&[("enable", json!({}))]).await;
+    let (idle, held) = (server.log_in("root").await, server.log_in("alice").await);
+    server.token = held.clone();
+    let _stream = server.watch(&Client::Trusted, false).await;
+
+    let expiry = jsonwebtoken::get_current_timestamp() + token_ttl.as_secs();
+    let mut polls = tokio::time::interval(Duration::from_millis(50));
+    while jsonwebtoken::get_current_timestamp() <= expiry {
+        polls.tick().await;
+    }
+    assert!(server.accepts(&held).await && !server.accepts(&idle).await);
+}
+
+#[tokio::test]
 async fn open_watch_streams_follow_the_enabling_and_disabling_of_authentication() {
     let mut server =
         Server::start_with(ApiOptions { bcrypt_cost: 4, ..ApiOptions::default() }).await;

@@ -58,7 +58,7 @@ pub enum Client {
 #[derive(Clone, derive_more::Debug, PartialEq, Eq)]
 #[debug("Credentials({client:?})")]
 pub(crate) struct Credentials {
-    token: Option<String>,
+    pub(super) token: Option<String>,
     client: Client,
     pub(crate) is_go_client: bool,
     /// Whether the client asks about a cluster that may have no leader. It then prefers a rejection

@@ -14,6 +14,8 @@
 //!    their token until 12:10.
 //! 2. At 12:08, a client uses the token on member B, which now accepts it until 12:18.
 //! 3. By 12:09, B has replicated the new expiry. The token now also survives a restart of B.
+//!
+//! A client that only watches makes no calls, so an open stream counts as a use in every period.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -58,6 +60,8 @@ pub(crate) struct LocalTokens {
 #[derive(Default)]
 struct Known {
     last_uses: HashMap<Digest, u64>,
+    /// The tokens of open streams. Each stream has a clone of the `Arc`.
+    held: HashMap<Digest, Arc<()>>,
     /// The token that each user was given in the current period.
     newest: BTreeMap<UserId, Token>,
     period_start: u64,
@@ -124,14 +128,22 @@ impl LocalTokens {
     fn accept(&self, users: &UsersView, token: &str, now: u64) -> Option<UserId> {
         let (user, digest) = identify(users, token)?;
         let is_unexpired = |expiry: &u64| (now + 1..=now + self.ttl + CLOCK_SKEW).contains(expiry);
-        let last_uses = &mut locked(&self.known).last_uses;
+        let Known { last_uses, held, .. } = &mut *locked(&self.known);
         let is_valid = last_uses.get(&digest).is_some_and(|time| self.is_recent(*time, now))
+            || held.contains_key(&digest)
             || users.tokens.get(&digest).is_some_and(is_unexpired);
         if !is_valid {
             return None;
         }
         last_uses.insert(digest, now);
         Some(user)
+    }
+
+    /// Keeps a valid token from expiring until the result is dropped.
+    fn hold(&self, users: &UsersView, token: &str, now: u64) -> Option<Arc<()>> {
+        self.accept(users, token, now)?;
+        let (_, digest) = identify(users, token)?;
+        Some(Arc::clone(locked(&self.known).held.entry(digest).or_default()))
     }
 
     /// Uses the absolute difference, because the clock may have been set back.
@@ -148,7 +160,10 @@ impl LocalTokens {
         }
         known.period_start = now;
         known.newest.clear();
-        known.last_uses.retain(|_, time| self.is_recent(*time, now));
+        let Known { last_uses, held, .. } = &mut *known;
+        last_uses.extend(held.keys().map(|digest| (*digest, now)));
+        held.retain(|_, streams| Arc::strong_count(streams) > 1);
+        last_uses.retain(|_, time| self.is_recent(*time, now));
         true
     }
 
@@ -201,6 +216,12 @@ impl Etcd {
     /// Verifies one of the server's own tokens, extends its lifetime and returns its user.
     pub(super) fn accept_own_token(&self, users: &UsersView, token: &str) -> Option<UserId> {
         self.tokens.accept(users, token, now())
+    }
+
+    /// Keeps the caller's token from expiring until the result is dropped. Returns `None` unless it
+    /// is a valid token of the server's own.
+    pub(crate) fn hold_token(&self) -> Option<Arc<()>> {
+        self.tokens.hold(self.node.users().whole_view(), self.credentials.token.as_ref()?, now())
     }
 
     /// Once per period, replicates the lifetimes of the tokens in use. Returns immediately.
@@ -290,6 +311,25 @@ mod tests {
         assert!(member().accept(&users, &token, end + TTL - 1).is_some());
         assert_eq!(used.accept(&users, &token, end + TTL), None, "an idle token expires");
         assert!(used.next_period(end + TTL) && locked(&used.known).last_uses.is_empty());
+    }
+
+    #[test]
+    fn a_token_stays_valid_everywhere_while_a_stream_holds_it() {
+        let (mut users, used) = (alice_and_bob(), member());
+        let token = used.issue(&users, "alice", START).unwrap().text;
+        let stream = used.hold(&users, &token, START).unwrap();
+        let end = START + 10 * TTL;
+        for now in START..=end {
+            if used.next_period(now) {
+                replicate(&used, &mut users);
+            }
+        }
+        assert!(member().accept(&users, &token, end + TTL - 1).is_some());
+        drop(stream);
+        for now in end..end + 2 * TTL {
+            used.next_period(now);
+        }
+        assert_eq!(used.hold(&users, &token, end + 2 * TTL), None, "it has expired");
     }
 
     #[test]
