@@ -4,6 +4,7 @@
 pub(crate) mod answer;
 pub(crate) mod codec;
 pub(crate) mod compare;
+pub(crate) mod conflicts;
 pub(crate) mod display;
 pub(crate) mod outline;
 pub(crate) mod rejection;

@@ -16,15 +16,13 @@
 //! Also as in etcd, a key that does not exist compares as if its version and revisions were 0, and
 //! every compare of its value is false.
 
-use std::collections::BTreeSet;
-use std::ops::Bound::{Included, Unbounded};
-
 use bytes::{BufMut, Bytes};
 use raftwright_server::end_of_prefix;
 
 use crate::command::answer::Found;
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::compare::{Compare, CompareOp, Test};
+use crate::command::conflicts::{Overlap, check_branch};
 use crate::command::rejection::Rejection;
 use crate::command::{OVERLAPPING_TXN_FORMAT, TXN_FORMAT};
 use crate::mvcc::RECORD_BYTES;
@@ -192,7 +190,7 @@ impl Keys {
         }
     }
 
-    fn check(&self) -> Result<(), Rejection> {
+    pub(super) fn check(&self) -> Result<(), Rejection> {
         match self {
             Self::One(key) => check_key(key),
             Self::From(key) => check_length(key),
@@ -230,7 +228,7 @@ fn key_after(key: &[u8]) -> Option<Bytes> {
     if key.len() < KEY_BYTES_MAX { Some([key, b"\0"].concat().into()) } else { end_of_prefix(key) }
 }
 
-fn check_key(key: &[u8]) -> Result<(), Rejection> {
+pub(super) fn check_key(key: &[u8]) -> Result<(), Rejection> {
     if key.is_empty() { Err(Rejection::EmptyKey) } else { check_length(key) }
 }
 
@@ -392,125 +390,6 @@ impl Txn {
             failure: from.list(LARGE_OPS_MAX, op)?,
         })
     }
-}
-
-/// Says when one branch may both put and delete a key. It may never put a key twice.
-#[derive(Clone, Copy)]
-pub(crate) enum Overlap {
-    /// Only what the history can hold, whichever nested branches run: a put may follow the deletion
-    /// of a range without an end, so that one transaction can replace all keys.
-    Storable,
-    /// What etcd's `checkIntervals` accepts. It ignores ranges without an end, and lets a nested
-    /// transaction delete what an earlier nested transaction puts.
-    AsInEtcd,
-}
-
-/// Validates one branch of a transaction: all keys must be valid, and no changes may conflict.
-pub(crate) fn check_branch(ops: &[Op], overlap: Overlap) -> Result<(), Rejection> {
-    for op in ops {
-        match op {
-            Op::Put(key, _) | Op::Update { key, .. } => check_key(key)?,
-            Op::Delete(keys) => keys.check()?,
-            Op::Get(range) => range.keys.check()?,
-            Op::Txn(txn) => txn.check(overlap)?,
-        }
-    }
-
-    // The common case of a single operation cannot conflict, so skip building the set of keys.
-    if ops.len() > 1 {
-        ChangedKeys::of(ops, overlap)?;
-    }
-    Ok(())
-}
-
-/// The keys that a list of operations puts and deletes. Used to detect conflicts within a branch.
-#[derive(Default)]
-struct ChangedKeys<'a> {
-    put: BTreeSet<&'a [u8]>,
-    /// Those keys in `put` that keep their value or lease, and so must exist.
-    updated: BTreeSet<&'a [u8]>,
-    deleted: Vec<&'a Keys>,
-}
-
-impl<'a> ChangedKeys<'a> {
-    /// Collects the keys that `ops` change. Fails if they conflict (see [`Overlap`]).
-    fn of(ops: &'a [Op], overlap: Overlap) -> Result<Self, Rejection> {
-        let each = ops.iter().map(|op| Self::of_op(op, overlap)).collect::<Result<Vec<_>, _>>()?;
-
-        // Comparing every put with every delete would take quadratic time. Instead, look up each
-        // delete in a sorted set of puts. This first pass checks against the puts that follow the
-        // delete.
-        if each.iter().any(|changed| !changed.deleted.is_empty()) {
-            let mut later = Self::default();
-            for changed in each.iter().rev() {
-                let conflicts = |keys: &&Keys| match keys {
-                    Keys::From(_) => contains_any(&later.updated, keys),
-                    _ => contains_any(&later.put, keys),
-                };
-                if changed.deleted.iter().any(conflicts) {
-                    return Err(Rejection::DuplicateKey);
-                }
-                later.put.extend(&changed.put);
-                later.updated.extend(&changed.updated);
-            }
-        }
-
-        // The second pass checks each put and each delete against the puts that precede it.
-        let mut all = Self::default();
-        let mut direct_puts = BTreeSet::<&[u8]>::new();
-        for (op, more) in ops.iter().zip(each) {
-            let earlier = match (op, overlap) {
-                (Op::Txn(_), Overlap::AsInEtcd) => &direct_puts,
-                (_, Overlap::AsInEtcd) => {
-                    direct_puts.extend(&more.put);
-                    &all.put
-                }
-                (_, Overlap::Storable) => &all.put,
-            };
-            let deletes_a_put = more.deleted.iter().any(|keys| contains_any(earlier, keys));
-            if deletes_a_put || !all.put.is_disjoint(&more.put) {
-                return Err(Rejection::DuplicateKey);
-            }
-            all.add(more);
-        }
-        Ok(all)
-    }
-
-    fn of_op(op: &'a Op, overlap: Overlap) -> Result<Self, Rejection> {
-        let mut changed = Self::default();
-        match op {
-            Op::Put(key, _) | Op::Update { key, value: Some(_), lease: Some(_) } => {
-                changed.put.insert(key);
-            }
-            Op::Update { key, .. } => {
-                changed.put.insert(key);
-                changed.updated.insert(key);
-            }
-            Op::Delete(Keys::From(_)) if matches!(overlap, Overlap::AsInEtcd) => {}
-            Op::Delete(keys) => changed.deleted.push(keys),
-            Op::Get(_) => {}
-            // Only one branch of a nested transaction runs, so both branches may change the same
-            // key.
-            Op::Txn(txn) => {
-                changed.add(Self::of(&txn.success, overlap)?);
-                changed.add(Self::of(&txn.failure, overlap)?);
-            }
-        }
-        Ok(changed)
-    }
-
-    fn add(&mut self, mut more: Self) {
-        // Use `extend`, because `BTreeSet::append` would rebuild the whole set for each operation.
-        self.put.extend(more.put);
-        self.updated.extend(more.updated);
-        self.deleted.append(&mut more.deleted);
-    }
-}
-
-/// Returns `true` if any key of `set` is among `keys`.
-fn contains_any(set: &BTreeSet<&[u8]>, keys: &Keys) -> bool {
-    let mut from_first = set.range::<[u8], _>((Included(keys.first()), Unbounded));
-    from_first.next().is_some_and(|key| keys.contains(key))
 }
 
 impl Op {

@@ -19,8 +19,9 @@ use bytes::Bytes;
 
 use crate::command::answer::{Answer, Done};
 use crate::command::compare::{Compare, Test};
+use crate::command::conflicts::{Overlap, check_branch};
 use crate::command::rejection::Rejection;
-use crate::command::txn::{CHANGE_BYTES_MAX, Keys, Op, Overlap, Txn, check_branch};
+use crate::command::txn::{CHANGE_BYTES_MAX, Keys, Op, Txn};
 
 use crate::lsm::ReadMode;
 
