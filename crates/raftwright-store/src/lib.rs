@@ -68,7 +68,7 @@ use raftwright_server::{
 use admission::{adds_data, clears_rejected_bytes};
 use alarms::Alarms;
 use command::answer::encode_txn;
-use command::{OVERLAPPING_TXN_FORMAT, parse_single_put};
+use command::{OVERLAPPING_TXN_FORMAT, parse_single_put, unchecked_txn};
 use message_files::MessageFiles;
 use mvcc::MvccMap;
 use permissions::clearly_permits_renewal;
@@ -607,12 +607,26 @@ impl FileStorage for Store {
     }
 }
 
-/// A retired command passes both checks, so that `apply` sees it in a log and fails. A denial would
+/// A retired command passes these checks, so that `apply` sees it in a log and fails. A denial would
 /// silently skip it. Admission rejects such a command for every user.
 impl Authorization for Store {
     fn permits(permissions: &Permissions, command: &Bytes) -> bool {
         Command::decode(command).is_ok_and(|command| permissions::permits(permissions, &command))
             || too_old::is_retired(command)
+    }
+
+    fn permits_proposal(permissions: &Permissions, command: &Bytes) -> bool {
+        let decoded = match unchecked_txn(command) {
+            Some(txn) => Ok(Command::Txn(txn)),
+            None => Command::decode(command),
+        };
+        match decoded {
+            // As in etcd, these need an administrator. `permits` is more lenient, because a log may
+            // have such commands of other users.
+            Ok(Command::Compact(_) | Command::MarkCompacted(_) | Command::SetAlarm { .. }) => false,
+            Ok(decoded) => permissions::permits(permissions, &decoded),
+            Err(_) => too_old::is_retired(command),
+        }
     }
 
     fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {

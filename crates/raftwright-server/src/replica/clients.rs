@@ -19,10 +19,12 @@ use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::users::AdminCommand;
-use raftwright_protocol::wire::encode_admin_command;
+use raftwright_protocol::wire::{
+    ADMIN_COMMAND_BYTES_MAX, COMMAND_BYTES_MAX, Frame, encode_admin_command,
+};
 use raftwright_protocol::{
     Answer, ClientId, InitObstacle, Outcome, Reason, Rejection, Reply, Request, RequestToken,
-    Rules, WriteResult,
+    Rules, UserId, WriteResult,
 };
 
 use super::context::context;
@@ -75,8 +77,12 @@ impl Replica {
     ///
     /// Returns `None` if the cost depends on the state and cannot be computed now, because a job is
     /// using the state.
-    pub(crate) fn command_cost(&self, request: &Request) -> Option<u32> {
+    pub(crate) fn command_cost(&self, user: UserId, request: &Request) -> Option<u32> {
         let Request::Write { command, .. } = request else { return Some(0) };
+        // The estimate searches the state, which is wasted on a command that will be rejected.
+        if check_size(request).is_err() || self.machine.permits_proposal(user, command).is_err() {
+            return Some(0);
+        }
         if let Some(machine) = self.idle_machine()
             && let Some(cost) = machine.apply.cost(command)
         {
@@ -117,7 +123,8 @@ impl Replica {
 
     /// Routes a request: rejects it, forwards it to the leader, postpones it, or serves it here.
     pub(super) fn dispatch_request(&mut self, now: Time, origin: Origin, request: Request) {
-        if let Err(reason) = self.check_user(&origin, &request) {
+        if let Err(reason) = check_size(&request).and_then(|()| self.check_user(&origin, &request))
+        {
             return self.ready.reject(origin, Outcome::NotApplied, reason);
         }
         // Handle status requests before the checks below, so that a diverged or stopping member
@@ -261,6 +268,10 @@ impl Replica {
         let leader_address = leader.and_then(|id| self.address_of(id)).map(str::to_owned);
         let newest_format = self.machine.newest_format;
         let rejection = match leader {
+            _ if !is_decodable(&request) => Reason::Invalid(
+                "the request cannot be sent to the leader; check the length of its addresses"
+                    .into(),
+            ),
             // A leader that runs an older version does not know the newest format. It would wrongly
             // report that the upgrade is finished.
             Some(to)
@@ -551,4 +562,30 @@ impl Replica {
         self.verifier.fail_requests(&mut self.ready);
         self.resyncs.fail_requests(&mut self.ready);
     }
+}
+
+/// Rejects a command that would not fit into a frame between members, or that no member could read
+/// from the log. The client's own frame proves neither: a forwarded frame has more fields, and an
+/// administrative command can grow when it is encoded again.
+fn check_size(request: &Request) -> Result<(), Reason> {
+    let (size, limit) = match request {
+        Request::Write { command, .. } => (command.len(), COMMAND_BYTES_MAX),
+        Request::Administer { command, .. } => {
+            (encode_admin_command(command).len(), ADMIN_COMMAND_BYTES_MAX)
+        }
+        _ => return Ok(()),
+    };
+    if size > limit {
+        return Err(Reason::TooLarge { limit: limit as u64, size: size as u64 });
+    }
+    Ok(())
+}
+
+/// Returns `true` if the leader can decode a request. Otherwise it would close the connection to
+/// this member. A request from inside this process has not passed any decoder yet.
+fn is_decodable(request: &Request) -> bool {
+    // A write is opaque, so `check_size` is enough.
+    matches!(request, Request::Write { .. })
+        || Frame::from_bytes(&Frame::Request { id: 0, request: request.clone() }.to_bytes())
+            .is_some()
 }

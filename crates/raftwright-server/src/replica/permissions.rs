@@ -28,16 +28,14 @@ impl Replica {
         if self.raft.is_leader() && !self.is_current() {
             return Err(Reason::LeaderNotReady);
         }
-        let Machine { users, apply, .. } = &*self.machine;
+        let users = &self.machine.users;
         match rules.allowed {
             Allowed::Administrators => self.machine.check_administrator(origin.user),
             Allowed::Users => users.check(origin.user, |_| true),
             Allowed::Writers => {
                 users.check(origin.user, |granted| !granted.scopes(Access::Write).is_empty())
             }
-            Allowed::Command(command) => {
-                users.check(origin.user, |granted| apply.permits(granted, command))
-            }
+            Allowed::Command(command) => self.machine.permits_proposal(origin.user, command),
             Allowed::Query => Ok(()),
         }
     }
@@ -79,6 +77,11 @@ impl Machine {
     pub fn with_users(mut self, users: Users) -> Self {
         self.users = Arc::new(users);
         self
+    }
+
+    /// Checks that a user may propose a command.
+    pub(super) fn permits_proposal(&self, user: UserId, command: &Bytes) -> Result<(), Reason> {
+        self.users.check(user, |permissions| self.apply.permits_proposal(permissions, command))
     }
 
     /// Checks that a user may apply a command to the current state. Acquires the state's read lock.

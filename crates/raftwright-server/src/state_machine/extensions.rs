@@ -100,6 +100,15 @@ pub trait Authorization: StateMachine {
     /// Returns `true` if a user with these permissions may run the command.
     fn permits(permissions: &Permissions, command: &Self::Command) -> bool;
 
+    /// Returns `true` if the leader may append the user's command to the log. The default is
+    /// [`Self::permits`], which every member checks again when it applies the command.
+    ///
+    /// Unlike that method, this one may become stricter in a new release, because it does not affect
+    /// the commands that are already in a log.
+    fn permits_proposal(permissions: &Permissions, command: &Self::Command) -> bool {
+        Self::permits(permissions, command)
+    }
+
     /// Returns `true` if the user may run the command against the current state. This check runs in
     /// addition to [`Self::permits`].
     ///
@@ -253,6 +262,7 @@ pub struct Extensions<M: StateMachine> {
     pub(super) may_be_costly: fn(&Bytes) -> bool,
     pub(super) cost: fn(&M, &Bytes) -> u32,
     pub(super) permits: fn(&Permissions, &M::Command) -> bool,
+    pub(super) permits_proposal: fn(&Permissions, &M::Command) -> bool,
     pub(super) permits_now: fn(&M, &Permissions, &M::Command) -> bool,
     pub(super) permits_query: fn(&Permissions, &[u8]) -> bool,
     pub(super) query: fn(&M, &Bytes) -> Option<Answering<Bytes>>,
@@ -290,6 +300,7 @@ impl<M: StateMachine> Extensions<M> {
         may_be_costly: |_| false,
         cost: |_, _| 0,
         permits: |permissions, _| permissions.allow(Access::Write, &Scope::all_keys()),
+        permits_proposal: |permissions, _| permissions.allow(Access::Write, &Scope::all_keys()),
         permits_now: |_, _, _| true,
         permits_query: |permissions, _| permissions.allow(Access::Read, &Scope::all_keys()),
         query: |_, _| {
@@ -357,6 +368,7 @@ impl<M: StateMachine> Extensions<M> {
     {
         Self {
             permits: M::permits,
+            permits_proposal: M::permits_proposal,
             permits_now: M::permits_now,
             permits_query: M::permits_query,
             ..self

@@ -185,10 +185,10 @@ pub trait DynStateMachine: Send {
     /// modified.
     fn cost(&self, command: &Bytes) -> Option<u32>;
 
-    /// Returns `true` if a user with these permissions may run the command.
-    fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool;
+    /// Returns `true` if a user with these permissions may propose the command.
+    fn permits_proposal(&self, permissions: &Permissions, command: &Bytes) -> bool;
 
-    /// Like [`Self::permits`], but also checks the permissions that depend on the current state.
+    /// Returns `true` if a user with these permissions may apply the command to the current state.
     fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool;
 
     /// Returns `true` if a user with these permissions may run the query.
@@ -615,9 +615,9 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         self.state.try_read().map(|state| (M::EXTENSIONS.cost)(&state, command))
     }
 
-    fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
+    fn permits_proposal(&self, permissions: &Permissions, command: &Bytes) -> bool {
         let Ok(command) = M::Command::decode(command) else { return false };
-        (M::EXTENSIONS.permits)(permissions, &command)
+        (M::EXTENSIONS.permits_proposal)(permissions, &command)
     }
 
     fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {

@@ -525,6 +525,10 @@ impl Authorization for ObservedStore {
         Store::permits(permissions, command)
     }
 
+    fn permits_proposal(permissions: &Permissions, command: &Bytes) -> bool {
+        Store::permits_proposal(permissions, command)
+    }
+
     fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
         lock(&self.state).store.permits_now(permissions, command)
     }

@@ -167,6 +167,20 @@ impl Command {
     }
 }
 
+/// Decodes the transaction in a command without validating its keys. Returns `None` for other kinds
+/// of commands.
+///
+/// The leader's event loop inspects a command several times before it proposes the command. It
+/// leaves the validation to `apply`.
+pub(crate) fn unchecked_txn(command: &Bytes) -> Option<Txn> {
+    let Some(&format @ (TXN_FORMAT | OVERLAPPING_TXN_FORMAT)) = command.first() else {
+        return None;
+    };
+    let Ok(mut reader) = Reader::of_format(command, format) else { return None };
+    let Ok(txn) = Txn::decode_unchecked(&mut reader) else { return None };
+    reader.end().is_ok().then_some(txn)
+}
+
 const fn format_of(kind: u8) -> u8 {
     if kind < 7 { LEASE_FORMAT } else { TIMER_FORMAT }
 }

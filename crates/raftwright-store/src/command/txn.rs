@@ -369,10 +369,7 @@ impl Txn {
     }
 
     pub(crate) fn decode(from: &mut Reader, format: u8) -> Result<Self, Rejection> {
-        // Limit the total number of items. A limit on the encoded size is not enough, because the
-        // memory for the items and the time to validate them grow faster than that size.
-        from.limit_items(LARGE_OPS_MAX);
-        let txn = Self::decode_parts(from, NESTING_MAX)?;
+        let txn = Self::decode_unchecked(from)?;
         if format == TXN_FORMAT {
             txn.check(Overlap::Storable)?;
         } else if txn.check_keys()? != format {
@@ -381,7 +378,15 @@ impl Txn {
         Ok(txn)
     }
 
-    /// Decodes a transaction without validating its keys. `nesting` is the remaining nesting depth.
+    /// Decodes a transaction without validating its keys.
+    pub(crate) fn decode_unchecked(from: &mut Reader) -> Result<Self, Rejection> {
+        // Limit the total number of items. A limit on the encoded size is not enough, because the
+        // memory for the items and the time to validate them grow faster than that size.
+        from.limit_items(LARGE_OPS_MAX);
+        Self::decode_parts(from, NESTING_MAX)
+    }
+
+    /// `nesting` is the remaining nesting depth.
     fn decode_parts(from: &mut Reader, nesting: usize) -> Result<Self, Rejection> {
         let op = |from: &mut Reader| Op::decode(from, nesting);
         Ok(Self {

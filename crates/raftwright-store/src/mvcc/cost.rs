@@ -18,7 +18,7 @@ use raftwright_server::server::UNIT_BYTES;
 
 use crate::command::compare::{Compare, Test};
 use crate::command::txn::{Keys, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn};
-use crate::command::{Command, OVERLAPPING_TXN_FORMAT, TXN_FORMAT, parse_single_put};
+use crate::command::{parse_single_put, unchecked_txn};
 
 use crate::lsm::ReadMode;
 
@@ -78,16 +78,9 @@ impl Add for Scans {
     }
 }
 
-/// Decodes the transaction in a command. Returns `None` for a single put and for other kinds of
-/// commands.
+/// Like [`unchecked_txn`], but also returns `None` for a single put.
 pub(crate) fn txn_in(command: &Bytes) -> Option<Txn> {
-    if !matches!(command.first(), Some(&(TXN_FORMAT | OVERLAPPING_TXN_FORMAT)))
-        || parse_single_put(command).is_some()
-    {
-        return None;
-    }
-    let Ok(Command::Txn(txn)) = Command::decode(command) else { return None };
-    Some(txn)
+    if parse_single_put(command).is_some() { None } else { unchecked_txn(command) }
 }
 
 /// Decodes the transaction in a command if it scans keys, which means that it compares a range,

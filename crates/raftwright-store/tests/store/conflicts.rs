@@ -1,7 +1,8 @@
 //! Tests the validation of a transaction's keys: its result, and the work that it takes.
 
 use bytes::Bytes;
-use raftwright_store::{Keys, NESTING_MAX, Op, Rejection, TXN_FORMAT, Txn};
+use raftwright_server::{Admission, Authorization, Permissions};
+use raftwright_store::{Command, Keys, NESTING_MAX, Op, Rejection, Store, TXN_FORMAT, Txn};
 
 use crate::support::chance::Chance;
 
@@ -94,4 +95,20 @@ fn nesting_does_not_multiply_the_work() {
         allocated_bytes(|| assert_eq!(txn.check_keys(), Ok(TXN_FORMAT)))
     });
     assert!(nested < flat + flat / 10, "{nested} bytes, and {flat} without nesting");
+}
+
+#[test]
+fn the_leader_does_not_validate_a_transaction_before_it_is_applied() {
+    let txn = deeply_nested(NESTING_MAX);
+    let command = Command::Txn(txn.clone()).encode();
+    let validation = allocated_bytes(|| assert!(txn.check_keys().is_ok()));
+    let parsing = allocated_bytes(|| assert!(Command::decode(&command).is_ok())) - validation;
+    let (store, nothing) = (Store::default(), Permissions::from_iter([]));
+    for bytes in [
+        allocated_bytes(|| assert!(!Store::permits_proposal(&nothing, &command))),
+        allocated_bytes(|| assert_eq!(store.cost(&command), 0)),
+        allocated_bytes(|| assert!(store.admits(&command, 0).is_ok())),
+    ] {
+        assert!(bytes < parsing + validation / 2, "{bytes} bytes, of which {parsing} for parsing");
+    }
 }

@@ -15,7 +15,20 @@ fn may(read: &str, write: &str, command: impl Into<Command>) -> bool {
         Permission { scope, read, write }
     };
     let granted = [permission(read, true, false), permission(write, false, true)];
-    Store::permits(&Permissions::from_iter(granted), &command.into().encode())
+    let (granted, command) = (Permissions::from_iter(granted), command.into().encode());
+    assert_eq!(Store::permits_proposal(&granted, &command), Store::permits(&granted, &command));
+    Store::permits(&granted, &command)
+}
+
+#[test]
+fn compactions_and_alarms_need_an_administrator_unless_they_are_already_logged() {
+    let all = Permission { scope: Scope::all_keys(), read: true, write: true };
+    let all = Permissions::from_iter([all]);
+    let alarm = Command::SetAlarm { member: 1, is_on: true };
+    for command in [Command::Compact(2), Command::MarkCompacted(2), alarm] {
+        assert!(!Store::permits_proposal(&all, &command.encode()), "{command:?}");
+        assert!(Store::permits(&all, &command.encode()), "{command:?}");
+    }
 }
 
 #[test]

@@ -179,7 +179,7 @@ impl Member {
         if origin.is_urgent() || matches!(request, Request::Read { wait: Some(_), .. }) {
             return self.requests.push((origin, request));
         }
-        let command_cost = self.replica.command_cost(&request);
+        let command_cost = self.replica.command_cost(origin.user, &request);
         let started_before = self.requests.len();
         let is_report = matches!(request, Request::Report(_));
         if !self.connections.admit(origin, request, command_cost, &mut self.requests) {

@@ -5,6 +5,8 @@ use raftwright_core::{
     AppendEntriesResponse, AppendResult, Index, LogId, Message, NodeId, Term, Time,
 };
 use raftwright_log::Kind;
+use raftwright_protocol::users::AdminCommand;
+use raftwright_protocol::wire::{ADMIN_COMMAND_BYTES_MAX, COMMAND_BYTES_MAX};
 use raftwright_protocol::{Answer, Outcome, Reason, Rejection, Reply, Request};
 use raftwright_server::replica::{Chunk, Origin};
 
@@ -19,6 +21,29 @@ fn writes_appended_by_a_failed_leader_are_unknown() {
     assert_eq!(fixture.rejection(origin), Rejection::unknown(Reason::LeaderLost));
     fixture.ask(write(session, 2, b"b"));
     assert!(fixture.forwarded().is_some_and(|(to, _)| to == N2));
+}
+
+#[test]
+fn a_request_that_would_close_the_connection_to_the_leader_is_not_forwarded() {
+    // The client may omit the second copy of the name, so its own frame is within the limit.
+    let name = "r".repeat(ADMIN_COMMAND_BYTES_MAX / 2);
+    let command = AdminCommand::ChangeRole { name, granted: Vec::new(), revoked: Vec::new() };
+    let administer =
+        Request::Administer { session: 1, sequence: 1, lowest_unacknowledged: 1, command };
+    let write = Request::without_session(vec![0; COMMAND_BYTES_MAX + 1].into());
+    for request in [administer.clone(), write, Request::Transfer { to: Some("a".repeat(2000)) }] {
+        let mut fixture = Fixture::new();
+        fixture.step(vec![link(N2, true)]);
+        fixture.follow(LogId::default(), &[], 0);
+        let origin = fixture.ask(request);
+        assert_eq!(fixture.forwarded(), None);
+        assert_eq!(fixture.rejection(origin).outcome, Outcome::NotApplied);
+    }
+
+    // No member could read this command from the log.
+    let mut fixture = Fixture::leading();
+    let origin = fixture.ask(administer);
+    assert!(matches!(fixture.rejection(origin).reason, Reason::TooLarge { .. }));
 }
 
 #[test]

@@ -25,6 +25,7 @@ use super::{LIST, connect_second_member, hello, identity};
 const ANSWER_BYTES: usize = 1 << 20;
 
 const COSTLY: &str = "costly";
+const DENIED: &str = "denied";
 
 /// A state machine with large responses and one expensive command.
 struct Talker;
@@ -54,6 +55,7 @@ impl Admission for Talker {
     }
 
     fn cost(&self, command: &Bytes) -> u32 {
+        assert_ne!(command, DENIED, "the cost was estimated before the permission was checked");
         if command == COSTLY { u32::MAX } else { 0 }
     }
 }
@@ -531,6 +533,13 @@ fn a_client_has_one_costly_command_in_the_log() {
     inside.write(2, "polite");
     assert_eq!(inside.step(), [COSTLY, "polite"]);
     assert_eq!(inside.finish().len(), 49);
+}
+
+#[test]
+fn the_cost_of_a_denied_command_is_not_estimated() {
+    let user = UserId::of_certificate("stranger");
+    let origin = Origin { connection: LOCAL, client: 1, user, ..Origin::default() };
+    Inside::new().leader.server.handle_request(origin, Request::without_session(DENIED.into()));
 }
 
 #[test]
