@@ -1,20 +1,31 @@
 //! Converts the rejection of a request ([`Rejection`]) to and from protobuf, as part of a `Reply`.
 
 use super::body::{Decoded, Fields};
+use super::frame::BODY_BYTES_MAX;
 use super::pb::rejection::Reason as ReasonBody;
 use super::pb::{self, Empty};
 use crate::request::{Denial, InitObstacle, Outcome, Reason, Rejection};
 
+/// Maximum length of a reason's text in bytes. A body has the text twice.
+const TEXT_BYTES_MAX: usize = BODY_BYTES_MAX / 4;
+
 impl From<&Rejection> for pb::Rejection {
     fn from(rejection: &Rejection) -> Self {
+        let (mut reason, mut text) = (rejection.reason.clone(), rejection.reason.to_string());
+        // A state machine's error may quote the client's command. An oversized body would make the
+        // receiver close the connection, even if the receiver is another member.
+        if text.len() > TEXT_BYTES_MAX {
+            text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
+            reason = Reason::Invalid(text.clone());
+        }
         Self {
             outcome: match rejection.outcome {
                 Outcome::NotApplied | Outcome::NotSent => 1,
                 Outcome::Unknown => 2,
                 Outcome::Applied => 3,
             },
-            text: rejection.reason.to_string(),
-            reason: Some(rejection.reason.clone().into()),
+            text,
+            reason: Some(reason.into()),
         }
     }
 }
@@ -134,5 +145,19 @@ impl ReasonBody {
             Self::FilesLost(Empty {}) => Reason::FilesLost,
             Self::ShuttingDown(Empty {}) => Reason::ShuttingDown,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::Reply;
+    use crate::wire::Frame;
+
+    #[test]
+    fn a_long_reason_is_cut_to_fit_into_a_frame() {
+        let answer = Rejection::not_applied(Reason::Invalid("€".repeat(BODY_BYTES_MAX))).into();
+        let frame = Frame::ForwardReply { id: 1, reply: Reply { answer, forwarded_to: None } };
+        assert!(Frame::from_bytes(&frame.to_bytes()).is_some());
     }
 }
