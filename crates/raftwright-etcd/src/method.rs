@@ -135,8 +135,8 @@ methods! {
     HealthWatch("Watch")  Health       Stream  Everybody       []
     KeyList               Console      Unary   Users           ["console/keys"]
     LeaseList             Console      Unary   Users           ["console/leases"]
-    Connect               Admin        Unary   Users           []
-    Send                  Admin        Unary   Users           []
+    Connect               Admin        Unary   Administrators  []
+    Send                  Admin        Unary   Administrators  []
     MemberStatus          Admin        Unary   Administrators  []
 }
 

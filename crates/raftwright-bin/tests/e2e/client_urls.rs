@@ -130,7 +130,7 @@ fn administration_needs_the_role_root() {
         "status",
         "why",
         "put app/a 1",
-        "get other",
+        "get app/a",
         "member move-leader",
         &remove,
     ]) {
@@ -145,7 +145,7 @@ fn administration_needs_the_role_root() {
     for line in ADMINISTRATION.into_iter().chain(["put app/a 1"]) {
         members.ask(&format!("{line} --user root --password pw")).exits(0);
     }
-    assert_eq!(members.ask("get app/a --user alice:pw").exits(0).out, "1\n");
+    assert_eq!(members.ask("get app/a --user root:pw").exits(0).out, "1\n");
 }
 
 #[test]

@@ -38,19 +38,25 @@ fn roles_determine_what_a_user_may_do() {
         assert_eq!(ask(port, &token, path, &request.to_string())["error"], Value::Null, "{path}");
     };
 
-    assert_eq!(alice("get app/color").exits(0).out, "blue\n");
-    alice("get other").exits(6).shows_nothing().says(["user alice has no permission for this"]);
-    alice("put app/color red").exits(6).says(["not applied"]);
-    alice("log append x").exits(6).says(["not applied"]);
+    alice("get app/color").exits(6).shows_nothing().says(["role root", "etcdctl"]);
+    alice("log append x").exits(6);
     alice("auth set-admin alice --no-password").exits(6);
     alice(&format!("member remove {}", cluster.servers[0].address())).exits(6);
 
+    let own = log_in(port, "alice");
+    let may = |path: &str, key: &str| {
+        let error = &ask(port, &own, path, &json!({ "key": key }).to_string())["error"];
+        assert!(error.is_null() || error == "etcdserver: permission denied", "{error}");
+        error.is_null()
+    };
+    assert!(may("kv/range", "app/color") && !may("kv/range", "other"));
+    assert!(!may("kv/put", "app/color"));
     let write = json!({ "permType": "WRITE", "key": "app/", "range_end": "app0" });
     change("auth/role/grant", json!({ "name": "app", "perm": write }));
-    alice("put app/color red").exits(0);
-    alice("get app/color").exits(6);
+    assert!(may("kv/put", "app/color") && !may("kv/range", "app/color"));
     change("auth/user/delete", json!({ "name": "alice" }));
-    alice("put app/color green").exits(6);
+    let put = ask(port, &own, "kv/put", r#"{"key":"app/color"}"#);
+    assert_eq!(put["error"], "etcdserver: invalid auth token");
 
     let audit = root("auth audit --last 2 -o json").exits(0).out;
     let audit: Value = serde_json::from_str(&audit).expect("a document");

@@ -175,7 +175,8 @@ pub(super) fn hint_after_rejection(
 
 fn hint_after_denial(route: &Route) -> &'static str {
     if route.uses_client_urls() {
-        "pass the same credentials as you would to etcdctl: --cacert, --cert and --key, or --user"
+        "pass the credentials of a user with the role root, as you would to etcdctl: --cacert, \
+         --cert and --key, or --user. Other users must use etcdctl"
     } else {
         "log in as an administrator: run raft member join-token on a server, then raft \
          auth login TOKEN here. Or pass the cluster secret: --secret-file FILE. If the servers use \

@@ -1,14 +1,13 @@
 //! The Admin service, which tunnels the requests of the `raft` command through an etcd client URL.
 //! etcd has no such service.
 //!
-//! The tunnel grants no extra permissions. Each call is authenticated like any other call, and the
-//! server then applies the same permission checks as on its Raft port. The client manages its own
-//! sessions and retries, so a tunneled write is still applied at most once.
+//! The tunnel is for administrators only, because its requests bypass the limits of the etcd API,
+//! such as `--max-txn-ops`. The server then applies the same permission checks as on its Raft port.
+//! The client manages its own sessions and retries, so a tunneled write is still applied at most once.
 
 use bytes::Bytes;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, Reason, Rejection, Reply, Request, Sections, UserId};
-use raftwright_store::Command;
 
 use crate::message::Message;
 use crate::messages::{ConnectResponse, MemberStatusRequest, SendRequest, SendResponse};
@@ -41,9 +40,8 @@ async fn send(etcd: &Etcd, sent: SendRequest) -> Result<Message, Status> {
     if !knows_users_for(etcd, &request).await {
         return Ok(response_with(Rejection::not_applied(Reason::NoLeader).into()));
     }
-    if needs_administrator(&request) {
-        etcd.check_administrator(etcd.node.user())?;
-    }
+    // The user may have lost the role while this member caught up.
+    etcd.check_administrator(etcd.node.user())?;
     // A new leader rejects every user except root until it has committed an entry. That may be
     // the very problem that the operator is investigating, so run diagnostic requests as root.
     let node = if is_diagnosis(&request) { etcd.node.as_user(UserId::ROOT) } else { etcd.writer() };
@@ -99,46 +97,8 @@ const fn is_diagnosis(request: &Request) -> bool {
     matches!(request, Request::Report(Sections::STATUS | Sections::DIAGNOSIS))
 }
 
-/// Returns `true` if the tunnel restricts `request` to administrators, in addition to the checks
-/// that the server applies on its Raft port.
-fn needs_administrator(request: &Request) -> bool {
-    match request {
-        // `/v1/status` has the same restriction.
-        Request::Report(_) => true,
-        // The store lets any user with write access to all keys compact the history and set alarms.
-        // The etcd API reserves those operations for administrators.
-        Request::Write { command, .. } => {
-            !matches!(Command::decode(command), Ok(Command::Txn(_) | Command::Message(_)))
-        }
-        _ => false,
-    }
-}
-
 /// Wraps a locally produced answer in a reply frame.
 fn response_with(answer: Answer) -> Message {
     let reply = Reply { answer, forwarded_to: None };
     encode(&SendResponse { frame: Frame::Reply { id: 0, reply }.to_bytes() })
-}
-
-#[cfg(test)]
-mod tests {
-    use raftwright_store::Txn;
-
-    use super::*;
-
-    #[test]
-    fn compactions_and_alarms_need_an_administrator() {
-        let needs_root = |command: Command| {
-            needs_administrator(&Request::Write {
-                session: 1,
-                sequence: 1,
-                lowest_unacknowledged: 1,
-                key: None,
-                command: command.encode(),
-            })
-        };
-        assert!(!needs_root(Txn::put("beer", "cold").into()));
-        assert!(needs_root(Command::Compact(2)));
-        assert!(needs_root(Command::SetAlarm { member: 1, is_on: true }));
-    }
 }

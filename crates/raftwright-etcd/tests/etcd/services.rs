@@ -776,3 +776,20 @@ async fn a_forbidden_renewal_does_not_fail_concurrent_ones() {
         assert_eq!(forbidden["error"]["message"], "etcdserver: permission denied", "{forbidden}");
     }
 }
+
+#[tokio::test]
+async fn the_tunnel_rejects_other_users_than_administrators_before_it_reads_their_request() {
+    let server = start_with_jwt().await;
+    server.administer(&[("user/add", json!({ "name": "guest", "password": "pw" }))]).await;
+    for (name, is_allowed) in [("alice", true), ("guest", false)] {
+        let token = server.log_in(name).await;
+        for method in ["Connect", "Send", "MemberStatus"] {
+            let head = Request::post(format!("/etcdserverpb.Admin/{method}"))
+                .header("content-type", "application/grpc")
+                .header("token", &token);
+            let (head, ()) = head.body(()).expect("valid").into_parts();
+            let call = server.api.find_call(&head, &Client::Trusted).await;
+            assert_eq!(call.is_ok(), is_allowed, "{method} by {name}");
+        }
+    }
+}
