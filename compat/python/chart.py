@@ -197,6 +197,9 @@ def check_templates():
     )
     run("helm", "lint", "--strict", CHART)
     run("helm", "lint", "--strict", CHART, "--set", everything, "--set", "monitoring.enabled=true")
+    monitoring = run("helm", "template", "events", CHART, "--namespace=shop", "--set", "monitoring.enabled=true")
+    alerts, scope = monitoring.count("- alert: "), 'up{namespace="shop", job="raft-events"}'
+    assert 0 < alerts == " ".join(monitoring.split()).count(scope), "an alert covers other releases"
     assert not succeeds("helm", "template", CHART, "--set", "replicas=2"), "two members are accepted"
     unknown_action = "--set", "backup.target=s3://a/b,backup.ifExists=restore"
     assert not succeeds("helm", "template", CHART, *unknown_action), "a value that the server rejects is accepted"

@@ -77,7 +77,8 @@ fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let cluster = status.cluster.map(|id| format!("{id:032x}")).unwrap_or_default();
     let version = escape_label(&status.version);
     let address = escape_label(&status.address);
-    let labels = format!("version=\"{version}\",address=\"{address}\",cluster=\"{cluster}\"");
+    // The name `cluster` would collide with a common target label.
+    let labels = format!("version=\"{version}\",address=\"{address}\",cluster_id=\"{cluster}\"");
     let help = "Always 1; the labels give the version, address and cluster ID.";
     page.gauges("info", help, [(labels, 1)]);
 }

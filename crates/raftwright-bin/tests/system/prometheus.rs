@@ -1,5 +1,7 @@
-//! A real Prometheus scrapes three members, and evaluates etcd's standard alerts.
+//! A real Prometheus scrapes three members, and evaluates etcd's standard alerts. `promtool`
+//! evaluates our own alerts and dashboard for several clusters.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::fs;
 use std::time::{Duration, Instant};
@@ -7,8 +9,9 @@ use std::time::{Duration, Instant};
 use raftwright_testkit::e2e::http2::{Http2, field};
 use raftwright_testkit::e2e::{
     Cluster, Process, TIMEOUT, TestDir, Tracer, clean, free_ports, http, may_poll_again, require,
+    run,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// The metrics that etcd's standard dashboards and alerts read.
 const METRICS: [&str; 21] = [
@@ -172,4 +175,101 @@ fn etcds_alerts_fire_when_they_are_caused() {
     cluster.servers[other].kill();
     prometheus.wait_for(r#"ALERTS{alertname="RaftCritical", kind="no_leader"}"#);
     prometheus.wait_for(&firing("etcdNoLeader", Some(ports[last])));
+}
+
+/// The target labels of a cluster, and of others that differ from it in one label each.
+const CLUSTERS: [&str; 4] = [
+    r#"cluster="east", namespace="shop", job="raft""#,
+    r#"cluster="west", namespace="shop", job="raft""#,
+    r#"cluster="east", namespace="bank", job="raft""#,
+    r#"cluster="east", namespace="shop", job="raft-events""#,
+];
+
+/// Asserts that each query returns exactly one series, with the labels of the given cluster.
+/// Each series is a metric with labels, and a constant value.
+fn assert_only_cluster(series: &[(String, u32)], queries: &[(String, &str)]) {
+    require(&["promtool"]);
+    let input = series
+        .iter()
+        .map(|(series, value)| json!({ "series": series, "values": format!("{value}+0x20") }));
+    let checks = queries.iter().map(|(query, cluster)| {
+        json!({
+            "expr": format!("group by (cluster, namespace, job) ({query})"),
+            "eval_time": "15m",
+            "exp_samples": [{ "labels": format!("{{{cluster}}}"), "value": 1 }],
+        })
+    });
+    let test = json!({
+        "rule_files": [raftwright_testkit::in_project("packaging/alerts.yml")],
+        "tests": [{
+            "interval": "1m",
+            "input_series": Vec::from_iter(input),
+            "promql_expr_test": Vec::from_iter(checks),
+        }],
+    });
+    let test_dir = TestDir::new();
+    fs::write(test_dir.join("test.yml"), test.to_string()).expect("written");
+    let mut command = clean("promtool");
+    command.args(["test", "rules"]).arg(test_dir.join("test.yml"));
+    run(&test_dir, command).exits(0);
+}
+
+#[test]
+fn an_alert_fires_only_for_the_cluster_that_has_the_problem() {
+    for faulty in CLUSTERS {
+        let mut series = Vec::new();
+        for (id, cluster) in CLUSTERS.into_iter().enumerate() {
+            let mut add = |name: &str, labels: &str, value| {
+                series.push((format!("{name}{{{cluster}, {labels}}}"), value));
+            };
+            let (a, b) = (r#"instance="a""#, r#"instance="b""#);
+            add("raft_info", &format!(r#"{a}, cluster_id="{id}""#), 1);
+            add("raft_backup_configured", a, 1);
+            add("raft_backup_verified_age_seconds", a, 100);
+            if cluster == faulty {
+                add("up", b, 0);
+                add("raft_info", &format!(r#"{b}, cluster_id="other""#), 1);
+                add("raft_backup_verified_age_limit_seconds", a, 10);
+                add("raft_finding", r#"severity="critical""#, 1);
+                add("raft_finding", r#"severity="warning""#, 1);
+            } else {
+                add("up", b, 1);
+                // A server that is not a member yet has no cluster ID.
+                add("raft_info", b, 1);
+                add("raft_backup_verified_age_limit_seconds", a, 1000);
+                add("raft_backup_lag_seconds", a, 1);
+            }
+        }
+        let alerts =
+            ["Critical", "Warning", "Down", "TwoClusters", "BackupNotWritten", "BackupNotVerified"];
+        let firing = |name| format!(r#"ALERTS{{alertname="Raft{name}", alertstate="firing"}}"#);
+        assert_only_cluster(&series, &alerts.map(|name| (firing(name), faulty)));
+    }
+}
+
+#[test]
+fn each_panel_of_the_dashboard_shows_only_the_selected_cluster() {
+    let text = include_str!("../../../../packaging/dashboard.json");
+    let text =
+        text.replace("$cluster", "east").replace("$namespace", "shop").replace("$job", "raft");
+    let dashboard: Value = serde_json::from_str(&text).expect("JSON");
+    let panels = dashboard["panels"].as_array().expect("panels");
+    let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
+    let queries = targets.map(|it| (it["expr"].as_str().expect("a query").to_owned(), CLUSTERS[0]));
+
+    let words = text.split(|c: char| !c.is_ascii_lowercase() && c != '_');
+    let names = words.filter(|word| word.starts_with("raft_") || word.starts_with("etcd_"));
+    let mut series = Vec::new();
+    for name in BTreeSet::from_iter(names) {
+        let variants: &[&str] = match name {
+            "raft_client_request_duration_seconds" => &[r#"quantile="0.5""#, r#"quantile="0.99""#],
+            _ if name.ends_with("_bucket") => &[r#"le="1""#, r#"le="+Inf""#],
+            _ => &[""],
+        };
+        for cluster in CLUSTERS {
+            let labeled = |more| (format!(r#"{name}{{{cluster}, instance="a", {more}}}"#), 1);
+            series.extend(variants.iter().map(labeled));
+        }
+    }
+    assert_only_cluster(&series, &Vec::from_iter(queries));
 }

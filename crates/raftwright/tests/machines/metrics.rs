@@ -94,7 +94,7 @@ fn metrics_are_valid_prometheus_text() {
     assert_eq!(samples["raft_state_bytes{what=\"text log\"}"], gauge(7.0));
     assert_eq!(samples["raft_state_max_bytes{what=\"text log\"}"], gauge(9.0));
     let info = "raft_info{version=\"0.1.0\",address=\"a\\\"b\\\\:9990\",\
-                cluster=\"00000000000000000000000000000007\"}";
+                cluster_id=\"00000000000000000000000000000007\"}";
     assert_eq!(samples[info], gauge(1.0));
 }
 
