@@ -26,6 +26,8 @@ const STEPS: u64 = 10;
 /// A compaction by size shrinks the history to 5% (1/20) below its limit.
 const MARGIN_DIVISOR: u64 = 20;
 
+const HOUR_MS: u64 = 3_600_000;
+
 /// Specifies how much history the leader keeps.
 ///
 /// A change is kept if it is younger than `age_ms`, or if it belongs to the last `revisions`
@@ -38,6 +40,9 @@ pub struct Retention {
     /// Number of revisions before the current revision that remain readable, regardless of their
     /// age.
     pub revisions: u64,
+    /// Whether `revisions` counts back from the revision of `age_ms` ago, instead of the current
+    /// revision. The two limits then add up.
+    pub is_cumulative: bool,
     /// Size limit of the history, as a percentage of the quota that the current keys leave free.
     pub room_percent: u8,
 }
@@ -57,7 +62,8 @@ struct RevisionTime {
 
 impl Retention {
     /// Keeps at least one hour and at least 100,000 revisions.
-    pub const DEFAULT: Self = Self { age_ms: 3_600_000, revisions: 100_000, room_percent: 50 };
+    pub const DEFAULT: Self =
+        Self { revisions: 100_000, room_percent: 50, ..Self::of_age(HOUR_MS) };
 
     /// Keeps all history until a client compacts it or the store is nearly full.
     pub const MANUAL: Self = Self::of_age(u64::MAX);
@@ -65,7 +71,7 @@ impl Retention {
     /// Keeps the changes of the last `age_ms` milliseconds.
     #[must_use]
     pub const fn of_age(age_ms: u64) -> Self {
-        Self { age_ms, revisions: 0, room_percent: 90 }
+        Self { age_ms, revisions: 0, is_cumulative: false, room_percent: 90 }
     }
 
     /// Keeps this many revisions. Also keeps the last 10 seconds, so that a client can finish a
@@ -73,6 +79,20 @@ impl Retention {
     #[must_use]
     pub const fn of_revisions(revisions: u64) -> Self {
         Self { revisions, ..Self::of_age(10_000) }
+    }
+
+    /// Keeps as much as etcd's periodic mode does just before a compaction. etcd compacts only once
+    /// per period, or hourly if the period is longer, and its clients rely on the extra history.
+    #[must_use]
+    pub fn of_etcd_period(period_ms: u64) -> Self {
+        Self::of_age(period_ms.saturating_add(period_ms.min(HOUR_MS)))
+    }
+
+    /// Keeps as much as etcd's revision mode does just before a compaction. etcd compacts only
+    /// every five minutes.
+    #[must_use]
+    pub const fn of_etcd_revisions(revisions: u64) -> Self {
+        Self { revisions, is_cumulative: true, ..Self::of_age(300_000) }
     }
 
     /// Returns the size limit of the history in bytes, given the `room` that the current keys leave
@@ -90,11 +110,12 @@ impl Retention {
         now: u64,
         bytes_max: u64,
     ) -> u64 {
-        let by_count = map.revision.saturating_sub(self.revisions);
-        let by_count = by_count - by_count % (self.revisions / STEPS).max(1);
-
         let expired = times.0.iter().take_while(|it| self.has_expired(it.time_ms, now));
         let by_age = expired.last().map_or(0, |it| it.revision);
+
+        let newest = if self.is_cumulative { by_age } else { map.revision };
+        let by_count = newest.saturating_sub(self.revisions);
+        let by_count = by_count - by_count % (self.revisions / STEPS).max(1);
 
         let by_size = if map.history_bytes > bytes_max {
             // Without the margin, the next put would trigger another compaction.

@@ -80,6 +80,26 @@ fn retention_by_revisions_also_keeps_ten_seconds() {
 }
 
 #[test]
+fn retention_with_etcds_flags_keeps_what_etcd_keeps_just_before_it_compacts() {
+    // At one write per second, a number of revisions is also a number of seconds.
+    for (retention, least) in [
+        (Retention::of_etcd_revisions(10), 10 + 300),
+        (Retention::of_etcd_revisions(1000), 1000 + 300),
+        (Retention::of_etcd_period(5 * MINUTE), 300 + 300),
+        (Retention::of_etcd_period(120 * MINUTE), 7200 + 3600),
+    ] {
+        let mut store = store(retention, u64::MAX);
+        for second in 0..2 * least {
+            apply(&mut store, second * 1000, put("k", 40));
+            lead(&mut store, second * 1000);
+            let kept = store.revision() - store.oldest_revision();
+            let expected = second.min(least)..least + least / 8;
+            assert!(expected.contains(&kept), "{retention:?}: {kept} after {second} s");
+        }
+    }
+}
+
+#[test]
 fn retention_treats_history_restored_from_a_snapshot_as_new() {
     let new = || store(Retention::of_age(MINUTE), u64::MAX);
     let (mut first, mut restored) = (new(), new());

@@ -177,20 +177,20 @@ fn history(settings: &mut Settings) -> Result<Retention, Problem> {
     let text = settings.text(NAME).unwrap_or_default().to_owned();
     let age = match text.parse::<u64>() {
         Ok(0) => None,
-        Ok(revisions) if !is_periodic => return Ok(Retention::of_revisions(revisions)),
+        Ok(revisions) if !is_periodic => return Ok(Retention::of_etcd_revisions(revisions)),
         Ok(hours) => Some(Duration::from_secs(hours.saturating_mul(3600))),
         Err(_) => settings.parse(NAME, duration)?.flatten(),
     };
     let Some(age) = age else { return Ok(Retention::MANUAL) };
     if is_periodic {
-        return Ok(Retention::of_age(age.as_millis().clamp(1, u64::MAX.into()) as u64));
+        return Ok(Retention::of_etcd_period(age.as_millis().clamp(1, u64::MAX.into()) as u64));
     }
     let revisions = age.as_nanos() as u64;
     settings.warn(format!(
         "--{NAME} is {text}, but the mode is revision; as in etcd, this keeps {revisions} \
          revisions; to keep a period of time, use --auto-compaction-mode=periodic"
     ));
-    Ok(Retention::of_revisions(revisions))
+    Ok(Retention::of_etcd_revisions(revisions))
 }
 
 fn log_level(text: &str) -> Result<LogLevel, String> {
