@@ -130,6 +130,58 @@ fn a_client_with_a_flawed_certificate_is_rejected() {
     }
 }
 
+/// Commands that issue root's certificate below a trusted CA with the path length `$1`.
+const BELOW_SUB_CA: &str = r#"below() {
+    self_sign top "basicConstraints=CA:TRUE,pathlen:$1"; trust top
+    issue sub top "$CA\n$2"; issue root sub "$KIND"
+}; below"#;
+
+#[test]
+fn the_limits_of_a_trusted_ca_apply_to_clients_and_peers() {
+    for (commands, reason) in [
+        ("under '' '-days -1'", "its issuer is not valid: Expired"),
+        ("under keyUsage=digitalSignature", "may not sign certificates"),
+        ("under extendedKeyUsage=codeSigning", "its issuer is not valid: InvalidPurpose"),
+        ("under 1.2.3.4=critical,ASN1:NULL", "UnsupportedCriticalExtension"),
+        (&format!("{BELOW_SUB_CA} 0"), "path length 0"),
+        (&format!("{BELOW_SUB_CA} 1 keyUsage=digitalSignature"), "invalid peer certificate"),
+    ] {
+        let case = Case::new(USUAL, commands);
+        let server = case.serve_clients("server");
+        assert_eq!(case.rejections_of_client(), [true; 3]);
+        logs(&server, "refused a TLS connection", reason);
+        server.kill();
+
+        let other = Peer::reserve();
+        let listener = TcpListener::bind(other.address()).expect("a free port");
+        let server = case.member(case.ports, &[case.ports, other], "server", "");
+        // On a busy machine, the server may abandon a connection attempt too early.
+        assert!((0..20).any(|_| case.answer_dial(&listener).is_err_and(|it| is_alert(&it))));
+        logs(&server, "cannot connect", reason);
+        assert!(case.is_rejected(case.ports.port, &TLS13, "raft-peer"));
+        logs(&server, "refused a connection", reason);
+    }
+}
+
+#[test]
+fn a_ca_is_accepted_within_its_limits() {
+    for commands in [
+        "under 'keyUsage=critical,keyCertSign\\nextendedKeyUsage=clientAuth'",
+        "under extendedKeyUsage=anyExtendedKeyUsage",
+        "under certificatePolicies=critical,1.2.3.4",
+        "under 2.25.329800735698586629295641978511506172918=ASN1:NULL",
+        // An expired CA stays in the file beside its renewal, which has the same key.
+        r#"self_sign old "$CA" '-days -1'; trust old; sign old "$CA" '-signkey old.key'; trust old
+           issue root old "$KIND""#,
+        &format!("{BELOW_SUB_CA} 1"),
+        &format!("{BELOW_SUB_CA} 0; trust sub"),
+    ] {
+        let case = Case::new(USUAL, commands);
+        let _server = case.serve_clients("server");
+        assert_eq!(case.rejections_of_client(), [false; 3]);
+    }
+}
+
 #[test]
 fn a_certificate_without_ca_true_is_not_accepted_as_an_issuer() {
     for issuer in [VERSION_1, ANY_USAGE, USUAL] {

@@ -18,9 +18,10 @@ use webpki::EndEntityCert;
 use x509_cert::der::Decode;
 use x509_cert::der::oid::db::rfc5280::ANY_EXTENDED_KEY_USAGE;
 use x509_cert::der::oid::{AssociatedOid, ObjectIdentifier};
-use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, NameConstraints};
+use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, NameConstraints};
 
 use super::fields::{Certificate, is_version_1, issuer_of, subject_of};
+use super::limits::check_ca;
 use super::revocation::RevocationLists;
 use super::signed::Signed;
 use super::{bad_encoding, rejection};
@@ -76,19 +77,16 @@ impl DirectCheck<'_> {
         leaf: &CertificateDer<'_>,
         issuer: Option<&CertificateDer<'_>>,
     ) -> Result<(), Error> {
-        let parsed = self.check_common(leaf)?;
+        let parsed = self.check_content(leaf)?;
         let name = issuer_of(leaf).ok_or(CertificateError::BadEncoding)?;
         self.revoked.check(name, parsed.tbs_certificate().serial_number().as_bytes(), issuer)
     }
 
     /// Checks that a trusted certificate is currently allowed to issue certificates.
     fn check_issuer(&self, issuer: &CertificateDer<'_>) -> Result<(), Error> {
-        let parsed = self.check_common(issuer).map_err(|error| match error {
-            Error::InvalidCertificate(why) => rejection(format!("its issuer is not valid: {why}")),
-            other => other,
-        })?;
-        let usage = extension::<KeyUsage>(&parsed)?;
-        if !is_ca(issuer)? || usage.is_some_and(|usage| !usage.key_cert_sign()) {
+        check_ca(issuer, 0, self.purpose, self.now)?;
+        let parsed = Certificate::from_der(issuer).map_err(bad_encoding)?;
+        if !is_ca(issuer)? {
             return Err(rejection("its issuer may not sign certificates"));
         }
         if extension::<NameConstraints>(&parsed)?.is_some() {
@@ -100,9 +98,8 @@ impl DirectCheck<'_> {
         Ok(())
     }
 
-    /// Runs the checks that apply to both a certificate and its issuer, and returns the parsed
-    /// certificate.
-    fn check_common(&self, certificate: &CertificateDer<'_>) -> Result<Certificate, Error> {
+    /// Checks the version, validity period and purpose of a certificate, and returns it parsed.
+    fn check_content(&self, certificate: &CertificateDer<'_>) -> Result<Certificate, Error> {
         if !is_version_1(certificate) {
             // This rejects versions other than 3, and unknown critical extensions.
             EndEntityCert::try_from(certificate).map_err(rejection)?;

@@ -7,7 +7,7 @@ use webpki::EndEntityCert;
 use x509_cert::certificate::{CertificateInner, Raw};
 use x509_cert::der::asn1::AnyRef;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
-use x509_cert::der::{Decode, Tag, Tagged};
+use x509_cert::der::{Decode, Tag, TagNumber, Tagged};
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::name::Name;
 use x509_cert::time::Validity;
@@ -26,6 +26,14 @@ struct RawFields<'a> {
     issuer: AnyRef<'a>,
     validity: AnyRef<'a>,
     subject: AnyRef<'a>,
+    extensions: Option<AnyRef<'a>>,
+}
+
+/// An extension whose object identifier and value are still DER-encoded.
+pub(super) struct RawExtension<'a> {
+    pub(super) id: &'a [u8],
+    pub(super) is_critical: bool,
+    pub(super) value: &'a [u8],
 }
 
 /// Returns the name that identifies a client: the certificate's first URI, or otherwise its first
@@ -80,6 +88,21 @@ pub(super) fn subject_of(certificate: &[u8]) -> Option<&[u8]> {
     Some(raw_fields(certificate)?.subject.value())
 }
 
+/// Returns the extensions of a certificate, or `None` if they are malformed.
+pub(super) fn extensions_of(certificate: &[u8]) -> Option<Vec<RawExtension<'_>>> {
+    let Some(extensions) = raw_fields(certificate)?.extensions else { return Some(Vec::new()) };
+    let extensions = Vec::<Vec<AnyRef<'_>>>::from_der(extensions.value()).ok()?;
+    let parsed = extensions.into_iter().map(|parts| {
+        let (id, is_critical, value) = match parts[..] {
+            [id, value] => (id, false, value),
+            [id, critical, value] => (id, critical.value() != [0], value),
+            _ => return None,
+        };
+        Some(RawExtension { id: id.value(), is_critical, value: value.value() })
+    });
+    parsed.collect()
+}
+
 /// Returns `true` for an X.509 version 1 certificate, which has no version field and no extensions.
 pub(super) fn is_version_1(certificate: &CertificateDer<'_>) -> bool {
     matches!(EndEntityCert::try_from(certificate), Err(webpki::Error::UnsupportedCertVersion))
@@ -91,5 +114,7 @@ fn raw_fields(certificate: &[u8]) -> Option<RawFields<'_>> {
     // Skip the optional version, the serial number and the signature algorithm (RFC 5280, section
     // 4.1).
     let mut rest = fields.into_iter().skip_while(|field| field.tag() != Tag::Integer).skip(2);
-    Some(RawFields { issuer: rest.next()?, validity: rest.next()?, subject: rest.next()? })
+    let (issuer, validity, subject) = (rest.next()?, rest.next()?, rest.next()?);
+    let tag = Tag::ContextSpecific { constructed: true, number: TagNumber(3) };
+    Some(RawFields { issuer, validity, subject, extensions: rest.find(|field| field.tag() == tag) })
 }

@@ -7,11 +7,15 @@
 //! - X.509 version 1 certificates
 //! - end-entity certificates with `CA:TRUE`
 //! - certificates whose extended key usage is `anyExtendedKeyUsage`
+//!
+//! Conversely, webpki ignores the limits that a trusted CA states for itself, so `limits` checks
+//! them.
 
 mod direct;
 pub(crate) mod fields;
 pub(crate) mod keys;
 pub(crate) mod lifetime;
+mod limits;
 pub(crate) mod names;
 pub(crate) mod revocation;
 mod signed;

@@ -66,6 +66,10 @@ impl RevocationLists {
         self.0.iter().map(|list| list.bytes.clone())
     }
 
+    pub(super) fn parsed(&self) -> Vec<&CertRevocationList<'static>> {
+        self.0.iter().map(|list| &list.parsed).collect()
+    }
+
     /// Checks that no CRL from `issuer` revokes the certificate with the serial number `serial`. If
     /// `signer` is given, this also verifies that it signed those CRLs.
     pub(super) fn check(

@@ -33,6 +33,7 @@ pub struct TrustedServers {
 #[derive(Debug)]
 pub struct TrustedClients {
     trusted: Vec<CertificateDer<'static>>,
+    issuers: Arc<RootCertStore>,
     subjects: Vec<DistinguishedName>,
     revoked: RevocationLists,
     allowed: AllowedNames,
@@ -63,16 +64,17 @@ impl TrustedClients {
         let mut all = RootCertStore::empty();
         all.add_parsable_certificates(trusted.iter().cloned());
         let issuers = Arc::new(issuers_among(&trusted));
-        let built = WebPkiClientVerifier::builder_with_provider(issuers, Arc::new(provider()))
-            .with_crls(revoked.encoded())
-            // If an issuer has no revocation list, assume that it has revoked nothing.
-            .allow_unknown_revocation_status()
-            .build();
+        let built =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&issuers), Arc::new(provider()))
+                .with_crls(revoked.encoded())
+                // If an issuer has no revocation list, assume that it has revoked nothing.
+                .allow_unknown_revocation_status()
+                .build();
         let webpki = match built {
             Err(VerifierBuilderError::NoRootAnchors) if !all.is_empty() => None,
             built => Some(built?),
         };
-        Ok(Self { trusted, subjects: all.subjects(), revoked, allowed, webpki })
+        Ok(Self { trusted, issuers, subjects: all.subjects(), revoked, allowed, webpki })
     }
 }
 
@@ -94,6 +96,7 @@ impl ServerCertVerifier for TrustedServers {
         let revoked = &RevocationLists::default();
         let direct = DirectCheck { trusted, revoked, purpose: ID_KP_SERVER_AUTH, now };
         verify_server_cert_signed_by_trust_anchor(&parsed, issuers, chain, now, ALGORITHMS.all)
+            .and_then(|()| direct.check_limits(presented, chain, &issuers.roots))
             .or_else(|why| direct.reconsider(presented, why))?;
         verify_server_name(&parsed, name)?;
         Ok(ServerCertVerified::assertion())
@@ -133,13 +136,15 @@ impl ClientCertVerifier for TrustedClients {
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let Self { trusted, revoked, allowed, webpki, .. } = self;
+        let Self { trusted, issuers, revoked, allowed, webpki, .. } = self;
         let verdict = match webpki {
             Some(webpki) => webpki.verify_client_cert(presented, chain, now),
             None => Err(CertificateError::UnknownIssuer.into()),
         };
         let direct = DirectCheck { trusted, revoked, purpose: ID_KP_CLIENT_AUTH, now };
-        verdict.map(drop).or_else(|why| direct.reconsider(presented, why))?;
+        verdict
+            .and_then(|_| direct.check_limits(presented, chain, &issuers.roots))
+            .or_else(|why| direct.reconsider(presented, why))?;
         allowed.check(presented).map_err(rejection)?;
         Ok(ClientCertVerified::assertion())
     }
