@@ -25,6 +25,8 @@ x-settings: &settings
   ETCD_INITIAL_CLUSTER: a=http://a:2380,b=http://b:2380,c=http://c:2380
   ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
   ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
+  # Protects against DNS rebinding. Add any other host name that browsers or clients of the JSON API use.
+  ETCD_HOST_WHITELIST: localhost,127.0.0.1,a,b,c
   # This volume is lost if the machine fails. In production, use s3://BUCKET/PREFIX and set the AWS_* variables.
   RAFT_BACKUP: /var/backups/raft
   # Passed through from your shell. If it is set, each member's console shows the load of all members.

@@ -200,6 +200,10 @@ def check_templates():
     monitoring = run("helm", "template", "events", CHART, "--namespace=shop", "--set", "monitoring.enabled=true")
     alerts, scope = monitoring.count("- alert: "), 'up{namespace="shop", job="raft-events"}'
     assert 0 < alerts == " ".join(monitoring.split()).count(scope), "an alert covers other releases"
+    policy = "helm", "template", CHART, "--show-only", "templates/network.yaml"
+    assert run(*policy).count("from:") == 1, "by default, only the peer port is restricted"
+    sources = "networkPolicy.clientsFrom[0].ipBlock.cidr=10.0.0.0/8,networkPolicy.metricsFrom[0].ipBlock.cidr=::/0"
+    assert run(*policy, "--set", sources).count("from:") == 3, "a list of sources is ignored"
     assert not succeeds("helm", "template", CHART, "--set", "replicas=2"), "two members are accepted"
     unknown_action = "--set", "backup.target=s3://a/b,backup.ifExists=restore"
     assert not succeeds("helm", "template", CHART, *unknown_action), "a value that the server rejects is accepted"

@@ -76,6 +76,15 @@ spreading:
   # Node label for zones. Members are spread across the zones on a best-effort basis.
   zoneLabel: topology.kubernetes.io/zone
 
+networkPolicy:
+  # Creates a NetworkPolicy that opens the peer port only to the pods of this release. Turn it off if your network hides
+  # the source address of connections through a Service, as kube-proxy does with masqueradeAll.
+  enabled: true
+  # Who may connect to the client port and to the metrics port, in the format of a NetworkPolicy's `from`, for example
+  # [{podSelector: {matchLabels: {app: shop}}}]. An empty list allows everyone.
+  clientsFrom: []
+  metricsFrom: []
+
 monitoring:
   # Creates a PodMonitor and alert rules. Requires the Prometheus Operator.
   enabled: false

@@ -238,6 +238,19 @@ fn hosts_and_the_gateway_can_be_restricted() {
 }
 
 #[test]
+fn the_compose_file_resists_dns_rebinding() {
+    let compose = include_str!("../../../../packaging/compose.yml");
+    let hosts = compose.lines().find_map(|line| line.strip_prefix("  ETCD_HOST_WHITELIST: "));
+    let (test_dir, [peer, client]) = (TestDir::new(), free_ports());
+    let flags = format!("{} --host-whitelist={}", urls(peer, client), hosts.expect("a list"));
+    let _server = start(&test_dir, &flags);
+    for (host, status) in [("localhost", 200), ("a", 200), ("evil.example", 403)] {
+        let head = format!("POST /v3/maintenance/status HTTP/1.1\r\nHost: {host}:2379\r\n");
+        assert_eq!(http::send(client, &head, "").status, status, "{host}");
+    }
+}
+
+#[test]
 fn members_with_lower_request_limits_apply_writes_that_another_member_accepted() {
     let (test_dir, peers, clients) = (TestDir::new(), free_ports::<2>(), free_ports::<2>());
     let [a, b] = peers.map(|port| format!("http://localhost:{port}"));
