@@ -5,7 +5,7 @@ use std::fs;
 use raftwright_testkit::e2e::etcd::{ask, etcdctl, start_raft};
 use raftwright_testkit::e2e::health::{Watched, get};
 use raftwright_testkit::e2e::http2::{Http2, field};
-use raftwright_testkit::e2e::leases::start;
+use raftwright_testkit::e2e::leases::{start, wait_until};
 use raftwright_testkit::e2e::{
     Cluster, Process, Signal, TestDir, Tracer, append, clean, free_ports, require, run,
 };
@@ -64,6 +64,25 @@ fn a_slow_follower_has_applied_the_writes_that_it_acknowledges() {
     call("auth/enable", "{}");
     assert_eq!(read()["error"], "etcdserver: user name is empty");
     tracer.detach();
+}
+
+#[test]
+fn a_leader_that_cannot_commit_is_unhealthy_but_alive_and_ready() {
+    require(&["strace"]);
+    let mut cluster = Cluster::new(3);
+    let (ports, leader) = (start(&mut cluster), cluster.leader());
+    let (port, mut client) = (ports[leader], Http2::open(ports[leader], 1 << 20));
+    client.ask("KV/Put", &field(1, "a"));
+    let tracers = [1, 2].map(|offset| {
+        let follower = &cluster.servers[(leader + offset) % 3];
+        Tracer::attach(&cluster.test_dir, follower, "fdatasync:delay_enter=600s")
+    });
+    client.call("KV/Put", &field(1, "a"));
+    client.flush();
+    wait_until("the failed check", || get(port, "/health").1.contains("RAFT NO COMMITS"));
+    let paths = ["/health", "/health?serializable=true", "/livez", "/readyz"];
+    assert_eq!(paths.map(|path| get(port, path).0), [503, 200, 200, 200]);
+    tracers.into_iter().for_each(Tracer::detach);
 }
 
 #[test]

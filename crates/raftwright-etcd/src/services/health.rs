@@ -35,6 +35,9 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a non-voting member caches the result of checking whether it is a learner.
 const LEARNER_INTERVAL: Duration = Duration::from_millis(5);
 
+/// A leader fails `/health` if its entries have waited this many milliseconds for a commit.
+const COMMIT_WAIT_MS_MAX: u64 = 5000;
+
 /// Whether this server wants connections from etcd clients.
 ///
 /// A server that is merely unable to serve, for example because it has no leader, stays `Open` so
@@ -367,7 +370,20 @@ impl Etcd {
             // a leader, and a liveness probe must not restart it for that.
             _ if has("serializable=true") => Ok(()),
             None => Err("RAFT NO LEADER".into()),
-            Some(_) => self.check_reads().await.map_err(|why| unreadable(&why)),
+            Some((leader, _)) => {
+                self.check_reads().await.map_err(|why| unreadable(&why))?;
+                // Followers confirm reads without their disks, so a read does not prove that writes
+                // succeed. `/readyz` ignores this, so that clients can still read and renew leases.
+                let ms = status.signals.commit_wait_ms;
+                if Some(leader) == status.id && ms >= COMMIT_WAIT_MS_MAX {
+                    return Err(format!(
+                        "RAFT NO COMMITS:entries have waited {} s for a commit; check the disks and \
+                         the network of all voters",
+                        ms / 1000
+                    ));
+                }
+                Ok(())
+            }
         }
     }
 }
