@@ -2,13 +2,15 @@
 //! enforced just as it is for remote clients.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use raftwright_testkit::e2e::health::wait_for_metric;
 use raftwright_testkit::e2e::http2::{GOAWAY, Http2, PING};
-use raftwright_testkit::e2e::{Ca, Ended, Process, TestDir, clean, free_ports, raft, require, run};
+use raftwright_testkit::e2e::{
+    Ca, Ended, Process, TIMEOUT, TestDir, clean, free_ports, raft, require, run,
+};
 
 /// Encoded requests: a put of the key `a`, and a read of it at revision 99.
 const PUT: &[u8] = b"\x0a\x01a";
@@ -109,6 +111,33 @@ impl<'a> Server<'a> {
         curl.stdin.take().expect("a pipe").write_all(body.as_bytes()).expect("written");
         String::from_utf8(curl.wait_with_output().expect("curl ends").stdout).expect("text")
     }
+}
+
+#[test]
+fn unfinished_handshakes_expire_on_all_ports_but_idle_connections_stay() {
+    let test_dir = TestDir::new();
+    ca(&test_dir);
+    let [health] = free_ports();
+    let server = Server::start(&test_dir, &format!("--health :{health}"));
+    let mut idle = Http2::open(health, 1 << 20);
+    idle.flush();
+    let (own, http) = (server.own, server.http);
+    let beginnings =
+        [(http, ""), (http, "\x16"), (health, "PRI"), (own, ""), (own, "\x16"), (own, "\0")];
+    let sockets = beginnings.map(|(port, text)| {
+        let mut socket = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
+        socket
+            .write_all(text.as_bytes())
+            .and(socket.set_read_timeout(Some(TIMEOUT)))
+            .expect("sent");
+        socket
+    });
+    for (mut socket, beginning) in sockets.into_iter().zip(beginnings) {
+        let end = socket.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+        assert_ne!(end, Err(std::io::ErrorKind::WouldBlock), "{beginning:?}");
+    }
+    idle.frame(PING, 0, 0, &[0; 8]);
+    idle.wait_for(PING);
 }
 
 #[test]

@@ -18,6 +18,7 @@ use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Request, StatusCode, header};
@@ -47,6 +48,9 @@ const TLS_BYTES: usize = 12 * 1024;
 
 /// How much of an unfinished handshake message `rustls` buffers.
 const TLS_HANDSHAKE_BYTES: usize = 64 * 1024;
+
+/// How long a client may take for the TLS handshake, and then for the preface of HTTP/2.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum size of a request's headers, in bytes.
 const HEADER_BYTES_MAX: usize = 24 * 1024;
@@ -85,7 +89,6 @@ pub(crate) async fn serve(
     let begin = async {
         let is_open =
             etcd.is_none_or(|etcd| matches!(etcd.phase(), Phase::Open | Phase::Dismissed(_)));
-        // As in etcd, a client may stay silent. It is evicted if its descriptor or memory is needed.
         let (stream, proof) = open(socket, &endpoint, is_open, &mut charge).await?;
         let is_http2 = stream.buffer().starts_with(b"PR");
         if is_http2 && let Some(etcd) = etcd {
@@ -223,6 +226,9 @@ async fn check_local_user(
 
 /// Performs the TLS handshake if the client starts one, and waits for the first bytes of HTTP.
 /// Returns the stream and what it proves about the client, or `None` if the setup failed.
+///
+/// As in etcd, a client that owes no handshake may stay silent. It is evicted if its descriptor or
+/// its memory is needed.
 async fn open(
     socket: Accepted,
     endpoint: &Endpoint,
@@ -233,13 +239,19 @@ async fn open(
     let (stream, check) = register(socket)?;
     let mut stream = BufReader::with_capacity(PEEKED_BYTES, stream);
     let mut proof = Proof::default();
+    let requires_tls = endpoint.policy.client(&proof).is_err();
+    if requires_tls && timeout(HANDSHAKE_TIMEOUT, stream.fill_buf()).await.is_err() {
+        return None;
+    }
     // A read error means that the client has disconnected.
     let is_tls = *stream.fill_buf().await.ok()?.first()? == tls::TLS_START;
     if is_tls {
         charge.set(TLS_BYTES + TLS_HANDSHAKE_BYTES);
-        let (encrypted, proved) =
-            tls::accept(endpoint.tls.as_ref(), &endpoint.rejections, stream, peer, offers_http2)
-                .await?;
+        let handshake =
+            tls::accept(endpoint.tls.as_ref(), &endpoint.rejections, stream, peer, offers_http2);
+        // Port scanners and clients that have lost their network time out, which is not worth logging.
+        let (encrypted, proved) = timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()??;
+        charge.set(TLS_BYTES);
         stream = BufReader::with_capacity(PEEKED_BYTES, encrypted);
         proof = proved;
         // A read error means that the client has disconnected.

@@ -41,6 +41,9 @@ pub(super) const LOOKUPS_MAX: Duration = Duration::from_secs(25);
 /// Maximum number of concurrent handshakes per remote IP address. Further connections wait.
 const HANDSHAKES_MAX: usize = 32;
 
+/// How long a connection may wait for one of those handshakes to finish.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// When this many IP addresses are tracked, those with no handshake in progress are forgotten.
 const MACHINES_MAX: usize = 1024;
 
@@ -257,7 +260,7 @@ impl Acceptor {
             None
         } else {
             // The semaphore is never closed.
-            self.handshake_semaphore(peer).acquire_owned().await.ok()
+            timeout(QUEUE_TIMEOUT, self.handshake_semaphore(peer).acquire_owned()).await?.ok()
         };
         if is_closed_by_peer(&stream) {
             return Ok(None);

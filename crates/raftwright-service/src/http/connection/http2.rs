@@ -38,7 +38,7 @@ use tokio::time::{Instant, timeout};
 
 use super::socket::Socket;
 use super::stream::Stream;
-use super::{Connection, Endpoint, HEADER_BYTES_MAX};
+use super::{Connection, Endpoint, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX};
 
 /// The memory charged for a call, in addition to its headers and messages, and that of its handler.
 const CALL_BYTES: usize = 2 * 1024;
@@ -126,8 +126,8 @@ pub(super) async fn serve(
         .max_local_error_reset_streams(None);
     // Boxing the handshake keeps its state out of this future, which every idle connection holds.
     let h2 = tokio::select! {
-        handshake = Box::pin(builder.handshake(socket.clone())) => {
-            let Ok(h2) = handshake else { return };
+        handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, builder.handshake(socket.clone()))) => {
+            let Ok(Ok(h2)) = handshake else { return };
             Box::new(h2)
         }
         () = connection.permit.evicted() => return,
