@@ -23,7 +23,8 @@ storage:
 
 resources:
   requests: {cpu: 500m, memory: 1Gi}
-  # The cache uses a fifth of the memory limit, and clients up to half. 1Gi allows about 9,500 connections.
+  # The cache uses a fifth of the memory limit, and clients up to half. 1Gi serves 9,000 clients with a
+  # watch and a lease each, or 7,000 with TLS.
   limits: {memory: 1Gi}
 
 # Name of an existing Secret that contains the cluster secret under the key `secret`. If empty, one is generated.

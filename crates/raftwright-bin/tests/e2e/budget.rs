@@ -227,8 +227,14 @@ fn a_burst_of_lists_leaves_the_streams_of_its_connection_working() {
 #[test]
 fn at_the_connection_memory_limit_only_operators_can_still_connect() {
     let (cluster, port) = start();
-    // This corresponds to 8,400 connections on a member with 1 GiB.
-    let mut clients: Vec<_> = (0..300).map(|_| watch(port, WIDE, "a")).collect();
+    let mut application = watch(port, WIDE, "idle");
+    let mut add_watcher = || {
+        application.send(1, &field(1, field(1, "idle")), false);
+        assert!(!application.wait_for(DATA).payload.ends_with(b"too many requests"));
+    };
+    (0..300).for_each(|_| add_watcher());
+    let mut clients: Vec<_> = (0..280).map(|_| watch(port, WIDE, "a")).collect();
+    check_diagnosis(&cluster, port, &["many connections", "from 127.0.0.1", "--client-memory"]);
     Http2::open(port, WIDE).ask("KV/Put", &put("a", 1));
     clients.iter_mut().for_each(|client| drop(client.wait_for(DATA)));
     loop {
@@ -241,6 +247,8 @@ fn at_the_connection_memory_limit_only_operators_can_still_connect() {
         clients.push(client);
     }
     check_diagnosis(&cluster, port, &["too many connections", "from 127.0.0.1", "--client-memory"]);
+    add_watcher();
+    application.ask("KV/Put", &put("b", 1_000_000));
     clients[0].ask("KV/Put", &put("b", 1));
     assert_eq!(metric(port, EVICTIONS), 0);
 }
@@ -275,7 +283,7 @@ fn stalled_uploads_hold_only_what_they_have_sent() {
 fn a_slow_upload_gives_up_its_reservation() {
     let (_cluster, port) = start();
     // Without spare memory, an upload reserves its whole length.
-    let _idle: Vec<_> = (0..150).map(|_| watch(port, WIDE, "a")).collect();
+    let _idle: Vec<_> = (0..300).map(|_| watch(port, WIDE, "a")).collect();
     let (before, mut slow) = (metric(port, MEMORY), Http2::open(port, WIDE));
     stall_upload(&mut slow, "KV/Put", 32_000);
     slow.flush();
@@ -363,21 +371,17 @@ fn a_waiting_lock_is_charged_for_each_copy_of_its_name() {
 }
 
 #[test]
-fn memory_from_a_burst_stays_charged_until_the_idle_connection_gets_a_goaway() {
+fn a_burst_beside_quiet_clients_stays_charged_and_keeps_its_connection() {
     let (_cluster, port) = start();
-    let burst = || {
-        let mut client = Http2::open(port, WIDE);
-        synchronise(&mut client);
+    let _quiet: Vec<_> = (0..150).map(|_| watch(port, WIDE, "a")).collect();
+    let (before, mut client) = (metric(port, MEMORY), Http2::open(port, WIDE));
+    synchronise(&mut client);
+    for _ in 0..3 {
         (0..200).for_each(|_| _ = client.call("KV/Range", &field(1, "a")));
         assert!(client.finish(200).iter().all(|response| !response.is_empty()));
-        client
-    };
-    let first = burst();
-    assert!(metric(port, MEMORY) > 150_000);
-    drop(first);
-    // These connections take the spare memory.
-    let _idle: Vec<_> = (0..150).map(|_| watch(port, WIDE, "a")).collect();
-    burst().wait_for(GOAWAY);
+        assert!(synchronise(&mut client).iter().all(|frame| frame.kind != GOAWAY));
+    }
+    assert!(metric(port, MEMORY) > before + 100_000);
     assert_eq!(metric(port, EVICTIONS), 0);
 }
 
@@ -429,13 +433,13 @@ fn watchers_that_fill_the_budget_are_reported_and_leave_room_for_others() {
 #[test]
 fn many_stalled_connections_leave_memory_for_small_requests() {
     let (_cluster, port) = start();
+    let mut polite = watch(port, WIDE, "idle");
     let mut greedy: Vec<_> = (0..30).map(|_| Http2::open(port, WIDE)).collect();
     for client in &mut greedy {
         (0..5).for_each(|_| stall_upload(client, "KV/Put", 0));
         (0..50).for_each(|_| _ = client.begin("Watch/Watch"));
         synchronise(client);
     }
-    let mut polite = Http2::open(port, WIDE);
     polite.ask("KV/Put", &put("polite", 1000));
     assert!(polite.ask("KV/Range", &field(1, "polite")).len() > 1000);
 }
@@ -455,6 +459,17 @@ fn an_unauthenticated_client_gets_only_spare_memory() {
         format!("GET /livez HTTP/1.1\r\nHost: localhost\r\nX: {}\r\n", "x".repeat(24 * 1024));
     http::try_send(port, &long);
     assert_eq!(get(port, "/livez").0, 200);
+}
+
+#[test]
+fn unfinished_logins_hold_little_of_a_large_budget() {
+    let (_cluster, port) = start_with("4GiB");
+    require_logins(port);
+    let mut anonymous = Http2::open(port, WIDE);
+    synchronise(&mut anonymous);
+    (0..20).for_each(|_| stall_upload(&mut anonymous, "Auth/Authenticate", 500_000));
+    synchronise(&mut anonymous);
+    assert!(metric(port, MEMORY) < 3 << 20);
 }
 
 #[test]

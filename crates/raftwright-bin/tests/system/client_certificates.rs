@@ -287,7 +287,10 @@ fn an_unfinished_handshake_counts_as_client_memory() {
     let server = Server::start(&test_dir, &format!("--health :{health}"));
     let begin_handshake = |_| {
         let mut socket = TcpStream::connect(("127.0.0.1", server.http)).expect("an open port");
-        socket.write_all(&[0x16]).expect("sent");
+        // A ClientHello announces 60,000 bytes, and stops in its second record.
+        let record = [0x16, 3, 1, 0x40, 0];
+        let hello = [&record[..], &[1, 0, 0xea, 0x60], &[0; 16_380], &record, &[0; 8000]].concat();
+        socket.write_all(&hello).expect("sent");
         socket
     };
     let _sockets: Vec<_> = (0..20).map(begin_handshake).collect();

@@ -25,8 +25,10 @@ use crate::transport::request_body::BodyReader;
 /// How many responses a handler may queue before it has to wait for the client to read.
 const RESPONSES_AHEAD: usize = 1;
 
-/// The extra memory charged for a streaming call, in addition to the charge for every call.
+/// The extra memory charged for a streaming call, in addition to the charge for every call. A stream
+/// of lease renewals is smaller than the others.
 const STREAM_BYTES: usize = 8 * 1024;
+const RENEWAL_STREAM_BYTES: usize = 5 * 1024;
 
 /// The memory charged for a batch of lease renewals: a fixed part, and a part per lease.
 const RENEWAL_BYTES: usize = 1024;
@@ -57,8 +59,9 @@ pub(super) async fn open(
     encoding: Encoding,
 ) -> Result<impl Stream<Item = Responses> + Send + use<>, Status> {
     let needs_leader = needs_leader(headers);
-    etcd.caller.account.check_room(STREAM_BYTES)?;
-    let mut charge = etcd.charge(STREAM_BYTES);
+    let bytes = if call == Method::LeaseKeepAlive { RENEWAL_STREAM_BYTES } else { STREAM_BYTES };
+    etcd.caller.account.check_lasting_room(bytes)?;
+    let mut charge = etcd.caller.account.charge_lasting(bytes);
     let responses = match call {
         Method::Watch => {
             let copies = if matches!(encoding, Encoding::Grpc) { 1 } else { json::COPIES };

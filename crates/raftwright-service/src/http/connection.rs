@@ -35,7 +35,7 @@ use tokio::sync::{Mutex, SetOnce};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use self::stream::{Stream, charge_reads};
+use self::stream::{Stream, charge_handshake, charge_reads};
 use crate::http::access::{AccessPolicy, Proof};
 use crate::http::endpoint::Endpoint;
 use crate::http::listen::Accepted;
@@ -45,9 +45,6 @@ pub use tls::Tls;
 /// The memory of an idle connection's buffers and header tables, and that of its TLS session.
 const CONNECTION_BYTES: usize = 20 * 1024;
 const TLS_BYTES: usize = 12 * 1024;
-
-/// How much of an unfinished handshake message `rustls` buffers.
-const TLS_HANDSHAKE_BYTES: usize = 64 * 1024;
 
 /// How long a client may take for the TLS handshake, and then for the preface of HTTP/2.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,7 +82,7 @@ pub(crate) async fn serve(
 ) {
     let peer = socket.peer();
     let etcd = etcd.as_deref();
-    let mut charge = permit.account().charge(0);
+    let mut charge = permit.account().charge_lasting(0);
     let begin = async {
         let is_open =
             etcd.is_none_or(|etcd| matches!(etcd.phase(), Phase::Open | Phase::Dismissed(_)));
@@ -246,12 +243,13 @@ async fn open(
     // A read error means that the client has disconnected.
     let is_tls = *stream.fill_buf().await.ok()?.first()? == tls::TLS_START;
     if is_tls {
-        charge.set(TLS_BYTES + TLS_HANDSHAKE_BYTES);
+        charge.set(TLS_BYTES);
+        let (plain, handshake_charge) = charge_handshake(stream, charge.account());
         let handshake =
-            tls::accept(endpoint.tls.as_ref(), &endpoint.rejections, stream, peer, offers_http2);
+            tls::accept(endpoint.tls.as_ref(), &endpoint.rejections, plain, peer, offers_http2);
         // Port scanners and clients that have lost their network time out, which is not worth logging.
         let (encrypted, proved) = timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()??;
-        charge.set(TLS_BYTES);
+        drop(handshake_charge);
         stream = BufReader::with_capacity(PEEKED_BYTES, encrypted);
         proof = proved;
         // A read error means that the client has disconnected.
@@ -292,7 +290,7 @@ async fn serve_http1(
     // Vectored writes make hyper queue chunks instead of copying them, so each chunk keeps its
     // memory charge until it has been written.
     builder.max_buf_size(HEADER_BYTES_MAX).writev(true);
-    let stream = charge_reads(stream, connection.permit.account().charge(0));
+    let stream = charge_reads(stream, connection.permit.account().charge_lasting(0));
     let served = builder.serve_connection(TokioIo::new(stream), service_fn(&answer));
     let mut served = Box::pin(served.with_upgrades());
     let mut closing = pin!(closing);

@@ -1,15 +1,23 @@
 //! Counts the memory that clients hold, and admits their calls.
 //!
-//! A [`Charge`] never fails, so an admitted call finishes unless its connection is closed. The
-//! counter has these effects:
+//! A [`Charge`] never fails, so an admitted call finishes unless its connection is closed.
+//!
+//! Connections, streams and watchers hold [*lasting*](Account::charge_lasting) memory. It is no sign
+//! of overload, and waiting does not release it, so it is limited by refusing new connections. The
+//! rest of the budget is the *working memory*, whose use has these effects:
 //!
 //! ```text
 //! in use   effect
 //! 1/4      calls no longer use extra memory to be faster
-//! 2/3      large calls wait for their turn; connections that have stalled are closed for them
+//! 2/3      large calls wait for their turn; connections that have stalled are closed for them,
+//!          and so is a flood of unauthenticated connections
 //! 7/8      connections that hold more than an equal share get no new calls or watchers
 //! all      the connections that hold the most without progress are closed at once
 //! ```
+//!
+//! For example, of a budget of 448 MiB, new connections are refused from 411 MiB of lasting memory,
+//! and new streams and watchers from 429 MiB. With 148 MiB of lasting memory, large calls wait once
+//! calls hold 200 MiB.
 //!
 //! Large calls are admitted by a *dynamic threshold*, as in the shared buffer of a network switch
 //! (Choudhury and Hahne, 1998): a connection gets another buffer only while its buffers take less
@@ -17,7 +25,8 @@
 //! nine hold 30 MiB each. Some room remains in both cases, so another client does not wait for them.
 
 use std::collections::btree_map::{BTreeMap, Entry};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -25,14 +34,24 @@ use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep};
 
 use super::Budget;
+use super::pressure::Victims;
 use crate::threads::lock;
 
 /// A call that needs at most this many bytes never waits, because a waiting call takes as much.
 pub const SMALL_CALL_BYTES: usize = 8 * 1024;
 
-/// A connection that holds at most this many bytes is never rejected, so that health checks,
+/// A connection that holds at most this many bytes is never denied a call, so that health checks,
 /// diagnoses and lease renewals always get through.
 const LIGHT_CONNECTION_BYTES: usize = 128 * 1024;
+
+/// A connection that has not authenticated may exceed [`LIGHT_CONNECTION_BYTES`] up to the first
+/// limit, as long as all such connections together stay below the second.
+const ANONYMOUS_CONNECTION_BYTES: usize = 2 << 20;
+const ANONYMOUS_BYTES: usize = 16 << 20;
+
+/// A connection gets another stream or watcher only while its lasting memory is at most this many
+/// times what is left for them. One client can therefore take 4/5, and others can still connect.
+const LASTING_SHARE: usize = 4;
 
 /// A client has made progress when it has transferred this many bytes.
 const PROGRESS_BYTES: usize = 16 * 1024;
@@ -48,7 +67,10 @@ pub struct Account {
     /// A value that several connections share counts for each of them.
     pub(super) usage: Usage,
     pub(super) client: Mutex<String>,
-    pub(super) is_authenticated: AtomicBool,
+    is_authenticated: AtomicBool,
+    /// What this account has added to [`Budget::anonymous_bytes`]. The lock keeps a charge from
+    /// changing while the connection becomes authenticated.
+    anonymous_bytes: Mutex<usize>,
     pub(super) evicted: SetOnce<()>,
     /// The number of transfers that wait for the client to read or to send.
     transfers: AtomicUsize,
@@ -66,6 +88,9 @@ pub(super) struct Usage {
     pub(super) bytes: AtomicUsize,
     /// The part that is in [buffers](Account::charge_buffer).
     buffer_bytes: AtomicUsize,
+    /// The part that is [lasting](Account::charge_lasting). The budget's sum leaves out
+    /// unauthenticated connections, because they give way.
+    lasting_bytes: AtomicUsize,
     /// How many charges refer to each shared value.
     shared: Mutex<BTreeMap<SharedValue, usize>>,
 }
@@ -76,9 +101,20 @@ pub(super) struct Usage {
 pub struct Charge {
     account: Arc<Account>,
     bytes: usize,
-    is_buffer: bool,
+    kind: Kind,
     awaits_client: bool,
     shared: Vec<SharedValue>,
+}
+
+/// When the memory of a charge is released.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    /// As soon as its call proceeds.
+    Buffer,
+    /// When its call ends.
+    Call,
+    /// Possibly never.
+    Lasting,
 }
 
 /// Identifies a value by its address and its length.
@@ -119,29 +155,83 @@ impl Budget {
     /// Returns how many more bytes calls may use only to be faster.
     #[must_use]
     pub fn spare_bytes(&self) -> usize {
-        (self.bytes_max / 4).saturating_sub(self.bytes())
+        self.mark(1, 4).saturating_sub(self.bytes())
     }
 
-    /// Returns `true` if only the last eighth of the budget is left, which is for the work in progress.
+    /// Returns `true` if only the last eighth of the working memory is left, which is for the work
+    /// in progress.
     #[must_use]
     pub fn is_nearly_full(&self) -> bool {
-        self.bytes() > self.full_bytes()
+        self.authenticated_bytes() > self.mark(7, 8)
     }
 
-    const fn full_bytes(&self) -> usize {
-        self.bytes_max - self.bytes_max / 8
+    /// Returns the lasting memory of all authenticated connections, in bytes.
+    pub(super) fn lasting_bytes(&self) -> usize {
+        self.usage.lasting_bytes.load(Relaxed)
+    }
+
+    /// Returns the memory of all unauthenticated connections, in bytes.
+    pub(super) fn anonymous_bytes(&self) -> usize {
+        self.anonymous_bytes.load(Relaxed)
+    }
+
+    fn authenticated_bytes(&self) -> usize {
+        self.bytes().saturating_sub(self.anonymous_bytes())
+    }
+
+    /// Returns the number of bytes that new connections must leave to the clients that are
+    /// connected: half for further streams and watchers, and half for calls.
+    fn reserved_bytes(&self) -> usize {
+        (self.bytes_max / 12).max(8 << 20).min(self.bytes_max / 4)
+    }
+
+    /// Returns the lasting memory from which new connections are refused, in bytes.
+    pub(super) fn admission_bytes(&self) -> usize {
+        self.bytes_max - self.reserved_bytes()
+    }
+
+    /// Returns `true` if another client may connect, and `margin` bytes are still left.
+    pub(super) fn admits_client(&self, margin: usize) -> bool {
+        let (lasting, limit) = (self.lasting_bytes(), self.admission_bytes());
+        // Calls may last too, for example if each client waits for a lock. The calls of a few
+        // connections must not lock out new clients, though.
+        let is_crowded = lasting > limit / 2 && self.authenticated_bytes() > self.mark(3, 4);
+        lasting + margin < limit && !is_crowded
+    }
+
+    /// Returns the lasting memory from which new streams and watchers are refused, in bytes.
+    fn lasting_bytes_max(&self) -> usize {
+        self.bytes_max - self.reserved_bytes() / 2
+    }
+
+    /// Returns the size of the working memory, in bytes. Lasting memory above its limit counts as
+    /// working memory in use.
+    pub(super) fn working_bytes(&self) -> usize {
+        self.bytes_max - self.lasting_bytes().min(self.lasting_bytes_max())
+    }
+
+    /// Returns the value of [`Self::bytes`] at which this fraction of the working memory is in use.
+    pub(super) fn mark(&self, numerator: usize, denominator: usize) -> usize {
+        self.bytes_max - self.working_bytes() / denominator * (denominator - numerator)
+    }
+
+    /// Returns `true` if unauthenticated connections hold more than the last eighth of the working
+    /// memory. Below that, a health check or a queued login is not worth closing.
+    pub(super) fn is_flooded(&self) -> bool {
+        self.anonymous_bytes() > self.working_bytes() / 8
     }
 
     /// Returns how many more bytes clients may use before all large calls wait.
     #[must_use]
     pub fn free_bytes(&self) -> usize {
-        (self.bytes_max / 3 * 2).saturating_sub(self.bytes())
+        self.mark(2, 3).saturating_sub(self.bytes())
     }
 
-    /// Returns the room for further buffers, in bytes. Connections, watchers and waiting calls may
-    /// never release their memory, so buffers can always have a sixteenth of the budget.
+    /// Returns the room for further buffers, in bytes. Waiting calls may never release their
+    /// memory, so buffers can always have a sixteenth of the working memory.
     fn buffer_room(&self) -> usize {
-        let reserve = (self.bytes_max / 16).saturating_sub(self.usage.buffer_bytes.load(Relaxed));
+        let reserve =
+            (self.working_bytes() / 16).saturating_sub(self.usage.buffer_bytes.load(Relaxed));
         self.free_bytes().max(reserve)
     }
 }
@@ -153,6 +243,7 @@ impl Account {
             usage: Usage::default(),
             client: client.into(),
             is_authenticated: is_authenticated.into(),
+            anonymous_bytes: Mutex::default(),
             evicted: SetOnce::new(),
             transfers: 0.into(),
             progress_ms: budget.now_ms().into(),
@@ -181,7 +272,40 @@ impl Account {
     /// Returns `true` once the connection's client has proved its identity.
     #[must_use]
     pub fn is_authenticated(&self) -> bool {
-        self.is_authenticated.load(Relaxed)
+        self.is_authenticated.load(Acquire)
+    }
+
+    /// Counts this account's memory as that of a client. Returns `false` if it did so already.
+    pub(super) fn authenticate(&self) -> bool {
+        let anonymous_bytes = lock(&self.anonymous_bytes);
+        if self.is_authenticated() {
+            return false;
+        }
+        self.budget.anonymous_bytes.fetch_sub(*anonymous_bytes, Relaxed);
+        self.budget.usage.lasting_bytes.fetch_add(self.usage.lasting_bytes.load(Relaxed), Relaxed);
+        self.is_authenticated.store(true, Release);
+        true
+    }
+
+    /// Records that a charge has changed its size.
+    fn change(&self, from: usize, to: usize, kind: Kind) {
+        let (budget, difference) = (&self.budget, to.wrapping_sub(from));
+        self.usage.change(from, to, kind == Kind::Buffer);
+        budget.usage.change(from, to, kind == Kind::Buffer);
+        let lasting = if kind == Kind::Lasting { difference } else { 0 };
+        if !self.is_authenticated() {
+            let mut anonymous_bytes = lock(&self.anonymous_bytes);
+            if !self.is_authenticated() {
+                *anonymous_bytes = anonymous_bytes.wrapping_add(difference);
+                budget.anonymous_bytes.fetch_add(difference, Relaxed);
+                self.usage.lasting_bytes.fetch_add(lasting, Relaxed);
+                return;
+            }
+        }
+        if lasting != 0 {
+            self.usage.lasting_bytes.fetch_add(lasting, Relaxed);
+            budget.usage.lasting_bytes.fetch_add(lasting, Relaxed);
+        }
     }
 
     /// Returns `true` if the connection must be closed.
@@ -197,13 +321,18 @@ impl Account {
 
     /// Charges `bytes` to this account until the returned value is dropped.
     pub fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
-        Charge::new(self, bytes, false)
+        Charge::new(self, bytes, Kind::Call)
+    }
+
+    /// Charges memory that an idle client keeps, such as that of its connection or of a watcher.
+    pub fn charge_lasting(self: &Arc<Self>, bytes: usize) -> Charge {
+        Charge::new(self, bytes, Kind::Lasting)
     }
 
     /// Charges a buffer, which is memory that is released as soon as its call proceeds. Other calls
     /// wait for buffers, so a call that holds one must not [wait](Self::admit) itself.
     pub fn charge_buffer(self: &Arc<Self>, bytes: usize) -> Charge {
-        Charge::new(self, bytes, true)
+        Charge::new(self, bytes, Kind::Buffer)
     }
 
     /// Returns `true` if this connection may take `bytes` more without [waiting](Self::admit) for them.
@@ -239,7 +368,7 @@ impl Account {
         loop {
             let turn = budget.turn.lock().await;
             while budget.buffer_room() == 0 {
-                budget.evict_stalled();
+                budget.evict(Victims::Stalled);
                 pause().await;
             }
             if self.usage.buffer_bytes.load(Relaxed) < budget.buffer_room() {
@@ -252,27 +381,58 @@ impl Account {
     }
 
     /// Checks that the connection may start work that takes `bytes` whether it waits or not, such as
-    /// a request or a watcher.
+    /// a request.
     ///
     /// # Errors
     /// Fails if the budget is nearly exhausted, and the connection would hold more than an equal
-    /// share. A client that has not authenticated gets only [spare](Budget::spare_bytes) memory.
+    /// share. A client that has not authenticated gets only a little [spare](Budget::spare_bytes)
+    /// memory.
     pub fn check_room(&self, bytes: usize) -> Result<(), OverBudget> {
-        let budget = &self.budget;
-        let (used, max, held) = (budget.bytes(), budget.bytes_max, self.bytes());
-        let is_authenticated = self.is_authenticated();
-        let limit = if is_authenticated { budget.full_bytes() } else { max / 4 };
-        if used + bytes <= limit || held + bytes <= LIGHT_CONNECTION_BYTES {
+        let (budget, held) = (&self.budget, self.bytes() + bytes);
+        if held <= LIGHT_CONNECTION_BYTES {
             return Ok(());
         }
-        if is_authenticated {
-            budget.evict_stalled();
-            if held + bytes <= limit / budget.connection_counts().0.max(1) {
-                return Ok(());
-            }
-            budget.note_rejection();
+        if !self.is_authenticated() {
+            let has_room = held <= ANONYMOUS_CONNECTION_BYTES
+                && budget.anonymous_bytes() + bytes <= ANONYMOUS_BYTES
+                && budget.bytes() + bytes <= budget.mark(1, 4);
+            return if has_room { Ok(()) } else { Err(self.over_budget()) };
         }
-        Err(OverBudget { is_authenticated, used, max, held })
+        let limit = budget.mark(7, 8);
+        if budget.authenticated_bytes() + bytes <= limit {
+            return Ok(());
+        }
+        budget.evict(Victims::Stalled);
+        if held <= limit / budget.connection_counts().0.max(1) {
+            return Ok(());
+        }
+        budget.note_rejection();
+        Err(self.over_budget())
+    }
+
+    /// Checks that the connection may open a stream or a watcher, which [keeps](Self::charge_lasting)
+    /// `bytes`.
+    ///
+    /// # Errors
+    /// Fails like [`Self::check_room`], and if the connection would take too much of the room that is
+    /// left for lasting memory.
+    pub fn check_lasting_room(&self, bytes: usize) -> Result<(), OverBudget> {
+        self.check_room(bytes)?;
+        let (budget, held) = (&self.budget, self.usage.lasting_bytes.load(Relaxed) + bytes);
+        let free = budget.lasting_bytes_max().saturating_sub(budget.lasting_bytes());
+        let share = free.saturating_mul(LASTING_SHARE).max(LIGHT_CONNECTION_BYTES);
+        // An operator whose connection is beyond the limit needs a stream for the diagnosis.
+        if bytes <= free && held <= share || !self.is_authenticated() {
+            return Ok(());
+        }
+        budget.evict(Victims::Stalled);
+        budget.note_rejection();
+        Err(self.over_budget())
+    }
+
+    fn over_budget(&self) -> OverBudget {
+        let (used, max, held) = (self.budget.bytes(), self.budget.bytes_max, self.bytes());
+        OverBudget { is_authenticated: self.is_authenticated(), used, max, held }
     }
 
     pub(super) fn awaits_client(&self) -> bool {
@@ -295,10 +455,9 @@ impl Account {
 }
 
 impl Charge {
-    fn new(account: &Arc<Account>, bytes: usize, is_buffer: bool) -> Self {
+    fn new(account: &Arc<Account>, bytes: usize, kind: Kind) -> Self {
         let account = Arc::clone(account);
-        let mut charge =
-            Self { account, bytes: 0, is_buffer, awaits_client: false, shared: Vec::new() };
+        let mut charge = Self { account, bytes: 0, kind, awaits_client: false, shared: Vec::new() };
         charge.set(bytes);
         charge
     }
@@ -339,11 +498,15 @@ impl Charge {
         if before == bytes {
             return;
         }
+        self.account.change(before, bytes, self.kind);
+        if bytes < before {
+            return;
+        }
         let budget = &self.account.budget;
-        self.account.usage.change(before, bytes, self.is_buffer);
-        budget.usage.change(before, bytes, self.is_buffer);
-        if bytes > before && budget.bytes() > budget.bytes_max {
-            budget.evict_largest();
+        if budget.bytes() > budget.bytes_max {
+            budget.evict(Victims::Largest);
+        } else if budget.is_flooded() && budget.free_bytes() == 0 {
+            budget.evict(Victims::Unauthenticated);
         }
     }
 

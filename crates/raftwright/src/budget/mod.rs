@@ -14,7 +14,7 @@ mod memory;
 mod permits;
 mod pressure;
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
@@ -32,6 +32,8 @@ pub struct Budget {
     bytes_max: usize,
     /// The sum of all charges.
     usage: memory::Usage,
+    /// The part of that sum that unauthenticated connections hold.
+    anonymous_bytes: AtomicUsize,
     /// The queue of the calls that wait for memory. The first one holds the lock.
     turn: tokio::sync::Mutex<()>,
     /// Locked before `connections`.
@@ -63,6 +65,7 @@ impl Budget {
         Arc::new(Self {
             bytes_max,
             usage: memory::Usage::default(),
+            anonymous_bytes: AtomicUsize::new(0),
             turn: tokio::sync::Mutex::default(),
             pressure: Mutex::default(),
             created: Instant::now(),

@@ -16,27 +16,26 @@
 //! free. If there is still no room, a new connection displaces the oldest unauthenticated connection
 //! of the IP address that has the most, once its grace period is over. After authenticating, a
 //! connection is never displaced.
+//!
+//! Memory limits the clients too. A connection cannot authenticate while the others' lasting memory
+//! [leaves only a reserve](super::memory), so that a new client never pushes out an old one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftwright_log::reserved_descriptors;
 use raftwright_protocol::report::host::{Host, Resource, WINDOW_MS};
 use tokio::time::{Instant, timeout_at};
 
+use super::pressure::Victims;
 use super::{Account, Budget, Charge, KEPT_FOR_MEMBERS};
 use crate::threads::lock;
 
 /// The memory of a socket and its task, in bytes. A listener charges its buffers separately.
 const SOCKET_BYTES: usize = 4 * 1024;
-
-/// The budget allows one client connection for each this many bytes, which is the memory of a
-/// connection with an open stream.
-const CLIENT_BYTES: usize = 42 * 1024;
 
 /// An unauthenticated connection cannot be displaced during a grace period, which is this duration
 /// times the number of unauthenticated connections.
@@ -58,6 +57,9 @@ const CROWD_GRACE_MIN: Duration = Duration::from_secs(2);
 /// permits, where `free` is the number of free permits. This keeps one machine from taking them
 /// all.
 const MACHINE_SHARE: usize = 16;
+
+/// Likewise, an IP address must leave this many bytes to other addresses for each of its clients.
+const MACHINE_MARGIN_BYTES: usize = 512;
 
 /// Allows one connection to stay open. Dropping the permit releases its share of the budget.
 #[derive(Debug)]
@@ -116,7 +118,7 @@ impl Budget {
         let peer = peer.to_canonical();
         let account = Account::new(self, peer.to_string(), false);
         // A charge may evict connections, which needs the lock below.
-        let charge = account.charge(SOCKET_BYTES);
+        let charge = account.charge_lasting(SOCKET_BYTES);
         let mut connections = lock(&self.connections);
         connections.last_number += 1;
         let number = connections.last_number;
@@ -140,9 +142,10 @@ impl Budget {
     pub fn describe(&self, host: &mut Host) {
         self.describe_pressure(host);
         let connections = lock(&self.connections);
-        let (used, max) = (connections.client_count as u64, self.clients_max() as u64);
-        host.connections = Some(Resource { used, max });
-        host.connection_limit = self.connection_limit();
+        let count = connections.client_count;
+        host.connections =
+            Some(Resource { used: count as u64, max: self.clients_max(count) as u64 });
+        host.connection_limit = self.describe_limit(count);
         let busiest = connections.clients.iter().max_by_key(|(_, count)| **count);
         host.most_connections = busiest.map(|(peer, count)| (peer.to_string(), *count as u64));
         host.rejects_connections = connections
@@ -150,13 +153,23 @@ impl Budget {
             .is_some_and(|at| at.elapsed() < Duration::from_millis(WINDOW_MS));
     }
 
-    fn clients_max(&self) -> usize {
-        self.client_files().min(self.bytes_max / CLIENT_BYTES)
+    /// Estimates how many clients fit, if further ones are like the `count` that are connected.
+    fn clients_max(&self, count: usize) -> usize {
+        let lasting = self.lasting_bytes();
+        if count == 0 || lasting == 0 {
+            return self.client_files();
+        }
+        let by_memory = self.admission_bytes().saturating_mul(count).div_ceil(lasting);
+        self.client_files().min(by_memory.max(count))
     }
 
     /// Names the resource that limits the number of connections, and its setting.
     pub(crate) fn connection_limit(&self) -> String {
-        if self.clients_max() == self.client_files() {
+        self.describe_limit(self.connection_counts().0)
+    }
+
+    fn describe_limit(&self, count: usize) -> String {
+        if self.clients_max(count) == self.client_files() {
             format!("{} open files (ulimit -n)", self.files)
         } else {
             format!("{} MiB of client memory (--client-memory)", self.bytes_max >> 20)
@@ -247,22 +260,27 @@ impl ConnectionPermit {
             return Ok(());
         }
         let budget = &self.account.budget;
+        if !budget.admits_client(0) {
+            // This makes room for the client's next attempt.
+            budget.evict(Victims::Stalled);
+        }
         let mut connections = lock(&budget.connections);
-        let free = budget.clients_max().saturating_sub(connections.client_count);
+        let free = budget.client_files().saturating_sub(connections.client_count);
         let of_machine = connections.clients.get(&self.peer).copied().unwrap_or(0);
-        let has_room = of_machine < free.saturating_mul(MACHINE_SHARE);
+        let has_room = of_machine < free.saturating_mul(MACHINE_SHARE)
+            && budget.admits_client(of_machine * MACHINE_MARGIN_BYTES);
         if !has_room {
             connections.rejected_at = Some(Instant::now());
         }
         if self.account.is_evicted() || !has_room {
             return Err(ConnectionLimit {
                 clients: connections.client_count,
-                limit: budget.connection_limit(),
+                limit: budget.describe_limit(connections.client_count),
             });
         }
         // Another thread may have authenticated the connection while this thread waited for the
         // lock.
-        if !self.account.is_authenticated.swap(true, Ordering::Relaxed) {
+        if self.account.authenticate() {
             connections.remove_unauthenticated(self);
             connections.client_count += 1;
             *connections.clients.entry(self.peer).or_default() += 1;
@@ -310,7 +328,7 @@ mod tests {
                     assert!(limit.to_string().contains(setting), "{limit}");
                     break;
                 }
-                clients.push(permit);
+                clients.push((permit.account().charge_lasting(40 * 1024), permit));
             }
             assert!(host.connections.unwrap().percent() >= 90 && !host.rejects_connections);
             assert!(lock(&budget.connections).rejected_at.is_some());

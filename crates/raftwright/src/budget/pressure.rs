@@ -24,12 +24,22 @@ const STALLED_MS: u64 = 3000;
 /// A shorter wait is not reported, and a report is not renewed more often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The connections that an eviction may close.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Victims {
+    /// Those whose clients have stalled.
+    Stalled,
+    /// Those whose clients have not authenticated.
+    Unauthenticated,
+    /// Those that hold the most without progress, even if none has stalled yet.
+    Largest,
+}
+
 /// What the server has recently done for lack of memory.
 #[derive(Debug, Default)]
 pub(super) struct Pressure {
-    /// When the connections were last ranked, for each of the two reasons to evict them.
-    ranked_stalled: Option<Instant>,
-    ranked_all: Option<Instant>,
+    /// When the connections were last ranked, for each kind of [`Victims`].
+    ranked: [Option<Instant>; 3],
     wait: Report,
     rejection: Report,
     eviction: Report,
@@ -65,21 +75,10 @@ impl Budget {
         lock(&self.pressure).evictions
     }
 
-    /// Closes some of the connections whose clients have stalled.
-    pub(super) fn evict_stalled(&self) {
-        self.evict(true);
-    }
-
-    /// Closes the connections that hold the most without progress, even if none has stalled yet.
-    pub(super) fn evict_largest(&self) {
-        self.evict(false);
-    }
-
-    /// Closes connections until a sixteenth of the budget is about to be released.
-    fn evict(&self, only_stalled: bool) {
+    /// Closes connections until a sixteenth of the working memory is about to be released.
+    pub(super) fn evict(&self, kind: Victims) {
         let pressure = &mut *lock(&self.pressure);
-        let ranked =
-            if only_stalled { &mut pressure.ranked_stalled } else { &mut pressure.ranked_all };
+        let ranked = &mut pressure.ranked[kind as usize];
         if ranked.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
             return;
         }
@@ -88,14 +87,12 @@ impl Budget {
         let (closing, mut open): (Vec<_>, Vec<_>) =
             self.accounts().into_iter().partition(|account| account.is_evicted());
         let has_stalled = |it: &Account| it.awaits_client() && it.idle_ms(now) >= STALLED_MS;
-        if only_stalled {
-            open.retain(|it| has_stalled(it));
+        match kind {
+            Victims::Stalled => open.retain(|it| has_stalled(it)),
+            Victims::Unauthenticated => open.retain(|it| !it.is_authenticated()),
+            Victims::Largest => {}
         }
-        // A health check or a queued login is not worth closing, unless a flood of them has taken
-        // the last eighth of the budget.
-        let anonymous: usize =
-            open.iter().filter(|it| !it.is_authenticated()).map(|it| it.bytes()).sum();
-        let is_flood = anonymous > self.bytes_max / 8;
+        let is_flood = self.is_flooded();
         open.sort_by_cached_key(|it| {
             // These go first, or many small connections could push out a large, healthy one.
             let is_first = has_stalled(it) || is_flood && !it.is_authenticated();
@@ -104,7 +101,13 @@ impl Budget {
             Reverse((is_first, it.bytes() as u64 * ms.clamp(10, STALLED_MS)))
         });
 
-        let wanted = self.bytes_max / 16 + self.bytes().saturating_sub(self.bytes_max);
+        let step = self.working_bytes() / 16;
+        let wanted = if kind == Victims::Unauthenticated {
+            let excess = self.bytes().saturating_sub(self.mark(2, 3));
+            (step + excess).min(self.anonymous_bytes().saturating_sub(step))
+        } else {
+            step + self.bytes().saturating_sub(self.bytes_max)
+        };
         let mut released: usize = closing.iter().map(|account| account.bytes()).sum();
         let mut victims = Vec::new();
         for account in open {

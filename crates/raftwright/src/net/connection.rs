@@ -381,7 +381,7 @@ async fn hold_permit_until_evicted(
     permit: Arc<ConnectionPermit>,
     incoming: mpsc::UnboundedSender<ReactorEvent>,
 ) {
-    let _guard = permit.account().charge(CONNECTION_BYTES);
+    let _guard = permit.account().charge_lasting(CONNECTION_BYTES);
     tokio::select! {
         biased;
         () = connection.found_member.notified() => {}
@@ -533,7 +533,8 @@ mod tests {
 
     #[tokio::test]
     async fn members_and_operators_can_connect_when_the_client_limit_is_reached() {
-        let budget = Budget::new(40_000, usize::MAX);
+        let budget = Budget::new(1 << 20, usize::MAX);
+        let _other_clients = budget.account().charge_lasting(800 << 10);
         for role in [Role::Peer, Role::Snapshot] {
             let (_pair, event) = greeted(role, &budget).await;
             assert!(matches!(event, ReactorEvent::Frames { .. }), "{event:?}");

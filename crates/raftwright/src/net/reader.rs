@@ -46,7 +46,7 @@ struct PartialFrameLimits {
 
 impl PartialFrameLimits {
     fn new(account: &Arc<Account>) -> Self {
-        Self { frame: account.charge(0), buffer: account.charge(0) }
+        Self { frame: account.charge(0), buffer: account.charge_lasting(0) }
     }
 
     /// Waits until there is memory for the incomplete frame. `begun_bytes` is its total size, or

@@ -31,6 +31,12 @@ fn take_all(account: &Arc<Account>) -> Vec<Charge> {
     iter::from_fn(|| account.check_room(4096).is_ok().then(|| account.charge(4096))).collect()
 }
 
+fn describe(budget: &Budget) -> Host {
+    let mut host = Host::default();
+    budget.describe(&mut host);
+    host
+}
+
 fn waits(future: impl Future) -> bool {
     unconstrained(future).now_or_never().is_none()
 }
@@ -125,10 +131,8 @@ async fn greedy_clients_leave_room_for_others() {
     let held = take_all(greedy.account());
     assert_eq!(budget.bytes(), 14 * MIB);
     assert!(polite.account().check_room(MIB).is_ok());
-    let mut host = Host::default();
-    budget.describe(&mut host);
     assert_eq!(
-        host.memory_rejections.expect("a report").to_string(),
+        describe(&budget).memory_rejections.expect("a report").to_string(),
         "10.0.0.1 held 14 MiB on 1 connection, and all clients held 14 of 16 MiB (--client-memory)"
     );
 
@@ -139,16 +143,85 @@ async fn greedy_clients_leave_room_for_others() {
 }
 
 #[tokio::test]
-async fn unauthenticated_clients_get_very_little_beyond_spare_memory() {
+async fn unauthenticated_clients_get_little_even_of_a_large_budget() {
+    for (bytes_max, larger_ones) in [(16 * MIB, 2), (4096 * MIB, 8)] {
+        let (budget, mut held) = (Budget::new(bytes_max, 1024), Vec::new());
+        for number in 0..=larger_ones {
+            let permit = admit(&budget, 1).await;
+            let charges = take_all(permit.account());
+            let expected = if number < larger_ones { 2 * MIB } else { 128 * 1024 };
+            assert_eq!(permit.account().bytes(), expected);
+            held.push((permit, charges));
+        }
+        assert_eq!(describe(&budget).memory_rejections, None, "the memory is not full");
+    }
+}
+
+#[tokio::test]
+async fn unauthenticated_connections_give_way_before_a_client_is_rejected() {
     let budget = Budget::new(16 * MIB, 1024);
-    let (first, second) = (admit(&budget, 1).await, admit(&budget, 1).await);
-    let _spare = take_all(first.account());
-    assert_eq!(budget.bytes(), 4 * MIB);
-    let _little = take_all(second.account());
-    assert_eq!(second.account().bytes(), 128 * 1024);
-    let mut host = Host::default();
-    budget.describe(&mut host);
-    assert_eq!(host.memory_rejections, None, "the memory is not full");
+    let (client, mut flood) = (client(&budget, 1).await, Vec::new());
+    for _ in 0..125 {
+        let permit = admit(&budget, 2).await;
+        flood.push((permit.account().charge_lasting(76 * 1024), permit));
+    }
+    assert_eq!(budget.evictions(), 0, "nobody needs the memory");
+    let _held = client.account().charge(4 * MIB);
+    assert!(client.account().check_room(MIB).is_ok());
+    flood.retain(|(_, permit)| !permit.account().is_evicted());
+    assert!(budget.free_bytes() > 0 && !client.account().is_evicted());
+}
+
+#[tokio::test]
+async fn a_quiet_fleet_is_reported_and_then_stops_growing_without_harm_to_its_clients() {
+    // This is the default on a member with 1 GiB, and each client takes 58 KiB, as with TLS.
+    let budget = Budget::new(448 * MIB, 1 << 20);
+    let (application, mut fleet) = (client(&budget, 1).await, Vec::new());
+    let account = application.account();
+    let _watchers = account.charge_lasting(4 * MIB);
+    loop {
+        let permit = admit(&budget, 2).await;
+        let connection = permit.account().charge_lasting(32 * 1024);
+        if permit.authenticate().is_err() {
+            break;
+        }
+        permit.account().check_lasting_room(22 * 1024).expect("room for its streams");
+        fleet.push((connection, permit.account().charge_lasting(22 * 1024), permit));
+        if fleet.len() == 6000 {
+            let host = describe(&budget);
+            assert!(
+                host.connections.expect("a count").percent() >= 80 && !host.rejects_connections
+            );
+        }
+    }
+    assert!(fleet.len() >= 7000, "{}", fleet.len());
+    assert!(describe(&budget).connection_limit.contains("--client-memory"));
+    assert!(account.check_lasting_room(MIB).is_ok() && !account.may_wait(2 * MIB));
+    let _of_another_host = client(&budget, 3).await;
+
+    // If the clients themselves keep growing, their streams are refused, but calls still fit.
+    let mut streams = Vec::new();
+    for (.., permit) in &fleet {
+        if permit.account().check_lasting_room(8192).is_ok() {
+            streams.push(permit.account().charge_lasting(8192));
+        }
+    }
+    assert!(streams.len() < fleet.len() && account.check_room(2 * MIB).is_ok());
+    assert_eq!(budget.evictions(), 0);
+    drop((streams, fleet));
+    assert!(budget.spare_bytes() > 110 * MIB);
+}
+
+#[tokio::test]
+async fn a_fleet_that_waits_for_locks_stops_growing_before_calls_are_rejected() {
+    let (budget, mut fleet) = (Budget::new(64 * MIB, 1 << 20), Vec::new());
+    while let permit = admit(&budget, 1).await
+        && permit.authenticate().is_ok()
+    {
+        let account = permit.account();
+        fleet.push((account.charge_lasting(22 * 1024), account.charge(16 * 1024), permit));
+    }
+    assert!(fleet.len() > 1000 && !budget.is_nearly_full());
 }
 
 #[tokio::test]

@@ -176,7 +176,7 @@ impl WatchStream {
             copies,
             has_user: etcd.login != UserId::ANONYMOUS || !etcd.requires_logins(),
             end: None,
-            charge: etcd.charge(0),
+            charge: etcd.caller.account.charge_lasting(0),
             marks: Arc::new(Marks::new(Arc::clone(&etcd.client))),
             _counted: Arc::clone(&etcd.watch_streams),
             etcd,
@@ -414,7 +414,9 @@ impl WatchStream {
         if self.watchers.contains_key(&watch_id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream");
         }
-        if let Err(error) = self.etcd.caller.account.check_room(watcher_bytes(&selection.keys)) {
+        if let Err(error) =
+            self.etcd.caller.account.check_lasting_room(watcher_bytes(&selection.keys))
+        {
             let why = format!("{error}; raise --client-memory, or watch fewer keys");
             self.etcd.rejections.log("a watch", &why);
             return Err("etcdserver: too many requests");

@@ -48,9 +48,8 @@ const HANDLER_BYTES: usize = 5 * 1024;
 /// charged for its largest burst until it closes.
 const STREAM_BYTES: usize = 1536;
 
-/// More concurrent calls than this are a burst. If there is no spare memory, their connection is replaced
-/// once it is idle. While large calls wait, only this many of them run their handlers at once.
-const BURST_CALLS: usize = 32;
+/// While large calls wait, only this many calls of a connection run their handlers at once.
+const HANDLERS_MAX: usize = 32;
 
 /// How long a call waits for its turn to run its handler, and how long it keeps that turn. The limit is
 /// needed because a handler may wait for a lock.
@@ -133,10 +132,10 @@ pub(super) async fn serve(
         () = connection.permit.evicted() => return,
     };
 
-    let handlers = &Semaphore::new(BURST_CALLS);
+    let handlers = &Semaphore::new(HANDLERS_MAX);
     let begin =
         |head, body, respond, charge| run_call(connection, handlers, head, body, respond, charge);
-    let (calls, tables) = (FuturesUnordered::new(), connection.permit.account().charge(0));
+    let (calls, tables) = (FuturesUnordered::new(), connection.permit.account().charge_lasting(0));
     let mut session = Session { connection, h2, socket, begin, calls, tables };
     let is_evicted = tokio::select! {
         biased;
@@ -218,13 +217,6 @@ where
             // the connection, which lets the following ones use more memory.
             while self.calls.poll_next_unpin(context) == Poll::Ready(Some(())) {}
         }
-        if self.calls.is_empty()
-            && !self.h2.has_streams()
-            && self.tables.bytes() > BURST_CALLS * STREAM_BYTES
-            && self.tables.account().budget().spare_bytes() == 0
-        {
-            self.connection.close_soon();
-        }
         match ready!(self.socket.end_round(context)) {
             Ok(()) => Poll::Pending,
             Err(_) => Poll::Ready(()),
@@ -262,7 +254,7 @@ async fn run_call(
     head: Parts,
     mut stream: RecvStream,
     mut respond: SendResponse<Chunk>,
-    _charge: Charge,
+    mut charge: Charge,
 ) {
     let account = connection.permit.account();
     // Usually the whole request has already arrived, and no channel is needed for its body. Its bytes
@@ -277,6 +269,7 @@ async fn run_call(
         Poll::Pending => receive(stream, Bytes::new(), account),
     };
 
+    let is_streaming = rest.is_some();
     let answer = async {
         let handle = async {
             let mut turn = None;
@@ -309,6 +302,10 @@ async fn run_call(
             connection.has_sent_goaway.wait().await;
             respond.send_reset(Reason::REFUSED_STREAM);
             return;
+        }
+        if is_streaming {
+            // A call whose request was still arriving may be a stream that stays open for days.
+            charge = account.charge_lasting(charge.bytes());
         }
         // An evicted connection is closed after this round, and must not grow until then.
         if !account.is_evicted() {
