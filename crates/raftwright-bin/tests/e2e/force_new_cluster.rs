@@ -167,7 +167,7 @@ fn the_flag_is_rejected_while_the_former_cluster_serves() {
 #[test]
 fn a_server_does_not_start_empty_after_a_killed_restore() {
     let servers = Servers::new();
-    std::fs::create_dir_all(servers.test_dir.join("m0/member.making-7")).expect("created");
+    fs::create_dir_all(servers.test_dir.join("m0/member.making-7")).expect("created");
     for _ in 0..2 {
         servers.run_first("").exits(10).says(["repeat the restore", "member.making-7"]);
     }
