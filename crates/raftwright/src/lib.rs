@@ -229,7 +229,7 @@ pub enum FailureClass {
     Locked,
     /// The data directory belongs to a different cluster, or contains unrelated files.
     Identity,
-    /// A restore into the data directory is running, or was killed.
+    /// A restore into the data directory is running, was killed, or has failed to write its files.
     UnfinishedRestore,
     /// The data directory is empty, and the listed members do not expect the node. Only the
     /// etcd-compatible server fails in this way. Other nodes wait to be added.

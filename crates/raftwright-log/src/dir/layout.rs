@@ -52,7 +52,7 @@ pub(super) const GUARD_NAME: &str = "db";
 const GUARD_TEXT: &str = "This is no database, and no backup. The data is in the other files of this directory, which \
                           raft has written. This file keeps etcd from starting here with an empty store.\n";
 
-/// A directory for unfinished files. It is deleted on drop unless it was renamed, or by the next
+/// A directory for unfinished files. They are deleted on drop unless it was renamed, or by a later
 /// [`settle`] if the process is killed.
 #[derive(Debug)]
 pub struct Staging {
@@ -83,8 +83,12 @@ impl Staging {
 
 impl Drop for Staging {
     fn drop(&mut self) {
-        // The directory may have been renamed. Otherwise, the next `settle` tries again.
-        let _removed = fs::remove_dir_all(&self.path);
+        // The directory may have been renamed. Otherwise, a later `settle` tries again.
+        let is_removed = fs::remove_dir_all(&self.path).is_ok();
+        if is_removed && self.path.parent().is_some_and(|dir| !member_dir(dir).exists()) {
+            // The restore has failed, and reports why. Its name stays for `unfinished_restore`.
+            let _marked = fs::create_dir(&self.path);
+        }
     }
 }
 
@@ -246,7 +250,7 @@ pub fn superseded_files(member: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Returns the [`Staging`] directory of a restore into `dir` that is running or was killed, if `dir`
+/// Returns the [`Staging`] directory of a restore into `dir` that is running or has failed, if `dir`
 /// has no member's files. A server must not start with an empty state then.
 #[must_use]
 pub fn unfinished_restore(dir: &Path) -> Option<PathBuf> {
@@ -350,6 +354,16 @@ mod tests {
         assert!(in_use.path().exists());
         drop(in_use);
         assert_eq!(RealDisk::open(dir).unwrap().list(".").unwrap(), [MEMBER_DIR]);
+    }
+
+    #[test]
+    fn a_failed_restore_frees_its_space_but_stays_unfinished() {
+        let temp = tempfile::tempdir().unwrap();
+        let staging = Staging::create(temp.path()).unwrap();
+        create(staging.path(), NODE_NAME, "");
+        drop(staging);
+        let left = unfinished_restore(temp.path()).unwrap();
+        assert_eq!(fs::read_dir(left).unwrap().count(), 0);
     }
 
     #[test]
