@@ -159,6 +159,7 @@ pub struct NodeStatus {
     /// Set if the member serves nothing until it is restarted, because of what another server has
     /// told it: for example, that an operator has replaced its cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
     pub dismissal: Option<Box<MemberProblem>>,
     /// The clusters from whose data this cluster was restored or recovered, as 32 hex digits each.
     #[serde(skip_serializing_if = "Vec::is_empty")]
