@@ -160,6 +160,7 @@ pub fn reject_unknown_format(dir: &Path) -> Result<(), OpenError> {
 /// If the directory has an unknown format, or if the replacement cannot be examined or renamed.
 pub fn settle(dir: &Path) -> Result<(), OpenError> {
     reject_unknown_format(dir)?;
+    // If `member/` cannot be examined, the leftovers stay, which is harmless.
     if member_dir(dir).exists() {
         discard_abandoned_files(dir);
     }
@@ -254,6 +255,7 @@ pub fn superseded_files(member: &Path) -> io::Result<Vec<PathBuf>> {
 /// has no member's files. A server must not start with an empty state then.
 #[must_use]
 pub fn unfinished_restore(dir: &Path) -> Option<PathBuf> {
+    // If `member/` cannot be examined, the server cannot start in any case.
     if member_dir(dir).exists() {
         return None;
     }
