@@ -537,7 +537,7 @@ fn a_client_has_one_costly_command_in_the_log() {
 
 #[test]
 fn the_cost_of_a_denied_command_is_not_estimated() {
-    let user = UserId::of_certificate("stranger");
+    let user = UserId::of_certificate("unknown");
     let origin = Origin { connection: LOCAL, client: 1, user, ..Origin::default() };
     Inside::new().leader.server.handle_request(origin, Request::without_session(DENIED.into()));
 }
