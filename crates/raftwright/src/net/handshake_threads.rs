@@ -186,14 +186,26 @@ impl HandshakeThreads {
     }
 }
 
+/// A listening socket that frees its port when it is dropped. Closing it is not enough, because a
+/// child process that the application is just starting holds a copy until it calls `exec`.
+struct Listening(tokio::net::TcpListener);
+
+impl Drop for Listening {
+    fn drop(&mut self) {
+        // Systems other than Linux reject this for a listening socket.
+        let _stopped = socket2::SockRef::from(&self.0).shutdown(std::net::Shutdown::Both);
+    }
+}
+
 impl Acceptor {
     /// Runs the accept loop. While a new connection waits for a permit, later connections wait in
     /// the OS listen backlog.
     async fn run(self: Arc<Self>, listener: tokio::net::TcpListener) {
+        let listener = Listening(listener);
         // Each kind of error is logged once, because it may recur at every retry.
         let mut logged = BTreeSet::new();
         loop {
-            let (stream, peer) = match listener.accept().await {
+            let (stream, peer) = match listener.0.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     // A client that gives up early is not a problem of this server.
