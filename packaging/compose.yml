@@ -29,7 +29,8 @@ x-settings: &settings
   ETCD_HOST_WHITELIST: localhost,127.0.0.1,a,b,c
   # This volume is lost if the machine fails. In production, use s3://BUCKET/PREFIX and set the AWS_* variables.
   RAFT_BACKUP: /var/backups/raft
-  # Passed through from your shell. If it is set, each member's console shows the load of all members.
+  # Passed through from your shell. Without it, any container on this network can act as a member, even if
+  # authentication is enabled. With it, each member's console also shows the load of all members.
   RAFT_SECRET:
 
 services:

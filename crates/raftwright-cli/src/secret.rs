@@ -82,6 +82,11 @@ pub(crate) fn is_set(named: Option<&Path>) -> bool {
         || named_or_default_file(named).is_some_and(|file| file.exists())
 }
 
+/// Returns `true` if a flag or a variable sets the secret, so that the default file is not used.
+pub(crate) fn is_named(named: Option<&Path>) -> bool {
+    file_from_environment(named).is_some() || non_empty_variable("RAFT_SECRET").is_some()
+}
+
 /// Returns the secret file to read: the named file, or else the default file. Returns `None`
 /// instead of the default file if `RAFT_SECRET` is set.
 pub(crate) fn file_to_read(named: Option<&Path>) -> Option<PathBuf> {

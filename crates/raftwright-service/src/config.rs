@@ -123,6 +123,9 @@ pub struct Config {
     /// directory. If the file does not exist, a server creates it when it bootstraps a
     /// single-member cluster or joins with a `join` token.
     pub secret_file: Option<PathBuf>,
+    /// Whether members without a peer certificate must prove the secret even where they could do
+    /// without one: on the same machine, or with [`PeerAuth::Plaintext`]. The default is `true`.
+    pub demands_secret: bool,
     /// How the members authenticate each other (`--peer-cert`, `--peer-plaintext`). By default,
     /// they use the cluster secret.
     pub peer_auth: PeerAuth,
@@ -266,6 +269,7 @@ impl Config {
             filter: RequestFilter::default(),
             secret: Secret::default(),
             secret_file: None,
+            demands_secret: true,
             peer_auth: PeerAuth::Secret,
             tls: None,
             common_name_users: false,

@@ -102,7 +102,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         snapshots: SnapshotLimits::default(),
         verify_interval: Duration::ZERO,
         key_table_bytes_max: Limits::default().key_table_bytes_max,
-        security: Security::default(),
+        security: Security { demands_secret: true, ..Security::default() },
         join: None,
         member_data: MemberData::new(),
         lines: Box::new(|_| Ok(())),
@@ -229,6 +229,15 @@ impl Builder {
     #[must_use]
     pub fn secret_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.security.secret_file = Some(file.into());
+        self
+    }
+
+    /// Whether the other members must prove the secret even if they run on the same machine, or if
+    /// [`Self::peers`] admits everybody. The default is `true`.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn demands_secret(mut self, demands: bool) -> Self {
+        self.security.demands_secret = demands;
         self
     }
 
@@ -502,7 +511,7 @@ impl Builder {
             let what = "insecure: anyone who can reach this server can read and change all data";
             notice::emit(&Notice::Warning(what.into()));
         }
-        if self.security.peers.admits_everybody() {
+        if self.security.peers.admits_everybody() && !self.security.members_need_secret() {
             let what = format!(
                 "insecure: anyone who can reach {address} can act as a member, and can therefore \
                  read and change all data"

@@ -35,6 +35,22 @@ fn the_peer_port_serves_only_clients_with_the_cluster_secret() {
 }
 
 #[test]
+fn members_demand_a_secret_that_is_set_even_on_one_machine() {
+    for mode in ["--cluster-state new", NEW] {
+        let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
+        std::fs::write(test_dir.join("secret"), "the secret of this cluster").expect("written");
+        let with_secret = format!("{mode} --secret-file secret");
+        let first = a.start(&test_dir, "a", &[a, b], &with_secret);
+        let second = b.start(&test_dir, "b", &[a, b], mode);
+        for server in [&first, &second] {
+            server.wait_err("accepts only members with the same secret");
+        }
+        second.kill();
+        b.start(&test_dir, "b", &[a, b], &with_secret).wait_err("is the leader in term");
+    }
+}
+
+#[test]
 fn a_learner_keeps_its_id_and_serves_few_calls_until_it_is_promoted() {
     let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
     let first = a.start(&test_dir, "a", &[a], NEW);

@@ -17,6 +17,10 @@ const KEY_TAG: u32 = 0x6b65_7931;
 /// The first four bytes of every incarnation that was created without TLS.
 const NO_TLS_TAG: u32 = 0x6e6f_6b31;
 
+/// Why a server that has not proved the cluster secret is not accepted as a member.
+pub const LACKS_SECRET: &str = "a member with a cluster secret accepts only members with the same \
+                                secret; check RAFT_SECRET and RAFT_SECRET_FILE on both servers";
+
 /// The authenticated identity of the remote end of a connection: its key and its user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Credential {
@@ -25,19 +29,22 @@ pub struct Credential {
     pub key: Option<u128>,
     /// The authenticated user. Only [`UserId::ROOT`] and [`UserId::PEER`] may connect as a server.
     pub user: UserId,
+    /// Set if members must prove the cluster secret, and the remote end has not. It may still be a
+    /// client, such as a local user.
+    pub lacks_secret: bool,
 }
 
 impl Credential {
     /// Returns the credential of a server that has proved that it holds the key for `incarnation`.
     #[must_use]
     pub const fn of_key(incarnation: u128) -> Self {
-        Self { key: Some(incarnation), user: UserId::ROOT }
+        Self { key: Some(incarnation), user: UserId::ROOT, lacks_secret: false }
     }
 
-    /// Returns `true` if the remote end's user may act as a server.
+    /// Returns `true` if the remote end may act as a server.
     #[must_use]
     pub const fn is_server(self) -> bool {
-        matches!(self.user, UserId::ROOT | UserId::PEER)
+        matches!(self.user, UserId::ROOT | UserId::PEER) && !self.lacks_secret
     }
 
     /// Returns `true` if the remote end may connect as the server with this incarnation. Its user

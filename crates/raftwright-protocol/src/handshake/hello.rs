@@ -41,7 +41,7 @@ use std::fmt;
 use raftwright_core::{Index, Membership, NodeId};
 use raftwright_log::{Boot, Lineage, PeerBoot};
 
-use crate::credential::Credential;
+use crate::credential::{Credential, LACKS_SECRET};
 use crate::format::{FORMAT_NEWEST, FORMAT_OLDEST};
 use crate::status::MembershipState;
 
@@ -227,6 +227,9 @@ fn check_dialler(
     let from = &hello.from;
     let role = hello.role;
 
+    if role != Role::Client && credential.lacks_secret {
+        return Err(HelloReason::Denied(LACKS_SECRET.into()));
+    }
     // A command for one state machine could happen to be valid for another, and would then modify
     // its data. Check this before the format versions, because the versions of different state
     // machines are not comparable.

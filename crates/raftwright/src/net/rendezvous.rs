@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftwright_protocol::hello::{HelloReason, HelloRejected, PeerIdentity, Role};
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
-use raftwright_protocol::{Address, Answer, NodeStatus, Reply, Request, UserId};
+use raftwright_protocol::{Address, Answer, NodeStatus, Reply, Request};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -193,7 +193,7 @@ impl Host {
         let address = self.own.to_string();
         let connection = self.security.secure_accepted(stream, &address).await?;
         let connection = connection.ok_or(ErrorKind::UnexpectedEof)?;
-        let may_be_member = [UserId::ROOT, UserId::PEER].contains(&connection.credential.user);
+        let may_be_member = connection.credential.is_server();
         let mut socket = HandshakeSocket::new(Transport::new(connection)?)?;
         let mut why = "the server is still preparing its data and is not a member yet".to_owned();
         if let Frame::Hello(mut hello) = socket.receive_frame().await?

@@ -25,8 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use raftwright_protocol::credential::{Credential, incarnation_of_key};
-use raftwright_protocol::{Address, UserId};
+use raftwright_protocol::Address;
+use raftwright_protocol::credential::{Credential, LACKS_SECRET, incarnation_of_key};
 use rustls::server::Accepted;
 use rustls::{AlertDescription, InvalidMessage};
 use tokio::net::TcpStream;
@@ -238,7 +238,7 @@ impl Security {
         purpose: Purpose,
     ) -> io::Result<(SecuredSocket<'a>, KeyHash, Purpose)> {
         let is_local = is_local(stream.local_addr()?, stream.peer_addr()?);
-        let is_trusted = self.trusts_everybody() || is_local;
+        let is_trusted = self.trusts_everybody() || is_local && !self.members_need_secret();
         let needs_secret = purpose == Purpose::RedeemJoinToken || !is_trusted;
         if needs_secret && self.secret.is_empty() {
             return Err(denied(
@@ -272,7 +272,15 @@ impl Security {
             });
         }
         if needs_secret && self.secret.proven_by(&answer.proof, &peer).is_none() {
-            return Err(denied("it did not prove that it knows the secret"));
+            return Err(match answer.cluster {
+                _ if !self.members_need_secret() => {
+                    denied("it did not prove that it knows the secret")
+                }
+                Some(cluster) if Some(cluster) != *lock(&self.cluster) => {
+                    DeniedMember { cluster, foreign: None }.into()
+                }
+                _ => denied(LACKS_SECRET),
+            });
         }
         Ok((socket, peer, answer.purpose))
     }
@@ -417,7 +425,11 @@ impl Security {
             return Err(self.deny(socket, opening).await);
         }
 
-        let gains_rights = is_denied || (secret.is_some() && !self.user_without_secret().is_root());
+        let credential = match secret {
+            Some(_) => Credential::of_key(incarnation_of_key(&peer)),
+            None => self.without_secret(Some(incarnation_of_key(&peer))),
+        };
+        let gains_rights = is_denied || credential.user != self.without_secret(None).user;
         let agreed = match purpose {
             // If the dialer has access only because it proved a secret, stay encrypted even on the
             // same machine. Otherwise another local user could relay the handshake of someone who
@@ -434,8 +446,6 @@ impl Security {
             Purpose::Frames { is_plain } => {
                 socket.send(answer).await?;
                 let tls = (!is_plain).then_some(socket.tls);
-                let user = if secret.is_some() { UserId::ROOT } else { self.user_without_secret() };
-                let credential = Credential { key: Some(incarnation_of_key(&peer)), user };
                 return new_connection(stream, tls, credential).map(Some);
             }
             Purpose::CreateJoinToken { uses, seconds } => {
@@ -475,7 +485,7 @@ impl Security {
             let connection = new_connection(stream, Some(tls), Credential::default())?;
             return Err(reject(Transport::new(connection)?, address, why.into()).await?);
         };
-        new_connection(stream, Some(tls), Credential { key: None, user })
+        new_connection(stream, Some(tls), Credential { user, ..Credential::default() })
     }
 }
 

@@ -8,6 +8,9 @@
 //!   identifies the connecting user. If the OS cannot do that, clients authenticate with the [local
 //!   secret](super::local_secret).
 //!
+//! A server that has a secret demands it from other servers, wherever they run and whichever side
+//! dials. Only a peer certificate can take its place.
+//!
 //! In both cases, two servers first prove to each other that they hold the keys of their data
 //! directories. Different rules apply if members do not use the cluster secret to authenticate each
 //! other. See [`PeerTrust`].
@@ -62,17 +65,17 @@ const FIRST_BYTES_RETRY: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub enum PeerTrust {
-    /// Members know the cluster secret, or run on the same machine.
+    /// Members know the cluster secret. Without a secret, they must run on the same machine.
     #[default]
     Secret,
     /// Members present certificates from a trusted CA.
     Certificates(PeerCertificates),
-    /// Anyone who can reach the server may act as a member. This is insecure.
+    /// Unless the server has a secret, anyone who can reach it may act as a member. This is insecure.
     Everybody,
 }
 
 impl PeerTrust {
-    /// Returns `true` if anyone who can reach the server may act as a member.
+    /// Returns `true` if anyone who can reach a server without a secret may act as a member.
     #[must_use]
     pub const fn admits_everybody(&self) -> bool {
         match self {
@@ -91,6 +94,8 @@ pub(crate) struct Security {
     pub(crate) secret: Secret,
     /// The file from which `secret` is reloaded when it changes.
     pub(crate) secret_file: Option<PathBuf>,
+    /// Whether other servers must prove `secret`, if there is one. This is never set for a client.
+    pub(crate) demands_secret: bool,
     pub(crate) local_users: LocalUsers,
     /// Allows other machines to connect without encryption and without the secret.
     pub(crate) insecure: bool,
@@ -158,13 +163,20 @@ pub(crate) enum Purpose {
 
 impl Security {
     /// Returns `true` if this process connects to servers without authenticating them.
-    pub(crate) const fn trusts_everybody(&self) -> bool {
-        self.insecure || self.peers.admits_everybody()
+    pub(crate) fn trusts_everybody(&self) -> bool {
+        self.insecure || self.peers.admits_everybody() && !self.members_need_secret()
     }
 
-    /// Returns the user that is assigned to connections that are allowed in without the secret.
-    pub(super) const fn user_without_secret(&self) -> UserId {
-        if matches!(self.peers, PeerTrust::Secret) { UserId::ROOT } else { UserId::PEER }
+    /// Returns `true` if a server without a peer certificate must prove the secret to be a member.
+    pub(crate) fn members_need_secret(&self) -> bool {
+        self.demands_secret && !self.insecure && !self.secret.is_empty()
+    }
+
+    /// Returns the credential of a connection that is allowed in without the secret.
+    pub(super) fn without_secret(&self, key: Option<u128>) -> Credential {
+        let user =
+            if matches!(self.peers, PeerTrust::Secret) { UserId::ROOT } else { UserId::PEER };
+        Credential { key, user, lacks_secret: self.members_need_secret() }
     }
 
     /// Returns `true` if this server accepts the local secret from processes of its own OS user. It
@@ -218,8 +230,7 @@ impl Security {
                 Err(reject(Transport::plain(stream), address, why.clone()).await?)
             }
             (InitialProtocol::Frame, _) => {
-                let credential = Credential { key: None, user: self.user_without_secret() };
-                new_connection(stream, None, credential).map(Some)
+                new_connection(stream, None, self.without_secret(None)).map(Some)
             }
         }
     }

@@ -43,6 +43,9 @@ pub(super) fn load_secret(
 ) -> Result<(), Problem> {
     let needs_secret = matches!(config.peer_auth, PeerAuth::Secret) && !config.insecure;
     let may_be_first = is_new && is_alone(config) && is_reachable(config) && needs_secret;
+    // The default file may belong to another cluster, such as one that this user has logged in to.
+    // It must not cut off a member that needs no secret.
+    config.demands_secret = secret::is_named(named) || needs_secret && is_reachable(config);
     if (may_be_first || config.join.is_some()) && !secret::is_set(named) {
         config.secret_file = Some(secret::file_to_create(named)?);
         return Ok(());

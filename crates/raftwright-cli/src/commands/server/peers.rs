@@ -40,7 +40,7 @@ pub(crate) struct PeerArgs {
     #[arg(skip)]
     pub(crate) from_any_address: bool,
     /// Allow anyone who can reach the server to act as a member, as etcd does with http:// peer
-    /// URLs (insecure)
+    /// URLs, unless a cluster secret is set (insecure)
     #[arg(long, env = "RAFT_PEER_PLAINTEXT", value_parser = parse_boolean_variable)]
     pub(crate) peer_plaintext: bool,
     /// Also accept members that have no certificate. This can only be set through etcd's flags.
