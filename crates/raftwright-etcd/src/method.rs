@@ -200,12 +200,6 @@ impl Method {
             || matches!(self.row().service, Service::Admin | Service::Health)
     }
 
-    /// Returns `true` for a write that etcd's Go client retries after a timeout even though it is
-    /// not idempotent: the retry may have an additional effect or a different response.
-    pub(crate) const fn is_repeated_by_go_client(self) -> bool {
-        matches!(self, Self::LeaseGrant | Self::LeaseRevoke)
-    }
-
     /// Returns `true` if the call blocks by design, so its duration says nothing about the server's
     /// performance.
     pub(crate) const fn waits(self) -> bool {

@@ -13,7 +13,7 @@
 //! | `DeadlineExceeded`, `Canceled` | every call | never; [`Code`] omits these codes |
 //! | `invalid auth token`, `user name is empty` | every call, after authenticating again | only before a call has started |
 //! | `no leader` | reads, but it closes watches permanently | only if the client requires a leader |
-//! | `Unavailable` | reads, watches, lease grants and lease revocations | for an unknown outcome; see [`Status::without_retry`] |
+//! | `Unavailable` | reads, watches, lease grants and lease revocations | for an unknown outcome, as etcd does |
 //! | `Unavailable` with [`TRY_ANOTHER_ENDPOINT`] | every call, on its next endpoint | for a write that this member could not apply, and has not proposed |
 //! | any other | nothing | |
 
@@ -43,8 +43,6 @@ pub struct Status {
     pub(crate) reason: Option<Box<str>>,
     /// What keeps this server from serving, for the `raft` command.
     pub(crate) problem: Option<ProblemKind>,
-    /// Whether the call may have been applied despite the error.
-    pub(crate) is_outcome_unknown: bool,
     pub(crate) is_for_another_member: bool,
 }
 
@@ -79,14 +77,7 @@ impl Status {
 
     /// Creates an error with exactly this text, for those etcd errors that have no prefix.
     pub(crate) const fn with_text(code: Code, text: String) -> Self {
-        Self {
-            code,
-            text,
-            reason: None,
-            problem: None,
-            is_outcome_unknown: false,
-            is_for_another_member: false,
-        }
+        Self { code, text, reason: None, problem: None, is_for_another_member: false }
     }
 
     /// Attaches the cause and the suggested fix.
@@ -197,8 +188,7 @@ impl Status {
 
     /// Creates the timeout error for a call that may or may not have been applied.
     pub(crate) fn timed_out() -> Self {
-        let status = Self::new(Code::Unavailable, "request timed out");
-        Self { is_outcome_unknown: true, ..status }
+        Self::new(Code::Unavailable, "request timed out")
             .because("outcome unknown: the cluster did not respond in time; run: raft why")
     }
 
@@ -218,14 +208,6 @@ impl Status {
         Self { problem: Some(ProblemKind::NoLeader), ..status }.because(
             "not applied: this server has not caught up with a leader since startup; run: raft why",
         )
-    }
-
-    /// Changes the code to `Unknown` if the outcome is unknown, so that etcd's Go client does not
-    /// retry a write that it wrongly considers idempotent.
-    ///
-    /// The client identifies errors by their text, so the application still receives `ErrTimeout`.
-    pub(crate) fn without_retry(self) -> Self {
-        if self.is_outcome_unknown { Self { code: Code::Unknown, ..self } } else { self }
     }
 
     /// Adds `raft-reason` and `raft-problem` to the headers or trailers of a response, if they have
@@ -404,7 +386,6 @@ mod tests {
             let status = status(Outcome::Unknown, reason);
             assert_eq!(status.code, Code::Unavailable);
             assert_eq!(status.text, "etcdserver: request timed out");
-            assert_eq!(status.without_retry().code, Code::Unknown);
         }
     }
 
@@ -415,11 +396,5 @@ mod tests {
             assert!(!Status::from(error.clone()).is_for_another_member(), "a read after a write");
             assert_eq!(Status::of_write(error).is_for_another_member(), is_passed_on);
         }
-    }
-
-    #[test]
-    fn a_write_that_was_not_applied_may_be_sent_again() {
-        let status = status(Outcome::NotApplied, Some(Reason::NoLeader));
-        assert_eq!(status.without_retry().code, Code::Unavailable);
     }
 }

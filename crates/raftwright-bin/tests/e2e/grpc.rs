@@ -77,7 +77,7 @@ fn a_put_on_one_member_is_readable_on_all_members() {
 }
 
 #[test]
-fn an_unknown_outcome_returns_a_code_that_the_go_client_does_not_retry() {
+fn an_unknown_outcome_is_reported_as_a_timeout_like_in_etcd() {
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
     cluster.start_all();
@@ -93,7 +93,7 @@ fn an_unknown_outcome_returns_a_code_that_the_go_client_does_not_retry() {
     assert_eq!(status("KV/Put", &[], PUT), timed_out(14));
     let hasty = [("grpc-timeout", "100m"), ("client-api-version", "3.7")];
     assert_eq!(status("KV/Put", &hasty, PUT), timed_out(14));
-    assert_eq!(status("Lease/LeaseGrant", &hasty, b"\x08\x09"), timed_out(2));
+    assert_eq!(status("Lease/LeaseGrant", &hasty, b"\x08\x09"), timed_out(14));
     assert!(metric(ports[leader], "etcd_server_proposals_failed_total") >= 1);
 }
 
