@@ -35,7 +35,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a non-voting member caches the result of checking whether it is a learner.
 const LEARNER_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A leader fails `/health` if its entries have waited this many milliseconds for a commit.
+/// A leader fails its health checks if its entries have waited this many milliseconds for a commit.
 const COMMIT_WAIT_MS_MAX: u64 = 5000;
 
 /// Whether this server wants connections from etcd clients.
@@ -293,7 +293,9 @@ impl Etcd {
             ("non_learner", _) if is_learner(status) => {
                 Err("this server is a learner and rejects most calls until it is promoted".into())
             }
-            ("linearizable_read", _) => self.check_reads().await,
+            ("linearizable_read", _) => {
+                self.check_reads().await.and_then(|()| check_commits(status))
+            }
             (ROLLOUT_CHECK, _) => self.check_rollout(status).await,
             // `serializable_read` is the liveness check, and passes for any server that reports its
             // status. It does not really read, because a member that was restored from a backup
@@ -370,20 +372,24 @@ impl Etcd {
             // a leader, and a liveness probe must not restart it for that.
             _ if has("serializable=true") => Ok(()),
             None => Err("RAFT NO LEADER".into()),
-            Some((leader, _)) => {
+            Some(_) => {
                 self.check_reads().await.map_err(|why| unreadable(&why))?;
-                // Followers confirm reads without their disks, so a read does not prove that writes
-                // succeed. `/readyz` ignores this, so that clients can still read and renew leases.
-                let ms = status.signals.commit_wait_ms;
-                if Some(leader) == status.id && ms >= COMMIT_WAIT_MS_MAX {
-                    return Err(format!(
-                        "RAFT NO COMMITS:entries have waited {} s for a commit; check the disks and \
-                         the network of all voters",
-                        ms / 1000
-                    ));
-                }
-                Ok(())
+                check_commits(&status).map_err(|why| format!("RAFT NO COMMITS:{why}"))
             }
         }
     }
+}
+
+/// Fails if this member is a leader that cannot commit. Followers confirm reads without their disks,
+/// so unlike in etcd, a successful read does not prove that writes succeed.
+pub(super) fn check_commits(status: &NodeStatus) -> Result<(), String> {
+    let is_leader = status.leader.as_ref().is_some_and(|(leader, _)| Some(*leader) == status.id);
+    let ms = status.signals.commit_wait_ms;
+    if is_leader && ms >= COMMIT_WAIT_MS_MAX {
+        return Err(format!(
+            "entries have waited {} s for a commit; check the disks and the network of all voters",
+            ms / 1000
+        ));
+    }
+    Ok(())
 }
