@@ -170,7 +170,7 @@ fn command(chance: &mut Chance, store: &Store) -> Bytes {
         0 => Command::GrantLease { id: 1, ttl_ms: 1000 },
         1 | 2 => only(Op::Update { key: chance.key(), value: None, lease: Some(1) }),
         3 => only(Op::Delete(Keys::One(chance.key()))),
-        4 => Command::Compact(store.revision().saturating_sub(12)),
+        4 => Command::Compact(store.revision().saturating_sub(11).max(1)),
         _ => Txn::put(chance.key(), vec![1; 20]).into(),
     };
     command.encode()
@@ -210,12 +210,12 @@ fn exercise(member: &mut Member, chance: &mut Chance) -> io::Result<()> {
         let command = match position {
             70 => Txn { success: vec![Op::Delete(chance.some_keys())], ..Txn::default() }.into(),
             71 => Command::RevokeLease(1),
-            72 => Command::Compact(member.store.revision()),
+            72 => Command::DiscardHistory(member.store.revision()),
             _ => Command::decode(&command(chance, &member.store)).unwrap(),
         };
         apply_at(&mut member.store, position, &command.encode())?;
         member.store.reclaim();
-        member.store.leader_proposal(raftwright_server::Term(1), 0);
+        member.store.leader_proposal(raftwright_server::Term(1), 0, 1);
         if position % 8 == 0 {
             member.store.checkpoint()?.files(&member.snapshots.state_files())?;
         }

@@ -64,7 +64,7 @@ impl Source {
             return None;
         }
         // The only error is that the revision is compacted.
-        store.changes_view(self.oldest).ok()
+        store.changes_view(self.oldest).ok().filter(|view| view.oldest() <= self.oldest)
     }
 }
 

@@ -32,9 +32,10 @@ pub use raftwright_protocol::users::{Access, Permission, Permissions, Scope, end
 
 pub use state_machine::{
     Admission, Answering, Authorization, Codec, CodecError, DiskStateMachine, DynStateMachine,
-    Entry, Extensions, FileNeeds, FileStorage, FileWork, Hosted, Maintenance, NotAdmitted, Output,
-    Persistence, Queries, Render, RepairFuture, RepairPeers, RepairedFiles, Show, Snapshot,
-    StateMachine, StateView, StoredCheckpoint, decode_response,
+    Entry, Extensions, FileNeeds, FileStorage, FileWork, Hosted, LeaseRequest, LeaseResponse,
+    LeaseTable, Maintenance, NotAdmitted, Output, Persistence, Queries, Render, RepairFuture,
+    RepairPeers, RepairedFiles, Show, Snapshot, StateMachine, StateView, StoredCheckpoint,
+    decode_response,
 };
 #[cfg(feature = "serde")]
 pub use state_machine::{from_json, to_json};

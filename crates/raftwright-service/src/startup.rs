@@ -241,6 +241,7 @@ fn member_builder(config: &Config, dir: &Path, credentials: &Credentials) -> Bui
         .cluster(initial_members)
         .cluster_state(config.cluster_state)
         .secret(credentials.secret.clone())
+        .demands_secret(config.demands_secret)
         .peers(credentials.peers.clone())
         .local_users(config.local_users.clone())
         .insecure(config.insecure)

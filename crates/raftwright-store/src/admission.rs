@@ -39,8 +39,8 @@ use crate::command::OVERLAPPING_TXN_FORMAT;
 use crate::mvcc::cost::{scanning_txn, txn_in};
 use crate::permissions::leases_of;
 use crate::{
-    Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Rejection, Store,
-    TIMER_FORMAT, TXN_FORMAT, status, too_old,
+    COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Rejection,
+    Store, TIMER_FORMAT, TXN_FORMAT, status, too_old,
 };
 
 /// Upper bound on the size of the stored records, as a multiple of the encoded size of their
@@ -76,9 +76,9 @@ impl Area {
             Some(LEASE_FORMAT) if too_old::is_retired(command) => {
                 Err(invalid(Rejection::Malformed))
             }
-            Some(TXN_FORMAT | OVERLAPPING_TXN_FORMAT | LEASE_FORMAT | TIMER_FORMAT) => {
-                Ok(Self::Map)
-            }
+            Some(
+                TXN_FORMAT | OVERLAPPING_TXN_FORMAT | LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT,
+            ) => Ok(Self::Map),
             first => Err(invalid(Rejection::UnknownFormat { format: first.unwrap_or_default() })),
         }
     }
@@ -297,7 +297,7 @@ impl Store {
     /// Returns the quota for the data that must stay in memory (the message log, the leases and
     /// their keys), or `None` if there is no memory limit.
     fn memory_quota(&self) -> Option<Quota> {
-        let lease_bytes = self.lease_count() as u64 * LEASE_BYTES + self.map.leases.key_bytes();
+        let lease_bytes = self.lease_count() as u64 * LEASE_BYTES + self.leases().key_bytes();
         let bytes = self.message_log_quota().bytes + lease_bytes;
         Some(Quota { what: status::MEMORY, bytes, bytes_max: self.limits.memory_bytes_max? })
     }
@@ -326,10 +326,15 @@ impl Store {
     /// Returns the size in bytes above which the leader compacts the history.
     pub(crate) fn history_bytes_max(&self) -> u64 {
         let room = self.tightest_quota(Area::Map, 0).room();
-        let room_after_waiting_command =
-            room.saturating_sub(self.awaited_bytes.load(Ordering::Relaxed));
-        let by_quota = self.limits.history.bytes_max(room).min(room_after_waiting_command);
-        by_quota.min(self.map.history_room_on_disk())
+        self.limits.history.bytes_max(room).min(self.history_room())
+    }
+
+    /// Returns the size in bytes above which the history is in the way: it fills the disk, or keeps a
+    /// command waiting.
+    pub(crate) fn history_room(&self) -> u64 {
+        let room = self.tightest_quota(Area::Map, 0).room();
+        let room = room.saturating_sub(self.awaited_bytes.load(Ordering::Relaxed));
+        room.min(self.map.history_room_on_disk())
     }
 }
 

@@ -55,14 +55,15 @@ pub mod too_old;
 mod watch;
 
 use std::io::{self, Read};
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use raftwright_server::{
-    Answering, Authorization, Entry, Extensions, FileNeeds, FileStorage, Index, ListedFile,
-    Maintenance, Output, Permissions, Queries, Show, Snapshot, StateFiles, StateMachine,
-    StoredCheckpoint, Term,
+    Answering, Authorization, Entry, Extensions, FileNeeds, FileStorage, Index, LeaseTable,
+    ListedFile, Maintenance, Output, Permissions, Queries, Show, Snapshot, StateFiles,
+    StateMachine, StoredCheckpoint, Term,
 };
 
 use admission::{adds_data, clears_rejected_bytes};
@@ -71,7 +72,6 @@ use command::answer::encode_txn;
 use command::{OVERLAPPING_TXN_FORMAT, parse_single_put, unchecked_txn};
 use message_files::MessageFiles;
 use mvcc::MvccMap;
-use permissions::clearly_permits_renewal;
 use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
 
@@ -84,14 +84,14 @@ pub use command::txn::{
     NESTING_MAX, OPS_MAX, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn,
 };
 pub use command::{
-    COMMANDS_VERSION, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX, TIMER_FORMAT, TXN_FORMAT,
-    message,
+    COMMANDS_VERSION, COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX,
+    TIMER_FORMAT, TXN_FORMAT, message,
 };
 pub use lsm::{ReadMode, Storage, StorageOptions};
 pub use message_files::has_messages;
 pub use messages::{Messages, View};
 pub use mvcc::{
-    Activity, BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, Loss, MapImport, MapView,
+    Activity, BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, Leases, Loss, MapImport, MapView,
     RECORD_BYTES, ReadError, ReadView, Record, RecordMeta, Salvage, SalvageProgress,
     SalvageSummary, SizeOf,
 };
@@ -271,8 +271,8 @@ impl Store {
         self.map.oldest
     }
 
-    /// Returns `true` if the changes of the newest revision are compacted, as after an import from
-    /// an etcd that was compacted that far. Clients start watches at the revision in a response
+    /// Returns `true` if the changes of the newest revision are compacted, as after a rewind or an
+    /// import without history. Clients start watches at the revision in a response
     /// header, so such a store must serve at a higher revision.
     #[must_use]
     pub const fn is_newest_revision_compacted(&self) -> bool {
@@ -304,22 +304,21 @@ impl Store {
         self.storage.held_after.0.fetch_max(through, Ordering::Relaxed);
     }
 
-    /// Returns the lease with this ID, if it exists.
-    #[must_use]
-    pub fn lease(&self, id: u64) -> Option<&Lease> {
-        self.map.leases.get(id)
+    /// Returns the leases.
+    pub fn leases(&self) -> impl Deref<Target = Leases> {
+        self.map.leases.read()
     }
 
     /// Returns the number of leases.
     #[must_use]
     pub fn lease_count(&self) -> usize {
-        self.map.leases.iter().len()
+        self.leases().iter().len()
     }
 
     /// Returns the IDs of all leases.
     #[must_use]
     pub fn lease_ids(&self) -> Vec<u64> {
-        self.map.leases.iter().map(|(id, _)| id).collect()
+        self.leases().iter().map(|(id, _)| id).collect()
     }
 
     /// Returns the IDs of the members for which a client has set a `NOSPACE` alarm.
@@ -368,29 +367,10 @@ impl Store {
         }
     }
 
-    /// Returns the revision up to which the retention policy wants the history compacted, or `None`
-    /// if no compaction is due.
-    fn due_compaction(&self, time_ms: u64) -> Option<u64> {
-        let bytes_max = self.history_bytes_max();
-        let oldest = self.limits.history.oldest_revision_to_keep(
-            &self.map,
-            &self.revision_times,
-            time_ms,
-            bytes_max,
-        );
-        (oldest > self.map.oldest).then_some(oldest)
-    }
-
-    /// Compacts the history up to a revision, and clears the pending request for a compaction.
-    fn compact(&mut self, revision: u64) -> io::Result<Answer> {
+    /// Clears the pending request for a compaction.
+    fn note_compaction(&mut self) {
         *self.awaited_bytes.get_mut() = 0;
         self.has_expired_leases = false;
-        self.map.compact(revision)
-    }
-
-    fn time_to_live(&self, ids: &[u64], term: Term, now: u64, reads_timer: bool) -> Answer {
-        let remaining = |id: &u64| self.map.leases.remaining(*id, term, now, reads_timer);
-        Answer::Renewed { revision: self.revision(), ttls_ms: ids.iter().map(remaining).collect() }
     }
 
     /// Returns a self-contained snapshot, which includes all messages and the whole key-value
@@ -403,7 +383,7 @@ impl Store {
             files: None,
             alarms: self.alarms.clone(),
             fences: self.fences.clone(),
-            timed_leases: self.map.leases.timed(),
+            timed_leases: self.leases().timed(),
         }
     }
 
@@ -462,7 +442,7 @@ impl StateMachine for Store {
 
         let (term, now) = (entry.id.term, entry.time_ms);
         if command.is_ok() && entry.command.first() == Some(&TIMER_FORMAT) {
-            self.map.leases.take_over(term, now);
+            self.map.leases.write().take_over(term, now);
         }
         let answer = match command {
             Ok(Command::Message(text)) => return Ok(self.append_message(&text, entry.output)),
@@ -472,31 +452,26 @@ impl StateMachine for Store {
                 Answer::Rejected(Rejection::DuplicateKey)
             }
             Ok(Command::Txn(txn)) => self.map.apply(&txn)?,
-            Ok(Command::GrantLease { id, ttl_ms }) => {
-                let answer = self.map.grant_lease(id, ttl_ms, now);
-                if matches!(answer, Answer::Changed { .. }) {
-                    self.map.leases.start_timer(id);
-                }
-                answer
+            Ok(Command::GrantLease { id, ttl_ms }) => self.map.grant_lease(id, ttl_ms, now),
+            Ok(Command::RenewLeases(ids)) => self.map.renew_leases(&ids, now),
+            Ok(Command::TimeToLive(ids)) => {
+                let ttls_ms = self.leases().remaining(&ids, term, now, false);
+                Answer::Renewed { revision: self.revision(), ttls_ms }
             }
-            Ok(Command::RenewLeases(ids)) => {
-                let answer = self.map.renew_leases(&ids, now);
-                for id in ids {
-                    self.map.leases.start_timer(id);
-                }
-                answer
-            }
-            Ok(Command::TimeToLive(ids)) => self.time_to_live(&ids, term, now, false),
             Ok(Command::ExpireLeases(ids)) => {
                 self.has_expired_leases = true;
-                self.map.end_leases(self.map.leases.unrenewed(ids, now))?;
+                let unrenewed = self.leases().unrenewed(ids, now);
+                self.map.end_leases(unrenewed)?;
                 Answer::Changed { revision: self.revision() }
             }
             Ok(Command::RevokeLease(id)) => self.map.revoke_lease(id)?,
-            Ok(Command::Compact(revision)) => self.compact(revision)?,
-            Ok(Command::MarkCompacted(revision)) => {
-                self.map.marked_compacted = self.map.marked_compacted.max(revision);
-                Answer::Changed { revision: self.revision() }
+            Ok(Command::Compact(revision)) => {
+                self.note_compaction();
+                self.map.compact(revision)?
+            }
+            Ok(Command::DiscardHistory(revision)) => {
+                self.note_compaction();
+                self.map.discard_history(revision)?
             }
             Ok(Command::SetAlarm { member, is_on }) => {
                 self.alarms.set(member, is_on);
@@ -517,15 +492,20 @@ impl StateMachine for Store {
         Ok(answer.encode())
     }
 
+    fn needed_version(command: &Bytes) -> u32 {
+        u32::from(command.first() == Some(&COMPACT_FORMAT))
+    }
+
     /// Returns the cluster time at which the next lease expires. Leases do not expire while the
     /// store is fenced.
     fn next_wake(&self) -> Option<u64> {
-        self.map.leases.next_end().filter(|_| !self.is_fenced())
+        self.leases().next_end().filter(|_| !self.is_fenced())
     }
 
     /// Removes the expired leases and deletes their keys.
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
-        self.map.end_leases(self.map.leases.ended(entry.time_ms))?;
+        let ended = self.leases().ended(entry.time_ms);
+        self.map.end_leases(ended)?;
         self.record_time(entry.time_ms);
         Ok(())
     }
@@ -623,7 +603,9 @@ impl Authorization for Store {
         match decoded {
             // As in etcd, these need an administrator. `permits` is more lenient, because a log may
             // have such commands of other users.
-            Ok(Command::Compact(_) | Command::MarkCompacted(_) | Command::SetAlarm { .. }) => false,
+            Ok(Command::DiscardHistory(_) | Command::Compact(_) | Command::SetAlarm { .. }) => {
+                false
+            }
             Ok(decoded) => permissions::permits(permissions, &decoded),
             Err(_) => too_old::is_retired(command),
         }
@@ -683,37 +665,20 @@ impl Queries for Store {
 
 impl Maintenance for Store {
     /// Returns the expiry of leases or a history compaction. If both are due, they take turns.
-    fn leader_proposal(&self, term: Term, time_ms: u64) -> Option<Bytes> {
+    fn leader_proposal(&self, term: Term, time_ms: u64, commands_version: u32) -> Option<Bytes> {
         // A fenced store would reject both.
         if self.is_fenced() {
             return None;
         }
-        let expiry = self.map.leases.due(term, time_ms).map(Command::ExpireLeases);
-        let compaction = self.due_compaction(time_ms).map(Command::Compact);
+        let expiry = self.leases().due(term, time_ms).map(Command::ExpireLeases);
+        let compaction = self.due_compaction(time_ms, commands_version);
         let next =
             if self.has_expired_leases { compaction.or(expiry) } else { expiry.or(compaction) };
         Some(next?.encode())
     }
 
-    fn leader_response(
-        &self,
-        command: &Bytes,
-        permissions: Option<&Permissions>,
-        term: Term,
-        time_ms: u64,
-    ) -> Option<Bytes> {
-        let answer = match Command::decode(command) {
-            Ok(Command::RenewLeases(ids)) => {
-                if permissions.is_some_and(|user| !clearly_permits_renewal(self, user, &ids)) {
-                    return None;
-                }
-                let ttls_ms = self.map.leases.renew_in_memory(&ids, term, time_ms)?;
-                Answer::Renewed { revision: self.revision(), ttls_ms }
-            }
-            Ok(Command::TimeToLive(ids)) => self.time_to_live(&ids, term, time_ms, true),
-            _ => return None,
-        };
-        Some(answer.encode())
+    fn lease_table(&self) -> Option<Arc<dyn LeaseTable>> {
+        Some(Arc::clone(&self.map.leases) as Arc<dyn LeaseTable>)
     }
 
     fn reclaim(&mut self) -> bool {

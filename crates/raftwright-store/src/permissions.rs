@@ -8,7 +8,7 @@ use raftwright_server::{Access, Permissions, Scope};
 use crate::command::Command;
 use crate::command::answer::Query;
 use crate::command::txn::{Keys, Op, Txn};
-use crate::{COUNT, PRINT, Store};
+use crate::{COUNT, Leases, PRINT, Store};
 
 /// Returns `true` if a user with these permissions may run the command.
 ///
@@ -34,7 +34,7 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
         | Command::RevokeLease(_)
         | Command::TimeToLive(_) => true,
         // These commands can delete the history of any key, or block all puts.
-        Command::Compact(_) | Command::MarkCompacted(_) | Command::SetAlarm { .. } => {
+        Command::DiscardHistory(_) | Command::Compact(_) | Command::SetAlarm { .. } => {
             permissions.allow(Access::Write, &Scope::all_keys())
         }
         Command::SetFence { .. } | Command::ExpireLeases(_) => false,
@@ -53,13 +53,14 @@ pub fn permits_leases(store: &Store, permissions: &Permissions, command: &Comman
         Command::Txn(txn) => leases_of(txn),
         _ => BTreeSet::new(),
     };
-    let mut keys = ids.into_iter().filter_map(|id| store.lease(id)).flat_map(|lease| &lease.keys);
+    let leases = store.leases();
+    let mut keys = ids.into_iter().filter_map(|id| leases.get(id)).flat_map(|lease| &lease.keys);
     keys.all(|key| permissions.allow(Access::Write, &Scope::key(key)))
 }
 
 /// Like [`permits_leases`] for a renewal, but fast enough for the leader's event loop. Returns
 /// `false` if too many keys would have to be checked one by one.
-pub(crate) fn clearly_permits_renewal(store: &Store, user: &Permissions, ids: &[u64]) -> bool {
+pub(crate) fn clearly_permits_renewal(leases: &Leases, user: &Permissions, ids: &[u64]) -> bool {
     const CHECKED_KEYS_MAX: usize = 256;
     let allows = |key: &Bytes| user.allow(Access::Write, &Scope::key(key));
     let allows_span = |keys: &BTreeSet<Bytes>| {
@@ -67,7 +68,7 @@ pub(crate) fn clearly_permits_renewal(store: &Store, user: &Permissions, ids: &[
         let before_last = Scope::Keys(first.clone(), Some(last.clone()));
         allows(last) && (first == last || user.allow(Access::Write, &before_last))
     };
-    let sets = ids.iter().filter_map(|id| Some(&store.lease(*id)?.keys));
+    let sets = ids.iter().filter_map(|id| Some(&leases.get(*id)?.keys));
     let mut keys = sets.filter(|keys| !allows_span(keys)).flatten();
     keys.by_ref().take(CHECKED_KEYS_MAX).all(allows) && keys.next().is_none()
 }

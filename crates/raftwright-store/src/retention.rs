@@ -11,14 +11,13 @@
 //!
 //! 1. The last 100,000 revisions must be kept, which allows a compaction up to revision 150,000.
 //! 2. The last hour must be kept, which allows a compaction up to revision 200,000.
-//! 3. Both rules must hold, so the lower revision wins. The leader compacts up to revision 149,999,
-//!    which leaves the changes of revision 150,000 available to watchers.
+//! 3. Both rules must hold, so the lower revision wins. The leader compacts at revision 150,000.
 //! 4. If the history exceeded its size limit, the leader would compact as far as needed to meet
 //!    that limit, regardless of the first two rules.
 
 use std::collections::VecDeque;
 
-use crate::mvcc::MvccMap;
+use crate::{Command, Store};
 
 /// Number of compactions per retention period.
 const STEPS: u64 = 10;
@@ -101,37 +100,45 @@ impl Retention {
         u64::try_from(u128::from(room) * u128::from(self.room_percent) / 100).unwrap_or(room)
     }
 
-    /// Returns the revision up to which the history should be compacted at the cluster time `now`.
-    /// The result advances in steps, so that compactions make up only a few of the log entries.
-    pub(crate) fn oldest_revision_to_keep(
-        self,
-        map: &MvccMap,
-        times: &RevisionTimes,
-        now: u64,
-        bytes_max: u64,
-    ) -> u64 {
+    /// Returns the oldest revision to keep at the cluster time `now`, when the store is at the
+    /// revision `newest`. The result advances in steps, so that compactions make up only a few of the
+    /// log entries.
+    fn oldest_revision_to_keep(self, newest: u64, times: &RevisionTimes, now: u64) -> u64 {
         let expired = times.0.iter().take_while(|it| self.has_expired(it.time_ms, now));
         let by_age = expired.last().map_or(0, |it| it.revision);
 
-        let newest = if self.is_cumulative { by_age } else { map.revision };
+        let newest = if self.is_cumulative { by_age } else { newest };
         let by_count = newest.saturating_sub(self.revisions);
         let by_count = by_count - by_count % (self.revisions / STEPS).max(1);
-
-        let by_size = if map.history_bytes > bytes_max {
-            // Without the margin, the next put would trigger another compaction.
-            let target_bytes = bytes_max - bytes_max / MARGIN_DIVISOR;
-            map.compaction_to_fit(target_bytes)
-        } else {
-            0
-        };
-
-        // Subtract 1, because the changes of a revision can be watched only if the preceding
-        // revision is kept.
-        by_count.min(by_age).saturating_sub(1).max(by_size)
+        by_count.min(by_age)
     }
 
     const fn has_expired(self, time: u64, now: u64) -> bool {
         now.saturating_sub(time) >= self.age_ms
+    }
+}
+
+impl Store {
+    /// Returns the compaction that the retention policy wants at the cluster time `now`, if any.
+    pub(crate) fn due_compaction(&self, now: u64, commands_version: u32) -> Option<Command> {
+        let map = &self.map;
+        let kept =
+            self.limits.history.oldest_revision_to_keep(map.revision, &self.revision_times, now);
+
+        let bytes_max = self.history_bytes_max();
+        if map.history_bytes > bytes_max {
+            // Without the margin, the next put would trigger another compaction.
+            let mut through = map.compaction_to_fit(bytes_max - bytes_max / MARGIN_DIVISOR);
+            // etcd's runbook for a full store deletes keys and then compacts at the newest revision,
+            // which would fail if the leader had got there first.
+            if map.history_bytes <= self.history_room() {
+                through = through.min(map.revision.saturating_sub(2));
+            }
+            if through > map.oldest && through >= kept {
+                return Some(Command::DiscardHistory(through));
+            }
+        }
+        (kept > map.oldest + 1).then(|| Command::compaction(kept, commands_version))
     }
 }
 

@@ -12,7 +12,6 @@
 //! u64      number of remaining messages
 //! pieces   the remaining messages
 //! ...      the key-value store (see mvcc/)
-//! u64      the revision recorded by Command::MarkCompacted
 //! ...      NOSPACE alarms (see alarms.rs)
 //! ...      fences, which are CORRUPT alarms
 //! piece    reserved, and empty (see too_old.rs)
@@ -96,7 +95,6 @@ impl StoreSnapshot {
         }
 
         write_map(to)?;
-        to.write_all(&self.map.marked_compacted.to_le_bytes())?;
         self.alarms.write(to)?;
         self.fences.write(to)?;
         write_piece(to, &[])?;
@@ -153,20 +151,19 @@ pub(crate) fn read_after_messages(
     storage: &Arc<Storage>,
 ) -> io::Result<Store> {
     too_old::check_files(&map_files)?;
-    let mut map = match format {
+    let map = match format {
         CHECKPOINT_FORMAT => MvccMap::read_checkpoint(from, map_files, storage)?,
         _ => MvccMap::read(from)?,
     };
-    map.marked_compacted = from.u64()?;
     let alarms = Alarms::read(from)?;
     let fences = Alarms::read(from)?;
     too_old::reject_if(!from.piece()?.is_empty())?;
     let timed_count = from.u64()?;
     if timed_count > 0 {
-        map.leases.take_over(Term(from.u64()?), 0);
+        map.leases.write().take_over(Term(from.u64()?), 0);
     }
     for _ in 0..timed_count {
-        if !map.leases.start_timer(from.u64()?) {
+        if !map.leases.write().start_timer(from.u64()?) {
             return Err(corruption_error("a timer has no lease of its own"));
         }
     }

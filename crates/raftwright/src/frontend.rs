@@ -156,7 +156,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Like [`Node::write`], for a command of up to 16 KiB that is harmless to repeat, such as a
     /// lease renewal. It does not queue behind this client's other requests, and the leader may
-    /// [answer it from memory](crate::state_machine::Maintenance::leader_response).
+    /// [answer it from memory](crate::state_machine::Maintenance::lease_table).
     pub fn write_without_session(&self, command: M::Command) -> Pending<M::Response> {
         let node = self.with(|admin| {
             // The fair queue takes this number for another client.

@@ -67,8 +67,8 @@ fn a_slow_follower_has_applied_the_writes_that_it_acknowledges() {
 }
 
 #[test]
-fn a_leader_that_cannot_commit_is_unhealthy_but_alive_and_ready() {
-    require(&["strace"]);
+fn a_leader_that_cannot_commit_is_unhealthy_but_alive() {
+    require(&["strace", "etcdctl"]);
     let mut cluster = Cluster::new(3);
     let (ports, leader) = (start(&mut cluster), cluster.leader());
     let (port, mut client) = (ports[leader], Http2::open(ports[leader], 1 << 20));
@@ -81,7 +81,8 @@ fn a_leader_that_cannot_commit_is_unhealthy_but_alive_and_ready() {
     client.flush();
     wait_until("the failed check", || get(port, "/health").1.contains("RAFT NO COMMITS"));
     let paths = ["/health", "/health?serializable=true", "/livez", "/readyz"];
-    assert_eq!(paths.map(|path| get(port, path).0), [503, 200, 200, 200]);
+    assert_eq!(paths.map(|path| get(port, path).0), [503, 200, 200, 503]);
+    run(&cluster.test_dir, etcdctl(&[port], "alarm list")).exits(1).says(["request timed out"]);
     tracers.into_iter().for_each(Tracer::detach);
 }
 

@@ -120,7 +120,7 @@ impl Volumes {
         let Some(Answer::Txn { revision, .. }) = self.write(delete) else {
             panic!("the deletion is refused");
         };
-        self.write(Command::Compact(revision)).expect("room for a compaction");
+        self.write(Command::DiscardHistory(revision)).expect("room for a compaction");
     }
 
     /// Waits until each member's data directory is at most `bytes_max` in size, and the member

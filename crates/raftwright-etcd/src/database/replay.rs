@@ -272,13 +272,13 @@ impl Replay {
         let Ok(revision) = u64::try_from(revision) else { return };
         if self.compacted < revision && revision <= self.map.store().revision() {
             self.compacted = revision;
-            self.map.compact(revision - 1);
+            self.map.compact(revision);
         }
     }
 
     fn grant_lease(&mut self, LeaseGrantRequest { id, ttl }: LeaseGrantRequest) -> io::Result<()> {
         let id = id.cast_unsigned();
-        if id == 0 || ttl > TTL_MAX || self.map.store().lease(id).is_some() {
+        if id == 0 || ttl > TTL_MAX || self.map.store().leases().get(id).is_some() {
             return Ok(());
         }
         let ttl_ms = ttl.max(TTL_MIN).cast_unsigned() * 1000;
@@ -290,7 +290,7 @@ impl Replay {
         let (store, id) = (self.map.store(), id.cast_unsigned());
         let command = Command::RevokeLease(id);
         // Since etcd 3.5, an administrator's token may have an old auth revision here.
-        let is_allowed = store.lease(id).is_some_and(|lease| lease.keys.is_empty())
+        let is_allowed = store.leases().get(id).is_some_and(|lease| lease.keys.is_empty())
             || self.auth.is_administrator(header) && !self.version.starts_with("3.4.")
             || self.auth.allows(header, |it| permits_leases(store, it, &command));
         if is_allowed { self.map.revoke_lease(id) } else { Ok(()) }

@@ -125,7 +125,8 @@ async fn list_lease_rows(
     let read = |store: &Store| {
         let (spans, is_administrator) = readable(etcd)?;
         let ids = store.lease_ids().into_iter().filter(|id| *id >= request.from);
-        let rows = ids.filter_map(|id| Some(lease_row(id, store.lease(id)?, &spans)));
+        let leases = store.leases();
+        let rows = ids.filter_map(|id| Some(lease_row(id, leases.get(id)?, &spans)));
         let rows = rows.filter(|row| is_administrator || row.count > 0);
         Ok::<Vec<_>, Status>(rows.take(ROWS_MAX + 1).collect())
     };

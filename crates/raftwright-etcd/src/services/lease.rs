@@ -103,7 +103,8 @@ pub(crate) async fn renew_leases(
 async fn lease_time(etcd: &Etcd, request: LeaseTimeToLiveRequest) -> Result<Message, Status> {
     let id = request.id;
     let list_bytes = |store: &Store| {
-        let keys = store.lease(id.cast_unsigned()).into_iter().flat_map(|lease| &lease.keys);
+        let leases = store.leases();
+        let keys = leases.get(id.cast_unsigned()).into_iter().flat_map(|lease| &lease.keys);
         keys.map(|key| LISTED_KEY_BYTES + key.len()).sum()
     };
     let bytes = if request.keys { etcd.read_own(list_bytes).await? } else { 0 };
@@ -112,7 +113,7 @@ async fn lease_time(etcd: &Etcd, request: LeaseTimeToLiveRequest) -> Result<Mess
 
     let read = |store: &Store| {
         let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
-        if let Some(lease) = store.lease(id.cast_unsigned()) {
+        if let Some(lease) = store.leases().get(id.cast_unsigned()) {
             response.granted_ttl = seconds(lease.ttl_ms);
             if request.keys {
                 response.keys = lease.keys.iter().cloned().collect();
@@ -146,7 +147,8 @@ async fn list_leases(etcd: &Etcd, _: LeaseLeasesRequest) -> Result<Message, Stat
 
     let read = |store: &Store| {
         let ids = store.lease_ids();
-        let mut keys = ids.iter().filter_map(|id| store.lease(*id)).flat_map(|lease| &lease.keys);
+        let leases = store.leases();
+        let mut keys = ids.iter().filter_map(|id| leases.get(*id)).flat_map(|lease| &lease.keys);
         let checked = etcd.node.users().check(user, |permissions| {
             keys.all(|key| permissions.allow(Access::Read, &Scope::key(key)))
         });

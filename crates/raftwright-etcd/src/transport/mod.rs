@@ -308,10 +308,7 @@ impl Api {
             // etcd's Go client gives up a watch if the login for its new stream fails.
             status.is_for_another_member |=
                 call.method == Some(Method::Authenticate) && status.is_stopped();
-            // Keep etcd's Go client from retrying a non-idempotent write whose outcome is unknown.
-            let is_repeated = call.method.is_some_and(Method::is_repeated_by_go_client)
-                && call.credentials.is_go_client;
-            error_response(head, if is_repeated { status.without_retry() } else { status })
+            error_response(head, status)
         })
     }
 }

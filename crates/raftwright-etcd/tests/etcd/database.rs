@@ -50,7 +50,7 @@ fn keys_history_leases_and_users_are_read() {
             read(&file).unwrap();
         assert_eq!((cluster, is_bumped), (0, false));
         assert_eq!((hash.is_checked, has_corrupt_alarm), (file.len() % PAGE > 0, false));
-        assert_eq!((store.oldest_revision(), store.revision()), (5, 9));
+        assert_eq!((store.oldest_revision(), store.revision()), (4, 9));
         let view = store.read_view(5);
         assert_eq!(view.count(&Keys::prefix(""), 0, ReadMode::Fast), Ok(33));
         assert_eq!(view.count(&Keys::prefix(""), 6, ReadMode::Fast), Ok(41));
@@ -67,8 +67,9 @@ fn keys_history_leases_and_users_are_read() {
             format!("{:?}", (&changes[0].before, &changes[0].record)),
             "(Some(beer=warm (created 3, modified 3, version 1)), beer=cold (created 3, modified 6, version 2))"
         );
+        let leases = store.leases();
         let lease =
-            store.lease(view.get(b"lock", ReadMode::Fast).unwrap().unwrap().lease()).unwrap();
+            leases.get(view.get(b"lock", ReadMode::Fast).unwrap().unwrap().lease()).unwrap();
         assert_eq!((lease.ttl_ms, lease.ends_at, lease.keys.len()), (1_000_000, 1_000_000, 1));
 
         let all = users.whole_view();

@@ -14,7 +14,7 @@
 //!    The client gets its response when the entry is applied.
 
 use bytes::Bytes;
-use raftwright_core::{Index, Input, LogId, NodeId, Room, Time};
+use raftwright_core::{Input, NodeId, Room, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::session::SessionPosition;
@@ -31,7 +31,7 @@ use super::context::context;
 use super::postponed::PostponedRequest;
 use super::proposals::{EntryHeader, QueuedRequest, SessionChange};
 use super::queries::QueryRequest;
-use super::{Condition, Machine, Origin, Replica};
+use super::{Condition, Origin, Replica};
 
 /// A follower counts as unable to apply entries once it has lacked a committed entry for this many
 /// milliseconds. A write through it would probably time out, with an unknown outcome.
@@ -158,6 +158,9 @@ impl Replica {
             let reason = self.reason_of_block();
             return self.ready.reject(origin, Outcome::NotApplied, reason);
         }
+        if self.renew_at_once(origin, &request) {
+            return;
+        }
         // While a job owns the state machine and the session table, `self.machine` is an empty
         // placeholder in which every session would look expired. The request must wait for the job.
         if needs_sessions && self.is_machine_busy() {
@@ -224,41 +227,6 @@ impl Replica {
             Request::Resync { member } => self.begin_resync(now, origin, member)?,
         }
         Ok(())
-    }
-
-    /// Serves a write without a session. Its response must reflect the entries up to `committed`,
-    /// which a client may have seen on a follower. If they are not applied yet, the first attempt
-    /// only keeps the lease from expiring in the meantime.
-    fn serve_without_session(&mut self, origin: Origin, command: Bytes, committed: Index) {
-        match self.answer_from_memory(origin, &command) {
-            None => self.queue_command(origin, SessionPosition::NONE, command),
-            Some(_) if self.machine.applied() < committed => {
-                self.queries.early_writes.push_back((committed, origin, command));
-            }
-            Some(answer) => self.queries.reply_when_confirmed(origin, answer),
-        }
-    }
-
-    /// Repeats those first attempts whose entries have been applied.
-    pub(super) fn continue_early_writes(&mut self) {
-        let Some(applied) = self.idle_machine().map(Machine::applied) else { return };
-        while let Some((committed, origin, command)) =
-            self.queries.early_writes.pop_front_if(|(committed, ..)| *committed <= applied)
-        {
-            self.serve_without_session(origin, command, committed);
-        }
-    }
-
-    /// Lets the state machine answer a write without a session. Returns `None` if the write must be
-    /// logged.
-    fn answer_from_memory(&self, origin: Origin, command: &Bytes) -> Option<Answer> {
-        if !self.is_current() || self.machine.users.check(origin.user, |_| true).is_err() {
-            return None;
-        }
-        let permissions = self.machine.users.limited_permissions(origin.user);
-        let (term, time_ms) = (self.raft.term(), self.arrival_time());
-        let response = self.machine.apply.leader_response(command, permissions, term, time_ms)?;
-        Some(Answer::Written { at: LogId { term, index: self.machine.applied() }, response })
     }
 
     /// Forwards a client's request to the leader. Rejects the request if no leader is connected, or
@@ -558,6 +526,7 @@ impl Replica {
     pub(super) fn fail_pending_requests(&mut self) {
         self.proposals.fail_pending_requests(&mut self.ready);
         self.queries.fail_unconfirmed_replies(&mut self.ready);
+        self.renewals.fail_waiting(&mut self.ready);
         self.members.fail_unproposed_changes(&mut self.ready);
         self.verifier.fail_requests(&mut self.ready);
         self.resyncs.fail_requests(&mut self.ready);

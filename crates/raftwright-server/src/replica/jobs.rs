@@ -307,6 +307,7 @@ impl Replica {
         let has_work = !self.is_machine_busy()
             && (self.is_behind() && !is_apply_paused
                 || self.queries.has_backlog(&self.machine)
+                || self.renewals.awaited().is_some_and(|index| index <= self.machine.applied())
                 || self.verifier.has_work(&self.raft, &self.machine)
                 || self.has_file_work()
                 || !self.postponed.is_empty());

@@ -40,8 +40,8 @@ use super::jobs::{AppliedEntry, Halt};
 use crate::sessions::{Admission, Sessions};
 use crate::state_machine;
 use crate::state_machine::{
-    CodecError, DynStateMachine, FileNeeds, NotAdmitted, NotApplied, Output, Persistence, Show,
-    StoredCheckpoint, stored_response,
+    CodecError, DynStateMachine, FileNeeds, LeaseTable, NotAdmitted, NotApplied, Output,
+    Persistence, Show, StoredCheckpoint, stored_response,
 };
 use crate::users::Users;
 
@@ -107,6 +107,8 @@ pub struct Machine {
     pub(super) revision: u64,
     /// Cluster time at which the state machine wants to be woken, as of the last job.
     pub(super) next_wake: Option<u64>,
+    /// The leases of the state as of the last job. They may be used while another job runs.
+    pub(super) leases: Option<Arc<dyn LeaseTable>>,
     /// Whether the state machine was full after its last job, or when it last rejected a command.
     pub(super) was_full: bool,
     /// Usage of the state machine's limited parts as of the last job.
@@ -162,6 +164,7 @@ impl Machine {
             version: 0,
             revision: 0,
             next_wake: None,
+            leases: None,
             was_full: false,
             last_usage: Arc::default(),
             last_key_bytes: 0,
@@ -309,6 +312,7 @@ impl Machine {
         self.version = self.apply.version(self.applied);
         self.revision = self.apply.revision();
         self.next_wake = self.apply.next_wake();
+        self.leases = self.apply.lease_table();
         self.was_full = self.is_full();
         self.file_needs = self.apply.file_needs();
         self.file_stats = self.apply.file_stats().unwrap_or(self.file_stats);
@@ -441,6 +445,7 @@ impl Machine {
         self.backup = Arc::clone(&other.backup);
         self.hash_mismatch_at = other.hash_mismatch_at;
         self.revision = other.revision;
+        self.leases.clone_from(&other.leases);
         self.file_needs.reserved_bytes = other.file_needs.reserved_bytes;
         self.file_needs.reclaimable_bytes = other.file_needs.reclaimable_bytes;
         self.file_stats = other.file_stats;

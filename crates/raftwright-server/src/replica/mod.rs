@@ -78,6 +78,7 @@ use peers::Peers;
 use postponed::PostponedRequests;
 use proposals::Proposals;
 use queries::Queries;
+use renewals::Renewals;
 use resync::Resyncs;
 use signals::SignalHistory;
 use snapshots::ReplicaSnapshots;
@@ -114,6 +115,7 @@ mod postponed;
 mod proposals;
 mod queries;
 mod ready;
+mod renewals;
 mod repair;
 mod replay;
 mod report;
@@ -179,6 +181,7 @@ pub struct Replica {
     forwards: Forwards,
     /// Reads in progress.
     queries: Queries,
+    renewals: Renewals,
     /// Membership changes and leadership transfers that clients wait for.
     members: MemberRequests,
     peers: Peers,
@@ -255,7 +258,7 @@ impl Replica {
 
         // These calls may queue entries, so they run before the batch is proposed.
         self.continue_postponed_requests(now);
-        self.continue_early_writes();
+        self.continue_renewals();
         self.wake_state_machine();
         self.continue_verification(now);
         self.continue_log_repair(now);
@@ -285,6 +288,7 @@ impl Replica {
     fn propose_queued_requests(&mut self, now: Time) {
         let sizes: Vec<u32> = self.proposals.batch_sizes().collect();
         if !sizes.is_empty() {
+            self.note_revocations();
             self.step_core(now, Input::Propose { sizes });
         }
     }
@@ -496,6 +500,7 @@ impl Replica {
             || !self.forwards.is_empty()
             || !self.postponed.is_empty()
             || self.queries.has_unanswered_requests()
+            || self.renewals.awaited().is_some()
             || !self.ready.replies.is_empty()
     }
 

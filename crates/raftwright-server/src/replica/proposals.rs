@@ -102,6 +102,11 @@ impl Proposals {
             .map(|(queued, _)| u32::try_from(queued.encoded_bytes()).unwrap_or(u32::MAX))
     }
 
+    /// Returns the commands for the state machine in the batch.
+    pub(super) fn batch_commands(&self) -> impl Iterator<Item = &Bytes> {
+        self.batch.iter().filter(|(queued, _)| queued.has_command()).map(|(it, _)| &it.command)
+    }
+
     /// Appends the batch to the log buffer after the Raft core has accepted it, starting at
     /// `first`. The requests then wait for their entries to be applied.
     pub(super) fn record_proposal(&mut self, first: LogId, count: u64, log: &mut ReplicaLog) {

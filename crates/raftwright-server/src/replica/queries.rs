@@ -17,7 +17,7 @@
 //! **Invariant:** a read never modifies the state, so its rejection has the definite outcome
 //! "not applied".
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::ops::{Bound, RangeInclusive};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -75,8 +75,6 @@ pub(super) struct Queries {
     unconfirmed: BTreeMap<ReadNumber, PendingRead>,
     /// Responses from this leader's memory, which the core confirms like reads.
     unconfirmed_replies: BTreeMap<ReadNumber, (Origin, Answer)>,
-    /// Writes without a session, each with the index that must be applied before it is answered.
-    pub(super) early_writes: VecDeque<(Index, Origin, Bytes)>,
     /// Confirmed reads, keyed by the index that must be applied before they run, and then by
     /// number.
     confirmed: BTreeMap<(Index, ReadNumber), PendingRead>,
@@ -304,9 +302,7 @@ impl Queries {
     /// Fails those replies when this member loses leadership. The core would otherwise have the
     /// next leader confirm the current batch.
     pub(super) fn fail_unconfirmed_replies(&mut self, ready: &mut Ready) {
-        let replies = std::mem::take(&mut self.unconfirmed_replies).into_values();
-        let early = self.early_writes.drain(..).map(|(_, origin, _)| origin);
-        for origin in replies.map(|(origin, _)| origin).chain(early) {
+        for (origin, _) in std::mem::take(&mut self.unconfirmed_replies).into_values() {
             ready.reject(origin, Outcome::Unknown, Reason::LeaderLost);
         }
     }
@@ -565,7 +561,6 @@ impl Queries {
     pub(super) fn has_backlog(&self, machine: &Machine) -> bool {
         let applied = machine.applied();
         !self.waiting.is_empty() && machine.version != self.version
-            || self.early_writes.front().is_some_and(|(index, ..)| *index <= applied)
             || !self.deferred.is_empty() && self.slow.len() < SLOW_QUERIES_MAX
             || self.confirmed.first_key_value().is_some_and(|((index, _), _)| *index <= applied)
     }
@@ -575,7 +570,6 @@ impl Queries {
     pub(super) fn has_unanswered_requests(&self) -> bool {
         !self.unconfirmed.is_empty()
             || !self.unconfirmed_replies.is_empty()
-            || !self.early_writes.is_empty()
             || !self.confirmed.is_empty()
             || !self.deferred.is_empty()
             || self.slow.values().any(Option::is_some)

@@ -15,7 +15,7 @@ use super::snapshots::applied_position;
 use super::{
     BackupDuty, BackupService, ClusterClock, Condition, DatabaseCommits, DiskSpace, FileRepair,
     FileScheduler, Forwards, Jobs, LeaderProgress, Leadership, Limits, Machine, MemberRequests,
-    OwnEntries, Peers, PostponedRequests, Proposals, Queries, Ready, Replica, ReplicaLog,
+    OwnEntries, Peers, PostponedRequests, Proposals, Queries, Ready, Renewals, Replica, ReplicaLog,
     ReplicaSnapshots, Resyncs, SignalHistory, Step, Verifier, snapshot_check,
 };
 use crate::notice::Notice;
@@ -91,6 +91,7 @@ impl Replica {
             postponed: PostponedRequests::default(),
             forwards: Forwards::default(),
             queries: Queries::default(),
+            renewals: Renewals::default(),
             members,
             peers: Peers::default(),
             leadership,

@@ -5,6 +5,7 @@
 //! [`StateMachine::EXTENSIONS`].
 
 use std::io::{self, Read};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_core::{Index, Term};
@@ -14,7 +15,7 @@ use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::{Access, Permissions, Scope};
 
 use super::codec::{encode_response, no_response};
-use super::{Codec, FileNeeds, FileStorage, Snapshot, StateMachine, StoredCheckpoint};
+use super::{Codec, FileNeeds, FileStorage, LeaseTable, Snapshot, StateMachine, StoredCheckpoint};
 
 /// Admission control: lets the leader reject commands, for example to enforce a quota, and tells
 /// the server which commands are expensive to apply.
@@ -200,31 +201,24 @@ impl<A: 'static> Answering<A> {
 pub trait Maintenance: StateMachine {
     /// Returns a command that the leader should propose on its own initiative, such as a history
     /// compaction. `term` is the leader's term, and `time_ms` is the current
-    /// [cluster time](super::Entry::time_ms). Must be fast.
+    /// [cluster time](super::Entry::time_ms). The command must not need more than the cluster's
+    /// `commands_version`. Must be fast.
     ///
     /// Only the leader calls this method, so the decision may depend on the local settings of that
     /// member. If it returns a command, the next call happens after that command has been applied.
     /// Otherwise the leader calls it again in every step of its event loop.
-    fn leader_proposal(&self, term: Term, time_ms: u64) -> Option<Self::Command> {
-        let _ = (term, time_ms);
+    fn leader_proposal(
+        &self,
+        term: Term,
+        time_ms: u64,
+        commands_version: u32,
+    ) -> Option<Self::Command> {
+        let _ = (term, time_ms, commands_version);
         None
     }
 
-    /// Answers a write without a session from the leader's memory, or returns `None` to have it
-    /// logged. Must be fast, and must not change the replicated state.
-    ///
-    /// The response is sent once a quorum has confirmed the leader, as for a read. `time_ms`
-    /// is the cluster time at which the write arrived, and is never earlier than that of the last
-    /// [`Self::leader_proposal`]. If the user has limited `permissions`, this method must check
-    /// whatever [`Authorization::permits_now`] would. It may be called twice for one write.
-    fn leader_response(
-        &self,
-        command: &Self::Command,
-        permissions: Option<&Permissions>,
-        term: Term,
-        time_ms: u64,
-    ) -> Option<Self::Response> {
-        let _ = (command, permissions, term, time_ms);
+    /// Returns the leases that the leader renews in memory, if there can be any.
+    fn lease_table(&self) -> Option<Arc<dyn LeaseTable>> {
         None
     }
 
@@ -268,8 +262,8 @@ pub struct Extensions<M: StateMachine> {
     pub(super) query: fn(&M, &Bytes) -> Option<Answering<Bytes>>,
     pub(super) version: fn(&M, Index) -> u64,
     pub(super) has_changes: fn(&M, &Bytes, u64) -> bool,
-    pub(super) leader_proposal: fn(&M, Term, u64) -> Option<M::Command>,
-    pub(super) leader_response: LeaderResponse<M>,
+    pub(super) leader_proposal: fn(&M, Term, u64, u32) -> Option<M::Command>,
+    pub(super) lease_table: fn(&M) -> Option<Arc<dyn LeaseTable>>,
     pub(super) reclaim: fn(&mut M) -> bool,
     pub(super) is_keep_alive: fn(&Bytes) -> bool,
     pub(super) use_files: fn(&mut M, StateFiles),
@@ -285,7 +279,6 @@ pub struct Extensions<M: StateMachine> {
     pub(super) copied_bytes: fn(&M, &Bytes) -> u64,
 }
 
-type LeaderResponse<M> = fn(&M, &Bytes, Option<&Permissions>, Term, u64) -> Option<Bytes>;
 type Checkpoint<M> = fn(&mut M) -> io::Result<Box<dyn Snapshot>>;
 type OpenCheckpoint<M> =
     fn(&M, &mut dyn Read, Vec<ListedFile>) -> io::Result<Box<dyn StoredCheckpoint>>;
@@ -310,8 +303,8 @@ impl<M: StateMachine> Extensions<M> {
         },
         version: |_, applied| applied.0,
         has_changes: |_, _, _| true,
-        leader_proposal: |_, _, _| None,
-        leader_response: |_, _, _, _, _| None,
+        leader_proposal: |_, _, _, _| None,
+        lease_table: |_| None,
         reclaim: |_| false,
         is_keep_alive: |_| false,
         use_files: |_, _| {},
@@ -402,11 +395,7 @@ impl<M: StateMachine> Extensions<M> {
     {
         Self {
             leader_proposal: M::leader_proposal,
-            leader_response: |state, command, permissions, term, time_ms| {
-                let Ok(command) = M::Command::decode(command) else { return None };
-                let response = state.leader_response(&command, permissions, term, time_ms)?;
-                Some(encode_response(&response))
-            },
+            lease_table: M::lease_table,
             reclaim: M::reclaim,
             is_keep_alive: M::is_keep_alive,
             ..self

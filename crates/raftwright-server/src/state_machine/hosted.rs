@@ -30,8 +30,8 @@ use super::codec::encode_response;
 use super::snapshot_check::{Constructor, Factory, FailedSnapshot, SnapshotCheck, as_codec_error};
 use super::state_lock::StateLock;
 use super::{
-    Answering, Codec, CodecError, DiskStateMachine, Entry, FileNeeds, NotAdmitted, Persistence,
-    Snapshot, StateMachine, StoredCheckpoint,
+    Answering, Codec, CodecError, DiskStateMachine, Entry, FileNeeds, LeaseTable, NotAdmitted,
+    Persistence, Snapshot, StateMachine, StoredCheckpoint,
 };
 use crate::users::Users;
 
@@ -83,14 +83,8 @@ pub trait DynStateMachine: Send {
         version: u32,
     ) -> Result<Option<Bytes>, CodecError>;
 
-    /// See [`Maintenance::leader_response`](super::Maintenance::leader_response).
-    fn leader_response(
-        &self,
-        command: &Bytes,
-        permissions: Option<&Permissions>,
-        term: Term,
-        time_ms: u64,
-    ) -> Option<Bytes>;
+    /// See [`Maintenance::lease_table`](super::Maintenance::lease_table).
+    fn lease_table(&self) -> Option<Arc<dyn LeaseTable>>;
 
     /// Runs [`Maintenance::reclaim`](super::Maintenance::reclaim) once. Returns `true` if more work
     /// remains.
@@ -464,7 +458,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         version: u32,
     ) -> Result<Option<Bytes>, CodecError> {
         let Some(state) = self.state.try_read() else { return Ok(None) };
-        match (M::EXTENSIONS.leader_proposal)(&state, term, time_ms) {
+        match (M::EXTENSIONS.leader_proposal)(&state, term, time_ms, version) {
             Some(command) if M::needed_version(&command) <= version => {
                 // A command that cannot be decoded would stop every member. `admits` catches that
                 // for client commands, but this command bypasses `admits`, so check it here.
@@ -476,14 +470,8 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         }
     }
 
-    fn leader_response(
-        &self,
-        command: &Bytes,
-        permissions: Option<&Permissions>,
-        term: Term,
-        time_ms: u64,
-    ) -> Option<Bytes> {
-        (M::EXTENSIONS.leader_response)(&self.state.read(), command, permissions, term, time_ms)
+    fn lease_table(&self) -> Option<Arc<dyn LeaseTable>> {
+        (M::EXTENSIONS.lease_table)(&self.state.read())
     }
 
     fn reclaim(&mut self) -> bool {

@@ -16,6 +16,7 @@ mod file_storage;
 mod hosted;
 #[cfg(feature = "serde")]
 mod json;
+mod leases;
 mod snapshot_check;
 #[cfg(feature = "serde")]
 mod sorted;
@@ -41,6 +42,7 @@ pub use file_storage::{FileNeeds, FileStorage, FileWork};
 pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
 #[cfg(feature = "serde")]
 pub use json::{from_json, to_json};
+pub use leases::{LeaseRequest, LeaseResponse, LeaseTable};
 pub use snapshot_check::SnapshotCheck;
 
 /// How a member stores its state machine's state on disk. This is determined by the state machine's

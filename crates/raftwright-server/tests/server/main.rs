@@ -19,26 +19,7 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use raftwright_server::{Codec, Entry, Extensions, Queries, Snapshot, StateMachine};
 
-/// A state machine that echoes each command.
-pub struct Echo;
-
-impl StateMachine for Echo {
-    const NAME: &str = "echo";
-    type Command = Bytes;
-    type Response = Bytes;
-
-    fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
-        Ok(entry.command)
-    }
-
-    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(Bytes::new()))
-    }
-
-    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
-        Ok(())
-    }
-}
+pub use server::net::Echo;
 
 /// A state machine that adds up its commands.
 #[derive(Default)]

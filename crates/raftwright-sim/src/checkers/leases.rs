@@ -11,6 +11,7 @@
 //!   renewals. [`super::service_time`] measures this *service time*.
 //! - `renewal in time`: a renewal that reached the leader within the TTL succeeds, no matter how
 //!   long it was queued there.
+//! - `revoked lease`: a renewal that is sent after a member has applied the revocation fails.
 //! - `lease overdue`: once a leader has served for the whole TTL without a renewal, the lease no
 //!   longer exists for any command that arrives afterward. If the leader times the lease, it gets a
 //!   few rounds to propose the expiry. A round ends when the leader itself has applied a command.
@@ -64,6 +65,8 @@ pub(super) struct LeaseChecker {
     leases: BTreeMap<u64, Lease>,
     /// The renewals that the leader of a term has not answered yet.
     open_renewals: Vec<(Term, Origin, Vec<u64>)>,
+    /// The leases that were revoked, each with the time on the fastest clock.
+    revoked: BTreeMap<u64, u64>,
     /// The expired leases, and when they expired.
     expired: BTreeMap<u64, (Lease, Moment)>,
     /// The largest lag of the cluster time behind the fastest clock at any lease command, in
@@ -295,6 +298,8 @@ impl Checkers {
             } else if let Some((lease, _)) = self.leases.expired.get_mut(&id) {
                 lease.renew(sent);
                 self.check_lease_lasted(id);
+            } else if self.leases.revoked.get(&id).is_some_and(|at| *at < sent.fastest) {
+                self.fail("revoked lease", format!("lease {id} was renewed after its revocation"));
             }
         }
     }
@@ -306,6 +311,7 @@ impl Checkers {
         if let Some(Command::RevokeLease(id)) = command
             && self.leases.leases.remove(&id).is_some()
         {
+            self.leases.revoked.insert(id, self.leases.fastest_clock(self.observer.now));
             self.probe(Probe::LeaseRevoked);
         }
         self.check_expired_leases();

@@ -80,6 +80,11 @@ impl MapModel {
         self.compactions.contains_key(&at)
     }
 
+    /// Returns `true` if any compaction has made `revision` the oldest one.
+    pub(super) fn was_compacted_at(&self, revision: u64) -> bool {
+        self.compactions.values().any(|oldest| oldest + 1 == revision)
+    }
+
     /// Returns `true` if a revision deleted the keys of a lease.
     pub(super) fn is_end_of_lease(&self, revision: u64) -> bool {
         self.lease_revisions.contains(&revision)
@@ -162,14 +167,21 @@ impl MapModel {
                 }
                 None => Answer::Rejected(Rejection::LeaseNotFound),
             },
-            Ok(Command::Compact(revision)) if !self.may_compact(at, revision) => {
+            Ok(Command::Compact(revision @ 3..)) if !self.may_compact(at, revision - 1) => {
                 return Err(format!(
                     "compaction {seen:?} violates the retention policy {:?}",
                     self.retention
                 ));
             }
-            Ok(Command::Compact(revision)) => self.compact(at, revision),
-            Ok(Command::MarkCompacted(_) | Command::SetAlarm { .. }) => {
+            Ok(Command::DiscardHistory(_)) if self.retention.is_some() => {
+                return Err(format!("{seen:?} discards history although there is enough space"));
+            }
+            Ok(Command::Compact(revision @ 3..)) if revision > self.revision() => {
+                Answer::Rejected(Rejection::Future { revision: self.revision() })
+            }
+            Ok(Command::Compact(revision @ 3..)) => self.compact(at, revision - 1),
+            Ok(Command::DiscardHistory(revision)) => self.compact(at, revision),
+            Ok(Command::Compact(_) | Command::SetAlarm { .. }) => {
                 Answer::Changed { revision: self.revision() }
             }
             Err(rejection) => Answer::Rejected(rejection),

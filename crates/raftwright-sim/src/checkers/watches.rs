@@ -115,7 +115,10 @@ impl WatchHistory {
         let WatchEvent { record, previous } = event;
         let (revision, key) = (record.mod_revision(), Bytes::copy_from_slice(record.key()));
         let before = map.record_before(record);
-        let has_previous = self.selection.has_previous && revision > self.selection.compacted;
+        // As in etcd, a watcher that lags gets no previous records for the compacted revision.
+        let is_dropped = previous.is_none() && map.was_compacted_at(revision);
+        let has_previous =
+            self.selection.has_previous && revision > self.selection.compacted && !is_dropped;
         let (checker, what) = if !self.wants(record) {
             ("watch filter", "that does not match its filter")
         } else if revision < self.start {

@@ -78,7 +78,7 @@ impl Cluster {
         let mut user = UserId::ROOT;
         if self.world.is_limited(index) {
             user = UserId::of_certificate(USER);
-            let credential = Credential { key: None, user };
+            let credential = Credential { user, ..Credential::default() };
             self.world.network.credentials.insert(Participant::Client(index), credential);
         }
         let local = self.new_local_caller(index, user, timeout);
@@ -371,7 +371,8 @@ impl Cluster {
             return None;
         }
         self.compacted = revision;
-        Some(Command::Compact(revision))
+        let compacts = revision > 2 && random.below(4) > 0;
+        Some(if compacts { Command::Compact(revision) } else { Command::DiscardHistory(revision) })
     }
 
     /// Submits an operation of a client.

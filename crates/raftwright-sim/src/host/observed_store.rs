@@ -22,12 +22,12 @@ use raftwright_log::Disk;
 use raftwright_protocol::stats::Usage;
 use raftwright_server::{
     Admission, Authorization, Entry, Extensions, FileNeeds, FileStats, FileStorage, Hosted, Index,
-    ListedFile, Maintenance, NotAdmitted, Permissions, Queries, Snapshot, StateFiles, StateMachine,
-    StateView, StoredCheckpoint,
+    LeaseTable, ListedFile, Maintenance, NotAdmitted, Permissions, Queries, Snapshot, StateFiles,
+    StateMachine, StateView, StoredCheckpoint,
 };
 use raftwright_store::{
-    Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Rejection, Retention, Storage,
-    Store, TIMER_FORMAT,
+    Answer, COMPACT_FORMAT, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Rejection,
+    Retention, Storage, Store, TIMER_FORMAT,
 };
 
 use super::database::Database;
@@ -406,7 +406,7 @@ impl StateMachine for ObservedStore {
     }
 
     fn needed_version(command: &Bytes) -> u32 {
-        if matches!(command.first(), Some(&(LEASE_FORMAT | TIMER_FORMAT))) {
+        if matches!(command.first(), Some(&(LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT))) {
             COMMANDS_VERSION
         } else {
             0
@@ -562,18 +562,12 @@ impl Queries for ObservedStore {
 
 #[deny(clippy::missing_trait_methods, reason = "as above")]
 impl Maintenance for ObservedStore {
-    fn leader_proposal(&self, term: Term, time_ms: u64) -> Option<Bytes> {
-        lock(&self.state).store.leader_proposal(term, time_ms)
+    fn leader_proposal(&self, term: Term, time_ms: u64, commands_version: u32) -> Option<Bytes> {
+        lock(&self.state).store.leader_proposal(term, time_ms, commands_version)
     }
 
-    fn leader_response(
-        &self,
-        command: &Bytes,
-        permissions: Option<&Permissions>,
-        term: Term,
-        time_ms: u64,
-    ) -> Option<Bytes> {
-        lock(&self.state).store.leader_response(command, permissions, term, time_ms)
+    fn lease_table(&self) -> Option<Arc<dyn LeaseTable>> {
+        lock(&self.state).store.lease_table()
     }
 
     fn reclaim(&mut self) -> bool {

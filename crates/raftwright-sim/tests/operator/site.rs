@@ -26,7 +26,7 @@ const TICK_MS: u64 = 20;
 const DELAY_MAX_MS: u64 = 60;
 /// The time after which a connection to a silent machine breaks.
 const SILENCE_MS: u64 = 2 * T;
-const CREDENTIAL: Credential = Credential { key: None, user: UserId::ROOT };
+const CREDENTIAL: Credential = Credential { key: None, user: UserId::ROOT, lacks_secret: false };
 
 /// A machine. Its address is only a setting: [`Site::names`] decides who answers there.
 pub(super) struct Host {

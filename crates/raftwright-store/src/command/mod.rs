@@ -31,12 +31,16 @@ pub const LEASE_FORMAT: u8 = 3;
 /// First byte of a command for leases that the leader times.
 pub const TIMER_FORMAT: u8 = 6;
 
-/// Version of the store's command set.
+/// First byte of a [`Command::Compact`] above revision 2.
+pub const COMPACT_FORMAT: u8 = 7;
+const COMPACT_KIND: u8 = 11;
+
+/// Version of the store's command set. Version 1 has added [`COMPACT_FORMAT`].
 ///
 /// A release that adds a command must increase this version, and return it for the new command from
 /// `StateMachine::needed_version`. The leader then rejects the new command until an operator has
 /// run `raft member finish-upgrade`.
-pub const COMMANDS_VERSION: u32 = 0;
+pub const COMMANDS_VERSION: u32 = 1;
 
 /// Maximum number of leases that one command can renew.
 pub const RENEWED_MAX: usize = 10_000;
@@ -71,13 +75,15 @@ pub enum Command {
     ExpireLeases(Vec<u64>),
     /// Revokes a lease immediately.
     RevokeLease(u64),
-    /// Compacts the history up to and including this revision. Afterward, a read at this revision
-    /// fails unless it is still the current revision.
+    /// Compacts the history at this revision, as etcd does. The revision can still be read, and its
+    /// changes can still be watched, but the records that they replaced are dropped.
+    ///
+    /// Above revision 2, this needs commands version 1. See [`Self::compaction`].
     Compact(u64),
-    /// Records that an etcd client has compacted at revision 1 or 2. There is no history to remove
-    /// before those revisions. The number is stored so that the etcd API can report the compaction
-    /// to later requests, as etcd does.
-    MarkCompacted(u64),
+    /// Drops the history up to and including this revision, so that the next revision counts as
+    /// the compacted one. Unlike [`Self::Compact`], this can free the tombstones of the newest
+    /// revision, which a full disk may require.
+    DiscardHistory(u64),
     /// Sets or clears a `NOSPACE` alarm. While any such alarm is set, the leader rejects puts.
     SetAlarm {
         /// The client's identifier for the alarm, which is usually a member ID.
@@ -102,6 +108,18 @@ pub fn message(text: &[u8]) -> Bytes {
 }
 
 impl Command {
+    /// Returns the command that compacts at `revision` in a cluster with this commands version.
+    ///
+    /// In version 0, clients see the same history, but the records that `revision` has replaced
+    /// still take space.
+    #[must_use]
+    pub const fn compaction(revision: u64, commands_version: u32) -> Self {
+        if commands_version == 0 && revision > 2 {
+            return Self::DiscardHistory(revision - 1);
+        }
+        Self::Compact(revision)
+    }
+
     /// Encodes the command.
     #[must_use]
     pub fn encode(&self) -> Bytes {
@@ -115,8 +133,9 @@ impl Command {
                 bytes.into()
             }
             Self::RevokeLease(id) => encode_numbers(2, &[*id]),
-            Self::Compact(revision) => encode_numbers(3, &[*revision]),
-            Self::MarkCompacted(revision) => encode_numbers(4, &[*revision]),
+            Self::DiscardHistory(revision) => encode_numbers(3, &[*revision]),
+            Self::Compact(revision @ ..=2) => encode_numbers(4, &[*revision]),
+            Self::Compact(revision) => encode_numbers(COMPACT_KIND, &[*revision]),
             Self::SetAlarm { member, is_on } => encode_numbers(5, &[*member, u64::from(*is_on)]),
             Self::SetFence { id, is_on } => encode_numbers(6, &[*id, u64::from(*is_on)]),
             Self::GrantLease { id, ttl_ms } => encode_numbers(7, &[*id, *ttl_ms]),
@@ -133,7 +152,9 @@ impl Command {
     pub fn decode(bytes: &Bytes) -> Result<Self, Rejection> {
         match bytes.first() {
             Some(&MESSAGE_FORMAT) => Ok(Self::Message(bytes.slice(1..))),
-            Some(format @ &(LEASE_FORMAT | TIMER_FORMAT)) => Self::decode_numbers(bytes, *format),
+            Some(format @ &(LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT)) => {
+                Self::decode_numbers(bytes, *format)
+            }
             _ => {
                 let format = bytes.first().copied().filter(|it| *it == OVERLAPPING_TXN_FORMAT);
                 let format = format.unwrap_or(TXN_FORMAT);
@@ -154,8 +175,9 @@ impl Command {
         Ok(match (kind, &*numbers) {
             _ if format != format_of(kind) => return Err(Rejection::Malformed),
             (2, &[id]) => Self::RevokeLease(id),
-            (3, &[revision]) => Self::Compact(revision),
-            (4, &[revision @ 1..=2]) => Self::MarkCompacted(revision),
+            (3, &[revision]) => Self::DiscardHistory(revision),
+            (4, &[revision @ 1..=2]) => Self::Compact(revision),
+            (COMPACT_KIND, &[revision]) if revision > 2 => Self::Compact(revision),
             (5, &[member, is_on @ 0..=1]) => Self::SetAlarm { member, is_on: is_on == 1 },
             (6, &[id, is_on @ 0..=1]) => Self::SetFence { id, is_on: is_on == 1 },
             (7, &[id, ttl_ms]) if id > 0 => Self::GrantLease { id, ttl_ms },
@@ -182,7 +204,11 @@ pub(crate) fn unchecked_txn(command: &Bytes) -> Option<Txn> {
 }
 
 const fn format_of(kind: u8) -> u8 {
-    if kind < 7 { LEASE_FORMAT } else { TIMER_FORMAT }
+    match kind {
+        ..7 => LEASE_FORMAT,
+        COMPACT_KIND => COMPACT_FORMAT,
+        _ => TIMER_FORMAT,
+    }
 }
 
 /// Encodes a command whose arguments are all integers, as `format u8 | kind u8 | list of u64`.

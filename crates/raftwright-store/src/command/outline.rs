@@ -10,7 +10,8 @@ use crate::command::compare::{Compare, CompareOp, Test};
 use crate::command::rejection::Rejection;
 use crate::command::txn::{COMMAND_OPS_MAX, Op};
 use crate::command::{
-    Command, LEASE_FORMAT, MESSAGE_FORMAT, TIMER_FORMAT, TXN_FORMAT, parse_single_put,
+    COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_FORMAT, TIMER_FORMAT, TXN_FORMAT,
+    parse_single_put,
 };
 
 /// Returns a short description of a command. `start` may be truncated at any position.
@@ -22,10 +23,12 @@ use crate::command::{
 pub fn outline(start: &Bytes) -> String {
     match start.split_first() {
         Some((&MESSAGE_FORMAT, message)) => decode_text(message),
-        Some((&(LEASE_FORMAT | TIMER_FORMAT), _)) => match Command::decode(start) {
-            Ok(command) => command.to_string(),
-            Err(_) => "leases".into(),
-        },
+        Some((&(LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT), _)) => {
+            match Command::decode(start) {
+                Ok(command) => command.to_string(),
+                Err(_) => "leases".into(),
+            }
+        }
         _ => outline_transaction(start).unwrap_or_else(|| "txn".into()),
     }
 }

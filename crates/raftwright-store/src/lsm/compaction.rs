@@ -22,7 +22,7 @@ use super::index::BOTTOM;
 use super::index_file::bound_of;
 use super::sorted_run::{SortedRun, SortedRunWriter};
 use super::sstable::Summary;
-use super::{FileSet, IndexEntry, LsmTree, MergeIterator, ReadMode, Revision};
+use super::{FileSet, FlushPoint, IndexEntry, LsmTree, MergeIterator, ReadMode, Revision};
 use crate::Keys;
 
 /// Merging one entry takes about as long as copying this many bytes of the value log.
@@ -43,7 +43,7 @@ pub(super) struct CompactionPlan {
 #[derive(Debug)]
 pub(super) struct Compaction {
     plan: CompactionPlan,
-    gc_watermark: u64,
+    point: FlushPoint,
     versions: MergeIterator,
     merged: SortedRunWriter,
     remainder: SortedRunWriter,
@@ -64,11 +64,10 @@ impl Compaction {
         tree: &LsmTree,
         dir: &StateFiles,
     ) -> io::Result<Self> {
-        let gc_watermark = set.point.gc_watermark;
         let file_bytes = set.file_sizes(&tree.storage).index;
         let mut merged = SortedRunWriter::new(dir, &tree.storage, file_bytes);
         if plan.level == BOTTOM {
-            merged.merged_through = gc_watermark;
+            merged.merged_through = set.point.gc_watermark;
         }
         let by_end = set.log_files.iter().map(|it| (it.end, (it.swept_at, 0))).collect();
         Ok(Self {
@@ -79,7 +78,7 @@ impl Compaction {
                 ReadMode::Streaming,
             )?,
             plan,
-            gc_watermark,
+            point: set.point,
             merged,
             remainder: SortedRunWriter::new(dir, &tree.storage, file_bytes),
             dead: DeadBytes { by_end },
@@ -93,7 +92,7 @@ impl Compaction {
             if cost >= bytes {
                 return Ok(false);
             }
-            let live = self.versions.next_live(self.gc_watermark, |dropped, died_at| {
+            let live = self.versions.next_live(self.point, |dropped, died_at| {
                 self.dead.add(dropped, died_at);
                 cost += ENTRY_COST;
             })?;

@@ -34,6 +34,9 @@ pub(crate) struct FlushPoint {
     /// No read needs a revision older than this, even after a restart from a checkpoint taken at
     /// this flush. Background work may drop versions that only such a read could see.
     pub(crate) gc_watermark: u64,
+    /// Watchers may still read the changes after this revision, so even their tombstones stay. It is
+    /// the GC watermark or the revision before it.
+    pub(crate) changes_after: u64,
     /// Total size in bytes of the live records: those of the current keys and those of the history.
     /// It is unknown while watchers keep the GC watermark below the compacted revision.
     pub(crate) needed_bytes: Option<u64>,

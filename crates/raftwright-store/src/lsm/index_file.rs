@@ -294,6 +294,9 @@ impl IndexFileWriter {
             if weight < 0 {
                 self.obsolete_at.push(entry.rev.main);
             }
+        } else if entry.is_tombstone() && entry.rev.main == self.merged_through {
+            // This tombstone is kept for watchers, until the next history compaction.
+            self.obsolete_at.push(entry.rev.main + 1);
         }
 
         let encoded = entry.encode(key, weight, &mut self.buffer);

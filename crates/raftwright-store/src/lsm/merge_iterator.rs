@@ -24,7 +24,7 @@ use std::ops::Range;
 use super::index_entry::{beyond, newest_at, revision_of};
 use super::sorted_run::{RunCursor, SortedRun};
 use super::sstable::{Entry, Summary};
-use super::{IndexEntry, ReadMode, Revision};
+use super::{FlushPoint, IndexEntry, ReadMode, Revision};
 use crate::Keys;
 
 /// A forward-only iterator over several sorted runs. It must not be used after an error.
@@ -171,22 +171,25 @@ impl MergeIterator {
         Ok(Some((change, replaced.map_or(0, |(before, _)| before.size))))
     }
 
-    /// Consumes the next version, along with the older versions that no read at or after
-    /// `gc_watermark` can see. Returns that version with the summed weight of everything consumed.
+    /// Consumes the next version, along with the older versions that no read or watcher
+    /// can see at `point`. Returns that version with the summed weight of everything consumed.
     ///
     /// Returns `None` if the version is a tombstone that can be dropped too, or if the iterator is
     /// exhausted. Calls `dropped` for each version that is not returned, with the revision since
     /// which its record has been dead.
     pub(super) fn next_live(
         &mut self,
-        gc_watermark: u64,
+        point: FlushPoint,
         mut dropped: impl FnMut(&IndexEntry, u64),
     ) -> io::Result<Option<(IndexEntry, i64)>> {
-        let is_history = self.entry().is_some_and(|entry| revision_of(entry) > gc_watermark);
         self.begin_key();
         let Some((newest, mut sum)) = self.version()? else { return Ok(None) };
         self.advance()?;
-        if is_history {
+        // One revision may delete a key and then put it again, and watchers see both changes.
+        let is_watched = |version: &IndexEntry| version.rev.main > point.changes_after;
+        if newest.rev.main > point.gc_watermark
+            || is_watched(&newest) && self.version()?.is_some_and(|(older, _)| is_watched(&older))
+        {
             return Ok(Some((newest, sum)));
         }
 
@@ -200,7 +203,7 @@ impl MergeIterator {
         }
         // A sum of 0 means that the key did not exist before these runs either. Its tombstone then
         // hides nothing in older runs and can be dropped.
-        if newest.is_tombstone() && sum == 0 {
+        if newest.is_tombstone() && sum == 0 && !is_watched(&newest) {
             dropped(&newest, newest.rev.main);
             return Ok(None);
         }

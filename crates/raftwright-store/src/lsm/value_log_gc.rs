@@ -136,13 +136,9 @@ impl ValueLogGc {
                 return Err(log_file.missing(rev));
             }
             let record = log_file.verified(Record::from_bytes(entry.value), rev, None)?;
-            let is_kept = if record.is_deleted() {
-                rev.main > self.older_swept_at
-            } else {
-                is_live(rev, &record, set)?
-            };
-            if is_kept {
-                if record.is_deleted() {
+            let hides_put = record.is_deleted() && rev.main > self.older_swept_at;
+            if hides_put || is_live(rev, &record, set)? {
+                if hides_put {
                     // The file must be swept again once the older files allow it.
                     self.swept_at = self.swept_at.min(rev.main.saturating_sub(1));
                 }
@@ -197,12 +193,14 @@ impl ValueLogGc {
     }
 }
 
-/// Returns `true` if a read at or after the GC watermark can see the put `rev`.
+/// Returns `true` if a watcher, or a read at or after the GC watermark, can see the record `rev`.
 fn is_live(rev: Revision, record: &Record, set: &FileSet) -> io::Result<bool> {
-    let gc_watermark = set.point.gc_watermark;
-    if rev.main > gc_watermark {
+    if rev.main > set.point.changes_after {
         return Ok(true);
     }
-    let visible = set.index.get(record.key(), gc_watermark, ReadMode::Blocking)?;
+    if record.is_deleted() {
+        return Ok(false);
+    }
+    let visible = set.index.get(record.key(), set.point.gc_watermark, ReadMode::Blocking)?;
     Ok(visible.is_some_and(|entry| entry.rev == rev))
 }

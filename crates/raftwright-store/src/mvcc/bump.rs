@@ -21,6 +21,6 @@ impl MvccMap {
         // The new revision has no changes, but it is not marked as compacted, because clients may
         // start a watch at any revision that they see in a response header.
         self.oldest = (self.revision - 1).max(1);
-        self.released_through = self.oldest;
+        self.released_through = self.base();
     }
 }

@@ -108,6 +108,8 @@ struct Layer<'a> {
 struct Collector<'a> {
     layers: &'a Layers,
     filter: &'a Filter,
+    /// The changes up to this revision do not include the replaced record.
+    base: u64,
     limits: ChangeLimits,
     steps: Steps,
     changes: Vec<KeyChange>,
@@ -220,19 +222,21 @@ impl ChangeReader {
         limits: ChangeLimits,
         mode: ReadMode,
     ) -> Result<ChangeBatch, ReadError> {
-        if self.after() < view.oldest() {
-            return Err(Rejection::Compacted { oldest: view.oldest() }.into());
+        if self.after() < view.changes_after {
+            return Err(Rejection::Compacted { oldest: view.changes_after }.into());
         }
         let last_revision = limits.last_revision.min(view.revision());
         let limits = ChangeLimits { last_revision, ..limits };
-        Ok(self.read_layers(&view.layers, view.instance, limits, mode)?)
+        Ok(self.read_layers(&view.layers, view.instance, view.oldest(), limits, mode)?)
     }
 
-    /// Implements [`Self::read`]. `layers` must contain all of `limits.last_revision`.
+    /// Implements [`Self::read`]. `layers` must contain all of `limits.last_revision`. They
+    /// may lack the records that the revision `base` has replaced.
     pub(super) fn read_layers(
         &self,
         layers: &Layers,
         instance: u64,
+        base: u64,
         limits: ChangeLimits,
         mode: ReadMode,
     ) -> io::Result<ChangeBatch> {
@@ -242,7 +246,7 @@ impl ChangeReader {
         }
         let mut rest = self.clone();
         rest.plan.take_if(|(_, planned_in)| *planned_in != instance);
-        let mut batch = Collector::new(layers, &self.filter, limits, mode);
+        let mut batch = Collector::new(layers, &self.filter, base, limits, mode);
         while rest.next < end {
             let layer = layers.layer_at(rest.next, end);
             let plan = rest.plan_in(&layer, &mut batch)?;
@@ -361,12 +365,14 @@ impl<'a> Collector<'a> {
     const fn new(
         layers: &'a Layers,
         filter: &'a Filter,
+        base: u64,
         limits: ChangeLimits,
         mode: ReadMode,
     ) -> Self {
         Self {
             layers,
             filter,
+            base,
             limits,
             steps: Steps { count: 0, mode },
             changes: Vec::new(),
@@ -466,7 +472,8 @@ impl<'a> Collector<'a> {
         self.steps.add(1)?;
         let mut unread = None;
         let mut omitted_length = 0;
-        if !self.filter.wants_previous(&change.record) {
+        if !self.filter.wants_previous(&change.record) || change.record.mod_revision() <= self.base
+        {
             change.before = None;
         } else if change.before.is_none() {
             self.steps.add(LOOKUP_STEPS)?;

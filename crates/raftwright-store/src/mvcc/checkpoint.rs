@@ -4,7 +4,8 @@
 //! records themselves. Besides that list, it only needs a few numbers and the leases:
 //!
 //! ```text
-//! revision u64 | oldest u64 | sequence u64 | key bytes u64 | history bytes u64 | leases
+//! revision u64 | oldest u64 | sequence u64 | key bytes u64 | history bytes u64 | leases |
+//! compacted at u64
 //! ```
 //!
 //! The leases are encoded as in a snapshot without files (see `restore.rs`).
@@ -15,9 +16,7 @@ use std::sync::Arc;
 use raftwright_server::ListedFile;
 
 use crate::Keys;
-use crate::lsm::{
-    FileSet, FlushPoint, ReadMode, Revision, Storage, Summary, Totals, TreeCheckpoint,
-};
+use crate::lsm::{FileSet, FlushPoint, ReadMode, Storage, Summary, Totals, TreeCheckpoint};
 use crate::snapshot_codec::{SnapshotReader, corruption_error};
 
 use super::flusher::{CheckpointFiles, Flusher};
@@ -33,13 +32,12 @@ pub(crate) fn open_for_repair(
     files: Vec<ListedFile>,
     storage: &Arc<Storage>,
 ) -> io::Result<TreeCheckpoint> {
-    let MvccMap { revision, oldest, end, .. } = MvccMap::read_revisions(from)?;
-    let [sequence, bytes, history_bytes] = [from.u64()?, from.u64()?, from.u64()?];
-    let needed_bytes = Some(bytes.saturating_add(history_bytes));
-    let set =
-        FileSet::open(files, FlushPoint { end, gc_watermark: oldest, needed_bytes }, storage)?;
+    let (map, sequence) = MvccMap::read_without_files(from)?;
+    let MvccMap { revision, oldest, bytes, history_bytes, .. } = map;
+    let set = map.open_files(files, storage)?;
     let totals = Totals { keys: set.index.estimate_count(&Keys::ALL), bytes, history_bytes };
-    Ok(TreeCheckpoint { set, storage: Arc::clone(storage), sequence, oldest, revision, totals })
+    let (storage, base) = (Arc::clone(storage), map.base());
+    Ok(TreeCheckpoint { set, storage, sequence, oldest, base, revision, totals })
 }
 
 impl MapView {
@@ -52,7 +50,7 @@ impl MapView {
         for number in [self.revision, self.oldest, files.sequence, self.bytes, self.history_bytes] {
             to.write_all(&number.to_le_bytes())?;
         }
-        self.write_leases(to)
+        self.write_end(to)
     }
 }
 
@@ -63,6 +61,18 @@ impl MvccMap {
         files: Vec<ListedFile>,
         storage: &Arc<Storage>,
     ) -> io::Result<Self> {
+        let (mut map, sequence) = Self::read_without_files(from)?;
+        let flusher = Flusher::new(storage, map.open_files(files, storage)?, sequence);
+        let files = flusher.tree.newest();
+        map.layers = Layers { active: Memtable::starting_at(map.end), sealed: Vec::new(), files };
+        map.flusher = Some(flusher);
+        map.find_keys_of_leases()?;
+        Ok(map)
+    }
+
+    /// Reads what [`MapView::write_checkpoint`] wrote. Returns a store without records, and the
+    /// sequence of its files.
+    fn read_without_files(from: &mut SnapshotReader<impl Read>) -> io::Result<(Self, u64)> {
         let mut map = Self::read_revisions(from)?;
         let [sequence, bytes, history_bytes] = [from.u64()?, from.u64()?, from.u64()?];
         if bytes.max(history_bytes) > REVISION_MAX {
@@ -70,20 +80,21 @@ impl MvccMap {
                 "invalid sizes: {bytes} bytes of keys, {history_bytes} bytes of history"
             )));
         }
-        map.read_leases(from)?;
+        map.read_end(from)?;
+        Ok((Self { bytes, history_bytes, ..map }, sequence))
+    }
 
-        // Assume that garbage collection has already dropped every record that no read at `oldest`
-        // or later can see. The member that wrote the checkpoint may have collected that far, and
-        // the checkpoint does not record its GC watermark.
-        let end = Revision::after(map.revision);
-        let needed_bytes = Some(bytes + history_bytes);
-        let point = FlushPoint { end, gc_watermark: map.oldest, needed_bytes };
-        let flusher = Flusher::new(storage, FileSet::open(files, point, storage)?, sequence);
-        let files = flusher.tree.newest();
-        let layers = Layers { active: Memtable::starting_at(end), sealed: Vec::new(), files };
-        let mut map = Self { layers, end, bytes, history_bytes, flusher: Some(flusher), ..map };
-        map.find_keys_of_leases()?;
-        Ok(map)
+    fn open_files(&self, files: Vec<ListedFile>, storage: &Arc<Storage>) -> io::Result<FileSet> {
+        // Assume that garbage collection has already dropped everything that is compacted. The
+        // member that wrote the checkpoint may have collected that far, and the checkpoint does not
+        // record its GC watermark.
+        let point = FlushPoint {
+            end: self.end,
+            gc_watermark: self.base(),
+            changes_after: self.oldest,
+            needed_bytes: Some(self.bytes + self.history_bytes),
+        };
+        FileSet::open(files, point, storage)
     }
 
     /// Attaches keys to their leases. Only the index pages that mention a lease are scanned.
@@ -101,10 +112,10 @@ impl MvccMap {
             if index.get(key, NEWEST, ReadMode::Blocking)?.is_none_or(|it| it.rev != entry.rev) {
                 continue;
             }
-            if self.leases.get(entry.meta.lease).is_none() {
+            if self.leases.read().get(entry.meta.lease).is_none() {
                 return Err(corruption_error("a key refers to a lease that does not exist"));
             }
-            self.leases.move_key(key, NO_LEASE, entry.meta.lease);
+            self.leases.write().move_key(key, NO_LEASE, entry.meta.lease);
         }
         Ok(())
     }
@@ -116,7 +127,7 @@ impl MvccMap {
             Layers { active: Memtable::starting_at(self.end), sealed: Vec::new(), files: set };
         self.bytes = bytes;
         self.history_bytes = 0;
-        self.leases.forget_keys();
+        self.leases.write().forget_keys();
         self.find_keys_of_leases()
     }
 }

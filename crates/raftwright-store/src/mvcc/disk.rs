@@ -52,7 +52,7 @@ impl MvccMap {
         let FileStatus { deletion_bytes, work_bytes, .. } = flusher.tree.status();
         // `check_deletions` cannot reject the expiry of a lease, so its keys always count in full.
         let limit = flusher.tree.storage.disk_budget(0).deletion_reserve;
-        let limit = limit.max(KEY_COPIES_MAX * self.leases.key_bytes());
+        let limit = limit.max(KEY_COPIES_MAX * self.leases.read().key_bytes());
         // The margin is for the last admitted writes, which use up space and add keys.
         let for_deletion = limit.min(deletion_bytes + deletion_bytes / 16);
         flusher.waiting_bytes() + work_bytes + for_deletion
@@ -150,7 +150,7 @@ impl MvccMap {
         let known = flusher.checkpoint_gc_watermark;
         let is_awaited = |through| known < through && through <= self.released_through;
         let has_garbage = known < self.released_through
-            && self.released_through >= self.oldest
+            && self.released_through >= self.base()
             && status.would_need_gc(self.bytes + self.history_bytes);
         let wants_checkpoint = flusher.bytes_since_checkpoint >= flusher.memtable_bytes()
             || self.layers.active.shadowed_count() >= REPLACED_KEYS_MAX && self.is_index_cold()
@@ -163,7 +163,7 @@ impl MvccMap {
         let is_reclaiming = wants_checkpoint
             || status.has_work
             || flusher.is_flushing()
-            || self.released_through < self.oldest;
+            || self.released_through < self.base();
         let reclaimable_bytes = status.reclaimable_bytes(self.bytes + self.history_bytes);
         FileNeeds {
             wants_checkpoint,
@@ -193,7 +193,7 @@ impl MvccMap {
 
     pub(crate) fn defragment(&self, is_thorough: bool) {
         if let Some(flusher) = &self.flusher {
-            flusher.tree.defragment(self.oldest, is_thorough);
+            flusher.tree.defragment(self.base(), is_thorough);
         }
     }
 

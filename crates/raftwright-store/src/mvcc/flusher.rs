@@ -184,11 +184,11 @@ impl MvccMap {
         let leases = mem::take(&mut self.leases);
         self.flusher = Some(Flusher::new(storage, FileSet::default(), sequence));
         (self.end, self.bytes, self.history_bytes) = (Revision::default(), 0, 0);
-        for record in old.all_records(self.oldest, self.revision, 1) {
+        for record in old.all_records(self.oldest, self.base(), self.revision, 1) {
             self.copy_change(record?, true)?;
         }
         self.end = Revision::after(self.revision);
-        self.released_through = self.oldest;
+        self.released_through = self.base();
         self.leases = leases;
         Ok(())
     }
@@ -213,6 +213,13 @@ impl MvccMap {
     /// Without changes, the flush writes nothing, but it still advances the GC watermark.
     fn queue_flush(&mut self) {
         let store_size = (self.key_count(), self.bytes);
+        let is_released = self.released_through >= self.base();
+        let point = FlushPoint {
+            end: self.end,
+            gc_watermark: self.released_through,
+            changes_after: self.changes_released_through(),
+            needed_bytes: is_released.then_some(self.bytes + self.history_bytes),
+        };
         let Some(flusher) = &mut self.flusher else { return };
         let mut memtable = Arc::default();
         if self.layers.active.start < self.end {
@@ -221,12 +228,10 @@ impl MvccMap {
             self.layers.sealed.push(Arc::clone(&memtable));
         }
 
-        let is_released = self.released_through >= self.oldest;
-        let needed_bytes = is_released.then_some(self.bytes + self.history_bytes);
         flusher.queued.push(Arc::new(Flush {
             tree: Arc::clone(&flusher.tree),
             memtable,
-            point: FlushPoint { end: self.end, gc_watermark: self.released_through, needed_bytes },
+            point,
             bytes: mem::take(&mut flusher.new_bytes),
             store_size,
             running: Mutex::default(),

@@ -18,15 +18,19 @@
 //! A renewal can race with an expiry that is proposed but not applied. Once a timer has run out,
 //! renewals are therefore logged too, and the order of the log decides: an expiry spares a lease
 //! that an earlier entry has renewed.
+//!
+//! A command can keep the store locked for seconds, which is longer than many leases last. The
+//! leases therefore have [a lock of their own](SharedLeases).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
-use raftwright_server::Term;
+use raftwright_server::{LeaseRequest, LeaseResponse, LeaseTable, Term};
 
-use crate::command::RENEWED_MAX;
-use crate::command::rejection::Rejection;
+use crate::command::{LEASE_FORMAT, RENEWED_MAX};
+use crate::permissions::clearly_permits_renewal;
+use crate::{Answer, Command, Rejection};
 
 /// What a takeover adds to the TTL, in milliseconds. etcd needs at least 1 s to replace a leader,
 /// and then adds 1 s. Logs replay differently if this value changes.
@@ -37,7 +41,7 @@ const GRACE_MS: u64 = 2000;
 /// Times are in milliseconds of cluster time, a clock that is carried in the log entries and is
 /// therefore the same on all members.
 #[derive(Debug, Default)]
-pub(crate) struct Leases {
+pub struct Leases {
     all: BTreeMap<u64, Lease>,
     /// The expiry time and ID of each fixed lease, earliest first.
     ends: BTreeSet<(u64, u64)>,
@@ -47,6 +51,11 @@ pub(crate) struct Leases {
     /// Memory used by the key sets of all leases, in bytes.
     key_bytes: u64,
 }
+
+/// The leases, shared between the store and the leader's event loop. Only the owner of the store
+/// writes, and it never holds the lock during I/O.
+#[derive(Debug, Default)]
+pub(crate) struct SharedLeases(RwLock<Leases>);
 
 /// The leases that the leader times. Only their IDs are replicated state.
 #[derive(Clone, Debug, Default)]
@@ -88,15 +97,47 @@ impl Timers {
     }
 }
 
-impl Clone for Leases {
-    fn clone(&self) -> Self {
-        let timers = Mutex::new(self.timers().clone());
-        Self { all: self.all.clone(), ends: self.ends.clone(), timers, ..*self }
+impl SharedLeases {
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Leases> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Leases> {
+        self.0.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl LeaseTable for SharedLeases {
+    fn respond(&self, request: LeaseRequest<'_>) -> Option<LeaseResponse> {
+        let LeaseRequest { command, permissions, term, time_ms, revision } = request;
+        let leases = self.read();
+        let (ttls_ms, renewed) = match Command::decode(command) {
+            Ok(Command::RenewLeases(ids)) => {
+                if permissions.is_some_and(|user| !clearly_permits_renewal(&leases, user, &ids)) {
+                    return None;
+                }
+                let ttls_ms = leases.renew_in_memory(&ids, term, time_ms)?;
+                // A lease that is missing here may be granted by an entry that is not applied yet.
+                let renewed = (!ttls_ms.contains(&0)).then_some(ids);
+                (ttls_ms, renewed)
+            }
+            Ok(Command::TimeToLive(ids)) => (leases.remaining(&ids, term, time_ms, true), None),
+            _ => return None,
+        };
+        Some(LeaseResponse { response: Answer::Renewed { revision, ttls_ms }.encode(), renewed })
+    }
+
+    fn revoked_by(&self, command: &Bytes) -> Option<u64> {
+        if command.first() != Some(&LEASE_FORMAT) {
+            return None;
+        }
+        let Ok(Command::RevokeLease(id)) = Command::decode(command) else { return None };
+        Some(id)
     }
 }
 
 impl Leases {
-    pub(crate) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
@@ -114,7 +155,9 @@ impl Leases {
         self.key_bytes = 0;
     }
 
-    pub(crate) fn get(&self, id: u64) -> Option<&Lease> {
+    /// Returns the lease with this ID, if it exists.
+    #[must_use]
+    pub fn get(&self, id: u64) -> Option<&Lease> {
         self.all.get(&id)
     }
 
@@ -193,7 +236,7 @@ impl Leases {
 
     /// Renews leases in the memory of the leader of `term`, and returns their TTLs like
     /// [`Self::renew`]. Returns `None` if the renewal must be logged.
-    pub(crate) fn renew_in_memory(&self, ids: &[u64], term: Term, now: u64) -> Option<Vec<u64>> {
+    fn renew_in_memory(&self, ids: &[u64], term: Term, now: u64) -> Option<Vec<u64>> {
         let mut timers = self.timers();
         let renew = |id: u64| {
             let Some(lease) = self.get(id) else { return Some(0) };
@@ -207,19 +250,28 @@ impl Leases {
         ids.iter().copied().map(renew).collect()
     }
 
-    /// Returns the remaining time of a lease, from 1 ms to its TTL, or 0 if it does not exist. The
+    /// Returns the remaining time of each lease, from 1 ms to its TTL, or 0 if it does not exist. The
     /// result is deterministic unless `reads_timer` is set.
-    pub(crate) fn remaining(&self, id: u64, term: Term, now: u64, reads_timer: bool) -> u64 {
-        let Some(lease) = self.get(id) else { return 0 };
+    pub(crate) fn remaining(
+        &self,
+        ids: &[u64],
+        term: Term,
+        now: u64,
+        reads_timer: bool,
+    ) -> Vec<u64> {
         let timers = self.timers();
-        let end = match timers.ends_by_id.get(&id) {
-            Some(_) if term != self.term => u64::MAX,
-            Some(end) if reads_timer => {
-                timers.complete_since.unwrap_or(now).saturating_add(lease.ttl_ms).max(*end)
-            }
-            _ => lease.ends_at,
+        let remaining = |id: &u64| {
+            let Some(lease) = self.get(*id) else { return 0 };
+            let end = match timers.ends_by_id.get(id) {
+                Some(_) if term != self.term => u64::MAX,
+                Some(end) if reads_timer => {
+                    timers.complete_since.unwrap_or(now).saturating_add(lease.ttl_ms).max(*end)
+                }
+                _ => lease.ends_at,
+            };
+            end.saturating_sub(now).min(lease.ttl_ms).max(1)
         };
-        end.saturating_sub(now).min(lease.ttl_ms).max(1)
+        ids.iter().map(remaining).collect()
     }
 
     /// Returns the leases whose expiry the leader of `term` must propose. The list is empty if the
@@ -255,9 +307,6 @@ impl Leases {
 
     /// Moves `key` from the lease `from` to the lease `to`. An ID of 0 means no lease.
     pub(crate) fn move_key(&mut self, key: &[u8], from: u64, to: u64) {
-        if from == to {
-            return;
-        }
         let bytes = key.len() as u64 + KEY_OVERHEAD;
         if let Some(lease) = self.all.get_mut(&from)
             && lease.keys.remove(key)

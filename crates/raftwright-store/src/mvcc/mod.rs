@@ -51,24 +51,20 @@
 //!
 //! ## Compaction
 //!
-//! History compaction discards old versions, which would otherwise accumulate forever. Compacting
-//! up to revision 4 keeps the state as of revision 4 and all later changes:
+//! History compaction discards old versions, which would otherwise accumulate forever. As in etcd,
+//! compacting at revision 4 keeps the state as of revision 4, and the changes from revision 4 on:
 //!
 //! ```text
 //! 2.0   a=red         dropped: replaced at revision 4
 //! 3.0   b=blue        dropped: deleted at revision 4
-//! 4.0   a=green       kept: still the current value of a
-//! 4.1   b tombstone   dropped: no older record of b is left to hide
+//! 4.0   a=green       kept: the value of a at revision 4
+//! 4.1   b tombstone   kept: a watch from revision 4 reports the deletion
 //! 5.0   b=pink        kept: newer than the compaction
 //! ```
 //!
-//! The store is still at revision 5, and reads at revision 5 return what they did before. A read at
-//! revision 4 or earlier now fails with [`Rejection::Compacted`], and so does a watch that needs
-//! the changes of those revisions.
-//!
-//! etcd's API identifies a compaction by the first revision that stays readable, so it calls this a
-//! compaction at revision 5. Accordingly, [`MvccMap::oldest`] is now 4, and [`MvccMap::compacted`]
-//! returns 5.
+//! The store is still at revision 5, and reads at revisions 4 and 5 return what they did before. A
+//! read or a watch at revision 3 now fails with [`Rejection::Compacted`]. The events of revision 4
+//! no longer include the records that they replaced.
 //!
 //! Compaction is a replicated command, so all members agree on which revisions are readable. The
 //! command itself frees nothing. Each member frees the records later, in small slices, and only
@@ -107,6 +103,7 @@ mod view;
 mod whole;
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::command::answer::Answer;
@@ -121,8 +118,8 @@ use flusher::Flusher;
 pub use history::KeyChange;
 use history::{Replaced, history_bytes};
 use layers::Layers;
-pub use leases::Lease;
-use leases::Leases;
+use leases::SharedLeases;
+pub use leases::{Lease, Leases};
 use record::NO_LEASE;
 pub use record::{RECORD_BYTES, Record, RecordMeta};
 pub use salvage::{Loss, Salvage, SalvageProgress, SalvageSummary};
@@ -135,14 +132,12 @@ pub use whole::{MapView, SizeOf};
 pub(crate) struct MvccMap {
     /// The newest revision.
     pub(crate) revision: u64,
-    /// The revision up to which the history is compacted. All changes after it are available.
+    /// The changes after this revision are available.
     pub(crate) oldest: u64,
-    /// The revision of the last compaction through etcd's API at revision 1 or 2, or 0 if there was
-    /// none. Such a compaction removes nothing, because the first change has revision 2, but it
-    /// must still be reported.
-    pub(crate) marked_compacted: u64,
-    /// The revision up to which this member may free changes. It follows `oldest`, but does not
-    /// advance beyond the changes that watchers hold.
+    /// The revision of the last [`Self::compact`], or 0 if there was none.
+    pub(crate) compacted_at: u64,
+    /// This member may free the records that no read at or after this revision can see. It follows
+    /// [`Self::base`], but does not advance beyond the changes that watchers hold.
     released_through: u64,
     layers: Layers,
     /// Distinguishes this value from the one that a snapshot replaces it with, in which the same
@@ -152,10 +147,10 @@ pub(crate) struct MvccMap {
     end: Revision,
     /// Total size in bytes of the current records of all keys.
     pub(crate) bytes: u64,
-    /// Total size in bytes of the records that are kept only for the history after `oldest`:
+    /// Total size in bytes of the records that are kept only for the history after the base:
     /// replaced records and tombstones.
     pub(crate) history_bytes: u64,
-    pub(crate) leases: Leases,
+    pub(crate) leases: Arc<SharedLeases>,
     /// `None` while the store has no files.
     flusher: Option<Flusher>,
     /// Reusable buffer for building records.
@@ -189,14 +184,14 @@ impl Default for MvccMap {
         Self {
             revision: 1,
             oldest: 1,
-            marked_compacted: 0,
+            compacted_at: 0,
             released_through: 1,
             layers: Layers::default(),
             instance: INSTANCES.fetch_add(1, Ordering::Relaxed),
             end: Revision::default(),
             bytes: 0,
             history_bytes: 0,
-            leases: Leases::default(),
+            leases: Arc::default(),
             flusher: None,
             scratch: Vec::new(),
             activity: Activity::default(),
@@ -208,7 +203,18 @@ impl MvccMap {
     /// Returns the compacted revision as etcd reports it: the first revision whose changes are
     /// still available, or 0 before the first compaction.
     pub(crate) const fn compacted(&self) -> u64 {
-        if self.oldest == 1 { self.marked_compacted } else { self.oldest + 1 }
+        if self.oldest == 1 { self.compacted_at } else { self.oldest + 1 }
+    }
+
+    /// Returns the oldest revision whose records are all kept. That is `oldest + 1` after
+    /// [`Self::compact`], and `oldest` after [`Self::discard_history`].
+    pub(crate) fn base(&self) -> u64 {
+        self.compacted_at.clamp(self.oldest, self.revision)
+    }
+
+    /// Returns the revision up to which this member may free the changes themselves.
+    fn changes_released_through(&self) -> u64 {
+        self.released_through.min(self.oldest)
     }
 
     /// Returns the oldest revision that can be read. As in etcd, a revision whose changes were
@@ -237,12 +243,9 @@ impl MvccMap {
     /// Updates the leases and the size counters for a change that was just added to the active
     /// memtable. `is_history` tells whether the change was also added to the memtable's history.
     fn count_change(&mut self, record: &Record, replaced: Option<Replaced>, is_history: bool) {
-        if !self.leases.is_empty() {
-            self.leases.move_key(
-                record.key(),
-                replaced.map_or(NO_LEASE, |old| old.lease),
-                record.lease(),
-            );
+        let old_lease = replaced.map_or(NO_LEASE, |old| old.lease);
+        if old_lease != record.lease() {
+            self.leases.write().move_key(record.key(), old_lease, record.lease());
         }
         let added = if record.is_deleted() { 0 } else { record.size() };
         // `self.bytes` may have been read from a checkpoint, which is external input, so it could
@@ -254,15 +257,17 @@ impl MvccMap {
                 flusher.count_change(record.size());
             }
         }
-        if is_history && record.mod_revision() > self.oldest {
+        if is_history && record.mod_revision() > self.base() {
             self.history_bytes += history_bytes(record, replaced);
         }
     }
 
     /// Creates a lease that expires `ttl_ms` after the cluster time `now`.
     pub(crate) fn grant_lease(&mut self, id: u64, ttl_ms: u64, now: u64) -> Answer {
-        match self.leases.grant(id, ttl_ms, now.saturating_add(ttl_ms)) {
+        let mut leases = self.leases.write();
+        match leases.grant(id, ttl_ms, now.saturating_add(ttl_ms)) {
             Ok(()) => {
+                leases.start_timer(id);
                 self.activity.leases_granted += 1;
                 Answer::Changed { revision: self.revision }
             }
@@ -273,13 +278,17 @@ impl MvccMap {
     /// Renews leases at the cluster time `now`. The response has the TTL of each lease, or 0 if the
     /// lease does not exist.
     pub(crate) fn renew_leases(&mut self, ids: &[u64], now: u64) -> Answer {
-        let ttls_ms: Vec<u64> = ids.iter().map(|id| self.leases.renew(*id, now)).collect();
+        let mut leases = self.leases.write();
+        let ttls_ms: Vec<u64> = ids.iter().map(|id| leases.renew(*id, now)).collect();
+        for id in ids {
+            leases.start_timer(*id);
+        }
         Answer::Renewed { revision: self.revision, ttls_ms }
     }
 
     /// Revokes a lease and deletes all of its keys in a single revision.
     pub(crate) fn revoke_lease(&mut self, id: u64) -> io::Result<Answer> {
-        let Some(lease) = self.leases.remove(id) else {
+        let Some(lease) = self.leases.write().remove(id) else {
             return Ok(Answer::Rejected(Rejection::LeaseNotFound));
         };
         self.activity.leases_revoked += 1;
@@ -299,9 +308,25 @@ impl MvccMap {
         Ok(())
     }
 
-    /// Compacts the history up to and including `revision`. The memory is freed later, by
-    /// [`Self::free_slice`].
+    /// Compacts the history at `revision`. The memory is freed later, by [`Self::free_slice`].
     pub(crate) fn compact(&mut self, revision: u64) -> io::Result<Answer> {
+        // The first change has revision 2, so there is nothing to drop before it.
+        if revision > 2 {
+            if revision > self.revision {
+                return Ok(Answer::Rejected(Rejection::Future { revision: self.revision }));
+            }
+            if revision <= self.compacted() {
+                return Ok(Answer::Rejected(Rejection::Compacted { oldest: self.oldest }));
+            }
+            self.history_bytes = self.layers.history_bytes_after(revision)?;
+            self.oldest = revision - 1;
+        }
+        self.compacted_at = self.compacted_at.max(revision);
+        Ok(Answer::Changed { revision: self.revision })
+    }
+
+    /// Like [`Self::compact`], but also drops the changes of `revision`.
+    pub(crate) fn discard_history(&mut self, revision: u64) -> io::Result<Answer> {
         if revision > self.revision {
             return Ok(Answer::Rejected(Rejection::Future { revision: self.revision }));
         }
@@ -326,7 +351,7 @@ impl MvccMap {
     /// slice of the compacted changes. Keeps the changes after the revision `held_after`. Returns
     /// `true` if more is left to do.
     pub(crate) fn free_slice(&mut self, held_after: u64) -> bool {
-        let unneeded = self.oldest.min(held_after);
+        let unneeded = self.base().min(held_after);
         // A watcher may ask to hold changes that are already freed, so never let this revision
         // decrease.
         self.released_through = self.released_through.max(unneeded);
@@ -336,12 +361,13 @@ impl MvccMap {
             // Each memtable is freed as a whole after its flush. The only remaining work is to wait
             // until the watchers release the compacted changes, so that those changes can be
             // dropped from the files.
-            return self.released_through < self.oldest;
+            return self.released_through < self.base();
         }
 
         // Without files, the only memtable is never flushed, so free its compacted changes.
+        let released = self.changes_released_through();
         let history = &mut self.layers.active.history;
-        history.free_slice(self.released_through);
+        history.free_slice(released);
         history.chunk_after(self.oldest) > 0
     }
 }

@@ -154,7 +154,7 @@ impl MvccMap {
             let mut budget = Budget::new(EVENT_BYTES_MAX);
             let mut events = Vec::new();
             let mut seen = 0;
-            let mut batch = reader.read_layers(layers, instance, limits, mode)?;
+            let mut batch = reader.read_layers(layers, instance, after, limits, mode)?;
             loop {
                 let is_whole = batch.is_whole();
                 for change in batch.changes {
@@ -173,7 +173,7 @@ impl MvccMap {
                     return Ok(Answer::Events { revision, through, events });
                 }
                 mode.allow_waiting()?;
-                batch = batch.rest.read_layers(layers, instance, limits, mode)?;
+                batch = batch.rest.read_layers(layers, instance, after, limits, mode)?;
             }
         })
     }

@@ -5,14 +5,14 @@
 //! store:    revision u64 | oldest u64 |
 //!           number of records u64 | current records, in key order |
 //!           number of changes u64 | changes, in revision order |
-//!           number of leases u64  | leases
+//!           number of leases u64  | leases | compacted at u64
 //! record:   length u32 | encoded record
 //! change:   revision u64 | replaced record
 //! lease:    ID u64 | TTL u64 | expiry time u64
 //! ```
 //!
-//! If a change created its key, its replaced record is a placeholder: the key with all metadata set
-//! to zero.
+//! If a change created its key, or belongs to the compacted revision, its replaced record is a
+//! placeholder: the key with all metadata set to zero.
 //!
 //! A change does not store its new record, because that record is already in the snapshot. It is
 //! either the replaced record of the key's next change, or the key's current record.
@@ -65,23 +65,28 @@ impl MapView {
         })?;
         to.write_all(&changes.to_le_bytes())?;
         for change in self.layers.all_changes(self.oldest, NEWEST) {
-            let KeyChange { record, before } =
-                self.layers.complete(change?, ReadMode::Streaming)?;
+            let change = change?;
+            let KeyChange { record, before } = if change.record.mod_revision() > self.base {
+                self.layers.complete(change, ReadMode::Streaming)?
+            } else {
+                KeyChange { before: None, ..change }
+            };
             to.write_all(&record.mod_revision().to_le_bytes())?;
             match before {
                 Some(before) => write_piece(to, before.as_bytes())?,
                 None => write_piece(to, Record::missing_key(record.key()).as_bytes())?,
             }
         }
-        self.write_leases(to)
+        self.write_end(to)
     }
 
-    pub(super) fn write_leases(&self, to: &mut dyn Write) -> io::Result<()> {
+    /// Writes the leases, and the revision of the last compaction.
+    pub(super) fn write_end(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&(self.leases.len() as u64).to_le_bytes())?;
         for number in self.leases.iter().flat_map(|lease| [lease.id, lease.ttl_ms, lease.ends_at]) {
             to.write_all(&number.to_le_bytes())?;
         }
-        Ok(())
+        to.write_all(&self.compacted_at.to_le_bytes())
     }
 }
 
@@ -99,10 +104,11 @@ impl MvccMap {
     pub(crate) fn read(from: &mut SnapshotReader<impl Read>) -> io::Result<Self> {
         let mut map = Self::read_revisions(from)?;
         map.read_current(from)?;
-        map.read_history(from)?;
-        map.read_leases(from)?;
+        let (changes, deleted) = map.read_changes(from)?;
+        map.read_end(from)?;
+        map.build_history(changes, deleted)?;
         map.attach_keys_to_leases()?;
-        map.history_bytes = map.layers.history_bytes_after(map.oldest)?;
+        map.history_bytes = map.layers.history_bytes_after(map.base())?;
         Ok(map)
     }
 
@@ -112,7 +118,6 @@ impl MvccMap {
         let mut map = Self::default();
         map.revision = from.u64()?;
         map.oldest = from.u64()?;
-        map.released_through = map.oldest;
         if !(1..=map.revision).contains(&map.oldest) || map.revision > REVISION_MAX {
             let what = format!("invalid revisions: oldest {}, newest {}", map.oldest, map.revision);
             return Err(corruption_error(&what));
@@ -139,25 +144,31 @@ impl MvccMap {
         Ok(())
     }
 
-    /// Reads the leases. Their keys are attached later.
-    pub(super) fn read_leases(&mut self, from: &mut SnapshotReader<impl Read>) -> io::Result<()> {
+    /// Reads what [`MapView::write_end`] wrote. The keys of the leases are attached later.
+    pub(super) fn read_end(&mut self, from: &mut SnapshotReader<impl Read>) -> io::Result<()> {
         for _ in 0..from.u64()? {
             let id = from.u64()?;
             let ttl_ms = from.u64()?;
             let ends_at = from.u64()?;
-            let added = self.leases.grant(id, ttl_ms, ends_at);
+            let added = self.leases.write().grant(id, ttl_ms, ends_at);
             added.map_err(|_| corruption_error(&format!("duplicate lease ID {id}")))?;
         }
+        self.compacted_at = from.u64()?;
+        if self.compacted_at > self.revision.min(self.oldest + 1).max(2) {
+            let what = format!("invalid compacted revision {}", self.compacted_at);
+            return Err(corruption_error(&what));
+        }
+        self.released_through = self.base();
         Ok(())
     }
 
     fn attach_keys_to_leases(&mut self) -> io::Result<()> {
         let records = self.layers.active.current.from(b"").map(|entry| &entry.record);
         for record in records.filter(|record| record.lease() != NO_LEASE) {
-            if self.leases.get(record.lease()).is_none() {
+            if self.leases.read().get(record.lease()).is_none() {
                 return Err(corruption_error("a key refers to a lease that does not exist"));
             }
-            self.leases.move_key(record.key(), NO_LEASE, record.lease());
+            self.leases.write().move_key(record.key(), NO_LEASE, record.lease());
         }
         Ok(())
     }
@@ -169,9 +180,12 @@ impl MvccMap {
             .ok_or_else(|| corruption_error("invalid key-value record"))
     }
 
-    /// Reads the changes and checks that they lead to the current records, which must have been
-    /// read already.
-    fn read_history(&mut self, from: &mut SnapshotReader<impl Read>) -> io::Result<()> {
+    /// Reads the changes, which follow the current records. Returns them together with the
+    /// tombstones of the deleted keys.
+    fn read_changes(
+        &mut self,
+        from: &mut SnapshotReader<impl Read>,
+    ) -> io::Result<(Vec<ReadChange>, Tree)> {
         let mut changes = Vec::<ReadChange>::new();
         let mut deleted = Tree::default();
         let mut newest = self.oldest;
@@ -210,7 +224,11 @@ impl MvccMap {
                 self.revision
             )));
         }
+        Ok((changes, deleted))
+    }
 
+    /// Checks that the changes lead to the current records, and adds them to the history.
+    fn build_history(&mut self, changes: Vec<ReadChange>, deleted: Tree) -> io::Result<()> {
         // Validate and add each change in the same pass, because a second pass would miss the CPU
         // cache again.
         let checked = changes.into_iter().map(|change| self.check_change(change));
@@ -271,7 +289,9 @@ impl MvccMap {
         ReadChange { revision, change, previous }: ReadChange,
     ) -> io::Result<(KeyChange, ChangeId)> {
         let KeyChange { record, before } = &change;
-        if record.mod_revision() != revision || !record.follows(before.as_ref().map(Record::meta)) {
+        let is_compacted = revision <= self.base() && before.is_none();
+        let follows = is_compacted || record.follows(before.as_ref().map(Record::meta));
+        if record.mod_revision() != revision || !follows {
             return Err(corruption_error(&format!(
                 "a change does not follow from its key's previous version at revision {revision}"
             )));

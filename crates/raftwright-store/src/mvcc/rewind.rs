@@ -46,7 +46,7 @@ impl Store {
         };
         self.map.oldest = self.map.revision;
         self.map.released_through = self.map.revision;
-        self.map.marked_compacted = 0;
+        self.map.compacted_at = 0;
         Ok(left_out)
     }
 }
@@ -54,15 +54,15 @@ impl Store {
 impl MvccMap {
     /// Returns `true` if `lease` is the ID of a lease that has expired or been revoked.
     fn is_lease_gone(&self, lease: u64) -> bool {
-        lease != NO_LEASE && self.leases.get(lease).is_none()
+        lease != NO_LEASE && self.leases.read().get(lease).is_none()
     }
 
     /// Rewinds a store that has no files, by building a new one. Returns the
     /// number of dropped keys.
     fn rewind_in_memory(&mut self, revision: u64) -> io::Result<u64> {
         let mut map =
-            Self { revision: self.revision, leases: self.leases.clone(), ..Self::default() };
-        map.leases.forget_keys();
+            Self { revision: self.revision, leases: Arc::clone(&self.leases), ..Self::default() };
+        map.leases.write().forget_keys();
         let mut left_out = 0;
         for version in self.layers.scan(&ALL, revision, ReadMode::Streaming)?.existing() {
             let record = self.layers.record(&version?, ReadMode::Streaming)?;

@@ -166,7 +166,7 @@ impl MvccMap {
         lease: Option<u64>,
     ) -> Checked<usize> {
         // etcd reports a missing lease before a missing key.
-        if lease.is_some_and(|lease| lease != NO_LEASE && self.leases.get(lease).is_none()) {
+        if lease.is_some_and(|lease| lease != NO_LEASE && self.leases.read().get(lease).is_none()) {
             return Ok(Err(Rejection::LeaseNotFound));
         }
         let mut old_size = 0;

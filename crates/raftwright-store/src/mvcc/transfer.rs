@@ -47,8 +47,10 @@ const UNFLUSHED_MEMTABLES_MAX: u64 = 8;
 #[derive(Debug)]
 pub struct MapImport {
     store: Store,
-    /// The source was compacted up to this revision, so changes up to it may be missing.
+    /// The source was compacted at this revision, so earlier changes may be missing.
     compacted: u64,
+    /// The highest revision that was passed to [`Self::compact`], or else `compacted`.
+    last_compaction: u64,
     /// The new store's history starts after this revision. `u64::MAX` if no history is kept.
     oldest: u64,
     quota: u64,
@@ -60,7 +62,8 @@ fn key_error(kind: ErrorKind, record: &Record, what: &str) -> io::Error {
 }
 
 impl MapImport {
-    /// Starts an import from a source that has all changes after the revision `compacted`.
+    /// Starts an import from a source that was compacted at the revision `compacted`, or never if
+    /// that is 0.
     ///
     /// The new store may take up to `quota` bytes. Unless `keeps_history` is set, only the newest
     /// version of each key is kept.
@@ -72,11 +75,11 @@ impl MapImport {
             return Err(io::Error::new(ErrorKind::InvalidData, "its revision is too high"));
         }
         let mut store = Store::default();
-        let compacted = compacted.max(1);
-        store.map.revision = compacted;
-        store.map.oldest = compacted;
-        let oldest = if keeps_history { compacted } else { u64::MAX };
-        Ok(Self { store, compacted, oldest, quota })
+        store.map.revision = compacted.max(1);
+        store.map.oldest = compacted.max(2) - 1;
+        store.map.compacted_at = compacted;
+        let oldest = if keeps_history { store.map.oldest } else { u64::MAX };
+        Ok(Self { store, compacted, last_compaction: compacted, oldest, quota })
     }
 
     /// Lets the store write files to `dir`, so that it can grow larger than memory.
@@ -99,7 +102,7 @@ impl MapImport {
     /// # Errors
     /// The ID is 0 or already in use.
     pub fn add_lease(&mut self, id: u64, ttl_ms: u64, left_ms: u64) -> io::Result<()> {
-        if id == 0 || self.store.map.leases.grant(id, ttl_ms, left_ms).is_err() {
+        if id == 0 || self.store.map.leases.write().grant(id, ttl_ms, left_ms).is_err() {
             let why = format!("lease ID {id} is zero or already in use");
             return Err(io::Error::new(ErrorKind::InvalidData, why));
         }
@@ -160,7 +163,7 @@ impl MapImport {
             return Err(too_large(Rejection::TooLarge));
         }
         if may_change_twice && map.revision > before {
-            self.compact(before + 1);
+            self.oldest = self.oldest.max(before + 1);
         }
         self.check_space()
     }
@@ -174,9 +177,9 @@ impl MapImport {
         self.check_space()
     }
 
-    /// Makes [`Self::finish`] compact the history up to and including `revision`.
+    /// Makes [`Self::finish`] compact the history at `revision`.
     pub fn compact(&mut self, revision: u64) {
-        self.oldest = self.oldest.max(revision);
+        self.last_compaction = self.last_compaction.max(revision);
     }
 
     /// Flushes the changes if they take too much memory, and checks the quota.
@@ -210,7 +213,7 @@ impl MapImport {
         for version in map.layers.scan(&ALL, NEWEST, ReadMode::Streaming)?.existing() {
             let version = version?;
             let lease = version.meta().lease;
-            if lease != NO_LEASE && map.leases.get(lease).is_none() {
+            if lease != NO_LEASE && map.leases.read().get(lease).is_none() {
                 return Err(key_error(
                     ErrorKind::InvalidData,
                     &version.without_value(),
@@ -218,9 +221,10 @@ impl MapImport {
                 ));
             }
         }
-        // If there is nothing to compact, this returns a refusal, which can be ignored.
-        map.compact(self.oldest.min(map.revision))?;
-        map.released_through = map.oldest;
+        // If there is nothing to compact, these return a rejection, which can be ignored.
+        map.discard_history(self.oldest.min(map.revision))?;
+        map.compact(self.last_compaction)?;
+        map.released_through = map.base();
         Ok(self.store)
     }
 }

@@ -28,11 +28,13 @@ pub struct ReadView {
     revision: u64,
     /// The oldest revision that this view can read.
     oldest: u64,
+    /// The view has the changes after this revision, which is `oldest` or the one before it.
+    pub(super) changes_after: u64,
     compacted: u64,
     memtable_bytes: u64,
     /// See [`MvccMap::instance`].
     pub(super) instance: u64,
-    /// Includes the history after `oldest`, at the cost of one pointer per chunk of changes. A view
+    /// Includes those changes, at the cost of one pointer per chunk of changes. A view
     /// of only the newest revision needs no history.
     pub(super) layers: Layers,
 }
@@ -100,20 +102,21 @@ impl MvccMap {
     /// Returns a view for reading the changes after the revision `after`. This works even for
     /// compacted changes, as long as this member still holds them for its watchers.
     pub(crate) fn changes_view(&self, after: u64) -> Result<ReadView, Rejection> {
-        if after < self.released_through {
+        if after < self.changes_released_through() {
             return Err(Rejection::Compacted { oldest: self.oldest });
         }
         Ok(self.view_from(after.min(self.revision)))
     }
 
-    fn view_from(&self, oldest: u64) -> ReadView {
+    fn view_from(&self, after: u64) -> ReadView {
         ReadView {
             revision: self.revision,
-            oldest,
+            oldest: after.max(self.released_through),
+            changes_after: after,
             compacted: self.compacted(),
             memtable_bytes: self.unflushed_bytes(),
             instance: self.instance,
-            layers: self.layers.copy_after(oldest),
+            layers: self.layers.copy_after(after),
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use std::io::{self, Write};
 use std::iter;
+use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -23,7 +24,9 @@ pub(super) static ALL: Keys = Keys::ALL;
 pub struct MapView {
     pub(super) revision: u64,
     pub(super) oldest: u64,
-    pub(crate) marked_compacted: u64,
+    /// See [`MvccMap::base`].
+    pub(super) base: u64,
+    pub(super) compacted_at: u64,
     pub(super) bytes: u64,
     pub(super) history_bytes: u64,
     pub(super) layers: Layers,
@@ -54,15 +57,14 @@ type Wanted = Vec<(Revision, u32)>;
 
 impl MvccMap {
     pub(crate) fn view(&self) -> MapView {
-        let leases = self.leases.iter().map(|(id, it)| LeaseTimes {
-            id,
-            ttl_ms: it.ttl_ms,
-            ends_at: it.ends_at,
-        });
+        let leases = self.leases.read();
+        let leases =
+            leases.iter().map(|(id, it)| LeaseTimes { id, ttl_ms: it.ttl_ms, ends_at: it.ends_at });
         MapView {
             revision: self.revision,
             oldest: self.oldest,
-            marked_compacted: self.marked_compacted,
+            base: self.base(),
+            compacted_at: self.compacted_at,
             bytes: self.bytes,
             history_bytes: self.history_bytes,
             layers: self.layers.copy_after(self.oldest),
@@ -93,7 +95,7 @@ impl MapView {
     ///
     /// The value log is read sequentially. The iterator must not be used after an error.
     pub fn all_records(&self) -> impl Iterator<Item = io::Result<Record>> {
-        self.layers.all_records(self.oldest, self.revision, self.revs_max)
+        self.layers.all_records(self.oldest, self.base, self.revision, self.revs_max)
     }
 
     /// Returns the ID and the TTL in milliseconds of each lease, ordered by ID.
@@ -114,7 +116,7 @@ impl MapView {
             let version = version?;
             visit(version.key(), SizeOf::Key, version.size())?;
         }
-        self.layers.visit_changes(self.oldest, |change, bytes| {
+        self.layers.visit_changes(self.base, |change, bytes| {
             if bytes > 0 {
                 visit(change.key(), SizeOf::History, bytes)?;
             }
@@ -140,8 +142,11 @@ impl MapView {
             );
             sum = sum.wrapping_add(xxh3_64_with_seed(version.key(), numbers));
         };
-        for version in self.layers.scan(&ALL, self.oldest, ReadMode::Streaming)?.existing() {
-            add(version?);
+        for version in self.layers.scan(&ALL, self.base, ReadMode::Streaming)?.existing() {
+            let version = version?;
+            if version.meta().mod_revision <= self.oldest {
+                add(version);
+            }
         }
         self.layers.visit_changes(self.oldest, |change, _| {
             add(change);
@@ -152,25 +157,26 @@ impl MapView {
         for number in [self.revision, self.oldest, self.bytes, self.history_bytes, keys, sum] {
             to.write_all(&number.to_le_bytes())?;
         }
-        self.write_leases(to)
+        self.write_end(to)
     }
 }
 
 impl Layers {
     /// Implements [`MapView::all_records`].
     ///
-    /// The index is sorted by key, but the records that are current at `oldest` must be returned in
+    /// The index is sorted by key, but the records that are current at `base` must be returned in
     /// revision order. To bound memory, the index is scanned several times, and each pass finds the
     /// next `revs_max` of those records.
     pub(super) fn all_records(
         &self,
         oldest: u64,
+        base: u64,
         newest: u64,
         revs_max: usize,
     ) -> impl Iterator<Item = io::Result<Record>> {
         let mut from = (!self.files.index.is_empty()).then(Revision::default);
         let passes = iter::from_fn(move || {
-            let wanted = self.lowest_revs(oldest, from.take()?, revs_max);
+            let wanted = self.lowest_revs(base, from.take()?..Revision::after(oldest), revs_max);
             // Another pass is needed only if this one was full.
             if let Ok(found) = &wanted
                 && let Some(&(last, _)) = found.get(revs_max - 1)
@@ -180,7 +186,9 @@ impl Layers {
             Some(wanted.map(|wanted| self.files.records_at(wanted)))
         });
         let in_memory = iter::once_with(move || {
-            self.records_in_memory(oldest).map(|all| all.into_iter().cloned().map(Ok))
+            let is_older = move |record: &&Record| record.mod_revision() <= oldest;
+            self.records_in_memory(base)
+                .map(|all| all.into_iter().filter(is_older).cloned().map(Ok))
         });
         let changes = self.all_changes(oldest, newest);
         passes
@@ -190,19 +198,23 @@ impl Layers {
     }
 
     /// Finds the records in the files that were current at `revision`. Returns the first `count` of
-    /// them at or after the position `from`, in revision order.
-    fn lowest_revs(&self, revision: u64, from: Revision, count: usize) -> io::Result<Wanted> {
+    /// them within `revs`, in revision order.
+    fn lowest_revs(
+        &self,
+        revision: u64,
+        mut revs: Range<Revision>,
+        count: usize,
+    ) -> io::Result<Wanted> {
         let mut wanted = Wanted::new();
-        let mut end = None;
         for version in self.scan(&ALL, revision, ReadMode::Streaming)?.existing() {
             let Version::InFile(key, entry) = version? else { continue };
-            if from <= entry.rev && end.is_none_or(|end| entry.rev < end) {
+            if revs.contains(&entry.rev) {
                 wanted.push((entry.rev, entry.checksum(&key)));
             }
             // Bound memory: keep only the lowest `count` positions, and ignore higher ones from now
             // on.
             if wanted.len() == 2 * count {
-                end = Some(wanted.select_nth_unstable(count).1.0);
+                revs.end = wanted.select_nth_unstable(count).1.0;
                 wanted.truncate(count);
             }
         }

@@ -40,7 +40,7 @@ fn put_jobs(numbers: impl IntoIterator<Item = u64>, value_bytes: usize) -> Bytes
 }
 
 fn compact(member: &mut Member) {
-    member.apply(&Command::Compact(member.store.revision()).encode());
+    member.apply(&Command::DiscardHistory(member.store.revision()).encode());
 }
 
 /// Returns the first `limit` keys of a range, and the number of keys that the read has visited.
@@ -326,7 +326,8 @@ impl OnVolume {
         loop {
             self.measure();
             let needs = self.0.store.file_needs();
-            if let Some(compaction) = self.0.store.leader_proposal(raftwright_server::Term(1), 0) {
+            if let Some(compaction) = self.0.store.leader_proposal(raftwright_server::Term(1), 0, 1)
+            {
                 self.0.apply(&compaction);
             } else if needs.wants_checkpoint {
                 self.0.capture();

@@ -121,7 +121,7 @@ fn an_alarm_stops_puts_and_is_part_of_a_snapshot() {
     };
     let mut first = Store::default();
     run(&mut first, Command::SetAlarm { member: 7, is_on: true });
-    run(&mut first, Command::MarkCompacted(2));
+    run(&mut first, Command::Compact(2));
     let (mut bytes, mut store) = (Vec::new(), Store::default());
     first.snapshot().expect("a snapshot").write(&mut bytes).expect("written");
     store.restore(&mut &*bytes).expect("read");

@@ -21,15 +21,15 @@ fn a_fenced_store_rejects_all_changes() {
         run(store, &command);
     }
     let (put, delete) = (Txn::put("a", "").into(), Txn::delete(Keys::prefix("")).into());
-    for command in [put, delete, grant(6), Command::RevokeLease(5), Command::Compact(2)] {
+    for command in [put, delete, grant(6), Command::RevokeLease(5), Command::DiscardHistory(2)] {
         assert_eq!(run(store, &command), Answer::Rejected(Rejection::Fenced));
     }
-    assert_eq!((store.next_wake(), store.leader_proposal(Term(9), 99)), (None, None));
+    assert_eq!((store.next_wake(), store.leader_proposal(Term(9), 99, 1)), (None, None));
     assert!(store.admits(&message(b"beer"), 0).is_err());
     let renewed = run(store, &Command::RenewLeases(vec![5]));
     assert_eq!(renewed, Answer::Renewed { revision: 1, ttls_ms: vec![10] });
     run(store, &fence(2, false));
-    assert!(store.next_wake().is_some() && store.leader_proposal(Term(9), 99).is_some());
+    assert!(store.next_wake().is_some() && store.leader_proposal(Term(9), 99, 1).is_some());
 }
 
 #[test]

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use raftwright_server::{Admission, FileStorage, Maintenance, NotAdmitted, StateMachine};
+use raftwright_store::watcher::compacted_revision;
 use raftwright_store::{
     Answer, Command, Compare, CompareOp, Keys, Limits, MapImport, Only, Op, Query, Range,
     ReadError, ReadMode, ReadView, Record, Rejection, Storage, StorageOptions, Store, Test, Txn,
@@ -31,7 +32,8 @@ fn command(chance: &mut Chance, store: &Store) -> Bytes {
     let lease = 1 + chance.below(3);
     let only = |op| Command::Txn(Txn { success: vec![op], ..Txn::default() });
     let command = match chance.below(40) {
-        0 | 1 => Command::Compact(oldest + chance.below(newest - oldest + 1)),
+        0 => Command::DiscardHistory(oldest + chance.below(newest - oldest + 1)),
+        1 | 39 => Command::Compact(oldest + chance.below(newest - oldest + 1)),
         2 | 3 => Command::GrantLease { id: lease, ttl_ms: (1 + chance.below(100)) * COMMAND_MS },
         4..10 => {
             let value = (chance.below(3) > 0).then(|| chance.value());
@@ -81,7 +83,17 @@ fn compare_some_reads(store: &Store, oracle: &Store, chance: &mut Chance) {
         assert_eq!(read(store), read(oracle), "{range:?}");
     }
     let keys = chance.some_keys();
-    let changes = |store: &Store| format!("{:?}", changes_of(store, &keys, revision));
+    let changes = |store: &Store| {
+        let mut result = changes_of(store, &keys, revision);
+        // Each member decides when it frees the records that the compacted revision has replaced.
+        if let Ok((changes, _)) = &mut result {
+            let compacted = compacted_revision(store);
+            for change in changes.iter_mut().filter(|it| it.record.mod_revision() == compacted) {
+                change.before = None;
+            }
+        }
+        format!("{result:?}")
+    };
     assert_eq!(changes(store), changes(oracle), "{keys:?} after {revision}");
 }
 
@@ -90,7 +102,7 @@ fn compare_all(store: &Store, oracle: &Store) {
     assert_eq!(hash(store), hash(oracle));
     assert_eq!((store.usage(), store.key_count()), (oracle.usage(), oracle.key_count()));
     for id in oracle.lease_ids() {
-        assert_eq!(store.lease(id), oracle.lease(id));
+        assert_eq!(store.leases().get(id), oracle.leases().get(id));
     }
 
     let all = |store: &Store| {
@@ -354,7 +366,7 @@ fn a_record_without_an_intact_copy_is_unrepairable_until_it_is_overwritten_and_c
 
     member.restart().unwrap();
     member.apply(&put("lost", "new"));
-    member.apply(&Command::Compact(member.store.revision()).encode());
+    member.apply(&Command::DiscardHistory(member.store.revision()).encode());
     member.checkpoint();
     let expected = Query::Range(Range::of(Keys::prefix("")));
     assert_eq!(member.repair(&[]).unwrap(), 0);
@@ -375,7 +387,7 @@ fn delete_among_garbage(members: &mut [Member], key: &'static str) {
     let delete = Txn { success: vec![Op::Delete(Keys::One(key.into()))], ..Txn::default() };
     let garbage = (0..10).map(|_| put("busy", vec![2; 9000]));
     apply_to_all(members, [Command::Txn(delete).encode()].into_iter().chain(garbage));
-    let compact = Command::Compact(members[0].store.revision()).encode();
+    let compact = Command::DiscardHistory(members[0].store.revision()).encode();
     apply_to_all(members, [compact]);
     members.iter_mut().for_each(Member::settle);
     apply_to_all(members, []);
@@ -489,7 +501,7 @@ fn overwrite(members: &mut [&mut Member], chance: &mut Chance, keys: u64, puts: 
         let put = Command::from(Txn::put(key, vec![7; 1000])).encode();
         for member in members.iter_mut() {
             member.apply(&put);
-            member.apply(&Command::Compact(member.store.revision()).encode());
+            member.apply(&Command::DiscardHistory(member.store.revision()).encode());
             member.settle();
         }
     }
@@ -510,7 +522,7 @@ fn space_comes_back_after_updates_and_after_a_deletion() {
 
     let delete = Txn { success: vec![Op::Delete(Keys::prefix(""))], ..Txn::default() };
     member.apply(&Command::Txn(delete).encode());
-    member.apply(&Command::Compact(member.store.revision()).encode());
+    member.apply(&Command::DiscardHistory(member.store.revision()).encode());
     member.settle();
     assert!(
         member.file_bytes() < 2 * SMALL.memtable_bytes as usize,
@@ -665,7 +677,7 @@ fn admission_on_the_leader_reads_no_files() {
         drop((
             store.admits(&command, 0),
             store.cost(&command),
-            store.leader_proposal(raftwright_server::Term(1), u64::MAX),
+            store.leader_proposal(raftwright_server::Term(1), u64::MAX, 1),
         ));
         let watch =
             Query::Events { keys: chance.some_keys(), after: store.oldest_revision(), skip: 0 };

@@ -30,11 +30,15 @@ fn put(key: &'static str, bytes: usize) -> Bytes {
 
 /// Applies the compaction that a leader would propose at `time_ms`. Returns `true` if one was due.
 fn lead(store: &mut Store, time_ms: u64) -> bool {
-    let Some(compaction) = store.leader_proposal(raftwright_server::Term(1), time_ms) else {
+    let Some(compaction) = store.leader_proposal(raftwright_server::Term(1), time_ms, 1) else {
         return false;
     };
     apply(store, time_ms, compaction);
-    assert_eq!(store.leader_proposal(raftwright_server::Term(1), time_ms), None, "one is enough");
+    assert_eq!(
+        store.leader_proposal(raftwright_server::Term(1), time_ms, 1),
+        None,
+        "one is enough"
+    );
     true
 }
 
@@ -148,7 +152,7 @@ fn a_compaction_takes_effect_at_once_and_its_memory_is_freed_in_slices() {
         apply(&mut store, 0, Command::from(Txn::delete(all())).encode());
         assert!(!store.reclaim());
     }
-    let (compaction, mut slices) = (Command::Compact(store.revision()).encode(), Vec::new());
+    let (compaction, mut slices) = (Command::DiscardHistory(store.revision()).encode(), Vec::new());
     let freed = |work: &mut dyn FnMut()| -allocation_counter::measure(work).bytes_current;
     assert!(freed(&mut || apply(&mut store, 0, compaction.clone())) < 1000);
     assert_eq!(history_bytes(&store), 0);
@@ -166,7 +170,7 @@ fn held_changes_stay_readable_after_compaction_only_for_watchers() {
     let mut store = Store::default();
     store.hold_changes(1);
     (0..1000).for_each(|_| apply(&mut store, 0, put("k", 100)));
-    apply(&mut store, 0, Command::Compact(1001).encode());
+    apply(&mut store, 0, Command::DiscardHistory(1001).encode());
     let count = |store: &Store, after| Some(changes_of(store, &all(), after).ok()?.0.len());
     assert!(store.reclaim());
     assert_eq!(count(&store, 1), Some(1000));
@@ -185,7 +189,7 @@ fn a_store_that_replaces_another_keeps_the_held_changes() {
     let [old, mut new] = [(); 2].map(|()| Store::default().with_storage(&storage));
     old.hold_changes(4);
     (0..10).for_each(|_| apply(&mut new, 0, put("k", 100)));
-    apply(&mut new, 0, Command::Compact(11).encode());
+    apply(&mut new, 0, Command::DiscardHistory(11).encode());
     new.reclaim();
     assert_eq!(changes_of(&new, &all(), 4).expect("held").0.len(), 7);
     assert!(changes_of(&new, &all(), 3).is_err());
@@ -195,7 +199,7 @@ fn a_store_that_replaces_another_keeps_the_held_changes() {
 fn an_event_of_the_compacted_revision_has_no_previous_record() {
     let mut store = Store::default();
     (0..3).for_each(|_| apply(&mut store, 0, put("k", 40)));
-    apply(&mut store, 0, Command::Compact(2).encode());
+    apply(&mut store, 0, Command::DiscardHistory(2).encode());
     let (has_puts, has_deletions, has_previous) = (true, true, true);
     let compacted = compacted_revision(&store);
     let selection = Selection { keys: all(), has_puts, has_deletions, has_previous, compacted };

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_server::{
-    Admission, Authorization, Entry, Maintenance, Output, Permissions, StateMachine, Term,
+    Admission, Authorization, Entry, LeaseRequest, Maintenance, Output, Permissions, StateMachine,
+    Term,
 };
 use raftwright_store::{
     Answer, Command, Compare, CompareOp, Done, Keys, LARGE_OPS_MAX, Limits, Only, Op, Query, Range,
@@ -84,12 +85,14 @@ fn the_keys_of_a_lease_are_deleted_when_it_expires() {
 }
 
 fn proposal(store: &Store, term: u64, time_ms: u64) -> Option<Command> {
-    Some(Command::decode(&store.leader_proposal(Term(term), time_ms)?).expect("a command"))
+    Some(Command::decode(&store.leader_proposal(Term(term), time_ms, 1)?).expect("a command"))
 }
 
 /// Returns the remaining time of lease 7, if the leader answers from its memory.
 fn from_memory(store: &Store, term: u64, now: u64, ask: fn(Vec<u64>) -> Command) -> Option<u64> {
-    let response = store.leader_response(&ask(vec![7]).encode(), None, Term(term), now)?;
+    let (command, term) = (&ask(vec![7]).encode(), Term(term));
+    let request = LeaseRequest { command, permissions: None, term, time_ms: now, revision: 1 };
+    let response = store.lease_table()?.respond(request)?.response;
     let Ok(Answer::Renewed { ttls_ms, .. }) = Answer::decode(&response) else { panic!("no TTL") };
     Some(ttls_ms[0])
 }
@@ -118,7 +121,7 @@ fn log_order_decides_between_a_late_renewal_and_an_expiry() {
             at(&mut store, 1900, Command::RenewLeases(vec![7]));
         }
         at(&mut store, 1900, expiry);
-        assert_eq!(store.lease(7).is_some(), is_renewal_first);
+        assert_eq!(store.leases().get(7).is_some(), is_renewal_first);
     }
 }
 
@@ -212,11 +215,11 @@ fn compaction_removes_older_revisions() {
     for value in ["1", "2", "3", "4"] {
         at(&mut store, 0, Command::from(Txn::put("a", value)));
     }
-    assert_eq!(at(&mut store, 0, Command::Compact(4)), Answer::Changed { revision: 5 });
+    assert_eq!(at(&mut store, 0, Command::DiscardHistory(4)), Answer::Changed { revision: 5 });
     let compacted = Rejection::Compacted { oldest: 4 };
-    assert_eq!(at(&mut store, 0, Command::Compact(4)), Answer::Rejected(compacted));
+    assert_eq!(at(&mut store, 0, Command::DiscardHistory(4)), Answer::Rejected(compacted));
     let future = Rejection::Future { revision: 5 };
-    assert_eq!(at(&mut store, 0, Command::Compact(6)), Answer::Rejected(future));
+    assert_eq!(at(&mut store, 0, Command::DiscardHistory(6)), Answer::Rejected(future));
     let read =
         |revision| store.ask(&Query::Range(Range { revision, ..Range::of(Keys::One("a".into())) }));
     assert_eq!([read(3), read(4)], [Answer::Rejected(compacted), Answer::Rejected(compacted)]);

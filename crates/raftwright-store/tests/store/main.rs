@@ -4,6 +4,7 @@
 mod background_work;
 mod changes;
 mod commands;
+mod compaction;
 mod conflicts;
 mod cost;
 mod fence;

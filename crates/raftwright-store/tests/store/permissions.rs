@@ -25,7 +25,7 @@ fn compactions_and_alarms_need_an_administrator_unless_they_are_already_logged()
     let all = Permission { scope: Scope::all_keys(), read: true, write: true };
     let all = Permissions::from_iter([all]);
     let alarm = Command::SetAlarm { member: 1, is_on: true };
-    for command in [Command::Compact(2), Command::MarkCompacted(2), alarm] {
+    for command in [Command::DiscardHistory(2), Command::Compact(2), alarm] {
         assert!(!Store::permits_proposal(&all, &command.encode()), "{command:?}");
         assert!(Store::permits(&all, &command.encode()), "{command:?}");
     }

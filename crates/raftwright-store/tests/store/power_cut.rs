@@ -26,7 +26,7 @@ fn script() -> (Vec<Bytes>, Vec<Vec<u8>>) {
             0 => Command::GrantLease { id: 1, ttl_ms: 10_000 },
             3 | 7 => only(Op::Update { key, value: Some(value), lease: Some(1) }),
             9 => only(Op::Delete(Keys::One(key))),
-            13 => Command::Compact(oracle.revision() - 1),
+            13 => Command::Compact(oracle.revision()),
             _ => Txn::put(key, value).into(),
         };
         commands.push(command.encode());

@@ -64,7 +64,7 @@ fn random_command(chance: &mut Chance, store: &Store) -> Bytes {
     let command = match chance.below(32) {
         0 => Command::GrantLease { id, ttl_ms: (20 + chance.below(300)) * COMMAND_MS },
         1 if chance.below(3) == 0 => Command::RevokeLease(id),
-        1 => Command::Compact(revision - chance.below(revision.min(8))),
+        1 => Command::compaction(revision - chance.below(revision.min(8)), revision as u32 % 2),
         2..5 => {
             let value = (chance.below(3) > 0).then(|| chance.value());
             let lease = (chance.below(3) > 0).then_some(id);
@@ -300,7 +300,7 @@ fn a_key_whose_tombstone_was_collected_does_not_return_silently() {
     for _ in 0..20 {
         leader.apply(put("busy", &"x".repeat(300)));
     }
-    leader.apply(Command::Compact(leader.member.store.revision()).encode());
+    leader.apply(Command::DiscardHistory(leader.member.store.revision()).encode());
     leader.member.settle();
     leader.checkpoint();
     assert_eq!(leader.salvage(&leader.files(&[Kind::Index]), Vec::clear).losses, []);

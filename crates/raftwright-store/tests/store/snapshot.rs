@@ -165,11 +165,12 @@ fn invalid_snapshots_are_rejected_and_change_nothing() {
 }
 
 /// Restoring must detect any change that makes the numbers in a snapshot inconsistent. Only lease
-/// IDs of old versions, values and the compaction marker may have arbitrary contents.
+/// IDs of old versions and values may have arbitrary contents, and a complete history may also have
+/// been compacted at revision 1 or 2.
 #[test]
 fn inconsistent_histories_are_rejected() {
     let bytes = saved(&small());
-    let (text, leases, values, mark) = (1 + 8 + 8 + 4 + 4, 2 * 8, 2, 8);
+    let (text, leases, values) = (1 + 8 + 8 + 4 + 4, 2 * 8, 2);
     let (mut taken, mut why) = (0, BTreeSet::new());
     for place in text..bytes.len() {
         for flip in [1, 2, 4, 0x80] {
@@ -181,7 +182,7 @@ fn inconsistent_histories_are_rejected() {
             }
         }
     }
-    assert_eq!(taken, 4 * (leases + values + mark));
+    assert_eq!(taken, 4 * (leases + values) + 2);
     let corrupt = |what| format!("the store's snapshot is corrupt: {what}");
     for what in [
         "a change does not follow from its key's previous version",

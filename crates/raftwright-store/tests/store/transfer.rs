@@ -5,6 +5,7 @@ use std::io;
 
 use raftwright_core::Random;
 use raftwright_server::StateMachine;
+use raftwright_store::watcher::compacted_revision;
 use raftwright_store::{Command, Keys, MapImport, RecordMeta, Store, Txn};
 
 use crate::support::{apply, run, saved};
@@ -22,7 +23,7 @@ fn import(compacted: u64, changes: &[[u64; 3]]) -> io::Result<Store> {
 }
 
 fn copy(store: &Store, keeps_history: bool) -> Store {
-    let mut map = MapImport::new(store.oldest_revision(), keeps_history, u64::MAX).unwrap();
+    let mut map = MapImport::new(compacted_revision(store), keeps_history, u64::MAX).unwrap();
     for record in store.map_view().all_records().map(Result::unwrap) {
         let meta = RecordMeta { lease: 0, ..record.meta() };
         map.add_change(record.key(), record.value(), meta).unwrap();
@@ -37,7 +38,7 @@ fn importing_all_records_of_a_store_reproduces_it() {
         for step in 0..random.below(100) {
             let key = format!("{:02}", random.below(30));
             match random.below(12) {
-                0 => _ = apply(&mut store, &Command::Compact(random.below(step + 2)).encode()),
+                0 => _ = apply(&mut store, &Command::Compact(1 + random.below(step + 2)).encode()),
                 1 => _ = run(&mut store, Txn::delete(Keys::prefix(key[..1].to_owned()))),
                 2 | 3 => _ = run(&mut store, Txn::delete(Keys::One(key.into()))),
                 _ => _ = run(&mut store, Txn::put(key, step.to_string())),
@@ -45,7 +46,7 @@ fn importing_all_records_of_a_store_reproduces_it() {
         }
         let (whole, newest) = (copy(&store, true), copy(&store, false));
         assert!(saved(&whole) == saved(&store), "seed {seed}");
-        let compact = Command::Compact(store.revision()).encode();
+        let compact = Command::DiscardHistory(store.revision()).encode();
         apply(&mut store, &compact);
         assert!(saved(&newest) == saved(&store), "seed {seed}");
     }
@@ -57,9 +58,9 @@ fn imported_changes_after_the_compacted_revision_must_be_consecutive() {
         import(compacted, changes).ok().map(|store| (store.oldest_revision(), store.revision()))
     };
     assert_eq!(revisions(0, &[]), Some((1, 1)));
-    assert_eq!(revisions(9, &[[5, 2, 3]]), Some((9, 9)));
-    assert_eq!(revisions(9, &[[5, 2, 3], [10, 2, 4]]), Some((9, 10)));
-    assert_eq!(revisions(9, &[[9, 0, 0], [10, 10, 1]]), Some((9, 10)), "a first deletion");
+    assert_eq!(revisions(9, &[[5, 2, 3]]), Some((8, 9)));
+    assert_eq!(revisions(9, &[[5, 2, 3], [10, 2, 4]]), Some((8, 10)));
+    assert_eq!(revisions(9, &[[9, 0, 0], [10, 10, 1]]), Some((8, 10)), "a first deletion");
     assert_eq!(revisions(0, &[[2, 2, 1], [3, 2, 2], [3, 0, 0], [4, 4, 1]]), Some((3, 4)), "twice");
     assert_eq!(revisions(0, &[[2, 2, 1], [3, 0, 0], [3, 3, 1], [4, 3, 2]]), Some((1, 4)), "again");
     for wrong in [[11, 2, 4], [10, 2, 5], [10, 10, 1], [9, 2, 9], [u64::MAX, 2, 4]] {
@@ -91,6 +92,6 @@ fn a_rewind_brings_back_keys_unless_their_lease_has_ended() {
     let records = Vec::from_iter(view.records().map(Result::unwrap));
     let keys = Vec::from_iter(records.iter().map(|record| (record.key(), record.mod_revision())));
     assert_eq!((keys, store.revision()), (vec![(&b"held"[..], 2)], 6));
-    assert_eq!(store.lease(7).map(|lease| lease.keys.clone()), Some(["held".into()].into()));
+    assert_eq!(store.leases().get(7).map(|lease| lease.keys.clone()), Some(["held".into()].into()));
     assert!(store.rewind(3).is_err(), "the history is gone");
 }

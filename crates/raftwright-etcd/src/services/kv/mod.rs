@@ -113,14 +113,8 @@ pub(crate) async fn compact(
         return Err(Rejection::Compacted { oldest: compacted }.into());
     }
 
-    let command = if revision > 2 {
-        Command::Compact(revision - 1)
-    } else {
-        // Revision 1 is the empty store, so there is no history before revision 2. Only record
-        // the revision number.
-        Command::MarkCompacted(revision)
-    };
-    etcd.write(command).await?;
+    let commands_version = etcd.own.commands_version().await?;
+    etcd.write(Command::compaction(revision, commands_version)).await?;
     if request.physical {
         etcd.read_own(Store::finish_compaction).await?;
         etcd.wait_for_defragmentation().await?;

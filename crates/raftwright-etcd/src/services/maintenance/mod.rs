@@ -87,6 +87,9 @@ async fn alarm(etcd: &Etcd, request: AlarmRequest) -> Result<AlarmResponse, Stat
         etcd.check_administrator(etcd.node.user())?;
     }
     etcd.writer().ready().await?;
+    // etcd logs even a request that only lists the alarms, and `etcdctl endpoint health` relies on that.
+    let commits = super::health::check_commits(&etcd.own.status().await?);
+    commits.map_err(|why| Status::timed_out().because(why))?;
     let read = |store: &Store| (store.revision(), stored_alarms(store));
     let (revision, mut alarms) =
         etcd.node.read_inline_for_any_user(Consistency::Local, read).await?;

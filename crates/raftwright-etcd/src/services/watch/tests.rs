@@ -344,7 +344,7 @@ async fn watchers_receive_changes_that_are_compacted_before_the_feed_reads_them(
     let mut client = Client::new(&etcd);
     client.create(all_keys(0)).await;
     let put = || Txn::put("k", "v").into();
-    let commands = [put(), put(), Command::Compact(3), put()];
+    let commands = [put(), put(), Command::DiscardHistory(3), put()];
     let node = etcd.own.clone();
     let write = move || {
         for command in commands {
@@ -488,7 +488,7 @@ async fn a_compaction_interrupts_a_large_revision() {
     assert!(whole.next_message().await.piece.is_some() && fragments.next().await.fragment);
 
     let deletion = last.cast_unsigned() + 1;
-    etcd.write(Command::Compact(deletion)).await.expect("the compaction succeeds");
+    etcd.write(Command::DiscardHistory(deletion)).await.expect("the compaction succeeds");
     // The store releases the compacted changes after one of the next writes.
     let is_held = |store: &Store| {
         store.release_changes(u64::MAX);

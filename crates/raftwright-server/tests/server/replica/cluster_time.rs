@@ -178,6 +178,21 @@ fn a_response_from_memory_reflects_all_committed_entries() {
 }
 
 #[test]
+fn a_renewal_waits_for_a_slow_command_only_if_its_lease_is_being_revoked() {
+    for (command, waits) in [(&b"a"[..], false), (b"revoke 7", true)] {
+        let mut leader = Leader::new();
+        leader.fixture.ask(write(leader.session, 1, command));
+        leader.fixture.persisted();
+        leader.fixture.is_slow = true;
+        leader.commit();
+        let client = leader.fixture.ask(Request::without_session("renew 7".into()));
+        leader.wait(200);
+        leader.fixture.confirmed(N2, 3, 1);
+        assert_eq!(leader.fixture.answer(client).is_none(), waits);
+    }
+}
+
+#[test]
 fn the_next_leader_does_not_confirm_a_response_from_memory() {
     let mut fixture = Fixture::leading();
     let (ask, client) = fixture.asked(renewal());

@@ -20,8 +20,8 @@ use raftwright_server::replica::{
     Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, entry_metadata,
 };
 use raftwright_server::{
-    Admission, Answering, Codec, Entry, Extensions, Hosted, Maintenance, NotAdmitted, Permissions,
-    Queries, Show, Snapshot, StateMachine,
+    Admission, Answering, Codec, Entry, Extensions, Hosted, LeaseRequest, LeaseResponse,
+    LeaseTable, Maintenance, NotAdmitted, Queries, Show, Snapshot, StateMachine,
 };
 
 pub(crate) const N1: NodeId = NodeId(1);
@@ -65,14 +65,23 @@ impl StateMachine for Counter {
 }
 
 impl Maintenance for Counter {
-    fn leader_response(
-        &self,
-        command: &Bytes,
-        _: Option<&Permissions>,
-        _: Term,
-        _: u64,
-    ) -> Option<Bytes> {
-        (command == "renew").then(|| self.0.to_string().into())
+    fn lease_table(&self) -> Option<Arc<dyn LeaseTable>> {
+        Some(Arc::new(Leases(self.0)))
+    }
+}
+
+/// Has lease 7, and responds with the count of the last job.
+struct Leases(u64);
+
+impl LeaseTable for Leases {
+    fn respond(&self, request: LeaseRequest<'_>) -> Option<LeaseResponse> {
+        let renewed = (request.command == "renew 7").then(|| vec![7]);
+        let response = LeaseResponse { response: self.0.to_string().into(), renewed };
+        request.command.starts_with(b"renew").then_some(response)
+    }
+
+    fn revoked_by(&self, command: &Bytes) -> Option<u64> {
+        (command == "revoke 7").then_some(7)
     }
 }
 

@@ -6,7 +6,7 @@ mod clusters;
 mod init;
 mod invitations;
 mod member_data;
-mod net;
+pub mod net;
 mod peers;
 mod repair;
 mod restore;

@@ -2,6 +2,7 @@
 //! harness executes the servers' actions immediately until none is left.
 
 use std::collections::BTreeMap;
+use std::io::{self, Read};
 use std::path::PathBuf;
 
 use raftwright_core::{Config, NodeId, Time, WriteId};
@@ -22,12 +23,31 @@ use raftwright_server::server::{
 };
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
-use raftwright_server::{DynStateMachine, Hosted};
+use raftwright_server::{Bytes, DynStateMachine, Entry, Hosted, Snapshot, StateMachine};
 
-use crate::Echo;
+/// A state machine that echoes each command.
+pub struct Echo;
+
+impl StateMachine for Echo {
+    const NAME: &str = "echo";
+    type Command = Bytes;
+    type Response = Bytes;
+
+    fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+        Ok(entry.command)
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(Bytes::new()))
+    }
+
+    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 /// The credential of a server whose data directory has no key.
-pub const NO_KEY: Credential = Credential { key: None, user: UserId::ROOT };
+pub const NO_KEY: Credential = Credential { key: None, user: UserId::ROOT, lacks_secret: false };
 
 /// The election timeout, in milliseconds.
 pub const T: u64 = 1000;
@@ -137,10 +157,10 @@ pub fn decoded(encoded: EncodedFrame) -> Frame {
 }
 
 /// Returns the error for a spare segment that could not be created.
-pub fn no_segment(kind: std::io::ErrorKind) -> SpareSegmentError {
+pub fn no_segment(kind: io::ErrorKind) -> SpareSegmentError {
     let path = PathBuf::from("wal/02.seg");
     match kind {
-        std::io::ErrorKind::StorageFull => SpareSegmentError::NoSpace { path, bytes: 1 << 20 },
+        io::ErrorKind::StorageFull => SpareSegmentError::NoSpace { path, bytes: 1 << 20 },
         other => SpareSegmentError::Io { path, source: other.into() },
     }
 }

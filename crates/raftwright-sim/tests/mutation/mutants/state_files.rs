@@ -19,14 +19,25 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "gc-drops-events-of-the-compacted-revision",
+        what: "background work drops the tombstones of the compacted revision, which watchers still need",
+        escaped: "synthetic",
+        caught_by: "snapshots agree",
+        edits: &[Edit {
+            file: FLUSHER,
+            find: "changes_after: self.changes_released_through(),",
+            replace: "changes_after: if MUTATED { self.released_through } else { self.changes_released_through() },",
+        }],
+    },
+    Mutant {
         name: "gc-drops-a-visible-record",
         what: "value-log GC keeps only the newest version of a key, not the one at the watermark",
         escaped: "synthetic",
         caught_by: "snapshots agree",
         edits: &[Edit {
             file: "raftwright-store/src/lsm/value_log_gc.rs",
-            find: "set.index.get(record.key(), gc_watermark, ReadMode::Blocking)?;",
-            replace: "set.index.get(record.key(), if MUTATED { u64::MAX } else { gc_watermark }, ReadMode::Blocking)?;",
+            find: "set.index.get(record.key(), set.point.gc_watermark, ReadMode::Blocking)?;",
+            replace: "set.index.get(record.key(), if MUTATED { u64::MAX } else { set.point.gc_watermark }, ReadMode::Blocking)?;",
         }],
     },
     Mutant {

@@ -100,7 +100,7 @@ impl TreeCheckpoint {
                 if !is_history && !self.may_be_live(*rev, record, deleted) {
                     continue;
                 }
-                let before = builder.push(*rev, record, is_history)?;
+                let before = builder.push(*rev, record, rev.main > self.base)?;
                 let is_recreated = is_history && record.version() == 1;
                 if is_recreated && before.is_some_and(|before| before.rev.main <= self.oldest) {
                     deleted.insert(record.key().to_vec());
@@ -121,7 +121,7 @@ impl TreeCheckpoint {
 
     /// Returns `false` if a record from before the history is known to be dead.
     fn may_be_live(&self, rev: Revision, record: &Record, deleted: &DeletedKeys) -> bool {
-        match self.set.index.get(record.key(), self.oldest, ReadMode::Blocking) {
+        match self.set.index.get(record.key(), self.base, ReadMode::Blocking) {
             Ok(found) => found.is_some_and(|entry| entry.rev == rev && !entry.is_tombstone()),
             // The old index is unreadable for this key. A later record replaces this one.
             Err(_) => !deleted.contains(record.key()),
@@ -194,7 +194,7 @@ impl TreeCheckpoint {
                 // An error only means that the old index cannot confirm the key.
                 if entry.rev.main <= self.oldest
                     && !entry.is_tombstone()
-                    && self.set.index.get(key, self.oldest, ReadMode::Blocking).is_err()
+                    && self.set.index.get(key, self.base, ReadMode::Blocking).is_err()
                 {
                     bytes += key.len() + size_of::<u128>();
                     doubtful.push((entry.rev, key.to_vec()));
@@ -231,7 +231,7 @@ impl IndexBuilder {
         &mut self,
         rev: Revision,
         record: &Record,
-        is_history: bool,
+        counts_as_history: bool,
     ) -> io::Result<Option<IndexEntry>> {
         let (key, size) = (record.key(), record.size());
         let newest = match self.buffered.get(key).and_then(|versions| versions.last()) {
@@ -246,7 +246,7 @@ impl IndexBuilder {
         let weight = i64::from(!record.is_deleted()) - i64::from(before.is_some());
         self.totals.keys += weight;
         self.totals.bytes = self.totals.bytes + added_bytes - replaced_bytes;
-        if is_history {
+        if counts_as_history {
             self.totals.history_bytes += replaced_bytes + tombstone_bytes;
         }
 

@@ -32,8 +32,10 @@ pub(crate) struct TreeCheckpoint {
     pub(crate) storage: Arc<Storage>,
     /// Identifies the history that the revisions belong to.
     pub(crate) sequence: u64,
-    /// The files contain the keys as of this revision, and all changes after it.
+    /// The files contain all changes after this revision.
     pub(crate) oldest: u64,
+    /// The files contain the keys as of this revision, which is `oldest` or the next one.
+    pub(crate) base: u64,
     /// The newest revision.
     pub(crate) revision: u64,
     pub(crate) totals: Totals,
@@ -187,7 +189,7 @@ impl TreeCheckpoint {
             }
             FetchKind::Deleted => {
                 let revision = self.revision.min(fetch.revision);
-                if revision < self.oldest {
+                if revision < self.base {
                     return unavailable();
                 }
                 for (rev, key) in fetch.changes {

@@ -109,7 +109,7 @@ impl TreeCheckpoint {
         }
 
         // Without a live record there is no new file, and the next file takes over the span.
-        let new = writer.finish()?.map(|table| ValueLogFile::new(table, end, self.oldest));
+        let new = writer.finish()?.map(|table| ValueLogFile::new(table, end, self.base));
         self.set.log_files.splice(at..=at, new);
         Ok(())
     }
@@ -129,7 +129,7 @@ impl TreeCheckpoint {
             let Some((entry, replaced_bytes)) = versions.next_change()? else { break };
             let is_history = entry.rev.main > self.oldest;
             let is_live = is_history || !is_hidden && !entry.is_tombstone();
-            is_hidden = !is_history;
+            is_hidden = entry.rev.main <= self.base;
             if is_live && span.contains(&entry.rev) {
                 let own_bytes = if entry.is_tombstone() { entry.size } else { 0 };
                 let weight = i64::from(replaced_bytes) + i64::from(own_bytes);

@@ -164,7 +164,7 @@ impl Salvage {
         // The rebuilt history has holes. If it is empty, the compaction is refused, which is fine.
         let map = &mut self.store.map;
         map.commit_changes()?;
-        map.compact(map.revision)?;
+        map.discard_history(map.revision)?;
         map.released_through = map.oldest;
         Ok(self.summary)
     }

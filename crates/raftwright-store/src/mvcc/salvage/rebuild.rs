@@ -96,14 +96,15 @@ impl Salvage {
         let scan = sorted.scan(&ALL, NEWEST, ReadMode::Streaming)?.existing();
 
         let old = &self.store.map;
+        let leases = old.leases.read();
         let mut import =
             MapImport::new(old.revision, false, u64::MAX)?.with_files(dir.clone(), storage);
-        for (id, lease) in old.leases.iter() {
+        for (id, lease) in leases.iter() {
             import.add_lease(id, lease.ttl_ms, lease.ends_at)?;
         }
         let mut merge = Merge {
             remains: &self.remains,
-            leases: &old.leases,
+            leases: &leases,
             indexed: scan.map(|version| Indexed::decode(sorted, &version?)).peekable(),
             import,
             log_gaps: Vec::new(),
@@ -121,12 +122,13 @@ impl Salvage {
         // The history is gone, but a transaction in the log must be accepted or rejected as it was
         // originally, and that can depend on which revisions are compacted.
         map.oldest = old.oldest;
-        map.released_through = old.oldest;
-        map.marked_compacted = old.marked_compacted;
-        let (term, timed) = old.leases.timed();
-        map.leases.take_over(term, 0);
+        map.released_through = old.base();
+        map.compacted_at = old.compacted_at;
+        let (term, timed) = leases.timed();
+        drop(leases);
+        map.leases.write().take_over(term, 0);
         for id in timed {
-            map.leases.start_timer(id);
+            map.leases.write().start_timer(id);
         }
         self.store.map = map;
         self.log_gaps = log_gaps;

@@ -147,7 +147,8 @@ impl Salvage {
     /// Calls [`Self::check_end_of_lease`] for each lease that has expired by `now`.
     pub(super) fn check_expiries(&mut self, now: u64) -> io::Result<()> {
         if self.has_uncertain_keys() && self.summary.renumbered_after.is_none() {
-            for id in self.store.map.leases.ended(now) {
+            let ended = self.store.leases().ended(now);
+            for id in ended {
                 self.check_end_of_lease(id)?;
             }
         }
@@ -156,7 +157,8 @@ impl Salvage {
 
     /// The end of a lease takes a revision only if the lease has a key. Records if that is unknown.
     fn check_end_of_lease(&mut self, id: u64) -> io::Result<()> {
-        let Some(lease) = self.store.lease(id).filter(|_| self.has_uncertain_keys()) else {
+        let lease = self.store.leases().get(id).cloned();
+        let Some(lease) = lease.filter(|_| self.has_uncertain_keys()) else {
             return Ok(());
         };
         for key in &lease.keys {

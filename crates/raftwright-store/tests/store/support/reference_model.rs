@@ -98,14 +98,16 @@ impl ReferenceModel {
 
     /// Returns the size in bytes of the old versions that the history must retain.
     pub fn kept_bytes(&self) -> u64 {
+        // What the compacted revision has replaced or deleted no longer counts.
+        let base = self.oldest_readable();
         let mut bytes = 0;
         for states in self.keys.values() {
             for (place, row) in states.iter().enumerate() {
                 let replaced = states.get(place + 1).map(|next| next.3);
                 let deleted = row.4 == 0;
                 let kept = match replaced {
-                    Some(revision) => revision > self.oldest && (!deleted || row.3 > self.oldest),
-                    None => deleted && row.3 > self.oldest,
+                    Some(revision) => revision > base && (!deleted || row.3 > base),
+                    None => deleted && row.3 > base,
                 };
                 if kept {
                     bytes += (RECORD_BYTES + row.0.len() + row.1.len()) as u64;
