@@ -12,11 +12,15 @@
 #![allow(clippy::print_stderr, reason = "the output of a test is shown if it fails")]
 
 pub mod image;
+#[path = "../crates/raftwright-server/tests/server/server/net.rs"]
+#[allow(dead_code, unreachable_pub, reason = "the server's tests use the rest")]
+mod net;
 #[path = "../crates/raftwright-store/tests/store/support/mod.rs"]
 mod store_support;
 mod targets {
     pub mod api;
     pub mod backup_objects;
+    pub mod cluster;
     pub mod etcd_database;
     pub mod etcd_wal;
     pub mod hpack;
@@ -120,7 +124,7 @@ mod tests {
         )+};
     }
 
-    replay!(backup_objects etcd_database etcd_wal hpack import_messages);
+    replay!(backup_objects cluster etcd_database etcd_wal hpack import_messages);
     replay!(peer_frames peer_secret store_commands store_files wal x509);
 
     #[test]
