@@ -35,7 +35,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a non-voting member caches the result of checking whether it is a learner.
 const LEARNER_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A leader fails its health checks if its entries have waited this many milliseconds for a commit.
+/// A member fails its health checks if its entries have waited this many milliseconds for a commit.
 const COMMIT_WAIT_MS_MAX: u64 = 5000;
 
 /// Whether this server wants connections from etcd clients.
@@ -380,12 +380,11 @@ impl Etcd {
     }
 }
 
-/// Fails if this member is a leader that cannot commit. Followers confirm reads without their disks,
+/// Fails if this member's entries are not being committed. Followers confirm reads without their disks,
 /// so unlike in etcd, a successful read does not prove that writes succeed.
 pub(super) fn check_commits(status: &NodeStatus) -> Result<(), String> {
-    let is_leader = status.leader.as_ref().is_some_and(|(leader, _)| Some(*leader) == status.id);
     let ms = status.signals.commit_wait_ms;
-    if is_leader && ms >= COMMIT_WAIT_MS_MAX {
+    if ms >= COMMIT_WAIT_MS_MAX {
         return Err(format!(
             "entries have waited {} s for a commit; check the disks and the network of all voters",
             ms / 1000
