@@ -134,8 +134,10 @@ impl Store {
             if map.history_bytes <= self.history_room() {
                 through = through.min(map.revision.saturating_sub(2));
             }
-            if through > map.oldest && through >= kept {
-                return Some(Command::DiscardHistory(through));
+            if through > map.base() && through >= kept {
+                // Both free the same bytes, but watchers keep the events of the compacted revision.
+                let command = if commands_version > 0 { Command::Compact } else { Command::DiscardHistory };
+                return Some(command(through));
             }
         }
         (kept > map.oldest + 1).then(|| Command::compaction(kept, commands_version))

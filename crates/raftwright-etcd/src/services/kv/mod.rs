@@ -109,6 +109,9 @@ pub(crate) async fn compact(
     if revision > newest {
         return Err(Rejection::Future { revision: newest }.into());
     }
+    if request.revision == 0 && compacted == 0 {
+        return Ok(CompactionResponse { header: etcd.header(newest).await? });
+    }
     if revision <= compacted {
         return Err(Rejection::Compacted { oldest: compacted }.into());
     }
