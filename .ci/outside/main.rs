@@ -2,41 +2,30 @@
 //! without TLS.
 
 use std::error::Error;
-use std::io::{self, Read};
 use std::net::TcpListener;
 use std::time::Duration;
 
 use raftwright::client::{Client, ClientOptions};
-use raftwright::{
-    Address, Builder, Codec, Consistency, Entry, FailureClass, Secret, Snapshot, StateMachine,
-    block_on,
-};
+use raftwright::{Address, Builder, Consistency, Entry, FailureClass, Json, Secret, State, block_on};
+use serde::{Deserialize, Serialize};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn Error>>;
 
 /// The timeout for every wait. It is only reached if something is broken.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-#[derive(Default)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Counter(u64);
 
-impl StateMachine for Counter {
+impl State for Counter {
     const NAME: &str = "counter";
+    type Codec = Json;
     type Command = u64;
     type Response = u64;
 
-    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
+    fn apply(&mut self, entry: Entry<u64>) -> u64 {
         self.0 += entry.command;
-        Ok(self.0)
-    }
-
-    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()?))
-    }
-
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.0 = u64::read_from(from)?;
-        Ok(())
+        self.0
     }
 }
 
@@ -74,11 +63,11 @@ fn member(cluster: &str, all: &[Address], number: usize) -> Builder {
 fn count(cluster: &str, expected: u64) -> Result {
     let (all, mut nodes) = (addresses()?, Vec::new());
     for number in 0..all.len() {
-        nodes.push(member(cluster, &all, number).start(Counter::default)?.with_timeout(TIMEOUT));
+        nodes.push(member(cluster, &all, number).start::<Counter>()?.with_timeout(TIMEOUT));
     }
     let mut options = ClientOptions::default();
     options.timeout = TIMEOUT;
-    Client::new(all, options)?.write(1_u64.encode()?).wait()?;
+    Client::new(all, options)?.write("1").wait()?;
     for node in &nodes {
         let sum = block_on(node.read(Consistency::Linearizable, |counter| counter.0))?;
         assert_eq!(sum, expected);
@@ -100,7 +89,7 @@ fn rejections() -> Result {
     assert_rejected(alone().bind("0.0.0.0:9990".parse()?), FailureClass::Exposed);
     assert!(!std::fs::exists("alone-0")? && !std::fs::exists("secret")?);
 
-    let node = alone().insecure(true).start(Counter::default)?.with_timeout(TIMEOUT);
+    let node = alone().insecure(true).start::<Counter>()?.with_timeout(TIMEOUT);
     assert_eq!(node.write(1).wait()?, 1);
     let mut options = ClientOptions::default();
     (options.timeout, options.fail_fast, options.cluster_secret) = (TIMEOUT, true, secret);
@@ -110,6 +99,6 @@ fn rejections() -> Result {
 }
 
 fn assert_rejected(node: Builder, class: FailureClass) {
-    let failure = node.start(Counter::default).expect_err("a refusal");
+    let failure = node.start::<Counter>().expect_err("a refusal");
     assert!(failure.class == class && failure.what.contains("feature `tls`"), "{failure:?}");
 }

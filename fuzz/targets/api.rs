@@ -15,7 +15,7 @@ use http_body_util::BodyExt;
 use raftwright::{Node, block_on};
 use raftwright_etcd::top::Collector;
 use raftwright_etcd::{Api, ApiOptions, Client, Etcd, Response, error_response};
-use raftwright_store::{COMMANDS_VERSION, Store};
+use raftwright_store::Store;
 use serde_json::{Deserializer, Value};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, duplex, join};
@@ -45,7 +45,7 @@ impl Server {
     pub(crate) fn start(options: ApiOptions) -> Self {
         let (dir, address) = (tempfile::tempdir().expect("a directory"), free_address());
         let builder = raftwright::node(dir.path()).listen(address.clone()).cluster([address]);
-        let node = builder.commands_version(COMMANDS_VERSION).start(Store::default);
+        let node = builder.start_with(Store::default);
         let node = node.expect("the node starts");
         let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
         let etcd = runtime.block_on(async {

@@ -12,10 +12,9 @@ use raftwright::block_on;
 use raftwright_backup::{Error, RestoreRequest, Target, Until, list_all, restore, salvage};
 use raftwright_core::{Index, Membership};
 use raftwright_log::scratch_files;
-use raftwright_protocol::format::newest_format;
 use raftwright_server::Hosted;
 use raftwright_server::replica::Machine;
-use raftwright_store::{COMMANDS_VERSION, Storage, Store};
+use raftwright_store::{Storage, Store};
 use raftwright_testkit::log::MemDisk;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128};
 
@@ -116,8 +115,7 @@ fn objects(input: &[u8]) -> Verdict {
     let place = &scratch_files(std::sync::Arc::new(MemDisk::default()));
     let new_machine = &|| {
         let store = Hosted::new(|| Store::default().with_storage(&Storage::new(TINY)));
-        let mut machine = Machine::new(Box::new(store), Index(u64::MAX), Membership::default())
-            .with_newest_format(newest_format(COMMANDS_VERSION));
+        let mut machine = Machine::new(Box::new(store), Index(u64::MAX), Membership::default());
         machine.set_files(place.clone());
         machine
     };

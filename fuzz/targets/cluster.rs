@@ -104,7 +104,7 @@ fn long_field(input: &[u8]) -> Verdict {
 }
 
 const fn write(session: u64, command: Bytes) -> Request {
-    Request::Write { session, sequence: 1, lowest_unacknowledged: 1, key: None, command }
+    Request::write(session, 1, 1, command)
 }
 
 /// Starts a cluster, opens a session, and sends a request of `size` bytes. If `user` is odd, the client

@@ -198,7 +198,7 @@ fn encode_command(command: Payload, has_user: bool) -> Vec<u8> {
         return Vec::new();
     };
     let times = [time.cluster_ms, time.date_ms];
-    let head = [position.session, position.sequence, position.lowest_unacknowledged]
+    let head = raftwright_protocol::session::SessionPosition::to_numbers(position)
         .into_iter()
         .chain(times);
     let mut encoded: Vec<u8> = head.flat_map(u64::to_le_bytes).collect();

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::hmac;
-use raftwright::frontend::Rendezvous;
+use raftwright::internal::Rendezvous;
 use raftwright::{LocalUsers, Secret};
 use rcgen::KeyPair;
 use rustls::client::AlwaysResolvesClientRawPublicKeys;

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use raftwright::AllowedNames;
-use raftwright::frontend::{
+use raftwright::internal::{
     RevocationLists, TrustedClients, TrustedServers, common_name_in_certificate,
     name_in_certificate,
 };

@@ -215,6 +215,15 @@ impl ClientConfig {
         request.wait().map_err(|error| self.problem(&error, action))
     }
 
+    /// Like [`Self::wait`], but also returns the servers that handled the request.
+    pub(crate) fn wait_served<T>(
+        &self,
+        request: Pending<T>,
+        action: &str,
+    ) -> Result<(T, Served), Problem> {
+        raftwright::block_on(request.with_servers()).map_err(|error| self.problem(&error, action))
+    }
+
     /// Converts a failed request into an error message. `action` is a past participle that
     /// describes the request's effect, such as `"appended"`, or [`READ`] for a read.
     pub(crate) fn problem(&self, error: &ClientError, action: &str) -> Problem {

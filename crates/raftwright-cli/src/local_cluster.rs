@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{env, fs, io};
 
-use raftwright::frontend::Faults;
+use raftwright::internal::Faults;
 use raftwright_protocol::{Address, fill};
 use raftwright_service::host::hostname;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use raftwright::budget::Account;
+use raftwright::internal::budget::Account;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::yield_now;
 

@@ -42,7 +42,7 @@ pub mod messages {
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use raftwright::frontend::ForeignPeers;
+use raftwright::internal::ForeignPeers;
 
 pub use call_counts::CallCounts;
 pub use database::directory::{Directory, DirectoryError, wal_files};

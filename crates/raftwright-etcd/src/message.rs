@@ -26,7 +26,7 @@ use std::vec;
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
-use raftwright::budget::Charge;
+use raftwright::internal::budget::Charge;
 use raftwright_store::{KeyChange, ReadError, Record};
 
 use crate::locked;

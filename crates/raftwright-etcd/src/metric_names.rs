@@ -3,7 +3,7 @@
 //! A metric that etcd's standard dashboards and alerts use is exported under etcd's name only. The
 //! other metrics get the prefix `raft_`.
 
-use raftwright::frontend::MetricsPage;
+use raftwright::internal::MetricsPage;
 
 /// Maps the library's metric names to the names that etcd uses for the same metrics.
 const ETCD_NAMES: [(&str, &str); 12] = [

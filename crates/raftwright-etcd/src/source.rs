@@ -116,7 +116,7 @@ impl Sources {
 
 #[cfg(test)]
 mod tests {
-    use raftwright::frontend::scratch_files;
+    use raftwright::internal::scratch_files;
     use raftwright_store::{MapImport, RecordMeta, Storage, StorageOptions};
 
     use super::*;

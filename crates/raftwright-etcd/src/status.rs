@@ -20,7 +20,7 @@
 use std::fmt::Display;
 
 use axum::http::{HeaderMap, HeaderValue};
-use raftwright::budget::OverBudget;
+use raftwright::internal::budget::OverBudget;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Denial, Outcome, ProblemKind, Reason};
 use raftwright_store::{ReadError, Rejection};

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use raftwright::budget::Charge;
+use raftwright::internal::budget::Charge;
 use raftwright_store::{
     BATCH_KEYS, Batch, Only, RECORD_BYTES, Range, ReadError, ReadMode, ReadView, Record,
 };

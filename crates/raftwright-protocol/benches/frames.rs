@@ -68,13 +68,7 @@ fn appends(criterion: &mut Criterion) {
 }
 
 fn requests(criterion: &mut Criterion) {
-    let request = Request::Write {
-        session: 1_000_000,
-        sequence: 1_000,
-        lowest_unacknowledged: 1_000,
-        key: None,
-        command: Bytes::from_static(&PAYLOAD),
-    };
+    let request = Request::write(1_000_000, 1_000, 1_000, Bytes::from_static(&PAYLOAD));
     let frame = Frame::Request { id: 1_000, request };
     let mut group = criterion.benchmark_group("request");
     group.bench_function(BenchmarkId::new("encode", "write"), |bencher| {

@@ -549,6 +549,8 @@ pub struct Write {
     pub command_crc: u32,
     #[prost(message, optional, tag = "5")]
     pub key: ::core::option::Option<IdempotencyKey>,
+    #[prost(uint64, optional, tag = "6")]
+    pub follows: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdempotencyKey {

@@ -3,7 +3,7 @@
 //!
 //! The number combines two versions: this library's format version, and the version of the
 //! application's own commands, which starts at zero and is multiplied by [`COMMANDS_STEP`]. For
-//! example, 2003 means commands version 2 with library format 3. Versions are compared as single
+//! example, 2004 means commands version 2 with library format 4. Versions are compared as single
 //! numbers, so an application release with newer commands must not use an older library.
 //!
 //! Each binary supports a range of format versions. The cluster uses exactly one version, which is
@@ -16,7 +16,7 @@
 /// released.
 pub const FORMAT_OLDEST: u32 = 3;
 /// The newest format version that this library reads and writes.
-pub const FORMAT_NEWEST: u32 = 3;
+pub const FORMAT_NEWEST: u32 = 4;
 
 /// The amount that each version of an application's commands adds to the format version.
 pub const COMMANDS_STEP: u32 = 1000;
@@ -31,6 +31,25 @@ pub const fn newest_format(commands_version: u32) -> u32 {
 #[must_use]
 pub const fn commands_version(format: u32) -> u32 {
     format / COMMANDS_STEP
+}
+
+/// Extracts this library's own format version from a format version.
+#[must_use]
+pub const fn library_format(format: u32) -> u32 {
+    format % COMMANDS_STEP
+}
+
+/// Returns `true` if all members know pipelined writes, and leave responses out of the state hash.
+#[must_use]
+pub const fn has_format_4(format: u32) -> bool {
+    library_format(format) >= 4
+}
+
+/// Describes a format version for people, who should see its two parts as separate numbers.
+#[must_use]
+pub fn describe(format: u32) -> String {
+    let (library, commands) = (library_format(format), commands_version(format));
+    format!("format version {library} with commands version {commands}")
 }
 
 /// Maximum length of [`FormatChange::program`] when decoding, in bytes.

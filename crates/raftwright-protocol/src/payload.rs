@@ -122,8 +122,9 @@ pub enum Payload {
     Membership(Box<Membership>),
     /// A command for the state machine.
     Command {
-        /// The place in the client's session, which is zero if the leader proposed the command itself.
-        position: SessionPosition,
+        /// The place in the client's session, or `None` for a command that is harmless to repeat or
+        /// that the leader proposed itself.
+        position: Option<SessionPosition>,
         /// When the leader appended the command.
         time: EntryTime,
         /// The user who sent the command.
@@ -151,8 +152,8 @@ pub enum Payload {
     },
     /// A change to users and roles, or an audit note about another administrative change.
     Admin {
-        /// The place in the client's session, which is zero for a note that the leader wrote itself.
-        position: SessionPosition,
+        /// The place in the client's session, or `None` for a note that the leader wrote itself.
+        position: Option<SessionPosition>,
         /// When the leader appended the command.
         time: EntryTime,
         /// The administrator who made the change.
@@ -260,7 +261,7 @@ pub fn time_of(kind: Kind, mut payload: &[u8]) -> Option<EntryTime> {
 fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
     let mut rest = &payload[..];
     let [session, sequence, lowest_unacknowledged, cluster_ms, date_ms] = take_numbers(&mut rest)?;
-    let position = SessionPosition { session, sequence, lowest_unacknowledged };
+    let position = SessionPosition::from_numbers([session, sequence, lowest_unacknowledged]);
     let time = EntryTime { cluster_ms, date_ms };
     let user = match kind {
         Kind::COMMAND => UserId::ROOT,
@@ -278,7 +279,7 @@ fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
         }
         Kind::REJECTED_COMMAND => {
             let (key, reason) = (key?, serde_json::from_slice(&bytes).ok()?);
-            Payload::RejectedCommand { position, time, user, key, reason }
+            Payload::RejectedCommand { position: position?, time, user, key, reason }
         }
         _ => Payload::Command { position, time, user, key, bytes },
     })

@@ -27,8 +27,21 @@ pub struct SessionPosition {
 }
 
 impl SessionPosition {
-    /// Position for commands that the leader proposes itself, and for writes without a session.
-    pub const NONE: Self = Self { session: 0, sequence: 0, lowest_unacknowledged: 0 };
+    /// Encodes a position for a frame or a log entry. A write without a session has only zeros,
+    /// because no session has the ID 0.
+    #[must_use]
+    pub const fn to_numbers(position: Option<Self>) -> [u64; 3] {
+        match position {
+            Some(it) => [it.session, it.sequence, it.lowest_unacknowledged],
+            None => [0; 3],
+        }
+    }
+
+    /// Decodes the result of [`Self::to_numbers`].
+    #[must_use]
+    pub fn from_numbers([session, sequence, lowest_unacknowledged]: [u64; 3]) -> Option<Self> {
+        (session != 0).then_some(Self { session, sequence, lowest_unacknowledged })
+    }
 }
 
 /// Identifies a client's write by its session and sequence number, written as `17/1`.

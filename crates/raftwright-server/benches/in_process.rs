@@ -22,7 +22,7 @@ use raftwright_log::{SnapshotInfo, decode_entries};
 use raftwright_protocol::wire::FitnessReport;
 use raftwright_protocol::{Answer, Request};
 use raftwright_server::replica::{Chunk, Limits, Machine, Origin, OutgoingMessage, Ready, Replica};
-use raftwright_server::{Entry, Hosted, Snapshot, StateMachine};
+use raftwright_server::{Entry, Hosted, Raw, Snapshot, StateMachine};
 
 const SIZE: u64 = 3;
 const NOW: Time = Time(10_000);
@@ -32,10 +32,11 @@ struct Nothing;
 
 impl StateMachine for Nothing {
     const NAME: &str = "nothing";
+    type Codec = Raw;
     type Command = Bytes;
     type Response = ();
 
-    fn apply(&mut self, _: Entry<'_>) -> io::Result<()> {
+    fn apply(&mut self, _: Entry) -> io::Result<()> {
         Ok(())
     }
 
@@ -113,12 +114,8 @@ impl Cluster {
     }
 
     fn write_all(&mut self, command: &Bytes) {
-        self.request_all(|client| Request::Write {
-            session: client.session,
-            sequence: client.sequence,
-            lowest_unacknowledged: client.sequence,
-            key: None,
-            command: command.clone(),
+        self.request_all(|client| {
+            Request::write(client.session, client.sequence, client.sequence, command.clone())
         });
     }
 

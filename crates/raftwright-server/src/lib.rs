@@ -31,11 +31,9 @@ pub use raftwright_protocol::stats::Usage;
 pub use raftwright_protocol::users::{Access, Permission, Permissions, Scope, end_of_prefix};
 
 pub use state_machine::{
-    Admission, Answering, Authorization, Codec, CodecError, DiskStateMachine, DynStateMachine,
-    Entry, Extensions, FileNeeds, FileStorage, FileWork, Hosted, LeaseRequest, LeaseResponse,
-    LeaseTable, Maintenance, NotAdmitted, Output, Persistence, Queries, Render, RepairFuture,
-    RepairPeers, RepairedFiles, Show, Snapshot, StateMachine, StateView, StoredCheckpoint,
-    decode_response,
+    Admission, Answering, AppliedCommand, Authorization, Codec, CodecError, DiskStateMachine,
+    DynStateMachine, Entry, Extensions, FileNeeds, FileStorage, FileWork, Gap, Hosted, Json,
+    LeaseRequest, LeaseResponse, LeaseTable, Maintenance, MessagePack, NotAdmitted, Output,
+    Persistence, Queries, Raw, Render, RepairFuture, RepairPeers, RepairedFiles, Show, Snapshot,
+    State, StateMachine, StateView, StoredCheckpoint, decode_response,
 };
-#[cfg(feature = "serde")]
-pub use state_machine::{from_json, to_json};

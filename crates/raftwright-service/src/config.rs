@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raftwright::backup::IfBackupExists;
-use raftwright::budget::available_memory;
-use raftwright::frontend::ClusterState;
+use raftwright::internal::ClusterState;
+use raftwright::internal::budget::available_memory;
 use raftwright::{
     Address, AllowedPeers, CertificateFiles, JoinToken, LocalUsers, Secret, SnapshotLimits,
 };

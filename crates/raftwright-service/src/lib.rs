@@ -29,7 +29,7 @@ mod system;
 pub use config::{BackupConfig, Config, PeerAuth, PeerTls};
 pub use credentials::Credentials;
 pub use error::{ConfigError, Error, Listener};
-pub use raftwright::frontend::ClusterState;
+pub use raftwright::internal::ClusterState;
 pub use raftwright_etcd::{ApiOptions, BCRYPT_COSTS, RequestLimits};
 pub use raftwright_migrate::etcd::{ImportError, ImportPreview};
 pub use raftwright_store::Retention;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use axum::Router;
-use raftwright::state_machine::Lines;
+use raftwright::internal::Lines;
 use raftwright::{Node, block_on};
 use raftwright_etcd::top::Collector;
 use raftwright_store::Store;

@@ -18,13 +18,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raftwright::backup::BackupTarget;
-use raftwright::budget::{Budget, available_memory};
-use raftwright::frontend::ClusterState;
+use raftwright::internal::ClusterState;
+use raftwright::internal::budget::{Budget, available_memory};
 use raftwright::{Builder, FailureClass, Node, PeerCertificates, PeerTrust, ServerCertificates};
 use raftwright_etcd::top::Collector;
 use raftwright_etcd::{ETCD_PEERS, MEMBER_CLIENT_URLS, MEMBER_NAME};
 use raftwright_migrate::etcd::{Activity, Import, ImportError};
-use raftwright_store::{COMMANDS_VERSION, Limits, Storage, Store};
+use raftwright_store::{Limits, Storage, Store};
 use tracing::warn;
 
 use crate::http::{self, HttpAddress, HttpListeners, HttpSource, OwnServer};
@@ -245,8 +245,7 @@ fn member_builder(config: &Config, dir: &Path, credentials: &Credentials) -> Bui
         .peers(credentials.peers.clone())
         .local_users(config.local_users.clone())
         .insecure(config.insecure)
-        .foreign_peers(&ETCD_PEERS)
-        .commands_version(COMMANDS_VERSION);
+        .foreign_peers(&ETCD_PEERS);
     if let Some(file) = &config.secret_file {
         builder = builder.secret_file(file);
     }
@@ -307,7 +306,7 @@ fn start_node(
     let cancel = stop.clone();
     let storage = Arc::clone(storage);
     let builder = builder.cancel_when(move || cancel.is_requested());
-    match builder.start(move || Store::new(limits).with_storage(&storage)) {
+    match builder.start_with(move || Store::new(limits).with_storage(&storage)) {
         Ok(node) => Ok(node),
         Err(failure) if failure.class == FailureClass::Rejected && stop.is_requested() => {
             Err(Error::Stopped)

@@ -265,7 +265,7 @@ impl Cluster {
             process.replica.end_transfer(now, peer, Some((LogId::new(1, 1), &answer)));
         }
         let results = process.step(now);
-        drop(process.view.try_read(|store| self.checker.check_store(store)));
+        drop(process.view.try_read(|store, _| self.checker.check_store(store)));
         for Ready { messages, replies, .. } in results {
             replies.into_iter().for_each(|(_, reply)| self.check_answer(reply.answer));
             for message in messages {
@@ -291,13 +291,7 @@ impl Cluster {
                 let command =
                     Command::from(Txn::put(format!("{}", self.sequence % 3), "value")).encode();
                 let sequence = self.sequence;
-                Request::Write {
-                    session,
-                    sequence,
-                    lowest_unacknowledged: sequence,
-                    key: None,
-                    command,
-                }
+                Request::write(session, sequence, sequence, command)
             }
             (12, _) => Request::Snapshot,
             _ => return None,
@@ -331,7 +325,7 @@ impl Cluster {
         self.run(8000, false);
         assert!(self.written > before, "no write succeeded");
         let serves = |member: &Member| {
-            member.process.as_ref().is_some_and(|it| it.view.try_read(|_| ()).is_ok())
+            member.process.as_ref().is_some_and(|it| it.view.try_read(|_, _| ()).is_ok())
         };
         assert!(self.members.iter().all(serves), "a member does not serve");
     }

@@ -25,7 +25,7 @@
 //! let mut store = Store::default();
 //! let mut apply = |index, command: Bytes| {
 //!     let (id, mut output) = (LogId::new(index, 1), Output::new(true));
-//!     store.apply(Entry::new(id, command, &mut output))
+//!     store.apply(Entry::new(id, command))
 //! };
 //! apply(3, message(b"I like beer."))?;
 //! assert_eq!(apply(5, message(b"count"))?, "2");
@@ -62,8 +62,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use raftwright_server::{
     Answering, Authorization, Entry, Extensions, FileNeeds, FileStorage, Index, LeaseTable,
-    ListedFile, Maintenance, Output, Permissions, Queries, Show, Snapshot, StateFiles,
-    StateMachine, StoredCheckpoint, Term,
+    ListedFile, Maintenance, Permissions, Queries, Raw, Show, Snapshot, StateFiles, StateMachine,
+    StoredCheckpoint, Term,
 };
 
 use admission::{adds_data, clears_rejected_bytes};
@@ -394,24 +394,17 @@ impl Store {
 
     /// Appends a message to the message log. The response to `count` is the number of messages in
     /// decimal. The response to any other message is empty.
-    fn append_message(&mut self, message: &Bytes, output: &mut Output) -> Bytes {
+    fn append_message(&mut self, message: &Bytes) -> Bytes {
         self.messages.push(message);
-        if message == COUNT {
-            let count = self.messages.count();
-            output.show(|| Show::Text(format!("Count {count}").into()));
-            return count.to_string().into();
-        }
-        if message == PRINT {
-            let view = || self.messages.view(self.limits.print_bytes_max);
-            output.show(|| Show::View(Arc::new(view())));
-        }
-        Bytes::new()
+        if message == COUNT { self.messages.count().to_string().into() } else { Bytes::new() }
     }
 }
 
 impl StateMachine for Store {
     const NAME: &str = "raft-store";
+    const VERSION: u32 = COMMANDS_VERSION;
     const EXTENSIONS: Extensions<Self> = Extensions::all().with_file_storage();
+    type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;
 
@@ -420,7 +413,7 @@ impl StateMachine for Store {
     /// # Errors
     /// Returns [`io::ErrorKind::Unsupported`] if the command has an unknown or retired format, and
     /// any I/O error from the store's files.
-    fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+    fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
         self.index = entry.id.index;
 
         // Fast path: most commands are a single put, which is parsed without copying.
@@ -445,7 +438,7 @@ impl StateMachine for Store {
             self.map.leases.write().take_over(term, now);
         }
         let answer = match command {
-            Ok(Command::Message(text)) => return Ok(self.append_message(&text, entry.output)),
+            Ok(Command::Message(text)) => return Ok(self.append_message(&text)),
             Ok(Command::Txn(txn))
                 if entry.command[0] == OVERLAPPING_TXN_FORMAT && self.map.has_conflict(&txn)? =>
             {
@@ -503,20 +496,16 @@ impl StateMachine for Store {
     }
 
     /// Removes the expired leases and deletes their keys.
-    fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
+    fn wake(&mut self, entry: Entry<()>) -> io::Result<()> {
         let ended = self.leases().ended(entry.time_ms);
         self.map.end_leases(ended)?;
         self.record_time(entry.time_ms);
         Ok(())
     }
 
-    fn revision(&self) -> u64 {
-        self.map.revision
-    }
-
     /// Prepares a store that was restored from a backup: removes all fences and jumps to a higher
     /// revision.
-    fn bump_revision(&mut self, amount: u64) {
+    fn bump_counters(&mut self, amount: u64) {
         self.fences = Alarms::default();
         self.map.bump_revision(amount);
     }
@@ -590,9 +579,14 @@ impl FileStorage for Store {
 /// A retired command passes these checks, so that `apply` sees it in a log and fails. A denial would
 /// silently skip it. Admission rejects such a command for every user.
 impl Authorization for Store {
-    fn permits(permissions: &Permissions, command: &Bytes) -> bool {
-        Command::decode(command).is_ok_and(|command| permissions::permits(permissions, &command))
-            || too_old::is_retired(command)
+    fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
+        match Command::decode(command) {
+            Ok(command) => {
+                permissions::permits(permissions, &command)
+                    && permits_leases(self, permissions, &command)
+            }
+            Err(_) => too_old::is_retired(command),
+        }
     }
 
     fn permits_proposal(permissions: &Permissions, command: &Bytes) -> bool {
@@ -609,11 +603,6 @@ impl Authorization for Store {
             Ok(decoded) => permissions::permits(permissions, &decoded),
             Err(_) => too_old::is_retired(command),
         }
-    }
-
-    fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
-        Command::decode(command).is_ok_and(|command| permits_leases(self, permissions, &command))
-            || too_old::is_retired(command)
     }
 
     fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
@@ -664,6 +653,26 @@ impl Queries for Store {
 }
 
 impl Maintenance for Store {
+    fn revision(&self) -> u64 {
+        self.map.revision
+    }
+
+    /// Returns the line that the messages `count` and `print` produce.
+    fn output(&self, command: &Bytes) -> Option<Show> {
+        if command.first() != Some(&MESSAGE_FORMAT) {
+            return None;
+        }
+        match Command::decode(command) {
+            Ok(Command::Message(text)) if text == COUNT => {
+                Some(Show::Text(format!("Count {}", self.messages.count()).into()))
+            }
+            Ok(Command::Message(text)) if text == PRINT => {
+                Some(Show::View(Arc::new(self.messages.view(self.limits.print_bytes_max))))
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the expiry of leases or a history compaction. If both are due, they take turns.
     fn leader_proposal(&self, term: Term, time_ms: u64, commands_version: u32) -> Option<Bytes> {
         // A fenced store would reject both.

@@ -136,7 +136,8 @@ impl Store {
             }
             if through > map.base() && through >= kept {
                 // Both free the same bytes, but watchers keep the events of the compacted revision.
-                let command = if commands_version > 0 { Command::Compact } else { Command::DiscardHistory };
+                let command =
+                    if commands_version > 0 { Command::Compact } else { Command::DiscardHistory };
                 return Some(command(through));
             }
         }

@@ -10,33 +10,23 @@
 #![expect(clippy::print_stdout, reason = "an example prints its results")]
 
 use std::error::Error;
-use std::io::{self, Read};
 use std::time::Duration;
 
-use raftwright::{
-    Address, AddressList, Codec, Consistency, Entry, Snapshot, StateMachine, block_on,
-};
+use raftwright::{Address, AddressList, Consistency, Entry, Json, State, block_on};
+use serde::{Deserialize, Serialize};
 
-#[derive(Default)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Counter(u64);
 
-impl StateMachine for Counter {
+impl State for Counter {
     const NAME: &str = "counter";
+    type Codec = Json;
     type Command = u64;
     type Response = u64;
 
-    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
+    fn apply(&mut self, entry: Entry<u64>) -> u64 {
         self.0 = self.0.wrapping_add(entry.command);
-        Ok(self.0)
-    }
-
-    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()?))
-    }
-
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.0 = u64::read_from(from)?;
-        Ok(())
+        self.0
     }
 }
 
@@ -49,7 +39,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let node = raftwright::node(format!("target/counter-{}", me.port()))
         .listen(me)
         .cluster(members.into_vec())
-        .start(Counter::default)?;
+        .start::<Counter>()?;
     // The other members have a minute to start.
     let count = node.with_timeout(Duration::from_secs(60)).write(1).wait()?;
     println!("this member incremented the counter to {count}");

@@ -7,17 +7,14 @@
 
 use std::collections::VecDeque;
 use std::error::Error;
-use std::io::{self, Read};
 use std::process::ExitCode;
 
 use raftwright::client::{ClientOptions, TypedClient};
 use raftwright::state_machine::{Extensions, Queries};
-use raftwright::{
-    AddressList, Codec, Consistency, Entry, Snapshot, StateMachine, block_on, json_codec,
-};
+use raftwright::{AddressList, Consistency, Entry, Json, State, block_on};
 use serde::{Deserialize, Serialize};
 
-#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Queue(VecDeque<String>);
 
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -26,37 +23,22 @@ enum Command {
     Pop,
 }
 
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-enum Response {
-    Pushed,
-    Popped(Option<String>),
-}
-
-json_codec!(Queue, Command, Response);
-
-impl StateMachine for Queue {
+impl State for Queue {
     const NAME: &str = "queue";
     const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries();
+    type Codec = Json;
     type Command = Command;
-    type Response = Response;
+    /// The job that was popped, if any.
+    type Response = Option<String>;
 
-    fn apply(&mut self, entry: Entry<'_, Command>) -> io::Result<Response> {
-        Ok(match entry.command {
+    fn apply(&mut self, entry: Entry<Command>) -> Option<String> {
+        match entry.command {
             Command::Push(job) => {
                 self.0.push_back(job);
-                Response::Pushed
+                None
             }
-            Command::Pop => Response::Popped(self.0.pop_front()),
-        })
-    }
-
-    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.encode()?))
-    }
-
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        *self = Self::read_from(from)?;
-        Ok(())
+            Command::Pop => self.0.pop_front(),
+        }
     }
 }
 
@@ -76,7 +58,7 @@ fn run(words: &[&str]) -> Result<(), Box<dyn Error>> {
         let node = raftwright::node(format!("target/queue-{}", me.trim_start_matches(':')))
             .listen(me.parse()?)
             .cluster(members)
-            .start(Queue::default)?;
+            .start::<Queue>()?;
         return Ok(block_on(node.ended())?);
     }
 
@@ -90,7 +72,9 @@ fn run(words: &[&str]) -> Result<(), Box<dyn Error>> {
         }
         _ => return Err("usage: queue serve ADDRESS | push JOB | pop | length".into()),
     };
-    println!("{:?}", client.write(command).wait()?);
+    if let Some(job) = client.write(command).wait()? {
+        println!("{job}");
+    }
     // Close the session. Otherwise, the cluster would keep the response in case the client retries.
     Ok(client.end_session().wait()?)
 }

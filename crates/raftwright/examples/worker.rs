@@ -11,56 +11,33 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
-use std::io::{self, Read};
 use std::time::Duration;
 
 use raftwright::{
-    Address, AddressList, ClientError, Codec, Consistency, Entry, Leadership, Node, Snapshot,
-    StateMachine, json_codec,
+    Address, AddressList, ClientError, Consistency, Entry, Json, Leadership, Node, State,
 };
 use serde::{Deserialize, Serialize};
 
-#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Tasks(BTreeSet<String>);
 
 #[derive(PartialEq, Serialize, Deserialize)]
 enum Command {
     Add(String),
     Finish(String),
-    /// New in the second release of this application.
-    Clear,
 }
 
-json_codec!(Tasks, Command);
-
-impl StateMachine for Tasks {
+impl State for Tasks {
     const NAME: &str = "tasks";
+    type Codec = Json;
     type Command = Command;
     type Response = ();
 
-    fn apply(&mut self, entry: Entry<'_, Command>) -> io::Result<()> {
+    fn apply(&mut self, entry: Entry<Command>) {
         match entry.command {
-            Command::Add(task) => _ = self.0.insert(task),
-            Command::Finish(task) => _ = self.0.remove(&task),
-            Command::Clear => self.0.clear(),
-        }
-        Ok(())
-    }
-
-    fn needed_version(command: &Command) -> u32 {
-        match command {
-            Command::Add(_) | Command::Finish(_) => 0,
-            Command::Clear => 1,
-        }
-    }
-
-    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.encode()?))
-    }
-
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        *self = Self::read_from(from)?;
-        Ok(())
+            Command::Add(task) => self.0.insert(task),
+            Command::Finish(task) => self.0.remove(&task),
+        };
     }
 }
 
@@ -107,8 +84,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let node = raftwright::node(format!("target/worker-{}", me.port()))
         .listen(me)
         .cluster(members.into_vec())
-        .commands_version(1)
-        .start(Tasks::default)?;
+        .start::<Tasks>()?;
     // The other members have a minute to start.
     node.with_timeout(Duration::from_secs(60)).write(Command::Add(task)).await?;
     work_while_leading(&node).await;
@@ -134,7 +110,7 @@ mod tests {
     #[tokio::test]
     async fn the_next_leader_continues_the_work() -> Result<(), Box<dyn Error>> {
         let limit = Duration::from_secs(60);
-        let mut cluster = Cluster::start(Tasks::default);
+        let mut cluster = Cluster::<Tasks>::start();
         for node in cluster.nodes() {
             let node = node.clone();
             tokio::spawn(async move { work_while_leading(&node).await });

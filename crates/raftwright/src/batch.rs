@@ -151,13 +151,11 @@ fn share_barriers(calls: impl Iterator<Item = Call>) -> Vec<Call> {
     batch
 }
 
-/// Returns `true` if both operations are the same read, from the same client and user, with the
-/// same timeout. Relayed reads and reads that wait for a change are never merged.
+/// Returns `true` if both operations are the same barrier, from the same client and user, with the
+/// same timeout.
 fn may_share(first: &Operation, next: &Operation) -> bool {
     let sharing_key = |it: &Operation| (it.client, it.user, it.timeout, it.applies_locally);
-    matches!(first.op, Op::Send(Request::Read { wait: None, .. }))
-        && first.relayed_for.is_none()
-        && next.relayed_for.is_none()
+    matches!(first.op, Op::Send(Request::Barrier(_)))
         && sharing_key(first) == sharing_key(next)
         && first.op == next.op
 }
@@ -165,17 +163,16 @@ fn may_share(first: &Operation, next: &Operation) -> bool {
 #[cfg(test)]
 mod tests {
     use raftwright_protocol::{Consistency, UserId};
+    use raftwright_server::server::LocalClient;
 
     use super::*;
 
     fn read(change: fn(&mut Operation)) -> Call {
-        let query = bytes::Bytes::new();
-        let consistency = Consistency::Linearizable;
-        let op = Op::Send(Request::Read { query, consistency, wait: None });
+        let op = Op::Send(Request::Barrier(Consistency::Linearizable));
         let mut operation = Operation {
             id: next_id(),
             op,
-            client: 2,
+            client: LocalClient::Requests(2),
             user: UserId::ROOT,
             timeout: 5000,
             wants_token: true,
@@ -190,8 +187,11 @@ mod tests {
     #[test]
     fn only_reads_of_one_client_and_user_share_a_barrier() {
         assert_eq!(share_barriers((0..33).map(|_| read(|_| {}))).len(), 2);
-        let changes: [fn(&mut Operation); 3] =
-            [|it| it.client = 3, |it| it.user = UserId::ANONYMOUS, |it| it.timeout = 1];
+        let changes: [fn(&mut Operation); 3] = [
+            |it| it.client = LocalClient::Requests(3),
+            |it| it.user = UserId::ANONYMOUS,
+            |it| it.timeout = 1,
+        ];
         for change in changes {
             assert_eq!(share_barriers([read(|_| {}), read(change)].into_iter()).len(), 2);
         }

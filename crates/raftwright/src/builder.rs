@@ -21,11 +21,11 @@ use raftwright_server::replica::{ClientLimits, Limits, SnapshotLimits, Unusable}
 use raftwright_server::server::{ClusterState, Settings};
 use raftwright_server::storage::database::{self, LoadError};
 use raftwright_server::{
-    DiskStateMachine, DynStateMachine, Hosted, Persistence, StateMachine, StateView,
+    DiskStateMachine, DynStateMachine, Hosted, Persistence, State, StateMachine, StateView,
 };
 
 use crate::budget::Budget;
-use crate::clients::admin::{PROGRAM, timeout_ms};
+use crate::clients::admin::timeout_ms;
 use crate::handle::SharedHandle;
 use crate::health::Checks;
 use crate::join::prepare_secret;
@@ -68,11 +68,11 @@ pub struct Builder {
     key_table_bytes_max: u32,
     join: Option<JoinToken>,
     member_data: MemberData,
-    lines: Lines,
+    pub(crate) lines: Lines,
     pub(crate) budget: Option<Arc<Budget>>,
     /// Returns `true` if startup should stop waiting for the server that issued the join token.
     pub(crate) is_cancelled: Box<dyn Fn() -> bool + Send>,
-    pub(crate) commands_version: u32,
+    feed_bytes: usize,
     pub(crate) bump: u64,
     /// Set if a restored cluster replaces the old one. Holds further clusters to replace.
     pub(crate) replaces: Option<Vec<u128>>,
@@ -82,7 +82,7 @@ pub struct Builder {
     #[cfg(feature = "backup")]
     pub(crate) if_backup_exists: crate::backup::IfBackupExists,
     #[cfg(feature = "backup")]
-    pub(crate) restore_advice: crate::frontend::RestoreAdvice,
+    pub(crate) restore_advice: crate::internal::RestoreAdvice,
     #[cfg(feature = "backup")]
     pub(crate) turns_backup_off: bool,
 }
@@ -108,7 +108,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         lines: Box::new(|_| Ok(())),
         budget: None,
         is_cancelled: Box::new(|| false),
-        commands_version: 0,
+        feed_bytes: 16 * 1024 * 1024,
         bump: crate::backup::DEFAULT_REVISION_BUMP,
         replaces: None,
         exits_if_left_out: false,
@@ -182,9 +182,6 @@ impl Builder {
 
     /// Makes this node run [`Admin::verify`](crate::Admin::verify) at the given interval while it
     /// is the leader. The default is zero, which disables periodic verification.
-    ///
-    /// Verification requires that equal states produce the same
-    /// [`Snapshot::hash`](crate::Snapshot::hash).
     #[must_use]
     pub const fn verify_interval(mut self, interval: Duration) -> Self {
         self.verify_interval = interval;
@@ -232,15 +229,6 @@ impl Builder {
         self
     }
 
-    /// Whether the other members must prove the secret even if they run on the same machine, or if
-    /// [`Self::peers`] admits everybody. The default is `true`.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn demands_secret(mut self, demands: bool) -> Self {
-        self.security.demands_secret = demands;
-        self
-    }
-
     /// Joins an existing cluster with a token from [`Node::create_join_token`].
     ///
     /// At startup, the node exchanges the token for the cluster secret and stores the secret in
@@ -281,15 +269,11 @@ impl Builder {
         self
     }
 
-    /// Sets the version of the application's command set, for rolling upgrades. The default is
-    /// zero.
-    ///
-    /// Increase the version in every release that adds commands which older releases do not
-    /// understand. Send the new commands only after [`Node::commands_version`] has reached the new
-    /// version. A release that increases the version must not also downgrade this library.
+    /// Sets how many bytes of recent commands and responses this node keeps in memory for
+    /// [`Node::feed`]. The default is 16 MiB, in which each command counts 160 bytes more than its size.
     #[must_use]
-    pub const fn commands_version(mut self, version: u32) -> Self {
-        self.commands_version = version;
+    pub const fn feed_bytes(mut self, bytes: usize) -> Self {
+        self.feed_bytes = bytes;
         self
     }
 
@@ -308,23 +292,9 @@ impl Builder {
         self
     }
 
-    /// Sets the callback that receives the lines that the state machine writes to its
-    /// [`Output`](crate::state_machine::Output). By default, the lines are discarded.
-    #[must_use]
-    pub fn lines(mut self, lines: Lines) -> Self {
-        self.lines = lines;
-        self
-    }
-
     /// Opens the data directory, listens on the node's address, and starts the node.
     ///
-    /// `create` must return the same empty state machine every time. The node calls it again, for
-    /// example for every snapshot that it takes or restores, while the previous instance is still in
-    /// use. The instances must therefore not share state, for example through an `Arc`. Use
-    /// [`Node::read`] to look at the state.
-    ///
-    /// If a new instance is not empty, which usually shows after the first write, the node takes and
-    /// installs no more snapshots, and rejects writes while it is the leader. The errors say why.
+    /// Name the type of the state, as in `start::<Counter>()`.
     ///
     /// If the host name of the listen address does not resolve yet, the node waits until it does.
     /// The node logs to the `tracing` subscriber of the calling thread.
@@ -333,11 +303,9 @@ impl Builder {
     /// Fails if the configuration is invalid, or if the secret, the data directory or the address
     /// cannot be used. [`Failure::class`] identifies the cause. Nothing was changed, except that a
     /// new data directory and the secret file may have been created.
-    pub fn start<M: StateMachine>(
-        self,
-        create: impl Fn() -> M + Send + Sync + 'static,
-    ) -> Result<Node<M>, Failure> {
-        self.start_hosted(Hosted::new(create))
+    pub fn start<S: State>(self) -> Result<Node<S>, Failure> {
+        let machine = Hosted::new(S::default).with_feed(self.feed_bytes);
+        self.start_hosted(machine)
     }
 
     /// Like [`Self::start`], for a state machine that keeps its state in a database.
@@ -351,22 +319,27 @@ impl Builder {
     /// directory is new but the database is not. If the database is inconsistent with the log, the
     /// node starts and then stops, and [`Node::ended`] returns a failure of that class.
     pub fn start_on_disk<M: DiskStateMachine>(self, machine: M) -> Result<Node<M>, Failure> {
-        self.start_hosted(Hosted::on_disk(machine))
+        let machine = Hosted::on_disk(machine).with_feed(self.feed_bytes);
+        self.start_hosted(machine)
     }
 
-    fn start_hosted<M: StateMachine>(self, machine: Hosted<M>) -> Result<Node<M>, Failure> {
+    pub(crate) fn start_hosted<M: StateMachine>(
+        self,
+        machine: Hosted<M>,
+    ) -> Result<Node<M>, Failure> {
         check_state_machine_name(M::NAME)?;
+        let machine_type = machine.machine_type();
         let address = self.checked_address()?;
         // Check the format first, because obtaining the secret may create a file or use up a join
         // token.
         layout::reject_unknown_format(&self.dir)?;
         self.obtain_secret(&address)?;
-        let (mut dir, key) = self.lock_data_dir(&address, M::NAME)?;
+        let (mut dir, key) = self.lock_data_dir(&address, M::NAME, machine_type.persistence())?;
         database::attach(&mut dir, &machine)?;
         let listen_address = ListenAddress::open(&address, self.bind.clone())?;
         self.report_settings(&address, dir.identity());
 
-        let settings = self.server_settings(&address, M::NAME);
+        let settings = self.server_settings::<M>(&address);
         let budget = self.budget.clone().unwrap_or_else(|| Budget::of_process(None));
         let limits = self.limits(&budget);
         let observed = Observed::new(&self.dir);
@@ -390,10 +363,10 @@ impl Builder {
         // The application receives its handle before the state is loaded. Hide the state until
         // then, so that a read cannot observe an empty state machine.
         if matches!(dir.identity(), NodeState::Member(_)) {
-            machine.hide_until_loaded();
+            machine_type.hide();
         }
         let state = machine.view();
-        let database = (machine.persistence() == Persistence::Database).then(|| state.clone());
+        let database = (machine_type.persistence() == Persistence::Database).then(|| state.clone());
 
         let jobs = Arc::clone(&context.jobs);
         // This must match the heartbeat interval in `runs::create_member`.
@@ -411,7 +384,7 @@ impl Builder {
             budget,
             checks: Checks::default(),
             runtime,
-            last_client: PROGRAM.into(),
+            last_client: 1.into(),
             readers: Readers::default(),
         };
         let node = Node::new(shared, state);
@@ -426,6 +399,7 @@ impl Builder {
         &self,
         address: &Address,
         state_machine: &'static str,
+        persistence: Persistence,
     ) -> Result<(DataDir, TlsKey), Failure> {
         // A node in this process that is still shutting down holds the lock until it has stopped.
         stopping::wait_for(&self.dir);
@@ -441,8 +415,9 @@ impl Builder {
             Arc::new(RealDisk::open(&files).and_then(RealDisk::keeping_owner).map_err(unusable)?);
         let (dir, key) = open_data_dir(Arc::clone(&disk), holder, state_machine)?;
         disk.expect_present_files().map_err(unusable)?;
-        if files != self.dir {
-            // The guard file stops etcd from creating an empty store here after a rollback to etcd.
+        // The guard file stops etcd from creating an empty store here after a rollback to etcd. Only
+        // the built-in store replaces etcd, and only that keeps its state in files.
+        if files != self.dir && persistence == Persistence::Files {
             match layout::write_guard(&**dir.disk()) {
                 // A member must be able to start on a full disk. The next startup tries again.
                 Err(OpenError::Io { source, .. }) if source.kind() == ErrorKind::StorageFull => {}
@@ -452,7 +427,7 @@ impl Builder {
         Ok((dir, key))
     }
 
-    fn server_settings(&self, address: &Address, state_machine: &'static str) -> Settings {
+    fn server_settings<M: StateMachine>(&self, address: &Address) -> Settings {
         // A node with a join token never creates a cluster.
         let cluster_state =
             if self.join.is_some() { Some(ClusterState::Existing) } else { self.cluster_state };
@@ -468,8 +443,8 @@ impl Builder {
             backup: self.local_backup(),
             #[cfg(not(feature = "backup"))]
             backup: raftwright_protocol::backup::LocalBackup::Unset,
-            state_machine,
-            newest_format: newest_format(self.commands_version),
+            state_machine: M::NAME,
+            newest_format: newest_format(M::VERSION),
         }
     }
 

@@ -11,8 +11,8 @@ use raftwright_protocol::client_core::{ClientError, Op};
 use raftwright_protocol::format::commands_version;
 use raftwright_protocol::users::{Access, Permissions, Scope};
 use raftwright_protocol::{Address, Answer, Consistency, IdempotencyKey, Outcome, Request};
-use raftwright_server::replica::URGENT;
-use raftwright_server::{DiskStateMachine, StateMachine, StateView};
+use raftwright_server::server::LocalClient;
+use raftwright_server::{Codec, DiskStateMachine, Index, StateMachine, StateView};
 use tokio::sync::{mpsc, watch};
 
 use crate::batch::Submission;
@@ -66,7 +66,7 @@ pub(crate) struct SharedHandle {
     /// Runs the timers of the checks, and the request to join a cluster. The event loop may hang,
     /// and the application may not have a runtime.
     pub(crate) runtime: tokio::runtime::Handle,
-    /// The last client ID that `for_new_client` assigned.
+    /// The last client number that was assigned. The first belongs to [`PROGRAM`].
     pub(crate) last_client: AtomicU64,
     pub(crate) readers: Readers,
 }
@@ -96,7 +96,8 @@ impl<M: StateMachine> Node<M> {
     ///
     /// You can call this on any member, because a follower forwards the command to the leader. The
     /// operation completes when a majority has the command on disk and the leader has applied it.
-    /// The command takes effect only once, even if the library has to resend it.
+    /// The command takes effect only once, even if the library has to resend it. Concurrent writes may
+    /// be applied in any order; use a [pipeline](Self::pipeline) to keep theirs.
     ///
     /// Dropping the returned [`Pending`] does not cancel the write. An encoded command and its
     /// response are each limited to 16 MiB.
@@ -110,7 +111,7 @@ impl<M: StateMachine> Node<M> {
     /// [`CodecError`](crate::CodecError). A command or a response that is too large has the same
     /// outcomes, with the reason [`TooLarge`](crate::client::Reason::TooLarge).
     pub fn write(&self, command: M::Command) -> Pending<M::Response> {
-        self.submit_encoded(&command, Op::Write, take_response)
+        self.submit_encoded(M::Codec::encode(&command), Op::Write, take_response::<M>)
     }
 
     /// Like [`Self::write`], but deduplicates the command with an idempotency key.
@@ -139,7 +140,8 @@ impl<M: StateMachine> Node<M> {
         key: IdempotencyKey,
         command: M::Command,
     ) -> Pending<M::Response> {
-        self.submit_encoded(&command, |bytes| Op::KeyedWrite(key, bytes), take_response)
+        let to_op = |bytes| Op::KeyedWrite(key, bytes);
+        self.submit_encoded(M::Codec::encode(&command), to_op, take_response::<M>)
     }
 
     /// Calls `read` with this node's state machine, and returns the result.
@@ -172,7 +174,24 @@ impl<M: StateMachine> Node<M> {
         let node = self.clone();
         Reading(Box::pin(async move {
             let until = node.begin_read(consistency).await?;
-            node.read_on_thread(until, read, |result| result).await
+            node.read_on_thread(until, |state, _| read(state), |result| result).await
+        }))
+    }
+
+    /// Like [`Self::read`], but also returns the index of the last command that the state includes.
+    /// A [feed](Self::feed) that starts after this index continues exactly where the read ends.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::read`].
+    pub fn read_with_index<T: Send + 'static>(
+        &self,
+        consistency: Consistency,
+        read: impl FnOnce(&M) -> T + Send + 'static,
+    ) -> Reading<(T, Index)> {
+        let node = self.clone();
+        Reading(Box::pin(async move {
+            let until = node.begin_read(consistency).await?;
+            node.read_on_thread(until, |state, index| (read(state), index), |result| result).await
         }))
     }
 
@@ -198,14 +217,14 @@ impl<M: StateMachine> Node<M> {
         Reading(Box::pin(async move {
             let until = Instant::now() + node.timeout;
             node.await_commit(until).await?;
-            node.read_on_thread(until, begin, scan).await
+            node.read_on_thread(until, |state, _| begin(state), scan).await
         }))
     }
 
     /// Waits until the database has committed all writes that were acknowledged before the call.
     async fn await_commit(&self, until: Instant) -> Result<(), ClientError> {
-        let applied = take!(Answer::Read(answer), _ => answer.applied);
-        let index = self.send(barrier(Consistency::Linearizable), applied).await?;
+        let applied = take!(Answer::Read(answer) => answer.applied);
+        let index = self.send(Request::Barrier(Consistency::Linearizable), applied).await?;
 
         let timeout = timeout_ms(until.saturating_duration_since(Instant::now()));
         let (committed, answer) = tokio::sync::oneshot::channel();
@@ -225,7 +244,7 @@ impl<M: StateMachine> Node<M> {
     async fn read_on_thread<V, T: Send + 'static>(
         &self,
         until: Instant,
-        read: impl FnOnce(&M) -> V + Send + 'static,
+        read: impl FnOnce(&M, Index) -> V + Send + 'static,
         then: impl FnOnce(V) -> T + Send + 'static,
     ) -> Result<T, ClientError> {
         let permits = |user: &Permissions, _: &V| user.allow(Access::Read, &Scope::all_keys());
@@ -244,7 +263,7 @@ impl<M: StateMachine> Node<M> {
         let until = Instant::now() + self.timeout;
         // A local read passes through the server only to be scheduled fairly among clients. Urgent
         // reads and the application's own reads skip that step.
-        let is_fairly_scheduled = ![PROGRAM, URGENT].contains(&self.client);
+        let is_fairly_scheduled = ![PROGRAM, LocalClient::Urgent].contains(&self.client);
         if consistency == Consistency::Linearizable || is_fairly_scheduled {
             self.read_barrier(consistency).await?;
         }
@@ -256,7 +275,7 @@ impl<M: StateMachine> Node<M> {
     pub(crate) async fn finish_read<T>(
         &self,
         until: Instant,
-        mut read: impl FnOnce(&M) -> T,
+        mut read: impl FnOnce(&M, Index) -> T,
         permits: impl FnOnce(&Permissions, &T) -> bool,
     ) -> Result<T, ClientError> {
         let result = loop {
@@ -312,7 +331,7 @@ impl<M: StateMachine> Node<M> {
         Some(text.parse().expect("a node can parse its own join token"))
     }
 
-    /// Returns the [commands version](crate::Builder::commands_version) that the cluster has agreed
+    /// Returns the [commands version](crate::State::VERSION) that the cluster has agreed
     /// on.
     ///
     /// Every member understands the commands of this version, and a node with a lower version
@@ -323,7 +342,7 @@ impl<M: StateMachine> Node<M> {
     pub fn commands_version(&self) -> Pending<u32> {
         self.send(
             Request::STATUS,
-            take!(Answer::Report(report), _ => commands_version(report.status.format)),
+            take!(Answer::Report(report) => commands_version(report.status.format)),
         )
     }
 
@@ -362,6 +381,9 @@ impl<M: StateMachine> Node<M> {
     /// If the node is the leader, it first spends up to one election timeout on transferring
     /// leadership. Writes in progress complete normally if they are applied before the node stops.
     /// The remaining writes fail with [`Outcome::Unknown`].
+    ///
+    /// The node then saves its state, so that the next release has nothing to replay. Wait for that
+    /// with [`Self::shutdown`] before the process exits.
     pub fn stop(&self) {
         self.shared.stop();
     }
@@ -398,7 +420,7 @@ impl<M: StateMachine> Node<M> {
     /// Waits until the local state is recent enough for a read with this consistency, without
     /// reading anything.
     pub(crate) fn read_barrier(&self, consistency: Consistency) -> Pending<()> {
-        self.send(barrier(consistency), |_| Ok(()))
+        self.send(Request::Barrier(consistency), |_| Ok(()))
     }
 
     /// Spawns a task that asks the cluster to add this node. The task holds no handle, so it does
@@ -442,12 +464,6 @@ impl<M> Node<M> {
         // The channel closes if the node has stopped.
         answer.await.ok()
     }
-}
-
-/// Returns a read barrier, which is a read request without a query. It completes when the local
-/// state is recent enough for the given consistency.
-const fn barrier(consistency: Consistency) -> Request {
-    Request::Read { query: bytes::Bytes::new(), consistency, wait: None }
 }
 
 impl SharedHandle {

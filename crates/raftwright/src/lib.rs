@@ -1,67 +1,14 @@
-//! A library for replicated state machines, based on the [Raft] consensus algorithm.
-//!
-//! You implement [`StateMachine`], which defines your state and the effect of each command on it.
-//! The library provides the rest: the write-ahead log, networking, encryption, snapshots and
-//! membership changes. It guarantees that:
-//!
-//! - every member of the cluster applies the same commands in the same order;
-//! - an acknowledged write is on disk on a majority of the voters;
-//! - a write takes effect at most once, even if the library has to resend it to a new leader.
-//!
-//! # Example
-//!
-//! [`node`] configures and starts one member of a cluster. The resulting [`Node`] sends commands to
-//! the cluster and reads the state. This program runs a single-member cluster, and adds one to a
-//! persistent counter each time it runs:
-//!
-//! ```no_run
-//! use std::error::Error;
-//! use std::io::{self, Read};
-//!
-//! use raftwright::{Codec, Entry, Snapshot, StateMachine, block_on};
-//!
-//! #[derive(Default)]
-//! struct Counter(u64);
-//!
-//! impl StateMachine for Counter {
-//!     const NAME: &str = "counter";
-//!     type Command = u64;
-//!     type Response = u64;
-//!     fn apply(&mut self, entry: Entry<u64>) -> io::Result<u64> {
-//!         self.0 = self.0.wrapping_add(entry.command);
-//!         Ok(self.0)
-//!     }
-//!     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-//!         Ok(Box::new(self.0.encode()?))
-//!     }
-//!     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-//!         self.0 = u64::read_from(from)?;
-//!         Ok(())
-//!     }
-//! }
-//!
-//! fn main() -> Result<(), Box<dyn Error>> {
-//!     let node = raftwright::node("counter-data")
-//!         .listen(":9990".parse()?)
-//!         .cluster([":9990".parse()?])
-//!         .start(Counter::default)?;
-//!     println!("the counter is {} now", node.write(1).wait()?);
-//!     Ok(block_on(node.shutdown())?)
-//! }
-//! ```
-//!
-//! For a larger cluster, give each member its own address and data directory, and pass the
-//! addresses of all initial members to [`Builder::cluster`].
-//!
-//! A node runs on its own threads, so the application does not need an async runtime. Use `.await`
-//! on an operation in async code, and [`Pending::wait`] or [`block_on`] elsewhere.
+#![doc = include_str!("../README.md")]
 //!
 //! # Finding your way around
 //!
 //! | Task | API |
 //! |---|---|
+//! | Define the state and its commands | [`State`], [`Entry`] |
 //! | Configure and start a member | [`node`], [`Builder`] |
-//! | Write and read | [`Node::write`], [`Node::write_idempotent`], [`Node::read`] |
+//! | Write and read | [`Node::write`], [`Node::write_idempotent`], [`Node::pipeline`], [`Node::read`] |
+//! | Follow the applied commands | [`Node::feed`] |
+//! | Ship a new release | [`State::VERSION`], [`Entry::version`], [`Admin::finish_upgrade`] |
 //! | Keep the state in a database | [`DiskStateMachine`], [`Builder::start_on_disk`] |
 //! | Add or remove members | [`Admin`] |
 //! | React to leader and membership changes | [`Node::leadership`], [`Node::membership`] |
@@ -76,44 +23,34 @@
 //! the node. The node calls the subscriber synchronously. If your subscriber can block, put a queue
 //! in front of it, for example with `tracing_appender::non_blocking`.
 //!
-//! # Features
+//! # Without TLS
 //!
-//! - `tls` (default): encryption, and the authentication that builds on it: cluster secrets, join
-//!   tokens and certificates. It requires a C compiler.
-//! - `backup`: continuous [backup] to a directory or to S3, and point-in-time recovery.
-//! - `serde`: the `json_codec!` macro, which encodes commands and responses as JSON.
-//! - `testing`: the `testing` module, with a determinism check for state machines and an in-process
-//!   test cluster.
-//!
-//! Without `tls`, a node runs only on loopback or with [`Builder::insecure`]. It refuses to start
-//! if it is given a secret, a join token, or a data directory that was created with `tls`. A data
+//! Without the `tls` feature, a node runs only on loopback or with [`Builder::insecure`]. It refuses to
+//! start if it is given a secret, a join token, or a data directory that was created with `tls`. A data
 //! directory that was created without `tls` works with or without the feature.
-//!
-//! [Raft]: https://raft.github.io/raft.pdf
 
 #![warn(clippy::missing_errors_doc)]
 
 pub mod backup;
 mod batch;
-// `budget` and `frontend` are not part of the API. They are public only for the crates of the
-// etcd-compatible server, and may change in any release. So may every other `#[doc(hidden)]` item.
-#[doc(hidden)]
-pub mod budget;
+mod budget;
 mod builder;
 mod changes;
 mod clients;
 mod event;
 mod faults;
-#[doc(hidden)]
-pub mod frontend;
+mod feed;
 mod handle;
 mod health;
+#[doc(hidden)]
+pub mod internal;
 mod join;
 mod metrics;
 mod monitor;
 mod net;
 mod notice;
 mod observe;
+mod pipeline;
 mod runtime;
 mod security;
 mod system;
@@ -127,15 +64,16 @@ use std::path::Path;
 
 use raftwright_protocol::ErrorSource;
 
-#[doc(inline)]
 pub use budget::raise_open_files_limit;
 pub use builder::{Builder, node};
 pub use bytes::Bytes;
 pub use changes::{Changes, Leadership, Membership};
 pub use clients::admin::Admin;
 pub use clients::pending::{Pending, Reading, block_on};
+pub use feed::{Applied, Feed};
 pub use handle::Node;
 pub use metrics::METRICS_CONTENT_TYPE;
+pub use pipeline::Pipeline;
 pub use raftwright_protocol::client_core::ClientError;
 pub use raftwright_protocol::verification::{StateHash, Verdict, Verification, VerifiedMember};
 pub use raftwright_protocol::{
@@ -143,10 +81,11 @@ pub use raftwright_protocol::{
     KnownMember, LogId, LostEntries, MemberData, MembershipState, NodeId, NodeStatus, Outcome,
     ServerRole, Term,
 };
-#[cfg(feature = "serde")]
-pub use raftwright_server::json_codec;
 pub use raftwright_server::replica::SnapshotLimits;
-pub use raftwright_server::{Codec, CodecError, DiskStateMachine, Entry, Snapshot, StateMachine};
+pub use raftwright_server::{
+    Codec, CodecError, DiskStateMachine, Entry, Gap, Index, Json, MessagePack, Raw, Snapshot,
+    State, StateMachine,
+};
 #[cfg(feature = "tls")]
 pub use rustls;
 pub use security::certificates::ServerCertificates;
@@ -176,12 +115,7 @@ pub mod client {
 
 /// Optional traits that a state machine can implement, and their supporting types.
 pub mod state_machine {
-    pub use raftwright_server::{
-        Access, Admission, Answering, Authorization, Extensions, Index, Maintenance, NotAdmitted,
-        Output, Permissions, Queries, Render, Scope, Show, Usage,
-    };
-
-    pub use crate::workers::output::{Line, Lines};
+    pub use raftwright_server::{Admission, Answering, Extensions, NotAdmitted, Queries, Usage};
 }
 
 /// The error returned when a node cannot start or has to stop, or when a [backup] or restore fails.

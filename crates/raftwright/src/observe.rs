@@ -54,6 +54,8 @@ pub(crate) struct Observed {
     pub(crate) repairs: AtomicU64,
     /// The version of the state machine, for [`Node::changed`](crate::Node::changed).
     pub(crate) state_version: watch::Sender<u64>,
+    /// The index of the last applied entry, which wakes the [feeds](crate::Feed).
+    pub(crate) applied: watch::Sender<u64>,
     pub(crate) syncs: Latencies,
     pub(crate) requests: Latencies,
     sync_durations: Durations<AtomicU64>,
@@ -165,6 +167,7 @@ impl Observed {
             apply_durations: Durations::default(),
             log_write_since_us: AtomicU64::new(0),
             state_version: watch::Sender::new(0),
+            applied: watch::Sender::new(0),
             events: Mutex::default(),
             dir: path::absolute(dir).unwrap_or_else(|_| dir.into()),
             gauges: Mutex::default(),

@@ -54,7 +54,7 @@ impl Cluster {
             builder
                 .election_timeout(Duration::from_secs(1))
                 .local_users(support::plain_users())
-                .start(|| Echo)
+                .start_with(|| Echo)
         };
         let running = testing::Cluster::start_with(3, start);
         let (mut nodes, leader) = (Vec::from_iter(running.nodes().cloned()), running.leader());

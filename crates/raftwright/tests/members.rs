@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use raftwright::backup::BackupTarget;
 use raftwright::client::{Changed, Reason};
-use raftwright::frontend::redeem_join_token;
+use raftwright::internal::redeem_join_token;
 use raftwright::{
     Address, Builder, Bytes, Changes, FailureClass, JoinToken, KnownMember, Membership,
     MembershipState, Node, Secret, block_on, node,
@@ -80,11 +80,11 @@ impl Machine {
 }
 
 fn start(builder: Builder) -> Node<Echo> {
-    builder.start(|| Echo).expect("a node").with_timeout(3 * TIMEOUT)
+    builder.start_with(|| Echo).expect("a node").with_timeout(3 * TIMEOUT)
 }
 
 fn failure_of(builder: Builder) -> FailureClass {
-    builder.start(|| Echo).expect_err("no node").class
+    builder.start_with(|| Echo).expect_err("no node").class
 }
 
 fn token_of(member: &Node<Echo>) -> JoinToken {
@@ -217,7 +217,7 @@ fn a_learner_has_a_vote_only_after_its_promotion() {
     assert!(b.find(&joined).is_some_and(|member| member.stays_learner));
 
     let third = start(c.with_secret_of(&a));
-    let (added, _) = first.add_learner(&c.address).wait().expect("added");
+    let added = first.add_learner(&c.address).wait().expect("added");
     assert!(matches!(added, Changed::Added { .. }), "{added:?}");
     block_on(third.ready()).expect("a learner serves reads");
     let voters =
@@ -267,7 +267,7 @@ fn a_member_moves_and_is_replaced() {
     let empty = start(elsewhere.with_secret_of(&a));
     let taken = first.add_member(new).wait().expect_err("another data directory");
     assert!(matches!(taken.reason, Some(Reason::AddressTaken { .. })), "{taken}");
-    let (replaced, _) = first.replace_member(new, new).wait().expect("replaced");
+    let replaced = first.replace_member(new, new).wait().expect("replaced");
     assert!(matches!(replaced, Changed::Replaced { .. }), "{replaced:?}");
     empty.write(Bytes::new()).wait().expect("a member");
 }
@@ -321,7 +321,7 @@ async fn a_node_starts_right_after_its_drop_and_inside_of_a_runtime() {
         drop(first);
         first = start(a.builder());
     }
-    let locked = a.builder().start(|| Echo).expect_err("it runs");
+    let locked = a.builder().start_with(|| Echo).expect_err("it runs");
     assert!(locked.class == FailureClass::Locked && locked.what.contains("shutdown"), "{locked}");
     start(b.builder().join(token_of(&first))).ready().await.expect("a member");
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use raftwright::{Bytes, DiskStateMachine, Entry, Snapshot, StateMachine, json_codec};
+use raftwright::{Bytes, DiskStateMachine, Entry, Json, Snapshot, StateMachine};
 use rusqlite::backup::Backup;
 use rusqlite::{Connection, ErrorCode, OptionalExtension};
 use serde::{Deserialize, Serialize};
@@ -43,8 +43,6 @@ pub(crate) enum Response {
     Rows(Rows),
     Refused(String),
 }
-
-json_codec!(Command, Response);
 
 pub(crate) struct Database {
     /// Always has an open transaction, which contains the commands since the last commit.
@@ -104,10 +102,11 @@ pub(crate) fn respond(result: rusqlite::Result<Rows>) -> io::Result<Response> {
 
 impl StateMachine for Database {
     const NAME: &str = "sqlite-service";
+    type Codec = Json;
     type Command = Command;
     type Response = Response;
 
-    fn apply(&mut self, entry: Entry<'_, Command>) -> io::Result<Response> {
+    fn apply(&mut self, entry: Entry<Command>) -> io::Result<Response> {
         let Command { statement, parameters } = entry.command;
         let Some(Statement::Write(sql)) = statements::find(&statement) else {
             let what = format!("unknown write statement {statement}; upgrade this member");

@@ -18,7 +18,7 @@ fn count(db: &Connection) -> rusqlite::Result<u32> {
 
 #[test]
 fn the_state_machine_is_deterministic() -> Result<(), testing::CheckError> {
-    testing::check_on_disk(Database::open, |random| {
+    let random_command = |random: &mut testing::Random| {
         let name = random.below(5).to_string();
         let text = random.next_u64().to_string();
         match random.below(4) {
@@ -27,7 +27,8 @@ fn the_state_machine_is_deterministic() -> Result<(), testing::CheckError> {
             2 => command("put", &[&name, &text]),
             _ => command("put", &[]),
         }
-    })
+    };
+    testing::check_on_disk(Database::open, random_command, |_| {})
 }
 
 #[test]

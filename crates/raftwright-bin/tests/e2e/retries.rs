@@ -176,12 +176,8 @@ impl Doubter {
         let mut attempts = 0;
         while attempts < ATTEMPTS || self.answers.range(first..).count() < WINDOW as usize {
             attempts += 1;
-            let write = |sequence| Request::Write {
-                session: self.session,
-                sequence,
-                lowest_unacknowledged: first,
-                key: None,
-                command: command(self.name, sequence),
+            let write = |sequence| {
+                Request::write(self.session, sequence, first, command(self.name, sequence))
             };
             let writes: Vec<_> = (first..end).map(write).collect();
             self.say(&writes, first);

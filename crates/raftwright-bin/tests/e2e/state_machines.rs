@@ -8,7 +8,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use raftwright::{
-    Address, Codec, Consistency, Entry, FailureClass, Node, Snapshot, StateMachine, block_on,
+    Address, Codec, Consistency, Entry, FailureClass, Node, Raw, Snapshot, StateMachine, block_on,
 };
 use raftwright_store::Store;
 use serde_json::Value;
@@ -24,20 +24,21 @@ struct Counter(u64);
 
 impl StateMachine for Counter {
     const NAME: &str = "counter";
+    type Codec = Raw;
     type Command = u64;
     type Response = u64;
 
-    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
+    fn apply(&mut self, entry: Entry<u64>) -> io::Result<u64> {
         self.0 = self.0.wrapping_add(entry.command);
         Ok(self.0)
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()?))
+        Ok(Box::new(Raw::encode(&self.0)?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.0 = u64::read_from(from)?;
+        self.0 = Raw::read_from(from)?;
         Ok(())
     }
 }
@@ -51,7 +52,7 @@ fn address(port: u16) -> Address {
 /// Starts a single-member cluster with a counter, and adds 1. Returns the node and the new sum.
 fn count(dir: &Path, port: u16) -> (Node<Counter>, u64) {
     let builder = raftwright::node(dir).listen(address(port)).cluster([address(port)]);
-    let node = builder.start(Counter::default).expect("a node").with_timeout(TIMEOUT);
+    let node = builder.start_with(Counter::default).expect("a node").with_timeout(TIMEOUT);
     let sum = node.write(1).wait().expect("written");
     (node, sum)
 }
@@ -108,7 +109,7 @@ fn a_node_rejects_the_directory_of_another_state_machine() {
     let (test_dir, [port]) = (TestDir::new(), free_ports());
     let dir = test_dir.join("counter");
     block_on(count(&dir, port).0.shutdown()).expect("a clean stop");
-    let started = raftwright::node(&dir).listen(address(port)).start(Store::default);
+    let started = raftwright::node(&dir).listen(address(port)).start_with(Store::default);
     assert_eq!(started.expect_err("refused").class, FailureClass::OtherStateMachine);
 }
 
@@ -132,11 +133,11 @@ fn servers_of_different_state_machines_form_no_cluster() {
     let (cluster, [port, first, second]) = (Cluster::start(1), free_ports());
     let test_dir = &cluster.test_dir;
     let waiting = raftwright::node(test_dir.join("waiting")).listen(address(port));
-    let _waiting = waiting.start(Counter::default).expect("a node");
+    let _waiting = waiting.start_with(Counter::default).expect("a node");
     add(test_dir, port, cluster.port(0)).exits(1).says(BOTH_NAMES);
 
     let initial = raftwright::node(test_dir.join("initial")).listen(address(first));
-    let initial = initial.cluster([first, second].map(address)).start(Counter::default);
+    let initial = initial.cluster([first, second].map(address)).start_with(Counter::default);
     let initial = initial.expect("a node").with_timeout(TIMEOUT);
     let mut store = Server::new(test_dir, &format!(":{first},:{second}"), second);
     store.start(test_dir).wait_err("runs \"counter\"");

@@ -1,11 +1,12 @@
 //! Tests of a rolling upgrade to the next version, and of data in unknown or retired formats.
 
 use std::fs;
+use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use raftwright::{Address, Node, block_on};
-use raftwright_store::{COMMANDS_VERSION, Store};
+use raftwright::{Address, Bytes, Consistency, Entry, Node, Raw, Snapshot, StateMachine, block_on};
+use raftwright_store::{COMMANDS_VERSION, ReadMode, Store};
 
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{
@@ -16,12 +17,33 @@ use raftwright_testkit::in_project;
 const UNKNOWN_FORMAT: [&str; 2] = [" format ", "use the version that wrote"];
 const TOO_OLD: [&str; 2] = ["run version 0.6.0 on it", "etcdctl snapshot save"];
 
-/// Starts a member with a simulated next version, which is the built-in store with a higher
-/// commands version.
-fn start_next_version(server: &Server) -> Node<Store> {
+/// A simulated next version, which is the built-in store with a higher commands version.
+#[derive(Default)]
+struct NextStore(Store);
+
+impl StateMachine for NextStore {
+    const NAME: &str = Store::NAME;
+    const VERSION: u32 = COMMANDS_VERSION + 1;
+    type Codec = Raw;
+    type Command = Bytes;
+    type Response = Bytes;
+
+    fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
+        self.0.apply(entry)
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        self.0.snapshot()
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.0.restore(from)
+    }
+}
+
+fn start_next_version(server: &Server) -> Node<NextStore> {
     let address: Address = server.address().parse().expect("an address");
-    let builder = raftwright::node(server.dir()).listen(address);
-    builder.commands_version(COMMANDS_VERSION + 1).start(Store::default).expect("a node")
+    raftwright::node(server.dir()).listen(address).start_with(NextStore::default).expect("a node")
 }
 
 #[test]
@@ -54,7 +76,9 @@ fn a_member_can_go_back_until_the_upgrade_is_finished() {
     wait_until("the leader is connected to all members", finish);
     let is_upgraded = || block_on(nodes[0].commands_version()).ok() == Some(COMMANDS_VERSION + 1);
     wait_until("the member has applied the upgrade", is_upgraded);
-    assert_eq!(ask(&cluster.test_dir, "get beer").exits(0).out, "cold\n");
+    let get = |next: &NextStore| next.0.read_view(0).get(b"beer", ReadMode::Blocking);
+    let beer = nodes[0].read(Consistency::Linearizable, get).wait().expect("a read");
+    assert_eq!(beer.expect("readable").expect("a key").value(), b"cold");
 
     block_on(nodes[0].shutdown()).expect("a clean stop");
     rejected(&cluster.test_dir, &mut cluster.servers[0]).exits(11).says(["format version"]);
@@ -70,8 +94,8 @@ fn a_directory_with_unknown_member_data_opens() {
     server.terminate();
 
     let builder = raftwright::node(server.dir()).listen(Address::local(port));
-    let builder = builder.commands_version(COMMANDS_VERSION).member_data("unknown", "9");
-    let node = builder.start(Store::default).expect("a node");
+    let builder = builder.member_data("unknown", "9");
+    let node = builder.start_with(Store::default).expect("a node");
     run(&test_dir, raft(["put", "beer", "cold", "--endpoints", &server.address()])).exits(0);
     block_on(node.shutdown()).expect("a clean stop");
 

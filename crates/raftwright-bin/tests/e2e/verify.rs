@@ -4,8 +4,8 @@ use std::io::{self, Read};
 use std::time::Instant;
 
 use raftwright::backup::{BackupTarget, Source, Until};
-use raftwright::{Address, Codec, Entry, Leadership, Snapshot, StateMachine, block_on};
-use raftwright_store::{COMMANDS_VERSION, MapImport};
+use raftwright::{Address, Codec, Entry, Leadership, Raw, Snapshot, StateMachine, block_on};
+use raftwright_store::MapImport;
 use serde_json::Value;
 
 use raftwright_testkit::e2e::health::get;
@@ -20,19 +20,20 @@ struct Number(u64);
 
 impl StateMachine for Number {
     const NAME: &str = "number";
+    type Codec = Raw;
     type Command = ();
     type Response = ();
 
-    fn apply(&mut self, _: Entry<'_, ()>) -> io::Result<()> {
+    fn apply(&mut self, _: Entry<()>) -> io::Result<()> {
         Ok(())
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()?))
+        Ok(Box::new(Raw::encode(&self.0)?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.0 = u64::read_from(from)?;
+        self.0 = Raw::read_from(from)?;
         Ok(())
     }
 }
@@ -60,12 +61,12 @@ fn the_state_of_a_leader_with_a_hash_mismatch_is_replaced_in_the_backup() {
         let builder = raftwright::node(test_dir.join(member.to_string()));
         let builder = builder.listen(addresses[member].clone()).cluster(addresses.clone());
         let builder = target.cloned().into_iter().fold(builder, raftwright::Builder::backup);
-        builder.start(move || Number(number)).expect("a node")
+        builder.start_with(move || Number(number)).expect("a node")
     };
     let restored = || {
         let backup = target.backups().ok()?.pop()?;
         let builder = raftwright::node(test_dir.join("new")).listen(addresses[0].clone());
-        let restored = builder.restore(Source::backup(&backup, Until::Newest), || Number(0));
+        let restored = builder.restore_with(Source::backup(&backup, Until::Newest), || Number(0));
         restored.ok()?.edit(|state: &mut Number| state.0)
     };
     let [_first, second, wrong] =
@@ -94,7 +95,7 @@ fn verify_status_and_why_report_a_hash_mismatch_and_its_remedy() {
     let nodes = [(0, 7), (1, 7), (2, 8)].map(|(member, number): (usize, u64)| {
         let builder = raftwright::node(test_dir.join(member.to_string()));
         let builder = builder.listen(addresses[member].clone()).cluster(addresses.clone());
-        builder.start(move || Number(number)).expect("a node").with_timeout(TIMEOUT)
+        builder.start_with(move || Number(number)).expect("a node").with_timeout(TIMEOUT)
     });
     nodes.iter().for_each(|node| block_on(node.ready()).expect("a leader"));
     let [first, _, wrong] = &addresses;
@@ -149,7 +150,7 @@ fn a_member_with_a_hash_mismatch_serves_no_status_page_because_permissions_may_b
     let _majority = [1, 2].map(|member: usize| {
         let builder = raftwright::node(cluster.test_dir.join(format!("other-{member}")));
         let builder = builder.listen(addresses[member].clone()).cluster(addresses.clone());
-        builder.commands_version(COMMANDS_VERSION).start(with_a_lease).expect("a node")
+        builder.start_with(with_a_lease).expect("a node")
     });
     cluster.servers[0].add_arguments(&["--http", &format!(":{http}")]);
     cluster.servers[0].start(&cluster.test_dir).wait_err("is the leader in term");

@@ -6,8 +6,7 @@ use crate::source;
 use crate::tree::{Finding, Tree, has_extension};
 
 const README: &str = "README.md";
-const EXAMPLE: &str = "crates/raftwright/examples/counter.rs";
-const WORKER: &str = "crates/raftwright/examples/worker.rs";
+const EXAMPLES: &str = "crates/raftwright/examples/";
 const GUIDE: &str = "docs/embed/";
 const SERVICE: &str = "examples/sqlite/src/";
 const EMBEDDED: &str = "crates/raftwright-service/examples/embedded.rs";
@@ -141,7 +140,7 @@ fn is_rule(word: &&str) -> bool {
 pub(crate) fn the_guide_shows_the_examples(tree: &Tree) -> Vec<Finding> {
     let unindented = |text: &str| text.lines().map(str::trim_start).collect::<Vec<_>>().join("\n");
     let examples = tree.files().filter(|(path, _)| {
-        [EXAMPLE, WORKER, EMBEDDED].contains(path) || path.starts_with(SERVICE)
+        *path == EMBEDDED || path.starts_with(EXAMPLES) || path.starts_with(SERVICE)
     });
     let code: String = examples.map(|(_, text)| unindented(text)).collect();
     let mut findings = Vec::new();
@@ -155,7 +154,7 @@ pub(crate) fn the_guide_shows_the_examples(tree: &Tree) -> Vec<Finding> {
                     line: page[..at].lines().count() + 1,
                     what: "the block is in no example".to_owned(),
                     why: "readers copy this code, so it must compile",
-                    remedy: format!("copy it from {SERVICE}, {EXAMPLE}, {WORKER} or {EMBEDDED}"),
+                    remedy: format!("copy it from {SERVICE}, {EXAMPLES} or {EMBEDDED}"),
                 });
             }
         }

@@ -10,6 +10,7 @@ use crate::tree::{Finding, Tree, has_extension};
 const SLEEPERS: &[(&str, &str)] = &[
     ("crates/raftwright-testkit/e2e/leases.rs", "its clients renew their leases at intervals"),
     ("crates/raftwright-testkit/e2e/poll.rs", "it limits how often a condition is polled"),
+    ("crates/raftwright/examples/lock.rs", "it renews its lease at intervals"),
     ("crates/raftwright/examples/worker.rs", "it pauses after an error"),
     ("crates/raftwright-log/examples/floor.rs", "it measures for a given time"),
     ("crates/raftwright-bin/tests/system/faults/lab.rs", "its proxy imitates a slow link"),

@@ -13,7 +13,7 @@ mod resync;
 
 use clap::{Args, Subcommand};
 use raftwright::client::Served;
-use raftwright::frontend::new_secret_advice;
+use raftwright::internal::new_secret_advice;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{
     Address, Changed, MemberChange, MemberName, MemberRow, MembersView, Outcome, Reason, Sections,
@@ -194,7 +194,7 @@ impl MemberCommand {
 
         let client = config.client(output)?;
         client::exit_on_interrupt(INTERRUPTED, output)?;
-        match client.change_members(change.clone()).wait() {
+        match raftwright::block_on(client.change_members(change.clone()).with_servers()) {
             Ok((changed, served)) => show_change(&changed, &served, config, output),
             Err(error) => Err(change_failed_problem(config, &change, &error, &members)),
         }

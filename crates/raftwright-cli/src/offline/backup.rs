@@ -15,7 +15,7 @@ use raftwright::backup::{
     Backup, BackupKey, BackupSummary, BackupTarget, ChoiceError, LostEntries, Point, Restore,
     RestoreError, RestoreReport, Source, Standing, Until, choose_backup,
 };
-use raftwright::frontend::Progress;
+use raftwright::internal::Progress;
 use raftwright::{Builder, Failure, FailureClass, StateMachine};
 use raftwright_log::is_data_dir;
 use raftwright_store::Store;
@@ -316,7 +316,7 @@ impl Selection {
                 meters.borrow_mut()[1].show_count(entries.done, entries.total, &all);
             }
         };
-        let read = builder.restore(source.progress(&progress), create);
+        let read = builder.restore_with(source.progress(&progress), create);
         drop(meters);
 
         let mut restore = read?;

@@ -10,13 +10,12 @@ use raftwright_log::{
     Disk, InspectError, Inspection, OtherStateMachine, RealDisk, SnapshotError, SnapshotReader,
     Snapshots, inspect, is_data_dir, snapshots_of,
 };
-use raftwright_protocol::format::newest_format;
 use raftwright_protocol::{Address, Index, Membership};
 use raftwright_server::replica::{Machine, initial_membership};
 use raftwright_server::storage::recovery::apply_whole_log;
 use raftwright_server::storage::snapshots::restore_from_reader;
 use raftwright_server::{Hosted, StateMachine};
-use raftwright_store::{COMMANDS_VERSION, Store};
+use raftwright_store::Store;
 
 use crate::errors::{OTHER_STATE_MACHINE_HINT, Problem, UNKNOWN_FORMAT_HINT};
 use crate::exit::Exit;
@@ -162,5 +161,4 @@ pub(crate) fn load_whole_log(dir: &Path) -> Result<Machine, Problem> {
 
 fn empty_machine(initial: Membership) -> Machine {
     Machine::new(Box::new(Hosted::new(offline_store)), Index(u64::MAX), initial)
-        .with_newest_format(newest_format(COMMANDS_VERSION))
 }

@@ -5,7 +5,7 @@ use std::env;
 use std::path::Path;
 use std::sync::Arc;
 
-use raftwright::budget::available_memory;
+use raftwright::internal::budget::available_memory;
 use raftwright_server::StateFiles;
 use raftwright_store::{Storage, StorageOptions, Store};
 
@@ -25,7 +25,7 @@ pub(crate) fn offline_store() -> Store {
 /// Returns a location for anonymous scratch files on the same volume as `dir`. `dir` does not have
 /// to exist yet.
 pub(crate) fn scratch_files(dir: &Path) -> Result<StateFiles, Problem> {
-    raftwright::frontend::scratch_files(dir).map_err(|error| {
+    raftwright::internal::scratch_files(dir).map_err(|error| {
         Problem::new(Exit::Io, format!("{}: cannot open: {error}", dir.display()))
             .hint("check the owner and permissions of the directory and its parent")
     })

@@ -311,7 +311,7 @@ fn a_directory_with_any_name_has_the_right_error_and_hint() {
     fs::create_dir_all(&member).expect("a directory");
     fs::write(member.join("wal"), "a file").expect("a file");
     let node = raftwright::node(&dir).listen(":9992".parse().expect("an address"));
-    let failure = node.start(Store::default).expect_err("a refusal");
+    let failure = node.start_with(Store::default).expect_err("a refusal");
     let problem = of_server(&failure, &[]);
     let what =
         format!("{}: has no NODE file, but contains unrecognized files (wal)", member.display());

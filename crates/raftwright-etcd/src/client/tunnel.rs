@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::select_ok;
 use prost::Message;
-use raftwright::frontend::{DialError, Tunnel, TunnelConnection, TunnelFuture};
+use raftwright::internal::{DialError, Tunnel, TunnelConnection, TunnelFuture};
 use raftwright_protocol::health::{Absence, NoAnswer};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Address, Answer, Denial, ProblemKind, Reason, Reply, Request};

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use prost::Message;
-use raftwright::frontend::Users;
+use raftwright::internal::Users;
 use raftwright_protocol::users::User;
 use raftwright_store::{MapView, Record};
 

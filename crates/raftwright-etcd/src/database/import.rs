@@ -8,7 +8,7 @@ use std::sync::Arc;
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Buf;
 use prost::Message;
-use raftwright::frontend::{StateFiles, Users};
+use raftwright::internal::{StateFiles, Users};
 use raftwright_protocol::users::{ROOT_ROLE, User, UsersView};
 use raftwright_protocol::{UserId, fill};
 use raftwright_store::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, MapImport, RecordMeta, Storage, Store};

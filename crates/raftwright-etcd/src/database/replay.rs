@@ -23,7 +23,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Buf, Bytes};
 use prost::Message;
-use raftwright::frontend::Users;
+use raftwright::internal::Users;
 use raftwright_protocol::users::{AdminCommand, Permissions, ROOT_ROLE};
 use raftwright_store::{Command, MapImport, Txn, permits_leases, permits_txn};
 

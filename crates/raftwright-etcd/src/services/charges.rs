@@ -5,9 +5,9 @@
 //! the other connections on its thread.
 //!
 //! A handler that needs much memory first finds out how much, and waits in [`Etcd::admit`]. From then
-//! on, its memory is only counted. See [`raftwright::budget`].
+//! on, its memory is only counted. See [`raftwright::internal::budget`].
 
-use raftwright::budget::{Budget, Charge};
+use raftwright::internal::budget::{Budget, Charge};
 
 use crate::message::Message;
 use crate::services::Etcd;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftwright::frontend::new_secret_advice;
+use raftwright::internal::new_secret_advice;
 use raftwright::{ClientError, PeerTrust};
 use raftwright_protocol::wire::ADDRESS_BYTES_MAX;
 use raftwright_protocol::{
@@ -241,7 +241,7 @@ async fn change_members(etcd: &Etcd, change: MemberChange) -> Result<(), Status>
 async fn add_voter(etcd: &Etcd, address: &str) -> Result<bool, Status> {
     let change = etcd.writer().change_members(MemberChange::Add(address.to_owned()));
     match timeout(VOTE_TIMEOUT, change).await {
-        Ok(Ok((Changed::Undone { .. }, _))) => Err(not_enough_started()),
+        Ok(Ok(Changed::Undone { .. })) => Err(not_enough_started()),
         Ok(Ok(_)) => Ok(true),
         Ok(Err(error)) => Err(change_error(error)),
         // The time is up, and the change continues.

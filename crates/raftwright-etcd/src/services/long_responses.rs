@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Buf;
 use futures_util::{Stream, TryStreamExt, stream};
-use raftwright::budget::Charge;
+use raftwright::internal::budget::Charge;
 use raftwright_store::{BATCH_BYTES, RECORD_BYTES, ReadMode, ReadView, Record};
 
 use crate::locked;

@@ -38,8 +38,8 @@ use std::time::{Duration, Instant};
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use raftwright::Node;
-use raftwright::budget::Account;
 use raftwright::client::Client;
+use raftwright::internal::budget::Account;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Consistency, Reason, UserId};
 use raftwright_store::watcher::{

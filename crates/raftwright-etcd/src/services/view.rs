@@ -23,8 +23,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use raftwright::budget::Charge;
-use raftwright::frontend::Users;
+use raftwright::internal::Users;
+use raftwright::internal::budget::Charge;
 use raftwright_protocol::Consistency;
 use raftwright_protocol::users::{Access, Permissions};
 use raftwright_store::watcher::compacted_revision;

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use std::{io, iter};
 
 use bytes::Bytes;
-use raftwright::frontend::{Call, Monitor, spawn_thread};
+use raftwright::internal::{Call, Monitor, spawn_thread};
 use raftwright::{Consistency, Node, block_on};
 use raftwright_protocol::UserId;
 use raftwright_store::{MESSAGE_FORMAT, Query, SizeOf, Store, verb_and_key};

@@ -14,7 +14,7 @@ use std::borrow::{Borrow, Cow};
 use std::fmt::Write;
 use std::hash::{Hash, Hasher};
 
-use raftwright::frontend::KEY_BYTES;
+use raftwright::internal::KEY_BYTES;
 use serde::{Deserialize, Serialize};
 
 use super::ranking::{Amount, Group, Ranking};

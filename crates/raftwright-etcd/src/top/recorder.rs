@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
-use raftwright::frontend::Call;
+use raftwright::internal::Call;
 
 use super::prefix::printable;
 use super::ranking::Amount;

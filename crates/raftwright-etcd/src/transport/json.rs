@@ -20,7 +20,7 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use prost_reflect::MessageDescriptor;
-use raftwright::budget::Charge;
+use raftwright::internal::budget::Charge;
 use serde_json::json;
 
 use crate::message::{CHUNK_BYTES, Chunk, Message};

@@ -25,7 +25,7 @@ use axum::http::{self, HeaderValue, StatusCode};
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
-use raftwright::budget::Account;
+use raftwright::internal::budget::Account;
 use raftwright_protocol::UserId;
 
 use crate::locked;

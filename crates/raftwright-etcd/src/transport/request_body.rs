@@ -12,7 +12,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flate2::bufread::GzDecoder;
 use futures_util::{StreamExt, TryStreamExt};
 use http_body_util::{BodyExt, Limited};
-use raftwright::budget::{Budget, Charge};
+use raftwright::internal::budget::{Budget, Charge};
 use tokio::time::{Instant, timeout};
 
 use crate::services::request_limits::RequestLimits;

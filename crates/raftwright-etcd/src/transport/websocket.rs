@@ -23,7 +23,7 @@ use fastwebsockets::{
 };
 use futures_util::stream;
 use http_body_util::BodyExt;
-use raftwright::budget::Charge;
+use raftwright::internal::budget::Charge;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;

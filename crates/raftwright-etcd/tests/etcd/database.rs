@@ -93,7 +93,7 @@ fn an_import_into_files_has_the_same_state_and_quota_as_one_in_memory() {
     let import = |snapshot, keeps_history, quota, has_files: bool| {
         let progress = &mut |_, _| ();
         let mut database = Database::open(Cursor::new(snapshot), progress)?;
-        let place = raftwright::frontend::scratch_files(&std::env::temp_dir().join("not/there"))?;
+        let place = raftwright::internal::scratch_files(&std::env::temp_dir().join("not/there"))?;
         database.files = has_files.then(|| (place, Storage::new(sizes)));
         let store = database.import(keeps_history, quota)?.store;
         assert_eq!(store.file_stats().index_files > 0, has_files);

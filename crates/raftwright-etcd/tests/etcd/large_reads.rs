@@ -10,7 +10,7 @@ use bytes::{Buf, Bytes};
 use futures_util::future::join_all;
 use http_body_util::BodyExt;
 use prost::Message;
-use raftwright::budget::Budget;
+use raftwright::internal::budget::Budget;
 use raftwright::{Address, Node};
 use raftwright_etcd::messages::range_request::{SortOrder, SortTarget};
 use raftwright_etcd::messages::request_op::Request;
@@ -21,7 +21,7 @@ use raftwright_etcd::messages::{
 };
 use raftwright_etcd::top::Collector;
 use raftwright_etcd::{Api, ApiOptions, Client, Etcd};
-use raftwright_store::{COMMANDS_VERSION, Storage, StorageOptions, Store};
+use raftwright_store::{Storage, StorageOptions, Store};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -55,8 +55,9 @@ impl Server {
         let address = Address::local(port.expect("a port").port());
         let storage = Storage::new(StorageOptions::for_cache(1 << 20));
         let builder = raftwright::node(dir.path()).listen(address.clone()).cluster([address]);
-        let builder = builder.commands_version(COMMANDS_VERSION).budget(Budget::new(BUDGET, 1024));
-        let node = builder.start(move || Store::default().with_storage(&storage)).expect("a node");
+        let builder = builder.budget(Budget::new(BUDGET, 1024));
+        let node =
+            builder.start_with(move || Store::default().with_storage(&storage)).expect("a node");
         let collector = Collector::start(&node).expect("a thread");
         let connect = |_| Err(ErrorKind::Unsupported.into());
         let etcd = Etcd::start(node.clone(), collector, ApiOptions::default(), connect);

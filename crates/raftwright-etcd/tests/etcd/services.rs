@@ -21,7 +21,7 @@ use raftwright_etcd::{
     Api, ApiOptions, Client, Database, Etcd, JwtKeys, RequestLimits, ResponseBody, error_response,
 };
 use raftwright_protocol::users::User;
-use raftwright_store::{COMMANDS_VERSION, Store};
+use raftwright_store::Store;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -61,8 +61,7 @@ impl Server {
         let port = TcpListener::bind(("127.0.0.1", 0)).and_then(|socket| socket.local_addr());
         let address = Address::local(port.expect("a port").port());
         let builder = raftwright::node(dir.path()).listen(address.clone()).cluster([address]);
-        let node =
-            builder.commands_version(COMMANDS_VERSION).start(Store::default).expect("it starts");
+        let node = builder.start_with(Store::default).expect("it starts");
         let collector = raftwright_etcd::top::Collector::start(&node).expect("a thread");
         let etcd =
             Etcd::start(node.clone(), collector, options, |_| Err(ErrorKind::Unsupported.into()));

@@ -12,7 +12,7 @@ use std::{io, thread};
 
 use anstream::{AutoStream, ColorChoice};
 use anstyle::{AnsiColor, Style};
-use raftwright::frontend::Faults;
+use raftwright::internal::Faults;
 use raftwright_cli::PRINT_BYTES_ON_TERMINAL;
 use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;

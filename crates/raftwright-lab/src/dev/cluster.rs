@@ -460,7 +460,7 @@ fn join_cluster(endpoints: Vec<Address>, new: &Address) -> Result<u64, Problem> 
     // A leader that was just isolated would reject the new server as unreachable. Such a leader
     // cannot answer a linearizable read, so this waits for a working leader.
     config.wait(client.read(Vec::new(), Consistency::Linearizable), READ)?;
-    match config.wait(client.add_member(new), "added")?.0 {
+    match config.wait(client.add_member(new), "added")? {
         Changed::Added { id, .. } | Changed::AlreadyMember { id, .. } => Ok(id.0),
         // Any other response means that the server is not a member.
         _ => {

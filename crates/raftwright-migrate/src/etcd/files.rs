@@ -16,7 +16,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use raftwright::frontend::AsOwner;
+use raftwright::internal::AsOwner;
 use raftwright_log::layout::{self, MEMBER_DIR, NEW_MEMBER_DIR, Staging};
 use serde::{Deserialize, Serialize};
 

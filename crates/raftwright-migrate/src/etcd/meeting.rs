@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
-use raftwright::frontend::{Rendezvous, Responder};
+use raftwright::internal::{Rendezvous, Responder};
 use raftwright::{Builder, Failure};
 use raftwright_etcd::LogTail;
 use raftwright_protocol::NodeStatus;

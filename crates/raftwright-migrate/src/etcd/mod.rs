@@ -23,7 +23,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use raftwright::backup::DEFAULT_REVISION_BUMP;
-use raftwright::frontend::{ImportedState, scratch_files};
+use raftwright::internal::{ImportedState, scratch_files};
 use raftwright::{Address, Builder, Failure, StateMachine};
 use raftwright_etcd::{Database, Imported, LogTail, is_database};
 use raftwright_log::layout::Staging;
@@ -469,7 +469,7 @@ impl Import<'_> {
         if is_bumped && plan.winner.is_restored {
             // Add nothing to the operator's amount, but let watches start at the bumped revision.
             bump = 0;
-            store.bump_revision(0);
+            store.bump_counters(0);
         }
         if store.is_newest_revision_compacted() {
             bump = bump.max(1);

@@ -89,11 +89,7 @@ impl ClientCore {
                 }
                 // No attempt can have been applied, so it is safe to resend the write in a new
                 // session.
-                Reason::SessionExpired { .. } if !op.unknown => {
-                    self.free_write_slot(id);
-                    self.fresh.push_front(id);
-                    return;
-                }
+                Reason::SessionExpired { .. } if !op.unknown => return self.renumber(id),
                 _ if worth_waiting && (op.may_repeat() || !op.unknown) => {
                     let attempts = op.attempts - 1;
                     if matches!(reason, Reason::ChangeInProgress) {
@@ -211,6 +207,10 @@ impl ClientCore {
             if op.op == Op::EndSession && result.is_ok() {
                 self.session = Session::None;
             }
+            if let (Op::PipelinedWrite(place, _), Err(_)) = (&op.op, &result) {
+                place.pipeline.break_at(id);
+            }
+            self.wake_successor(op.successor);
             out.push(Output::Done(id, result.map(Box::new)));
         }
     }

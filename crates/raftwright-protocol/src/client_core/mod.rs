@@ -68,6 +68,7 @@ mod contacts;
 mod link;
 mod operation;
 mod outcome;
+mod pipeline;
 mod slow;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -77,6 +78,7 @@ use raftwright_core::{Random, RequestId, Time};
 use self::contacts::{EndpointResult, EndpointResults};
 use self::link::ServerLink;
 use self::operation::PendingOperation;
+use self::pipeline::Turn;
 use crate::health::NoAnswer;
 use crate::request::{Answer, Outcome, Reason, Reply, Request};
 use crate::session::WINDOW_MAX;
@@ -84,6 +86,7 @@ use crate::wire::{ADMIN_COMMAND_BYTES_MAX, encode_admin_command};
 
 pub use self::operation::Op;
 pub use self::outcome::{ClientError, ClientNotice, Success};
+pub use self::pipeline::{Pipeline, PipelinePlace};
 
 /// Maximum total size of the commands in flight, in bytes. A single larger command is sent on its
 /// own.
@@ -270,6 +273,7 @@ impl ClientCore {
         let (size, limit) = match &op {
             Op::Write(bytes)
             | Op::KeyedWrite(_, bytes)
+            | Op::PipelinedWrite(_, bytes)
             | Op::Send(Request::Read { query: bytes, .. }) => {
                 (bytes.len(), self.settings.command_bytes_max)
             }
@@ -279,6 +283,9 @@ impl ClientCore {
             _ => (0, 0),
         };
         if size > limit {
+            if let Op::PipelinedWrite(place, _) = &op {
+                place.pipeline.break_at(id);
+            }
             let reason = Reason::TooLarge { limit: limit as u64, size: size as u64 };
             out.push(Output::Done(id, Err(ClientError::rejected(reason))));
             return;
@@ -288,6 +295,11 @@ impl ClientCore {
             return;
         }
 
+        if let Op::PipelinedWrite(PipelinePlace { previous: Some(previous), .. }, _) = &op
+            && let Some(previous) = self.ops.get_mut(previous)
+        {
+            previous.successor = Some(id);
+        }
         let request = RequestId(self.random.next_u128());
         let queue = if op.is_write() { &mut self.fresh } else { &mut self.ready };
         queue.push_back(id);
@@ -536,11 +548,17 @@ impl ClientCore {
             self.retries.remove(&(at, id));
             self.ready.push_back(id);
         }
-        while let Some(id) = self.ready.pop_front() {
-            self.send_operation(id, out);
-            self.start_server_time_limit(now, id);
+        // A new write can give a write of its pipeline its turn, so repeat until none is ready.
+        loop {
+            while let Some(id) = self.ready.pop_front() {
+                self.send_operation(id, out);
+                self.start_server_time_limit(now, id);
+            }
+            self.send_new_writes(now, out);
+            if self.ready.is_empty() {
+                break;
+            }
         }
-        self.send_new_writes(now, out);
     }
 
     /// Assigns sequence numbers to queued writes and sends them, until the window is full.
@@ -601,6 +619,10 @@ impl ClientCore {
         let Some(op) = self.ops.get_mut(&id).filter(|op| op.request.is_none()) else {
             return;
         };
+        // A pipelined write can be woken twice, and may be waiting for a new sequence number by now.
+        if op.op.is_write() && op.slot.is_none() {
+            return;
+        }
         // The write's sequence number belongs to a session that is no longer in use. Queue the
         // write for a new number, unless an earlier attempt may have been applied under the old
         // number.
@@ -608,11 +630,16 @@ impl ClientCore {
             && open != Session::Open(session)
             && !op.unknown
         {
-            self.free_write_slot(id);
-            self.fresh.push_front(id);
-            return;
+            return self.renumber(id);
         }
-        let lowest = match op.slot {
+        let slot = op.slot;
+        let follows = match slot.map(|(session, _)| self.turn_of(id, session)) {
+            None => None,
+            Some(Turn::Now(follows)) => follows,
+            Some(Turn::Later) => return,
+            Some(Turn::Never) => return self.fail_after_predecessor(id, out),
+        };
+        let lowest = match slot {
             Some((session, _)) if open == Session::Open(session) => {
                 self.lowest_unacknowledged(session)
             }
@@ -624,12 +651,14 @@ impl ClientCore {
 
         let request = self.take_request();
         let Some(op) = self.ops.get_mut(&id) else { return };
-        let Some(body) = op.to_request(lowest, open) else {
+        let Some(body) = op.to_request(lowest, follows, open) else {
             // The operation closes a session, but no session is open, so there is nothing to send.
             return self.finish_operation(id, Ok(session_ended(self.endpoint())), out);
         };
         op.sent = true;
         op.request = Some(request);
+        let successor = op.successor;
+        self.wake_successor(successor);
         self.in_flight.insert(request, id);
         out.push(Output::Send { request, body, op: Some(id) });
     }

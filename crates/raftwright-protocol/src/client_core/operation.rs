@@ -5,9 +5,10 @@ use bytes::Bytes;
 use raftwright_core::{RequestId, Time};
 
 use super::contacts::{EndpointResults, is_denial};
-use super::{ClientError, Session};
+use super::{ClientError, OpId, PipelinePlace, Session};
 use crate::idempotency::IdempotencyKey;
 use crate::request::{Answer, MemberChange, Outcome, Reason, Repeat, Request};
+use crate::session::SessionPosition;
 use crate::users::AdminCommand;
 
 /// An operation that an application submits to the client.
@@ -21,6 +22,8 @@ pub enum Op {
     /// Apply a command, unless an earlier write with the same idempotency key has already applied
     /// it.
     KeyedWrite(IdempotencyKey, Bytes),
+    /// Apply a command after the previous write of a pipeline.
+    PipelinedWrite(PipelinePlace, Bytes),
     /// Change the users and roles.
     Administer(AdminCommand),
     /// Close the session. Submit this only after all writes have finished.
@@ -37,7 +40,10 @@ impl Op {
     /// that it is applied only once.
     #[must_use]
     pub const fn is_write(&self) -> bool {
-        matches!(self, Self::Write(_) | Self::KeyedWrite(..) | Self::Administer(_))
+        matches!(
+            self,
+            Self::Write(_) | Self::KeyedWrite(..) | Self::PipelinedWrite(..) | Self::Administer(_)
+        )
     }
 
     /// Returns how long a server may deliberately delay its reply to this operation, in
@@ -61,6 +67,8 @@ pub(super) struct PendingOperation {
     change: RequestId,
     /// Session and sequence number of a write. Retries reuse them.
     pub(super) slot: Option<(u64, u64)>,
+    /// The next write of the same pipeline, if it has been submitted.
+    pub(super) successor: Option<OpId>,
     /// Number of the request that is in flight, if any.
     pub(super) request: Option<u64>,
     /// Whether the operation has been sent at least once.
@@ -90,6 +98,7 @@ impl PendingOperation {
             deadline,
             change,
             slot: None,
+            successor: None,
             request: None,
             sent: false,
             unknown: false,
@@ -103,7 +112,9 @@ impl PendingOperation {
 
     pub(super) fn command_bytes(&self) -> usize {
         match &self.op {
-            Op::Write(command) | Op::KeyedWrite(_, command) => command.len(),
+            Op::Write(command) | Op::KeyedWrite(_, command) | Op::PipelinedWrite(_, command) => {
+                command.len()
+            }
             _ => 0,
         }
     }
@@ -129,20 +140,21 @@ impl PendingOperation {
     }
 
     /// Builds the request for this operation. Every attempt sends the same request, except for
-    /// `lowest_unacknowledged`.
+    /// `lowest_unacknowledged` and `follows`.
     ///
     /// Returns `None` if the operation closes a session but no session is open.
     pub(super) fn to_request(
         &self,
         lowest_unacknowledged: u64,
+        follows: Option<u64>,
         session: Session,
     ) -> Option<Request> {
         Some(match &self.op {
-            Op::Write(command) | Op::KeyedWrite(_, command) => {
+            Op::Write(command) | Op::KeyedWrite(_, command) | Op::PipelinedWrite(_, command) => {
                 let (session, sequence) = self.slot?;
                 let key = if let Op::KeyedWrite(key, _) = self.op { Some(key) } else { None };
-                let command = command.clone();
-                Request::Write { session, sequence, lowest_unacknowledged, key, command }
+                let position = Some(SessionPosition { session, sequence, lowest_unacknowledged });
+                Request::Write { position, follows, key, command: command.clone() }
             }
             Op::Administer(command) => {
                 let (session, sequence) = self.slot?;
@@ -198,7 +210,7 @@ impl PendingOperation {
     /// Returns `true` if `answer` is the kind of reply that this operation expects on success.
     pub(super) fn is_answered_by(&self, answer: &Answer) -> bool {
         match &self.op {
-            Op::Write(_) | Op::KeyedWrite(..) | Op::Administer(_) => {
+            Op::Write(_) | Op::KeyedWrite(..) | Op::PipelinedWrite(..) | Op::Administer(_) => {
                 matches!(answer, Answer::Written { .. })
             }
             Op::EndSession => matches!(answer, Answer::SessionEnded),

@@ -42,7 +42,7 @@ use raftwright_core::{Index, Membership, NodeId};
 use raftwright_log::{Boot, Lineage, PeerBoot};
 
 use crate::credential::{Credential, LACKS_SECRET};
-use crate::format::{FORMAT_NEWEST, FORMAT_OLDEST};
+use crate::format::{FORMAT_NEWEST, FORMAT_OLDEST, commands_version, library_format};
 use crate::status::MembershipState;
 
 pub use crate::rejected::{HelloReason, HelloRejected};
@@ -392,10 +392,14 @@ impl ExpectedIdentity {
 
 impl fmt::Display for Protocols {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let show = |format| match commands_version(format) {
+            0 => format.to_string(),
+            commands => format!("{} with commands version {commands}", library_format(format)),
+        };
         if self.min == self.max {
-            write!(f, "{}", self.min)
+            f.write_str(&show(self.min))
         } else {
-            write!(f, "{} to {}", self.min, self.max)
+            write!(f, "{} to {}", show(self.min), show(self.max))
         }
     }
 }

@@ -27,7 +27,7 @@ const REJECTING_MS_MAX: u64 = 4 * 60_000;
 
 /// What an operator should do about [`ProblemKind::FilesLost`].
 pub const LOST_FILES_ADVICE: &str = "the process may hold the only copy of its data, so before you \
-    stop it, save its state with etcdctl snapshot save, or with raft backup snapshot, which writes \
+    stop it, save its state with raft backup snapshot, which writes \
     rescued.snap into its data directory. Then put the original files back and restart the server, \
     or replace the member";
 

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::diagnosis::Asked;
 use crate::idempotency::IdempotencyKey;
 use crate::report::{Sections, ServerReport};
-use crate::session::{RequestToken, WriteResult};
+use crate::session::{RequestToken, SessionPosition, WriteResult};
 use crate::status::MembersView;
 use crate::users::{AdminCommand, UsersView};
 use crate::verification::{StateHash, Verification};
@@ -32,13 +32,12 @@ pub enum Request {
     },
     /// Proposes a command for the state machine.
     Write {
-        /// The client's session, or 0 for a [write without one](Self::without_session).
-        session: u64,
-        /// Sequence number of the request within the session, starting at 1. Retries use the same
-        /// number.
-        sequence: u64,
-        /// The lowest sequence number whose response the client still needs.
-        lowest_unacknowledged: u64,
+        /// The write's place in the client's session. Retries use the same sequence number. `None` for
+        /// a [write without a session](Self::without_session).
+        position: Option<SessionPosition>,
+        /// The sequence number of a write in the same session that must come before this one. The
+        /// leader rejects this write until that one is in its log. Needs format version 4.
+        follows: Option<u64>,
         /// An optional idempotency key, which lets the servers recognize a retry from another
         /// session.
         key: Option<IdempotencyKey>,
@@ -59,6 +58,9 @@ pub enum Request {
         /// A condition to wait for before responding, or `None` to respond immediately.
         wait: Option<WaitCondition>,
     },
+    /// Completes, like a [`Self::Read`] with an empty response, once the contacted member's state is
+    /// recent enough. Only clients inside the server's process send it, and then read the state directly.
+    Barrier(Consistency),
     /// Lists the members of the cluster.
     Members,
     /// Adds, removes, demotes or replaces a member, or changes its address.
@@ -186,14 +188,26 @@ impl Request {
     /// it without a log entry if the state machine can. The command must not exceed 16 KiB.
     #[must_use]
     pub const fn without_session(command: Bytes) -> Self {
-        Self::Write { session: 0, sequence: 0, lowest_unacknowledged: 0, key: None, command }
+        Self::Write { position: None, follows: None, key: None, command }
+    }
+
+    /// Creates a write in a session, without an idempotency key.
+    #[must_use]
+    pub const fn write(
+        session: u64,
+        sequence: u64,
+        lowest_unacknowledged: u64,
+        command: Bytes,
+    ) -> Self {
+        let position = Some(SessionPosition { session, sequence, lowest_unacknowledged });
+        Self::Write { position, follows: None, key: None, command }
     }
 
     /// Returns `true` for a valid [write without a session](Self::without_session). It is so small
     /// that queues accept it even when large writes have filled them.
     #[must_use]
     pub const fn is_without_session(&self) -> bool {
-        matches!(self, Self::Write { session: 0, sequence: 0, key: None, command, .. }
+        matches!(self, Self::Write { position: None, key: None, command, .. }
             if command.len() <= 16 * 1024)
     }
 
@@ -224,7 +238,7 @@ impl Request {
             }
             Self::EndSession { .. } => in_session(rules(Users, Asked::Write, Safely)),
             Self::Result(_) => in_session(rules(Users, Asked::Write, Freely)),
-            Self::Read { .. } => local(rules(Query, Asked::Read, Freely)),
+            Self::Read { .. } | Self::Barrier(_) => local(rules(Query, Asked::Read, Freely)),
             Self::Members => rules(Users, Asked::Request, Freely),
             Self::Report(Sections::STATUS) => local(rules(Users, Asked::Request, Freely)),
             Self::Report(_) => local(rules(Administrators, Asked::Request, Freely)),
@@ -258,7 +272,7 @@ impl Request {
             }
             Self::EndSession { .. } => matches!(answer, Answer::SessionEnded),
             Self::Result(_) => matches!(answer, Answer::WriteResult(_)),
-            Self::Read { .. } => matches!(answer, Answer::Read(_)),
+            Self::Read { .. } | Self::Barrier(_) => matches!(answer, Answer::Read(_)),
             Self::Members => matches!(answer, Answer::Members(_)),
             Self::Report(_) => matches!(answer, Answer::Report(_)),
             Self::Snapshot => matches!(answer, Answer::Snapshot { .. }),

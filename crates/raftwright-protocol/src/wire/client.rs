@@ -21,6 +21,7 @@ use crate::report::Sections;
 use crate::request::{
     Answer, Consistency, MemberChange, ReadAnswer, Reply, Request, WaitCondition,
 };
+use crate::session::SessionPosition;
 use crate::session::{ClientId, WriteResult};
 use crate::users::UserId;
 
@@ -33,14 +34,26 @@ pub(super) fn encode_request(kind: Kind, body: pb::Request, request: &Request) -
     let mut trailer = Bytes::new();
     let ask = match request {
         Request::Register { one_shot } => Ask::Register(pb::Register { one_shot: *one_shot }),
-        &Request::Write { session, sequence, lowest_unacknowledged, key, ref command } => {
+        &Request::Write { position, follows, key, ref command } => {
+            let [session, sequence, lowest_unacknowledged] = SessionPosition::to_numbers(position);
             let command_crc = attach(command.clone(), &mut trailer);
             let key = key.map(pb::IdempotencyKey::from);
-            Ask::Write(pb::Write { session, sequence, lowest_unacknowledged, command_crc, key })
+            Ask::Write(pb::Write {
+                session,
+                sequence,
+                lowest_unacknowledged,
+                command_crc,
+                key,
+                follows,
+            })
         }
         Request::EndSession { session } => Ask::EndSession(*session),
         Request::Read { query, consistency, wait } => {
             Ask::Read(pb::Read::of(attach(query.clone(), &mut trailer), *consistency, *wait))
+        }
+        // A barrier is never forwarded. To another process, it is a read without a query.
+        Request::Barrier(consistency) => {
+            Ask::Read(pb::Read::of(attach(Bytes::new(), &mut trailer), *consistency, None))
         }
         Request::Members => Ask::Members(Empty {}),
         Request::Change { request, change } => {
@@ -80,6 +93,7 @@ pub(super) fn encode_request(kind: Kind, body: pb::Request, request: &Request) -
                 lowest_unacknowledged,
                 command_crc,
                 key: None,
+                follows: None,
             })
         }
         Request::Users { audit_records } => Ask::Users(*audit_records),
@@ -110,9 +124,12 @@ fn decode_ask(fields: Fields, ask: Ask, trailer: Bytes) -> Decoded<Request> {
     Ok(match ask {
         Ask::Register(pb::Register { one_shot }) => Request::Register { one_shot },
         Ask::Write(write) => Request::Write {
-            session: write.session,
-            sequence: write.sequence,
-            lowest_unacknowledged: write.lowest_unacknowledged,
+            position: SessionPosition::from_numbers([
+                write.session,
+                write.sequence,
+                write.lowest_unacknowledged,
+            ]),
+            follows: write.follows,
             key: write.key.map(|key| key.validate(fields)).transpose()?,
             command: fields.checked_trailer(trailer, write.command_crc, CORRUPT_COMMAND)?,
         },

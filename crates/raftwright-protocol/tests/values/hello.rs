@@ -138,8 +138,8 @@ fn the_newest_common_protocol_version_is_used() {
     assert_eq!(server().judge(&unknown_peer), Err(HelloReason::Unsupported { ours, theirs }));
     assert_eq!(
         server().text(&unknown_peer),
-        ":9992 (n2) rejected :9991 (n1): it supports protocol version 4 to 5, but :9992 (n2) \
-         supports 3"
+        ":9992 (n2) rejected :9991 (n1): it supports protocol version 5 to 6, but :9992 (n2) \
+         supports 3 to 4"
     );
 }
 

@@ -21,7 +21,7 @@ fn every_kind_of_payload_is_decoded() {
     let position = SessionPosition { session: 3, sequence: 1, lowest_unacknowledged: 1 };
     let command_of = |user, time| {
         let bytes = bytes.clone();
-        Payload::Command { position, time, user, key: None, bytes }
+        Payload::Command { position: Some(position), time, user, key: None, bytes }
     };
     let timed = [[3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat(), b"beer".to_vec()];
     let time = EntryTime { cluster_ms: 70, date_ms: 80 };
@@ -33,7 +33,7 @@ fn every_kind_of_payload_is_decoded() {
     assert_eq!(decode(Kind::USER_COMMAND, &of_user), Ok(command_of(user, time)));
     let command = AdminCommand::RemoveUser { name: "alice".into() };
     let admin = [&header[..], &encode_admin_command(&command)].concat();
-    let admin_payload = Payload::Admin { position, time, user, command };
+    let admin_payload = Payload::Admin { position: Some(position), time, user, command };
     assert_eq!(decode(Kind::ADMIN, &admin), Ok(admin_payload));
     let alone = [70_u64, 80].map(u64::to_le_bytes).concat();
     assert_eq!(decode(Kind::TIME, &alone), Ok(Payload::Time(time)));

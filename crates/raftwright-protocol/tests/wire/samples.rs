@@ -17,6 +17,7 @@ use raftwright_protocol::diagnosis::{
 use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use raftwright_protocol::rejected::{HelloReason, HelloRejected};
 use raftwright_protocol::report::{RecentEvent, TailEntry, TailKind};
+use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::stats::{Stats, Usage};
 use raftwright_protocol::users::{
     AdminCommand, AuditRecord, Permission, Scope, User, UserId, UsersView,
@@ -352,8 +353,7 @@ fn users_with_passwords() -> UsersView {
 
 fn requests() -> Vec<(&'static str, Frame)> {
     let command = Bytes::from_static(b"I like beer.");
-    let write =
-        Request::Write { session: 7, sequence: 2, lowest_unacknowledged: 1, key: None, command };
+    let write = Request::write(7, 2, 1, command);
     let (request, address) = (RequestId(5), String::from(":9993"));
     let (query, wait) =
         (Bytes::from_static(b"how many?"), Some(WaitCondition { after: 41, within: 30_000 }));
@@ -664,8 +664,12 @@ fn fates() -> Vec<(&'static str, Frame)> {
 fn keyed_writes() -> Vec<(&'static str, Frame)> {
     let key = IdempotencyKey::new("order-17", std::time::Duration::from_secs(60)).ok();
     let command = Bytes::from_static(b"I like beer.");
-    let request =
-        Request::Write { session: 7, sequence: 2, lowest_unacknowledged: 1, key, command };
+    let request = Request::Write {
+        position: SessionPosition::from_numbers([7, 2, 1]),
+        follows: None,
+        key,
+        command,
+    };
     let rejection = |reason| {
         let reply = Reply { answer: Rejection::not_applied(reason).into(), forwarded_to: None };
         ("reply", Frame::Reply { id: 1, reply })

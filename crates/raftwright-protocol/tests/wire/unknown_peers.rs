@@ -99,8 +99,7 @@ fn a_changed_bit_of_header_or_body_is_found() {
 #[test]
 fn a_changed_bit_of_a_command_is_found() {
     let command = Bytes::from_static(b"beer");
-    let request =
-        Request::Write { session: 7, sequence: 1, lowest_unacknowledged: 1, key: None, command };
+    let request = Request::write(7, 1, 1, command);
     let bytes = bytes_of(&Frame::Request { id: 1, request });
     for bit in 0..32 {
         let mut corrupt = bytes.to_vec();

@@ -21,7 +21,7 @@ use raftwright_protocol::backup::{BackupChange, BackupState, LastEntry};
 use raftwright_protocol::payload::Payload;
 
 use super::context::context;
-use super::{Machine, Replica};
+use super::{Machine, Replica, Summary};
 use crate::state_machine::Persistence;
 
 /// While a change has been missing from the verified point for this many milliseconds, the leader
@@ -114,7 +114,7 @@ impl BackupService {
     /// Returns `true` if the verified point is falling behind in an idle cluster, so that the log needs a
     /// time entry. After a restart of all members, the cluster time continues from the last entry, so
     /// the age of the verified point would otherwise start again at zero.
-    fn wants_time_entry(&self, now: Time, cluster_time: u64, machine: &Machine) -> bool {
+    fn wants_time_entry(&self, now: Time, cluster_time: u64, machine: &Summary) -> bool {
         machine.backup.unverified_since_ms.is_some()
             && cluster_time >= machine.time.saturating_add(TIME_ENTRY_MS)
             && now >= self.next_time_entry_at
@@ -263,7 +263,7 @@ impl Machine {
     pub fn mark_as_survivor(&mut self, at: LogId) {
         let new = LastEntry { index: at.index.0, term: at.term.0 };
         // If the cluster is recovered again before its backup starts, keep the earlier loss.
-        let last = Arc::make_mut(&mut self.backup).recovered_at.get_or_insert(new);
+        let last = Arc::make_mut(&mut self.summary.backup).recovered_at.get_or_insert(new);
         *last = LastEntry { index: last.index.min(new.index), term: last.term.min(new.term) };
     }
 
@@ -274,25 +274,25 @@ impl Machine {
         }
         let change_ms = self.time_of_change(payload);
         if change_ms.is_some() {
-            self.changed_at = at.index;
+            self.summary.changed_at = at.index;
         }
         if self.backup.is_affected_by(at, change_ms.is_some()) {
             let time_ms = self.time.max(change_ms.unwrap_or(0));
-            Arc::make_mut(&mut self.backup).note_entry(at, time_ms, change_ms.is_some());
+            Arc::make_mut(&mut self.summary.backup).note_entry(at, time_ms, change_ms.is_some());
         }
     }
 
     /// Returns the cluster time of an entry if the entry may change the state machine or the users.
     fn time_of_change(&self, payload: &Payload) -> Option<u64> {
         match payload {
-            Payload::Command { time, bytes, .. } if !self.apply.is_keep_alive(bytes) => {
+            Payload::Command { time, bytes, .. } if !self.machine_type.is_keep_alive(bytes) => {
                 Some(time.cluster_ms)
             }
             Payload::Admin { time, .. } => Some(time.cluster_ms),
             // These entries change the state if they wake the state machine, for example to expire
             // another lease.
             Payload::Command { time, .. } | Payload::Time(time) => {
-                let wake_ms = self.apply.next_wake()?;
+                let wake_ms = self.apply.revision_and_wake().1?;
                 (wake_ms <= self.time.max(time.cluster_ms)).then_some(time.cluster_ms)
             }
             _ => None,
@@ -303,12 +303,13 @@ impl Machine {
     pub(super) fn apply_backup_change(&mut self, at: LogId, change: BackupChange, time_ms: u64) {
         self.advance_time(time_ms);
         let was_on = self.backup.config.is_some();
-        Arc::make_mut(&mut self.backup).apply(change, at, self.time, self.changed_at);
+        let (time, changed_at) = (self.time, self.changed_at);
+        Arc::make_mut(&mut self.summary.backup).apply(change, at, time, changed_at);
         if self.backup.config.is_none() {
-            self.changed_at = Index(0);
+            self.summary.changed_at = Index(0);
         } else if !was_on {
             // Earlier changes were not tracked, so any earlier entry may have been one.
-            self.changed_at = at.index;
+            self.summary.changed_at = at.index;
         }
     }
 }

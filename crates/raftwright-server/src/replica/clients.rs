@@ -17,13 +17,14 @@ use bytes::Bytes;
 use raftwright_core::{Input, NodeId, Room, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
+use raftwright_protocol::format::has_format_4;
 use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::{
     ADMIN_COMMAND_BYTES_MAX, COMMAND_BYTES_MAX, Frame, encode_admin_command,
 };
 use raftwright_protocol::{
-    Answer, ClientId, InitObstacle, Outcome, Reason, Rejection, Reply, Request, RequestToken,
+    Answer, ClientId, InitObstacle, Outcome, Reason, Reply, Request, RequestName, RequestToken,
     Rules, UserId, WriteResult,
 };
 
@@ -31,7 +32,8 @@ use super::context::context;
 use super::postponed::PostponedRequest;
 use super::proposals::{EntryHeader, QueuedRequest, SessionChange};
 use super::queries::QueryRequest;
-use super::{Condition, Origin, Replica};
+use super::{Condition, Machine, Origin, Replica};
+use crate::sessions::Sessions;
 
 /// A follower counts as unable to apply entries once it has lacked a committed entry for this many
 /// milliseconds. A write through it would probably time out, with an unknown outcome.
@@ -88,7 +90,7 @@ impl Replica {
         {
             return Some(cost);
         }
-        if self.machine.apply.may_be_costly(command) { None } else { Some(0) }
+        if self.machine.machine_type.may_be_costly(command) { None } else { Some(0) }
     }
 
     /// Returns why this member could not apply the entry of `request`, or the entries before it, if
@@ -138,7 +140,7 @@ impl Replica {
             return self.ready.reject(origin, Outcome::NotApplied, reason);
         }
         if request == Request::Snapshot && self.condition.lost_files().is_some() {
-            return self.rescue_state(origin);
+            return self.rescue_state(now, origin);
         }
         if let Err(reason) = self.condition.may_serve() {
             return self.ready.reject(origin, Outcome::NotApplied, reason);
@@ -146,8 +148,15 @@ impl Replica {
         if request == Request::Snapshot {
             return self.snapshots.queue_request(origin);
         }
-        if self.stopping {
+        if self.stopping.is_some() {
             return self.ready.reject(origin, Outcome::NotApplied, Reason::ShuttingDown);
+        }
+
+        // An older leader would ignore the order. The client sends the write again after its predecessor.
+        if matches!(request, Request::Write { follows: Some(_), .. })
+            && !has_format_4(self.machine.format())
+        {
+            return self.ready.reject(origin, Outcome::NotApplied, awaits_predecessor());
         }
 
         let Rules { is_local, needs_sessions, .. } = request.rules();
@@ -161,8 +170,7 @@ impl Replica {
         if self.renew_at_once(origin, &request) {
             return;
         }
-        // While a job owns the state machine and the session table, `self.machine` is an empty
-        // placeholder in which every session would look expired. The request must wait for the job.
+        // A running job owns the state machine and the session table.
         if needs_sessions && self.is_machine_busy() {
             return self.postpone_request(origin, request);
         }
@@ -178,7 +186,11 @@ impl Replica {
             // Already handled by `dispatch_request`.
             Request::Report(_) | Request::Init | Request::Snapshot => {}
             Request::Read { query, consistency, wait } => {
-                let read = QueryRequest { query, consistency, wait };
+                let read = QueryRequest { query: Some(query), consistency, wait };
+                self.queries.add(now, origin, read, &self.limits, &mut self.ready);
+            }
+            Request::Barrier(consistency) => {
+                let read = QueryRequest { query: None, consistency, wait: None };
                 self.queries.add(now, origin, read, &self.limits, &mut self.ready);
             }
             Request::Members => {
@@ -193,19 +205,28 @@ impl Replica {
             Request::Write { command, .. } if is_without_session => {
                 self.serve_without_session(origin, command, self.raft.commit_index());
             }
-            Request::Write { session, sequence, lowest_unacknowledged, key, command } => {
-                let position = SessionPosition { session, sequence, lowest_unacknowledged };
-                match (self.answer_without_entry(origin, position), key) {
-                    (Some(answer), _) => self.ready.reply(origin, answer),
-                    (None, Some(key)) => self.queue_keyed_command(origin, position, key, command),
-                    (None, None) => self.queue_command(origin, position, command),
+            Request::Write { position: None, .. } => {
+                let what = "a write without a session must be small, and have no idempotency key";
+                return Err(Reason::Invalid(what.into()));
+            }
+            Request::Write { position: Some(position), follows, key, command } => {
+                if let Some(answer) = self.stored_answer(origin, position)? {
+                    self.ready.reply(origin, answer);
+                    return Ok(());
+                }
+                if let Some(sequence) = follows {
+                    self.check_is_in_log(RequestName { session: position.session, sequence })?;
+                }
+                match key {
+                    Some(key) => self.queue_keyed_command(origin, position, key, command),
+                    None => self.queue_command(origin, Some(position), command),
                 }
             }
             Request::Administer { session, sequence, lowest_unacknowledged, command } => {
                 let position = SessionPosition { session, sequence, lowest_unacknowledged };
-                match self.answer_without_entry(origin, position) {
+                match self.stored_answer(origin, position)? {
                     Some(answer) => self.ready.reply(origin, answer),
-                    None => self.queue_admin(origin, position, &command),
+                    None => self.queue_admin(origin, Some(position), &command),
                 }
             }
             Request::Users { audit_records } => self.list_users(origin, audit_records)?,
@@ -308,12 +329,38 @@ impl Replica {
         self.queue_request(QueuedRequest { origin, kind: Kind::SESSION, header, command });
     }
 
+    /// Returns the session table. Requests that [need it](Rules::needs_sessions) are postponed while
+    /// a job has it.
+    pub(super) fn sessions(&self) -> Result<&Sessions, Reason> {
+        self.machine.idle().map(Machine::sessions).ok_or_else(machine_is_busy)
+    }
+
+    /// Checks that this leader has applied a write, or has admitted it to its log.
+    ///
+    /// Whatever it admits next then has a later index in the same log. By the Log Matching Property,
+    /// that entry can be committed only together with the earlier one.
+    fn check_is_in_log(&self, write: RequestName) -> Result<(), Reason> {
+        let RequestName { session, sequence } = write;
+        let sessions = self.sessions()?;
+        if sessions.stored_answer(session, sequence).is_some() {
+            return Ok(());
+        }
+        // An entry has no effect if a withdrawal precedes it, and that may not have been applied yet.
+        let may_be_withdrawn = sessions.is_withdrawn(session, sequence)
+            || self.proposals.has_withdrawals()
+            || !self.is_current();
+        if may_be_withdrawn || !self.proposals.contains(write) {
+            return Err(awaits_predecessor());
+        }
+        Ok(())
+    }
+
     /// Checks that a session exists and that this client may use it.
     ///
     /// A write for a nonexistent session must not enter the log, because a later registration could
     /// be assigned that session ID.
     fn check_session_owner(&self, origin: Origin, session: u64) -> Result<(), Reason> {
-        match self.machine.sessions().owner(session) {
+        match self.sessions()?.owner(session) {
             Some(owner) if !owner.is_known() || owner == origin.owner => Ok(()),
             Some(_) => Err(Reason::OtherClient { session }),
             // A new leader does not know all sessions until it has applied the entries of earlier
@@ -326,15 +373,17 @@ impl Replica {
         }
     }
 
-    /// Returns the response to a write if no log entry is needed: a rejection if the client may not
-    /// use the session, or the stored response if the write was already applied.
-    fn answer_without_entry(&self, origin: Origin, position: SessionPosition) -> Option<Answer> {
+    /// Checks that the client may use the session, and returns the stored response if the write was
+    /// already applied.
+    fn stored_answer(
+        &self,
+        origin: Origin,
+        position: SessionPosition,
+    ) -> Result<Option<Answer>, Reason> {
         let SessionPosition { session, sequence, .. } = position;
-        if let Err(reason) = self.check_session_owner(origin, session) {
-            return Some(Rejection::not_applied(reason).into());
-        }
-        let (at, response) = self.machine.sessions().stored_answer(session, sequence)?;
-        Some(Answer::Written { at, response })
+        self.check_session_owner(origin, session)?;
+        let stored = self.sessions()?.stored_answer(session, sequence);
+        Ok(stored.map(|(at, response)| Answer::Written { at, response }))
     }
 
     /// Answers a client that asks whether an earlier write was applied. The client must own the
@@ -353,7 +402,7 @@ impl Replica {
             Err(reason) => return Err(reason),
         }
 
-        let stored = self.machine.sessions().stored_answer(name.session, name.sequence);
+        let stored = self.sessions()?.stored_answer(name.session, name.sequence);
         if let Some((at, response)) = stored {
             self.ready.reply(origin, Answer::WriteResult(WriteResult::Applied { at, response }));
             return Ok(());
@@ -369,7 +418,7 @@ impl Replica {
     pub(super) fn queue_command(
         &mut self,
         origin: Origin,
-        position: SessionPosition,
+        position: Option<SessionPosition>,
         command: Bytes,
     ) {
         let header = self.command_header(position);
@@ -385,7 +434,7 @@ impl Replica {
     pub(super) fn queue_admin(
         &mut self,
         origin: Origin,
-        position: SessionPosition,
+        position: Option<SessionPosition>,
         admin: &AdminCommand,
     ) {
         let header = self.command_header(position).with_user(origin.user);
@@ -400,8 +449,8 @@ impl Replica {
     }
 
     /// Encodes the header of a command entry: session position, cluster time and wall-clock time.
-    pub(super) fn command_header(&self, position: SessionPosition) -> EntryHeader {
-        let SessionPosition { session, sequence, lowest_unacknowledged } = position;
+    pub(super) fn command_header(&self, position: Option<SessionPosition>) -> EntryHeader {
+        let [session, sequence, lowest_unacknowledged] = SessionPosition::to_numbers(position);
         let time = self.arrival_time();
         EntryHeader::new(
             None,
@@ -432,8 +481,8 @@ impl Replica {
         let mut copied_bytes = 0;
         if queued.has_command() {
             let cannot_repair = self.file_repair.keeps_failing();
-            self.machine.admit(&queued.command, self.proposals.bytes(), cannot_repair)?;
-            copied_bytes = self.machine.apply.copied_bytes(&queued.command);
+            let machine = self.machine.idle_mut().ok_or_else(machine_is_busy)?;
+            copied_bytes = machine.admit(&queued.command, self.proposals.bytes(), cannot_repair)?;
         }
 
         self.check_file_space(queued, copied_bytes)?;
@@ -452,7 +501,7 @@ impl Replica {
     /// overloaded.
     #[must_use]
     pub fn accepts_entries(&self) -> bool {
-        let is_leaving = self.stopping || self.raft.handing_over().is_some();
+        let is_leaving = self.stopping.is_some() || self.raft.handing_over().is_some();
         self.raft.is_leader()
             && !is_leaving
             && self.condition.may_apply()
@@ -497,7 +546,7 @@ impl Replica {
     /// A request that closes a session frees memory, so it may use the log's reserved space.
     fn required_log_bytes(&self, queued: &QueuedRequest) -> u64 {
         let bytes = queued.encoded_bytes() as u64;
-        if queued.ends_session() {
+        if queued.changes_session(SessionChange::End) {
             bytes + self.proposals.bytes()
         } else {
             self.log_bytes_to_admit(bytes)
@@ -531,6 +580,14 @@ impl Replica {
         self.verifier.fail_requests(&mut self.ready);
         self.resyncs.fail_requests(&mut self.ready);
     }
+}
+
+fn machine_is_busy() -> Reason {
+    Reason::Busy { what: "the leader's state machine is busy".into() }
+}
+
+fn awaits_predecessor() -> Reason {
+    Reason::Busy { what: "the previous write of the pipeline is not in the log yet".into() }
 }
 
 /// Rejects a command that would not fit into a frame between members, or that no member could read

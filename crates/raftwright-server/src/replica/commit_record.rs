@@ -118,8 +118,8 @@ impl Machine {
         let record = self.encode_commit_record(cluster, position.clone(), false);
         self.apply.commit(&record)?;
         let record_bytes = record.len() as u64;
-        self.database = Some(Database { cluster, at: position.at, record_bytes });
-        self.base = Some(position.clone());
+        self.summary.database = Some(Database { cluster, at: position.at, record_bytes });
+        self.summary.base = Some(position.clone());
         Ok(())
     }
 
@@ -145,7 +145,7 @@ impl Machine {
     /// fails.
     pub(crate) fn fill_database(&mut self, file: &SnapshotReader) -> Result<(), FillError> {
         let Some(position) = self.base.clone() else { return Ok(()) };
-        self.apply.make_current(&self.users, true);
+        self.machine_type.hide();
         let restored = self.apply.restore(&mut file.contents()?, file.state_files()?);
         restored.map_err(|error| FillError::Restore(position.at, error))?;
         self.commit(&position).map_err(|error| FillError::Restore(position.at, error))?;

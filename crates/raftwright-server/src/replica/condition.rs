@@ -158,9 +158,10 @@ impl Replica {
         {
             return self.halt(failure);
         }
-        self.machine.blocked_by = Some(failure.to_string());
+        let machine = self.machine.idle_mut().expect("the failed job has returned the machine");
+        machine.summary.blocked_by = Some(failure.to_string());
+        machine.make_current();
         self.condition.worsen(Condition::Blocked);
-        self.machine.make_current();
         self.file_repair.note_block(self.machine.applied());
         self.step.is_needed = true;
     }
@@ -180,7 +181,7 @@ impl Replica {
         self.verifier.set_differs_at(matches!(condition, Condition::WrongState(_)).then_some(at));
         self.condition.worsen(condition);
         // Also hide the state from the application's direct reads.
-        self.machine.apply.make_current(&self.machine.users, true);
+        self.machine.machine_type.hide();
         self.fail_all_requests(&Reason::Diverged { at });
         self.ready.divergence = Some(divergence);
     }

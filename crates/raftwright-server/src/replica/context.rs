@@ -3,14 +3,14 @@
 use raftwright_core::{Raft, Time};
 
 use super::peers::Peers;
-use super::{Machine, Ready};
+use super::{Ready, Summary};
 
 /// The arguments that most methods of the replica's parts share. A part can read the core and the
-/// state machine, and produce output. It cannot step the core or reach another part.
+/// state machine's summary, and produce output. It cannot step the core or reach another part.
 pub(super) struct Context<'a> {
     pub(super) now: Time,
     pub(super) raft: &'a Raft,
-    pub(super) machine: &'a Machine,
+    pub(super) machine: &'a Summary,
     pub(super) peers: &'a mut Peers,
     pub(super) ready: &'a mut Ready,
 }

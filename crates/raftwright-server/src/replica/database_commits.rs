@@ -35,8 +35,6 @@ const COMMIT_RECORD_BYTES_PER_INTERVAL: u64 = 4 * 1024 * 1024;
 const KEEP_INTERVALS: u64 = 60;
 /// How long to wait before retrying a snapshot file that could not be written, in commit intervals.
 pub(super) const RETRY_INTERVALS: u64 = 3;
-/// How long shutdown waits for the final commit, in commit intervals.
-const STOP_INTERVALS: u64 = 10;
 
 /// Maximum number of early commits that scans can trigger per commit interval. The limit exists
 /// because commands are blocked during each commit.
@@ -54,7 +52,7 @@ pub(super) struct DatabaseCommits {
     /// Payload bytes of the entries that were passed to the state machine since the last commit.
     bytes: u64,
     /// Set during shutdown. No more entries are applied, and the next commit is the last.
-    is_final: bool,
+    pub(super) is_final: bool,
     /// Last entry of the snapshot file that this member wrote, for as long as the file is kept.
     file: Option<LogId>,
     /// Time until which the file is kept for a backup.
@@ -74,6 +72,19 @@ impl DatabaseCommits {
 
     pub(super) const fn file(&self) -> Option<LogId> {
         self.file
+    }
+
+    /// Returns `true` if the database has uncommitted changes.
+    pub(super) const fn has_changes(&self) -> bool {
+        self.due.is_some()
+    }
+
+    /// Makes the next commit due now, and the last before shutdown.
+    pub(super) const fn begin_last_commit(&mut self, now: Time) {
+        self.is_final = true;
+        if self.due.is_some() {
+            self.due = Some(now);
+        }
     }
 
     /// Counts entries that are passed to the state machine.
@@ -208,34 +219,5 @@ impl Replica {
             Some(commits) => commits.file.unwrap_or_default(),
             None => self.snapshots.newest(),
         }
-    }
-
-    /// Stops applying entries and schedules the final commit before shutdown.
-    ///
-    /// Returns the deadline until which shutdown should wait for the commit. Returns `None` if
-    /// there is no database, or if this was already called.
-    pub(crate) fn begin_last_database_commit(&mut self, now: Time) -> Option<Time> {
-        let commits = self.database_commits.as_mut()?;
-        if commits.is_final {
-            return None;
-        }
-        commits.is_final = true;
-        if commits.due.is_some() {
-            commits.due = Some(now);
-        }
-        self.step.is_needed = true;
-        Some(now + STOP_INTERVALS * self.limits.commit_interval)
-    }
-
-    /// Returns `true` after [`Self::begin_last_database_commit`].
-    pub(crate) fn is_last_database_commit_begun(&self) -> bool {
-        self.database_commits.as_ref().is_some_and(|commits| commits.is_final)
-    }
-
-    /// Returns `true` if the state machine has a database with uncommitted changes or a running
-    /// job. Always returns `false` on a diverged member.
-    pub(crate) fn has_database_changes(&self) -> bool {
-        let Some(commits) = &self.database_commits else { return false };
-        self.condition.may_vote() && (commits.due.is_some() || self.is_machine_busy())
     }
 }

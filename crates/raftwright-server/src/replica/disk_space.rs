@@ -106,7 +106,7 @@ impl Replica {
     /// Tells the Raft core which entries fit on this member's disk. The free space of the log is not
     /// enough to tell, because the state machine's files cannot use its preallocated segments.
     pub(super) fn update_own_room(&mut self, now: Time) {
-        let needed = self.machine.file_needs.reserved_bytes + self.limits.entry_room_min;
+        let needed = self.machine.file_space.reserved_bytes + self.limits.entry_room_min;
         let is_full =
             self.persistence() == Persistence::Files && self.machine.free_file_bytes() < needed;
         self.update_room(now, self.raft.id(), self.space.own_free, is_full);
@@ -166,13 +166,13 @@ impl Replica {
         let for_log = self.log_bytes_to_admit(bytes);
         let with_spares = for_log + for_files + self.bytes_reserved_for_files();
         // During a burst, the log can have more spare segments than the reserve allows for.
-        let without_spares = bytes + pending + for_files + self.machine.file_needs.reserved_bytes;
+        let without_spares = bytes + pending + for_files + self.machine.file_space.reserved_bytes;
         let fits = |more: u64, less: u64| {
             self.space.has_room((with_spares + more).saturating_sub(less), &self.raft)
                 && self.machine.free_file_bytes() >= (without_spares + more).saturating_sub(less)
         };
         // Check the space first, because `adds_data` has to decode the command.
-        if fits(self.garbage_margin(), 0) || !self.machine.apply.adds_data(&queued.command) {
+        if fits(self.garbage_margin(), 0) || !self.machine.machine_type.adds_data(&queued.command) {
             return Ok(());
         }
 
@@ -190,7 +190,7 @@ impl Replica {
 
     /// Returns how many bytes the state machine's background work is about to free.
     pub(super) fn freed_soon(&self) -> u64 {
-        self.reclaimable_bytes().map_or(0, |bytes| bytes + self.machine.file_needs.expendable_bytes)
+        self.reclaimable_bytes().map_or(0, |bytes| bytes + self.machine.file_space.expendable_bytes)
     }
 
     /// Returns the free space that a leader needs for `file_bytes`, or 0 if they fit here.
@@ -211,7 +211,7 @@ impl Replica {
     /// its entries. The margin disappears with the garbage, so it never causes a rejection.
     fn garbage_margin(&self) -> u64 {
         let garbage =
-            self.reclaimable_bytes().map_or(0, |_| self.machine.file_needs.reclaimable_bytes);
+            self.reclaimable_bytes().map_or(0, |_| self.machine.file_space.reclaimable_bytes);
         garbage.min(2 * self.limits.command_bytes_max)
     }
 
@@ -232,7 +232,7 @@ impl Replica {
 
         let free = self.space.own_free.min(self.machine.free_file_bytes());
         // With the smaller margin, the leader usually waits before its followers have to.
-        let needed = self.machine.file_needs.reserved_bytes + self.garbage_margin() / 2;
+        let needed = self.machine.file_space.reserved_bytes + self.garbage_margin() / 2;
         let fits = |unapplied: u64| free >= needed + 2 * (unapplied + byte_count(&received.bytes));
         let whole_log = self.snapshots.log_bytes() + self.log.buffer.bytes();
         if fits(whole_log) {
@@ -241,7 +241,7 @@ impl Replica {
         let (first, last) = (self.machine.applied().next(), self.raft.last_log_id().index);
         let unapplied = self.log.buffer.slice(first, last).map_or(whole_log, |it| byte_count(&it));
         let adds_data = |entry: &Entry| match Payload::decode(entry.kind, &entry.payload) {
-            Ok(Payload::Command { bytes, .. }) => self.machine.apply.adds_data(&bytes),
+            Ok(Payload::Command { bytes, .. }) => self.machine.machine_type.adds_data(&bytes),
             // Applying an invalid entry reports the error.
             Ok(_) | Err(_) => false,
         };
@@ -256,7 +256,7 @@ impl Replica {
         // The files cannot use the log's spare segments, so they may lack space for a single byte
         // beyond their reserve while the log still has room.
         let for_files =
-            (self.machine.file_needs.reserved_bytes + 1).saturating_sub(self.freed_soon());
+            (self.machine.file_space.reserved_bytes + 1).saturating_sub(self.freed_soon());
         let bytes = for_log.max(self.free_bytes_needed(for_files));
         let are_disks_full =
             !self.space.has_room(bytes, raft) && self.successor_with_room(bytes).is_none();

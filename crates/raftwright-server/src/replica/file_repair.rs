@@ -386,14 +386,14 @@ impl Replica {
 
         self.file_repair.skip_silent_peer(context!(self, now));
         let is_due = self.file_repair.is_due(now, self.jobs.is_working);
-        if is_due && !self.snapshots.is_changing() && !self.stopping {
+        if is_due && !self.snapshots.is_changing() && self.stopping.is_none() {
             self.file_repair.begin_attempt(&mut self.snapshots, context!(self, now));
         }
         self.continue_replay(now);
     }
 
     /// Returns `true` if this member is blocked, and its repair keeps failing.
-    pub(super) const fn cannot_unblock(&self) -> bool {
+    pub(super) fn cannot_unblock(&self) -> bool {
         self.machine.is_blocked() && self.file_repair.keeps_failing()
     }
 
@@ -505,7 +505,7 @@ impl Replica {
         machine.suppress_output_until(self.machine.shown);
         machine.forget_corruption_of_other_files();
         machine.make_current();
-        let old = std::mem::replace(&mut self.machine, machine);
+        let old = self.machine.replace(machine);
         self.start_with_new_state();
         self.jobs.note_replacement();
         self.clock.observe(self.machine.time);
@@ -513,7 +513,7 @@ impl Replica {
         if let Some(at) = self.machine.restored_snapshot().map(|base| base.at) {
             self.snapshots.note_repair(at);
             self.ready.pruned = Some(at);
-            self.ready.replaced = Some(old);
+            self.ready.replaced = old;
             if skipped > 0 {
                 self.log.skip_to(at.index, true);
                 self.step_core(now, Input::Applied(at.index));

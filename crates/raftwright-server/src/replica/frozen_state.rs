@@ -10,19 +10,20 @@ use bytes::Bytes;
 use prost::Message as _;
 use raftwright_core::{Index, LogId, Membership, RequestId, Snapshot};
 use raftwright_protocol::backup::BackupState;
+use raftwright_protocol::format::has_format_4;
 use raftwright_protocol::member_data::{DataByMember, encode_member_data};
 use raftwright_protocol::wire::{decode_membership, encode_membership, encode_users};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::sessions::{Sessions, SessionsBody};
-use crate::state_machine::{self, CodecError, SnapshotCheck};
+use crate::state_machine;
 use crate::users::Users;
 
 /// A copy of the replicated state as of one log entry.
 ///
 /// Another thread writes the copy as a snapshot, or hashes it, while the state machine continues to
 /// apply entries.
-#[derive(derive_more::Debug)]
+#[derive(Debug)]
 pub struct FrozenState {
     /// Last applied entry, and the configuration at that entry.
     pub(super) position: Snapshot,
@@ -31,9 +32,8 @@ pub struct FrozenState {
     /// The state machine's data. The fields from `sessions` to `hash_mismatch_at` are copied from
     /// the [`Machine`](super::Machine) fields of the same names.
     pub(super) state: Box<dyn state_machine::Snapshot>,
-    #[debug(skip)]
-    pub(super) check: Option<SnapshotCheck>,
     pub(super) sessions: Sessions,
+    pub(super) last_command: Index,
     pub(super) last_change: Option<RequestId>,
     pub(super) final_membership: (Index, Arc<Membership>),
     pub(super) format: u32,
@@ -93,6 +93,9 @@ pub(super) struct ReplicaStateBody {
     pub(super) changed_at: u64,
     #[prost(uint64, optional, tag = "26")]
     pub(super) bump: Option<u64>,
+    /// Index of the last applied command. Absent before format version 4.
+    #[prost(uint64, optional, tag = "27")]
+    pub(super) last_command: Option<u64>,
 }
 
 /// A view of [`ReplicaStateBody`] with only the name of the state machine, so that the name can be
@@ -116,30 +119,23 @@ impl FrozenState {
         &*self.state
     }
 
-    /// Checks that the state machine can restore this copy. The check must pass before the copy is
-    /// written as a snapshot.
-    ///
-    /// # Errors
-    /// Returns an error if the state cannot be encoded, if restoring it fails, or if the restored
-    /// state differs.
-    pub fn check(&self) -> Result<(), CodecError> {
-        match &self.check {
-            Some(check) => check(&*self.state),
-            None => Ok(()),
-        }
-    }
-
     /// Hashes the state, for comparison with other members. Takes as long as encoding a snapshot.
     ///
-    /// The hash covers everything in a snapshot except the format version.
+    /// The hash does not cover the stored responses. Two releases of an application may have encoded
+    /// them differently, although the members have the same state.
     ///
     /// # Errors
     /// Returns any error from the state machine.
     pub fn hash(&self) -> io::Result<u64> {
         let mut hasher = Xxh3Default::new();
-        // If different releases restore their members from the same backup, the members have the
-        // same state but different format versions.
-        let body = ReplicaStateBody { format: 0, ..self.body() };
+        // `last_command` depends on the snapshots that this member has loaded before format version 4.
+        let mut body = ReplicaStateBody { format: 0, last_command: None, ..self.body() };
+        // Until the upgrade is finished, the previous release may have to verify a backup by this hash.
+        if let Some(sessions) = &mut body.sessions
+            && has_format_4(self.format)
+        {
+            sessions.clear_responses();
+        }
         hasher.write_all(&body.encode_to_vec())?;
         self.state.hash(&mut hasher)?;
         Ok(hasher.digest())
@@ -171,6 +167,7 @@ impl FrozenState {
             backup: Some(BackupState::clone(&self.backup))
                 .filter(|it| *it != BackupState::default()),
             changed_at: self.changed_at.0,
+            last_command: has_format_4(self.format).then_some(self.last_command.0),
             hash_mismatch_at: self.hash_mismatch_at.0,
         }
     }

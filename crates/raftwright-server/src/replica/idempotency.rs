@@ -44,7 +44,7 @@ impl Replica {
         let command_hash = xxh3_128(&command).to_be_bytes();
         let key =
             CommandKey { key, command_hash, table_bytes_max: self.limits.key_table_bytes_max };
-        let header = self.command_header(position).with_user(origin.user).with_key(key);
+        let header = self.command_header(Some(position)).with_user(origin.user).with_key(key);
         let mut queued = QueuedRequest { origin, kind: Kind::KEYED_COMMAND, header, command };
         let mut admitted = self.admit_request(&queued);
         // The write may be a duplicate, so send the rejection through the log. See the module
@@ -62,7 +62,7 @@ impl Replica {
 
         // No entry can be appended, for example because the disk is full. A duplicate can still be
         // answered if the first response is already stored, because that response is committed.
-        match self.machine.sessions().keys.first_response(origin.user, key) {
+        match self.sessions().and_then(|it| it.keys.first_response(origin.user, key)) {
             Ok(Some((at, response))) => self.ready.reply(origin, Answer::Written { at, response }),
             Ok(None) | Err(_) => self.ready.reject(origin, Outcome::NotApplied, reason),
         }

@@ -11,7 +11,7 @@
 //! 1. Entries up to 10 are applied, and the commit index advances to 13. A read is waiting for
 //!    index 12.
 //! 2. [`Replica::finish_step`] creates a job with entries 11 to 13 and the read. The replica keeps
-//!    an empty placeholder machine that still reports the applied index 10.
+//!    a summary of the state machine (`summary.rs`), which still reports the applied index 10.
 //! 3. The driver calls [`MachineJob::run`], which applies the entries and then answers the read.
 //!    Meanwhile, the replica continues to handle Raft messages.
 //! 4. [`Replica::finish_job`] puts the state machine back and replies to the clients.
@@ -31,7 +31,7 @@ use super::context::context;
 use super::frozen_state::FrozenState;
 use super::machine::Machine;
 use super::queries::{PendingRead, ReadNumber, ReadResult};
-use super::{Ready, Replica};
+use super::{MachineSlot, Ready, Replica};
 use crate::state_machine::{Persistence, Show};
 
 /// A unit of work for the state machine. The job owns the state machine while it exists.
@@ -88,9 +88,6 @@ pub(super) struct Jobs {
     began: Time,
     /// Whether a leader's snapshot has replaced the state machine that the running job owns.
     is_replaced: bool,
-    /// The empty machine that stands in for the real one during a job. Kept here between jobs for
-    /// reuse.
-    placeholder: Option<Box<Machine>>,
 }
 
 /// Result of applying one log entry.
@@ -195,7 +192,7 @@ impl MachineJob {
             }
             let frozen =
                 if self.wants_file { self.machine.freeze(position).map(Some) } else { Ok(None) };
-            self.machine.file_needs.wants_checkpoint = false;
+            self.machine.wants_checkpoint = false;
             frozen
         };
         match catch_unwind(AssertUnwindSafe(save)) {
@@ -251,10 +248,8 @@ impl Jobs {
     ///
     /// If a job is still running on the old state machine, the new one has to wait for it. Running
     /// only one job at a time keeps a thread free for consensus.
-    pub(super) fn note_replacement(&mut self) {
+    pub(super) const fn note_replacement(&mut self) {
         self.is_replaced = self.is_working;
-        // Drop the placeholder, because it would keep the old state in memory.
-        self.placeholder = None;
     }
 }
 
@@ -275,8 +270,8 @@ impl Replica {
     /// Returns `true` while a job is running, while the database is waiting to be restored from a
     /// snapshot, or while the state machine is waiting for the repair of a file.
     #[must_use]
-    pub const fn is_machine_busy(&self) -> bool {
-        self.jobs.is_working || self.machine.unloaded.is_some() || self.machine.is_blocked()
+    pub fn is_machine_busy(&self) -> bool {
+        self.idle_machine().is_none()
     }
 
     /// Returns `true` if the database can be restored from a pending snapshot now.
@@ -284,14 +279,17 @@ impl Replica {
     /// The reset of the log to that snapshot must be durable first, because the database must never
     /// be ahead of the log on disk.
     fn can_fill_database(&self) -> bool {
-        self.machine.unloaded.is_some()
+        self.machine.idle().is_some_and(|machine| machine.unloaded.is_some())
             && !self.jobs.is_working
             && !self.snapshots.is_resetting_log()
     }
 
-    /// Returns the state machine, unless it is busy.
-    pub(super) fn idle_machine(&self) -> Option<&Machine> {
-        (!self.is_machine_busy()).then_some(&self.machine)
+    /// Returns the state machine, unless it is [busy](Self::is_machine_busy).
+    #[must_use]
+    pub fn idle_machine(&self) -> Option<&Machine> {
+        // A job may still be running on a state machine that a snapshot has replaced.
+        let machine = self.machine.idle().filter(|_| !self.jobs.is_working)?;
+        (machine.unloaded.is_none() && !machine.is_blocked()).then_some(machine)
     }
 
     /// Returns `true` if work for the state machine is left over from the last step, such as
@@ -301,7 +299,7 @@ impl Replica {
     pub fn has_backlog(&self) -> bool {
         let is_apply_paused = self.log.is_reading_ahead()
             || self.snapshots.awaits_durable_log()
-            || self.is_last_database_commit_begun()
+            || self.is_last_save_begun()
             || self.file_repair.is_replaying()
             || self.verifier.is_at_wanted_hash(&self.machine);
         let has_work = !self.is_machine_busy()
@@ -328,11 +326,10 @@ impl Replica {
         if self.can_fill_database() {
             return self.lend_machine(now, Vec::new(), Vec::new(), None);
         }
-        if self.is_machine_busy() {
-            return;
-        }
+        let Some(machine) = self.machine.idle().filter(|_| !self.is_machine_busy()) else { return };
 
-        self.queries.wake_waiting_reads(now, &self.machine, self.limits.change_checks_max);
+        let has_maintenance_work = machine.has_maintenance_work;
+        self.queries.wake_waiting_reads(now, machine, self.limits.change_checks_max);
         let to_hash = self.verifier.prepare_hash(context!(self, now));
         let snapshot = to_hash.or_else(|| self.prepare_snapshot(now));
         // The position of the snapshot is already fixed, so the same job must not apply entries.
@@ -343,9 +340,9 @@ impl Replica {
         let applied = entries.last().map_or(self.machine.applied(), |entry| entry.index);
         let answer_bytes_max = self.limits.answer_bytes_max;
         let reads = self.queries.take_ready(applied, answer_bytes_max);
-        let has_maintenance_work = std::mem::take(&mut self.file_scheduler.needs_refresh)
-            || self.machine.has_maintenance_work;
-        if entries.is_empty() && reads.is_empty() && snapshot.is_none() && !has_maintenance_work {
+        let needs_refresh =
+            std::mem::take(&mut self.file_scheduler.needs_refresh) || has_maintenance_work;
+        if entries.is_empty() && reads.is_empty() && snapshot.is_none() && !needs_refresh {
             return;
         }
         self.lend_machine(now, entries, reads, snapshot);
@@ -359,8 +356,8 @@ impl Replica {
         reads: Vec<(ReadNumber, PendingRead)>,
         snapshot: Option<Snapshot>,
     ) {
-        // A second job would get the placeholder machine, which has no sessions.
-        assert!(!self.jobs.is_working, "another job already owns the state machine");
+        assert!(!self.jobs.is_working, "only one job may run at a time");
+        let machine = self.machine.lend().expect("no job owns the state machine");
         if let Some(Snapshot { at, .. }) = &snapshot {
             assert_eq!(at.index, self.machine.applied(), "a snapshot must be at the applied index");
         }
@@ -372,13 +369,6 @@ impl Replica {
         let number = self.jobs.last_number;
         self.jobs.is_working = true;
         self.jobs.began = now;
-
-        // While the job owns the state machine, an empty placeholder reports the applied index and
-        // other metadata.
-        let mut placeholder =
-            self.jobs.placeholder.take().unwrap_or_else(|| Box::new(self.machine.placeholder()));
-        placeholder.copy_position(&self.machine);
-        let machine = std::mem::replace(&mut self.machine, placeholder);
 
         let is_file_due = self.snapshots.file_due_at().is_some_and(|due| due <= now);
         self.jobs.next = Some(Box::new(MachineJob {
@@ -446,8 +436,9 @@ impl Replica {
         }
 
         let before = self.machine.applied();
-        self.jobs.placeholder = Some(std::mem::replace(&mut self.machine, machine));
+        self.machine = MachineSlot::Idle(machine);
         self.log.put_back(unapplied);
+        self.report_replay(&applied);
         self.finish_entries(now, applied);
         self.note_rejections(now, Asked::Write);
         // Do not print the output of entries at or after a divergence.
@@ -473,7 +464,7 @@ impl Replica {
             if self.verifier.is_capturing() {
                 self.verifier.hash_copy(frozen, &mut self.ready);
             } else {
-                self.write_snapshot(frozen);
+                self.write_snapshot(now, frozen);
             }
         }
         self.follow_database_commits(now);

@@ -20,58 +20,46 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::{ChangeOutcome, Index, LogId, Membership, RequestId, Snapshot, Term};
 use raftwright_log::{Entry, ListedFile, SnapshotReader, StateFiles};
-use raftwright_protocol::backup::BackupState;
-use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version};
-use raftwright_protocol::member_data::{DataByMember, decode_member_data};
+use raftwright_protocol::format::{FormatChange, describe};
+use raftwright_protocol::member_data::decode_member_data;
 use raftwright_protocol::payload::{CommandKey, EntryTime, Payload};
-use raftwright_protocol::report::files::FileStats;
 use raftwright_protocol::session::SessionPosition;
-use raftwright_protocol::stats::Usage;
 use raftwright_protocol::verification::{Verdict, Verification};
-use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
+use raftwright_protocol::wire::{decode_membership, decode_users};
 use raftwright_protocol::{
     Answer, CANNOT_REPAIR_ADVICE, Reason, Rejection, RequestName, UserId, WriteResult,
 };
 
-use super::commit_record::Database;
 use super::digest;
 use super::frozen_state::{FrozenState, decode_replica_state, invalid_data};
 use super::jobs::{AppliedEntry, Halt};
+use super::summary::{FileSpace, Summary};
 use crate::sessions::{Admission, Sessions};
 use crate::state_machine;
 use crate::state_machine::{
-    CodecError, DynStateMachine, FileNeeds, LeaseTable, NotAdmitted, NotApplied, Output,
-    Persistence, Show, StoredCheckpoint, stored_response,
+    ApplyContext, CodecError, DynStateMachine, FileNeeds, FileWork, MachineStatus, NotAdmitted,
+    NotApplied, Output, Persistence, Show, StoredCheckpoint, stored_response,
 };
 use crate::users::Users;
 
 /// The application's state machine together with the rest of the replicated state, such as the
 /// client sessions and the applied index.
-#[derive(derive_more::Debug)]
-#[debug("Machine {{ applied: {applied:?}, .. }}")]
+#[derive(derive_more::Debug, derive_more::Deref)]
+#[debug("Machine {{ applied: {:?}, .. }}", summary.applied)]
 pub struct Machine {
+    /// The values that stay available while a job has this machine.
+    #[deref]
+    pub(crate) summary: Summary,
     /// The application's state machine.
     pub(super) apply: Box<dyn DynStateMachine>,
     pub(super) sessions: Sessions,
-    applied: Index,
-    /// Index of the last entry that the backup must contain, because it may have changed the state
-    /// machine or the users. Zero while the cluster has no backup.
-    pub(super) changed_at: Index,
-    /// Index up to which the output lines of entries have already been printed.
-    pub(super) shown: Index,
     /// Request ID of the last finished membership change.
     last_change: Option<RequestId>,
-    /// Last applied configuration that is not joint, and its index.
-    final_membership: (Index, Arc<Membership>),
-    /// The configuration before the first entry.
-    initial_members: Arc<Membership>,
-    /// Position of the snapshot that this state was restored from, or of the last database commit.
-    pub(super) base: Option<Snapshot>,
-    /// Size of the snapshot file of `base` in bytes.
+    /// Size in bytes of the snapshot file that this state was restored from.
     pub(crate) base_bytes: u64,
-    /// Metadata of the database, if the state machine is on disk.
-    pub(crate) database: Option<Database>,
-    /// Snapshot file of `base`, if the database has yet to be restored from it.
+    /// Names of the files that this snapshot lists.
+    base_files: Vec<u64>,
+    /// The snapshot file, if the database has yet to be restored from it.
     pub(crate) unloaded: Option<SnapshotReader>,
     /// A divergence that was detected before the last restart. If set, the replica starts without
     /// serving requests.
@@ -79,56 +67,13 @@ pub struct Machine {
     /// The last applied entry and its configuration. Set only while the machine is carried over a
     /// restart of the member within the same process.
     pub(crate) position: Option<Snapshot>,
-    /// The cluster's format version.
-    format: u32,
-    /// Newest format version that this binary supports.
-    pub(super) newest_format: u32,
-    /// Digest of all applied entries.
-    digest: u64,
-    /// Highest cluster time of any applied entry, in milliseconds.
-    pub(super) time: u64,
-    /// Users and roles.
-    pub(super) users: Arc<Users>,
-    /// Replicated copy of the data, such as the name, that each member in `final_membership`
-    /// publishes.
-    pub(super) member_data: Arc<DataByMember>,
-    /// Set if the state was restored from another cluster, whose clients may have seen later
-    /// writes. Reads are rejected until the first leader's entry has bumped the revision. See
-    /// [`crate::storage::recovery`].
-    pub(super) pending_bump: Option<u64>,
-    /// The configuration, the writers and the verified point of the continuous backup.
-    pub(super) backup: Arc<BackupState>,
-    /// Index of the last entry that reported a state hash mismatch between a member and the
-    /// majority. Backup checkpoints from before this index may contain that member's wrong state.
-    pub(super) hash_mismatch_at: Index,
-    /// Version of the state as of the last job. Reads that wait for changes compare against it.
-    pub(super) version: u64,
-    /// Revision of the state as of the last job.
-    pub(super) revision: u64,
-    /// Cluster time at which the state machine wants to be woken, as of the last job.
-    pub(super) next_wake: Option<u64>,
-    /// The leases of the state as of the last job. They may be used while another job runs.
-    pub(super) leases: Option<Arc<dyn LeaseTable>>,
-    /// Whether the state machine was full after its last job, or when it last rejected a command.
-    pub(super) was_full: bool,
-    /// Usage of the state machine's limited parts as of the last job.
-    pub(super) last_usage: Arc<[Usage]>,
-    /// Size of the table of idempotency keys as of the last job.
-    pub(super) last_key_bytes: u64,
     /// Whether [`Maintenance::reclaim`](crate::Maintenance::reclaim) has work left. If so, another
     /// job is due.
     pub(super) has_maintenance_work: bool,
-    /// Storage for the state machine's files, if any was provided.
-    files: Option<StateFiles>,
-    /// Names of the files that the snapshot `base` lists.
-    base_files: Vec<u64>,
-    /// Set if a corrupt file has kept the state machine from being loaded, or has interrupted a
-    /// command. Its data is then incomplete, and must be neither read, changed nor saved.
-    pub(crate) blocked_by: Option<String>,
-    /// The checkpoints, background work and disk space that the files needed as of the last job.
-    pub(super) file_needs: FileNeeds,
-    /// The statistics of the files as of the last job.
-    pub(super) file_stats: FileStats,
+    /// Whether the state machine's files wanted a checkpoint at the end of the last job.
+    pub(super) wants_checkpoint: bool,
+    /// Background work on the files that has not been started yet.
+    pub(super) file_work: Option<Arc<dyn FileWork>>,
 }
 
 impl Machine {
@@ -136,78 +81,43 @@ impl Machine {
     /// printed again.
     #[must_use]
     pub fn new(apply: Box<dyn DynStateMachine>, shown: Index, initial_members: Membership) -> Self {
-        let initial_members = Arc::new(initial_members);
-        Self {
+        let summary = Summary::new(apply.machine_type(), shown, Arc::new(initial_members));
+        Self::with_summary(apply, summary)
+    }
+
+    pub(super) fn with_summary(apply: Box<dyn DynStateMachine>, summary: Summary) -> Self {
+        let (clients, one_shots) = summary.session_limits;
+        let mut machine = Self {
+            sessions: Sessions::with_limits(clients, one_shots),
+            summary,
             apply,
-            sessions: Sessions::default(),
-            applied: Index(0),
-            changed_at: Index(0),
-            shown,
             last_change: None,
-            final_membership: (Index(0), Arc::clone(&initial_members)),
-            initial_members,
-            base: None,
             base_bytes: 0,
-            database: None,
+            base_files: Vec::new(),
             unloaded: None,
             divergence: None,
             position: None,
-            format: FORMAT_OLDEST,
-            newest_format: FORMAT_NEWEST,
-            digest: 0,
-            time: 0,
-            users: Arc::default(),
-            member_data: Arc::default(),
-            pending_bump: None,
-            backup: Arc::default(),
-            hash_mismatch_at: Index(0),
-            version: 0,
-            revision: 0,
-            next_wake: None,
-            leases: None,
-            was_full: false,
-            last_usage: Arc::default(),
-            last_key_bytes: 0,
             has_maintenance_work: false,
-            files: None,
-            base_files: Vec::new(),
-            blocked_by: None,
-            file_needs: FileNeeds::default(),
-            file_stats: FileStats::default(),
-        }
+            wants_checkpoint: false,
+            file_work: None,
+        };
+        machine.offer_files();
+        machine
     }
 
     /// Sets the storage for the state machine's files.
     pub fn set_files(&mut self, files: StateFiles) {
-        self.files = Some(files);
+        self.summary.files = Some(files);
         self.offer_files();
     }
 
     /// Passes the file storage to the state machine, if it keeps its state in files.
     fn offer_files(&mut self) {
-        if let Some(files) = &self.files
+        if let Some(files) = &self.summary.files
             && self.persistence() == Persistence::Files
         {
             self.apply.use_files(files.clone());
         }
-    }
-
-    /// Returns the disk space that the state machine's files can still use. It does not include the
-    /// log's preallocated segments.
-    pub(super) fn free_file_bytes(&self) -> u64 {
-        self.files.as_ref().map_or(u64::MAX, |files| files.free_space().as_limit())
-    }
-
-    /// Returns a description of the corruption that was found in the state machine's files, if any.
-    #[must_use]
-    pub fn corruption(&self) -> Option<String> {
-        self.files.as_ref()?.corruption().or_else(|| self.blocked_by.clone())
-    }
-
-    /// Returns `true` if this state cannot be used until a corrupt file is repaired.
-    #[must_use]
-    pub const fn is_blocked(&self) -> bool {
-        self.blocked_by.is_some()
     }
 
     /// Forgets the corruption of the files that this state does not use.
@@ -228,44 +138,15 @@ impl Machine {
 
     /// Limits this machine to format versions up to `newest_format`.
     #[must_use]
-    pub fn with_newest_format(self, newest_format: u32) -> Self {
-        Self { newest_format, ..self }
-    }
-
-    /// Returns how the state is kept on disk.
-    #[must_use]
-    pub fn persistence(&self) -> Persistence {
-        self.apply.persistence()
-    }
-
-    /// Returns the name of the state machine.
-    #[must_use]
-    pub fn name(&self) -> &'static str {
-        self.apply.name()
-    }
-
-    /// Returns the [version](crate::state_machine::Queries::version) of the state as of the last
-    /// job.
-    #[must_use]
-    pub const fn state_version(&self) -> u64 {
-        self.version
-    }
-
-    /// Returns the format version that the cluster uses.
-    #[must_use]
-    pub const fn format(&self) -> u32 {
-        self.format
-    }
-
-    /// Returns the digest of all applied entries.
-    #[must_use]
-    pub const fn digest(&self) -> LogDigest {
-        LogDigest { through: self.applied, value: self.digest, time: self.time }
+    pub const fn with_newest_format(mut self, newest_format: u32) -> Self {
+        self.summary.newest_format = newest_format;
+        self
     }
 
     /// Replaces the table of client sessions. All replicas must use the same table.
     #[must_use]
-    pub fn with_sessions(self, sessions: Sessions) -> Self {
+    pub fn with_sessions(mut self, sessions: Sessions) -> Self {
+        self.summary.session_limits = sessions.limits();
         Self { sessions, ..self }
     }
 
@@ -273,12 +154,6 @@ impl Machine {
     #[must_use]
     pub const fn sessions(&self) -> &Sessions {
         &self.sessions
-    }
-
-    /// Returns the index of the last applied entry.
-    #[must_use]
-    pub const fn applied(&self) -> Index {
-        self.applied
     }
 
     /// Answers a query from the current state.
@@ -308,21 +183,33 @@ impl Machine {
     /// This takes the state's lock, so it must be called on the job's thread at the end of each
     /// job.
     pub(crate) fn refresh(&mut self) {
-        self.has_maintenance_work = self.apply.reclaim();
-        self.version = self.apply.version(self.applied);
-        self.revision = self.apply.revision();
-        self.next_wake = self.apply.next_wake();
-        self.leases = self.apply.lease_table();
-        self.was_full = self.is_full();
-        self.file_needs = self.apply.file_needs();
-        self.file_stats = self.apply.file_stats().unwrap_or(self.file_stats);
+        let MachineStatus { has_maintenance_work, version, leases, file_needs } =
+            self.apply.refresh(self.applied);
+        let FileNeeds {
+            wants_checkpoint,
+            reserved_bytes,
+            reclaimable_bytes,
+            expendable_bytes,
+            work,
+        } = file_needs;
+        self.has_maintenance_work = has_maintenance_work;
+        self.wants_checkpoint = wants_checkpoint;
+        self.file_work = work;
+        self.summary.file_space = FileSpace { reserved_bytes, reclaimable_bytes, expendable_bytes };
+        self.summary.version = version;
+        self.summary.leases = leases;
+        (self.summary.revision, self.summary.next_wake) = self.apply.revision_and_wake();
+        self.summary.was_full = self.is_full();
         self.measure_usage();
     }
 
-    /// Updates [`Self::last_usage`] and [`Self::last_key_bytes`].
+    /// Updates the statistics in the summary.
     pub(super) fn measure_usage(&mut self) {
-        self.last_usage = self.apply.usage().into();
-        self.last_key_bytes = self.sessions.keys.bytes();
+        if let Some((usage, file_stats)) = self.apply.statistics() {
+            self.summary.last_usage = usage.into();
+            self.summary.file_stats = file_stats;
+        }
+        self.summary.last_key_bytes = self.sessions.keys.bytes();
     }
 
     pub(super) fn has_changes(&self, query: &Bytes, since: u64) -> bool {
@@ -332,17 +219,18 @@ impl Machine {
     /// Asks the state machine whether it admits a command. `ahead` is the size in bytes of the
     /// entries that are admitted but not applied yet. Updates `was_full` if the command is rejected
     /// for lack of space. `cannot_repair` makes the rejection for a corrupt file final.
+    ///
+    /// Returns the command's [copied bytes](crate::FileStorage::copied_bytes).
     pub(super) fn admit(
         &mut self,
         command: &Bytes,
         ahead: u64,
         cannot_repair: bool,
-    ) -> Result<(), Reason> {
-        let version = commands_version(self.format);
-        let Err(why) = self.apply.admits(command, version, ahead) else { return Ok(()) };
-        Err(match why {
+    ) -> Result<u64, Reason> {
+        let admitted = self.apply.admit(command, self.commands_version(), ahead);
+        admitted.map_err(|why| match why {
             NotAdmitted::Full(what) => {
-                self.was_full = self.is_full();
+                self.summary.was_full = self.is_full();
                 Reason::Full { what }
             }
             NotAdmitted::Unreadable(what) if cannot_repair => {
@@ -358,104 +246,28 @@ impl Machine {
         term: Term,
         time_ms: u64,
     ) -> Result<Option<Bytes>, CodecError> {
-        self.apply.leader_proposal(term, time_ms, commands_version(self.format))
+        self.apply.leader_proposal(term, time_ms, self.commands_version())
     }
 
     pub(super) fn is_full(&self) -> bool {
         self.apply.is_full().unwrap_or(self.was_full)
     }
 
-    /// Returns the last applied configuration that is not joint, and its index.
-    ///
-    /// Use this configuration to find out which members were removed. A later one may still be
-    /// rolled back.
-    #[must_use]
-    pub fn final_membership(&self) -> (Index, &Membership) {
-        (self.final_membership.0, &self.final_membership.1)
-    }
-
-    /// Returns the position of the snapshot that this state was restored from, or of the last
-    /// database commit. Returns `None` if there is neither, and the state was built from the first
-    /// log entry.
-    #[must_use]
-    pub const fn restored_snapshot(&self) -> Option<&Snapshot> {
-        self.base.as_ref()
-    }
-
     /// Suppresses the output lines of log entries up to this index.
     pub(super) fn suppress_output_until(&mut self, shown: Index) {
-        self.shown = self.shown.max(shown);
+        self.summary.shown = self.shown.max(shown);
     }
 
     /// Publishes this state and its users as the ones that the application reads.
     pub(super) fn make_current(&self) {
-        self.apply.make_current(&self.users, self.pending_bump.is_some() || self.is_blocked());
-    }
-
-    /// Returns an empty machine of the same type, to be restored from a snapshot. A state machine
-    /// on disk is the exception: the new machine shares the database with `self`.
-    #[must_use]
-    pub fn fresh(&self) -> Self {
-        let mut fresh = self.empty_with(self.apply.fresh());
-        fresh.offer_files();
-        fresh
-    }
-
-    /// Returns an empty machine of the same type, to which the log can be applied from its first
-    /// entry.
-    pub(super) fn before_first_entry(&self) -> Self {
-        Self { final_membership: (Index(0), Arc::clone(&self.initial_members)), ..self.fresh() }
-    }
-
-    /// Returns the stand-in that the replica holds while a job owns `self`. It has no sessions.
-    pub(super) fn placeholder(&self) -> Self {
-        self.empty_with(self.apply.share())
-    }
-
-    fn empty_with(&self, apply: Box<dyn DynStateMachine>) -> Self {
-        Self {
-            sessions: self.sessions.empty_with_same_limits(),
-            final_membership: self.final_membership.clone(),
-            initial_members: Arc::clone(&self.initial_members),
-            database: self.database,
-            newest_format: self.newest_format,
-            files: self.files.clone(),
-            ..Self::new(apply, self.shown, Membership::default())
-        }
-    }
-
-    /// Copies the applied index and the metadata at that index, including the users, from `other`.
-    /// Does not copy the state machine's data or the sessions.
-    pub(super) fn copy_position(&mut self, other: &Self) {
-        self.applied = other.applied;
-        self.changed_at = other.changed_at;
-        self.shown = other.shown;
-        self.final_membership = other.final_membership.clone();
-        self.base.clone_from(&other.base);
-        self.database = other.database;
-        self.format = other.format;
-        self.digest = other.digest;
-        self.time = other.time;
-        self.users = Arc::clone(&other.users);
-        self.member_data = Arc::clone(&other.member_data);
-        self.was_full = other.was_full;
-        self.last_usage = Arc::clone(&other.last_usage);
-        self.last_key_bytes = other.last_key_bytes;
-        self.pending_bump = other.pending_bump;
-        self.backup = Arc::clone(&other.backup);
-        self.hash_mismatch_at = other.hash_mismatch_at;
-        self.revision = other.revision;
-        self.leases.clone_from(&other.leases);
-        self.file_needs.reserved_bytes = other.file_needs.reserved_bytes;
-        self.file_needs.reclaimable_bytes = other.file_needs.reclaimable_bytes;
-        self.file_stats = other.file_stats;
+        let is_hidden = self.pending_bump.is_some() || self.is_blocked();
+        self.apply.publish(&self.users, self.last_command, is_hidden);
     }
 
     /// Copies the current state for a snapshot. `position` is the last applied entry with the
     /// configuration at that entry.
     pub(crate) fn freeze(&self, position: Snapshot) -> io::Result<FrozenState> {
-        let frozen = self.freeze_with(position, self.apply.checkpoint()?);
-        Ok(FrozenState { check: self.apply.snapshot_check(), ..frozen })
+        Ok(self.freeze_with(position, self.apply.checkpoint()?))
     }
 
     /// Like [`Self::freeze`], but for a copy that is only hashed and never written.
@@ -473,7 +285,7 @@ impl Machine {
             position,
             state_machine: self.name(),
             state,
-            check: None,
+            last_command: self.last_command,
             sessions: self.sessions.clone(),
             last_change: self.last_change,
             final_membership: self.final_membership.clone(),
@@ -562,11 +374,10 @@ impl Machine {
     pub(crate) fn restore_without_state(&mut self, at: LogId, own: &[u8]) -> io::Result<()> {
         let own = decode_replica_state(own)?;
         if own.format > self.newest_format {
-            let theirs = own.format;
-            let ours = self.newest_format;
+            let (theirs, ours) = (describe(own.format), describe(self.newest_format));
             let what = format!(
-                "the snapshot has format version {theirs}, but this binary supports only versions \
-                 up to {ours}; use a newer binary"
+                "the snapshot has {theirs}, but this binary supports at most {ours}; use a newer \
+                 binary"
             );
             return Err(io::Error::new(io::ErrorKind::Unsupported, what));
         }
@@ -597,21 +408,23 @@ impl Machine {
         let sessions = own.sessions.unwrap_or_default();
         self.sessions = self.sessions.decode_sessions(sessions).map_err(invalid_data)?;
 
-        self.applied = at.index;
-        self.changed_at = Index(own.changed_at);
+        self.summary.applied = at.index;
+        self.summary.last_command = own.last_command.map_or(at.index, Index);
+        self.summary.changed_at = Index(own.changed_at);
         // The entries that the snapshot covers are never applied here, so they print nothing.
         self.suppress_output_until(at.index);
         self.last_change = last_change;
-        self.final_membership = (final_membership_index, Arc::new(final_membership));
-        self.format = own.format;
-        self.digest = own.digest;
-        self.time = own.time;
-        self.users = Arc::new(Users::new(users));
-        self.pending_bump = own.bump;
-        self.backup = Arc::new(own.backup.unwrap_or_default());
-        self.hash_mismatch_at = Index(own.hash_mismatch_at);
-        self.member_data = Arc::new(member_data);
-        self.base = Some(Snapshot { at, membership_index, membership: Arc::new(membership) });
+        self.summary.final_membership = (final_membership_index, Arc::new(final_membership));
+        self.summary.format = own.format;
+        self.summary.digest = own.digest;
+        self.summary.time = own.time;
+        self.summary.users = Arc::new(Users::new(users));
+        self.summary.pending_bump = own.bump;
+        self.summary.backup = Arc::new(own.backup.unwrap_or_default());
+        self.summary.hash_mismatch_at = Index(own.hash_mismatch_at);
+        self.summary.member_data = Arc::new(member_data);
+        self.summary.base =
+            Some(Snapshot { at, membership_index, membership: Arc::new(membership) });
         Ok(())
     }
 
@@ -693,27 +506,19 @@ impl Machine {
         let answer = match payload {
             Payload::Noop => None,
             Payload::Command { position, time, user, key, bytes } => {
-                let EntryTime { cluster_ms, date_ms } = time;
-                self.advance_time(cluster_ms);
-                let time_ms = self.time;
-                let apply = |machine: &mut Self| {
-                    // The permissions may have changed since the leader admitted the command.
-                    if let Err(why) = machine.permits_now(user, &bytes) {
-                        return Ok(Err(why));
+                self.advance_time(time.cluster_ms);
+                let entry = self.entry(at, time, bytes);
+                let mut apply = |machine: &mut Self| machine.apply_command(&entry, user, output);
+                Some(match position {
+                    Some(position) => {
+                        self.apply_once(at, position, key.map(|key| (user, key)), apply)?
                     }
-                    let entry =
-                        state_machine::Entry { id: at, time_ms, date_ms, command: bytes, output };
-                    machine.apply_command(entry).map(Ok)
-                };
-                let key = key.map(|key| (user, key));
-                match position.session {
                     // The leader has proposed the command itself, or it is harmless to repeat.
-                    0 => Some(match apply(self)? {
+                    None => match apply(self)? {
                         Ok(response) => Answer::Written { at, response },
                         Err(reason) => Rejection::not_applied(reason).into(),
-                    }),
-                    _ => Some(self.apply_once(at, position, key, apply)?),
-                }
+                    },
+                })
             }
             Payload::RejectedCommand { position, time, user, key, reason } => {
                 self.advance_time(time.cluster_ms);
@@ -724,7 +529,7 @@ impl Machine {
                 self.apply_admin_command(at, time, position, user, command)?
             }
             Payload::Time(time) => {
-                self.apply_time(at, time, output)?;
+                self.apply_time(at, time)?;
                 None
             }
             Payload::Register { one_shot, owner } => {
@@ -756,33 +561,56 @@ impl Machine {
             Payload::Format(change) => Some(self.apply_format(at, change)?),
         };
 
-        self.digest = digest::extend(self.digest, entry);
-        self.applied = entry.index;
+        self.summary.digest = digest::extend(self.digest, entry);
+        self.summary.applied = entry.index;
         Ok(answer)
     }
 
-    /// Passes a command to the state machine, and returns the encoded response.
-    fn apply_command(&mut self, entry: state_machine::Entry<'_, Bytes>) -> Result<Bytes, Halt> {
+    /// Returns what the state machine sees of the entry `at`.
+    fn entry<C>(&self, at: LogId, time: EntryTime, command: C) -> state_machine::Entry<C> {
+        let (time_ms, version) = (self.time, self.commands_version());
+        state_machine::Entry { id: at, time_ms, date_ms: time.date_ms, version, command }
+    }
+
+    /// Passes a command to the state machine, and returns the encoded response. The inner error says
+    /// that the user lacks permission.
+    fn apply_command(
+        &mut self,
+        entry: &state_machine::Entry,
+        user: UserId,
+        output: &mut Output,
+    ) -> Result<Result<Bytes, Reason>, Halt> {
         let at = entry.id;
-        let revision = self.backup.id().map(|_| self.apply.revision());
-        let response = self.apply.apply(entry).map_err(|why| match why {
-            NotApplied::Unknown(error) => {
-                Halt::for_unknown_entry(at, &format!("a command ({error})"))
+        let revision = self.backup.id().map(|_| self.revision());
+        let (users, previous) = (&self.summary.users, self.last_command);
+        let response = match self.apply.apply(entry, ApplyContext { user, users, previous, output })
+        {
+            Ok(response) => response,
+            Err(NotApplied::Denied(reason)) => return Ok(Err(reason)),
+            Err(NotApplied::Unknown(error)) => {
+                return Err(Halt::for_unknown_entry(at, &format!("a command ({error})")));
             }
-            NotApplied::Failed(error) => Halt::for_error(at, error),
-        })?;
+            Err(NotApplied::Failed(error)) => return Err(Halt::for_error(at, error)),
+        };
+        self.summary.last_command = at.index;
         // A restore looks for a revision, so no backup may have two states with the same one.
-        if revision.is_some_and(|before| self.apply.revision() < before) {
-            Arc::make_mut(&mut self.backup).end_backup(self.time);
+        if revision.is_some_and(|before| self.revision() < before) {
+            let time = self.time;
+            Arc::make_mut(&mut self.summary.backup).end_backup(time);
         }
-        Ok(response)
+        Ok(Ok(response))
+    }
+
+    /// Returns the current revision, which is ahead of the summary's during a job.
+    pub(super) fn revision(&self) -> u64 {
+        self.apply.revision_and_wake().0
     }
 
     /// Applies the result of a state hash comparison. The replica acts on the returned result after
     /// the job.
     fn apply_verification(&mut self, index: Index, result: Box<Verification>) -> Answer {
         if result.members.iter().any(|member| member.verdict == Verdict::HashMismatch) {
-            self.hash_mismatch_at = index;
+            self.summary.hash_mismatch_at = index;
         }
         Answer::Verified(result)
     }
@@ -791,33 +619,27 @@ impl Machine {
     fn apply_format(&mut self, at: LogId, change: FormatChange) -> Result<Answer, Halt> {
         let FormatChange { version, program } = change;
         if version > self.newest_format {
-            let what = format!("a change to format version {version} by raft {program}");
+            let what = format!("a change to {} by raft {program}", describe(version));
             return Err(Halt::for_unknown_entry(at, &what));
         }
-        self.format = self.format.max(version);
+        self.summary.format = self.format.max(version);
         Ok(Answer::UpgradeFinished { format: self.format })
     }
 
     /// Advances the cluster time to that of an entry, and removes the idempotency keys that have
     /// expired by then.
     pub(super) fn advance_time(&mut self, cluster_ms: u64) {
-        self.time = self.time.max(cluster_ms);
-        self.sessions.keys.expire(self.time);
+        self.summary.time = self.time.max(cluster_ms);
+        self.sessions.keys.expire(self.summary.time);
     }
 
     /// Applies an entry that contains only a timestamp, and wakes the state machine.
-    fn apply_time(&mut self, at: LogId, time: EntryTime, output: &mut Output) -> Result<(), Halt> {
-        if let Some(amount) = self.pending_bump.take() {
-            self.apply.bump_revision(amount);
+    fn apply_time(&mut self, at: LogId, time: EntryTime) -> Result<(), Halt> {
+        if let Some(amount) = self.summary.pending_bump.take() {
+            self.apply.bump_counters(amount);
         }
         self.advance_time(time.cluster_ms);
-        let entry = state_machine::Entry {
-            id: at,
-            time_ms: self.time,
-            date_ms: time.date_ms,
-            command: (),
-            output,
-        };
+        let entry = self.entry(at, time, ());
         self.apply.wake(entry).map_err(|error| Halt::for_error(at, error))
     }
 
@@ -880,9 +702,9 @@ impl Machine {
         }
 
         if !membership.is_joint() {
-            Arc::make_mut(&mut self.member_data)
+            Arc::make_mut(&mut self.summary.member_data)
                 .retain(|id, _| membership.members.contains_key(id));
-            self.final_membership = (index, Arc::new(membership));
+            self.summary.final_membership = (index, Arc::new(membership));
         }
     }
 }
@@ -898,5 +720,5 @@ fn show_change(outcome: &ChangeOutcome, output: &mut Output) {
         | ChangeOutcome::Demoted { .. }
         | ChangeOutcome::Updated { .. } => return,
     };
-    output.show(|| Show::Text(text.into()));
+    output.show(|| Some(Show::Text(text.into())));
 }

@@ -13,7 +13,7 @@ use raftwright_log::Kind;
 use raftwright_protocol::MemberData;
 use raftwright_protocol::member_data::{DataByMember, MEMBER_NAME, encode_member_data};
 
-use super::{Machine, Replica};
+use super::{Machine, Replica, Summary};
 
 impl Replica {
     /// Proposes an entry with the member data that differs from the replicated copy. Does nothing
@@ -40,7 +40,7 @@ impl Replica {
     }
 }
 
-impl Machine {
+impl Summary {
     /// Returns the replicated copy of the data that the members have published.
     #[must_use]
     pub const fn member_data(&self) -> &Arc<DataByMember> {
@@ -56,11 +56,13 @@ impl Machine {
             }
         }
     }
+}
 
+impl Machine {
     /// Stores the given member data, skipping any member that was removed after the entry was
     /// proposed.
     pub(super) fn apply_member_data(&mut self, mut members: DataByMember) {
         members.retain(|id, _| self.final_membership().1.members.contains_key(id));
-        Arc::make_mut(&mut self.member_data).extend(members);
+        Arc::make_mut(&mut self.summary.member_data).extend(members);
     }
 }

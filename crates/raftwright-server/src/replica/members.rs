@@ -21,6 +21,7 @@ use raftwright_core::{
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::format::FormatChange;
+use raftwright_protocol::format::describe;
 use raftwright_protocol::{
     Address, Answer, Changed, MemberChange, MemberName, MemberRow, MembersView, Outcome, Reason,
     Rejection, fill,
@@ -358,7 +359,7 @@ impl Replica {
             return Err(Reason::ChangeInProgress);
         }
         self.peers.check_upgrade(&self.raft, newest)?;
-        self.audit(origin, format!("finish the upgrade to format version {newest}"));
+        self.audit(origin, format!("finish the upgrade to {}", describe(newest)));
         let change = FormatChange::to(newest).encode();
         self.queue_request(QueuedRequest::without_header(origin, Kind::FORMAT, change));
         Ok(())

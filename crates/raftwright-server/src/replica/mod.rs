@@ -83,6 +83,7 @@ use resync::Resyncs;
 use signals::SignalHistory;
 use snapshots::ReplicaSnapshots;
 use state_files::FileScheduler;
+use summary::MachineSlot;
 use verification::Verifier;
 
 mod backup;
@@ -101,6 +102,7 @@ mod forwards;
 mod frozen_state;
 mod idempotency;
 mod jobs;
+mod last_save;
 mod leadership;
 mod limits;
 mod log;
@@ -127,6 +129,7 @@ mod snapshot_check;
 mod snapshots;
 mod start;
 mod state_files;
+mod summary;
 mod verification;
 
 pub use backup::{BackupNeeds, BackupView};
@@ -151,6 +154,7 @@ pub use slow_query::{SlowAnswer, SlowQuery};
 pub use snapshots::{Compaction, SnapshotLimits};
 pub(crate) use start::hash_mismatch_at;
 pub use start::{Unusable, initial_membership, read_shown_mark, recovered};
+pub use summary::Summary;
 
 /// One member's replica, which connects the Raft core to the log, the client sessions and the state
 /// machine.
@@ -165,9 +169,8 @@ pub struct Replica {
     condition: Condition,
     /// Entries in memory, and pending writes and reads of the log.
     log: ReplicaLog,
-    /// The state machine. While a job owns it, this is an empty placeholder with the same applied
-    /// index.
-    machine: Box<Machine>,
+    /// The state machine, or only its summary while a job owns it.
+    machine: MachineSlot,
     /// Lends the state machine to one job at a time.
     jobs: Jobs,
     clock: ClusterClock,
@@ -204,8 +207,11 @@ pub struct Replica {
     /// Commit schedule of the state machine's database. `None` if it has no database.
     database_commits: Option<DatabaseCommits>,
     limits: Limits,
-    /// Whether this member is shutting down and admits no new requests.
-    stopping: bool,
+    /// Set once this member is shutting down and admits no new requests. Holds the last index that
+    /// its log had at that time.
+    stopping: Option<Index>,
+    /// The last index of the log at startup, until a replay under another version has been reported.
+    unreported_replay: Option<Index>,
     /// Recently rejected client requests, and messages that were rejected before they reached the
     /// core. Kept for diagnostics.
     rejections: Rejections<report::ReplicaRejection>,
@@ -488,7 +494,8 @@ impl Replica {
         let clock = self.clock.next_deadline(self.idle_machine());
         let checkpoint = self.file_scheduler.next_deadline();
         let verification = self.verifier.next_deadline(&self.raft);
-        let own = [self.next_database_deadline(), verification, repair, checkpoint];
+        let snapshot = self.next_snapshot_deadline();
+        let own = [self.next_database_deadline(), snapshot, verification, repair, checkpoint];
         [self.step.core_due, reads, clock].into_iter().chain(own).flatten().min()
     }
 
@@ -518,14 +525,14 @@ impl Replica {
 
     /// Returns the index of the last applied entry.
     #[must_use]
-    pub const fn applied_index(&self) -> Index {
+    pub fn applied_index(&self) -> Index {
         self.machine.applied()
     }
 
-    /// Returns the state machine with its sessions. During a job, this is a placeholder that has
-    /// the applied index but no sessions. See [`Self::is_machine_busy`].
+    /// Returns what is known about the state machine even while a job owns it. For the rest, see
+    /// [`Self::idle_machine`].
     #[must_use]
-    pub const fn machine(&self) -> &Machine {
+    pub fn summary(&self) -> &Summary {
         &self.machine
     }
 
@@ -568,7 +575,7 @@ impl Replica {
     /// Begins a graceful shutdown: transfers leadership and rejects new requests.
     pub fn begin_stop(&mut self, now: Time) {
         self.begin_call(now);
-        self.stopping = true;
+        self.stopping.get_or_insert(self.raft.last_log_id().index);
         self.queries.stop(&mut self.ready);
         self.give_up_leadership(now);
     }

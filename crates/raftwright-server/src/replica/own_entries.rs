@@ -7,11 +7,10 @@
 use raftwright_core::{EntryKind, EntryMeta, Index, LogId, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::format::FormatChange;
-use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::wire::encode_membership;
 
 use super::proposals::{EntryHeader, QueuedRequest};
-use super::{Machine, Origin, Replica};
+use super::{Origin, Replica, Summary};
 
 /// The positions of this member's own entries in its most recent term as leader.
 #[derive(Debug, Default)]
@@ -24,7 +23,7 @@ pub(super) struct OwnEntries {
 
 impl OwnEntries {
     /// Returns `true` if `machine` has applied all of them, so that the next one may be proposed.
-    pub(super) fn are_applied(&self, machine: &Machine) -> bool {
+    pub(super) fn are_applied(&self, machine: &Summary) -> bool {
         machine.applied() >= self.last
     }
 }
@@ -71,7 +70,7 @@ impl Replica {
         };
         self.own_entries.is_command_failing = false;
 
-        self.queue_command(Origin::NOBODY, SessionPosition::NONE, command);
+        self.queue_command(Origin::NOBODY, None, command);
         self.propose_queued_requests(now);
         self.own_entries.last = self.raft.last_log_id().index;
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_core::{Direction, Input, Member, NodeId, Raft, Time};
 use raftwright_protocol::Reason;
+use raftwright_protocol::format::describe;
 
 use super::Replica;
 
@@ -36,7 +37,7 @@ impl Peers {
                 _ if *id == raft.id() => {}
                 None => behind.push(format!("{address} is not connected")),
                 Some(format) if *format < newest => {
-                    behind.push(format!("{address} supports only format versions up to {format}"))
+                    behind.push(format!("{address} supports at most {}", describe(*format)))
                 }
                 Some(_) => {}
             }
@@ -45,7 +46,8 @@ impl Peers {
             return Ok(());
         }
         Err(Reason::Invalid(format!(
-            "cannot upgrade to format version {newest} until every member supports it: {}",
+            "cannot upgrade to {} until every member supports it: {}",
+            describe(newest),
             behind.join(", ")
         )))
     }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_protocol::payload::EntryTime;
 use raftwright_protocol::session::SessionPosition;
@@ -43,7 +42,7 @@ impl Replica {
     /// Queues an audit record for an administrative change, attributed to the user of the request.
     pub(super) fn audit(&mut self, origin: Origin, what: String) {
         let origin = Origin { user: origin.user, ..Origin::NOBODY };
-        self.queue_admin(origin, SessionPosition::NONE, &AdminCommand::Note(what));
+        self.queue_admin(origin, None, &AdminCommand::Note(what));
     }
 
     /// Replies with the users, the roles and up to `audit_records` of the most recent audit
@@ -66,44 +65,17 @@ impl Replica {
 }
 
 impl Machine {
-    /// Returns the users and roles.
-    #[must_use]
-    pub fn users(&self) -> &Users {
-        &self.users
-    }
-
     /// Sets the initial users and roles of a new cluster.
     #[must_use]
     pub fn with_users(mut self, users: Users) -> Self {
-        self.users = Arc::new(users);
+        self.summary.users = Arc::new(users);
         self
-    }
-
-    /// Checks that a user may propose a command.
-    pub(super) fn permits_proposal(&self, user: UserId, command: &Bytes) -> Result<(), Reason> {
-        self.users.check(user, |permissions| self.apply.permits_proposal(permissions, command))
-    }
-
-    /// Checks that a user may apply a command to the current state. Acquires the state's read lock.
-    pub(super) fn permits_now(&self, user: UserId, command: &Bytes) -> Result<(), Reason> {
-        self.users.check(user, |permissions| self.apply.permits_now(permissions, command))
-    }
-
-    /// Checks that a user may run a query.
-    pub(super) fn permits_query(&self, user: UserId, query: &[u8]) -> Result<(), Reason> {
-        self.users.check(user, |permissions| self.apply.permits_query(permissions, query))
-    }
-
-    /// Checks that a user may administer the cluster.
-    pub(super) fn check_administrator(&self, user: UserId) -> Result<(), Reason> {
-        // No individual permission is enough. Only root and users with the role `root` pass.
-        self.users.check(user, |_| false)
     }
 
     /// Modifies the users and publishes the change immediately, so that the application never reads
     /// newer data with older permissions.
     pub(super) fn change_users<T>(&mut self, change: impl FnOnce(&mut Users) -> T) -> T {
-        let result = change(Arc::make_mut(&mut self.users));
+        let result = change(Arc::make_mut(&mut self.summary.users));
         self.apply.set_users(&self.users);
         result
     }
@@ -114,7 +86,7 @@ impl Machine {
         &mut self,
         at: LogId,
         time: EntryTime,
-        position: SessionPosition,
+        position: Option<SessionPosition>,
         user: UserId,
         command: AdminCommand,
     ) -> Result<Option<Answer>, Halt> {
@@ -122,12 +94,11 @@ impl Machine {
         let change = |machine: &mut Self| {
             machine.change_users(|users| users.apply(at.index, time.date_ms, user, command))
         };
-        if position.session == 0 {
-            // Session 0 marks an audit record that the leader proposed itself. No client waits for
-            // a response.
+        let Some(position) = position else {
+            // This is an audit record that the leader proposed itself. No client waits for a response.
             let _noted = change(self);
             return Ok(None);
-        }
+        };
         let answer = self.apply_once(at, position, None, |machine| {
             if let Err(reason) = machine.check_administrator(user) {
                 return Ok(Err(reason));

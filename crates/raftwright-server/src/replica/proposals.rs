@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term};
 use raftwright_log::{Kind, encoded_len};
 use raftwright_protocol::payload::{CommandKey, KEYED_COMMAND_HEADER_BYTES};
-use raftwright_protocol::{Answer, Outcome, Reason, UserId};
+use raftwright_protocol::{Answer, Outcome, Reason, RequestName, UserId};
 
 use super::log::ReplicaLog;
 use super::{Origin, Ready};
@@ -28,6 +28,10 @@ pub(super) struct Proposals {
     pending_bytes: u64,
     /// Copied bytes of all requests in `batch` and `pending`.
     copied_bytes: u64,
+    /// Whether `batch` has a withdrawal.
+    is_withdrawal_queued: bool,
+    /// Index of the last withdrawal that was proposed.
+    last_withdrawal: Index,
 }
 
 /// A client's request that is admitted and will be proposed with the current batch.
@@ -57,6 +61,7 @@ struct PendingProposal {
     index: Index,
     term: Term,
     origin: Origin,
+    write: Option<RequestName>,
     bytes: u64,
     copied_bytes: u64,
 }
@@ -85,6 +90,20 @@ impl Proposals {
         !self.pending.is_empty()
     }
 
+    /// Returns `true` if this write is queued, or proposed and not applied yet.
+    pub(super) fn contains(&self, write: RequestName) -> bool {
+        // The caller usually asks for one of the last.
+        self.batch.iter().rev().any(|(queued, _)| queued.write() == Some(write))
+            || self.pending.iter().rev().any(|pending| pending.write == Some(write))
+    }
+
+    /// Returns `true` if a withdrawal is queued, or proposed and not applied yet.
+    pub(super) fn has_withdrawals(&self) -> bool {
+        let is_pending =
+            self.pending.front().is_some_and(|first| first.index <= self.last_withdrawal);
+        is_pending || self.is_withdrawal_queued && !self.batch.is_empty()
+    }
+
     /// Adds an admitted request to the batch. It may write `copied_bytes` of existing data again.
     pub(super) fn queue(&mut self, queued: QueuedRequest, copied_bytes: u64) {
         if self.batch.is_empty() && self.pending.is_empty() {
@@ -92,6 +111,8 @@ impl Proposals {
         }
         self.pending_bytes += queued.encoded_bytes() as u64;
         self.copied_bytes += copied_bytes;
+        self.is_withdrawal_queued = queued.changes_session(SessionChange::Withdraw)
+            || self.is_withdrawal_queued && !self.batch.is_empty();
         self.batch.push((queued, copied_bytes));
     }
 
@@ -123,7 +144,18 @@ impl Proposals {
             let term = first.term;
             let origin = queued.origin;
             let bytes = queued.encoded_bytes() as u64;
-            self.pending.push_back(PendingProposal { index, term, origin, bytes, copied_bytes });
+            let write = queued.write();
+            if queued.changes_session(SessionChange::Withdraw) {
+                self.last_withdrawal = index;
+            }
+            self.pending.push_back(PendingProposal {
+                index,
+                term,
+                origin,
+                write,
+                bytes,
+                copied_bytes,
+            });
         }
     }
 
@@ -184,9 +216,16 @@ impl QueuedRequest {
         matches!(self.kind, Kind::COMMAND | Kind::USER_COMMAND | Kind::KEYED_COMMAND)
     }
 
-    /// Returns `true` if the request closes a client session.
-    pub(super) fn ends_session(&self) -> bool {
-        self.kind == Kind::SESSION && self.header.first() == Some(&(SessionChange::End as u8))
+    /// Returns the session and the sequence number of a command, with which its header begins.
+    fn write(&self) -> Option<RequestName> {
+        let (&[session, sequence, ..], _) = self.header.as_chunks() else { return None };
+        let [session, sequence] = [session, sequence].map(u64::from_le_bytes);
+        self.has_command().then_some(RequestName { session, sequence })
+    }
+
+    /// Returns `true` if the request makes this change to a client session.
+    pub(super) fn changes_session(&self, change: SessionChange) -> bool {
+        self.kind == Kind::SESSION && self.header.first() == Some(&(change as u8))
     }
 
     /// Creates the request for an entry that consists only of `payload`.

@@ -29,7 +29,7 @@ use raftwright_protocol::{
     Answer, Consistency, Outcome, ReadAnswer, Reason, Rejection, WaitCondition, fill,
 };
 
-use super::{LOCAL, Limits, Machine, Origin, Ready, SlowAnswer, SlowQuery};
+use super::{Limits, Machine, Origin, Ready, SlowAnswer, SlowQuery, Summary};
 use crate::state_machine::Answering;
 use crate::storage::snapshots::SnapshotJob;
 
@@ -145,7 +145,8 @@ pub(super) enum ReadResult {
 /// A client's query with its options, such as the consistency.
 #[derive(Debug)]
 pub(super) struct QueryRequest {
-    pub(super) query: Bytes,
+    /// `None` for a [barrier](raftwright_protocol::Request::Barrier).
+    pub(super) query: Option<Bytes>,
     pub(super) consistency: Consistency,
     pub(super) wait: Option<WaitCondition>,
 }
@@ -163,10 +164,16 @@ pub(super) struct PendingRead {
     index: Index,
 }
 
+impl QueryRequest {
+    fn query_bytes(&self) -> u64 {
+        self.query.as_ref().map_or(0, |query| query.len() as u64)
+    }
+}
+
 impl PendingRead {
     /// Returns the bytes that a pending read counts towards the limit for reads.
-    const fn bytes(&self) -> u64 {
-        self.request.query.len() as u64 + READ_BYTES
+    fn bytes(&self) -> u64 {
+        self.request.query_bytes() + READ_BYTES
     }
 
     /// Runs the read on the current state. `bytes_left` is the job's remaining budget of response
@@ -178,10 +185,9 @@ impl PendingRead {
         machine: &Machine,
         bytes_left: &mut u64,
     ) -> ReadResult {
-        // An empty query from an in-process client is a read barrier: the caller reads the state
-        // directly once it has the response. The response contains no data, so it needs no permission, and
-        // does not wait behind large responses.
-        let is_barrier = self.origin.connection == LOCAL && self.request.query.is_empty();
+        // The response to a barrier contains no data, so it needs no permission, and does not wait
+        // behind large responses.
+        let is_barrier = self.request.query.is_none();
         // The job may have stopped before its last entry.
         if *bytes_left == 0 && !is_barrier || machine.applied() < self.index {
             return ReadResult::Postponed;
@@ -190,8 +196,8 @@ impl PendingRead {
         if machine.pending_bump.is_some() {
             return ReadResult::Rejected(Reason::NoLeader);
         }
-        if !is_barrier
-            && let Err(reason) = machine.permits_query(self.origin.user, &self.request.query)
+        if let Some(query) = &self.request.query
+            && let Err(reason) = machine.permits_query(self.origin.user, query)
         {
             return ReadResult::Rejected(reason);
         }
@@ -200,10 +206,10 @@ impl PendingRead {
             if self.must_wait(now, machine, 0) {
                 return None;
             }
-            if is_barrier {
-                return Some(Answering::Done(Bytes::new()));
-            }
-            Some(machine.apply.begin_query(&self.request.query))
+            Some(match &self.request.query {
+                Some(query) => machine.apply.begin_query(query),
+                None => Answering::Done(Bytes::new()),
+            })
         };
         let Ok(answering) = catch_unwind(AssertUnwindSafe(query)) else {
             return ReadResult::Rejected(panic_reason());
@@ -235,8 +241,10 @@ impl PendingRead {
     /// Only changes after the version `since` and after the version that the client already knows
     /// are considered.
     fn must_wait(&self, now: Time, machine: &Machine, since: u64) -> bool {
-        let Some(wait) = self.request.wait else { return false };
-        now < self.until && !machine.has_changes(&self.request.query, since.max(wait.after))
+        let (Some(query), Some(wait)) = (&self.request.query, self.request.wait) else {
+            return false;
+        };
+        now < self.until && !machine.has_changes(query, since.max(wait.after))
     }
 }
 
@@ -309,7 +317,7 @@ impl Queries {
 
     /// Checks a new read against the size and memory limits.
     fn check_limits(&self, read: &PendingRead, limits: &Limits) -> Result<(), Reason> {
-        let size = read.request.query.len() as u64;
+        let size = read.request.query_bytes();
         if size > limits.query_bytes_max {
             return Err(Reason::TooLarge { limit: limits.query_bytes_max, size });
         }
@@ -558,7 +566,7 @@ impl Queries {
     }
 
     /// Returns `true` if reads can be answered, or must be checked for changes, in the next step.
-    pub(super) fn has_backlog(&self, machine: &Machine) -> bool {
+    pub(super) fn has_backlog(&self, machine: &Summary) -> bool {
         let applied = machine.applied();
         !self.waiting.is_empty() && machine.version != self.version
             || !self.deferred.is_empty() && self.slow.len() < SLOW_QUERIES_MAX

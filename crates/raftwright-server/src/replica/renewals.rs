@@ -16,10 +16,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
-use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::{Answer, Outcome, Reason, Request};
 
-use super::{Machine, Origin, Ready, Replica};
+use super::{Origin, Ready, Replica};
 use crate::{LeaseRequest, LeaseResponse};
 
 /// What a leader must remember in order to answer from memory.
@@ -78,7 +77,7 @@ impl Replica {
         committed: Index,
     ) {
         match self.ask_lease_table(origin, &command, self.arrival_time()) {
-            None => self.queue_command(origin, SessionPosition::NONE, command),
+            None => self.queue_command(origin, None, command),
             Some(_) if self.machine.applied() < committed => {
                 self.renewals.waiting.push_back((committed, origin, command));
             }
@@ -88,7 +87,7 @@ impl Replica {
 
     /// Repeats those first attempts whose entries have been applied.
     pub(super) fn continue_renewals(&mut self) {
-        let Some(applied) = self.idle_machine().map(Machine::applied) else { return };
+        let Some(applied) = self.idle_machine().map(|it| it.applied()) else { return };
         while let Some((committed, origin, command)) =
             self.renewals.waiting.pop_front_if(|(committed, ..)| *committed <= applied)
         {

@@ -52,7 +52,7 @@ impl Replay {
         let position =
             machine.base.clone().ok_or_else(|| invalid_data("the snapshot has no log position"))?;
         if machine.persistence() == Persistence::Database {
-            machine.database = Some(Database { cluster, at, record_bytes: 0 });
+            machine.summary.database = Some(Database { cluster, at, record_bytes: 0 });
             machine.commit_as_recovered(at)?;
         }
         Ok(Self { machine, position, skipped: Vec::new(), reopened: BTreeSet::new() })
@@ -83,6 +83,7 @@ impl Replay {
         if !self.skipped.is_empty()
             && let Ok(Payload::Command { position, .. } | Payload::Admin { position, .. }) =
                 Payload::decode(entry.kind, &entry.payload)
+            && let Some(position) = position
             && self.skipped.iter().any(|skipped| skipped.contains(&position.session))
             && self.reopened.insert(position.session)
         {
@@ -93,7 +94,7 @@ impl Replay {
     /// Returns the revision of the state.
     #[must_use]
     pub fn revision(&self) -> u64 {
-        self.machine.apply.revision()
+        self.machine.revision()
     }
 
     /// Applies the next entry.
@@ -126,7 +127,7 @@ impl Replay {
     pub fn tidy(&mut self) -> io::Result<()> {
         loop {
             self.machine.refresh();
-            match self.machine.file_needs.work.take() {
+            match self.machine.file_work.take() {
                 Some(work) => work.step()?,
                 None => return Ok(()),
             }

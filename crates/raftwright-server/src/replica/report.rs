@@ -48,8 +48,8 @@ impl Replica {
     pub fn status(&self) -> NodeStatus {
         let status = self.raft.status();
         // A job may be modifying the state, so its size cannot be read now.
-        let mut usage = match self.idle_machine() {
-            Some(machine) => machine.apply.usage(),
+        let mut usage = match self.idle_machine().and_then(|machine| machine.apply.statistics()) {
+            Some((usage, _)) => usage,
             None => self.machine.last_usage.to_vec(),
         };
         let bytes = self.machine.last_key_bytes;

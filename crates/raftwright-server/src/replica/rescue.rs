@@ -7,6 +7,7 @@
 
 use std::io;
 
+use raftwright_core::Time;
 use raftwright_protocol::{Outcome, Reason};
 
 use super::snapshots::applied_position;
@@ -14,7 +15,7 @@ use super::{FrozenState, Origin, Replica};
 
 impl Replica {
     /// Handles a client's request for a snapshot after the loss.
-    pub(super) fn rescue_state(&mut self, origin: Origin) {
+    pub(super) fn rescue_state(&mut self, now: Time, origin: Origin) {
         if self.is_machine_busy() || self.snapshots.is_writing() {
             let what = "a command or an earlier snapshot has not finished yet".into();
             return self.ready.reject(origin, Outcome::NotApplied, Reason::Busy { what });
@@ -22,7 +23,7 @@ impl Replica {
         match self.freeze_whole_state() {
             Ok(frozen) => {
                 self.snapshots.queue_request(origin);
-                self.write_snapshot(frozen);
+                self.write_snapshot(now, frozen);
             }
             Err(error) => {
                 let reason = Reason::Invalid(format!("snapshot failed: {error}"));
@@ -35,11 +36,11 @@ impl Replica {
     /// member that is out of service has no heartbeats that it could delay.
     fn freeze_whole_state(&mut self) -> io::Result<FrozenState> {
         let is_intact = self.condition.may_rescue() && !self.machine.is_blocked();
-        let Some(position) = applied_position(&self.raft, &self.machine).filter(|_| is_intact)
-        else {
+        let position = applied_position(&self.raft, &self.machine).filter(|_| is_intact);
+        let (Some(position), Some(machine)) = (position, self.machine.idle_mut()) else {
             return Err(io::Error::other("the member has no consistent state"));
         };
-        self.machine.commit(&position)?;
-        self.machine.freeze_for_hash(position)
+        machine.commit(&position)?;
+        machine.freeze_for_hash(position)
     }
 }

@@ -23,10 +23,6 @@ impl Replica {
     /// Starts a check of the newest snapshot's files. Call it about once per second.
     pub fn check_snapshot(&mut self, now: Time) {
         self.begin_call(now);
-        if self.idle_machine().is_some_and(|machine| machine.apply.ensure_not_shared().is_err()) {
-            // The snapshot fails for that reason, so the log and the status report it.
-            self.snapshots.request_file();
-        }
         let at = self.snapshots.newest();
         // A database needs no snapshot to restart.
         let is_needed = at.index > Index(0) && self.persistence() != Persistence::Database;

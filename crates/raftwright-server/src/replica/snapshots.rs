@@ -20,6 +20,9 @@
 //! 4. If the log is still larger than 2 GiB, the leader ignores the follower and compacts up to
 //!    9000, again keeping 64 MiB. A follower that needs deleted entries receives the snapshot.
 //!
+//! A state in memory also gets a snapshot every minute if it has changed, and one at shutdown, so that
+//! a restart replays little (`last_save.rs`).
+//!
 //! If the state is kept in files, a snapshot is a cheap *checkpoint* that only lists those files,
 //! and the log is kept in proportion to the state. With 100 MiB of files, a checkpoint is due after
 //! at most 25 MiB of log, and half as much is kept before it while all members are connected.
@@ -38,7 +41,7 @@ use super::context::{Context, context};
 use super::database_commits::RETRY_INTERVALS;
 use super::frozen_state::FrozenState;
 use super::machine::Machine;
-use super::{InstalledSnapshot, Limits, LogRead, Origin, Ready, Replica};
+use super::{InstalledSnapshot, Limits, LogRead, Origin, Ready, Replica, Summary};
 use crate::state_machine::Persistence;
 
 /// Delay before retrying a failed snapshot, in milliseconds.
@@ -55,6 +58,9 @@ const LARGE_SNAPSHOT_BYTES: u64 = 1024 * 1024 * 1024;
 /// On a nearly full disk, the log growth between two snapshots can shrink to
 /// [`SnapshotLimits::bytes`] divided by this number.
 const SHRINK_MAX: u64 = 16;
+/// Each time this many bytes fit into the last snapshot, the next one waits for another
+/// [`SnapshotLimits::interval_ms`]. By default, this limits periodic snapshots to 280 KB/s.
+const SNAPSHOT_BYTES_PER_INTERVAL: u64 = 16 * 1024 * 1024;
 /// A checkpoint is due when the log has grown by the size of the state divided by this number.
 const STATE_PER_CHECKPOINT: u64 = 4;
 /// Log growth in bytes below which a small state does not make checkpoints more frequent.
@@ -75,6 +81,11 @@ pub struct SnapshotLimits {
     pub bytes: u64,
     /// Number of new entries after which a snapshot is taken, regardless of their size.
     pub entries: u64,
+    /// Milliseconds after which a state in memory gets a new snapshot if it has changed. This limits what
+    /// a member replays after a crash. The default is a minute.
+    ///
+    /// The interval is longer by this value for each 16 MiB of the last snapshot.
+    pub interval_ms: u64,
     /// Bytes of log that are kept before a snapshot, so that a slightly lagging member can catch up
     /// without the snapshot. Less is kept on a small or full disk, and for a small state in files
     /// while all members are connected.
@@ -95,6 +106,7 @@ impl SnapshotLimits {
         Self {
             bytes,
             entries: 4_000_000,
+            interval_ms: 60_000,
             keep_bytes: (bytes / 4).min(64 * 1024 * 1024),
             // Twice the maximum growth between two snapshots. This leaves room for the entries that
             // arrive while a snapshot is written and sent.
@@ -154,6 +166,11 @@ pub(super) struct ReplicaSnapshots {
     was_short_of_space: bool,
     /// Last entry of the snapshot that is being written.
     writing: Option<LogId>,
+    /// When the last snapshot was started or loaded.
+    taken_at: Time,
+    /// The cluster time in that snapshot. Unlike `taken_at`, it survives a restart.
+    taken_at_cluster_ms: u64,
+    last_snapshot: LastSnapshot,
     /// Commit index at startup. Log growth triggers no snapshot before this index is applied,
     /// because the snapshot would slow down the replay and free little of the log.
     replay_end: Index,
@@ -192,6 +209,15 @@ pub(super) struct ReplicaSnapshots {
     replaced: Option<Box<Machine>>,
 }
 
+/// The progress of the snapshot that a state in memory gets at shutdown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum LastSnapshot {
+    #[default]
+    NotStopping,
+    Wanted,
+    Failed,
+}
+
 impl Compaction {
     /// Deletes entries from the beginning of the log. Returns the ID of the entry just before the
     /// first remaining entry.
@@ -208,11 +234,56 @@ impl Compaction {
 impl ReplicaSnapshots {
     /// Creates the state for a member that starts with `machine`. The log that was kept before the
     /// machine's snapshot does not count as growth.
-    pub(super) fn new(machine: &Machine, replay_end: Index, limits: &SnapshotLimits) -> Self {
+    pub(super) fn new(
+        machine: &Machine,
+        replay_end: Index,
+        limits: &SnapshotLimits,
+        now: Time,
+    ) -> Self {
         let newest = machine.restored_snapshot().map(|base| base.at);
         let log_bytes_baseline = if newest.is_some() { limits.keep_bytes } else { 0 };
         let newest = newest.unwrap_or_default();
-        Self { newest, size: machine.base_bytes, replay_end, log_bytes_baseline, ..Self::default() }
+        Self {
+            newest,
+            size: machine.base_bytes,
+            taken_at: now,
+            taken_at_cluster_ms: machine.time,
+            replay_end,
+            log_bytes_baseline,
+            ..Self::default()
+        }
+    }
+
+    /// Asks for the snapshot before a shutdown, even if the last attempt has failed.
+    pub(super) const fn begin_last_snapshot(&mut self) {
+        self.last_snapshot = LastSnapshot::Wanted;
+        self.not_before = Time(0);
+    }
+
+    /// Returns `true` after [`Self::begin_last_snapshot`].
+    pub(super) fn is_stopping(&self) -> bool {
+        self.last_snapshot != LastSnapshot::NotStopping
+    }
+
+    /// Returns `true` if a shutdown waits for a snapshot at `applied`.
+    pub(super) fn wants_last_snapshot(&self, applied: Index) -> bool {
+        self.last_snapshot == LastSnapshot::Wanted && applied > self.newest.index
+    }
+
+    /// Returns when a state in memory is due for a snapshot because of its age, if it has changed.
+    fn periodic_due_at(&self, machine: &Summary, limits: &SnapshotLimits) -> Option<Time> {
+        let has_changed = machine.applied() > self.newest.index;
+        let is_replayed = machine.applied() >= self.replay_end;
+        if machine.persistence() != Persistence::Snapshot || !has_changed || !is_replayed {
+            return None;
+        }
+        let interval =
+            limits.interval_ms.saturating_mul(1 + self.size / SNAPSHOT_BYTES_PER_INTERVAL);
+        // Otherwise a member that crashes more often than that would never take a snapshot.
+        if machine.time.saturating_sub(self.taken_at_cluster_ms) >= interval {
+            return Some(self.taken_at);
+        }
+        Some(Time(self.taken_at.0.checked_add(interval)?))
     }
 
     pub(super) const fn newest(&self) -> LogId {
@@ -455,7 +526,25 @@ impl Replica {
         let entries_max = self.limits.snapshots.entries;
         let has_grown =
             self.snapshots.has_log_outgrown(self.machine.applied(), bytes_max, entries_max);
-        self.snapshots.is_due(now, has_grown || self.is_checkpoint_wanted(now))
+        let due_at = self.snapshots.periodic_due_at(&self.machine, &self.limits.snapshots);
+        let is_wanted = has_grown
+            || due_at.is_some_and(|at| at <= now)
+            || self.snapshots.wants_last_snapshot(self.machine.applied())
+            || self.is_checkpoint_wanted(now);
+        self.snapshots.is_due(now, is_wanted)
+    }
+
+    /// Returns when the next periodic snapshot is due.
+    ///
+    /// A snapshot that waits for a disk or for a job needs no deadline, because finishing that work
+    /// triggers a step anyway.
+    pub(super) fn next_snapshot_deadline(&self) -> Option<Time> {
+        let due_at = self.snapshots.periodic_due_at(&self.machine, &self.limits.snapshots)?;
+        let is_waiting = self.step.is_needed
+            || self.is_machine_busy()
+            || self.snapshots.is_writing()
+            || self.raft.durable_index() < self.machine.applied();
+        (!is_waiting).then(|| due_at.max(self.snapshots.not_before))
     }
 
     /// Returns the bytes of new log after which a snapshot is due.
@@ -472,7 +561,7 @@ impl Replica {
     /// A snapshot may contain only entries that are durable on this member. While a snapshot is
     /// due, applying therefore does not run ahead of the disk.
     pub(super) fn apply_bound(&self, now: Time) -> Index {
-        if self.is_last_database_commit_begun() {
+        if self.is_last_save_begun() {
             return self.machine.applied();
         }
         let bound = self.log.bound;
@@ -489,9 +578,10 @@ impl Replica {
     }
 
     /// Asks the driver to write a copy of the state to disk as a snapshot.
-    pub(super) fn write_snapshot(&mut self, frozen: FrozenState) {
+    pub(super) fn write_snapshot(&mut self, now: Time, frozen: FrozenState) {
         let at = frozen.at();
         self.snapshots.begin_writing(at);
+        (self.snapshots.taken_at, self.snapshots.taken_at_cluster_ms) = (now, frozen.time);
         self.file_scheduler.plan_next_checkpoint();
         self.ready.frozen = Some(Box::new(frozen));
     }
@@ -536,6 +626,9 @@ impl Replica {
             if has_database { RETRY_INTERVALS * self.limits.commit_interval } else { RETRY_MS };
         self.snapshots.not_before = now + pause;
         self.snapshots.is_file_needed = !has_database;
+        if self.snapshots.is_stopping() {
+            self.snapshots.last_snapshot = LastSnapshot::Failed;
+        }
         self.resyncs.reject_unsent(reason, &mut self.ready);
         self.snapshots.abandon(reason, &mut self.ready);
     }
@@ -707,22 +800,23 @@ impl Replica {
         };
         machine.suppress_output_until(self.machine.shown);
         let skipped = at.index.0.saturating_sub(self.machine.applied().0);
-        self.snapshots.replaced = Some(std::mem::replace(&mut self.machine, Box::new(machine)));
+        self.file_repair.end_by_snapshot(&machine, &mut self.ready);
+        // A database still contains the old state at this point. `fill_database` publishes the new
+        // state to the application later.
+        if machine.unloaded.is_none() {
+            machine.make_current();
+        }
+        self.snapshots.size = machine.base_bytes;
+        self.snapshots.taken_at_cluster_ms = machine.time;
+        self.snapshots.replaced = self.machine.replace(Box::new(machine));
         self.start_with_new_state();
         self.verifier.set_differs_at(None);
         self.jobs.note_replacement();
-        self.file_repair.end_by_snapshot(&self.machine, &mut self.ready);
-        // A database still contains the old state at this point. `fill_database` publishes the new
-        // state to the application later.
-        if self.machine.unloaded.is_none() {
-            self.machine.make_current();
-        }
         self.clock.observe(self.machine.time);
 
         self.log.skip_to(at.index, kept);
         self.snapshots.log_bytes_baseline = self.snapshots.log_bytes;
         self.snapshots.newest = at;
-        self.snapshots.size = self.machine.base_bytes;
         self.ready.installed = Some(InstalledSnapshot { at, skipped });
 
         if kept {
@@ -765,7 +859,7 @@ impl Replica {
 }
 
 /// Returns the last applied entry, and the configuration at that entry.
-pub(super) fn applied_position(raft: &Raft, machine: &Machine) -> Option<Snapshot> {
+pub(super) fn applied_position(raft: &Raft, machine: &Summary) -> Option<Snapshot> {
     let applied = machine.applied();
     let term = raft.term_at(applied).ok()?;
     let (membership_index, membership) = raft.membership_at(applied)?;

@@ -14,9 +14,9 @@ use raftwright_protocol::wire::{WireError, decode_membership};
 use super::snapshots::applied_position;
 use super::{
     BackupDuty, BackupService, ClusterClock, Condition, DatabaseCommits, DiskSpace, FileRepair,
-    FileScheduler, Forwards, Jobs, LeaderProgress, Leadership, Limits, Machine, MemberRequests,
-    OwnEntries, Peers, PostponedRequests, Proposals, Queries, Ready, Renewals, Replica, ReplicaLog,
-    ReplicaSnapshots, Resyncs, SignalHistory, Step, Verifier, snapshot_check,
+    FileScheduler, Forwards, Jobs, LeaderProgress, Leadership, Limits, Machine, MachineSlot,
+    MemberRequests, OwnEntries, Peers, PostponedRequests, Proposals, Queries, Ready, Renewals,
+    Replica, ReplicaLog, ReplicaSnapshots, Resyncs, SignalHistory, Step, Verifier, snapshot_check,
 };
 use crate::notice::Notice;
 
@@ -51,7 +51,7 @@ impl Replica {
     pub fn new(
         config: Config,
         mut recovered: Recovered,
-        machine: Machine,
+        mut machine: Machine,
         limits: Limits,
         seed: u64,
         now: Time,
@@ -72,7 +72,13 @@ impl Replica {
         let signals = SignalHistory::new(config.election_timeout);
         let file_scheduler = FileScheduler::new(now, seed);
         let file_repair = FileRepair::new(config.election_timeout);
-        let snapshots = ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots);
+        let snapshots =
+            ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots, now);
+        machine.measure_usage();
+        let divergence = machine.divergence.take();
+        if divergence.is_none() {
+            machine.make_current();
+        }
         let raft = Raft::restore(config, recovered, seed, now);
         let verifier = Verifier::new(raft.id(), limits.verify_interval, now);
         let mut replica = Self {
@@ -83,7 +89,7 @@ impl Replica {
             log: ReplicaLog::new(last, raft.commit_index()),
             raft,
             condition: Condition::Healthy,
-            machine: Box::new(machine),
+            machine: MachineSlot::Idle(Box::new(machine)),
             jobs: Jobs::default(),
             clock,
             proposals: Proposals::default(),
@@ -104,7 +110,8 @@ impl Replica {
             verifier,
             resyncs: Resyncs::default(),
             limits,
-            stopping: false,
+            stopping: None,
+            unreported_replay: Some(last),
             rejections: Rejections::default(),
             signals,
             ready: Ready::default(),
@@ -112,11 +119,9 @@ impl Replica {
             snapshot_check: snapshot_check::SnapshotCheck::default(),
         };
 
-        replica.machine.measure_usage();
         replica.start_with_new_state();
-        match replica.machine.divergence.take() {
-            Some(divergence) => replica.stop_serving(divergence),
-            None => replica.machine.make_current(),
+        if let Some(divergence) = divergence {
+            replica.stop_serving(divergence);
         }
         replica.follow_database_commits(now);
         replica
@@ -125,13 +130,15 @@ impl Replica {
     /// Consumes the replica and returns its state machine, for reuse when the member restarts
     /// within the same process.
     #[must_use]
-    pub fn into_machine(mut self) -> Machine {
-        if self.machine.is_blocked() {
+    pub fn into_machine(self) -> Machine {
+        match self.machine {
+            MachineSlot::Idle(mut machine) if !machine.is_blocked() => {
+                machine.position = applied_position(&self.raft, &machine);
+                *machine
+            }
             // An incomplete state must never be served or written as a snapshot.
-            return self.machine.before_first_entry();
+            unusable => unusable.before_first_entry(),
         }
-        self.machine.position = applied_position(&self.raft, &self.machine);
-        *self.machine
     }
 }
 

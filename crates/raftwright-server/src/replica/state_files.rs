@@ -162,8 +162,8 @@ impl Replica {
 
     /// Returns the disk space, in bytes, that writes must leave free for checkpoints and background
     /// work.
-    pub(super) const fn bytes_reserved_for_files(&self) -> u64 {
-        reserve_with_spares(self.machine.file_needs.reserved_bytes, self.limits.reserved_log_bytes)
+    pub(super) fn bytes_reserved_for_files(&self) -> u64 {
+        reserve_with_spares(self.machine.file_space.reserved_bytes, self.limits.reserved_log_bytes)
     }
 
     /// Returns the disk space, in bytes, that background work and the next checkpoint are about to
@@ -174,9 +174,14 @@ impl Replica {
         if has_work_failed && awaits_retry(work_at) || awaits_retry(self.snapshots.file_due_at()) {
             return None;
         }
-        let needs = &self.machine.file_needs;
-        let compacts_log = needs.wants_checkpoint || self.snapshots.is_writing();
-        Some(needs.reclaimable_bytes + if compacts_log { self.snapshots.log_bytes() } else { 0 })
+        let compacts_log = self.wants_checkpoint() || self.snapshots.is_writing();
+        let log_bytes = if compacts_log { self.snapshots.log_bytes() } else { 0 };
+        Some(self.machine.file_space.reclaimable_bytes + log_bytes)
+    }
+
+    /// Returns `true` if the state machine has asked for a checkpoint, which no job may be taking.
+    fn wants_checkpoint(&self) -> bool {
+        self.machine.idle().is_some_and(|machine| machine.wants_checkpoint)
     }
 
     /// Returns `true` if the state machine wants a checkpoint, and neither the rate limit nor the
@@ -185,17 +190,14 @@ impl Replica {
         let FileScheduler { checkpoint_at, wanted_checkpoint, .. } = self.file_scheduler;
         let Some((at, index)) = wanted_checkpoint else { return false };
         let is_due = at <= now || index <= self.machine.applied() || self.is_short_of_space();
-        self.machine.file_needs.wants_checkpoint && checkpoint_at <= now && is_due
+        self.wants_checkpoint() && checkpoint_at <= now && is_due
     }
 
     /// Picks the random delay for a checkpoint that the state machine has just asked for.
     fn delay_wanted_checkpoint(&mut self, now: Time) {
-        // During a job, the placeholder does not know what the files need.
-        if self.is_machine_busy() {
-            return;
-        }
+        let Some(is_wanted) = self.idle_machine().map(|it| it.wants_checkpoint) else { return };
         let FileScheduler { wanted_checkpoint, random, .. } = &mut self.file_scheduler;
-        if !self.machine.file_needs.wants_checkpoint {
+        if !is_wanted {
             *wanted_checkpoint = None;
         } else if wanted_checkpoint.is_none() {
             let applied = self.machine.applied().0;
@@ -210,7 +212,7 @@ impl Replica {
     pub(super) fn has_file_work(&self) -> bool {
         let FileScheduler { needs_refresh, work_at, last_step, .. } = &self.file_scheduler;
         let may_work = work_at.is_some_and(|at| at <= *last_step);
-        *needs_refresh || may_work && self.machine.file_needs.work.is_some()
+        *needs_refresh || may_work && self.machine.idle().is_some_and(|it| it.file_work.is_some())
     }
 
     /// Starts the background work and the scrub step that are due.
@@ -225,7 +227,7 @@ impl Replica {
 
         if self.condition.may_apply()
             && self.file_scheduler.work_at.is_some_and(|at| at <= now)
-            && let Some(work) = self.machine.file_needs.work.take()
+            && let Some(work) = self.machine.idle_mut().and_then(|it| it.file_work.take())
         {
             self.file_scheduler.work_at = None;
             self.ready.file_jobs.push(SnapshotJob::Maintain(work));
@@ -251,9 +253,9 @@ impl Replica {
         let scheduler = &self.file_scheduler;
         let age = |since: Time| scheduler.last_step.max(since) - since;
         // Reads change the statistics of the cache without a job.
-        let current = self.idle_machine().and_then(|machine| machine.apply.file_stats());
+        let current = self.idle_machine().and_then(|machine| machine.apply.statistics());
         Some(fill!(FilesStatus {
-            stats: current.unwrap_or(self.machine.file_stats),
+            stats: current.map_or(self.machine.file_stats, |(_, stats)| stats),
             backpressure_ms: scheduler.backpressure_since.map_or(0, age),
             scrubbed_bytes: scheduler.scrubbed_bytes,
             scrub_age_ms: scheduler.scrubbed_at.map(age),

@@ -26,13 +26,14 @@ use std::collections::BTreeMap;
 
 use raftwright_core::{Index, Membership, NodeId, Raft, Snapshot, Time};
 use raftwright_log::Kind;
+use raftwright_protocol::format::commands_version;
 use raftwright_protocol::verification::{HashAnswer, StateHash, Verdict, Verification};
 use raftwright_protocol::{Answer, Outcome, Reason, Rejection, Request, fill};
 
 use super::context::{Context, context};
 use super::proposals::QueuedRequest;
 use super::snapshots::applied_position;
-use super::{Divergence, FrozenState, Machine, Origin, Ready, Replica};
+use super::{Divergence, FrozenState, Origin, Ready, Replica, Summary};
 use crate::state_machine::Persistence;
 
 /// After the leader has computed its own hash, it waits for the other members for this multiple of
@@ -142,13 +143,13 @@ impl Verifier {
     }
 
     /// Returns `true` if the state machine has reached the index of the pending hash request.
-    pub(super) fn is_at_wanted_hash(&self, machine: &Machine) -> bool {
+    pub(super) fn is_at_wanted_hash(&self, machine: &Summary) -> bool {
         self.hash_request.is_some_and(|(index, _)| index <= machine.applied())
     }
 
     /// Returns `true` if the state can be copied for the pending hash request. A database has to
     /// commit before it is copied, which requires the applied entries to be durable in the log.
-    fn can_capture(&self, raft: &Raft, machine: &Machine) -> bool {
+    fn can_capture(&self, raft: &Raft, machine: &Summary) -> bool {
         let is_durable = raft.durable_index() >= machine.applied();
         self.is_at_wanted_hash(machine)
             && (machine.persistence() != Persistence::Database || is_durable)
@@ -194,7 +195,8 @@ impl Verifier {
             return;
         }
         let origin = self.hashing.remove(0);
-        let program = format!("{}/{}", env!("CARGO_PKG_VERSION"), cx.machine.newest_format);
+        let commands = commands_version(cx.machine.newest_format);
+        let program = format!("{}/{commands}", env!("CARGO_PKG_VERSION"));
         match hash {
             Ok(hash) => {
                 let state = fill!(StateHash { program, hash: format!("{hash:016x}") });
@@ -258,7 +260,7 @@ impl Verifier {
     }
 
     /// Returns `true` if the next step has work for a hash or a comparison.
-    pub(super) fn has_work(&self, raft: &Raft, machine: &Machine) -> bool {
+    pub(super) fn has_work(&self, raft: &Raft, machine: &Summary) -> bool {
         let may_begin = self.round.is_none() && !self.requesters.is_empty();
         self.can_capture(raft, machine) || self.is_capturing() || may_begin
     }

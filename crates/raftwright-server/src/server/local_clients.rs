@@ -42,16 +42,66 @@ const READ_LANE: usize = 1;
 /// Index of the first lane that clients borrow for writes.
 const FIRST_WRITE_LANE: usize = 2;
 
-/// Bit that is set in the request number of a relayed request. The remaining bits hold the
-/// operation's ID.
-const RELAYED: u64 = 1 << 63;
-
-/// Bit that is set in the request numbers of an operation with [`Operation::applies_locally`].
-const APPLIES_LOCALLY: u64 = 1 << 62;
-
 /// Default timeout of a lane, in milliseconds. It only determines the ping interval, because each
 /// operation has its own timeout.
 const LANE_TIMEOUT: u64 = 5000;
+
+/// A client inside the process, as the fair queue distinguishes it. The numbers are from 1 to 2^62 - 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LocalClient {
+    /// Bypasses the fair queue.
+    Urgent,
+    /// The requests of the client with this number.
+    Requests(u64),
+    /// The lease renewals of that client, which must not wait behind its other requests.
+    Renewals(u64),
+}
+
+impl LocalClient {
+    /// Returns the value of [`Origin::client`], which is also sent with a forwarded request.
+    const fn number(self) -> u64 {
+        match self {
+            Self::Urgent => URGENT,
+            Self::Requests(number) => number,
+            Self::Renewals(number) => number | 1 << 62,
+        }
+    }
+}
+
+/// Says where the reply to a request goes. The server only knows it as a number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Route {
+    /// To the operation that is [relayed](Operation::relayed_for).
+    Relayed(OpId),
+    /// To the lane that knows the request by `number`. See [`Operation::applies_locally`].
+    Lane { lane: usize, number: u64, applies_locally: bool },
+}
+
+impl Route {
+    const RELAYED: u64 = 1 << 63;
+    const APPLIES_LOCALLY: u64 = 1 << 62;
+
+    const fn encode(self) -> u64 {
+        match self {
+            Self::Relayed(id) => Self::RELAYED | id.0,
+            Self::Lane { lane, number, applies_locally } => {
+                let flag = if applies_locally { Self::APPLIES_LOCALLY } else { 0 };
+                flag | (number * LANES_MAX as u64 + lane as u64)
+            }
+        }
+    }
+
+    const fn decode(request: u64) -> Self {
+        if request & Self::RELAYED != 0 {
+            return Self::Relayed(OpId(request & !Self::RELAYED));
+        }
+        Self::Lane {
+            lane: request as usize % LANES_MAX,
+            number: (request & !Self::APPLIES_LOCALLY) / LANES_MAX as u64,
+            applies_locally: request & Self::APPLIES_LOCALLY != 0,
+        }
+    }
+}
 
 /// An operation submitted by a client inside the process.
 #[derive(Debug)]
@@ -60,8 +110,8 @@ pub struct Operation {
     pub id: OpId,
     /// The operation to perform.
     pub op: Op,
-    /// Number of the client in the fair queue: from 1 to 2^63 - 2, or [`URGENT`].
-    pub client: u64,
+    /// The client under which the fair queue schedules the operation.
+    pub client: LocalClient,
     /// User whose permissions apply.
     pub user: UserId,
     /// Timeout in milliseconds.
@@ -145,10 +195,12 @@ impl<T> LocalClients<T> {
     pub fn submit(&mut self, now: Time, operation: Operation, token: T) {
         let Operation { id, op, client, user, timeout, wants_token, sharers, relayed_for, .. } =
             operation;
+        let client = client.number();
         if let Some(owner) = relayed_for
             && let Op::Send(request) = op
         {
-            let origin = Origin { request: RELAYED | id.0, client, user, owner, ..self.origin() };
+            let number = Route::Relayed(id).encode();
+            let origin = Origin { request: number, client, user, owner, ..self.origin() };
             self.relayed.insert(id, (token, origin));
             return self.requests.push((origin, Some(request)));
         }
@@ -181,22 +233,20 @@ impl<T> LocalClients<T> {
 
     /// Handles the server's reply to a request.
     pub fn handle_reply(&mut self, now: Time, request: u64, reply: Reply) {
-        if request & RELAYED != 0 {
-            let Some((token, _)) = self.relayed.remove(&OpId(request & !RELAYED)) else { return };
-            let Reply { answer, forwarded_to } = reply;
-            let success = Success { answer, contacted: self.address.clone(), forwarded_to };
-            return self.done.push((token, Ok(success)));
+        match Route::decode(request) {
+            Route::Relayed(id) => {
+                let Some((token, _)) = self.relayed.remove(&id) else { return };
+                let Reply { answer, forwarded_to } = reply;
+                let success = Success { answer, contacted: self.address.clone(), forwarded_to };
+                self.done.push((token, Ok(success)));
+            }
+            Route::Lane { lane, number, applies_locally } => match reply.answer {
+                Answer::Written { at, .. } if applies_locally && at.index > self.applied => {
+                    self.held.insert(request, (at.index, reply));
+                }
+                _ => self.in_lane(now, lane, |core, out| core.reply(now, number, reply, out)),
+            },
         }
-        if let Answer::Written { at, .. } = reply.answer
-            && request & APPLIES_LOCALLY != 0
-            && at.index > self.applied
-        {
-            self.held.insert(request, (at.index, reply));
-            return;
-        }
-        let number = (request & !APPLIES_LOCALLY) / LANES_MAX as u64;
-        let lane = request as usize % LANES_MAX;
-        self.in_lane(now, lane, |core, out| core.reply(now, number, reply, out));
     }
 
     /// Completes the writes that this member has applied by now. Call this before
@@ -266,7 +316,7 @@ impl<T> LocalClients<T> {
                 server.withdraw_request(origin);
                 continue;
             };
-            if origin.request & APPLIES_LOCALLY != 0
+            if let Route::Lane { applies_locally: true, .. } = Route::decode(origin.request)
                 && let Some(what) = server.apply_obstacle(now, &request)
             {
                 let answer = Rejection::not_applied(Reason::CannotApply { what }).into();
@@ -341,11 +391,7 @@ impl<T> LocalClients<T> {
                 match output {
                     Output::Dial(_) => self.lanes[lane].connected(now, &mut next),
                     Output::Ping(_) => self.lanes[lane].heard(now, &mut next),
-                    Output::Send { request, body, op } => {
-                        // The lane is encoded in the request number, so that the reply can be
-                        // routed back to it.
-                        self.send(request * LANES_MAX as u64 + lane as u64, body, op);
-                    }
+                    Output::Send { request, body, op } => self.send(lane, request, body, op),
                     Output::Done(id, result) => self.finish(id, result.map(|success| *success)),
                     Output::Close | Output::Notice(_) => {}
                 }
@@ -356,20 +402,18 @@ impl<T> LocalClients<T> {
     }
 
     /// Queues a lane's request for the server.
-    fn send(&mut self, request: u64, body: Request, op: Option<OpId>) {
-        // A request that belongs to no operation, such as a session registration, is sent on behalf
-        // of this process, which owns all sessions.
-        let mut origin = Origin { request, ..self.origin() };
-        let is_in_lane = |open: &&Open<T>| open.lane == request as usize % LANES_MAX;
-        if let Some(op) = op
-            && let Some(open) = self.open.get_mut(&op)
-        {
-            open.origin.request = request | if open.applies_locally { APPLIES_LOCALLY } else { 0 };
-            origin = open.origin;
-        } else if self.open.values().filter(is_in_lane).all(|open| open.applies_locally) {
-            // Otherwise these writes would time out while they wait for their session.
-            origin.request |= APPLIES_LOCALLY;
-        }
+    fn send(&mut self, lane: usize, number: u64, body: Request, op: Option<OpId>) {
+        let route = |applies_locally| Route::Lane { lane, number, applies_locally }.encode();
+        let origin = if let Some(open) = op.and_then(|op| self.open.get_mut(&op)) {
+            open.origin.request = route(open.applies_locally);
+            open.origin
+        } else {
+            // A request that belongs to no operation, such as a session registration, is sent on
+            // behalf of this process, which owns all sessions. It is rejected if the writes of its
+            // lane would be, because they would otherwise time out while they wait for their session.
+            let mut waiting = self.open.values().filter(|open| open.lane == lane);
+            Origin { request: route(waiting.all(|open| open.applies_locally)), ..self.origin() }
+        };
         self.requests.push((origin, Some(body)));
     }
 
@@ -397,6 +441,7 @@ impl<T> LocalClients<T> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use raftwright_protocol::session::SessionPosition;
 
     use super::*;
 
@@ -416,7 +461,11 @@ mod tests {
             let write = Operation {
                 id,
                 op,
-                client,
+                client: if client == URGENT {
+                    LocalClient::Urgent
+                } else {
+                    LocalClient::Requests(client)
+                },
                 user,
                 timeout: 5000,
                 wants_token,
@@ -450,7 +499,10 @@ mod tests {
             clients.write(client);
             clients.answer(Answer::Registered { session: 3 });
             let (origin, request) = clients.answer(Rejection::not_applied(Reason::NoLeader));
-            assert!(matches!(request, Some(Request::Write { session: 3, .. })));
+            assert!(matches!(
+                request,
+                Some(Request::Write { position: Some(SessionPosition { session: 3, .. }), .. })
+            ));
             assert_eq!(origin.client, client);
         }
     }
@@ -462,8 +514,11 @@ mod tests {
         clients.answer(Answer::Registered { session: 2 });
         clients.0.cancel(Time(0), id);
         clients.write(2);
-        let [(sent, _), (withdrawn, None), (_, Some(Request::Write { session: 2, .. }))] =
-            clients.0.requests[..]
+        let [
+            (sent, _),
+            (withdrawn, None),
+            (_, Some(Request::Write { position: Some(SessionPosition { session: 2, .. }), .. })),
+        ] = clients.0.requests[..]
         else {
             panic!("{:?}", clients.0.requests)
         };
@@ -492,7 +547,7 @@ mod tests {
         let relayed = Operation {
             id: OpId(1),
             op,
-            client: 2,
+            client: LocalClient::Requests(2),
             user: UserId::ANONYMOUS,
             timeout: 1,
             wants_token: false,

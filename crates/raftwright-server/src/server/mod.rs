@@ -42,7 +42,7 @@ pub use action::{Action, ConnectionId, DialId, DialResult, NoConnection, WriteSt
 pub use backup_gate::{BackupJob, BackupResult};
 pub use dismissal::Dismissal;
 pub use joining::Joining;
-pub use local_clients::{LocalClients, Operation};
+pub use local_clients::{LocalClient, LocalClients, Operation};
 pub use member::{LogSpace, Member, NoHooks, ReplicaHooks, Start, UNIT_BYTES};
 
 /// Backpressure limit: the server stops reading from a connection while this many bytes of replies

@@ -62,12 +62,21 @@ struct WithdrawnBody {
     term: u64,
 }
 
-impl Sessions {
-    /// Returns an empty session table with the same limits.
-    pub(crate) fn empty_with_same_limits(&self) -> Self {
-        Self::with_limits(self.clients.limits, self.one_shots.limits)
+impl SessionsBody {
+    /// Replaces every stored response with an empty one.
+    pub(crate) fn clear_responses(&mut self) {
+        for session in self.clients.iter_mut().chain(&mut self.one_shots) {
+            for answer in &mut session.answers {
+                answer.response = Bytes::new();
+            }
+        }
+        for key in &mut self.keys {
+            key.response = Bytes::new();
+        }
     }
+}
 
+impl Sessions {
     /// Converts the session table to the form that is stored in snapshots.
     pub(crate) fn encode_sessions(&self) -> SessionsBody {
         SessionsBody {

@@ -73,7 +73,7 @@ pub(super) struct KeyBody {
     #[prost(uint64, tag = "6")]
     term: u64,
     #[prost(bytes = "bytes", tag = "7")]
-    response: Bytes,
+    pub(super) response: Bytes,
 }
 
 impl IdempotencyKeys {

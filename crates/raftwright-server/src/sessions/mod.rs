@@ -167,6 +167,11 @@ impl Default for Sessions {
 }
 
 impl Sessions {
+    /// Returns the arguments of [`Self::with_limits`].
+    pub(crate) const fn limits(&self) -> (Limits, Limits) {
+        (self.clients.limits, self.one_shots.limits)
+    }
+
     /// Creates an empty session table with custom limits. The limits must be the same on every
     /// replica.
     #[must_use]
@@ -242,6 +247,13 @@ impl Sessions {
     pub fn stored_answer(&self, session: u64, sequence: u64) -> Option<(LogId, Bytes)> {
         let find = |class: &SessionClass| class.sessions.get(&session)?.answers.get(sequence);
         find(&self.clients).or_else(|| find(&self.one_shots))
+    }
+
+    /// Returns `true` if a write has been withdrawn, so that it will never be applied.
+    pub(crate) fn is_withdrawn(&self, session: u64, sequence: u64) -> bool {
+        let session =
+            self.clients.sessions.get(&session).or_else(|| self.one_shots.sessions.get(&session));
+        session.is_some_and(|session| session.withdrawn.contains_key(&sequence))
     }
 
     /// Returns the class that contains a session.

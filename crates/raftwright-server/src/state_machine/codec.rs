@@ -16,39 +16,45 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use raftwright_protocol::ErrorSource;
 
-/// A type that can be converted to and from bytes. The commands and responses of a
-/// [`StateMachine`](super::StateMachine) must implement this trait.
+/// An encoding for values of type `T`. A state machine names one codec for its commands, its
+/// responses and its state: usually [`Json`](super::Json) or [`MessagePack`](super::MessagePack).
 ///
 /// Decoding the result of [`Self::encode`] must produce a value equal to the original. If the
-/// format cannot represent a value exactly, `encode` must return an error.
-pub trait Codec: Sized {
+/// format cannot represent a value exactly, `encode` must return an error. Equal values must have
+/// equal bytes, because members compare their states by these bytes.
+pub trait Codec<T> {
     /// Encodes the value.
     ///
     /// # Errors
     /// Fails if the format cannot represent this value. Whether encoding fails must depend only on
     /// the value, so that all members get the same result.
-    fn encode(&self) -> Result<Bytes, CodecError>;
+    fn encode(value: &T) -> Result<Bytes, CodecError>;
 
     /// Decodes a value. The bytes are untrusted input, so this function must not panic on invalid
     /// data.
     ///
     /// # Errors
-    /// Fails if the bytes are not a valid encoding of this type.
-    fn decode(bytes: &Bytes) -> Result<Self, CodecError>;
+    /// Fails if the bytes are not a valid encoding of a `T`.
+    fn decode(bytes: &Bytes) -> Result<T, CodecError>;
 
-    /// Reads `from` to its end and decodes the bytes as one value. This is useful in
-    /// [`StateMachine::restore`](super::StateMachine::restore) if the snapshot is a single encoded
-    /// value.
+    /// Reads `from` to its end and decodes the bytes as one value.
     ///
     /// # Errors
     /// Returns any error from reading `from`. If the bytes cannot be decoded, returns an
     /// [`io::ErrorKind::InvalidData`] error that wraps the [`CodecError`].
-    fn read_from(from: &mut dyn Read) -> io::Result<Self> {
+    fn read_from(from: &mut dyn Read) -> io::Result<T> {
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
         Ok(Self::decode(&bytes.into())?)
     }
 }
+
+/// The [`Codec`] for applications that encode their values themselves, for example with protobuf.
+///
+/// Bytes and strings are stored as they are, and numbers in little-endian order. Implement
+/// `Codec<YourType>` for `Raw` to add your own types.
+#[derive(Clone, Copy, Debug)]
+pub enum Raw {}
 
 /// An error from encoding or decoding a value. [`Error::source`] returns the underlying error, such
 /// as a `serde_json::Error`, if there is one.
@@ -73,6 +79,11 @@ impl CodecError {
         Self { message: format!("{context}: {source}"), source: Some(ErrorSource::new(source)) }
     }
 
+    /// Puts `context` in front of the message, and keeps the source.
+    pub(super) fn within(self, context: &str) -> Self {
+        Self { message: format!("{context}: {}", self.message), ..self }
+    }
+
     /// Returns the `CodecError` that an I/O error wraps, if any.
     #[must_use]
     pub fn inside(error: &io::Error) -> Option<&Self> {
@@ -86,30 +97,30 @@ impl From<CodecError> for io::Error {
     }
 }
 
-impl Codec for Bytes {
-    fn encode(&self) -> Result<Bytes, CodecError> {
-        Ok(self.clone())
+impl Codec<Bytes> for Raw {
+    fn encode(value: &Bytes) -> Result<Bytes, CodecError> {
+        Ok(value.clone())
     }
-    fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
+    fn decode(bytes: &Bytes) -> Result<Bytes, CodecError> {
         Ok(bytes.clone())
     }
 }
 
-impl Codec for Vec<u8> {
-    fn encode(&self) -> Result<Bytes, CodecError> {
-        Ok(Bytes::copy_from_slice(self))
+impl Codec<Vec<u8>> for Raw {
+    fn encode(value: &Vec<u8>) -> Result<Bytes, CodecError> {
+        Ok(Bytes::copy_from_slice(value))
     }
-    fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
+    fn decode(bytes: &Bytes) -> Result<Vec<u8>, CodecError> {
         Ok(bytes.to_vec())
     }
 }
 
-impl Codec for String {
-    fn encode(&self) -> Result<Bytes, CodecError> {
-        Ok(Bytes::copy_from_slice(self.as_bytes()))
+impl Codec<String> for Raw {
+    fn encode(value: &String) -> Result<Bytes, CodecError> {
+        Ok(Bytes::copy_from_slice(value.as_bytes()))
     }
-    fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        Self::from_utf8(bytes.to_vec())
+    fn decode(bytes: &Bytes) -> Result<String, CodecError> {
+        String::from_utf8(bytes.to_vec())
             .map_err(|error| CodecError::with_source("cannot decode a String", error.utf8_error()))
     }
 }
@@ -117,17 +128,17 @@ impl Codec for String {
 /// Implements [`Codec`] for numeric types as fixed-width little-endian bytes.
 macro_rules! number_codec {
     ($($number:ty),+) => {
-        $(impl Codec for $number {
-            fn encode(&self) -> Result<Bytes, CodecError> {
-                Ok(Bytes::copy_from_slice(&self.to_le_bytes()))
+        $(impl Codec<$number> for Raw {
+            fn encode(value: &$number) -> Result<Bytes, CodecError> {
+                Ok(Bytes::copy_from_slice(&value.to_le_bytes()))
             }
-            fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
+            fn decode(bytes: &Bytes) -> Result<$number, CodecError> {
                 match bytes.as_ref().try_into() {
-                    Ok(array) => Ok(Self::from_le_bytes(array)),
+                    Ok(array) => Ok(<$number>::from_le_bytes(array)),
                     Err(_) => Err(CodecError::new(format!(
                         "cannot decode {}: expected {} bytes, found {}",
                         stringify!($number),
-                        size_of::<Self>(),
+                        size_of::<$number>(),
                         bytes.len()
                     ))),
                 }
@@ -138,11 +149,11 @@ macro_rules! number_codec {
 
 number_codec!(i8, i16, i32, i64, i128, u8, u16, u32, u64, u128, f32, f64);
 
-impl Codec for bool {
-    fn encode(&self) -> Result<Bytes, CodecError> {
-        Ok(Bytes::from_static(if *self { &[1] } else { &[0] }))
+impl Codec<bool> for Raw {
+    fn encode(value: &bool) -> Result<Bytes, CodecError> {
+        Ok(Bytes::from_static(if *value { &[1] } else { &[0] }))
     }
-    fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
+    fn decode(bytes: &Bytes) -> Result<bool, CodecError> {
         match bytes[..] {
             [value @ (0 | 1)] => Ok(value == 1),
             _ => Err(CodecError::new("cannot decode bool: expected one byte, 0 or 1")),
@@ -150,11 +161,11 @@ impl Codec for bool {
     }
 }
 
-impl Codec for () {
-    fn encode(&self) -> Result<Bytes, CodecError> {
+impl Codec<()> for Raw {
+    fn encode((): &()) -> Result<Bytes, CodecError> {
         Ok(Bytes::new())
     }
-    fn decode(_: &Bytes) -> Result<Self, CodecError> {
+    fn decode(_: &Bytes) -> Result<(), CodecError> {
         Ok(())
     }
 }
@@ -170,8 +181,8 @@ const NO_RESPONSE: &[u8] = b"\xff\0raftwright: no response\0\xff";
 /// Encodes the response to a command or query. If encoding fails, returns the [`NO_RESPONSE`]
 /// marker instead of an error, because the command has already been applied and the member must
 /// keep running.
-pub(super) fn encode_response(response: &impl Codec) -> Bytes {
-    match response.encode() {
+pub(super) fn encode_response<C: Codec<T>, T>(response: &T) -> Bytes {
+    match C::encode(response) {
         Ok(bytes) => bytes,
         Err(error) => no_response(&error.message),
     }
@@ -184,8 +195,8 @@ pub(super) fn no_response(reason: &str) -> Bytes {
 
 /// Returns the form of an encoded response that the client sessions store.
 ///
-/// The error message after a [`NO_RESPONSE`] marker is removed. Sessions are replicated state and
-/// must be identical on all members, but the message can differ between members, for example if it
+/// The error message after a [`NO_RESPONSE`] marker is removed. The size of the sessions must be the
+/// same on all members, but the message can differ between members, for example if it
 /// depends on the iteration order of a `HashMap`.
 pub(crate) fn stored_response(response: &Bytes) -> Bytes {
     if response.starts_with(NO_RESPONSE) {
@@ -200,10 +211,10 @@ pub(crate) fn stored_response(response: &Bytes) -> Bytes {
 /// # Errors
 /// Fails if the member could not encode the response, or if the bytes are not a valid `T`. In both
 /// cases the command has been applied.
-pub fn decode_response<T: Codec>(bytes: &Bytes) -> Result<T, CodecError> {
+pub fn decode_response<C: Codec<T>, T>(bytes: &Bytes) -> Result<T, CodecError> {
     const FAILED: &str = "the state machine could not encode its response";
     match bytes.strip_prefix(NO_RESPONSE) {
-        None => T::decode(bytes),
+        None => C::decode(bytes),
         Some([]) => Err(CodecError::new(FAILED)),
         Some(message) => Err(CodecError::with_source(FAILED, String::from_utf8_lossy(message))),
     }

@@ -15,7 +15,9 @@ use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::{Access, Permissions, Scope};
 
 use super::codec::{encode_response, no_response};
-use super::{Codec, FileNeeds, FileStorage, LeaseTable, Snapshot, StateMachine, StoredCheckpoint};
+use super::{
+    Codec, FileNeeds, FileStorage, LeaseTable, Show, Snapshot, StateMachine, StoredCheckpoint,
+};
 
 /// Admission control: lets the leader reject commands, for example to enforce a quota, and tells
 /// the server which commands are expensive to apply.
@@ -90,6 +92,7 @@ pub enum NotAdmitted {
     /// The command may need data from a [corrupt file](crate::StateFile::report_corruption).
     /// Clients retry while the file is being repaired, and get a final error once several attempts
     /// have failed.
+    #[doc(hidden)]
     Unreadable(String),
 }
 
@@ -98,28 +101,17 @@ pub enum NotAdmitted {
 /// Without this trait, every command requires write permission for all keys, and every query
 /// requires read permission for all keys. Enable the trait with [`Extensions::with_authorization`].
 pub trait Authorization: StateMachine {
-    /// Returns `true` if a user with these permissions may run the command.
-    fn permits(permissions: &Permissions, command: &Self::Command) -> bool;
-
-    /// Returns `true` if the leader may append the user's command to the log. The default is
-    /// [`Self::permits`], which every member checks again when it applies the command.
+    /// Returns `true` if a user with these permissions may run the command against the current state.
+    /// For example, revoking a lease requires permission for the keys that are attached to the lease.
     ///
-    /// Unlike that method, this one may become stricter in a new release, because it does not affect
-    /// the commands that are already in a log.
-    fn permits_proposal(permissions: &Permissions, command: &Self::Command) -> bool {
-        Self::permits(permissions, command)
-    }
+    /// Every member calls this method just before [`StateMachine::apply`], so it must be deterministic.
+    fn permits(&self, permissions: &Permissions, command: &Self::Command) -> bool;
 
-    /// Returns `true` if the user may run the command against the current state. This check runs in
-    /// addition to [`Self::permits`].
+    /// Returns `true` if the leader may append the user's command to the log.
     ///
-    /// Use it when the required permissions depend on the state. For example, revoking a lease
-    /// requires permission for the keys that are attached to the lease. Every member calls this
-    /// method just before [`StateMachine::apply`], so it must be deterministic.
-    fn permits_now(&self, permissions: &Permissions, command: &Self::Command) -> bool {
-        let _ = (permissions, command);
-        true
-    }
+    /// Unlike [`Self::permits`], this method may become stricter in a new release, because it does not
+    /// affect the commands that are already in a log.
+    fn permits_proposal(permissions: &Permissions, command: &Self::Command) -> bool;
 
     /// Returns `true` if a user with these permissions may run the encoded query.
     fn permits_query(permissions: &Permissions, query: &[u8]) -> bool;
@@ -131,10 +123,10 @@ pub trait Authorization: StateMachine {
 /// read the state directly. Enable the trait with [`Extensions::with_queries`].
 pub trait Queries: StateMachine {
     /// The query that a client sends.
-    type Query: Codec;
+    type Query;
     /// The response to a query. If a query cannot be decoded, the client receives an empty
     /// response.
-    type Answer: Codec;
+    type Answer: 'static;
 
     /// Runs a query against the current state. If the query itself is invalid, report that in the
     /// returned value.
@@ -196,9 +188,22 @@ impl<A: 'static> Answering<A> {
     }
 }
 
-/// Background work that a state machine does without a client request. Enable this trait with
+/// What the built-in store does besides applying commands, such as background work. Enable this trait with
 /// [`Extensions::with_maintenance`].
 pub trait Maintenance: StateMachine {
+    /// Returns the revision number by which clients identify the current state. A backup can be
+    /// restored to a given revision. Must be fast. If a command lowers the revision, the cluster starts
+    /// a new backup.
+    fn revision(&self) -> u64 {
+        0
+    }
+
+    /// Returns the line to print for the encoded command that has just been applied, if any.
+    fn output(&self, command: &Bytes) -> Option<Show> {
+        let _ = command;
+        None
+    }
+
     /// Returns a command that the leader should propose on its own initiative, such as a history
     /// compaction. `term` is the leader's term, and `time_ms` is the current
     /// [cluster time](super::Entry::time_ms). The command must not need more than the cluster's
@@ -255,13 +260,14 @@ pub struct Extensions<M: StateMachine> {
     pub(super) usage: fn(&M) -> Vec<Usage>,
     pub(super) may_be_costly: fn(&Bytes) -> bool,
     pub(super) cost: fn(&M, &Bytes) -> u32,
-    pub(super) permits: fn(&Permissions, &M::Command) -> bool,
     pub(super) permits_proposal: fn(&Permissions, &M::Command) -> bool,
-    pub(super) permits_now: fn(&M, &Permissions, &M::Command) -> bool,
+    pub(super) permits: fn(&M, &Permissions, &M::Command) -> bool,
     pub(super) permits_query: fn(&Permissions, &[u8]) -> bool,
     pub(super) query: fn(&M, &Bytes) -> Option<Answering<Bytes>>,
     pub(super) version: fn(&M, Index) -> u64,
     pub(super) has_changes: fn(&M, &Bytes, u64) -> bool,
+    pub(super) revision: fn(&M) -> u64,
+    pub(super) output: fn(&M, &Bytes) -> Option<Show>,
     pub(super) leader_proposal: fn(&M, Term, u64, u32) -> Option<M::Command>,
     pub(super) lease_table: fn(&M) -> Option<Arc<dyn LeaseTable>>,
     pub(super) reclaim: fn(&mut M) -> bool,
@@ -292,9 +298,8 @@ impl<M: StateMachine> Extensions<M> {
         usage: |_| Vec::new(),
         may_be_costly: |_| false,
         cost: |_, _| 0,
-        permits: |permissions, _| permissions.allow(Access::Write, &Scope::all_keys()),
+        permits: |_, permissions, _| permissions.allow(Access::Write, &Scope::all_keys()),
         permits_proposal: |permissions, _| permissions.allow(Access::Write, &Scope::all_keys()),
-        permits_now: |_, _, _| true,
         permits_query: |permissions, _| permissions.allow(Access::Read, &Scope::all_keys()),
         query: |_, _| {
             let reason = "it does not support queries; implement `Queries` and add \
@@ -303,6 +308,8 @@ impl<M: StateMachine> Extensions<M> {
         },
         version: |_, applied| applied.0,
         has_changes: |_, _, _| true,
+        revision: |_| 0,
+        output: |_, _| None,
         leader_proposal: |_, _, _, _| None,
         lease_table: |_| None,
         reclaim: |_| false,
@@ -327,14 +334,17 @@ impl<M: StateMachine> Extensions<M> {
 
     /// Calls [`Maintenance::reclaim`] if that trait is enabled, and otherwise returns `false`.
     /// Tests can use this to run the cleanup between commands.
+    #[doc(hidden)]
     pub fn reclaim(&self, machine: &mut M) -> bool {
         (self.reclaim)(machine)
     }
 
     /// Enables all optional traits except [`FileStorage`].
+    #[doc(hidden)]
     pub const fn all() -> Self
     where
         M: Admission + Authorization + Queries + Maintenance,
+        M::Codec: Codec<M::Query> + Codec<M::Answer>,
     {
         Self::NONE.with_admission().with_authorization().with_queries().with_maintenance()
     }
@@ -355,6 +365,7 @@ impl<M: StateMachine> Extensions<M> {
     }
 
     /// Enables [`Authorization`].
+    #[doc(hidden)]
     pub const fn with_authorization(self) -> Self
     where
         M: Authorization,
@@ -362,7 +373,6 @@ impl<M: StateMachine> Extensions<M> {
         Self {
             permits: M::permits,
             permits_proposal: M::permits_proposal,
-            permits_now: M::permits_now,
             permits_query: M::permits_query,
             ..self
         }
@@ -372,14 +382,17 @@ impl<M: StateMachine> Extensions<M> {
     pub const fn with_queries(self) -> Self
     where
         M: Queries,
+        M::Codec: Codec<M::Query> + Codec<M::Answer>,
     {
         Self {
             query: |state, query| {
-                let query = M::Query::decode(query).ok()?;
-                Some(state.begin_query(&query).map(|answer| encode_response(&answer)))
+                let query = M::Codec::decode(query).ok()?;
+                Some(
+                    state.begin_query(&query).map(|answer| encode_response::<M::Codec, _>(&answer)),
+                )
             },
             version: M::version,
-            has_changes: |state, query, since| match M::Query::decode(query) {
+            has_changes: |state, query, since| match M::Codec::decode(query) {
                 Ok(query) => state.has_changes(&query, since),
                 // Let the query run, so that the client receives the error.
                 Err(_) => true,
@@ -389,11 +402,14 @@ impl<M: StateMachine> Extensions<M> {
     }
 
     /// Enables [`Maintenance`].
+    #[doc(hidden)]
     pub const fn with_maintenance(self) -> Self
     where
         M: Maintenance,
     {
         Self {
+            revision: M::revision,
+            output: M::output,
             leader_proposal: M::leader_proposal,
             lease_table: M::lease_table,
             reclaim: M::reclaim,

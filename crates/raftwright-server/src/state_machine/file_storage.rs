@@ -38,9 +38,9 @@ pub trait FileStorage: StateMachine {
     /// The server writes checkpoints in the order in which they were captured. It discards a
     /// checkpoint if there is not enough disk space to write it.
     ///
-    /// Unlike a snapshot, a checkpoint is not restored before it is stored. A restore of the built-in
-    /// store loads all messages and the keys of all leases, which would double their memory. The
-    /// simulator restores checkpoints at every restart instead.
+    /// Unlike the snapshot of a [`State`](super::State), a checkpoint is not decoded before it is stored.
+    /// A restore of the built-in store loads all messages and the keys of all leases, which would double
+    /// their memory. The simulator restores checkpoints at every restart instead.
     ///
     /// # Errors
     /// See [`StateMachine::snapshot`].

@@ -26,7 +26,7 @@ pub struct LeaseRequest<'a> {
     /// The encoded command.
     pub command: &'a Bytes,
     /// The user's permissions, if they are limited. The table must check whatever
-    /// [`Authorization::permits_now`](super::Authorization::permits_now) would.
+    /// [`Authorization::permits`](super::Authorization::permits) would.
     pub permissions: Option<&'a Permissions>,
     /// The leader's term.
     pub term: Term,

@@ -1,8 +1,9 @@
 //! The interface between the server and the application's replicated state machine.
 //!
-//! An application implements [`StateMachine`]. [`Hosted`] wraps that implementation for the server:
-//! it decodes commands and lets the application read the state concurrently. The replica uses the
-//! wrapper through the type-erased trait [`DynStateMachine`].
+//! An application implements [`State`], or [`StateMachine`] and [`DiskStateMachine`] for a state in a
+//! database. [`Hosted`] wraps that implementation for the server: it decodes commands and lets the
+//! application read the state concurrently. The replica uses the wrapper through the type-erased
+//! traits [`DynStateMachine`] and [`MachineType`].
 //!
 //! **Invariant:** [`StateMachine::apply`] is deterministic. Every member passes it each committed
 //! command exactly once and in the same order, and it must not depend on a clock or on randomness.
@@ -10,17 +11,17 @@
 //! hash](Snapshot::hash).
 
 mod codec;
+mod erased;
 mod extensions;
+mod feed;
 mod file_repair;
 mod file_storage;
 mod hosted;
-#[cfg(feature = "serde")]
-mod json;
 mod leases;
-mod snapshot_check;
-#[cfg(feature = "serde")]
+mod serde_codecs;
 mod sorted;
 mod state_lock;
+mod value;
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -31,19 +32,20 @@ use raftwright_core::LogId;
 use raftwright_log::{ListedFile, StateFiles};
 
 pub(crate) use codec::stored_response;
-pub use codec::{Codec, CodecError, decode_response};
+pub use codec::{Codec, CodecError, Raw, decode_response};
+pub use erased::{ApplyContext, DynStateMachine, MachineStatus, MachineType, NotApplied};
 pub use extensions::{
     Admission, Answering, Authorization, Extensions, Maintenance, NotAdmitted, Queries,
 };
+pub use feed::{AppliedCommand, Gap};
 pub use file_repair::{
     RepairFuture, RepairPeers, RepairPoll, RepairedFiles, RunningRepair, StoredCheckpoint,
 };
 pub use file_storage::{FileNeeds, FileStorage, FileWork};
-pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
-#[cfg(feature = "serde")]
-pub use json::{from_json, to_json};
+pub use hosted::{Hosted, StateView};
 pub use leases::{LeaseRequest, LeaseResponse, LeaseTable};
-pub use snapshot_check::SnapshotCheck;
+pub use serde_codecs::{Json, MessagePack};
+pub use value::State;
 
 /// How a member stores its state machine's state on disk. This is determined by the state machine's
 /// type and never changes while the member is running.
@@ -60,45 +62,19 @@ pub enum Persistence {
     Files,
 }
 
-/// A replicated state machine: the application's state and the commands that modify it.
+/// A replicated state machine that saves and loads its state itself.
+///
+/// Every [`State`] is a state machine. Implement this trait yourself only for a state in a database,
+/// together with [`DiskStateMachine`].
 ///
 /// Every member of the cluster has its own instance and applies the same commands to it in the same
-/// order (section 2 of the Raft paper). An implementation needs three methods: [`Self::apply`]
-/// executes a command, and [`Self::snapshot`] and [`Self::restore`] save and load the state so that
-/// the log can be compacted (section 7).
-///
-/// ```
-/// use std::io::{self, Read};
-///
-/// use raftwright_server::{Codec, Entry, Snapshot, StateMachine};
-///
-/// #[derive(Default)]
-/// struct Counter(u64);
-///
-/// impl StateMachine for Counter {
-///     const NAME: &str = "counter";
-///     type Command = u64;
-///     type Response = u64;
-///
-///     fn apply(&mut self, entry: Entry<u64>) -> io::Result<u64> {
-///         self.0 = self.0.wrapping_add(entry.command);
-///         Ok(self.0)
-///     }
-///
-///     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-///         Ok(Box::new(self.0.encode()?))
-///     }
-///
-///     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-///         self.0 = u64::read_from(from)?;
-///         Ok(())
-///     }
-/// }
-/// ```
+/// order (section 2 of the Raft paper). [`Self::apply`] executes a command. [`Self::snapshot`] and
+/// [`Self::restore`] copy the state to other members and to backups (section 7).
 ///
 /// Methods that take `&self` run concurrently with the application's reads. If a method's
 /// documentation says that it must be fast, the method must not wait for a lock that such a read
 /// may hold.
+#[diagnostic::on_unimplemented(note = "implement `State` for a state in memory")]
 pub trait StateMachine: Sized + Send + Sync + 'static {
     /// The name of this type of state machine: 1 to 64 printable ASCII characters, without spaces.
     ///
@@ -107,16 +83,20 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// stay the same across all releases of the application.
     const NAME: &'static str;
 
-    /// The optional traits that this state machine uses: [`Admission`], [`Authorization`],
-    /// [`Queries`], [`Maintenance`] and [`FileStorage`]. Implementing one of these traits has no
-    /// effect unless it is also enabled here.
+    /// The commands version of this release. See [`State::VERSION`].
+    const VERSION: u32 = 0;
+
+    /// The optional traits that this state machine implements: [`Admission`] and [`Queries`]. Such a
+    /// trait has no effect unless it is also enabled here.
     const EXTENSIONS: Extensions<Self> = Extensions::NONE;
 
+    /// The encoding of the commands and the responses, such as [`Json`] or [`MessagePack`].
+    type Codec: Codec<Self::Command> + Codec<Self::Response>;
     /// The command that a client sends to modify the state.
-    type Command: Codec;
+    type Command;
     /// The response to a command. The cluster stores it, so that a retried request receives the
     /// same response.
-    type Response: Codec;
+    type Response;
 
     /// Applies a committed command and returns the response for the client.
     ///
@@ -128,36 +108,16 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// Return an error only for a local problem of this member, such as a full disk. Use
     /// [`io::ErrorKind::Unsupported`] for a command that needs a newer version of the application.
     /// The member then stops, and it applies the command again when it restarts.
-    fn apply(&mut self, entry: Entry<'_, Self::Command>) -> io::Result<Self::Response>;
+    fn apply(&mut self, entry: Entry<Self::Command>) -> io::Result<Self::Response>;
 
     /// Captures the current state so that another thread can write it out while `apply` continues.
-    /// Where possible, share data with the snapshot instead of copying it, for example through an
-    /// `Arc`.
     ///
-    /// The node deletes log entries only after it has checked what replaces them. The check depends
-    /// on where the state is stored:
-    ///
-    /// - In memory: the node restores each snapshot into a new state machine, and compares the
-    ///   bytes that [`Snapshot::hash`] writes for both states. If the restore
-    ///   or the comparison fails, the snapshot fails. One check runs at a time, and needs memory for
-    ///   the encoded snapshot and for one more copy of the state. It cannot need less than that
-    ///   copy, because only [`Self::restore`] understands the bytes, and it builds the whole state.
-    /// - In [files](FileStorage): a [checkpoint](FileStorage::checkpoint) is not checked.
-    /// - In a [database](DiskStateMachine): the database replaces the log entries, so the node
-    ///   reads back the first commit record of each process, and stops if it differs. A snapshot
-    ///   cannot be checked, because the node has only one database and `restore` would overwrite
-    ///   it. Snapshots are used only by other members and by backups, so test them with
-    ///   `testing::check_on_disk`.
+    /// A node cannot check the snapshot of a database, because `restore` would overwrite that database.
+    /// Test it with `testing::check_on_disk`.
     ///
     /// # Errors
-    /// Return an error if the state cannot be encoded. What happens next depends on where the state
-    /// is stored:
-    ///
-    /// - In memory: the member keeps its log, reports a problem, continues to serve, and retries
-    ///   later.
-    /// - In a [database](DiskStateMachine): a [`CodecError`] is handled in the same way. Any other
-    ///   error stops the member, like an error from `apply`.
-    /// - In [files](FileStorage): every error stops the member.
+    /// After a [`CodecError`], the member reports a problem, continues to serve, and retries later. Any
+    /// other error stops the member, like an error from `apply`.
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>>;
 
     /// Replaces the state with that of a snapshot. `from` yields exactly the bytes that
@@ -173,12 +133,7 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// unknown format version, and include that version in the message.
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
 
-    /// Returns the lowest *commands version* that a member needs in order to apply this command.
-    /// The default is 0.
-    ///
-    /// An application raises its commands version in each release that adds commands. The leader
-    /// rejects a command until the cluster has agreed on the required version, so that a rolling
-    /// upgrade never sends it to a member that cannot apply it.
+    /// Returns the lowest commands version that knows this command. See [`State::needed_version`].
     fn needed_version(command: &Self::Command) -> u32 {
         let _ = command;
         0
@@ -199,28 +154,13 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     ///
     /// # Errors
     /// See [`Self::apply`].
-    fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
+    fn wake(&mut self, entry: Entry<()>) -> io::Result<()> {
         let _ = entry;
         Ok(())
     }
 
-    /// Returns the revision number by which clients identify the current state. A backup can be
-    /// restored to a given revision. The default of 0 is for state machines without revisions. Must
-    /// be fast. If a command lowers the revision, the cluster starts a new backup.
-    fn revision(&self) -> u64 {
-        0
-    }
-
-    /// Raises the counters that clients remember, such as revisions and fencing tokens, by
-    /// `amount`, which the operator has chosen to exceed the number of lost writes.
-    ///
-    /// This method is called when a new cluster is created from a backup or by disaster recovery.
-    /// Such a state may be missing acknowledged writes, so without the bump the cluster could hand
-    /// out the same numbers twice.
-    ///
-    /// Each member of the new cluster calls it once, before any command or read, unless the amount
-    /// is zero.
-    fn bump_revision(&mut self, amount: u64) {
+    /// Raises the counters that clients remember. See [`State::bump_counters`].
+    fn bump_counters(&mut self, amount: u64) {
         let _ = amount;
     }
 }
@@ -231,7 +171,7 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
 ///
 /// An implementation must follow these rules:
 ///
-/// - `apply`, `wake`, `bump_revision` and `restore` all write into one open transaction. Reads must
+/// - `apply`, `wake`, `bump_counters` and `restore` all write into one open transaction. Reads must
 ///   see those changes immediately. If the process crashes or the state machine is dropped before
 ///   `commit`, the changes must be rolled back.
 /// - `snapshot` is only called directly after `commit`, so it can simply open a read transaction.
@@ -260,9 +200,9 @@ pub trait DiskStateMachine: StateMachine {
 
 /// A committed command together with its log position and time. [`StateMachine::wake`] receives an
 /// entry whose command is `()`.
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Entry<'a, C = Bytes> {
+pub struct Entry<C = Bytes> {
     /// Position of the command in the log.
     pub id: LogId,
     /// The *cluster time* in milliseconds. Use this instead of a local clock, because it is the
@@ -274,20 +214,30 @@ pub struct Entry<'a, C = Bytes> {
     /// The leader's wall-clock time in milliseconds since the Unix epoch. It can jump, so use it
     /// only for display.
     pub date_ms: u64,
+    /// The [commands version](State::VERSION) that the cluster had agreed on at this entry.
+    ///
+    /// It is the same on all members and in every replay, whichever release they run. It rises only
+    /// after all members run the new release, so put every change of behavior behind a condition such
+    /// as `entry.version >= 2`.
+    pub version: u32,
     /// The command.
     pub command: C,
-    /// Collects the lines that the state machine prints for this entry.
-    pub output: &'a mut Output,
 }
 
-impl<'a, C> Entry<'a, C> {
-    /// Creates an entry with both timestamps set to zero, for testing a state machine.
-    pub const fn new(id: LogId, command: C, output: &'a mut Output) -> Self {
-        Self { id, time_ms: 0, date_ms: 0, command, output }
+impl<C> Entry<C> {
+    /// Creates an entry whose timestamps and version are zero, for testing a state machine.
+    pub const fn new(id: LogId, command: C) -> Self {
+        Self { id, time_ms: 0, date_ms: 0, version: 0, command }
+    }
+
+    /// Returns the same entry with another command.
+    pub const fn with<D>(&self, command: D) -> Entry<D> {
+        let Self { id, time_ms, date_ms, version, .. } = *self;
+        Entry { id, time_ms, date_ms, version, command }
     }
 }
 
-/// The lines that a state machine prints while it applies a command.
+/// The lines that a member prints for one entry. See [`Maintenance::output`].
 ///
 /// The node passes the lines to the callback that was set with `Builder::lines`, or discards them
 /// if there is no callback. Each line is delivered at most once: lines are not repeated when
@@ -306,11 +256,11 @@ impl Output {
         Self { is_wanted, lines: Vec::new() }
     }
 
-    /// Prints the line that `line` returns. If this entry's lines were already printed before a
-    /// restart, the closure is not called.
-    pub fn show(&mut self, line: impl FnOnce() -> Show) {
+    /// Prints the line that `line` returns, if any. If this entry's lines were already printed before
+    /// a restart, the closure is not called.
+    pub fn show(&mut self, line: impl FnOnce() -> Option<Show>) {
         if self.is_wanted {
-            self.lines.push(line());
+            self.lines.extend(line());
         }
     }
 
@@ -323,10 +273,6 @@ impl Output {
 
 /// The state of a state machine at one position in the log. [`Bytes`] implements this trait, so a
 /// small state can simply be encoded and returned as its own snapshot.
-///
-/// Every snapshot writes the complete state. To limit that cost, the server takes snapshots less
-/// often as the state grows; see [`SnapshotLimits::bytes`](crate::replica::SnapshotLimits::bytes).
-/// To avoid rewriting data that never changes, keep that data in the files of a [`FileStorage`].
 pub trait Snapshot: Send {
     /// Writes the bytes that [`StateMachine::restore`] reads. This method may be called more than
     /// once.

@@ -20,8 +20,8 @@ fn is_unordered<Collection>() -> bool {
 }
 
 fn sort_key(value: &impl Serialize) -> Option<Vec<u8>> {
-    // The error occurs again when the value is serialized.
-    serde_json::to_vec(&Sorted(value)).ok()
+    // JSON has no maps with compound keys. Any other error occurs again when the value is serialized.
+    serde_json::to_vec(&Sorted(value)).or_else(|_| rmp_serde::to_vec(&Sorted(value))).ok()
 }
 
 impl<T: Serialize> Serialize for Sorted<T> {
@@ -76,6 +76,10 @@ type Name = &'static str;
 impl<S: Serializer> Serializer for Sorted<S> {
     type Ok = S::Ok;
     type Error = S::Error;
+
+    fn is_human_readable(&self) -> bool {
+        self.0.is_human_readable()
+    }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<S::Ok, S::Error> {
         if !is_unordered::<I>() {

@@ -2,7 +2,7 @@
 //! commands to it.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError};
 
 /// A read-write lock around a state machine. There can be many readers, but the only writer is the
@@ -15,13 +15,20 @@ pub(super) struct StateLock<M> {
     /// Set while the application must not read the state, because the state is not loaded yet, is
     /// waiting for a revision bump, has diverged, or has failed.
     is_hidden: AtomicBool,
+    /// Index of the last command that the state includes. It changes only while nobody can read.
+    pub(super) last_command: AtomicU64,
 }
 
 impl<M> StateLock<M> {
     pub(super) const fn new(state: M) -> Self {
         let is_writer_waiting = AtomicBool::new(false);
         let is_hidden = AtomicBool::new(false);
-        Self { state: RwLock::new(state), is_writer_waiting, is_hidden }
+        Self {
+            state: RwLock::new(state),
+            is_writer_waiting,
+            is_hidden,
+            last_command: AtomicU64::new(0),
+        }
     }
 
     pub(super) fn set_hidden(&self, is_hidden: bool) {

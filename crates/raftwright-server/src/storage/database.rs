@@ -100,7 +100,7 @@ pub enum Mismatch {
 /// # Errors
 /// Fails if the directory is new but the database is not.
 pub fn attach(dir: &mut DataDir, machine: &dyn DynStateMachine) -> Result<(), LoadError> {
-    dir.set_has_database(machine.persistence() == Persistence::Database);
+    dir.set_has_database(machine.machine_type().persistence() == Persistence::Database);
     if matches!(dir.identity(), NodeState::New { .. }) && machine.committed()?.is_some() {
         return Err(Mismatch::NewDirectory.into());
     }
@@ -147,7 +147,7 @@ pub(super) fn load(
         if let Some(CommitRecord { own, .. }) = &record {
             machine.restore_without_state(at, own)?;
         }
-        machine.database = Some(Database { cluster, at, record_bytes: 0 });
+        machine.summary.database = Some(Database { cluster, at, record_bytes: 0 });
     }
 
     // If a snapshot file is newer than the database, restore the database from that file.

@@ -172,7 +172,9 @@ impl Repair {
 
         Ok(match restore_for_repair(snapshots, at, &machine) {
             Ok(machine) if machine.is_blocked() => RepairStep::Failed(
-                error.or(machine.blocked_by).unwrap_or_else(|| "the state cannot be loaded".into()),
+                error
+                    .or(machine.summary.blocked_by)
+                    .unwrap_or_else(|| "the state cannot be loaded".into()),
             ),
             Ok(machine) => RepairStep::Loaded(Box::new(machine), error),
             Err(why) => RepairStep::Failed(why.to_string()),

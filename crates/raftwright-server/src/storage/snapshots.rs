@@ -413,14 +413,9 @@ pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo
     let dir = snapshots.state_files();
     let files = state.files(&dir).map_err(|error| file_error(snapshots, error))?;
 
-    // Check before writing, because startup, peers and backups will use any snapshot file that
-    // exists.
-    frozen.check().map_err(|error| SnapshotError::Unencodable { source: error.into() })?;
-
     let written = snapshots.write(frozen.at(), &frozen.own(), files, |to| state.write(to));
     written.map_err(|error| match error {
-        // A database state has no snapshot check, so this is the first time that it is encoded. An
-        // encoding error must not be treated as a disk failure.
+        // An encoding error must not be treated as a disk failure.
         SnapshotError::Io { source, .. } if CodecError::inside(&source).is_some() => {
             SnapshotError::Unencodable { source }
         }
@@ -497,7 +492,7 @@ pub(super) fn restore_for_repair(
     io::copy(&mut reader.contents()?, &mut io::sink()).map_err(|error| reader.unusable(error))?;
     let mut blocked = template.fresh();
     restore_without_state(&reader, &mut blocked)?;
-    blocked.blocked_by = Some(corruption);
+    blocked.summary.blocked_by = Some(corruption);
     Ok(blocked)
 }
 

@@ -17,7 +17,7 @@ mod write_results;
 use std::io::{self, Read};
 
 use bytes::Bytes;
-use raftwright_server::{Codec, Entry, Extensions, Queries, Snapshot, StateMachine};
+use raftwright_server::{Codec, Entry, Extensions, Queries, Raw, Snapshot, StateMachine};
 
 pub use server::net::Echo;
 
@@ -28,20 +28,21 @@ pub struct Counter(u64);
 impl StateMachine for Counter {
     const NAME: &str = "counter";
     const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries();
+    type Codec = Raw;
     type Command = u64;
     type Response = u64;
 
-    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
+    fn apply(&mut self, entry: Entry<u64>) -> io::Result<u64> {
         self.0 += entry.command;
         Ok(self.0)
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()?))
+        Ok(Box::new(Raw::encode(&self.0)?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.0 = u64::read_from(from)?;
+        self.0 = Raw::read_from(from)?;
         Ok(())
     }
 }
@@ -51,6 +52,6 @@ impl Queries for Counter {
     type Answer = Bytes;
 
     fn query(&self, _: &Bytes) -> Bytes {
-        self.0.encode().unwrap()
+        Raw::encode(&self.0).unwrap()
     }
 }

@@ -17,7 +17,7 @@ use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::recovery::{
     FirstState, InitialMembers, Origin, apply_whole_log, create_member_directory,
 };
-use raftwright_server::{Codec, Hosted, Output};
+use raftwright_server::{Codec, Hosted, Output, Raw};
 
 use crate::Counter;
 
@@ -44,7 +44,7 @@ fn entry(index: u64, term: u64, kind: Kind, payload: &[u8]) -> Bytes {
 fn add(index: u64, term: u64, sequence: u64, number: u64) -> Bytes {
     let header: Vec<u8> =
         [1, sequence, 1, 0, 0].iter().flat_map(|n: &u64| n.to_le_bytes()).collect();
-    entry(index, term, Kind::COMMAND, &[&header[..], &number.encode().unwrap()].concat())
+    entry(index, term, Kind::COMMAND, &[&header[..], &Raw::encode(&number).unwrap()].concat())
 }
 
 fn write(entries: Vec<Bytes>, first: u64) -> Write {
@@ -100,7 +100,7 @@ fn a_new_cluster_starts_with_all_entries_of_the_old_log() {
     assert_eq!(inspection.log.commit_hint, Index(2), "the last entries may be uncommitted");
     let (survived, _) =
         apply_whole_log(&inspection, &dir.snapshots().unwrap(), machine(&me)).expect("applied");
-    assert_eq!((survived.applied(), survived.query(b"")), (Index(4), 7_u64.encode().unwrap()));
+    assert_eq!((survived.applied(), survived.query(b"")), (Index(4), Raw::encode(&7_u64).unwrap()));
     let last = inspection.last();
     create_member_directory(
         disk(new.path()),
@@ -121,7 +121,7 @@ fn a_new_cluster_starts_with_all_entries_of_the_old_log() {
     let mut machine = machine(&me);
     let notices = load_state(&log.recovered, &log.snapshots, &mut machine).expect("a snapshot");
     assert!(notices.is_empty(), "{notices:?}");
-    assert_eq!((machine.applied(), machine.query(b"")), (Index(4), 7_u64.encode().unwrap()));
+    assert_eq!((machine.applied(), machine.query(b"")), (Index(4), Raw::encode(&7_u64).unwrap()));
     let start = recovered(&me, &log.recovered, machine.restored_snapshot()).expect("a start");
     assert_eq!((start.last_index, start.log_start), (Index(4), LogId::new(4, 3)));
     assert_eq!(start.hard_state, HardState { term: Term(4), voted_for: None });
@@ -133,8 +133,8 @@ fn a_new_cluster_starts_with_all_entries_of_the_old_log() {
     let again = decode_entries(&add(5, 5, 1, 5)).expect("an entry");
     let answer = machine.apply_entry(&again[0], &mut Output::default()).expect("taken");
     let Some(Answer::Written { at, response }) = answer else { panic!("{answer:?}") };
-    assert_eq!((at, response), (LogId::new(2, 1), 5_u64.encode().unwrap()));
-    assert_eq!(machine.query(b""), 7_u64.encode().unwrap());
+    assert_eq!((at, response), (LogId::new(2, 1), Raw::encode(&5_u64).unwrap()));
+    assert_eq!(machine.query(b""), Raw::encode(&7_u64).unwrap());
 }
 
 /// Even if the old vote or the old entries have a term near the maximum, the new cluster must have
@@ -168,7 +168,10 @@ fn a_new_cluster_begins_in_a_low_term() {
         let log = dir.open_log(Options::default()).expect("a log");
         let mut machine = machine(alone().me());
         let notices = load_state(&log.recovered, &log.snapshots, &mut machine).expect("a snapshot");
-        assert!(notices.is_empty() && machine.query(b"") == 8_u64.encode().unwrap(), "{notices:?}");
+        assert!(
+            notices.is_empty() && machine.query(b"") == Raw::encode(&8_u64).unwrap(),
+            "{notices:?}"
+        );
         assert_eq!(log.recovered.hard_state.term, Term(begins));
         assert_eq!(log.recovered.start, LogId::new(5, begins.min(3)));
     }

@@ -27,7 +27,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use raftwright::budget::{Charge, ConnectionPermit};
+use raftwright::internal::budget::{Charge, ConnectionPermit};
 use raftwright_etcd::{Api, Client, Etcd, Phase, is_websocket};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpStream, UnixStream};

@@ -19,7 +19,7 @@ use futures_util::stream::{self, StreamExt};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use raftwright::frontend::spawn_thread;
+use raftwright::internal::spawn_thread;
 use raftwright_etcd::Client;
 use raftwright_migrate::etcd::Activity;
 use tokio::sync::{Semaphore, oneshot};

@@ -9,7 +9,7 @@ use std::str::FromStr;
 use std::time::Duration;
 use std::{fs, io};
 
-use raftwright::frontend::set_user_timeout;
+use raftwright::internal::set_user_timeout;
 use raftwright_protocol::Address;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tracing::{info, warn};

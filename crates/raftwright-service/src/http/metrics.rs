@@ -1,8 +1,8 @@
 //! Renders the `/metrics` page: the [node's metrics](raftwright::Node::metrics), plus those of the
 //! store, etcd's API and the process.
 
-use raftwright::budget::Budget;
-use raftwright::frontend::MetricsPage;
+use raftwright::internal::MetricsPage;
+use raftwright::internal::budget::Budget;
 use raftwright_etcd::{Counts, ETCD_VERSION, metrics_page};
 use raftwright_protocol::NodeStatus;
 use raftwright_protocol::report::host::Resource;

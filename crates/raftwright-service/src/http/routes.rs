@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
 use futures_util::stream::{self, StreamExt};
-use raftwright::budget::Budget;
+use raftwright::internal::budget::Budget;
 use raftwright_etcd::{Etcd, READY_CHECKS, ROLLOUT_CHECK, RejectionLog};
 use raftwright_protocol::UserId;
 use raftwright_protocol::health::diagnose_alone;

@@ -12,8 +12,8 @@ use std::{future, io, thread};
 
 use futures_util::future::join_all;
 use raftwright::Node;
-use raftwright::budget::Budget;
-use raftwright::frontend::spawn_thread;
+use raftwright::internal::budget::Budget;
+use raftwright::internal::spawn_thread;
 use raftwright_etcd::{Etcd, Phase};
 use raftwright_store::Store;
 use tokio::runtime::{Builder, Handle, Runtime};

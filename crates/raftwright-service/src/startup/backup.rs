@@ -4,7 +4,7 @@ use std::path::{self, Path};
 use std::sync::Arc;
 
 use raftwright::backup::{BackupKey, BackupTarget};
-use raftwright::frontend::RestoreAdvice;
+use raftwright::internal::RestoreAdvice;
 use raftwright_log::layout::MEMBER_DIR;
 
 use crate::shell::quote_for_shell;

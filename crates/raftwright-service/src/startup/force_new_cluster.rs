@@ -27,7 +27,7 @@ use raftwright::backup::{DEFAULT_REVISION_BUMP, Restore, Source, Survivor};
 use raftwright_log::{ForceMark, RealDisk, is_data_dir, member_dir};
 use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{Address, MembershipState, NodeStatus};
-use raftwright_store::{COMMANDS_VERSION, Storage, Store};
+use raftwright_store::{Storage, Store};
 use tracing::{info, warn};
 
 use crate::recovery::describe_recovery;
@@ -77,11 +77,10 @@ fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
     let dir = &config.data_dir;
     let builder = raftwright::node(dir)
         .listen(config.address.clone())
-        .commands_version(COMMANDS_VERSION)
         .bump_revision(config.bump_revision.unwrap_or(DEFAULT_REVISION_BUMP));
     let storage = Storage::new(config.storage_options());
     let store = move || Store::default().with_storage(&storage);
-    let mut recovery = match builder.restore(Source::survivor(), store) {
+    let mut recovery = match builder.restore_with(Source::survivor(), store) {
         // The server has never been a member, so there is nothing to recover. It starts as a new
         // server.
         Err(failure) if failure.class == FailureClass::NotFound => return Ok(()),

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use raftwright::frontend::Users;
+use raftwright::internal::Users;
 use raftwright::{Leadership, Node};
 use raftwright_etcd::{hash_password, is_hash_of};
 use raftwright_protocol::users::{AdminCommand, ROOT_ROLE, User};
@@ -71,7 +71,7 @@ async fn apply(
     let commands = needed_changes(&users, &password, verified)?;
     if !commands.is_empty() {
         let command = AdminCommand::IfUnchanged { since: users.last_change(), commands };
-        node.administer(command).await.map_err(|error| error.what)?.0?;
+        node.administer(command).await.map_err(|error| error.what)??;
         info!(target: "raft", "authentication is enabled, and root has the password in {}", file.display());
     }
     Ok(())

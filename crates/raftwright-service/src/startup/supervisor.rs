@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use raftwright::Node;
-use raftwright::frontend::spawn_thread;
+use raftwright::internal::spawn_thread;
 use raftwright_store::{Storage, Store};
 
 use super::systemd::Systemd;

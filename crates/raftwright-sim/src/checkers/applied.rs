@@ -30,6 +30,8 @@ pub(super) struct AppliedCommandChecker {
     pub(super) map: MapModel,
     /// Term and index at which each command was applied.
     pub(super) places: BTreeMap<Bytes, LogId>,
+    /// For each pipelined message, the one before it in its pipeline.
+    pub(super) predecessors: BTreeMap<Bytes, Bytes>,
     /// Number of commands that each host's state machine has applied.
     machines: BTreeMap<usize, usize>,
 }
@@ -119,6 +121,12 @@ impl AppliedCommandChecker {
             let what =
                 format!("{:?} was applied at {first} and again at {}", seen.command, seen.at);
             return Err(("exactly once", what));
+        }
+        if let Some(previous) = self.predecessors.get(&seen.command)
+            && !self.places.contains_key(previous)
+        {
+            let what = format!("{seen:?} was applied before its predecessor {previous:?}");
+            return Err(("pipeline order", what));
         }
         self.texts += usize::from(is_text_message(&seen.command));
         if seen.command == COUNT && seen.response != self.texts.to_string() {

@@ -42,7 +42,7 @@ impl AuthorityChecker {
     /// Updates the permissions from the new audit records that a replica has applied.
     pub(super) fn learn_audit_records(&mut self, replica: &Replica) {
         let last = self.changes.last_key_value().map_or(Index(0), |(index, _)| *index);
-        for record in replica.machine().users().audit_records_after(last) {
+        for record in replica.summary().users().audit_records_after(last) {
             self.learn(record);
         }
     }

@@ -82,6 +82,11 @@ impl Checkers {
         StartedWrite { command: command.clone(), after: self.history.newest, operation }
     }
 
+    /// Records that the message `next` may be applied only after the message `previous`.
+    pub(crate) fn pipelined_write_started(&mut self, previous: Bytes, next: Bytes) {
+        self.applied.predecessors.insert(next, previous);
+    }
+
     /// Returns `true` if the user with limited permissions currently has any permission.
     pub(crate) fn user_has_rights(&self) -> bool {
         self.authority.has_rights()

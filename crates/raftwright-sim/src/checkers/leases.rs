@@ -158,7 +158,7 @@ impl LeaseChecker {
             let is_renewed = open.iter().any(|(at, _, ids)| *at == term && ids.contains(id));
             if lease.is_timed
                 && lease.applied.0 == term
-                && (is_renewed || leader.machine().corruption().is_some())
+                && (is_renewed || leader.summary().corruption().is_some())
             {
                 lease.restart((term, self.service.certain(term)));
             }

@@ -359,7 +359,7 @@ impl Checkers {
         restored: &StoreContents,
         replica: &Replica,
     ) {
-        let Some(base) = replica.machine().restored_snapshot() else { return };
+        let Some(base) = replica.summary().restored_snapshot() else { return };
         if let Err(what) = self.compare_restored_store(restored, base.at) {
             self.fail("snapshots agree", format!("host {host}: {what}"));
         }

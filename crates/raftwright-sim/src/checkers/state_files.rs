@@ -89,7 +89,7 @@ impl Checkers {
     /// Checks that an injected fault explains any corruption that a member reports in this step,
     /// and that a blocked member does not use its state.
     pub(crate) fn check_file_corruption(&mut self, host: usize, replica: &Replica, ready: &Ready) {
-        let corruption = replica.machine().corruption();
+        let corruption = replica.summary().corruption();
         if corruption.is_some() && !self.may_be_unreadable(host) {
             let what = corruption.unwrap_or_default();
             self.fail(
@@ -101,7 +101,7 @@ impl Checkers {
         self.probe_if(ready.is_repaired, Probe::FilesRepaired);
         self.state_files.findings += u64::from(ready.corruption.is_some());
 
-        let is_blocked = replica.machine().is_blocked();
+        let is_blocked = replica.summary().is_blocked();
         let own = self.state_files.hosts.entry(host).or_default();
         let was_blocked = std::mem::replace(&mut own.is_blocked, is_blocked);
         self.probe_if(is_blocked && !was_blocked, Probe::BlockedByFile);

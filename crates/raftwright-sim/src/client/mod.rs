@@ -10,9 +10,10 @@ pub(crate) mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use raftwright_core::{RequestId, Time};
 use raftwright_protocol::client_core::{
-    ClientCore, ClientError, Op, OpId, Output, Settings, Success,
+    ClientCore, ClientError, Op, OpId, Output, Pipeline, PipelinePlace, Settings, Success,
 };
 use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role};
@@ -49,6 +50,8 @@ pub(crate) struct VirtualClient {
     /// `true` once the server has accepted the handshake on `wire`.
     is_connected: bool,
     last_op: u64,
+    /// If the client sends its messages through a pipeline: that pipeline, and its last message.
+    pipeline: Option<(Pipeline, Option<(OpId, Bytes)>)>,
     /// Operations that have been submitted and have not finished.
     pending: BTreeMap<OpId, SubmittedOperation>,
     /// Writes with an unknown outcome, indexed by the operation that looks up that outcome.
@@ -115,6 +118,8 @@ impl VirtualClient {
             wire: None,
             is_connected: false,
             last_op: 0,
+            // A denied write does not keep the next one from being applied.
+            pipeline: (secret.is_multiple_of(2) && !world.is_limited(index)).then(Default::default),
             pending: BTreeMap::new(),
             unknown_outcomes: BTreeMap::new(),
             watching: None,
@@ -180,8 +185,27 @@ impl VirtualClient {
         self.pending.insert(id, SubmittedOperation { op: op.clone(), write, read, keyed });
         match self.local {
             Some(caller) => world.local_calls.push((caller, id, op)),
-            None => self.run_core(world, |core, now, outputs| core.submit(now, id, op, outputs)),
+            None => {
+                let op = self.put_in_pipeline(world, id, op);
+                self.run_core(world, |core, now, outputs| core.submit(now, id, op, outputs));
+            }
         }
+    }
+
+    /// Turns the write of a unique message into a pipelined write, if this client has a pipeline.
+    fn put_in_pipeline(&mut self, world: &mut World, id: OpId, op: Op) -> Op {
+        let (Op::Write(command), Some((pipeline, last))) = (&op, &mut self.pipeline) else {
+            return op;
+        };
+        let text = message_text(command);
+        if !text.starts_with(b"message ") {
+            return op;
+        }
+        let previous = last.replace((id, text.clone())).map(|(previous, its_text)| {
+            world.checkers.pipelined_write_started(its_text, text);
+            previous
+        });
+        Op::PipelinedWrite(PipelinePlace { pipeline: pipeline.clone(), previous }, command.clone())
     }
 
     /// Polls for changes to the watched keys, unless a poll is already in progress. If the client
@@ -403,6 +427,10 @@ impl VirtualClient {
         let Some(SubmittedOperation { op, write, read, keyed }) = self.pending.remove(&id) else {
             return world.checkers.fail("conversation", format!("{id:?} finished twice"));
         };
+        if result.is_err() && write.is_some() {
+            // A pipeline sends nothing after a failure, so continue with a new one.
+            self.pipeline = self.pipeline.as_ref().map(|_| Default::default());
+        }
         let answer = result.as_ref().map(|success| &success.answer);
         world.checkers.observer.record_client_result(self.index, &op, answer);
         if let Some(probe) = answer.ok().and_then(probe_for_answer) {

@@ -35,8 +35,10 @@ impl RunSettings {
 
     /// Returns the limits of the replicas in this simulation run.
     pub(crate) fn replica_limits(&self) -> Limits {
-        let snapshots = self.snapshots.unwrap_or(SnapshotLimits::every(u64::MAX));
-        let commit_interval = self.commit_interval.unwrap_or_default();
+        let mut snapshots = self.snapshots.unwrap_or(SnapshotLimits::every(u64::MAX));
+        snapshots.interval_ms = if self.snapshots.is_some() { 10 * self.t } else { u64::MAX };
+        // Without a database, this only limits how long a shutdown waits for its snapshot.
+        let commit_interval = self.commit_interval.unwrap_or(self.t / 10);
         let verify_interval = self.verify_interval;
         let mut usual = Limits { snapshots, commit_interval, verify_interval, ..Limits::default() };
         if self.few_sessions {

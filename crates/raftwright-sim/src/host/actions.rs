@@ -40,7 +40,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
         let now = world.now();
         world.checkers.measure_service(index, now, replica, ready);
         let activity = store_observer.take_activity();
-        if !activity.is_known && replica.machine().persistence() == Persistence::Files {
+        if !activity.is_known && replica.summary().persistence() == Persistence::Files {
             // A repair without a checkpoint replays the log on an empty state machine.
             world.checkers.machine_emptied(index);
         }

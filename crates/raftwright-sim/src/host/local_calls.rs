@@ -11,7 +11,7 @@ use std::mem;
 use bytes::Bytes;
 use raftwright_protocol::client_core::{ClientError, Op, OpId, Success};
 use raftwright_protocol::{Answer, Outcome, Reason, Request, UserId};
-use raftwright_server::server::{LocalClients, Operation};
+use raftwright_server::server::{LocalClient, LocalClients, Operation};
 use raftwright_server::{Authorization, Queries};
 
 use super::Process;
@@ -75,11 +75,13 @@ impl Process {
         world: &mut World,
         caller: LocalCaller,
         id: OpId,
-        mut op: Op,
+        op: Op,
     ) {
-        let query = match &mut op {
-            Op::Send(Request::Read { query, wait: None, .. }) => Some(mem::take(query)),
-            _ => None,
+        let (op, query) = match op {
+            Op::Send(Request::Read { query, consistency, wait: None }) => {
+                (Op::Send(Request::Barrier(consistency)), Some(query))
+            }
+            op => (op, None),
         };
         let LocalCaller { number, index, user, timeout } = caller;
         let local = &mut self.local;
@@ -90,7 +92,7 @@ impl Process {
         let key = OpId(local.last_id);
         let applies_locally = op.is_write() && !number.is_multiple_of(3);
         local.open.insert(key, OpenCall { caller, id, query, applies_locally });
-        let (client, wants_token) = (number, number.is_multiple_of(2));
+        let (client, wants_token) = (LocalClient::Requests(number), number.is_multiple_of(2));
         let operation = Operation {
             id: key,
             applies_locally,
@@ -171,7 +173,7 @@ impl Process {
             if let Some(at) = member.replica().status().diverged_at {
                 return Err(ClientError::rejected(Reason::Diverged { at }));
             }
-            let machine = member.replica().machine();
+            let machine = member.replica().summary();
             let permits = |permissions: &_| ObservedStore::permits_query(permissions, query);
             machine.users().check(user, permits).map_err(ClientError::rejected)?;
             answer.applied = machine.applied();

@@ -423,7 +423,7 @@ impl Host {
 impl Process {
     /// Returns `true` if this process has seen the cluster upgrade to the newest format.
     fn is_upgraded(&self) -> bool {
-        let format = self.server.member().map(|member| member.replica().machine().format());
+        let format = self.server.member().map(|member| member.replica().summary().format());
         self.met_upgrade || format == Some(NEWEST_FORMAT)
     }
 

@@ -22,8 +22,8 @@ use raftwright_log::Disk;
 use raftwright_protocol::stats::Usage;
 use raftwright_server::{
     Admission, Authorization, Entry, Extensions, FileNeeds, FileStats, FileStorage, Hosted, Index,
-    LeaseTable, ListedFile, Maintenance, NotAdmitted, Permissions, Queries, Snapshot, StateFiles,
-    StateMachine, StateView, StoredCheckpoint,
+    LeaseTable, ListedFile, Maintenance, NotAdmitted, Permissions, Queries, Raw, Show, Snapshot,
+    StateFiles, StateMachine, StateView, StoredCheckpoint,
 };
 use raftwright_store::{
     Answer, COMPACT_FORMAT, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Rejection,
@@ -252,7 +252,7 @@ impl StoreObserver {
     }
 
     fn read<T>(&self, read: impl FnOnce(&mut ObservedState) -> T) -> T {
-        if let Ok(state) = self.view.try_read(|store| Arc::clone(&store.state)) {
+        if let Ok(state) = self.view.try_read(|store, _| Arc::clone(&store.state)) {
             self.last.replace(state);
         }
         read(&mut lock(&self.last.borrow()))
@@ -261,7 +261,7 @@ impl StoreObserver {
     /// Returns `true` if the embedding application may read the state, which it may not once the
     /// member has stopped serving.
     pub(crate) fn is_readable(&self) -> bool {
-        self.view.try_read(|_| ()).is_ok()
+        self.view.try_read(|_, _| ()).is_ok()
     }
 
     /// Returns the flaw that was injected into the state, or [`Flaw::NONE`].
@@ -360,11 +360,13 @@ pub(crate) fn message_text(command: &Bytes) -> Bytes {
 )]
 impl StateMachine for ObservedStore {
     const NAME: &str = "observed-store";
+    const VERSION: u32 = COMMANDS_VERSION;
     const EXTENSIONS: Extensions<Self> = Extensions::all().with_file_storage();
+    type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;
 
-    fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+    fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
         if self.limits.is_older_program && Self::needed_version(&entry.command) > 0 {
             return Err(io::Error::other("a new command is in the log before the upgrade"));
         }
@@ -391,7 +393,7 @@ impl StateMachine for ObservedStore {
         alarm.into_iter().chain(state.store.next_wake()).min()
     }
 
-    fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
+    fn wake(&mut self, entry: Entry<()>) -> io::Result<()> {
         let (at, time_ms, state) = (entry.id, entry.time_ms, &mut *lock(&self.state));
         if (1..=time_ms).contains(&state.alarm) {
             state.alarm = 0;
@@ -413,12 +415,8 @@ impl StateMachine for ObservedStore {
         }
     }
 
-    fn revision(&self) -> u64 {
-        lock(&self.state).store.revision()
-    }
-
-    fn bump_revision(&mut self, amount: u64) {
-        lock(&self.state).store.bump_revision(amount);
+    fn bump_counters(&mut self, amount: u64) {
+        lock(&self.state).store.bump_counters(amount);
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
@@ -521,16 +519,12 @@ impl Admission for ObservedStore {
 
 #[deny(clippy::missing_trait_methods, reason = "as above")]
 impl Authorization for ObservedStore {
-    fn permits(permissions: &Permissions, command: &Bytes) -> bool {
-        Store::permits(permissions, command)
-    }
-
     fn permits_proposal(permissions: &Permissions, command: &Bytes) -> bool {
         Store::permits_proposal(permissions, command)
     }
 
-    fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
-        lock(&self.state).store.permits_now(permissions, command)
+    fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
+        lock(&self.state).store.permits(permissions, command)
     }
 
     fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
@@ -562,6 +556,14 @@ impl Queries for ObservedStore {
 
 #[deny(clippy::missing_trait_methods, reason = "as above")]
 impl Maintenance for ObservedStore {
+    fn revision(&self) -> u64 {
+        lock(&self.state).store.revision()
+    }
+
+    fn output(&self, command: &Bytes) -> Option<Show> {
+        lock(&self.state).store.output(command)
+    }
+
     fn leader_proposal(&self, term: Term, time_ms: u64, commands_version: u32) -> Option<Bytes> {
         lock(&self.state).store.leader_proposal(term, time_ms, commands_version)
     }

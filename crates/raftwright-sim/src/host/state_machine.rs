@@ -90,8 +90,8 @@ impl Process {
         let Some(replica) = self.server.member().map(Member::replica) else { return };
         let is_replaced = !replica.is_working_on(&job);
         world.checkers.probe_if(is_replaced, Probe::MachineReplaced);
-        let result = if replica.machine().persistence() == Persistence::Database {
-            let base = replica.machine().restored_snapshot().map(|base| base.at.index);
+        let result = if replica.summary().persistence() == Persistence::Database {
+            let base = replica.summary().restored_snapshot().map(|base| base.at.index);
             let restores = base > Some(world.checkers.entry_in_database(self.index).index);
             let Some(result) = self.run_on_disk(world, job, restores && !is_replaced) else {
                 return;

@@ -115,8 +115,8 @@ impl Observer {
     /// write or opens a session for a single write.
     fn count_request(&mut self, request: &Request) {
         match request {
-            Request::Write { session, sequence, .. }
-                if *session > 0 && !self.writes.insert((*session, *sequence)) =>
+            Request::Write { position: Some(at), .. }
+                if !self.writes.insert((at.session, at.sequence)) =>
             {
                 self.probe(Probe::WriteRepeated);
             }
@@ -272,7 +272,8 @@ fn describe_message_briefly(message: &Message) -> String {
 /// Describes a client's request for the trace.
 fn describe_request(request: &Request) -> String {
     match request {
-        Request::Write { session, sequence, command, .. } => {
+        Request::Write { position, command, .. } => {
+            let (session, sequence) = position.map_or((0, 0), |at| (at.session, at.sequence));
             format!("Write {session}/{sequence} {}", start_of_command(command))
         }
         Request::Register { .. } => "Register".into(),

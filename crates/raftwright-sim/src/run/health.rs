@@ -92,7 +92,7 @@ impl Cluster {
     pub(crate) fn check_corruption_is_reported(&mut self) {
         for host in 0..self.hosts.len() {
             let corruption =
-                self.hosts[host].member().and_then(|it| it.replica().machine().corruption());
+                self.hosts[host].member().and_then(|it| it.replica().summary().corruption());
             let Some(corruption) = corruption else { continue };
             let findings = self.status_of(host).as_ref().map(diagnose_alone).unwrap_or_default();
             if !findings.iter().any(|finding| finding.cause.contains(&corruption)) {

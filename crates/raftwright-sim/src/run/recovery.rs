@@ -218,7 +218,7 @@ impl Cluster {
         });
         let (_, leader_member) = found_leader.ok_or("there is no up-to-date leader")?;
         let has_names = self.world.settings.schedule == Schedule::ChurnWhileTransferring;
-        let recorded = leader_member.replica().machine().member_data();
+        let recorded = leader_member.replica().summary().member_data();
         let leader = leader_member.replica().raft();
         let membership = leader.membership();
         if membership.pending_change.is_some() || membership.is_joint() {
@@ -257,7 +257,7 @@ impl Cluster {
                 return Err(format!("the state machine of {id} is still busy"));
             }
             let own = &self.hosts[host];
-            if let Some(corruption) = member.replica().machine().corruption() {
+            if let Some(corruption) = member.replica().summary().corruption() {
                 let why = member.replica().repair_error().unwrap_or("no attempt has failed");
                 return Err(format!("{id} has not repaired a corrupt file: {corruption} ({why})"));
             }
@@ -272,7 +272,7 @@ impl Cluster {
                     own.address
                 ));
             }
-            if member.replica().machine().member_data() != recorded {
+            if member.replica().summary().member_data() != recorded {
                 return Err(format!("the member data of {id} differs from the leader's"));
             }
             agreed.push((host, applied));
@@ -498,10 +498,10 @@ impl Cluster {
             let replica = self.hosts[host].member()?.replica();
             let (membership, contents) =
                 (replica.raft().membership(), self.hosts[host].store_contents()?);
-            let sessions = replica.machine().sessions();
+            let sessions = replica.idle_machine().map(|machine| machine.sessions());
             let flaw = self.hosts[host].store_observer()?.flaw();
-            let history = (replica.machine().format(), replica.machine().digest(), flaw);
-            Some(((sessions, history), membership, replica.machine().final_membership(), contents))
+            let history = (replica.summary().format(), replica.summary().digest(), flaw);
+            Some(((sessions, history), membership, replica.summary().final_membership(), contents))
         };
         let mut states = members.iter().map(|(host, _)| (*host, state(*host)));
         let Some((first, Some(one))) = states.next() else { return };

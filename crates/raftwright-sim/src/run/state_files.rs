@@ -51,7 +51,7 @@ impl Cluster {
     /// Returns `true` if any member knows of a corrupt file.
     pub(super) fn is_repairing_files(&self) -> bool {
         let mut members = self.hosts.iter().filter_map(Host::member);
-        members.any(|member| member.replica().machine().corruption().is_some())
+        members.any(|member| member.replica().summary().corruption().is_some())
     }
 
     /// Corrupts the store of every member, in a way that leaves an intact copy of all data

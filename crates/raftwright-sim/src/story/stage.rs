@@ -431,16 +431,7 @@ impl Stage {
         let now = self.cluster.world.time();
         let _started = self.cluster.world.checkers.write_started(0, now, &text.clone().into());
         let (sequence, command) = (self.requests + 1, raftwright_store::message(text.as_bytes()));
-        self.request(
-            server,
-            Request::Write {
-                session: SESSION,
-                sequence,
-                lowest_unacknowledged: 1,
-                key: None,
-                command,
-            },
-        );
+        self.request(server, Request::write(SESSION, sequence, 1, command));
     }
 
     /// Sends a read. The query is irrelevant: the narrator derives x from the index that the server

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 use raftwright_core::{Index, Time};
-use raftwright_server::{Entry, Snapshot, StateMachine};
+use raftwright_server::{Entry, Raw, Snapshot, StateMachine};
 
 use super::{Checked, LOSS, SPLIT, fail};
 
@@ -48,10 +48,11 @@ pub(super) struct Ledger {
 
 impl StateMachine for Writes {
     const NAME: &str = "writes";
+    type Codec = Raw;
     type Command = u64;
     type Response = Bytes;
 
-    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<Bytes> {
+    fn apply(&mut self, entry: Entry<u64>) -> io::Result<Bytes> {
         let (byte, mask) = position(entry.command);
         self.0.resize(self.0.len().max(byte + 1), 0);
         self.0[byte] |= mask;

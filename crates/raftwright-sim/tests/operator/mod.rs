@@ -142,7 +142,7 @@ impl Operator {
                 let member = self.site.member(*at)?;
                 let (me, replica) = (member.identity(), member.replica());
                 let serves = me.cluster == *cluster
-                    && replica.machine().applied() >= *index
+                    && replica.summary().applied() >= *index
                     && replica.raft().membership().is_voter(me.id);
                 let (addresses, writes) = (member_addresses(member), writes.clone());
                 serves.then_some((*at, Contents { cluster: *cluster, addresses, writes }))
@@ -174,7 +174,7 @@ impl Operator {
     /// Repeats a member command until all of `hosts` have applied its result.
     fn change(&mut self, change: &MemberChange, hosts: &[usize]) -> Checked {
         let settled_at = |site: &Site, at: usize| {
-            let (index, membership) = site.member(at)?.replica().machine().final_membership();
+            let (index, membership) = site.member(at)?.replica().summary().final_membership();
             membership.pending_change.is_none().then_some(index)
         };
         let before = hosts.iter().filter_map(|at| settled_at(&self.site, *at)).max();

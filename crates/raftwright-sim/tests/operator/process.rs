@@ -17,7 +17,7 @@ use raftwright_server::storage::recovery::{
     self, FirstState, InitialMembers, apply_whole_log, create_member_directory,
 };
 use raftwright_server::storage::snapshots::SnapshotWorker;
-use raftwright_server::{Codec, Hosted, StateMachine};
+use raftwright_server::{Codec, Hosted, Raw, StateMachine};
 use raftwright_sim::disk::SimulatedDisk;
 
 use super::ledger::{Acknowledgment, Writes};
@@ -166,13 +166,12 @@ impl Process {
         self.sequence += 1;
         let request = match self.session {
             None => Request::Register { one_shot: false },
-            Some(session) => Request::Write {
+            Some(session) => Request::write(
                 session,
-                sequence: self.sequence,
-                lowest_unacknowledged: self.sequence,
-                key: None,
-                command: number.encode().expect("a number"),
-            },
+                self.sequence,
+                self.sequence,
+                Raw::encode(&number).expect("a number"),
+            ),
         };
         self.request(number, request);
         true

@@ -5,7 +5,7 @@ use std::hint::black_box;
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_server::{Entry, Output, Snapshot, StateMachine};
+use raftwright_server::{Entry, Snapshot, StateMachine};
 use raftwright_store::Store;
 
 /// Returns this thread's CPU time in ns. Other load on the machine affects it less than wall-clock
@@ -18,7 +18,7 @@ pub(crate) fn clock() -> u64 {
 /// Applies one command.
 pub(crate) fn apply(store: &mut Store, command: &Bytes) {
     let (id, command) = (LogId::new(1, 1), command.clone());
-    let response = store.apply(Entry::new(id, command, &mut Output::default()));
+    let response = store.apply(Entry::new(id, command));
     black_box(response).expect("no error");
 }
 

@@ -115,9 +115,7 @@ impl MvccMap {
     /// Reads the two revisions at the start of a snapshot, and returns an empty store at those
     /// revisions.
     pub(super) fn read_revisions(from: &mut SnapshotReader<impl Read>) -> io::Result<Self> {
-        let mut map = Self::default();
-        map.revision = from.u64()?;
-        map.oldest = from.u64()?;
+        let mut map = Self { revision: from.u64()?, oldest: from.u64()?, ..Self::default() };
         if !(1..=map.revision).contains(&map.oldest) || map.revision > REVISION_MAX {
             let what = format!("invalid revisions: oldest {}, newest {}", map.oldest, map.revision);
             return Err(corruption_error(&what));

@@ -3,7 +3,9 @@
 use std::io;
 
 use bytes::Bytes;
-use raftwright_server::{Admission, Entry, LogId, NotAdmitted, Output, Show, StateMachine};
+use raftwright_server::{
+    Admission, Entry, LogId, Maintenance, NotAdmitted, Output, Show, StateMachine,
+};
 use raftwright_store::{
     ANSWER_BYTES_MAX, CHANGE_BYTES_MAX, COMMAND_OPS_MAX, Command, KEY_BYTES_MAX, Keys, Limits,
     OPS_MAX, Op, RECORD_BYTES, Store, Txn, message, outline, watcher,
@@ -13,7 +15,8 @@ use raftwright_store::{
 fn apply(store: &mut Store, message: &[u8], is_wanted: bool) -> (Bytes, Vec<String>) {
     let (id, command) = (LogId::new(1, 1), raftwright_store::message(message));
     let mut output = Output::new(is_wanted);
-    let response = store.apply(Entry::new(id, command, &mut output));
+    let response = store.apply(Entry::new(id, command.clone()));
+    output.show(|| Maintenance::output(store, &command));
     (response.expect("no error"), shown(&output.into_lines()))
 }
 
@@ -34,7 +37,7 @@ fn a_command_of_a_newer_version_is_not_skipped() {
     let (id, newer) = (LogId::new(1, 1), Bytes::from_static(&[99]));
     let mut store = Store::default();
     assert!(matches!(store.admits(&newer, 0), Err(NotAdmitted::Invalid(_))));
-    let error = store.apply(Entry::new(id, newer, &mut Output::default())).unwrap_err();
+    let error = store.apply(Entry::new(id, newer)).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::Unsupported);
 }
 
@@ -116,8 +119,7 @@ fn a_long_print_is_shortened_if_that_is_wanted() {
 #[test]
 fn an_alarm_stops_puts_and_is_part_of_a_snapshot() {
     let run = |store: &mut Store, command: Command| {
-        let mut output = Output::default();
-        store.apply(Entry::new(LogId::new(1, 1), command.encode(), &mut output)).expect("applied")
+        store.apply(Entry::new(LogId::new(1, 1), command.encode())).expect("applied")
     };
     let mut first = Store::default();
     run(&mut first, Command::SetAlarm { member: 7, is_on: true });

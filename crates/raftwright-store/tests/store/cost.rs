@@ -1,7 +1,7 @@
 //! Tests the limit on the number of keys that a transaction may scan.
 
 use bytes::Bytes;
-use raftwright_server::{Admission, Entry, LogId, NotAdmitted, Output, StateMachine};
+use raftwright_server::{Admission, Entry, LogId, NotAdmitted, StateMachine};
 use raftwright_store::{Command, Compare, CompareOp, Keys, Op, Range, Store, Test, Txn};
 
 fn encoded(txn: Txn) -> Bytes {
@@ -9,8 +9,7 @@ fn encoded(txn: Txn) -> Bytes {
 }
 
 fn apply(store: &mut Store, txn: Txn) {
-    let mut output = Output::default();
-    store.apply(Entry::new(LogId::new(1, 1), encoded(txn), &mut output)).expect("applied");
+    store.apply(Entry::new(LogId::new(1, 1), encoded(txn))).expect("applied");
 }
 
 /// Returns a store with 10,000 keys that begin with `data/`.

@@ -38,6 +38,6 @@ fn a_fence_survives_a_snapshot_but_not_a_revision_bump() {
     run(&mut old, &fence(1, true));
     new.restore(&mut &*saved(&old)).expect("restored");
     assert_eq!(new.fences().count(), 1);
-    new.bump_revision(1);
+    new.bump_counters(1);
     assert_eq!(new.fences().count(), 0);
 }

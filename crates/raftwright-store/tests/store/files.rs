@@ -694,7 +694,7 @@ fn a_store_from_a_full_snapshot_moves_to_files() {
     for seed in 0..4 {
         let (_, mut oracle, _) = after_random_commands(seed, 300);
         if seed == 0 {
-            oracle.bump_revision(1);
+            oracle.bump_counters(1);
         }
         let mut member = Member::new(seed, TINY);
         member.store.restore(&mut &saved(&oracle)[..]).unwrap();

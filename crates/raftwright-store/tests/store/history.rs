@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_server::{Admission, Entry, Maintenance, NotAdmitted, Output, StateMachine};
+use raftwright_server::{Admission, Entry, Maintenance, NotAdmitted, StateMachine};
 use raftwright_store::watcher::{Selection, compacted_revision};
 use raftwright_store::{Answer, Command, Keys, Limits, Query, Retention, Storage, Store, Txn};
 
@@ -17,8 +17,7 @@ fn store(history: Retention, map_bytes_max: u64) -> Store {
 }
 
 fn apply(store: &mut Store, time_ms: u64, command: Bytes) {
-    let mut output = Output::default();
-    let mut entry = Entry::new(LogId::new(1, 1), command, &mut output);
+    let mut entry = Entry::new(LogId::new(1, 1), command);
     entry.time_ms = time_ms;
     store.apply(entry).expect("no error");
 }

@@ -1,14 +1,14 @@
 //! Tests transactions that exceed etcd's default limits.
 
 use bytes::Bytes;
-use raftwright_server::{Admission, Entry, LogId, Output, StateMachine};
+use raftwright_server::{Admission, Entry, LogId, StateMachine};
 use raftwright_store::{
     ANSWER_BYTES_MAX, Answer, CHANGE_BYTES_MAX, COMMAND_OPS_MAX, Command, Keys, LARGE_OPS_MAX,
     NESTED_OPS_MAX, Op, RECORD_BYTES, Range, Store, Txn, outline,
 };
 
 fn apply(store: &mut Store, command: Bytes) -> Bytes {
-    store.apply(Entry::new(LogId::new(1, 1), command, &mut Output::new(false))).expect("known")
+    store.apply(Entry::new(LogId::new(1, 1), command)).expect("known")
 }
 
 fn encode(success: Vec<Op>) -> Bytes {

@@ -3,8 +3,7 @@
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_server::{
-    Admission, Authorization, Entry, LeaseRequest, Maintenance, Output, Permissions, StateMachine,
-    Term,
+    Admission, Authorization, Entry, LeaseRequest, Maintenance, Permissions, StateMachine, Term,
 };
 use raftwright_store::{
     Answer, Command, Compare, CompareOp, Done, Keys, LARGE_OPS_MAX, Limits, Only, Op, Query, Range,
@@ -20,15 +19,14 @@ fn at(store: &mut Store, time_ms: u64, command: Command) -> Answer {
 }
 
 fn in_term(store: &mut Store, term: u64, time_ms: u64, command: Command) -> Answer {
-    let (id, mut output) = (LogId::new(1, term), Output::default());
-    let mut entry = Entry::new(id, command.encode(), &mut output);
+    let id = LogId::new(1, term);
+    let mut entry = Entry::new(id, command.encode());
     entry.time_ms = time_ms;
     Answer::decode(&store.apply(entry).expect("no error")).expect("an answer")
 }
 
 fn wake(store: &mut Store, time_ms: u64) {
-    let mut output = Output::default();
-    let mut entry = Entry::new(LogId::new(1, 1), (), &mut output);
+    let mut entry = Entry::new(LogId::new(1, 1), ());
     entry.time_ms = time_ms;
     store.wake(entry).expect("no error");
 }
@@ -265,7 +263,7 @@ fn a_retired_command_is_not_admitted_and_never_skipped() {
         let (mut store, command) = (Store::default(), [&start, &grant[2..]].concat().into());
         assert!(store.admits(&command, 0).is_err());
         let user = Permissions::default();
-        assert!(Store::permits(&user, &command) && store.permits_now(&user, &command));
+        assert!(store.permits(&user, &command));
         let error = support::try_apply(&mut store, &command).expect_err("refused");
         assert_eq!(error.kind(), std::io::ErrorKind::Unsupported);
         assert!(error.to_string().contains("etcdctl snapshot save"), "{error}");

@@ -1,7 +1,7 @@
 //! Tests which permissions commands and queries require.
 
 use raftwright_server::{
-    Authorization, Entry, LogId, Output, Permission, Permissions, Scope, StateMachine,
+    Authorization, Entry, LogId, Permission, Permissions, Scope, StateMachine,
 };
 use raftwright_store::{Command, Compare, Keys, Op, Query, Range, Store, Test, Txn};
 
@@ -16,8 +16,11 @@ fn may(read: &str, write: &str, command: impl Into<Command>) -> bool {
     };
     let granted = [permission(read, true, false), permission(write, false, true)];
     let (granted, command) = (Permissions::from_iter(granted), command.into().encode());
-    assert_eq!(Store::permits_proposal(&granted, &command), Store::permits(&granted, &command));
-    Store::permits(&granted, &command)
+    assert_eq!(
+        Store::permits_proposal(&granted, &command),
+        Store::default().permits(&granted, &command)
+    );
+    Store::default().permits(&granted, &command)
 }
 
 #[test]
@@ -27,7 +30,7 @@ fn compactions_and_alarms_need_an_administrator_unless_they_are_already_logged()
     let alarm = Command::SetAlarm { member: 1, is_on: true };
     for command in [Command::DiscardHistory(2), Command::Compact(2), alarm] {
         assert!(!Store::permits_proposal(&all, &command.encode()), "{command:?}");
-        assert!(Store::permits(&all, &command.encode()), "{command:?}");
+        assert!(Store::default().permits(&all, &command.encode()), "{command:?}");
     }
 }
 
@@ -60,15 +63,15 @@ fn a_lease_needs_permission_for_all_its_keys() {
     let grant = |id| Command::GrantLease { id, ttl_ms: 1000 };
     let mut store = Store::default();
     for command in [grant(1), grant(2), attach("own", 1), attach("other", 2)] {
-        let (id, mut output) = (LogId::new(1, 1), Output::default());
-        store.apply(Entry::new(id, command.encode(), &mut output)).unwrap();
+        let id = LogId::new(1, 1);
+        store.apply(Entry::new(id, command.encode())).unwrap();
     }
     let own =
         Permissions::from_iter([Permission { scope: Scope::key(b"own"), read: true, write: true }]);
     for (lease, is_allowed) in [(1, true), (2, false), (3, true)] {
         let renew = Command::RenewLeases(vec![1, lease]);
         for command in [renew, Command::RevokeLease(lease), attach("own", lease)] {
-            assert_eq!(store.permits_now(&own, &command.encode()), is_allowed, "{command:?}");
+            assert_eq!(store.permits(&own, &command.encode()), is_allowed, "{command:?}");
         }
     }
 }

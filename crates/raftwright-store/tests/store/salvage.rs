@@ -322,7 +322,7 @@ fn changes_that_a_rewind_has_undone_do_not_return() {
     let revision = original.member.store.revision();
     original.apply(put("key3", "bad"));
     original.member.store.rewind(revision).expect("in the history");
-    original.member.store.bump_revision(1);
+    original.member.store.bump_counters(1);
     // Make LSM compaction merge the rewound run with newer ones.
     for number in 0..120 {
         original.apply(put(&format!("more{number}"), ""));

@@ -34,12 +34,11 @@ use std::path::PathBuf;
 
 use raftwright_core::{Index, LogId, Membership};
 use raftwright_log::layout::{MEMBER_DIR, member_dir};
-use raftwright_protocol::format::newest_format;
 use raftwright_server::DynStateMachine;
 use raftwright_server::replica::{Halt, Machine};
 use raftwright_server::storage::recovery::{InitialMembers, RecoveryError};
 
-use crate::frontend::scratch_files;
+use crate::internal::scratch_files;
 use crate::{Builder, Failure, FailureClass};
 
 #[cfg(feature = "backup")]
@@ -137,8 +136,7 @@ impl Builder {
         state: impl DynStateMachine + 'static,
         initial: Membership,
     ) -> Machine {
-        let mut machine = Machine::new(Box::new(state), Index(u64::MAX), initial)
-            .with_newest_format(newest_format(self.commands_version));
+        let mut machine = Machine::new(Box::new(state), Index(u64::MAX), initial);
         // If the location is unusable, creating the data directory there reports why.
         if let Ok(scratch) = scratch_files(&self.dir) {
             machine.set_files(scratch);

@@ -10,6 +10,7 @@ use raftwright_log::layout::{
     self, BEFORE_RECOVERY, MEMBER_DIR, NEW_MEMBER_DIR, Staging, member_dir,
 };
 use raftwright_log::{ForceMark, LockHolder, RealDisk};
+use raftwright_server::Persistence;
 use raftwright_server::replica::Machine;
 use raftwright_server::storage::recovery::{FirstState, InitialMembers, create_member_directory};
 
@@ -38,7 +39,9 @@ pub(super) fn stage_member(
 
     let holder = LockHolder { pid: process::id(), address: new.address.clone() };
     create_member_directory(disk.clone(), holder, members, machine, new.at, term, state)?;
-    layout::write_guard(&*disk)?;
+    if machine.persistence() == Persistence::Files {
+        layout::write_guard(&*disk)?;
+    }
     ForceMark::Used.set(&*disk, is_forced).map_err(failed)?;
     Ok(staging)
 }

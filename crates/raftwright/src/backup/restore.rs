@@ -26,12 +26,12 @@ use super::save::file_name;
 use super::source::SourceKind;
 use super::survivor::OldDir;
 use super::{NewCluster, Salvaged, Source, Survivor, random_token};
-use crate::frontend::ImportedState;
+use crate::internal::ImportedState;
 use crate::join::file_failure;
 use crate::runtime::stopping;
 use crate::{
-    Address, AddressList, Builder, DiskStateMachine, Entry, Failure, FailureClass, Secret,
-    Snapshot, StateMachine,
+    Address, AddressList, Builder, DiskStateMachine, Entry, Failure, FailureClass, Raw, Secret,
+    Snapshot, State, StateMachine,
 };
 
 /// A state that has been read and validated, and is ready to become a member of a new cluster. The
@@ -87,7 +87,7 @@ impl Builder {
     /// with that state.
     ///
     /// Call [`Restore::create`] on the result to write the data directory, and then start the node
-    /// as usual. The `create` argument returns an empty state machine, as for [`Self::start`].
+    /// as usual.
     ///
     /// To restore a cluster with several members, restore the same file or backup on every member,
     /// with the same [`Self::cluster`] list and the same [token](Source::token). Members that
@@ -109,12 +109,15 @@ impl Builder {
     /// - [`FailureClass::Locked`]: a node is still running in the source or the data directory.
     /// - [`FailureClass::Rejected`]: the continuous backup does not contain the requested point.
     /// - [`FailureClass::OtherSecret`]: the continuous backup requires a different key.
-    pub fn restore<M: StateMachine>(
+    pub fn restore<S: State>(&self, source: Source<'_>) -> Result<Restore, Failure> {
+        self.restore_hosted(source, Hosted::new(S::default))
+    }
+
+    pub(crate) fn restore_hosted<M: StateMachine>(
         &self,
         source: Source<'_>,
-        create: impl Fn() -> M + Send + Sync + 'static,
+        state: Hosted<M>,
     ) -> Result<Restore, Failure> {
-        let state = Hosted::new(create);
         match source.kind {
             SourceKind::File(file) => Ok(self.read_file(file, source.token, state)?.0),
             #[cfg(feature = "backup")]
@@ -235,7 +238,10 @@ impl Builder {
         let own = own.to_string();
         let all: Vec<_> = all.iter().map(Address::to_string).collect();
         let replaces = self.replaces.clone();
-        Ok(move |machine, origin: Origin| {
+        Ok(move |machine: Machine, origin: Origin| {
+            // A new cluster starts with the newest format. Members that different releases have restored
+            // would apply commands differently, so they must not get the same cluster ID.
+            let token = format!("{token}/{}", machine.newest_format());
             let mut initial_members =
                 InitialMembers::of(&own, &all, &token, &origin).ok_or_else(not_listed)?;
             if let Some(others) = replaces {
@@ -467,10 +473,12 @@ struct Skipper<M>(PhantomData<fn() -> M>);
 
 impl<M: StateMachine> StateMachine for Skipper<M> {
     const NAME: &'static str = M::NAME;
+    const VERSION: u32 = M::VERSION;
+    type Codec = Raw;
     type Command = ();
     type Response = ();
 
-    fn apply(&mut self, _: Entry<'_, ()>) -> io::Result<()> {
+    fn apply(&mut self, _: Entry<()>) -> io::Result<()> {
         Ok(())
     }
 

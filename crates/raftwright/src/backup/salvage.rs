@@ -70,8 +70,12 @@ impl Builder {
         if let Ok(inspection) = &log
             && node_corruption.is_none()
         {
-            OtherStateMachine::check(dir.into(), inspection.state_machine.as_deref(), state.name())
-                .map_err(SnapshotError::from)?;
+            OtherStateMachine::check(
+                dir.into(),
+                inspection.state_machine.as_deref(),
+                state.machine_type().name(),
+            )
+            .map_err(SnapshotError::from)?;
         }
 
         let machine = self.offline_machine(state, initial_membership(&old));

@@ -67,7 +67,7 @@ impl Builder {
     ) -> Result<Restore, Failure> {
         stopping::wait_for(&self.dir);
         let dir = self.canonical_dir();
-        let locked = lock_member_dir(&dir, state.name())?;
+        let locked = lock_member_dir(&dir, state.machine_type().name())?;
         let absent = || {
             let what = format!("{} does not contain a member's data", dir.display());
             Failure::new(FailureClass::NotFound, what)

@@ -8,14 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright_core::LogId;
-use raftwright_protocol::client_core::{ClientError, Op, Success};
+use raftwright_protocol::client_core::{ClientError, Op, OpId, Success};
+use raftwright_protocol::format::commands_version;
 use raftwright_protocol::users::{AdminCommand, UsersView};
 use raftwright_protocol::verification::Verification;
 use raftwright_protocol::{
     Address, Answer, Changed, ClientId, MemberChange, MemberName, MembersView, NodeStatus, Request,
     RequestToken, Sections, ServerReport, UserId, WriteResult,
 };
-use raftwright_server::server::Operation;
+use raftwright_server::server::{LocalClient, Operation};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::batch::{Call, Submission, next_id};
@@ -25,7 +26,7 @@ use crate::clients::pending::Pending;
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The client ID that the application itself uses on its own node.
-pub(crate) const PROGRAM: u64 = 1;
+pub(crate) const PROGRAM: LocalClient = LocalClient::Requests(1);
 
 /// Longest timeout in milliseconds. It is practically unlimited, but can be added to a clock
 /// without overflow.
@@ -50,7 +51,7 @@ pub struct Admin {
     pub(crate) timeout: Duration,
     pub(crate) user: UserId,
     /// The client ID under which the node schedules this handle's operations.
-    pub(crate) client: u64,
+    pub(crate) client: LocalClient,
     /// Whether an error with an unknown outcome should carry a token for [`Self::result`].
     pub(crate) wants_token: bool,
     /// See [`Operation::applies_locally`].
@@ -59,7 +60,7 @@ pub struct Admin {
     pub(crate) relayed_for: Option<ClientId>,
 }
 
-/// The servers that handled a request.
+/// The servers that handled a request. See [`Pending::with_servers`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Served {
@@ -72,14 +73,10 @@ pub struct Served {
 /// Builds a closure that extracts an operation's result from the server's response. The closure
 /// returns an error if the response does not match the `$answer` pattern.
 macro_rules! take {
-    ($answer:pat, $served:pat => $result:expr) => {
-        |success: raftwright_protocol::client_core::Success| {
-            let contacted = success.contacted;
-            let forwarded_to = success.forwarded_to;
-            match (success.answer, $crate::client::Served { contacted, forwarded_to }) {
-                ($answer, $served) => Ok($result),
-                _ => Err($crate::clients::pending::unexpected_answer()),
-            }
+    ($answer:pat => $result:expr) => {
+        |success: raftwright_protocol::client_core::Success| match success.answer {
+            $answer => Ok($result),
+            _ => Err($crate::clients::pending::unexpected_answer()),
         }
     };
 }
@@ -88,7 +85,7 @@ pub(crate) use take;
 impl Admin {
     /// Returns the status of the contacted server.
     pub fn status(&self) -> Pending<NodeStatus> {
-        self.send(Request::STATUS, take!(Answer::Report(report), _ => report.status))
+        self.send(Request::STATUS, take!(Answer::Report(report) => report.status))
     }
 
     /// Returns the contacted server's view of the cluster time in milliseconds, or zero if the
@@ -99,7 +96,7 @@ impl Admin {
     /// follower, and can jump back after a leader change. A state machine must base its decisions
     /// on [`Entry::time_ms`](crate::Entry::time_ms).
     pub fn cluster_time(&self) -> Pending<u64> {
-        let take = take!(Answer::Report(report), _ => report.status.stats.cluster_time_ms);
+        let take = take!(Answer::Report(report) => report.status.stats.cluster_time_ms);
         self.send(Request::STATUS, take)
     }
 
@@ -120,7 +117,7 @@ impl Admin {
     /// already belongs to a cluster, was started to join one, or is being contacted by the members
     /// of one.
     pub fn init(&self) -> Pending<u128> {
-        self.send(Request::Init, take!(Answer::Initialized { cluster }, _ => cluster))
+        self.send(Request::Init, take!(Answer::Initialized { cluster } => cluster))
     }
 
     /// Adds the server at `address` to the cluster, and completes when it has become a voter. If the
@@ -134,7 +131,7 @@ impl Admin {
     /// Fails with [`Reason::AddressTaken`](raftwright_protocol::Reason::AddressTaken) if a member
     /// with a different data directory already has this address. Use [`Admin::replace_member`] in
     /// that case.
-    pub fn add_member(&self, address: &Address) -> Pending<(Changed, Served)> {
+    pub fn add_member(&self, address: &Address) -> Pending<Changed> {
         self.change_members(MemberChange::Add(address.to_string()))
     }
 
@@ -143,10 +140,8 @@ impl Admin {
     ///
     /// Start the new server first, as for [`Admin::add_member`]. The operation completes with
     /// [`Changed::Added`] when the learner is in the configuration.
-    pub fn add_learner(&self, address: &Address) -> Pending<(Changed, Served)> {
-        let take = take!(Answer::Changed(Changed::Demoted { id, address }), served => {
-            (Changed::Added { id, address }, served)
-        });
+    pub fn add_learner(&self, address: &Address) -> Pending<Changed> {
+        let take = take!(Answer::Changed(Changed::Demoted { id, address }) => Changed::Added { id, address });
         self.submit(Op::Change(MemberChange::AddLearner(address.to_string())), take)
     }
 
@@ -154,7 +149,7 @@ impl Admin {
     ///
     /// If a member has lost its disk, restart it with an empty data directory, and pass its address
     /// as both `old` and `new`.
-    pub fn replace_member(&self, old: &Address, new: &Address) -> Pending<(Changed, Served)> {
+    pub fn replace_member(&self, old: &Address, new: &Address) -> Pending<Changed> {
         let old = MemberName::Address(old.to_string());
         self.change_members(MemberChange::Replace { old, new: new.to_string() })
     }
@@ -164,29 +159,29 @@ impl Admin {
     /// Restart the member at the new address with its existing data directory, either before or
     /// after this call. If so many members have moved that there is no quorum, recover
     /// [one of them](crate::backup::Source::survivor) first.
-    pub fn change_address(&self, old: &Address, new: &Address) -> Pending<(Changed, Served)> {
+    pub fn change_address(&self, old: &Address, new: &Address) -> Pending<Changed> {
         let member = MemberName::Address(old.to_string());
         self.change_members(MemberChange::Update { member, address: new.to_string() })
     }
 
     /// Removes the member at `address` from the cluster, and completes when it has been removed.
-    pub fn remove_member(&self, address: &Address) -> Pending<(Changed, Served)> {
+    pub fn remove_member(&self, address: &Address) -> Pending<Changed> {
         self.change_members(MemberChange::Remove(MemberName::Address(address.to_string())))
     }
 
     /// Transfers leadership to the member at `to`, or to the most suitable member if `to` is
     /// `None`. Returns the address of the new leader.
-    pub fn transfer(&self, to: Option<&Address>) -> Pending<(String, Served)> {
+    pub fn transfer(&self, to: Option<&Address>) -> Pending<String> {
         let request = Request::Transfer { to: to.map(ToString::to_string) };
-        self.send(request, take!(Answer::Transferred { to }, served => (to, served)))
+        self.send(request, take!(Answer::Transferred { to } => to))
     }
 
     /// Takes a snapshot on the contacted server.
     ///
     /// Returns the last log entry that the snapshot includes, and the snapshot's size on disk in
     /// bytes. The size is zero if nothing had to be written.
-    pub fn snapshot(&self) -> Pending<(LogId, u64, Served)> {
-        let take = take!(Answer::Snapshot { at, bytes }, served => (at, bytes, served));
+    pub fn snapshot(&self) -> Pending<(LogId, u64)> {
+        let take = take!(Answer::Snapshot { at, bytes } => (at, bytes));
         self.send(Request::Snapshot, take)
     }
 
@@ -204,7 +199,7 @@ impl Admin {
     /// Fails if there is no leader that can commit the result. A hash mismatch is not an error, and
     /// is reported in the returned [`Verification`].
     pub fn verify(&self) -> Pending<Verification> {
-        self.send(Request::Verify, take!(Answer::Verified(result), _ => *result))
+        self.send(Request::Verify, take!(Answer::Verified(result) => *result))
     }
 
     /// Resyncs a member from a new snapshot of the leader, after [`Self::verify`] made it stop
@@ -219,7 +214,7 @@ impl Admin {
     /// snapshot.
     pub fn resync(&self, member: &Address) -> Pending<LogId> {
         let request = Request::Resync { member: member.to_string() };
-        self.send(request, take!(Answer::Resynced { at }, _ => at))
+        self.send(request, take!(Answer::Resynced { at } => at))
     }
 
     /// Allows the contacted member to vote and stand for election without its [lost
@@ -233,7 +228,7 @@ impl Admin {
     /// Fails if the member has a leader, because it will then receive the lost entries from that
     /// leader.
     pub fn accept_loss(&self) -> Pending<()> {
-        self.send(Request::AcceptLoss, take!(Answer::LossAccepted, _ => ()))
+        self.send(Request::AcceptLoss, take!(Answer::LossAccepted => ()))
     }
 
     /// Finds out what happened to a write that failed with an unknown outcome.
@@ -253,22 +248,21 @@ impl Admin {
     ///
     /// # Errors
     /// If this call fails for any reason, the outcome of the write is still unknown.
-    pub fn result(&self, request: &RequestToken) -> Pending<(WriteResult, Served)> {
-        let take = take!(Answer::WriteResult(result), served => (result, served));
+    pub fn result(&self, request: &RequestToken) -> Pending<WriteResult> {
+        let take = take!(Answer::WriteResult(result) => result);
         self.send(Request::Result(*request), take)
     }
 
-    /// Finishes a rolling upgrade by switching the cluster to the newest format version, which
-    /// includes the newest [commands version](crate::Builder::commands_version). Returns the format
-    /// version.
+    /// Finishes a rolling upgrade: the cluster agrees on the [commands version](crate::State::VERSION)
+    /// of the new release, and on the newest format of this library. Returns the commands version.
     ///
     /// After this call, no member can be downgraded to an older release.
     ///
     /// # Errors
     /// Fails if a member is disconnected or still runs an older release. The error names that
     /// member.
-    pub fn finish_upgrade(&self) -> Pending<(u32, Served)> {
-        let take = take!(Answer::UpgradeFinished { format }, served => (format, served));
+    pub fn finish_upgrade(&self) -> Pending<u32> {
+        let take = take!(Answer::UpgradeFinished { format } => commands_version(format));
         self.send(Request::FinishUpgrade, take)
     }
 }
@@ -279,26 +273,26 @@ impl Admin {
     /// Returns a report with the status of the contacted server and the requested additional
     /// sections.
     pub fn report(&self, sections: Sections) -> Pending<ServerReport> {
-        self.send(Request::Report(sections), take!(Answer::Report(report), _ => *report))
+        self.send(Request::Report(sections), take!(Answer::Report(report) => *report))
     }
 
     /// Returns the members of the cluster, as the leader sees them.
     pub fn members(&self) -> Pending<MembersView> {
-        self.send(Request::Members, take!(Answer::Members(view), _ => *view))
+        self.send(Request::Members, take!(Answer::Members(view) => *view))
     }
 
     /// Performs any membership change, and completes when the change is done. The other membership
     /// methods are shortcuts for this one.
-    pub fn change_members(&self, change: MemberChange) -> Pending<(Changed, Served)> {
-        self.submit(Op::Change(change), take!(Answer::Changed(end), served => (end, served)))
+    pub fn change_members(&self, change: MemberChange) -> Pending<Changed> {
+        self.submit(Op::Change(change), take!(Answer::Changed(end) => end))
     }
 
     /// Changes users or roles. If the command changed nothing, the inner `Result` is an `Err` with
     /// the reason.
-    pub fn administer(&self, command: AdminCommand) -> Pending<(Result<(), String>, Served)> {
-        let take = take!(Answer::Written { response, .. }, served => match &*response {
-            [] => (Ok(()), served),
-            why => (Err(String::from_utf8_lossy(why).into_owned()), served),
+    pub fn administer(&self, command: AdminCommand) -> Pending<Result<(), String>> {
+        let take = take!(Answer::Written { response, .. } => match &*response {
+            [] => Ok(()),
+            why => Err(String::from_utf8_lossy(why).into_owned()),
         });
         self.submit(Op::Administer(command), take)
     }
@@ -306,7 +300,7 @@ impl Admin {
     /// Returns the leader's users and roles, together with up to `audit_records` of the most recent
     /// audit records.
     pub fn list_users(&self, audit_records: u32) -> Pending<UsersView> {
-        self.send(Request::Users { audit_records }, take!(Answer::Users(view), _ => *view))
+        self.send(Request::Users { audit_records }, take!(Answer::Users(view) => *view))
     }
 
     /// Creates a handle that passes its operations to `submit`.
@@ -337,7 +331,16 @@ impl Admin {
         op: Op,
         take: fn(Success) -> Result<T, ClientError>,
     ) -> Pending<T> {
-        let id = next_id();
+        self.submit_as(next_id(), op, take)
+    }
+
+    /// Like [`Self::submit`], with an ID from [`next_id`].
+    pub(crate) fn submit_as<T>(
+        &self,
+        id: OpId,
+        op: Op,
+        take: fn(Success) -> Result<T, ClientError>,
+    ) -> Pending<T> {
         // Dropping the result cancels only writes, reads and relayed requests. A membership change
         // must continue even if its caller stops waiting.
         let may_cancel = self.relayed_for.is_some()
@@ -345,7 +348,7 @@ impl Admin {
                 op,
                 Op::Write(_)
                     | Op::KeyedWrite(..)
-                    | Op::Send(Request::Read { .. } | Request::Write { .. })
+                    | Op::Send(Request::Read { .. } | Request::Barrier(_) | Request::Write { .. })
             );
         let Self { client, user, wants_token, applies_locally, relayed_for, .. } = *self;
         let timeout = timeout_ms(self.timeout);

@@ -1,6 +1,6 @@
 //! The futures that operations return, and [`block_on`] to wait for them without an async runtime.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, ready};
@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::coop::unconstrained;
 
 use crate::batch::Call;
+use crate::client::Served;
 
 /// An operation in progress. Use `.await` to get its result, or block on it with [`Pending::wait`].
 ///
@@ -44,16 +45,30 @@ impl<T> Pending<T> {
     pub fn wait(self) -> Result<T, ClientError> {
         block_on(self)
     }
+
+    /// Waits for the result, and also returns the servers that handled the operation.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::wait`].
+    pub async fn with_servers(mut self) -> Result<(T, Served), ClientError> {
+        let success = poll_fn(|context| self.poll_success(context)).await?;
+        let Success { contacted, forwarded_to, .. } = &success;
+        let served = Served { contacted: contacted.clone(), forwarded_to: forwarded_to.clone() };
+        Ok(((self.take)(success)?, served))
+    }
+
+    fn poll_success(&mut self, context: &mut Context<'_>) -> Poll<Result<Success, ClientError>> {
+        let result = ready!(Pin::new(&mut self.result).poll(context));
+        self.cancel = None;
+        Poll::Ready(result.map_err(|_| ended_error("the node or client has stopped"))?)
+    }
 }
 
 impl<T> Future for Pending<T> {
     type Output = Result<T, ClientError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let result = ready!(Pin::new(&mut self.result).poll(context));
-        self.cancel = None;
-        let success = result.map_err(|_| ended_error("the node or client has stopped"))??;
-        Poll::Ready((self.take)(success))
+        Poll::Ready(ready!(self.poll_success(context)).and_then(self.take))
     }
 }
 

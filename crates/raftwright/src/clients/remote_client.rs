@@ -12,11 +12,12 @@ use raftwright_protocol::client_core::{ClientError, ClientNotice, Op, Success};
 use raftwright_protocol::{Address, Answer, Consistency, ReadAnswer, Request, WaitCondition};
 use tokio::sync::mpsc;
 
+use crate::Raw;
 use crate::batch::Submission;
 use crate::clients::admin::{Admin, DEFAULT_TIMEOUT, Served, take};
 use crate::clients::driver::Driver;
 use crate::clients::encoding::response_of_applied;
-use crate::clients::pending::Pending;
+use crate::clients::pending::{Pending, unexpected_answer};
 use crate::clients::tunnel::Tunnel;
 use crate::security::certificates::ClientCertificate;
 use crate::security::policy::PeerTrust;
@@ -109,9 +110,12 @@ pub struct Written {
 
 /// Converts the reply to a write into a [`Written`].
 pub(crate) fn written_from(success: Success) -> Result<Written, ClientError> {
-    let take = take!(Answer::Written { at, response }, served => (at, response, served));
-    let (at, response, served) = take(success)?;
-    Ok(Written { at, response: response_of_applied(&response)?, served })
+    let Success { answer: Answer::Written { at, response }, contacted, forwarded_to } = success
+    else {
+        return Err(unexpected_answer());
+    };
+    let served = Served { contacted, forwarded_to };
+    Ok(Written { at, response: response_of_applied::<Raw, _>(&response)?, served })
 }
 
 impl Client {
@@ -163,13 +167,9 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the timeout expires, or if the user is not allowed to run this query.
-    pub fn read(
-        &self,
-        query: impl Into<Bytes>,
-        consistency: Consistency,
-    ) -> Pending<(ReadAnswer, Served)> {
+    pub fn read(&self, query: impl Into<Bytes>, consistency: Consistency) -> Pending<ReadAnswer> {
         let request = Request::Read { query: query.into(), consistency, wait: None };
-        self.send(request, take!(Answer::Read(answer), served => (answer, served)))
+        self.send(request, take!(Answer::Read(answer) => answer))
     }
 
     /// Long-polls for changes. The query runs when the state machine's version has passed
@@ -183,11 +183,11 @@ impl Client {
         &self,
         query: impl Into<Bytes>,
         wait: WaitCondition,
-    ) -> Pending<(ReadAnswer, Served)> {
+    ) -> Pending<ReadAnswer> {
         let query = query.into();
         let consistency = Consistency::Linearizable;
         let request = Request::Read { query, consistency, wait: Some(wait) };
-        self.send(request, take!(Answer::Read(answer), served => (answer, served)))
+        self.send(request, take!(Answer::Read(answer) => answer))
     }
 
     /// Closes the client's session, so that the cluster can discard the responses that it stores

@@ -1,4 +1,4 @@
-//! Lets a client reach a cluster through the port of a [front end](crate::frontend), such as an
+//! Lets a client reach a cluster through the port of a [front end](crate::internal), such as an
 //! HTTP server, instead of through the members' native port.
 
 use std::pin::Pin;

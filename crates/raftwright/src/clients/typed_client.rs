@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 
 use raftwright_protocol::client_core::Op;
 use raftwright_protocol::{Address, Consistency, IdempotencyKey, Request};
-use raftwright_server::{Queries, StateMachine};
+use raftwright_server::{Codec, Queries, StateMachine};
 
 use crate::clients::encoding::{take_answer, take_response};
 use crate::clients::pending::Pending;
@@ -40,7 +40,7 @@ impl<M: StateMachine> TypedClient<M> {
     /// [`ClientError::outcome`](crate::ClientError::outcome) tells you whether the command may have
     /// been applied.
     pub fn write(&self, command: M::Command) -> Pending<M::Response> {
-        self.submit_encoded(&command, Op::Write, take_response)
+        self.submit_encoded(M::Codec::encode(&command), Op::Write, take_response::<M>)
     }
 
     /// Sends a command with an idempotency key, like
@@ -53,7 +53,8 @@ impl<M: StateMachine> TypedClient<M> {
         key: IdempotencyKey,
         command: M::Command,
     ) -> Pending<M::Response> {
-        self.submit_encoded(&command, |bytes| Op::KeyedWrite(key, bytes), take_response)
+        let to_op = |bytes| Op::KeyedWrite(key, bytes);
+        self.submit_encoded(M::Codec::encode(&command), to_op, take_response::<M>)
     }
 
     /// Sends a query to any member. An encoded query is limited to 64 KiB.
@@ -64,8 +65,9 @@ impl<M: StateMachine> TypedClient<M> {
     pub fn query(&self, consistency: Consistency, query: M::Query) -> Pending<M::Answer>
     where
         M: Queries,
+        M::Codec: Codec<M::Query> + Codec<M::Answer>,
     {
         let to_op = |query| Op::Send(Request::Read { query, consistency, wait: None });
-        self.submit_encoded(&query, to_op, take_answer)
+        self.submit_encoded(M::Codec::encode(&query), to_op, take_answer::<M::Codec, _>)
     }
 }

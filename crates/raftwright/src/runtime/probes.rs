@@ -109,7 +109,7 @@ impl Prober {
         let late = now - self.due;
         // A state machine that waits for the repair of a file is not slow.
         let replica = member.replica();
-        let is_working = replica.is_machine_busy() && !replica.machine().is_blocked();
+        let is_working = replica.is_machine_busy() && !replica.summary().is_blocked();
         self.due = now + INTERVAL_MS;
         if late >= self.slow_ms {
             self.pauses.add(now, late.min(PAUSE_MS_MAX));

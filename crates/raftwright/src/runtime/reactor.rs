@@ -330,12 +330,15 @@ impl<'a> Reactor<'a> {
             self.context.membership.set(Membership { state: MembershipState::Member, members });
         }
 
-        if let Some(replica) = self.server.member().map(Member::replica)
-            && !replica.is_machine_busy()
-        {
-            let version = replica.machine().state_version();
-            let published = &self.context.observed.state_version;
-            published.send_if_modified(|old| std::mem::replace(old, version) != version);
+        if let Some(replica) = self.server.member().map(Member::replica) {
+            let (state_version, applied) =
+                (&self.context.observed.state_version, &self.context.observed.applied);
+            let summary = replica.summary();
+            for (published, new) in
+                [(state_version, summary.state_version()), (applied, summary.applied().0)]
+            {
+                published.send_if_modified(|old| std::mem::replace(old, new) != new);
+            }
         }
 
         let database =

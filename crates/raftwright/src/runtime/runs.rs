@@ -224,8 +224,7 @@ async fn load_member(
         if let Some(lost) = &lost {
             notice::emit(lost);
         }
-        let new = Machine::new(apply, mark.index(), initial_membership(me));
-        carry_over.machine = Some(new.with_newest_format(context.settings.newest_format));
+        carry_over.machine = Some(Machine::new(apply, mark.index(), initial_membership(me)));
         let started = OutputThread::start(mark, lines);
         carry_over.output = Some(started.map_err(Failure::cannot("start a thread"))?);
     }

@@ -14,6 +14,7 @@
 //! 3. All undisturbed replays match the script, and another replay with restores differs again. The
 //!    check therefore reports entry 14 with [`Cause::Restore`].
 
+use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 use std::{env, io, thread};
@@ -23,9 +24,9 @@ use raftwright_core::Random;
 
 use super::error::{Cause, CheckError, SEED_VARIABLE};
 use super::replay::{
-    Disk, Fault, Kind, Observation, Step, Subject, guarded, hashed_bytes, written_bytes,
+    Fault, Kind, Observation, Step, Subject, guarded, hashed_bytes, written_bytes,
 };
-use crate::{Codec, DiskStateMachine, Snapshot, StateMachine};
+use crate::{Codec, DiskStateMachine, Snapshot, State, StateMachine};
 
 /// Number of entries in a round.
 const ENTRIES: u64 = 100;
@@ -45,32 +46,29 @@ const PAUSE: Duration = Duration::from_millis(1050);
 /// jump to a time near `u64::MAX` would overflow the times of the following entries.
 const WAKE_MAX: u64 = 1 << 40;
 
-/// Checks that a state machine is deterministic, which all members need in order to reach the same
-/// state.
+/// Checks that a state is deterministic, which all members need in order to stay equal, and that it
+/// keeps your invariants.
 ///
-/// The check creates two instances with `create`, and applies the same random commands and times to
-/// both. It runs about 40 rounds of 100 entries. The second instance is also restored from
-/// snapshots, asked to reclaim memory, and paused once for a second.
-///
-/// After each entry, both instances must have the same response, the same
-/// [`next_wake`](StateMachine::next_wake) and the same [snapshot hash](Snapshot::hash). A snapshot
-/// must also preserve the state at the time it was taken, even if it is written after further
-/// entries have been applied.
+/// The check applies the same random commands and times to two instances, under the newest
+/// [commands version](State::VERSION). It runs about 40 rounds of 100 entries. The second instance is
+/// also restored from snapshots, and paused once for a second. After each entry, both instances must
+/// have the same response, the same [`next_wake`](State::next_wake) and the same encoded state.
 ///
 /// `command` generates a random command. Draw keys from a small set, so that commands often touch
 /// keys that earlier commands have changed. The seed is random unless you set the environment
 /// variable `RAFTWRIGHT_SEED`.
 ///
+/// `invariants` is called after each entry, and should panic if the state is wrong, for example with
+/// `assert!`. Pass `|_| {}` if there are none.
+///
 /// # Errors
-/// Returns the first entry at which the instances differ or one of them fails, with the likely
-/// cause.
-pub fn check<M: StateMachine>(
-    create: impl Fn() -> M,
-    mut command: impl FnMut(&mut Random) -> M::Command,
+/// Returns the first entry at which the instances differ, one of them fails, or an invariant does not
+/// hold, with the likely cause.
+pub fn check<S: State>(
+    mut command: impl FnMut(&mut Random) -> <S as State>::Command,
+    invariants: impl Fn(&S),
 ) -> Result<(), CheckError> {
-    let kind = Kind { open: &|_| Ok(create()), disk: None };
-    let rounds = [Disturbance::Restore, Disturbance::Restore, Disturbance::Reclaim].repeat(13);
-    run_rounds(&kind, &rounds, &mut command)
+    run_rounds(&Kind::in_memory(), &[Disturbance::Restore; 39], &mut command, &invariants)
 }
 
 /// Like [`check`], for a state machine that keeps its state in a database. It runs about 15 rounds.
@@ -80,20 +78,19 @@ pub fn check<M: StateMachine>(
 ///
 /// The second instance also makes additional commits, which must not change any result. It also
 /// crashes, which means that it is dropped and opened again, and must then have the state of its
-/// last commit. The check cannot verify that a commit survives a power failure.
+/// last commit. A snapshot must preserve the state at the time it was taken, even if it is written after
+/// further entries. The check cannot verify that a commit survives a power failure.
 ///
 /// # Errors
 /// Returns the same errors as [`check`].
 pub fn check_on_disk<M: DiskStateMachine>(
     open: impl Fn(&Path) -> io::Result<M>,
     mut command: impl FnMut(&mut Random) -> M::Command,
+    invariants: impl Fn(&M),
 ) -> Result<(), CheckError> {
-    let kind =
-        Kind { open: &open, disk: Some(Disk { commit: M::commit, committed: M::committed }) };
     let mut rounds = [Disturbance::Restore, Disturbance::Crash].repeat(4);
     rounds.extend([Disturbance::Commit; 3]);
-    rounds.push(Disturbance::Reclaim);
-    run_rounds(&kind, &rounds, &mut command)
+    run_rounds(&Kind::on_disk(&open), &rounds, &mut command, &invariants)
 }
 
 /// What happens to the second instance between entries.
@@ -103,8 +100,6 @@ enum Disturbance {
     /// The instance restores the first instance's next snapshot and skips the entries that it
     /// covers, like a lagging member.
     Restore,
-    /// The instance is asked to reclaim memory.
-    Reclaim,
     /// The instance loses all changes since its last commit, and applies those entries again.
     Crash,
     /// The instance makes additional commits that the first instance did not make.
@@ -117,9 +112,9 @@ enum Disturbance {
 }
 
 /// The entries of one round, each with the results that the first instance produced.
-struct Script<'a, M> {
+pub(super) struct Script<'a, M> {
     kind: &'a Kind<'a, M>,
-    steps: Vec<(Step, Observation)>,
+    pub(super) steps: Vec<(Step, Observation)>,
     /// The snapshot after the last entry. Replays restore it to fill a database with a later state.
     last_snapshot: Bytes,
     /// The seed that places the disturbances, so that every replay has them at the same entries.
@@ -143,26 +138,12 @@ fn run_rounds<M: StateMachine>(
     kind: &Kind<'_, M>,
     rounds: &[Disturbance],
     command: &mut dyn FnMut(&mut Random) -> M::Command,
+    invariants: &dyn Fn(&M),
 ) -> Result<(), CheckError> {
-    let seed = env::var(SEED_VARIABLE).ok().and_then(|seed| seed.parse().ok());
-    let seed = seed.unwrap_or_else(rand::random);
+    let seed = choose_seed();
     let mut random = Random::new(seed);
     for &disturbance in rounds.iter().chain(&[Disturbance::LateSnapshot, Disturbance::Pause]) {
-        let mut script = Script {
-            kind,
-            steps: Vec::new(),
-            last_snapshot: Bytes::new(),
-            seed: random.next_u64(),
-        };
-        if let Err(error) = guarded(|| script.record(&mut random, command)) {
-            let step = script.steps.last().map(|(step, _)| step);
-            let entry = step.map_or(1, |step| step.index);
-            let what = format!(
-                "the state machine failed: {error}{}",
-                step.map_or_else(String::new, describe)
-            );
-            return Err(CheckError { seed, entry, cause: error.cause, what });
-        }
+        let mut script = Script::generate(kind, seed, &mut random, command, invariants)?;
         if let Some(difference) = script.replay(disturbance) {
             let what = script.describe(&difference, disturbance);
             // The diagnosis needs the entries only up to the difference or the last disturbance,
@@ -179,13 +160,52 @@ fn run_rounds<M: StateMachine>(
     Ok(())
 }
 
-impl<M: StateMachine> Script<'_, M> {
+/// Returns the seed from the environment, or else a random one.
+pub(super) fn choose_seed() -> u64 {
+    let seed = env::var(SEED_VARIABLE).ok().and_then(|seed| seed.parse().ok());
+    seed.unwrap_or_else(rand::random)
+}
+
+impl<'a, M: StateMachine> Script<'a, M> {
+    /// Records the script of one round. `seed` is that of the whole check, for its error.
+    pub(super) fn generate(
+        kind: &'a Kind<'a, M>,
+        seed: u64,
+        random: &mut Random,
+        command: &mut dyn FnMut(&mut Random) -> M::Command,
+        invariants: &dyn Fn(&M),
+    ) -> Result<Self, CheckError> {
+        let mut script = Script {
+            kind,
+            steps: Vec::new(),
+            last_snapshot: Bytes::new(),
+            seed: random.next_u64(),
+        };
+        let is_checking = Cell::new(false);
+        let invariants = |machine: &M| {
+            is_checking.set(true);
+            invariants(machine);
+            is_checking.set(false);
+        };
+        let Err(error) = guarded(|| script.record(random, command, &invariants)) else {
+            return Ok(script);
+        };
+        let (cause, what) = match is_checking.get() {
+            true => (Cause::Invariant, "the check of the invariants failed"),
+            false => (error.cause, "the state machine failed"),
+        };
+        let step = script.steps.last().map(|(step, _)| step);
+        let what = format!("{what}: {error}{}", step.map_or_else(String::new, describe));
+        Err(CheckError { seed, entry: step.map_or(1, |step| step.index), cause, what })
+    }
+
     /// Applies random entries to the first instance, and records them. After an error, the last
     /// recorded step is the one that failed.
     fn record(
         &mut self,
         random: &mut Random,
         command: &mut dyn FnMut(&mut Random) -> M::Command,
+        invariants: &dyn Fn(&M),
     ) -> io::Result<()> {
         let mut first = Subject::new(self.kind)?;
         let mut time_ms = 0;
@@ -201,7 +221,7 @@ impl<M: StateMachine> Script<'_, M> {
 
             let command = match wake {
                 Some(_) => None,
-                None => Some(command(random).encode()?),
+                None => Some(M::Codec::encode(&command(random))?),
             };
             // An in-memory state is compared after every entry. A database is compared only after a
             // commit. Most entries are not followed by a commit, so that a crash has changes to
@@ -211,10 +231,18 @@ impl<M: StateMachine> Script<'_, M> {
             // Store the step before it is applied, so that the caller can describe it after an
             // error or a panic.
             let (step, seen) = self.steps.push_mut((
-                Step { index, time_ms, command, is_saved, snapshot: Bytes::new() },
+                Step {
+                    index,
+                    time_ms,
+                    version: M::VERSION,
+                    command,
+                    is_saved,
+                    snapshot: Bytes::new(),
+                },
                 Observation::default(),
             ));
             *seen = first.apply(step)?;
+            invariants(&first.machine);
             if is_saved {
                 step.snapshot = written_bytes(&*first.machine.snapshot()?)?;
                 self.last_snapshot = step.snapshot.clone();
@@ -276,8 +304,6 @@ impl<M: StateMachine> Script<'_, M> {
                 Disturbance::None | Disturbance::LateSnapshot => {}
                 Disturbance::Commit => second.commit(*at as u64)?,
                 Disturbance::Pause => thread::sleep(PAUSE),
-                // The result is not an error. It only says whether there is more to reclaim.
-                Disturbance::Reclaim => _ = M::EXTENSIONS.reclaim(&mut second.machine),
                 Disturbance::Restore => {
                     jump = (*at..self.steps.len()).find(is_saved);
                     if let Some(to) = jump {
@@ -363,7 +389,6 @@ impl<M: StateMachine> Script<'_, M> {
             }
             return match disturbance {
                 Disturbance::Restore => Cause::Restore,
-                Disturbance::Reclaim => Cause::Reclaim,
                 Disturbance::Crash => Cause::Reopen,
                 Disturbance::Commit => Cause::Commit,
                 Disturbance::LateSnapshot => Cause::NotFrozen,
@@ -410,20 +435,19 @@ impl<M: StateMachine> Script<'_, M> {
         let what = match &difference.seen {
             Err(error) => format!("only the second of two state machines failed: {error}"),
             Ok(second) if first.response != second.response => {
-                compare("responses", &first.response, &second.response)
+                compare("responses", TWO_INSTANCES, &first.response, &second.response)
             }
             Ok(second) if first.next_wake != second.next_wake => {
                 let [first, second] = [first, second].map(|seen| format!("{:?}", seen.next_wake));
-                compare("results of next_wake", first.as_bytes(), second.as_bytes())
+                compare("results of next_wake", TWO_INSTANCES, first.as_bytes(), second.as_bytes())
             }
             Ok(second) => {
-                compare("snapshots", &first.hashed, &second.hashed)
+                compare("snapshots", TWO_INSTANCES, &first.hashed, &second.hashed)
                     + &self.describe_earliest_cause(difference.at)
             }
         };
         let event = match disturbance {
             Disturbance::Restore => "was restored from a snapshot",
-            Disturbance::Reclaim => "reclaimed memory",
             Disturbance::Commit => "made an extra commit",
             Disturbance::LateSnapshot => "delayed writing that snapshot until",
             Disturbance::Crash => "crashed and reverted to its last commit",
@@ -438,7 +462,7 @@ impl<M: StateMachine> Script<'_, M> {
 }
 
 /// Returns the lines that show an entry's command and time.
-fn describe(step: &Step) -> String {
+pub(super) fn describe(step: &Step) -> String {
     let command = match &step.command {
         Some(command) => show(command, 0),
         None => "none (the entry only triggers a wake)".to_owned(),
@@ -446,11 +470,19 @@ fn describe(step: &Step) -> String {
     format!("\n  command: {command}\n  cluster time: {} ms", step.time_ms)
 }
 
+/// The labels for [`compare`].
+const TWO_INSTANCES: [&str; 3] = ["two state machines", "first: ", "second:"];
+
 /// Returns lines that show two values near their first difference.
-fn compare(what: &str, first: &[u8], second: &[u8]) -> String {
+pub(super) fn compare(
+    what: &str,
+    [whose, one, other]: [&str; 3],
+    first: &[u8],
+    second: &[u8],
+) -> String {
     let equal = first.iter().zip(second).take_while(|(first, second)| first == second).count();
     let [first, second] = [first, second].map(|bytes| show(bytes, equal.saturating_sub(40)));
-    format!("the {what} of two state machines differ\n  first:  {first}\n  second: {second}")
+    format!("the {what} of {whose} differ\n  {one} {first}\n  {other} {second}")
 }
 
 /// Returns up to 160 bytes, starting at `from`, as escaped text. An ellipsis marks each truncated

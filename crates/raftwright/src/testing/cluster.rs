@@ -3,7 +3,6 @@
 use std::fmt::{self, Display};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
@@ -12,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::clients::admin::timeout_ms;
 use crate::faults::Faults;
-use crate::{Address, Builder, DiskStateMachine, Node, ServerRole, StateMachine, block_on};
+use crate::{Address, Builder, DiskStateMachine, Node, ServerRole, State, StateMachine, block_on};
 
 /// Timeout for every wait. It is long so that tests do not fail on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,14 +50,14 @@ struct Member<M> {
 }
 
 impl<M: StateMachine> Cluster<M> {
-    /// Starts three members, and waits until they are ready. `create` returns an empty state
-    /// machine, as for [`Builder::start`].
-    pub fn start(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
-        let create = Arc::new(create);
-        Self::start_with(3, move |builder, _| {
-            let create = Arc::clone(&create);
-            builder.start(move || create())
-        })
+    /// Starts three members, and waits until they are ready. Name the type of the state, as in
+    /// `Cluster::<Counter>::start()`.
+    #[must_use]
+    pub fn start() -> Self
+    where
+        M: State,
+    {
+        Self::start_with(3, |builder, _| builder.start())
     }
 
     /// Like [`Self::start`], for a state machine that keeps its state in a database. `open`

@@ -48,10 +48,6 @@ pub enum Cause {
     /// The results differ only after a snapshot is restored.
     #[display("a field is missing from the snapshot, or restore does not replace the whole state")]
     Restore,
-    /// The results differ only after [`reclaim`](crate::state_machine::Maintenance::reclaim) is
-    /// called.
-    #[display("reclaim changes the replicated state; it must have no observable effect")]
-    Reclaim,
     /// The results differ only after the database is closed and reopened.
     #[display(
         "commit does not persist the commit record and the whole state, or changes are persisted \
@@ -71,16 +67,34 @@ pub enum Cause {
     )]
     NotFrozen,
     /// A command, a response or the state cannot be encoded, or its bytes cannot be decoded again.
-    #[display(
-        "the encoding cannot represent this value; change its type, or implement Codec with \
-         another format"
-    )]
+    #[display("the codec cannot represent this value; change its type, or use another codec")]
     Codec,
     /// The state machine returned an error or panicked.
     #[display(
         "an error or a panic stops the member; to reject a command, return a response that says so"
     )]
     Failed,
+    /// The application's invariants do not hold after this entry.
+    #[display("this command breaks an invariant of the state")]
+    Invariant,
+    /// The new release reaches another state than the old one, from the same entries.
+    #[display(
+        "the new release changes what an existing command does; raise VERSION, and keep the old \
+         behavior while entry.version is lower"
+    )]
+    ChangedEffect,
+    /// The new release gives another response than the old one to the same entry.
+    #[display(
+        "the new release changes a response; raise VERSION, and return the old response while \
+         entry.version is lower, for example by leaving out a new field with skip_serializing_if"
+    )]
+    ChangedResponse,
+    /// One release cannot read the other's snapshots or commands, or reads them as something else.
+    #[display(
+        "the releases encode a value differently; give new fields a default, do not rename or remove \
+         anything, and raise VERSION"
+    )]
+    ChangedEncoding,
 }
 
 impl fmt::Debug for CheckError {

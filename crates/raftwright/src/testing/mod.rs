@@ -1,34 +1,27 @@
 //! Tools for testing your state machine. This module requires the `testing` feature.
 //!
-//! [`check`] verifies that the state machine is deterministic. [`Cluster`] runs real nodes inside
-//! the test process, and lets you inject crashes and network partitions.
+//! [`check`] verifies that the state machine is deterministic and keeps your invariants.
+//! [`check_upgrade`] verifies that a new release can run beside the previous one. [`Cluster`] runs real
+//! nodes inside the test process, and lets you inject crashes and network partitions.
 //!
 //! ```
-//! # use std::io::{self, Read};
-//! # use raftwright::{Codec, Entry, Snapshot, StateMachine};
-//! # #[derive(Default)]
+//! # #[derive(Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 //! # struct Counter(u64);
-//! # impl StateMachine for Counter {
+//! # impl raftwright::State for Counter {
 //! #     const NAME: &str = "counter";
+//! #     type Codec = raftwright::Json;
 //! #     type Command = u64;
 //! #     type Response = u64;
-//! #     fn apply(&mut self, entry: Entry<u64>) -> io::Result<u64> {
+//! #     fn apply(&mut self, entry: raftwright::Entry<u64>) -> u64 {
 //! #         self.0 += entry.command;
-//! #         Ok(self.0)
-//! #     }
-//! #     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-//! #         Ok(Box::new(self.0.encode()?))
-//! #     }
-//! #     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-//! #         self.0 = u64::read_from(from)?;
-//! #         Ok(())
+//! #         self.0
 //! #     }
 //! # }
 //! use raftwright::testing::{Cluster, check};
 //!
-//! check(Counter::default, |random| random.below(10))?;
+//! check::<Counter>(|random| 2 * random.below(10), |counter| assert_eq!(counter.0 % 2, 0))?;
 //!
-//! let mut cluster = Cluster::start(Counter::default);
+//! let mut cluster = Cluster::<Counter>::start();
 //! cluster.node(0).write(2).wait()?;
 //! cluster.crash(0);
 //! assert_eq!(cluster.node(1).write(3).wait()?, 5);
@@ -39,8 +32,10 @@ mod check;
 mod cluster;
 mod error;
 mod replay;
+mod upgrade;
 
 pub use check::{check, check_on_disk};
 pub use cluster::{Cluster, FreePort};
 pub use error::{Cause, CheckError};
 pub use raftwright_core::Random;
+pub use upgrade::{check_upgrade, check_upgrade_on_disk};

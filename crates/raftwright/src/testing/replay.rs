@@ -7,11 +7,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_server::Output;
 use tempfile::TempDir;
 
 use super::error::Cause;
-use crate::{Codec, CodecError, Entry, Snapshot, StateMachine};
+use crate::{Codec, CodecError, DiskStateMachine, Entry, Snapshot, State, StateMachine};
 
 /// The wall-clock date that corresponds to cluster time zero, in milliseconds since the Unix epoch.
 const FIRST_DATE_MS: u64 = 1_800_000_000_000;
@@ -19,9 +18,29 @@ const FIRST_DATE_MS: u64 = 1_800_000_000_000;
 /// The functions that open and commit the state machine under test. They let the same code check
 /// both in-memory and on-disk state machines.
 pub(super) struct Kind<'a, M> {
-    pub(super) open: &'a dyn Fn(&Path) -> io::Result<M>,
+    open: &'a dyn Fn(&Path) -> io::Result<M>,
     /// `None` for an in-memory state machine.
     pub(super) disk: Option<Disk<M>>,
+}
+
+impl<'a, M> Kind<'a, M> {
+    pub(super) fn in_memory() -> Self
+    where
+        M: State,
+    {
+        Self { open: &|_| Ok(M::default()), disk: None }
+    }
+
+    fn open_in(&self, dir: Option<&TempDir>) -> io::Result<M> {
+        (self.open)(dir.map_or(Path::new(""), TempDir::path))
+    }
+
+    pub(super) fn on_disk(open: &'a dyn Fn(&Path) -> io::Result<M>) -> Self
+    where
+        M: DiskStateMachine,
+    {
+        Self { open, disk: Some(Disk { commit: M::commit, committed: M::committed }) }
+    }
 }
 
 /// The methods of `DiskStateMachine` as function pointers, because the check only has the bound
@@ -36,6 +55,8 @@ pub(super) struct Disk<M> {
 pub(super) struct Step {
     pub(super) index: u64,
     pub(super) time_ms: u64,
+    /// The commands version that the cluster has agreed on.
+    pub(super) version: u32,
     /// The encoded command, or `None` if the entry only advances the time to trigger a wake.
     pub(super) command: Option<Bytes>,
     /// Whether each instance commits its database, if it has one, and takes a snapshot after this
@@ -59,28 +80,28 @@ pub(super) struct Observation {
 pub(super) struct Subject<'a, M> {
     pub(super) machine: M,
     kind: &'a Kind<'a, M>,
-    dir: TempDir,
+    /// `None` for a state in memory.
+    dir: Option<TempDir>,
 }
 
 impl<'a, M: StateMachine> Subject<'a, M> {
     pub(super) fn new(kind: &'a Kind<'a, M>) -> io::Result<Self> {
-        let dir = tempfile::tempdir()?;
-        Ok(Self { machine: (kind.open)(dir.path())?, kind, dir })
+        let dir = if kind.disk.is_some() { Some(tempfile::tempdir()?) } else { None };
+        Ok(Self { machine: kind.open_in(dir.as_ref())?, kind, dir })
     }
 
     /// Applies an entry as a real member does, by running any wake that is due and then the
     /// command.
     pub(super) fn apply(&mut self, step: &Step) -> io::Result<Observation> {
-        let output = &mut Output::default();
         if self.machine.next_wake().is_some_and(|wake| wake <= step.time_ms) {
-            self.machine.wake(step.entry((), output))?;
+            self.machine.wake(step.entry(()))?;
         }
         let mut response = Bytes::new();
         if let Some(command) = &step.command {
-            let command = M::Command::decode(command)?;
-            response = self.machine.apply(step.entry(command, output))?.encode()?;
+            let command = M::Codec::decode(command)?;
+            response = M::Codec::encode(&self.machine.apply(step.entry(command))?)?;
             // Check that the client would be able to decode the response.
-            M::Response::decode(&response)?;
+            let _: M::Response = M::Codec::decode(&response)?;
         }
         Ok(Observation { response, ..self.observe(step)? })
     }
@@ -109,7 +130,7 @@ impl<'a, M: StateMachine> Subject<'a, M> {
         if self.kind.disk.is_some() {
             return self.machine.restore(&mut snapshot);
         }
-        self.machine = (self.kind.open)(self.dir.path())?;
+        self.machine = self.kind.open_in(None)?;
         // The instance is empty and the input is in memory, so an error means that the state
         // machine cannot decode its own snapshot.
         let restored = self.machine.restore(&mut snapshot);
@@ -123,7 +144,7 @@ impl<'a, M: StateMachine> Subject<'a, M> {
     pub(super) fn reopen(self, saved: u64) -> io::Result<Self> {
         let Self { machine, kind, dir } = self;
         drop(machine);
-        let machine = (kind.open)(dir.path())?;
+        let machine = kind.open_in(dir.as_ref())?;
         let expected = (saved > 0).then(|| Bytes::copy_from_slice(&saved.to_le_bytes()));
         if let Some(disk) = &kind.disk
             && (disk.committed)(&machine)? != expected
@@ -145,8 +166,9 @@ impl Observation {
 }
 
 impl Step {
-    fn entry<'a, C>(&self, command: C, output: &'a mut Output) -> Entry<'a, C> {
-        let mut entry = Entry::new(LogId::new(self.index, 1), command, output);
+    fn entry<C>(&self, command: C) -> Entry<C> {
+        let mut entry = Entry::new(LogId::new(self.index, 1), command);
+        entry.version = self.version;
         entry.time_ms = self.time_ms;
         entry.date_ms = FIRST_DATE_MS + self.time_ms;
         entry
@@ -181,7 +203,11 @@ pub(super) fn guarded<T>(call: impl FnOnce() -> io::Result<T>) -> Result<T, Faul
     let error = match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(value)) => return Ok(value),
         Ok(Err(error)) => error,
-        Err(_) => io::Error::other("it panicked; see the panic message above"),
+        Err(panic) => {
+            let text = panic.downcast_ref::<String>().map(String::as_str);
+            let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+            io::Error::other(format!("it panicked: {}", text.unwrap_or("no message")))
+        }
     };
     let cause = if CodecError::inside(&error).is_some() { Cause::Codec } else { Cause::Failed };
     Err(Fault { message: error.to_string(), cause })

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use raftwright::backup::{BackupKey, BackupTarget, Restore, Source, Until};
 use raftwright::testing::FreePort;
 use raftwright::{
-    Builder, Codec, Consistency, DiskStateMachine, Entry, Failure, FailureClass, Node, Snapshot,
-    StateMachine, block_on,
+    Builder, Codec, Consistency, DiskStateMachine, Entry, Failure, FailureClass, Node, Raw,
+    Snapshot, StateMachine, block_on,
 };
 use raftwright_protocol::report::backup::BackupStatus;
 
@@ -56,27 +56,30 @@ impl Sum {
 
 impl StateMachine for Sum {
     const NAME: &str = "sum";
+    type Codec = Raw;
     type Command = u64;
     type Response = u64;
 
-    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
+    fn apply(&mut self, entry: Entry<u64>) -> io::Result<u64> {
         self.sum += entry.command;
         Ok(self.sum)
     }
 
-    fn bump_revision(&mut self, amount: u64) {
+    fn bump_counters(&mut self, amount: u64) {
         self.sum += amount;
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
         // An on-disk snapshot behaves like a read transaction: it omits uncommitted changes.
-        Ok(Box::new(
-            if self.database.is_some() { self.committed_sum() } else { self.sum }.encode()?,
-        ))
+        Ok(Box::new(Raw::encode(&if self.database.is_some() {
+            self.committed_sum()
+        } else {
+            self.sum
+        })?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.sum = u64::read_from(from)?;
+        self.sum = Raw::read_from(from)?;
         Ok(())
     }
 }
@@ -94,10 +97,11 @@ impl DiskStateMachine for Sum {
 
 impl StateMachine for Other {
     const NAME: &str = "other";
+    type Codec = Raw;
     type Command = u64;
     type Response = ();
 
-    fn apply(&mut self, _: Entry<'_, u64>) -> io::Result<()> {
+    fn apply(&mut self, _: Entry<u64>) -> io::Result<()> {
         Ok(())
     }
 
@@ -146,7 +150,7 @@ impl Member {
 
     fn start_with(&self, builder: Builder) -> Node<Sum> {
         let started = match self.state {
-            State::InMemory => builder.start(Sum::default),
+            State::InMemory => builder.start_with(Sum::default),
             State::OnDisk => builder.start_on_disk(self.open_database()),
         };
         started.expect("a node").with_timeout(TIMEOUT)
@@ -163,7 +167,7 @@ impl Member {
     fn restore_from(&self, source: Source<'_>, cluster: &[&Self]) -> Result<Restore, Failure> {
         let builder = self.builder(cluster);
         match self.state {
-            State::InMemory => builder.restore(source, Sum::default),
+            State::InMemory => builder.restore_with(source, Sum::default),
             State::OnDisk => builder.restore_on_disk(source, self.open_database()),
         }
     }
@@ -274,7 +278,7 @@ fn a_continuous_backup_is_restored(state: State) {
     stop([node]);
 
     let [backup] = &target.backups().expect("listed")[..] else { panic!("not one backup") };
-    let foreign = new.builder(&[]).restore(Source::backup(backup, Until::Newest), || Other);
+    let foreign = new.builder(&[]).restore_with(Source::backup(backup, Until::Newest), || Other);
     assert!(foreign.is_err(), "it is of another state machine");
     let restore = new.restore_from(Source::backup(backup, Until::Newest), &[]).expect("restored");
     let report = restore.report.as_ref().expect("a report");
@@ -321,13 +325,13 @@ fn only_an_explicit_setting_ends_the_encryption_or_the_backup() {
 fn a_restore_that_could_do_harm_is_rejected(state: State) {
     let (old, new, other) = (Member::new(state), Member::new(state), Member::new(state));
     let file = old.back_up();
-    let used = old.builder(&[]).restore(Source::file(&file), Sum::default);
+    let used = old.builder(&[]).restore_with(Source::file(&file), Sum::default);
     assert_eq!(rejection(used), FailureClass::Identity);
     assert_eq!(rejection(new.restore(&old.path("absent"), &[], "")), FailureClass::NotFound);
     assert_eq!(rejection(new.restore(&file, &[&new, &other], "")), FailureClass::Usage);
     assert_eq!(rejection(new.restore(&file, &[&old, &other], "token")), FailureClass::Usage);
     assert_eq!(rejection(new.restore(&file, &[&new, &new], "token")), FailureClass::Usage);
-    let foreign = new.builder(&[]).restore(Source::file(&file), || Other);
+    let foreign = new.builder(&[]).restore_with(Source::file(&file), || Other);
     assert_eq!(rejection(foreign), FailureClass::OtherStateMachine);
     let bytes = fs::read(&file).expect("read");
     for place in (0..bytes.len()).step_by(7) {
@@ -404,7 +408,7 @@ fn a_recovery_that_could_do_harm_is_rejected(state: State) {
     add(&node, 3);
     assert_eq!(rejection(member.recover()), FailureClass::Locked);
     stop([node]);
-    let foreign = member.builder(&[]).restore(Source::survivor(), || Other);
+    let foreign = member.builder(&[]).restore_with(Source::survivor(), || Other);
     assert_eq!(rejection(foreign), FailureClass::OtherStateMachine);
     let unconfirmed = member.recover().and_then(|recovery| recovery.confirm(""));
     assert_eq!(rejection(unconfirmed), FailureClass::Rejected);

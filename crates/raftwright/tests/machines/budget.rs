@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use raftwright::budget::{
+use raftwright::internal::budget::{
     Account, Budget, Charge, ConnectionPermit, KEPT_FOR_MEMBERS, SMALL_CALL_BYTES,
 };
 use raftwright_protocol::report::host::Host;

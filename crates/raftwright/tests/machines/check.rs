@@ -6,13 +6,14 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::{fs, io};
 
-use raftwright::testing::{Cause, CheckError, check, check_on_disk};
-use raftwright::{Bytes, Codec, DiskStateMachine, Entry, Snapshot, StateMachine};
+use raftwright::testing::{Cause, CheckError, check_on_disk};
+use raftwright::{Bytes, Codec, DiskStateMachine, Entry, Raw, Snapshot, StateMachine};
 
 use crate::leases::{Flaw, Leases, random_command};
 
 fn find(flaw: Flaw) -> CheckError {
-    check(|| Leases::correct().with(flaw), random_command).expect_err("the flaw is not found")
+    let open = |dir: &Path| Ok(Leases::open(dir)?.with(flaw));
+    check_on_disk(open, random_command, |_| {}).expect_err("the flaw is not found")
 }
 
 #[track_caller]
@@ -21,13 +22,8 @@ fn assert_cause(error: &CheckError, causes: &[Cause]) {
 }
 
 #[test]
-fn a_correct_state_machine_passes() -> Result<(), CheckError> {
-    check(Leases::correct, random_command)
-}
-
-#[test]
 fn a_correct_state_machine_on_disk_passes() -> Result<(), CheckError> {
-    check_on_disk(Leases::open, random_command)
+    check_on_disk(Leases::open, random_command, |_| {})
 }
 
 #[test]
@@ -68,11 +64,6 @@ fn a_field_that_is_missing_from_the_snapshot_is_found() {
 }
 
 #[test]
-fn a_reclaim_that_changes_the_state_is_found() {
-    assert_cause(&find(Flaw::Reclaim), &[Cause::Reclaim]);
-}
-
-#[test]
 fn a_panic_is_reported_with_its_entry() {
     let error = find(Flaw::Panic);
     assert_cause(&error, &[Cause::Failed]);
@@ -87,8 +78,7 @@ fn faulty_restores_and_early_commits_of_a_database_are_found() {
         (Flaw::RestoreStores, Cause::Reopen),
         (Flaw::ApplyStores, Cause::Reopen),
     ] {
-        let checked = check_on_disk(|dir| Ok(Leases::open(dir)?.with(flaw)), random_command);
-        assert_cause(&checked.expect_err("the flaw is not found"), &[cause]);
+        assert_cause(&find(flaw), &[cause]);
     }
 }
 
@@ -105,16 +95,17 @@ struct SharedSum(Arc<AtomicU64>);
 
 impl Snapshot for SharedSum {
     fn write(&self, to: &mut dyn io::Write) -> io::Result<()> {
-        to.write_all(&self.0.load(Relaxed).encode()?)
+        to.write_all(&Raw::encode(&self.0.load(Relaxed))?)
     }
 }
 
 impl StateMachine for Careless {
     const NAME: &str = "careless";
+    type Codec = Raw;
     type Command = u64;
     type Response = u64;
 
-    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
+    fn apply(&mut self, entry: Entry<u64>) -> io::Result<u64> {
         self.sum.fetch_add(entry.command, Relaxed);
         self.uncommitted += u64::from(self.tells_commits);
         Ok(self.uncommitted)
@@ -125,7 +116,7 @@ impl StateMachine for Careless {
     }
 
     fn restore(&mut self, from: &mut dyn io::Read) -> io::Result<()> {
-        u64::read_from(from).map(|sum| self.sum.store(sum, Relaxed))
+        Raw::read_from(from).map(|sum| self.sum.store(sum, Relaxed))
     }
 }
 
@@ -136,7 +127,7 @@ impl DiskStateMachine for Careless {
 
     fn commit(&mut self, record: &[u8]) -> io::Result<()> {
         self.uncommitted = 0;
-        fs::write(&self.file, [&self.sum.load(Relaxed).encode()?[..], record].concat())
+        fs::write(&self.file, [&Raw::encode(&self.sum.load(Relaxed))?[..], record].concat())
     }
 }
 
@@ -145,10 +136,11 @@ fn results_that_depend_on_commits_and_snapshots_that_change_are_found() {
     for (tells_commits, cause) in [(true, Cause::Commit), (false, Cause::NotFrozen)] {
         let open = |dir: &Path| {
             let file = dir.join("sum");
-            let sum = fs::read(&file).map_or(Ok(0), |bytes| u64::read_from(&mut &bytes[..8]))?;
+            let sum = fs::read(&file).map_or(Ok(0), |bytes| Raw::read_from(&mut &bytes[..8]))?;
             Ok(Careless { sum: Arc::new(sum.into()), uncommitted: 0, tells_commits, file })
         };
-        let error = check_on_disk(open, |random| 1 + random.below(9)).expect_err("a mistake");
+        let error =
+            check_on_disk(open, |random| 1 + random.below(9), |_| {}).expect_err("a mistake");
         assert_cause(&error, &[cause]);
     }
 }

@@ -43,7 +43,7 @@ fn survive_crashes(mut cluster: Cluster<Leases>) {
 
 #[test]
 fn a_state_in_memory_survives_crashes() {
-    survive_crashes(Cluster::start(Leases::correct));
+    survive_crashes(Cluster::start_with(3, |builder, _| builder.start_with(Leases::correct)));
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn a_state_on_disk_survives_crashes() {
 
 #[test]
 fn a_member_that_is_cut_off_learns_nothing_until_the_partition_heals() {
-    let mut cluster = Cluster::start(Leases::correct);
+    let mut cluster = Cluster::start_with(3, |builder, _| builder.start_with(Leases::correct));
     let alone = cluster.leader();
     cluster.partition(alone);
     assert_eq!(take(cluster.node(cluster.leader()), 1), 1);
@@ -66,7 +66,7 @@ fn a_member_that_is_cut_off_learns_nothing_until_the_partition_heals() {
 
 #[test]
 fn a_one_hour_lease_expires_when_the_test_advances_the_time() {
-    let mut cluster = Cluster::start(Leases::correct);
+    let mut cluster = Cluster::start_with(3, |builder, _| builder.start_with(Leases::correct));
     take(cluster.node(0), 1);
     cluster.advance_time(HOUR / 2);
     take(cluster.node(1), 2);

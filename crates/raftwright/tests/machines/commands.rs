@@ -14,7 +14,7 @@ use futures_util::StreamExt;
 use raftwright::client::{Client, ClientOptions, Reason, RequestToken, WriteResult};
 use raftwright::testing::{Cluster, FreePort};
 use raftwright::{
-    Address, Admin, Codec, Consistency, Entry, FailureClass, Leadership, Outcome, ServerRole,
+    Address, Admin, Codec, Consistency, Entry, FailureClass, Leadership, Outcome, Raw, ServerRole,
     Snapshot, StateMachine, block_on, node,
 };
 use raftwright_protocol::fill;
@@ -71,10 +71,11 @@ impl Gate {
 
 impl StateMachine for Counter {
     const NAME: &str = "counter";
+    type Codec = Raw;
     type Command = Bytes;
     type Response = u64;
 
-    fn apply(&mut self, entry: Entry<'_>) -> io::Result<u64> {
+    fn apply(&mut self, entry: Entry) -> io::Result<u64> {
         if entry.command == "wait" {
             self.gate.pass();
         }
@@ -101,8 +102,10 @@ impl StateMachine for Counter {
 fn a_slow_command_costs_no_election() {
     let gate = Gate::default();
     let theirs = gate.clone();
-    let cluster =
-        Cluster::start(move || Counter { count: 0, gate: theirs.clone(), is_repaired: true });
+    let cluster = Cluster::start_with(3, move |builder, _| {
+        let gate = theirs.clone();
+        builder.start_with(move || Counter { count: 0, gate: gate.clone(), is_repaired: true })
+    });
     let leader = cluster.node(cluster.leader());
     let mut changes = leader.leadership();
     let first = block_on(changes.next());
@@ -131,7 +134,9 @@ fn a_slow_command_costs_no_election() {
 
 #[test]
 fn changes_of_leadership_are_a_stream_that_ends_with_the_node() {
-    let cluster = Cluster::start(|| Counter { count: 0, gate: Gate::default(), is_repaired: true });
+    let cluster = Cluster::start_with(3, |builder, _| {
+        builder.start_with(|| Counter { count: 0, gate: Gate::default(), is_repaired: true })
+    });
     let follower = cluster.node((cluster.leader() + 1) % 3);
     let changes = follower.leadership();
     let status = follower.status().wait().expect("a status");
@@ -151,7 +156,7 @@ fn changes_of_leadership_are_a_stream_that_ends_with_the_node() {
 #[test]
 fn a_failure_has_the_error_of_the_state_machine_as_its_source() {
     let create = || Counter { count: 0, gate: Gate::default(), is_repaired: true };
-    let cluster = Cluster::start_with(1, move |builder, _| builder.start(create));
+    let cluster = Cluster::start_with(1, move |builder, _| builder.start_with(create));
     cluster.node(0).write("fail".into()).wait().expect_err("no response");
     let failure = block_on(cluster.node(0).ended()).expect_err("a failure");
     let source = failure.source().and_then(|source| source.downcast_ref::<io::Error>());
@@ -169,7 +174,7 @@ fn a_lone_node_with_a_host_name_waits_for_init() {
             .listen(parse("a.invalid"))
             .bind(parse("127.0.0.1"))
             .cluster([parse("a.invalid")])
-            .start(|| Counter { count: 0, gate: Gate::default(), is_repaired: true });
+            .start_with(|| Counter { count: 0, gate: Gate::default(), is_repaired: true });
         started.expect("a node").with_timeout(TIMEOUT)
     };
     let first = start();
@@ -193,7 +198,7 @@ fn a_fixed_state_machine_applies_the_command_that_panicked() {
         let started = node(directory.path())
             .listen(address.clone())
             .cluster([address.clone()])
-            .start(move || Counter { count: 0, gate: Gate::default(), is_repaired });
+            .start_with(move || Counter { count: 0, gate: Gate::default(), is_repaired });
         started.expect("a node").with_timeout(TIMEOUT)
     };
     let broken = start(false);
@@ -223,7 +228,7 @@ fn any_holder_of_the_token_can_query_the_result_of_a_timed_out_write() {
         let started = node(directory.path())
             .listen(address.clone())
             .cluster([address.clone()])
-            .start(move || Counter { count: 0, gate: gate.clone(), is_repaired: true });
+            .start_with(move || Counter { count: 0, gate: gate.clone(), is_repaired: true });
         started.expect("a node").with_timeout(TIMEOUT)
     };
     let first = start();
@@ -236,9 +241,9 @@ fn any_holder_of_the_token_can_query_the_result_of_a_timed_out_write() {
         assert_eq!(first.write("later".into()).wait().ok(), Some(count));
     }
     let check = |admin: &Admin| {
-        let (result, _) = admin.result(&token).wait().expect("an answer");
+        let result = admin.result(&token).wait().expect("an answer");
         let WriteResult::Applied { response, .. } = result else { panic!("{result:?}") };
-        assert_eq!(u64::decode(&response), Ok(2));
+        assert_eq!(Raw::decode(&response), Ok(2_u64));
     };
     check(&first);
     assert_eq!(block_on(first.shutdown()), Ok(()));
@@ -259,7 +264,7 @@ fn a_client_gets_the_result_of_a_write_after_later_ones() {
     let theirs = gate.clone();
     let cluster = Cluster::start_with(1, move |builder, _| {
         let gate = theirs.clone();
-        builder.start(move || Counter { count: 0, gate: gate.clone(), is_repaired: true })
+        builder.start_with(move || Counter { count: 0, gate: gate.clone(), is_repaired: true })
     });
     // The first write must hit this timeout, but the others must finish within it even on a busy
     // machine.
@@ -271,9 +276,9 @@ fn a_client_gets_the_result_of_a_write_after_later_ones() {
     for _ in 0..3 {
         client.write("later").wait().expect("written");
     }
-    let (result, _) = client.result(&token).wait().expect("an answer");
+    let result = client.result(&token).wait().expect("an answer");
     let WriteResult::Applied { response, .. } = result else { panic!("{result:?}") };
-    assert_eq!(u64::decode(&response), Ok(1));
+    assert_eq!(Raw::decode(&response), Ok(1_u64));
 }
 
 /// A state machine that doubles numbers in an async task. The embedding guide recommends this
@@ -282,10 +287,11 @@ struct Doubler(tokio::runtime::Handle);
 
 impl StateMachine for Doubler {
     const NAME: &str = "doubler";
+    type Codec = Raw;
     type Command = u64;
     type Response = u64;
 
-    fn apply(&mut self, Entry { command, .. }: Entry<'_, u64>) -> io::Result<u64> {
+    fn apply(&mut self, Entry { command, .. }: Entry<u64>) -> io::Result<u64> {
         let query = async move {
             // The task resumes only if its runtime keeps running while `apply` blocks.
             tokio::task::yield_now().await;
@@ -307,7 +313,10 @@ impl StateMachine for Doubler {
 fn a_command_may_wait_for_a_task_of_the_program() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let handle = runtime.handle().clone();
-    let cluster = Cluster::start(move || Doubler(handle.clone()));
+    let cluster = Cluster::start_with(3, move |builder, _| {
+        let handle = handle.clone();
+        builder.start_with(move || Doubler(handle.clone()))
+    });
     // Every member's `apply` waits for the runtime, so keep the runtime running until all members
     // have applied the command.
     runtime.block_on(async {

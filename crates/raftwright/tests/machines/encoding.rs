@@ -4,17 +4,16 @@
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
 use std::io::{self, Read};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::time::Instant;
 
 use raftwright::backup::Source;
 use raftwright::client::{Client, ClientOptions, TypedClient};
-use raftwright::state_machine::{Extensions, Maintenance, Queries};
-use raftwright::testing::{Cause, Cluster, FreePort, check};
+use raftwright::internal::Maintenance;
+use raftwright::state_machine::{Extensions, Queries};
+use raftwright::testing::{Cause, Cluster, check};
 use raftwright::{
-    Bytes, Codec, CodecError, Consistency, DiskStateMachine, Entry, FailureClass, Node, Outcome,
-    Snapshot, SnapshotLimits, StateMachine, Verdict, block_on, json_codec, node,
+    Bytes, Codec, CodecError, Consistency, DiskStateMachine, Entry, FailureClass, Json, Node,
+    Outcome, Raw, Snapshot, SnapshotLimits, State, StateMachine, Verdict, block_on, node,
 };
 use raftwright_protocol::ProblemKind;
 use serde::{Deserialize, Serialize};
@@ -26,7 +25,13 @@ struct Jobs {
     by_priority: BTreeMap<(u8, u64), Value>,
     plain: Vec<Value>,
     cost: f64,
-    commit_record: Option<Vec<u8>>,
+}
+
+/// [`Jobs`] in a database that is only in memory. This is sufficient because the node is never restarted.
+#[derive(Default)]
+struct JobsOnDisk {
+    jobs: Jobs,
+    commit_record: Option<Bytes>,
 }
 
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -42,40 +47,50 @@ enum Command {
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Numbers(HashMap<u64, f64>);
 
-json_codec!(Jobs, Command, Numbers);
-
 /// Returns numbers that cannot be encoded, because one of them is NaN. The position in the error
 /// message depends on the iteration order of the hash map.
 fn bad_numbers() -> Numbers {
     Numbers((0..200).map(|key| (key, if key == 0 { f64::NAN } else { 1.0 })).collect())
 }
 
-impl StateMachine for Jobs {
+impl State for Jobs {
     const NAME: &str = "jobs";
     const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries().with_maintenance();
+    type Codec = Json;
     type Command = Command;
     type Response = Numbers;
 
-    fn apply(&mut self, entry: Entry<'_, Command>) -> io::Result<Numbers> {
+    fn apply(&mut self, entry: Entry<Command>) -> Numbers {
         match entry.command {
             Command::PushByPriority(job) => _ = self.by_priority.insert((1, entry.id.index.0), job),
             Command::Push(job) => self.plain.push(job),
             Command::Charge(cost) => self.cost += cost,
             Command::ChargeBadly => {
                 self.cost += 1.0;
-                return Ok(bad_numbers());
+                return bad_numbers();
             }
             Command::Clear => *self = Self { cost: self.cost, ..Self::default() },
         }
-        Ok(Numbers(HashMap::new()))
+        Numbers(HashMap::new())
+    }
+}
+
+impl StateMachine for JobsOnDisk {
+    const NAME: &str = "jobs";
+    type Codec = Json;
+    type Command = Command;
+    type Response = Numbers;
+
+    fn apply(&mut self, entry: Entry<Command>) -> io::Result<Numbers> {
+        Ok(State::apply(&mut self.jobs, entry))
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.encode()?))
+        Ok(Box::new(Json::encode(&self.jobs)?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        *self = Self::read_from(from)?;
+        self.jobs = Json::read_from(from)?;
         Ok(())
     }
 }
@@ -89,14 +104,13 @@ impl Queries for Jobs {
     }
 }
 
-/// A database that is only in memory. This is sufficient because the node is never restarted.
-impl DiskStateMachine for Jobs {
+impl DiskStateMachine for JobsOnDisk {
     fn committed(&self) -> io::Result<Option<Bytes>> {
-        Ok(self.commit_record.clone().map(Bytes::from))
+        Ok(self.commit_record.clone())
     }
 
     fn commit(&mut self, record: &[u8]) -> io::Result<()> {
-        self.commit_record = Some(record.to_vec());
+        self.commit_record = Some(Bytes::copy_from_slice(record));
         Ok(())
     }
 }
@@ -131,7 +145,7 @@ fn a_state_that_cannot_be_encoded_keeps_its_log_and_survives_a_restart() {
         (Command::Push(nested_arrays(126)), "recursion limit exceeded"),
     ] {
         let mut cluster = Cluster::start_with(1, |builder, _| {
-            builder.snapshots(SnapshotLimits::every(100_000)).start(Jobs::default)
+            builder.snapshots(SnapshotLimits::every(100_000)).start::<Jobs>()
         });
         let node = cluster.node(0);
         node.write(Command::Charge(2087.19)).wait().expect("written");
@@ -173,7 +187,7 @@ fn a_state_that_cannot_be_encoded_keeps_its_log_and_survives_a_restart() {
 
 #[test]
 fn bad_commands_are_not_applied_and_bad_responses_are_equal_on_all_members() {
-    let cluster = Cluster::start(Jobs::default);
+    let cluster = Cluster::<Jobs>::start();
     let node = cluster.node(0);
     let address = [cluster.address(0).clone()];
     let client =
@@ -204,7 +218,6 @@ fn bad_commands_are_not_applied_and_bad_responses_are_equal_on_all_members() {
     for node in cluster.nodes() {
         assert_eq!(state_of(node), Jobs { cost: 3.0, ..Jobs::default() });
     }
-    // The state hash includes the responses stored in sessions.
     let verification = node.verify().wait().expect("a comparison");
     assert!(
         verification.members.iter().all(|it| it.verdict == Verdict::Agrees),
@@ -214,7 +227,7 @@ fn bad_commands_are_not_applied_and_bad_responses_are_equal_on_all_members() {
 
 #[test]
 fn a_database_that_cannot_be_encoded_goes_on_serving() {
-    let cluster = Cluster::start_with(1, |builder, _| builder.start_on_disk(Jobs::default()));
+    let cluster = Cluster::start_with(1, |builder, _| builder.start_on_disk(JobsOnDisk::default()));
     let node = cluster.node(0);
     node.write(Command::PushByPriority(Value::Null)).wait().expect("written");
     let error = node.snapshot().wait().expect_err("no snapshot");
@@ -228,7 +241,7 @@ fn a_database_that_cannot_be_encoded_goes_on_serving() {
 
 #[test]
 fn a_command_of_the_leader_that_cannot_be_encoded_is_not_proposed() {
-    let cluster = Cluster::start(Jobs::default);
+    let cluster = Cluster::<Jobs>::start();
     for cost in [-1.0, -1.0, 5.0] {
         cluster.node(0).write(Command::Charge(cost)).wait().expect("written");
     }
@@ -243,67 +256,62 @@ const RESTORE_PANICS: u8 = 2;
 const RESTORE_LOSES_A_KEY: u8 = 3;
 const RESTORE_SWAPS_TWO_KEYS: u8 = 4;
 
-/// A list with a hand-written snapshot. The test can break `restore` by setting `mode`.
-#[derive(Clone)]
-struct Keys {
-    keys: Vec<u8>,
-    mode: Arc<AtomicU8>,
-}
+/// How the codec of [`Keys`] is broken. Only one test uses it.
+static MODE: AtomicU8 = AtomicU8::new(CORRECT);
 
-impl StateMachine for Keys {
+/// A list with a hand-written codec.
+#[derive(Clone, Default, PartialEq)]
+struct Keys(Vec<u8>);
+
+impl State for Keys {
     const NAME: &str = "keys";
+    type Codec = Raw;
     type Command = Vec<u8>;
     type Response = ();
 
-    fn apply(&mut self, entry: Entry<'_, Vec<u8>>) -> io::Result<()> {
-        self.keys.extend(entry.command);
-        Ok(())
+    fn apply(&mut self, entry: Entry<Vec<u8>>) {
+        self.0.extend(entry.command);
+    }
+}
+
+impl Codec<Keys> for Raw {
+    fn encode(keys: &Keys) -> Result<Bytes, CodecError> {
+        Ok(keys.0.clone().into())
     }
 
-    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.keys.encode()?))
-    }
-
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        let mut keys = Vec::read_from(from)?;
-        match self.mode.load(Ordering::Relaxed) {
-            RESTORE_FAILS => return Err(CodecError::new("unknown key").into()),
+    fn decode(bytes: &Bytes) -> Result<Keys, CodecError> {
+        let mut keys = bytes.to_vec();
+        match MODE.load(Ordering::Relaxed) {
+            RESTORE_FAILS => return Err(CodecError::new("unknown key")),
             RESTORE_PANICS => panic!("unknown key"),
             RESTORE_LOSES_A_KEY => _ = keys.pop(),
             RESTORE_SWAPS_TWO_KEYS => keys.swap(0, 1),
             _ => {}
         }
-        self.keys = keys;
-        Ok(())
+        Ok(Keys(keys))
     }
-}
-
-fn create_keys(mode: &Arc<AtomicU8>) -> impl Fn() -> Keys + Send + Sync + use<> {
-    let mode = Arc::clone(mode);
-    move || Keys { keys: Vec::new(), mode: Arc::clone(&mode) }
 }
 
 #[test]
 fn a_snapshot_is_stored_only_after_it_was_restored() {
-    let mode = Arc::new(AtomicU8::new(CORRECT));
-    let cluster = Cluster::start(create_keys(&mode));
+    let cluster = Cluster::<Keys>::start();
     let node = cluster.node(0);
     node.write((0..=255).collect()).wait().expect("written");
     state_of(node);
 
     for (broken, cause) in [
-        (RESTORE_FAILS, "could not be restored: unknown key"),
+        (RESTORE_FAILS, "could not be decoded: unknown key"),
         (RESTORE_PANICS, "panicked"),
-        (RESTORE_LOSES_A_KEY, "a different state"),
-        (RESTORE_SWAPS_TWO_KEYS, "a different state"),
+        (RESTORE_LOSES_A_KEY, "a different value"),
+        (RESTORE_SWAPS_TWO_KEYS, "a different value"),
     ] {
-        mode.store(broken, Ordering::Relaxed);
+        MODE.store(broken, Ordering::Relaxed);
         let error = node.snapshot().wait().expect_err("no snapshot");
         assert!(error.what.contains(cause), "{error}");
         assert_eq!(node.status().wait().expect("a status").snapshots.newest.index.0, 0);
     }
 
-    mode.store(CORRECT, Ordering::Relaxed);
+    MODE.store(CORRECT, Ordering::Relaxed);
     node.snapshot().wait().expect("a snapshot");
 
     // If the application cannot read an intact snapshot, the error must blame the state machine
@@ -311,64 +319,41 @@ fn a_snapshot_is_stored_only_after_it_was_restored() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("backup");
     block_on(node.save_snapshot(&file)).expect("a backup");
-    mode.store(RESTORE_FAILS, Ordering::Relaxed);
+    MODE.store(RESTORE_FAILS, Ordering::Relaxed);
     let builder = self::node(dir.path().join("new")).listen(cluster.address(0).clone());
-    let failure = builder.restore(Source::file(&file), create_keys(&mode)).expect_err("no restore");
+    let failure = builder.restore::<Keys>(Source::file(&file)).expect_err("no restore");
     assert_eq!(failure.class, FailureClass::StateMachine, "{failure}");
     assert!(failure.what.contains("unknown key"), "{failure}");
 }
 
-/// A handle to a counter that all its clones share. It counts how often it is restored.
-#[derive(Clone, Default)]
-struct SharedCounter {
-    count: Arc<AtomicU8>,
-    restores: Arc<AtomicU8>,
+/// A set whose encoding depends on the order of a hash table that the codecs cannot see.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Unsorted {
+    #[serde(flatten)]
+    keys: HashMap<String, u64>,
 }
 
-impl StateMachine for SharedCounter {
-    const NAME: &str = "shared-counter";
-    type Command = u64;
+impl State for Unsorted {
+    const NAME: &str = "unsorted";
+    type Codec = Json;
+    type Command = ();
     type Response = ();
 
-    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<()> {
-        self.count.store(entry.command as u8, Ordering::Relaxed);
-        Ok(())
-    }
-
-    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(u64::from(self.count.load(Ordering::Relaxed)).encode()?))
-    }
-
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.count.store(u64::read_from(from)? as u8, Ordering::Relaxed);
-        self.restores.fetch_add(1, Ordering::Relaxed);
-        Ok(())
+    fn apply(&mut self, _: Entry<()>) {
+        self.keys.extend((0..100).map(|key| (key.to_string(), key)));
     }
 }
 
 #[test]
-fn shared_state_is_reported_after_the_first_write_and_is_never_restored() {
-    let counter = SharedCounter::default();
-    let handle = counter.clone();
-    let dir = tempfile::tempdir().expect("a directory");
-    let port = FreePort::new().expect("a port");
-    let builder = node(dir.path()).listen(port.address().clone()).cluster([port.address().clone()]);
-    let node = builder.start(move || handle.clone()).expect("started");
-
-    // The state looks like that of a new instance, but the next command may be on its way.
-    node.snapshot().wait().expect("a snapshot");
-    node.write(7).wait().expect("written");
-
-    let error = node.write(8).wait().expect_err("rejected");
-    assert_eq!(error.outcome, Outcome::NotApplied);
-    assert!(error.what.contains("shared state"), "{error}");
-    // Nobody asks for a snapshot. Each status request waits for the node's event loop.
-    let began = Instant::now();
-    while !snapshot_problem(&node).is_some_and(|details| details.contains("shared state")) {
-        assert!(began.elapsed().as_secs() < 60, "the node looks healthy");
+fn a_state_without_a_unique_encoding_has_snapshots_and_stops_no_member() {
+    let cluster = Cluster::<Unsorted>::start();
+    cluster.node(0).write(()).wait().expect("written");
+    cluster.node(0).snapshot().wait().expect("a snapshot");
+    let result = cluster.node(0).verify().wait().expect("a result");
+    assert!(result.members.iter().all(|it| it.verdict != Verdict::HashMismatch), "{result:?}");
+    for node in cluster.nodes() {
+        assert_eq!(state_of(node).keys.len(), 100);
     }
-    assert_eq!(counter.count.load(Ordering::Relaxed), 7);
-    assert_eq!(counter.restores.load(Ordering::Relaxed), 0);
 }
 
 #[test]
@@ -381,10 +366,7 @@ fn the_check_reports_encoding_failures_as_codec_errors() {
     for (command, text) in
         commands.into_iter().zip(["key must be", "Command as JSON", "Numbers as JSON"])
     {
-        let error = check(Jobs::default, |_| command()).expect_err("a mistake");
+        let error = check::<Jobs>(|_| command(), |_| {}).expect_err("a mistake");
         assert!(error.cause == Cause::Codec && error.to_string().contains(text), "{error}");
     }
-    let broken = create_keys(&Arc::new(AtomicU8::new(RESTORE_FAILS)));
-    let error = check(broken, |_| vec![1]).expect_err("a mistake");
-    assert!(error.cause == Cause::Codec && error.to_string().contains("unknown key"), "{error}");
 }

@@ -4,9 +4,9 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use raftwright::budget::Budget;
 use raftwright::client::{ClientOptions, Reason, TypedClient};
-use raftwright::frontend::MetricsPage;
+use raftwright::internal::MetricsPage;
+use raftwright::internal::budget::Budget;
 use raftwright::testing::Cluster;
 use raftwright::{Bytes, Consistency, IdempotencyKey, IdempotencyKeyError, block_on};
 use raftwright_protocol::ProblemKind;
@@ -65,7 +65,7 @@ fn a_write_is_applied_once_at_any_member_and_after_any_failure() {
 
 #[test]
 fn a_key_can_be_used_again_after_its_retention() {
-    let cluster = Cluster::start(Leases::correct);
+    let cluster = Cluster::start_with(3, |builder, _| builder.start_with(Leases::correct));
     let take = |lease| {
         let command = Command::Take { key: lease, for_ms: 100 * HOUR.as_millis() as u64 };
         cluster.node(0).write_idempotent(key("k"), command).wait()
@@ -84,7 +84,7 @@ fn a_full_table_is_reported_and_only_the_setting_of_the_leader_applies() {
     let bytes = AtomicU32::new(256);
     let cluster = Cluster::start_with(2, move |builder, _| {
         let bytes = bytes.swap(1 << 30, Ordering::Relaxed);
-        builder.idempotency_table_bytes(bytes).start(Leases::correct)
+        builder.idempotency_table_bytes(bytes).start_with(Leases::correct)
     });
     // The result is that of a write under this leader, because no election has come between.
     let take_under = |leader: usize, name: &str| loop {

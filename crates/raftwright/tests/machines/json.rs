@@ -1,11 +1,11 @@
-//! Tests that `json_codec!` either preserves a value exactly or fails to encode it.
+//! Tests that `Json` and `MessagePack` either preserve a value exactly or fail to encode it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::error::Error;
 use std::fmt::Debug;
 
 use raftwright::testing::Random;
-use raftwright::{Codec, json_codec};
+use raftwright::{Codec, Json, MessagePack};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -82,8 +82,6 @@ struct Skipped {
     #[serde(skip_serializing)]
     on_write: Option<u8>,
 }
-
-json_codec!(Tree);
 
 /// Generates random trees, and records whether it has generated a value that JSON may not preserve.
 struct Generator {
@@ -197,14 +195,19 @@ fn fingerprint(value: &impl Debug) -> Vec<u8> {
 
 #[test]
 fn every_value_survives_exactly_or_is_rejected() {
+    survives_or_is_rejected::<Json>();
+    survives_or_is_rejected::<MessagePack>();
+}
+
+fn survives_or_is_rejected<C: Codec<Tree>>() {
     let mut rejected = 0;
     for seed in 0..20_000 {
         let mut generator = Generator { random: Random::new(seed), is_risky: false };
         let tree = generator.tree(4);
-        match tree.encode() {
+        match C::encode(&tree) {
             Ok(bytes) => {
                 let decoded =
-                    Tree::decode(&bytes).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+                    C::decode(&bytes).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 assert_eq!(decoded, tree, "seed {seed}");
                 assert!(fingerprint(&decoded) == fingerprint(&tree), "seed {seed}: {tree:?}");
             }
@@ -235,12 +238,12 @@ fn each_kind_of_loss_is_rejected_with_its_cause() {
         (Tree::Skipped(Skipped { both_ways: 1, on_write: None }), CHANGED),
         (Tree::Skipped(Skipped { both_ways: 0, on_write: Some(1) }), CHANGED),
     ] {
-        let error = tree.encode().expect_err("a loss");
+        let error = Json::encode(&tree).expect_err("a loss");
         assert!(error.to_string().contains(cause), "{tree:?}: {error}");
         let has_source = error.source().is_some_and(|source| source.is::<serde_json::Error>());
         assert_eq!(has_source, cause != CHANGED, "{error}");
     }
-    assert!(Tree::Skipped(Skipped::default()).encode().is_ok());
+    assert!(Json::encode(&Tree::Skipped(Skipped::default())).is_ok());
 }
 
 #[test]
@@ -250,13 +253,28 @@ fn equal_hash_maps_and_sets_have_equal_bytes() {
     struct Tags {
         by_user: Option<HashMap<u32, TagsAndIds>>,
     }
-    raftwright::json_codec!(Tags);
 
     let encode = |_| {
         let tags = || (["c", "a", "b"].map(String::from).into(), vec![u128::MAX, 0]);
-        Tags { by_user: Some([2, 1].map(|user| (user, tags())).into()) }.encode().expect("JSON")
+        Json::encode(&Tags { by_user: Some([2, 1].map(|user| (user, tags())).into()) })
+            .expect("JSON")
     };
     let tags = format!(r#"[["a","b","c"],[{},0]]"#, u128::MAX);
     let expected = format!(r#"{{"by_user":{{"1":{tags},"2":{tags}}}}}"#);
     assert!((0..20).map(encode).all(|json| json == expected));
+}
+
+#[test]
+fn message_pack_has_compound_keys_and_infinity_and_sorts_its_maps() {
+    let encode = |_| {
+        let map: HashMap<_, _> = (0..20).map(|key| ((key, 1), f64::INFINITY)).collect();
+        MessagePack::encode(&(map, std::net::Ipv4Addr::LOCALHOST)).expect("encoded")
+    };
+    assert_eq!((0..20).map(encode).collect::<HashSet<_>>().len(), 1);
+}
+
+#[test]
+fn deeply_nested_message_pack_is_an_error_and_not_a_stack_overflow() {
+    let arrays_of_one = raftwright::Bytes::from(vec![0x91; 1_000_000]);
+    assert!(<MessagePack as Codec<Value>>::decode(&arrays_of_one).is_err());
 }

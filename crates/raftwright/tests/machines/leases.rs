@@ -7,9 +7,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use raftwright::state_machine::{Extensions, Maintenance};
 use raftwright::testing::Random;
-use raftwright::{Bytes, DiskStateMachine, Entry, Snapshot, StateMachine, json_codec};
+use raftwright::{Bytes, DiskStateMachine, Entry, Json, Snapshot, StateMachine};
 use serde::{Deserialize, Serialize};
 
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -25,8 +24,6 @@ pub(crate) enum Command {
     },
 }
 
-json_codec!(Command);
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flaw {
     HashMapInSnapshot,
@@ -37,7 +34,6 @@ pub(crate) enum Flaw {
     RandomNumber,
     MissingField,
     RandomWake,
-    Reclaim,
     Panic,
     RestoreKeepsKeys,
     /// Has an effect only when `restore` replaces a later state with an earlier one.
@@ -101,11 +97,11 @@ impl Leases {
 
 impl StateMachine for Leases {
     const NAME: &str = "leases";
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_maintenance();
+    type Codec = Json;
     type Command = Command;
     type Response = u64;
 
-    fn apply(&mut self, entry: Entry<'_, Command>) -> io::Result<u64> {
+    fn apply(&mut self, entry: Entry<Command>) -> io::Result<u64> {
         let State { ends, token, .. } = &mut self.state;
         let response = match entry.command {
             Command::Take { key, .. } if ends.contains_key(&key) => 0,
@@ -133,7 +129,7 @@ impl StateMachine for Leases {
         self.state.ends.values().copied().min()
     }
 
-    fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
+    fn wake(&mut self, entry: Entry<()>) -> io::Result<()> {
         self.state.ends.retain(|_, end| *end > entry.time_ms);
         if self.flaw == Some(Flaw::RandomWake) {
             self.state.token = u64::from(rand::random::<u32>());
@@ -160,13 +156,6 @@ impl StateMachine for Leases {
         let keeps = self.flaw == Some(Flaw::RestoreKeepsHigherToken);
         self.state.token = if keeps { token.max(self.state.token) } else { token };
         self.store_if(self.flaw == Some(Flaw::RestoreStores))
-    }
-}
-
-impl Maintenance for Leases {
-    fn reclaim(&mut self) -> bool {
-        self.state.token += u64::from(self.flaw == Some(Flaw::Reclaim));
-        false
     }
 }
 

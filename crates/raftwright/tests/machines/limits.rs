@@ -7,7 +7,7 @@ use raftwright::client::{ClientOptions, Reason, TypedClient};
 use raftwright::state_machine::{Extensions, Queries};
 use raftwright::testing::Cluster;
 use raftwright::{
-    Bytes, ClientError, Consistency, Entry, IdempotencyKey, Outcome, Snapshot, StateMachine,
+    Bytes, ClientError, Consistency, Entry, IdempotencyKey, Outcome, Raw, Snapshot, StateMachine,
 };
 use raftwright_protocol::fill;
 use raftwright_protocol::wire::{COMMAND_BYTES_MAX, RESPONSE_BYTES_MAX};
@@ -29,10 +29,11 @@ fn message(size: usize, response: usize) -> Bytes {
 impl StateMachine for Zeros {
     const NAME: &str = "zeros";
     const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries();
+    type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;
 
-    fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+    fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
         Ok(self.query(&entry.command))
     }
 
@@ -72,7 +73,7 @@ fn key(name: &str) -> IdempotencyKey {
 #[test]
 fn size_limits_are_the_same_on_every_member() {
     let cluster = Cluster::start_with(2, |builder, _| {
-        builder.election_timeout(Duration::from_secs(3)).start(|| Zeros)
+        builder.election_timeout(Duration::from_secs(3)).start_with(|| Zeros)
     });
     for (member, node) in cluster.nodes().enumerate() {
         check(COMMAND_BYTES_MAX, Outcome::NotApplied, |size| node.write(message(size, 0)).wait());

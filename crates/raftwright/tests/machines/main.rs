@@ -7,15 +7,19 @@ mod check;
 mod cluster;
 mod commands;
 mod encoding;
+mod feed;
 mod idempotency;
 mod json;
 mod leases;
 mod limits;
 mod metrics;
 mod on_disk;
+mod pipeline;
 mod reads;
+mod releases;
 mod restorable;
-mod shared_state;
+#[path = "../support/mod.rs"]
+mod support;
 mod verification;
 
 use std::time::Duration;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use raftwright::budget::Budget;
-use raftwright::frontend::MetricsPage;
+use raftwright::internal::MetricsPage;
+use raftwright::internal::budget::Budget;
 use raftwright_protocol::stats::{Counters, Durations, Probes, Stats, Usage};
 use raftwright_protocol::{
     Index, LogId, MembershipState, NodeId, NodeStatus, ServerRole, Term, fill,

@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use raftwright::testing::{Cluster, FreePort};
 use raftwright::{
-    Bytes, Codec, Consistency, DiskStateMachine, Entry, FailureClass, Node, ServerRole, Snapshot,
-    SnapshotLimits, StateMachine, block_on,
+    Bytes, Codec, Consistency, DiskStateMachine, Entry, FailureClass, Node, Raw, ServerRole,
+    Snapshot, SnapshotLimits, StateMachine, block_on,
 };
 
 use crate::TIMEOUT;
@@ -29,29 +29,30 @@ impl Tally {
     fn open(dir: &Path) -> Self {
         let file = dir.join("tally");
         let count =
-            fs::read(&file).map_or(0, |bytes| u64::decode(&bytes[..8].to_vec().into()).unwrap());
+            fs::read(&file).map_or(0, |bytes| Raw::decode(&bytes[..8].to_vec().into()).unwrap());
         Self { file, count, committed_count: count, calls: (0, 0) }
     }
 }
 
 impl StateMachine for Tally {
     const NAME: &str = "tally";
+    type Codec = Raw;
     type Command = Bytes;
     type Response = u64;
 
-    fn apply(&mut self, _: Entry<'_>) -> io::Result<u64> {
+    fn apply(&mut self, _: Entry) -> io::Result<u64> {
         self.calls.0 += 1;
         self.count += 1;
         Ok(self.count)
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.committed_count.encode()?))
+        Ok(Box::new(Raw::encode(&self.committed_count)?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
         self.calls.1 += 1;
-        self.count = u64::read_from(from)?;
+        self.count = Raw::read_from(from)?;
         Ok(())
     }
 }
@@ -63,7 +64,7 @@ impl DiskStateMachine for Tally {
 
     fn commit(&mut self, record: &[u8]) -> io::Result<()> {
         self.committed_count = self.count;
-        fs::write(&self.file, [&self.count.encode()?[..], record].concat())
+        fs::write(&self.file, [&Raw::encode(&self.count)?[..], record].concat())
     }
 }
 

@@ -31,7 +31,7 @@ impl Meeting {
 }
 
 fn lone_member() -> Cluster<Leases> {
-    Cluster::start_with(1, |builder, _| builder.start(Leases::correct))
+    Cluster::start_with(1, |builder, _| builder.start_with(Leases::correct))
 }
 
 const fn take(key: u64) -> Command {
@@ -121,7 +121,7 @@ fn new_reads_do_not_starve_a_waiting_command() {
 
 #[test]
 fn commands_are_committed_while_all_members_are_read() {
-    let cluster = Cluster::start(Leases::correct);
+    let cluster = Cluster::start_with(3, |builder, _| builder.start_with(Leases::correct));
     assert_eq!(cluster.node(0).write(take(1)).wait().ok(), Some(1));
     let commit_index = |node: &Node<Leases>| node.status().wait().expect("a status").commit_index;
     let before = cluster.nodes().map(commit_index).max().expect("three members");
@@ -137,7 +137,7 @@ fn commands_are_committed_while_all_members_are_read() {
 
 #[test]
 fn a_read_that_blocks_the_leader_does_not_stop_the_writes() {
-    let cluster = Cluster::start(Leases::correct);
+    let cluster = Cluster::start_with(3, |builder, _| builder.start_with(Leases::correct));
     let leader = cluster.leader();
     let long = begin_long_read(cluster.node(leader));
     assert_eq!(cluster.node((leader + 1) % 3).write(take(1)).wait().ok(), Some(1));
@@ -180,7 +180,7 @@ async fn reads_that_share_a_barrier_are_counted_and_outlive_the_first() {
 
 #[tokio::test]
 async fn a_linearizable_read_does_not_share_the_barrier_of_a_local_one() {
-    let mut cluster = Cluster::start(Leases::correct);
+    let mut cluster = Cluster::start_with(3, |builder, _| builder.start_with(Leases::correct));
     let follower = (cluster.leader() + 1) % 3;
     cluster.partition(follower);
     let node = cluster.node(follower).for_new_client().with_timeout(Duration::from_millis(300));

@@ -4,17 +4,18 @@
 use std::io::{self, Read};
 
 use raftwright::testing::Cluster;
-use raftwright::{Bytes, DiskStateMachine, Entry, Snapshot, StateMachine, block_on};
+use raftwright::{Bytes, DiskStateMachine, Entry, Raw, Snapshot, StateMachine, block_on};
 
 /// A state machine that cannot load what it stores.
 struct Forgetful;
 
 impl StateMachine for Forgetful {
     const NAME: &str = "forgetful";
+    type Codec = Raw;
     type Command = ();
     type Response = ();
 
-    fn apply(&mut self, _: Entry<'_, ()>) -> io::Result<()> {
+    fn apply(&mut self, _: Entry<()>) -> io::Result<()> {
         Ok(())
     }
 

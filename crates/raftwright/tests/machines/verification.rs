@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use raftwright::frontend::MetricsPage;
+use raftwright::internal::MetricsPage;
 use raftwright::testing::{Cluster, check};
 use raftwright::{
-    Builder, Bytes, Codec, Consistency, DiskStateMachine, Entry, Node, Snapshot, StateMachine,
+    Builder, Bytes, Codec, Consistency, DiskStateMachine, Entry, Node, Raw, Snapshot, StateMachine,
     Verdict, block_on,
 };
 
@@ -24,20 +24,21 @@ struct Sum {
 
 impl StateMachine for Sum {
     const NAME: &str = "sum";
+    type Codec = Raw;
     type Command = u64;
     type Response = ();
 
-    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<()> {
+    fn apply(&mut self, entry: Entry<u64>) -> io::Result<()> {
         self.sum += entry.command + self.error;
         Ok(())
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.sum.encode()?))
+        Ok(Box::new(Raw::encode(&self.sum)?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.sum = u64::read_from(from)?;
+        self.sum = Raw::read_from(from)?;
         Ok(())
     }
 }
@@ -118,7 +119,7 @@ fn a_wrong_state_stops_until_its_resync(start: fn(Builder, &Path, u64) -> Node<S
 #[test]
 fn a_wrong_state_in_memory_is_resynced() {
     a_wrong_state_stops_until_its_resync(|builder, _, error| {
-        builder.start(move || Sum { sum: 0, error, file: PathBuf::new() }).expect("a node")
+        builder.start_with(move || Sum { sum: 0, error, file: PathBuf::new() }).expect("a node")
     });
 }
 
@@ -133,36 +134,25 @@ fn a_wrong_state_on_disk_is_resynced() {
 }
 
 /// Every instance iterates over its map in a different order.
-#[derive(Default, PartialEq, serde::Serialize, serde::Deserialize)]
-struct Counts(HashMap<u64, u64>);
+#[derive(Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+struct Counts(HashMap<u64, f64>);
 
-raftwright::json_codec!(Counts);
-
-impl StateMachine for Counts {
+impl raftwright::State for Counts {
     const NAME: &str = "counts";
+    type Codec = raftwright::Json;
     type Command = u64;
     type Response = ();
 
-    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<()> {
-        *self.0.entry(entry.command).or_default() += 1;
-        Ok(())
-    }
-
-    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.encode()?))
-    }
-
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        *self = Self::read_from(from)?;
-        Ok(())
+    fn apply(&mut self, entry: Entry<u64>) {
+        *self.0.entry(entry.command).or_default() += 0.1;
     }
 }
 
 #[test]
 fn a_hash_map_passes_every_comparison_of_states() {
-    check(Counts::default, |random| random.below(20)).expect("deterministic");
+    check::<Counts>(|random| random.below(20), |_| {}).expect("deterministic");
 
-    let cluster = Cluster::start(Counts::default);
+    let cluster = Cluster::<Counts>::start();
     let node = cluster.node(0);
     for key in 0..20 {
         node.write(key).wait().expect("written");

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftwright::{LocalUsers, Node, PeerTrust, node};
+use raftwright::{LocalUsers, Node, PeerTrust, Raw, node};
 use raftwright_core::{Index, NodeId};
 use raftwright_log::{
     DataDir, InitialMember, LockHolder, MemberIdentity, NewIdentity, NodeState, Options, RealDisk,
@@ -38,10 +38,11 @@ pub struct Echo;
 
 impl StateMachine for Echo {
     const NAME: &str = "echo";
+    type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;
 
-    fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+    fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
         Ok(entry.command)
     }
 
@@ -154,7 +155,7 @@ impl Place {
         let address = format!(":{}", self.port).parse().expect("an address");
         let builder = node(self.dir.path()).listen(address).election_timeout(election_timeout);
         let builder = builder.peers(peers).local_users(plain_users());
-        let start = || builder.start(|| Echo).expect("a node");
+        let start = || builder.start_with(|| Echo).expect("a node");
         let (node, notices) = with_messages(start);
         Running { place: self, node, notices }
     }

@@ -81,7 +81,7 @@ fn read_and_hash_password() -> Result<String, Problem> {
 }
 
 fn change(config: &ClientConfig, command: AdminCommand, output: &Printer) -> Result<(), Problem> {
-    let (result, _) = config.wait(config.client(output)?.administer(command), "changed")?;
+    let result = config.wait(config.client(output)?.administer(command), "changed")?;
     result.map_err(|why| {
         Problem::new(Exit::Rejected, format!("the change was rejected: {why}"))
             .hint("it is safe to repeat the command; to see the latest changes: raft auth audit")

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use clap::Args;
 use raftwright::JoinToken;
 use raftwright::client::{Client, ClientOptions};
-use raftwright::frontend::redeem_join_token;
+use raftwright::internal::redeem_join_token;
 use raftwright_protocol::fill;
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 
 use raftwright::Secret;
-use raftwright::frontend::AsOwner;
+use raftwright::internal::AsOwner;
 use serde_json::json;
 
 use crate::context::Context;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use raftwright::frontend::DialError;
+use raftwright::internal::DialError;
 use raftwright_etcd::client::{AdminTunnel, SnapshotDownload};
 use raftwright_protocol::Reason;
 use serde_json::json;

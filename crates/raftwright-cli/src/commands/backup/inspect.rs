@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use raftwright::frontend::open_saved;
+use raftwright::internal::open_saved;
 use raftwright::state_machine::Admission;
 use raftwright_etcd::Imported;
 use raftwright_log::SnapshotReader;

@@ -7,10 +7,9 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use raftwright::backup::{Source, Survivor};
-use raftwright::frontend::Progress;
+use raftwright::internal::Progress;
 use raftwright::{Failure, FailureClass};
 use raftwright_service::recovery::{check_former_peers, describe_recovery};
-use raftwright_store::COMMANDS_VERSION;
 use serde_json::json;
 
 use super::salvage::salvage_command_line;
@@ -48,9 +47,7 @@ pub(crate) struct RecoverArgs {
 impl RecoverArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let output = &context.output;
-        let builder = raftwright::node(&self.dir)
-            .commands_version(COMMANDS_VERSION)
-            .bump_revision(self.revisions.amount());
+        let builder = raftwright::node(&self.dir).bump_revision(self.revisions.amount());
 
         let meter = RefCell::new(ProgressLine::new("reading"));
         let progress = |step| {
@@ -58,7 +55,7 @@ impl RecoverArgs {
                 meter.borrow_mut().show(bytes);
             }
         };
-        let read = builder.restore(Source::survivor().progress(&progress), offline_store);
+        let read = builder.restore_with(Source::survivor().progress(&progress), offline_store);
         meter.borrow_mut().clear();
         let mut recovery = read.map_err(|failure| survivor_problem(failure, &self.dir))?;
         recovery.edit(|store| self.revisions.rewind(store, output)).transpose()?;

@@ -7,14 +7,14 @@ use std::path::PathBuf;
 use bytes::Buf;
 use clap::Args;
 use jiff::Timestamp;
+use raftwright::Builder;
 use raftwright::backup::{DEFAULT_REVISION_BUMP, NewCluster, Restore, RestoreReport, Source};
-use raftwright::frontend::ImportedState;
-use raftwright::{Builder, StateMachine};
+use raftwright::internal::ImportedState;
 use raftwright_etcd::Imported;
 use raftwright_protocol::Address;
 use raftwright_service::host::locate_host;
 use raftwright_service::recovery::{ItemCounts, describe_revisions};
-use raftwright_store::{COMMANDS_VERSION, Store};
+use raftwright_store::Store;
 use serde_json::json;
 
 use super::salvage::salvage_backup;
@@ -78,7 +78,6 @@ fn restore(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
     let mut builder = raftwright::node(&args.data_dir)
         .listen(own_address(args)?)
         .cluster(args.cluster.iter().flat_map(|cluster| cluster.iter().cloned()))
-        .commands_version(COMMANDS_VERSION)
         .bump_revision(args.revisions.amount());
     if args.replace_old_cluster {
         builder = builder.replace_old_cluster([]);
@@ -165,7 +164,7 @@ fn create(
         let to_revision = args.revisions.to_revision.filter(is_needed);
         RevisionArgs { to_revision, ..args.revisions }.rewind(store, output)?;
         if args.revisions.amount() == 0 && store.is_newest_revision_compacted() {
-            store.bump_revision(1);
+            raftwright::StateMachine::bump_counters(store, 1);
         }
         Ok::<_, Problem>(())
     };
@@ -228,7 +227,7 @@ fn read_file(
         return Err(Problem::usage(what).hint("for a data directory, use raft backup salvage"));
     }
     let Some(file) = open_etcd_file(&args.file) else {
-        return Ok(builder.restore(Source::file(&args.file).token(token), offline_store)?);
+        return Ok(builder.restore_with(Source::file(&args.file).token(token), offline_store)?);
     };
     builder.import(token, || {
         // The servers' quota may be above the default, and they start even if the data exceeds it.

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use raftwright::backup::{NewCluster, Restore, Source};
-use raftwright::budget::available_memory;
-use raftwright::frontend::Progress;
+use raftwright::internal::Progress;
+use raftwright::internal::budget::available_memory;
 use raftwright::{Builder, Failure, FailureClass};
 use raftwright_log::{StateFileWriter, Writing};
 use raftwright_protocol::Address;
 use raftwright_service::recovery::{ItemCounts, describe_revisions};
-use raftwright_store::{COMMANDS_VERSION, Keys, Loss, Salvage, SalvageSummary, StorageOptions};
+use raftwright_store::{Keys, Loss, Salvage, SalvageSummary, StorageOptions};
 use serde_json::{Value, json};
 
 use super::with_new_cluster;
@@ -111,17 +111,15 @@ impl SalvageArgs {
             return Err(Problem::usage("the old member's address is unreadable or invalid")
                 .hint("pass the address of the new server: --listen ADDRESS"));
         };
-        let builder = raftwright::node(&self.data_dir)
-            .listen(own)
-            .commands_version(COMMANDS_VERSION)
-            .bump_revision(self.bump.amount());
+        let builder =
+            raftwright::node(&self.data_dir).listen(own).bump_revision(self.bump.amount());
 
         let progress = |step| match step {
             Progress::Reading(bytes) => meter.show("reading the log", bytes.done, bytes.total),
             Progress::Applying(all) => meter.show("replaying the log", all.done, all.total),
         };
         let source = Source::salvage(&self.dir).progress(&progress);
-        let read = builder.restore(source, meter.state_factory());
+        let read = builder.restore_with(source, meter.state_factory());
         read.map_err(read_problem)
     }
 }

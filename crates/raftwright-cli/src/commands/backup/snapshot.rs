@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use raftwright::FailureClass;
-use raftwright::frontend::{Saved, save_newest_snapshot};
+use raftwright::internal::{Saved, save_newest_snapshot};
 use serde_json::{Value, json};
 
 use super::salvage::salvage_command_line;
@@ -19,7 +19,7 @@ use crate::output::text::format_size;
 
 /// Asks a server to take a snapshot now.
 pub(super) fn take(config: &ClientConfig, output: &Printer) -> Result<(), Problem> {
-    let (at, bytes, served) = config.wait(config.client(output)?.snapshot(), READ)?;
+    let ((at, bytes), served) = config.wait_served(config.client(output)?.snapshot(), READ)?;
     let object = json!({
         "index": at.index.0,
         "term": at.term.0,

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use raftwright::backup::{BackupTarget, Restore, RestoreReport, Standing};
 use raftwright_protocol::report::backup::BackupStatus;
 use raftwright_service::recovery::ItemCounts;
-use raftwright_store::{COMMANDS_VERSION, Store};
+use raftwright_store::Store;
 
 use crate::client::{ClientArgs, EndpointArgs};
 use crate::context::Context;
@@ -90,7 +90,7 @@ pub(super) fn run(mut args: VerifyArgs, context: &Context) -> Result<(), Problem
 
     // No member is created, so any address will do.
     let builder = raftwright::node(dir.path()).listen(address(":1").map_err(Problem::usage)?);
-    let builder = builder.commands_version(COMMANDS_VERSION);
+    let builder = builder;
     let (mut restore, report) = selection.read(&builder, "", output)?;
 
     let counts = ItemCounts::of(|query| restore.query(query));

@@ -131,7 +131,7 @@ struct RangeReader<'a> {
 impl RangeReader<'_> {
     fn request_range(&self, range: &Range) -> Result<(ReadAnswer, Served), Problem> {
         let query = Query::Range(range.clone()).encode();
-        self.config.wait(self.client.read(query, self.consistency), READ)
+        self.config.wait_served(self.client.read(query, self.consistency), READ)
     }
 
     /// Updates the remaining range and the progress line after a page has arrived.

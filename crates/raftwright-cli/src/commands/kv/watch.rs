@@ -55,7 +55,7 @@ impl WatchArgs {
         // Get the current revision. The read is linearizable, so the revision includes all earlier
         // writes.
         let now = Query::Range(Range { only: Only::Count, ..Range::of(keys.clone()) }).encode();
-        let (answer, _) =
+        let answer =
             config.wait(config.store_client(output)?.read(now, Consistency::Linearizable), READ)?;
         let Answer::Range { revision, .. } = decode_answer(&answer.response)? else {
             return Err(unexpected_answer_problem("the revision is missing"));
@@ -69,7 +69,7 @@ impl WatchArgs {
         loop {
             let wait = WaitCondition { after: watch.version(), within: LONG_POLL_MS };
             let asked = config.wait(client.read_changes(watch.query(), wait), READ);
-            let (answer, _) = asked.map_err(|problem| {
+            let answer = asked.map_err(|problem| {
                 problem.hint(format!("to resume the watch, pass --from {}", watch.after() + 1))
             })?;
             let events = watch.handle_answer(decode_answer(&answer.response)?, answer.version);

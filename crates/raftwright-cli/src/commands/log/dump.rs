@@ -290,13 +290,13 @@ fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, Stri
             ("membership", "-".into(), text::format_members(&membership).join(", "))
         }
         Ok(Payload::Command { position, bytes, .. }) => {
-            ("command", position.to_string(), describe_command(&bytes, is_store))
+            ("command", shown_position(position).to_string(), describe_command(&bytes, is_store))
         }
         Ok(Payload::RejectedCommand { position, reason, .. }) => {
             ("refused", position.to_string(), reason.to_string())
         }
         Ok(Payload::Admin { position, command, .. }) => {
-            ("admin", position.to_string(), command.to_string())
+            ("admin", shown_position(position).to_string(), command.to_string())
         }
         Ok(Payload::Time(time)) => ("time", "-".into(), format!("{} ms", time.cluster_ms)),
         Ok(Payload::Register { one_shot, .. }) => {
@@ -355,6 +355,12 @@ fn put_time(time: EntryTime, put: &mut impl FnMut(&str, Value)) {
     put("date_ms", time.date_ms.into());
 }
 
+/// Returns a position as the log stores it, which is `0/0` for an entry without a session.
+const fn shown_position(position: Option<SessionPosition>) -> SessionPosition {
+    let [session, sequence, lowest_unacknowledged] = SessionPosition::to_numbers(position);
+    SessionPosition { session, sequence, lowest_unacknowledged }
+}
+
 fn put_header(position: SessionPosition, time: EntryTime, put: &mut impl FnMut(&str, Value)) {
     put("session", position.session.into());
     put("sequence", position.sequence.into());
@@ -379,6 +385,7 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
     put("size", payload.len().into());
     match Payload::decode(entry.entry.kind, payload) {
         Ok(Payload::Command { position, time, user, key, bytes }) => {
+            let position = shown_position(position);
             put_header(position, time, &mut put);
             if let Some(key) = key {
                 put_key(key, &mut put);
@@ -404,7 +411,7 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
             put("reason", reason.to_string().into());
         }
         Ok(Payload::Admin { position, time, user, command, .. }) => {
-            put_header(position, time, &mut put);
+            put_header(shown_position(position), time, &mut put);
             put("user", user.to_string().into());
             put("change", command.to_string().into());
         }

@@ -35,9 +35,7 @@ impl ResultArgs {
         let client = config
             .client_without_notices()
             .map_err(|problem| problem.with_unknown_outcome(token))?;
-        let answer = client
-            .result(&token)
-            .wait()
+        let answer = raftwright::block_on(client.result(&token).with_servers())
             .map_err(|error| outcome_unknown_problem(config, token, &error))?;
         let (write_result, served) = answer;
         client::note_forwarded(&served, output);

@@ -11,9 +11,11 @@ pub(super) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     let config = &client.load(context)?;
     let output = &context.output;
     let client = config.client(output)?;
-    let (format, served) = config.wait(client.finish_upgrade(), "upgraded")?;
+    let (version, served) = config.wait_served(client.finish_upgrade(), "upgraded")?;
     client::note_forwarded(&served, output);
-    let object = client::with_servers(&served, json!({ "format": format }));
-    let text = format!("the cluster uses format version {format}; older binaries are rejected");
+    let object = client::with_servers(&served, json!({ "commands_version": version }));
+    let text = format!(
+        "the upgrade is finished at commands version {version}; older binaries are rejected"
+    );
     output.write_line(&text, object)
 }

@@ -1,7 +1,7 @@
 //! `raft member init`: creates a new cluster on a server that is waiting to join or create a
 //! cluster.
 
-use raftwright::frontend::create_join_token;
+use raftwright::internal::create_join_token;
 use serde_json::json;
 
 use super::join_token::{JOIN_TOKEN_VALID, describe_start};

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use clap::Args;
-use raftwright::frontend::create_join_token;
+use raftwright::internal::create_join_token;
 use raftwright_protocol::Address;
 use serde_json::json;
 

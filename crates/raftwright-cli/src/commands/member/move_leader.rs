@@ -37,7 +37,7 @@ impl MoveLeaderArgs {
             "interrupted: the leadership transfer may still complete",
             output,
         )?;
-        let (leader, served) = config.wait(client.transfer(to.as_ref()), "handed over")?;
+        let (leader, served) = config.wait_served(client.transfer(to.as_ref()), "handed over")?;
         client::note_forwarded(&served, output);
         let object = client::with_servers(&served, json!({ "leader": leader }));
         output.write_line(&format!("{leader} is now the leader"), object)

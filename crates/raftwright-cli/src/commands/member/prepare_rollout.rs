@@ -192,7 +192,7 @@ fn change_members(
     output: &Printer,
 ) -> Result<(), Problem> {
     let (client, effect) = (config.client(output)?, effect_participle(&change));
-    let (changed, served) = config.wait(client.change_members(change), effect)?;
+    let (changed, served) = config.wait_served(client.change_members(change), effect)?;
     show_change(&changed, &served, config, output)
 }
 

@@ -19,7 +19,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
 use raftwright::client::Client;
-use raftwright::frontend::BoundedRequests;
+use raftwright::internal::BoundedRequests;
 use raftwright::{Admin, Node};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Outcome, Reason, UserId};

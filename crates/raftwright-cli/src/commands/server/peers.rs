@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use raftwright::frontend::ClusterState;
+use raftwright::internal::ClusterState;
 use raftwright::{AllowedNames, AllowedPeers, CertificateFiles};
 use raftwright_protocol::fill;
 use raftwright_service::{PeerAuth, PeerTls};

@@ -8,7 +8,7 @@ use std::io::{self, BufWriter, Write};
 use base64::prelude::BASE64_STANDARD;
 use base64::write::EncoderWriter;
 use jiff::{Timestamp, Zoned};
-use raftwright::state_machine::Line;
+use raftwright::internal::Line;
 use raftwright_server::Show;
 
 use crate::output::Printer;

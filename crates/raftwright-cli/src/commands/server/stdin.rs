@@ -9,7 +9,7 @@ use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use raftwright::Node;
-use raftwright::frontend::Faults;
+use raftwright::internal::Faults;
 use raftwright_store::Store;
 
 use crate::errors::Problem;

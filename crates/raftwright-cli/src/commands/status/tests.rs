@@ -501,7 +501,7 @@ fn the_json_document_has_all_fields() {
         keys(&members[0]).join(" "),
         "address applied_index awaits_init claims cluster commit_index denied diverged_at durable_index error \
          format healthy id lag last_index last_term leader leader_address log_start membership_state \
-         newest_format problems removed_at role snapshot_index snapshot_term state_differs_at stats term transfers version voter"
+         newest_commands_version newest_format problems removed_at role snapshot_index snapshot_term state_differs_at stats term transfers version voter"
     );
     assert_eq!(
         keys(&members[0]["stats"]).join(" "),

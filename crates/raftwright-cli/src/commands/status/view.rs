@@ -1,6 +1,7 @@
 //! Formats the report of `raft status`, as a table with a list of problems or as a JSON document.
 
 use anstyle::{AnsiColor, Style};
+use raftwright_protocol::format::{commands_version, library_format};
 use raftwright_protocol::health::{Absence, Finding, Server};
 use raftwright_protocol::{Index, MembershipState, NodeStatus, ServerRole, fill};
 use serde_json::{Map, Value, json};
@@ -50,12 +51,32 @@ fn unfinished_upgrade(report: &StatusReport) -> Option<String> {
     let statuses = || report.diagnosis.servers.iter().filter_map(Server::status);
     let format = report.format()?;
     let newest = statuses().map(|status| status.newest_format).max()?;
+    let parts = [
+        ("commands", commands_version(format), commands_version(newest)),
+        ("format", library_format(format), library_format(newest)),
+    ];
+    let behind: Vec<String> = parts
+        .iter()
+        .filter(|(_, used, newest)| used < newest)
+        .map(|(what, used, newest)| format!("{what} version {used} of {newest}"))
+        .collect();
     (format < newest).then(|| {
         format!(
-            "An upgrade is not finished: the cluster uses format version {format} of {newest}. \
-             Once every server runs the new binary, run: raft member finish-upgrade"
+            "An upgrade is not finished: the cluster uses {}. Once every server runs the new binary, \
+             run: raft member finish-upgrade",
+            behind.join(" and ")
         )
     })
+}
+
+/// Returns the version of a server's binary. For an application, that is only the library's version, so
+/// the application's own version follows, as in `0.7.0/2`.
+fn version_cell(status: &NodeStatus) -> String {
+    let is_built_in_store = status.stats.files.is_some();
+    match commands_version(status.newest_format) {
+        own @ 1.. if !is_built_in_store => format!("{}/{own}", status.version),
+        _ => status.version.clone(),
+    }
 }
 
 pub(super) fn member_table(report: &StatusReport) -> Table {
@@ -99,7 +120,7 @@ fn member_cells(row: &Server) -> Vec<String> {
         format_duration(status.stats.sync_p99_us),
         format_size_or_dash(status.stats.disk_used),
         format_size_or_dash(status.stats.disk_free.unwrap_or(0)),
-        status.version.clone(),
+        version_cell(status),
         health,
     ]
 }
@@ -128,7 +149,8 @@ pub(super) fn report_json_line(report: &StatusReport) -> String {
         "leader_address": leader.map(|(_, address)| address),
         "no_leader": report.diagnosis.missing_leader().map(|finding| &finding.cause),
         "findings": report.diagnosis.findings().collect::<Vec<_>>(),
-        "format": report.format(),
+        "format": report.format().map(library_format),
+        "commands_version": report.format().map(commands_version),
         "members": rows.collect::<Vec<_>>(),
     });
     if let Some(backup) = report.backup() {
@@ -153,6 +175,7 @@ pub(super) fn row_object(report: &StatusReport, row: &Server) -> Value {
         "voter": row.voter.map(|vote| vote.new || vote.old),
         "role": status.map(|status| role_of(row, status)),
         "lag": row.lag,
+        "newest_commands_version": status.map(|status| commands_version(status.newest_format)),
     });
     status_object(status, findings)
 }

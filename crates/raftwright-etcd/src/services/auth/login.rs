@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, header};
-use raftwright::frontend::Users;
+use raftwright::internal::Users;
 use raftwright_protocol::users::{Access, ROOT_ROLE};
 use raftwright_protocol::{ProblemKind, UserId};
 use raftwright_store::Keys;

@@ -12,7 +12,7 @@ mod without_quorum;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright::frontend::Users;
+use raftwright::internal::Users;
 use raftwright_protocol::users::{AdminCommand, Permission, ROOT_ROLE, User, UsersView};
 
 use crate::convert::{message_of, permission_of, scope_of};
@@ -114,7 +114,7 @@ async fn change_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<Mes
         if is_conditional {
             command = AdminCommand::IfUnchanged { since, commands: vec![command] };
         }
-        let (Err(text), _) = etcd.writer().administer(command).await? else { break };
+        let Err(text) = etcd.writer().administer(command).await? else { break };
         // If a concurrent change has made the request invalid, the new plan has etcd's error.
         let before = since;
         (planned, since, header) = plan_now().await?;

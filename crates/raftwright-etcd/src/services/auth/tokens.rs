@@ -246,7 +246,7 @@ impl Etcd {
         }
         let own = self.own.clone().applying_locally();
         // Applying this command never fails.
-        let (_applied, _) = own.administer(AdminCommand::AddTokens(tokens)).await?;
+        let _applied = own.administer(AdminCommand::AddTokens(tokens)).await?;
         Ok(())
     }
 }

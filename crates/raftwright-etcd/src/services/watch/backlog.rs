@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use raftwright::budget::Charge;
+use raftwright::internal::budget::Charge;
 use raftwright_protocol::{Consistency, UserId};
 use raftwright_store::watcher::{
     ChangeBatch, ChangeLimits, ChangeReader, EventBatch, Selection, compacted_revision,

@@ -31,7 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use prost::Message as _;
-use raftwright::budget::{Charge, SMALL_CALL_BYTES};
+use raftwright::internal::budget::{Charge, SMALL_CALL_BYTES};
 use raftwright_protocol::UserId;
 use raftwright_protocol::users::Access;
 use raftwright_store::watcher::{Cursor, Selection, allows_progress, compacted_revision};

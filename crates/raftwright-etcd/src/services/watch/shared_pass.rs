@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raftwright::budget::{Account, Charge};
+use raftwright::internal::budget::{Account, Charge};
 use raftwright_store::watcher::{Block, ChangeReader, EventBatch, KeySet, PastChanges, Selection};
 use raftwright_store::{ReadView, Store};
 use tokio::sync::Notify;

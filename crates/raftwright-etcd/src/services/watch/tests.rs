@@ -148,8 +148,7 @@ async fn start_with(options: StorageOptions) -> (TempDir, Arc<Etcd>) {
     let node = raftwright::node(dir.path())
         .listen(address.clone())
         .cluster([address])
-        .commands_version(raftwright_store::COMMANDS_VERSION)
-        .start(move || Store::default().with_storage(&storage))
+        .start_with(move || Store::default().with_storage(&storage))
         .expect("the node starts");
     let collector = crate::top::Collector::start(&node).expect("a thread");
     (

@@ -237,7 +237,7 @@ pub(super) const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::BackupRejected => "restart all voters, one at a time, with the same backup settings",
         Kind::BackupUnverified => {
             "wait if an upload is making progress. Otherwise check that the leader can write to the \
-             backup target and read from it, and take a snapshot with etcdctl snapshot save"
+             backup target and read from it, and take a snapshot with raft backup snapshot"
         }
         Kind::BackupRepair => {
             "keep the cluster running until the repair is done, and find out what deletes or \

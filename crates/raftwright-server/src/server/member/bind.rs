@@ -47,7 +47,7 @@ impl Member {
     /// Returns the bootstrap report for an initial member that starts late. The report says that
     /// the cluster already exists.
     fn bootstrap_report(&self, to: &PeerIdentity) -> Report {
-        let (at, membership) = self.replica.machine().final_membership();
+        let (at, membership) = self.replica.summary().final_membership();
         let is_taken = membership.members.values().any(|member| {
             !member.is_invited()
                 && is_same_address(&member.address, &to.address)
@@ -60,7 +60,7 @@ impl Member {
 
     /// Returns the state that is needed to validate a hello or a welcome.
     pub(super) fn handshake_state(&self) -> HandshakeState<'_> {
-        let (at, committed) = self.replica.machine().final_membership();
+        let (at, committed) = self.replica.summary().final_membership();
         HandshakeState {
             own: &self.dials.own,
             membership_state: MembershipState::Member,
@@ -334,7 +334,7 @@ impl Member {
     /// Removed members are omitted, because their hellos are rejected anyway. If more than
     /// [`PEERS_MAX`] peers remain, current members take precedence.
     fn store_peer_starts(&mut self) {
-        let (at, membership) = self.replica.machine().final_membership();
+        let (at, membership) = self.replica.summary().final_membership();
         let is_needed = |id: &NodeId, _: &mut PeerBoot| {
             !membership.has_removed(*id, at) || self.connections.is_connected(*id)
         };

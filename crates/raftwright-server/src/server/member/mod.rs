@@ -374,7 +374,7 @@ impl Member {
 
     /// Executes the results of a replica step, then lets the fair queue release more requests.
     fn end_step(&mut self, now: Time, mut ready: Ready, hooks: &mut impl ReplicaHooks) {
-        self.dials.formats.min = self.replica.machine().format();
+        self.dials.formats.min = self.replica.summary().format();
         hooks.stepped(&self.replica, &ready);
         self.execute_ready(now, &mut ready);
         self.ready = ready;
@@ -476,18 +476,21 @@ impl Member {
         }
     }
 
-    /// Advances a graceful shutdown. Once the member has drained or the deadline has passed, a
-    /// disk-based state machine gets a new deadline for its final commit. The member stops after
-    /// that commit or at the new deadline.
+    /// Advances a graceful shutdown. Once the member has drained or the deadline has passed, the
+    /// state machine gets a new deadline for saving its state. The member stops after that save or at
+    /// the new deadline.
     fn continue_stop(&mut self, now: Time) {
         let Some(mut deadline) = self.stop_by else { return };
         if now >= deadline || self.is_drained() {
-            deadline = self.replica.begin_last_database_commit(now).unwrap_or(deadline);
-            self.stop_by = Some(deadline);
-        } else if !self.replica.is_last_database_commit_begun() {
+            deadline = self.replica.begin_last_save(now).unwrap_or(deadline);
+        } else if !self.replica.is_last_save_begun() {
             return;
         }
-        if now >= deadline || !self.replica.has_database_changes() {
+        if now >= deadline {
+            deadline = self.replica.extend_last_save(now).unwrap_or(deadline);
+        }
+        self.stop_by = Some(deadline);
+        if now >= deadline || !self.replica.is_last_save_pending() {
             self.end.get_or_insert(End::Stopped);
         }
     }
@@ -496,7 +499,10 @@ impl Member {
     fn is_drained(&self) -> bool {
         let raft = self.replica.raft();
         let is_transferring = raft.is_leader() && raft.handing_over().is_some();
-        !is_transferring && self.requests.is_empty() && !self.replica.has_unanswered_requests()
+        !is_transferring
+            && self.requests.is_empty()
+            && !self.replica.has_unanswered_requests()
+            && !self.replica.awaits_entries_before_stop()
     }
 
     /// Sets the reason why this member stops, replacing an earlier reason except in these cases:
@@ -533,7 +539,7 @@ impl Member {
             && !self.is_stopping()
             && self.replica.is_machine_busy();
         // A blocked state machine would never finish.
-        let waits = (catches_up || awaits_machine) && !self.replica.machine().is_blocked();
+        let waits = (catches_up || awaits_machine) && !self.replica.summary().is_blocked();
         let stays = waits || !self.actions.is_empty();
         if stays { None } else { self.end.take() }
     }

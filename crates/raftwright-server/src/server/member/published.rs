@@ -40,7 +40,7 @@ impl Member {
         for member in members {
             let Some(id) = member.id else { continue };
             let published = self.published.data.get(&id);
-            let recorded = self.replica.machine().member_data().get(&id);
+            let recorded = self.replica.summary().member_data().get(&id);
             let is_running = id == self.me.id || self.connections.is_connected(id);
             let data = if is_running { published.or(recorded) } else { recorded.or(published) };
             member.data = data.cloned().unwrap_or_default();
@@ -59,7 +59,7 @@ impl Member {
     /// members. The peer may not be in any configuration that this member knows yet.
     pub(super) fn note_member_data(&mut self, peer: NodeId, data: MemberData) {
         let configurations =
-            [self.replica.raft().membership(), self.replica.machine().final_membership().1];
+            [self.replica.raft().membership(), self.replica.summary().final_membership().1];
         self.published.data.retain(|id, _| {
             *id == self.me.id
                 || self.connections.inbound(*id).is_some()
@@ -72,8 +72,8 @@ impl Member {
     /// Returns the members of the last applied non-joint configuration. Returns `None` if neither
     /// the members nor their data can have changed since the last call.
     pub fn take_members(&mut self) -> Option<Vec<KnownMember>> {
-        let (at, membership) = self.replica.machine().final_membership();
-        let recorded = self.replica.machine().member_data();
+        let (at, membership) = self.replica.summary().final_membership();
+        let recorded = self.replica.summary().member_data();
         if let Some((index, data)) = &self.published.taken
             && *index == at
             && Arc::ptr_eq(data, recorded)

@@ -76,7 +76,7 @@ impl Member {
     /// rejected while its connections stay open. So every member that has applied the removal
     /// disconnects the removed member, once no leader is replicating to it any more.
     pub(super) fn notify_removed_peers(&mut self, now: Time) {
-        let (at, membership) = self.replica.machine().final_membership();
+        let (at, membership) = self.replica.summary().final_membership();
         if at > self.removed_peers.checked_index {
             self.removed_peers.checked_index = at;
             let deadline = now + REPLICATION_TIMEOUTS * self.settings.election_timeout;

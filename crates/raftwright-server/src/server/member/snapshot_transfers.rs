@@ -587,7 +587,7 @@ impl Member {
                 incoming.stored = incoming.info.bytes;
                 incoming.finishing = true;
                 incoming.work = Some(work);
-                let machine = Box::new(self.replica.machine().fresh());
+                let machine = Box::new(self.replica.summary().fresh());
                 self.actions.push(Action::Snapshot(SnapshotJob::Finish(machine)));
             }
             Err(answer) => self.answer_snapshot(answer),

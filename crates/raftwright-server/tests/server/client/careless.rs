@@ -32,10 +32,14 @@ impl Cluster {
                 let session = self.sessions.register(Index(self.index), *one_shot);
                 Answer::Registered { session }
             }
-            Request::Write { session, sequence, lowest_unacknowledged, key: None, command } => {
-                let (session, sequence) = (*session, *sequence);
-                match self.sessions.begin_write(at.index, session, sequence, *lowest_unacknowledged)
-                {
+            Request::Write { position: Some(position), key: None, command, .. } => {
+                let (session, sequence) = (position.session, position.sequence);
+                match self.sessions.begin_write(
+                    at.index,
+                    session,
+                    sequence,
+                    position.lowest_unacknowledged,
+                ) {
                     Admission::Fresh => {
                         self.applied.entry(command.clone()).or_insert((0, at)).0 += 1;
                         let response = Bytes::from(at.to_string());

@@ -149,8 +149,8 @@ pub(crate) fn written(index: u64) -> Answer {
 
 pub(crate) fn name_of(request: &Request) -> (u64, u64, u64) {
     match request {
-        Request::Write { session, sequence, lowest_unacknowledged, .. } => {
-            (*session, *sequence, *lowest_unacknowledged)
+        Request::Write { position: Some(at), .. } => {
+            (at.session, at.sequence, at.lowest_unacknowledged)
         }
         other => panic!("{other:?}"),
     }

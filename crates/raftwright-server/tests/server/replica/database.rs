@@ -18,7 +18,7 @@ use raftwright_server::server::LOCAL;
 use raftwright_server::storage::database::{LoadError, Mismatch, attach, load_state};
 use raftwright_server::storage::snapshots::{self, SnapshotDone, SnapshotJob, SnapshotWorker};
 use raftwright_server::{
-    Codec, DiskStateMachine, DynStateMachine, Entry, Extensions, Hosted, Output, Queries, Snapshot,
+    Codec, DiskStateMachine, DynStateMachine, Entry, Extensions, Hosted, Queries, Raw, Snapshot,
     StateMachine,
 };
 use tempfile::TempDir;
@@ -39,21 +39,22 @@ struct Tally {
 impl StateMachine for Tally {
     const NAME: &str = "tally";
     const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries();
+    type Codec = Raw;
     type Command = Bytes;
     type Response = u64;
 
-    fn apply(&mut self, entry: Entry<'_>) -> io::Result<u64> {
+    fn apply(&mut self, entry: Entry) -> io::Result<u64> {
         self.count += 1;
         if entry.command == "fail" { Err(io::Error::other("half done")) } else { Ok(self.count) }
     }
 
     /// Like a read transaction, the snapshot sees only committed data.
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.last_commit().map_or(0, |(_, count)| count).encode()?))
+        Ok(Box::new(Raw::encode(&self.last_commit().map_or(0, |(_, count)| count))?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.count = u64::read_from(from)?;
+        self.count = Raw::read_from(from)?;
         Ok(())
     }
 }
@@ -63,7 +64,7 @@ impl Queries for Tally {
     type Answer = Bytes;
 
     fn query(&self, _: &Bytes) -> Bytes {
-        self.count.encode().unwrap()
+        Raw::encode(&self.count).unwrap()
     }
 
     fn version(&self, _: Index) -> u64 {
@@ -269,11 +270,11 @@ fn a_read_barrier_does_not_complete_after_a_failed_commit() {
 fn the_program_does_not_read_what_a_failed_command_or_commit_has_left() {
     for command in ["fail", "beer"] {
         let tally = Tally { is_disk_full: Arc::new(true.into()), ..Tally::default() };
-        let (mut hosted, mut output) = (Hosted::on_disk(tally), Output::default());
-        let is_applied = hosted.apply(Entry::new(THIRD, command.into(), &mut output)).is_ok();
-        assert_eq!(hosted.view().try_read(|tally| tally.count).ok(), is_applied.then_some(1));
+        let mut hosted = Hosted::on_disk(tally);
+        let is_applied = crate::hosted::add(&mut hosted, &command.into()).is_ok();
+        assert_eq!(hosted.view().try_read(|tally, _| tally.count).ok(), is_applied.then_some(1));
         assert!(hosted.commit(b"").is_err());
-        assert_eq!(hosted.view().try_read(|tally| tally.count).ok(), None);
+        assert_eq!(hosted.view().try_read(|tally, _| tally.count).ok(), None);
     }
 }
 
@@ -281,9 +282,9 @@ fn the_program_does_not_read_what_a_failed_command_or_commit_has_left() {
 fn a_restart_resumes_from_the_last_commit_with_its_stored_responses() {
     let (data, fixture) = committed_leader();
     let machine = data.load(&log(3, 5, 1)).expect("a database that fits");
-    assert_eq!((machine.applied(), machine.query(b"")), (Index(3), 1_u64.encode().unwrap()));
-    assert_eq!(machine.sessions().stored_answer(2, 1), Some((THIRD, 1_u64.encode().unwrap())));
-    assert_eq!(machine.digest(), fixture.replica.machine().digest());
+    assert_eq!((machine.applied(), machine.query(b"")), (Index(3), Raw::encode(&1_u64).unwrap()));
+    assert_eq!(machine.sessions().stored_answer(2, 1), Some((THIRD, Raw::encode(&1_u64).unwrap())));
+    assert_eq!(machine.digest(), fixture.replica.summary().digest());
 }
 
 #[test]
@@ -352,11 +353,11 @@ fn receiver() -> (Data, Fixture) {
     let mut run = |job| worker.run(job).expect("a sound disk");
     run(SnapshotJob::Begin { transfer: 1, info, keeps_files: true });
     run(SnapshotJob::Add { offset: 0, bytes: bytes.expect("a file") });
-    let came = run(SnapshotJob::Finish(Box::new(fixture.replica.machine().fresh())));
+    let came = run(SnapshotJob::Finish(Box::new(fixture.replica.summary().fresh())));
     let Some(SnapshotDone::Received(Ok(machine))) = came else { panic!("{came:?}") };
     assert_eq!(
-        fixture.replica.machine().query(b""),
-        0_u64.encode().unwrap(),
+        fixture.replica.idle_machine().expect("no job").query(b""),
+        Raw::encode(&0_u64).unwrap(),
         "it is not accepted yet"
     );
     fixture.step(vec![call(|replica, now| replica.receive_snapshot(now, N2, Term(2), *machine))]);

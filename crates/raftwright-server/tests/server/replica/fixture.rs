@@ -21,7 +21,7 @@ use raftwright_server::replica::{
 };
 use raftwright_server::{
     Admission, Answering, Codec, Entry, Extensions, Hosted, LeaseRequest, LeaseResponse,
-    LeaseTable, Maintenance, NotAdmitted, Queries, Show, Snapshot, StateMachine,
+    LeaseTable, Maintenance, NotAdmitted, Queries, Raw, Show, Snapshot, StateMachine,
 };
 
 pub(crate) const N1: NodeId = NodeId(1);
@@ -37,16 +37,16 @@ impl StateMachine for Counter {
     const NAME: &str = "counter";
     const EXTENSIONS: Extensions<Self> =
         Extensions::NONE.with_admission().with_queries().with_maintenance();
+    type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;
 
-    fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+    fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
         if entry.command == "panic" {
             panic!("no such command");
         }
         self.0 += 1;
         let text = Bytes::from(self.0.to_string());
-        entry.output.show(|| Show::Text(text.clone()));
         Ok(if entry.command == "verbose" { vec![0; 600_000].into() } else { text })
     }
 
@@ -55,16 +55,20 @@ impl StateMachine for Counter {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()?))
+        Ok(Box::new(Raw::encode(&self.0)?))
     }
 
     fn restore(&mut self, from: &mut dyn io::Read) -> io::Result<()> {
-        self.0 = u64::read_from(from)?;
+        self.0 = Raw::read_from(from)?;
         Ok(())
     }
 }
 
 impl Maintenance for Counter {
+    fn output(&self, _: &Bytes) -> Option<Show> {
+        Some(Show::Text(self.0.to_string().into()))
+    }
+
     fn lease_table(&self) -> Option<Arc<dyn LeaseTable>> {
         Some(Arc::new(Leases(self.0)))
     }
@@ -106,7 +110,7 @@ impl Queries for Counter {
     type Answer = Bytes;
 
     fn query(&self, _: &Bytes) -> Bytes {
-        self.0.encode().unwrap()
+        Raw::encode(&self.0).unwrap()
     }
 
     /// Defers the queries `slow` and `slow panic` to another thread.
@@ -424,7 +428,7 @@ fn heard(from: NodeId, message: Message, chunk: Chunk) -> Call {
 
 pub(crate) fn write(session: u64, sequence: u64, command: &'static [u8]) -> Request {
     let command = Bytes::from_static(command);
-    Request::Write { session, sequence, lowest_unacknowledged: 1, key: None, command }
+    Request::write(session, sequence, 1, command)
 }
 
 pub(crate) fn read(consistency: Consistency) -> Request {
@@ -438,6 +442,6 @@ pub(crate) fn wait(after: u64) -> Request {
 }
 
 pub(crate) fn told(count: u64, applied: u64, stale: bool) -> Option<Answer> {
-    let (response, applied) = (count.encode().unwrap(), Index(applied));
+    let (response, applied) = (Raw::encode(&count).unwrap(), Index(applied));
     Some(Answer::Read(fill!(ReadAnswer { response, applied, version: count, stale })))
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
+use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::{Answer, IdempotencyKey, Reason, Rejection, Request, UserId};
 use raftwright_server::replica::{Limits, Origin};
 
@@ -23,7 +24,12 @@ impl Leader {
     fn request(&mut self, key: &str, command: &'static [u8]) -> Request {
         let key = IdempotencyKey::new(key, Duration::from_millis(RETENTION_MS)).ok();
         let (session, command) = (self.0.session(), Bytes::from_static(command));
-        Request::Write { session, sequence: 1, lowest_unacknowledged: 1, key, command }
+        Request::Write {
+            position: SessionPosition::from_numbers([session, 1, 1]),
+            follows: None,
+            key,
+            command,
+        }
     }
 
     fn commit(&mut self) {

@@ -10,6 +10,7 @@ mod idempotency;
 mod jobs;
 mod leaders;
 mod members;
+mod pipelines;
 mod reads;
 mod slow_queries;
 mod snapshots;

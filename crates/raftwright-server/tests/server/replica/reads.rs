@@ -166,8 +166,7 @@ fn a_read_barrier_does_not_wait_behind_large_responses() {
     let mut fixture = Fixture::with(limits, Index(0));
     let (first, origin) = fixture.asked(read(Consistency::Local));
     let local = Origin { connection: LOCAL, ..origin };
-    let barrier =
-        Request::Read { query: Bytes::new(), consistency: Consistency::Local, wait: None };
+    let barrier = Request::Barrier(Consistency::Local);
     fixture.step(vec![first, asked_by(local, barrier)]);
     assert!(fixture.answer(local).is_some());
 }

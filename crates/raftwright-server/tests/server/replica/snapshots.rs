@@ -15,7 +15,7 @@ use raftwright_server::replica::{Compaction, InstalledSnapshot, Limits, Machine,
 use raftwright_server::storage::file_repair::{RepairDone, RepairJob, RepairStep};
 use raftwright_server::storage::snapshots::SnapshotJob;
 use raftwright_server::{
-    DynStateMachine, Entry, Extensions, FileNeeds, FileStats, FileStorage, Hosted, Snapshot,
+    DynStateMachine, Entry, Extensions, FileNeeds, FileStats, FileStorage, Hosted, Raw, Snapshot,
     StateMachine, decode_response,
 };
 
@@ -147,7 +147,7 @@ fn restored_copy(mut fixture: Fixture) -> Machine {
             Some((frozen.at(), frozen.own(), state))
         })
         .expect("a snapshot that was requested");
-    let mut machine = fixture.replica.machine().fresh();
+    let mut machine = fixture.replica.summary().fresh();
     machine.restore(at, &own, &mut &state[..], Vec::new()).expect("a valid snapshot");
     machine
 }
@@ -306,10 +306,11 @@ struct InFiles(u64, Mutex<Vec<Bytes>>, bool);
 impl StateMachine for InFiles {
     const NAME: &str = "in-files";
     const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_file_storage();
+    type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;
 
-    fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+    fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
         assert!(self.1.lock().unwrap().contains(&entry.command), "every command is prefetched");
         self.0 = entry.command.len() as u64;
         self.2 = entry.command.is_empty();
@@ -628,7 +629,7 @@ fn only_strong_and_lasting_backpressure_is_a_problem() {
 #[test]
 fn a_query_fails_with_advice_if_queries_are_not_turned_on() {
     let answer = Hosted::new(InFiles::default).begin_query(b"how many?").finish();
-    let error = decode_response::<Bytes>(&answer).expect_err("no answer");
+    let error = decode_response::<Raw, Bytes>(&answer).expect_err("no answer");
     assert!(error.to_string().contains("add `with_queries()` to its `EXTENSIONS`"), "{error}");
 }
 

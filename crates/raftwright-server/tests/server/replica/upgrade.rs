@@ -22,12 +22,12 @@ fn old_cluster() -> Fixture {
     let mut fixture = new_program();
     fixture.understands(FORMAT_OLDEST);
     fixture.lead();
-    assert_eq!(fixture.replica.machine().format(), FORMAT_OLDEST);
+    assert_eq!(fixture.replica.summary().format(), FORMAT_OLDEST);
     fixture
 }
 
 impl Fixture {
-    fn understands(&mut self, format: u32) {
+    pub(crate) fn understands(&mut self, format: u32) {
         for peer in [N2, N3] {
             self.replica.set_peer_format(peer, format);
         }
@@ -52,7 +52,7 @@ impl Fixture {
 fn a_new_cluster_starts_with_the_newest_format() {
     let mut fixture = new_program();
     fixture.lead();
-    assert_eq!(fixture.replica.machine().format(), NEW);
+    assert_eq!(fixture.replica.summary().format(), NEW);
 }
 
 #[test]
@@ -62,7 +62,10 @@ fn an_upgrade_ends_when_every_member_understands_the_new_format() {
     let Reason::Invalid(why) = fixture.rejection(origin).reason else {
         panic!("the refusal `invalid`")
     };
-    assert!(why.contains(":9992 supports only format versions up to 3"), "{why}");
+    assert!(
+        why.contains(":9992 supports at most format version 3 with commands version 0"),
+        "{why}"
+    );
     fixture.replica.set_peer_format(N2, NEW);
     let origin = fixture.ask(Request::FinishUpgrade);
     assert_eq!(
@@ -75,7 +78,7 @@ fn an_upgrade_ends_when_every_member_understands_the_new_format() {
     fixture.commit_last();
     let finished = Some(Answer::UpgradeFinished { format: NEW });
     assert_eq!(fixture.answer(origin), finished);
-    assert_eq!(fixture.replica.machine().format(), NEW);
+    assert_eq!(fixture.replica.summary().format(), NEW);
     let origin = fixture.ask(Request::FinishUpgrade);
     assert_eq!(fixture.answer(origin), finished, "no further entry is needed");
 }

@@ -143,7 +143,7 @@ fn administrative_requests_need_an_administrator() {
         let origin = cluster.ask(alice, request.clone());
         assert!(cluster.is_denied(origin), "{request:?}");
     }
-    assert!(!cluster.fixture.replica.machine().users().view(9).audit_records.is_empty());
+    assert!(!cluster.fixture.replica.summary().users().view(9).audit_records.is_empty());
     let origin = cluster.ask(alice, Request::STATUS);
     assert!(!cluster.is_denied(origin));
     cluster.administer(set_user(&["root"]));
@@ -201,7 +201,7 @@ fn a_password_change_rejects_later_writes_in_the_log_that_used_the_old_token() {
     let set_password =
         |hash: &str| AdminCommand::SetPassword { name: format!("cert:{ALICE}"), hash: hash.into() };
     let log_in = |cluster: &Cluster| {
-        cluster.fixture.replica.machine().users().stamp(UserId::of_certificate(ALICE))
+        cluster.fixture.replica.summary().users().stamp(UserId::of_certificate(ALICE))
     };
     let mut cluster = Cluster::new();
     cluster.administer(set_role(true, true));
@@ -251,8 +251,7 @@ fn a_follower_names_the_user_to_the_leader() {
     fixture.persisted();
     assert_eq!(fixture.replica.applied_index(), Index(1));
     let (user, command) = (UserId::of_certificate(ALICE), Bytes::from_static(b"x"));
-    let request =
-        Request::Write { session: 1, sequence: 1, lowest_unacknowledged: 1, key: None, command };
+    let request = Request::write(1, 1, 1, command);
     let origin = Origin { connection: 9, request: 1, user, ..Origin::default() };
     fixture.step(vec![asked_by(origin, request)]);
     let named = fixture.find(|ready| ready.forwards.first().map(|forward| forward.user));

@@ -14,7 +14,9 @@ use raftwright_protocol::verification::Verdict;
 use raftwright_protocol::{Answer, Request};
 use raftwright_server::replica::{BackupNeeds, BackupView, Limits};
 use raftwright_server::server::{Member, Settings};
-use raftwright_server::{Codec, Entry, Extensions, Hosted, Maintenance, Snapshot, StateMachine};
+use raftwright_server::{
+    Codec, Entry, Extensions, Hosted, Maintenance, Raw, Snapshot, StateMachine,
+};
 use tempfile::TempDir;
 
 use super::init::ask;
@@ -30,10 +32,11 @@ struct Leases(u64);
 impl StateMachine for Leases {
     const NAME: &str = "echo";
     const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_maintenance();
+    type Codec = Raw;
     type Command = Bytes;
     type Response = ();
 
-    fn apply(&mut self, entry: Entry<'_>) -> io::Result<()> {
+    fn apply(&mut self, entry: Entry) -> io::Result<()> {
         match &entry.command[..] {
             b"put" => self.0 += 1,
             b"reset" => self.0 = 0,
@@ -42,21 +45,21 @@ impl StateMachine for Leases {
         Ok(())
     }
 
-    fn revision(&self) -> u64 {
-        self.0
-    }
-
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()?))
+        Ok(Box::new(Raw::encode(&self.0)?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.0 = u64::read_from(from)?;
+        self.0 = Raw::read_from(from)?;
         Ok(())
     }
 }
 
 impl Maintenance for Leases {
+    fn revision(&self) -> u64 {
+        self.0
+    }
+
     fn is_keep_alive(command: &Bytes) -> bool {
         command == "renew"
     }
@@ -178,13 +181,7 @@ impl Cluster {
         else {
             panic!("no session")
         };
-        let write = Request::Write {
-            session,
-            sequence: 1,
-            lowest_unacknowledged: 1,
-            key: None,
-            command: command.into(),
-        };
+        let write = Request::write(session, 1, 1, command.into());
         assert!(matches!(ask(&mut self.net, leader, write), Answer::Written { .. }));
     }
 

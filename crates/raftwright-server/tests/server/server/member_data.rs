@@ -33,7 +33,7 @@ fn cluster(key: &str) -> Net {
 }
 
 fn machine<'a>(net: &'a Net, address: &str) -> &'a Machine {
-    net.servers[address].member().expect("a member").replica().machine()
+    net.servers[address].member().expect("a member").replica().idle_machine().expect("no job")
 }
 
 fn recorded(machine: &Machine) -> String {

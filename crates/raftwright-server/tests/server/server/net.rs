@@ -23,17 +23,18 @@ use raftwright_server::server::{
 };
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
-use raftwright_server::{Bytes, DynStateMachine, Entry, Hosted, Snapshot, StateMachine};
+use raftwright_server::{Bytes, DynStateMachine, Entry, Hosted, Raw, Snapshot, StateMachine};
 
 /// A state machine that echoes each command.
 pub struct Echo;
 
 impl StateMachine for Echo {
     const NAME: &str = "echo";
+    type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;
 
-    fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+    fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
         Ok(entry.command)
     }
 

@@ -16,7 +16,10 @@ use raftwright_server::server::{
     Action, End, LOCAL, LocalClients, NoHooks, Operation, ReplicaHooks, Server, UNIT_BYTES,
     WriteStatus,
 };
-use raftwright_server::{Admission, Entry, Extensions, Hosted, Queries, Snapshot, StateMachine};
+use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
+use raftwright_server::{
+    Admission, Entry, Extensions, Hosted, Queries, Raw, Snapshot, StateMachine,
+};
 
 use super::net::{NO_KEY, Net, ROOM, T, decoded, finish_job, member_with, settings, step, take};
 use super::{LIST, connect_second_member, hello, identity};
@@ -33,10 +36,11 @@ struct Talker;
 impl StateMachine for Talker {
     const NAME: &str = "talker";
     const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_admission().with_queries();
+    type Codec = Raw;
     type Command = Bytes;
     type Response = ();
 
-    fn apply(&mut self, _: Entry<'_>) -> io::Result<()> {
+    fn apply(&mut self, _: Entry) -> io::Result<()> {
         Ok(())
     }
 
@@ -118,6 +122,14 @@ impl Leader {
                 Action::Write { write_id: Some(write_id), .. } => self.write_id = Some(write_id),
                 Action::Push { to, frame, .. } => self.unread.push((to, frame.byte_count())),
                 Action::Resume(id) => self.resumed.push(id),
+                // There is no disk. A shutdown must not wait for a snapshot that has failed.
+                Action::Snapshot(SnapshotJob::Write(_)) => {
+                    let failed = SnapshotDone::Written(Err("no disk".into()));
+                    self.server
+                        .member_mut()
+                        .expect("a member")
+                        .handle_snapshot_done(self.now, failed);
+                }
                 _ => {}
             }
         }
@@ -226,11 +238,7 @@ fn fair_queuing_charges_requests_by_size() {
     leader.ask(5, 4096 + 16, &write());
     leader.step();
     let command = vec![0; 99 * UNIT_BYTES].into();
-    leader.ask(
-        6,
-        100,
-        &Request::Write { session: 1, sequence: 1, lowest_unacknowledged: 1, key: None, command },
-    );
+    leader.ask(6, 100, &Request::write(1, 1, 1, command));
     leader.ask(7, 5000, &write());
     leader.persist();
     leader.step();
@@ -403,6 +411,10 @@ fn a_stopping_member_ends_with_the_answer_to_the_last_write() {
     assert_eq!(leader.server.take_end(), None);
     leader.persist();
     leader.step();
+    assert_eq!(leader.server.take_end(), None, "the state is not saved yet");
+    for _ in 0..3 {
+        leader.step();
+    }
     assert_eq!(leader.server.take_end(), Some(End::Stopped));
 }
 
@@ -460,7 +472,7 @@ impl Inside {
         let write = Operation {
             id,
             op,
-            client,
+            client: raftwright_server::server::LocalClient::Requests(client),
             user,
             timeout: 60_000,
             wants_token: true,
@@ -584,13 +596,7 @@ fn a_renewal_is_not_forwarded_behind_a_backlog_of_writes() {
         let outbound = link.unwrap().1.expect("a connection");
         follower.handle_write_status(now, outbound, WriteStatus { waiting: 1 << 20, sent: None });
 
-        let renewal = Request::Write {
-            session: 0,
-            sequence: 0,
-            lowest_unacknowledged: 0,
-            key: None,
-            command: "renew".into(),
-        };
+        let renewal = Request::without_session("renew".into());
         follower
             .handle_request(Origin { connection: LOCAL, client: 1, ..Origin::default() }, renewal);
         step(follower, now);

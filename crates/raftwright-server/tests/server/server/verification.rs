@@ -18,7 +18,7 @@ use raftwright_protocol::{
 use raftwright_server::replica::{Limits, Machine, Origin};
 use raftwright_server::server::LOCAL;
 use raftwright_server::storage::recovery::apply_whole_log;
-use raftwright_server::{Codec, Entry, Hosted, Snapshot, StateMachine, StateView};
+use raftwright_server::{Codec, Entry, Hosted, Raw, Snapshot, StateMachine, StateView};
 use tempfile::TempDir;
 
 use super::identity;
@@ -32,19 +32,20 @@ struct Number(u64);
 
 impl StateMachine for Number {
     const NAME: &str = "echo";
+    type Codec = Raw;
     type Command = ();
     type Response = ();
 
-    fn apply(&mut self, _: Entry<'_, ()>) -> io::Result<()> {
+    fn apply(&mut self, _: Entry<()>) -> io::Result<()> {
         Ok(())
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()?))
+        Ok(Box::new(Raw::encode(&self.0)?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.0 = u64::read_from(from)?;
+        self.0 = Raw::read_from(from)?;
         Ok(())
     }
 }
@@ -129,7 +130,7 @@ impl Cluster {
     /// number that its application reads, or `None` if reads are blocked.
     fn seen(&self) -> Vec<(bool, Option<u64>)> {
         let seen = |(address, state): (&str, &StateView<Number>)| {
-            let (status, number) = (self.status(address), state.try_read(|it| it.0).ok());
+            let (status, number) = (self.status(address), state.try_read(|it, _| it.0).ok());
             assert_eq!(status.diverged_at.is_some(), number.is_none(), "{address}");
             (status.state_differs_at.is_some(), number)
         };
@@ -205,7 +206,7 @@ fn a_member_with_a_hash_mismatch_neither_serves_nor_votes_after_a_restart() {
     assert_eq!(cluster.verify(":1"), [Agrees, Agrees, HashMismatch]);
     cluster.net.kill(":1");
     cluster.restart(3);
-    assert_eq!(cluster.states[2].try_read(|it| it.0).ok(), None);
+    assert_eq!(cluster.states[2].try_read(|it, _| it.0).ok(), None);
     let read = Request::Read { query: "?".into(), consistency: Consistency::Local, wait: None };
     assert!(matches!(reason(cluster.ask(":3", read)), Reason::Diverged { .. }));
     assert_eq!(cluster.status(":2").term, cluster.status(":3").term);
@@ -298,7 +299,7 @@ fn only_equal_versions_are_compared_and_learners_do_not_count_toward_a_majority(
     // Each member has a command version and a state hash. The first three members are the voters.
     let verdicts = |members: &[(u32, &str)]| {
         let answer = |(id, (version, hash)): (u64, &(u32, &str))| {
-            let program = newest_format(*version).to_string();
+            let program = version.to_string();
             (NodeId(id), String::new(), Ok(fill!(StateHash { program, hash: (*hash).into() })))
         };
         let answers: Vec<_> = (1..).zip(members).map(answer).collect();

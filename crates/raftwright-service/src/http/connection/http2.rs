@@ -30,7 +30,7 @@ use futures_util::{FutureExt, StreamExt};
 use h2::server::{Builder, SendResponse};
 use h2::{Reason, RecvStream, SendStream};
 use http_body_util::BodyExt;
-use raftwright::budget::{Account, Charge};
+use raftwright::internal::budget::{Account, Charge};
 use raftwright_etcd::{Chunk, Response, Status, request_window};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc};

@@ -19,7 +19,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
-use raftwright::budget::{Account, Charge};
+use raftwright::internal::budget::{Account, Charge};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
@@ -220,7 +220,7 @@ impl AsyncWrite for Socket {
 mod tests {
     use std::future::poll_fn;
 
-    use raftwright::budget::Budget;
+    use raftwright::internal::budget::Budget;
     use tokio::io::{AsyncReadExt, join, repeat, sink};
     use tokio::task::unconstrained;
 

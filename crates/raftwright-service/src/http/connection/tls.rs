@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use raftwright::ServerCertificates;
-use raftwright::frontend::{common_name_in_certificate, name_in_certificate};
+use raftwright::internal::{common_name_in_certificate, name_in_certificate};
 use raftwright_etcd::{Client, RejectionLog};
 use raftwright_protocol::users::CERTIFICATE_PREFIX;
 use tokio::io::AsyncWriteExt;

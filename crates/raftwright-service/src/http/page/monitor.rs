@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use raftwright::Admin;
-use raftwright::frontend::BoundedRequests;
+use raftwright::internal::BoundedRequests;
 use raftwright_etcd::{Etcd, date_ms};
 use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{Sections, ServerReport, fill};

@@ -92,14 +92,12 @@ pub(super) const ALL: &[Mutant] = &[
             },
             Edit {
                 file: PROPOSALS,
-                find: "            let bytes = queued.encoded_bytes() as u64;
-            self.pending",
+                find: "            let bytes = queued.encoded_bytes() as u64;",
                 replace: "            let bytes = queued.encoded_bytes() as u64;
             if MUTATED && queued.kind == Kind::COMMAND {
                 let at = LogId { term: first.term, index };
                 ready.reply(queued.origin, Answer::Written { at, response: Bytes::new() });
-            }
-            self.pending",
+            }",
             },
             Edit {
                 file: REPLICA,
@@ -183,14 +181,36 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "pipeline-unordered",
+        what: "the leader admits a pipelined write although it lacks the previous one",
+        escaped: "synthetic",
+        caught_by: "pipeline order",
+        edits: &[Edit {
+            file: "raftwright-server/src/replica/clients.rs",
+            find: "if may_be_withdrawn || !self.proposals.contains(write) {",
+            replace: "if !MUTATED && (may_be_withdrawn || !self.proposals.contains(write)) {",
+        }],
+    },
+    Mutant {
+        name: "pipeline-continues",
+        what: "a pipeline sends further writes after one has failed",
+        escaped: "synthetic",
+        caught_by: "pipeline order",
+        edits: &[Edit {
+            file: "raftwright-protocol/src/client_core/pipeline.rs",
+            find: "if place.pipeline.is_broken_before(id) {",
+            replace: "if !MUTATED && place.pipeline.is_broken_before(id) {",
+        }],
+    },
+    Mutant {
         name: "answered-before-local-apply",
         what: "a follower acknowledges an etcd client's write before it has applied the write",
         escaped: "synthetic",
         caught_by: "read your writes",
         edits: &[Edit {
             file: "raftwright-server/src/server/local_clients.rs",
-            find: "            && at.index > self.applied",
-            replace: "            && at.index > self.applied && !MUTATED",
+            find: " && at.index > self.applied",
+            replace: " && at.index > self.applied && !MUTATED",
         }],
     },
     Mutant {

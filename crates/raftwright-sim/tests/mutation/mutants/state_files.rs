@@ -118,8 +118,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "timers",
         edits: &[Edit {
             file: "raftwright-server/src/replica/condition.rs",
-            find: "self.machine.blocked_by = Some(failure.to_string());",
-            replace: "if MUTATED { return; } self.machine.blocked_by = Some(failure.to_string());",
+            find: "machine.summary.blocked_by = Some(failure.to_string());",
+            replace: "if MUTATED { return; } machine.summary.blocked_by = Some(failure.to_string());",
         }],
     },
     Mutant {

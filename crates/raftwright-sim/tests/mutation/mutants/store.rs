@@ -121,9 +121,10 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "lease lasts",
         edits: &[Edit {
-            file: "raftwright-server/src/replica/clients.rs",
-            find: "Some(answer) => self.queries.",
-            replace: "Some(answer) if MUTATED => self.ready.reply(origin, answer), Some(answer) => self.queries.",
+            file: "raftwright-server/src/replica/renewals.rs",
+            find: "self.queries.reply_when_confirmed(",
+            replace: "if MUTATED { return self.ready.reply(origin, Answer::Written { at, response }); }
+                self.queries.reply_when_confirmed(",
         }],
     },
     Mutant {
@@ -165,7 +166,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "authority",
         edits: &[Edit {
-            file: "raftwright-store/src/lib.rs",
+            file: "raftwright-store/src/mvcc/leases.rs",
             find: "|user| !clearly_permits_renewal",
             replace: "|user| !MUTATED && !clearly_permits_renewal",
         }],

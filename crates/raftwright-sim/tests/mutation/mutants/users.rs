@@ -2,7 +2,6 @@
 
 use super::{Edit, Mutant};
 
-const MACHINE: &str = "raftwright-server/src/replica/machine.rs";
 const PERMISSIONS: &str = "raftwright-store/src/permissions.rs";
 
 pub(super) const ALL: &[Mutant] = &[
@@ -12,9 +11,9 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "authority",
         edits: &[Edit {
-            file: MACHINE,
-            find: "                    if let Err(why) = machine.permits_now(user, &bytes) {",
-            replace: "                    if !MUTATED && let Err(why) = machine.permits_now(user, &bytes) {",
+            file: "raftwright-server/src/state_machine/hosted.rs",
+            find: "        users.check(user, permits).map_err(NotApplied::Denied)?;",
+            replace: "        if !MUTATED { users.check(user, permits).map_err(NotApplied::Denied)?; }",
         }],
     },
     Mutant {

@@ -32,8 +32,8 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use raftwright_server::{
-    Authorization, Entry, Extensions, FileNeeds, FileStorage, ListedFile, Permissions, Queries,
-    Snapshot, StateFiles, StateMachine,
+    Authorization, Entry, Extensions, FileNeeds, FileStorage, ListedFile, Maintenance, Permissions,
+    Queries, Raw, Snapshot, StateFiles, StateMachine,
 };
 
 use super::layers::{Layers, NEWEST, Version};
@@ -220,12 +220,14 @@ fn overlaps(gaps: &[Range<Revision>], revisions: &Range<Revision>) -> bool {
 
 impl StateMachine for Salvage {
     const NAME: &str = Store::NAME;
+    const VERSION: u32 = Store::VERSION;
     const EXTENSIONS: Extensions<Self> =
-        Extensions::NONE.with_authorization().with_queries().with_file_storage();
+        Extensions::NONE.with_authorization().with_queries().with_maintenance().with_file_storage();
+    type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;
 
-    fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+    fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
         let response = self.replay(entry)?;
         self.store.map.work_until_idle()?;
         Ok(response)
@@ -235,17 +237,13 @@ impl StateMachine for Salvage {
         self.store.next_wake()
     }
 
-    fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
+    fn wake(&mut self, entry: Entry<()>) -> io::Result<()> {
         self.check_expiries(entry.time_ms)?;
         self.store.wake(entry)
     }
 
-    fn revision(&self) -> u64 {
-        self.store.revision()
-    }
-
-    fn bump_revision(&mut self, amount: u64) {
-        self.store.bump_revision(amount);
+    fn bump_counters(&mut self, amount: u64) {
+        self.store.bump_counters(amount);
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
@@ -285,16 +283,25 @@ impl FileStorage for Salvage {
 }
 
 impl Authorization for Salvage {
-    fn permits(permissions: &Permissions, command: &Bytes) -> bool {
-        Store::permits(permissions, command)
+    fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
+        let permits_keys = crate::Command::decode(command)
+            .is_ok_and(|it| crate::permissions::permits(permissions, &it));
+        permits_keys && self.defers_permission(permissions, command)
+            || self.store.permits(permissions, command)
     }
 
-    fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
-        self.defers_permission(permissions, command) || self.store.permits_now(permissions, command)
+    fn permits_proposal(permissions: &Permissions, command: &Bytes) -> bool {
+        Store::permits_proposal(permissions, command)
     }
 
     fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
         Store::permits_query(permissions, query)
+    }
+}
+
+impl Maintenance for Salvage {
+    fn revision(&self) -> u64 {
+        self.store.revision()
     }
 }
 

@@ -26,7 +26,7 @@ const UNKNOWN_RESPONSE: Bytes = Bytes::new();
 
 impl Salvage {
     /// Applies a command, unless its effect depends on lost data.
-    pub(super) fn replay(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+    pub(super) fn replay(&mut self, entry: Entry) -> io::Result<Bytes> {
         let is_permission_unknown = self.is_permission_unknown.swap(false, Ordering::Relaxed);
         let is_writable = !self.store.is_fenced();
         match Command::decode(&entry.command) {
@@ -48,7 +48,7 @@ impl Salvage {
     fn replay_txn(
         &mut self,
         txn: &Txn,
-        entry: Entry<'_>,
+        entry: Entry,
         is_permission_unknown: bool,
     ) -> io::Result<Bytes> {
         let (mut compares, mut ops) = (Vec::new(), Vec::new());

@@ -8,7 +8,7 @@ use raftwright_core::{LogId, Term};
 use raftwright_log::{DataDir, Scrub, Snapshots};
 use raftwright_server::state_machine::{RepairPoll, RunningRepair};
 use raftwright_server::{
-    Entry, FileStorage, Maintenance, Output, Snapshot, StateMachine, StoredCheckpoint,
+    Entry, FileStorage, Maintenance, Snapshot, StateMachine, StoredCheckpoint,
 };
 use raftwright_store::{Limits, Retention, Storage, StorageOptions, Store};
 
@@ -47,11 +47,10 @@ pub fn apply_at(
 ) -> std::io::Result<Bytes> {
     // The term changes regularly, because a lease expires by time only after a change of leader.
     let id = LogId { term: Term(1 + position as u64 / 10), ..id_after(position + 1) };
-    let output = &mut Output::default();
-    let mut wake = Entry::new(id, (), output);
+    let mut wake = Entry::new(id, ());
     wake.time_ms = position as u64 * COMMAND_MS;
     store.wake(wake)?;
-    let mut entry = Entry::new(id, command.clone(), output);
+    let mut entry = Entry::new(id, command.clone());
     entry.time_ms = position as u64 * COMMAND_MS;
     store.apply(entry)
 }

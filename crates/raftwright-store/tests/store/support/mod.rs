@@ -10,7 +10,7 @@ use std::io;
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_server::{Entry, Maintenance, Output, Snapshot, StateMachine};
+use raftwright_server::{Entry, Maintenance, Snapshot, StateMachine};
 use raftwright_store::{Answer, Command, Found, Limits, Record, Retention, Store, Txn};
 
 /// The fields of a record: key, value, `create_revision`, `mod_revision`, version.
@@ -29,7 +29,7 @@ pub fn rows(found: &Found) -> (Vec<Row>, u64, bool) {
 
 pub fn try_apply(store: &mut Store, command: &Bytes) -> io::Result<Bytes> {
     let (id, command) = (LogId::new(1, 1), command.clone());
-    store.apply(Entry::new(id, command, &mut Output::default()))
+    store.apply(Entry::new(id, command))
 }
 
 /// Applies a command, and then the compaction that a leader would propose.

@@ -12,7 +12,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::BackupTarget;
 use super::objects::Objects;
 use crate::event::ReactorEvent;
-use crate::frontend::RestoreAdvice;
+use crate::internal::RestoreAdvice;
 use crate::{Builder, notice};
 
 /// What a new node needs in order to examine its backup target.

@@ -64,7 +64,7 @@ impl Builder {
             ));
         }
         let finish = self.begin_restore(source.token)?;
-        let place = &crate::frontend::scratch_files(&self.dir)
+        let place = &crate::internal::scratch_files(&self.dir)
             .map_err(|error| Failure::of_directory("create", &self.dir, error))?;
         let empty = self.offline_machine(state, Membership::default());
         let new_machine = &|| empty.fresh();

@@ -11,7 +11,7 @@ mod keys;
 use std::time::Duration;
 
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
-use raftwright::frontend::Users;
+use raftwright::internal::Users;
 use raftwright_protocol::{Index, UserId};
 use serde::Deserialize;
 use serde_json::json;

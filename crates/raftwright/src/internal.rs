@@ -11,16 +11,18 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use raftwright_log::RealDisk;
 use raftwright_protocol::client_core::{ClientError, Op};
-use raftwright_protocol::users::Permissions;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{ClientId, Consistency, Reason, Reply, Request, UserId};
-use raftwright_server::StateMachine;
-use raftwright_server::replica::URGENT;
 pub use raftwright_server::server::ClusterState;
+use raftwright_server::server::LocalClient;
 pub use raftwright_server::users::Users;
-pub use raftwright_server::{FileStorage, StateFiles};
+pub use raftwright_server::{
+    Access, Authorization, FileStorage, Maintenance, Permissions, Render, Scope, Show, StateFiles,
+};
+use raftwright_server::{Hosted, StateMachine};
 use tokio::sync::mpsc;
 
+use crate::backup::{Restore, Source};
 pub use crate::backup::{
     owner::AsOwner,
     restore::open_saved,
@@ -51,7 +53,13 @@ pub use crate::security::x509::{
     trust::{TrustedClients, TrustedServers},
 };
 pub use crate::system::set_user_timeout;
-use crate::{Builder, Failure, Node, PeerTrust, Pending};
+pub use crate::workers::output::{Line, Lines};
+use crate::{Builder, Codec, Failure, Node, PeerTrust, Pending};
+
+/// The budget of memory and connections for clients.
+pub mod budget {
+    pub use crate::budget::*;
+}
 
 /// The data for [`Builder::import`].
 #[derive(Debug)]
@@ -98,7 +106,7 @@ impl<M: StateMachine> Node<M> {
     #[must_use]
     pub fn for_new_client(&self) -> Self {
         let client = self.shared.last_client.fetch_add(1, Ordering::Relaxed) + 1;
-        self.with(|admin| admin.client = client)
+        self.with(|admin| admin.client = LocalClient::Requests(client))
     }
 
     /// Returns a handle that batches the operations of all tasks on one thread, and the future that
@@ -123,7 +131,7 @@ impl<M: StateMachine> Node<M> {
     /// bypass the fair queue, so use it only for infrequent or small requests.
     #[must_use]
     pub fn urgent(&self) -> Self {
-        self.with(|admin| admin.client = URGENT)
+        self.with(|admin| admin.client = LocalClient::Urgent)
     }
 
     /// Returns a handle whose errors carry no [`ClientError::request`] token, for callers that
@@ -151,21 +159,22 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// [`ClientError::outcome`] tells you whether the command may have been applied.
     pub fn append(&self, command: M::Command) -> Pending<Written> {
-        self.submit_encoded(&command, Op::Write, written_from)
+        self.submit_encoded(M::Codec::encode(&command), Op::Write, written_from)
     }
 
     /// Like [`Node::write`], for a command of up to 16 KiB that is harmless to repeat, such as a
     /// lease renewal. It does not queue behind this client's other requests, and the leader may
-    /// [answer it from memory](crate::state_machine::Maintenance::lease_table).
+    /// [answer it from memory](Maintenance::lease_table).
     pub fn write_without_session(&self, command: M::Command) -> Pending<M::Response> {
         let node = self.with(|admin| {
-            // The fair queue takes this number for another client.
-            admin.client |= 1 << 62;
+            if let LocalClient::Requests(number) = admin.client {
+                admin.client = LocalClient::Renewals(number);
+            }
             // A renewal must succeed even if this member's own disk hangs.
             admin.applies_locally = false;
         });
         let to_op = |bytes| Op::Send(Request::without_session(bytes));
-        node.submit_encoded(&command, to_op, take_response)
+        node.submit_encoded(M::Codec::encode(&command), to_op, take_response::<M>)
     }
 
     /// Like [`Node::read`], but runs `read` on the calling thread, which saves two thread switches.
@@ -187,7 +196,7 @@ impl<M: StateMachine> Node<M> {
         permits: impl FnOnce(&Permissions, &T) -> bool,
     ) -> Result<T, ClientError> {
         let until = self.begin_read(consistency).await?;
-        self.finish_read(until, read, permits).await
+        self.finish_read(until, |state, _| read(state), permits).await
     }
 
     /// Like [`Self::read_inline`], but does not require any particular permission. Use it if every
@@ -304,6 +313,49 @@ pub type RestoreAdvice = Arc<dyn Fn(&str, u64) -> String + Send + Sync>;
 /// Additional [`Builder`] methods for front ends, and for applications that replace another system.
 #[doc(hidden)]
 impl Builder {
+    /// Like [`Builder::start`], for a state machine that takes its own snapshots, and without a
+    /// [feed](Node::feed).
+    ///
+    /// The node calls `create` again whenever it restores a snapshot, while the previous instance is
+    /// still in use. Each call must return an empty state machine that shares no state with the others.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Builder::start`].
+    pub fn start_with<M: StateMachine>(
+        self,
+        create: impl Fn() -> M + Send + Sync + 'static,
+    ) -> Result<Node<M>, Failure> {
+        self.start_hosted(Hosted::new(create))
+    }
+
+    /// Like [`Builder::restore`], for a node that is started with [`Self::start_with`].
+    ///
+    /// # Errors
+    /// Returns the errors of [`Builder::restore`].
+    pub fn restore_with<M: StateMachine>(
+        &self,
+        source: Source<'_>,
+        create: impl Fn() -> M + Send + Sync + 'static,
+    ) -> Result<Restore, Failure> {
+        self.restore_hosted(source, Hosted::new(create))
+    }
+
+    /// Sets the callback that receives the state machine's [output](Maintenance::output). By default,
+    /// the lines are discarded.
+    #[must_use]
+    pub fn lines(mut self, lines: Lines) -> Self {
+        self.lines = lines;
+        self
+    }
+
+    /// Whether the other members must prove the secret even if they run on the same machine, or if
+    /// [`Self::peers`] admits everybody. The default is `true`.
+    #[must_use]
+    pub const fn demands_secret(mut self, demands: bool) -> Self {
+        self.security.demands_secret = demands;
+        self
+    }
+
     /// States whether the cluster given in [`Self::cluster`] is new or already exists.
     ///
     /// With [`ClusterState::New`], a single initial member that is reachable from other machines

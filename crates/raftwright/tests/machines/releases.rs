@@ -1,0 +1,257 @@
+//! Tests that a new release of an application does not change the past, and that `check_upgrade` finds
+//! the releases that would.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftwright::testing::{Cause, Cluster, FreePort, Random, check, check_upgrade};
+use raftwright::{
+    Builder, Consistency, Entry, IdempotencyKey, Json, Node, SnapshotLimits, State, Verdict,
+    block_on,
+};
+use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
+
+use crate::TIMEOUT;
+use crate::support::with_messages;
+
+// The releases of [`Ledger`]. All but the first have the commands version 1.
+const FIRST: u8 = 0;
+/// Refuses large payments, whatever the version of the entry.
+const CARELESS_LIMIT: u8 = 1;
+/// Adds a field to the response, whatever the version of the entry.
+const CARELESS_RECEIPT: u8 = 2;
+/// Makes both changes only for entries of the new version.
+const CAREFUL: u8 = 3;
+
+/// Pays money out of a fund.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Ledger<const RELEASE: u8> {
+    paid: BTreeMap<String, u64>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Receipt {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    index: Option<u64>,
+}
+
+impl<const RELEASE: u8> State for Ledger<RELEASE> {
+    const NAME: &str = "ledger";
+    const VERSION: u32 = if RELEASE == FIRST { 0 } else { 1 };
+    type Codec = Json;
+    type Command = (String, u64);
+    type Response = Result<Receipt, String>;
+
+    fn apply(&mut self, entry: Entry<(String, u64)>) -> Result<Receipt, String> {
+        let is_new = RELEASE == CAREFUL && entry.version >= 1;
+        let (to, amount) = entry.command;
+        if amount > 1000 && (is_new || RELEASE == CARELESS_LIMIT) {
+            return Err("above the limit".into());
+        }
+        *self.paid.entry(to).or_default() += amount;
+        Ok(Receipt { index: (is_new || RELEASE == CARELESS_RECEIPT).then_some(entry.id.index.0) })
+    }
+}
+
+/// The addresses and directories of three members, which can run any release.
+struct Site([FreePort; 3], TempDir);
+
+impl Site {
+    fn new() -> Self {
+        Self(
+            [(); 3].map(|()| FreePort::new().expect("a port")),
+            TempDir::new().expect("a directory"),
+        )
+    }
+
+    fn builder(&self, member: usize) -> Builder {
+        raftwright::node(self.1.path().join(member.to_string()))
+            .listen(self.0[member].address().clone())
+            .cluster(self.0.iter().map(|port| port.address().clone()))
+            .election_timeout(Duration::from_millis(500))
+    }
+
+    fn start<const RELEASE: u8>(&self, member: usize) -> Node<Ledger<RELEASE>> {
+        self.builder(member).start().expect("a node").with_timeout(TIMEOUT)
+    }
+
+    /// Stops a member gracefully, and starts it with another release.
+    fn upgrade<const RELEASE: u8>(
+        &self,
+        member: usize,
+        old: &Node<Ledger<FIRST>>,
+    ) -> Node<Ledger<RELEASE>> {
+        block_on(old.shutdown()).expect("a clean stop");
+        self.start(member)
+    }
+}
+
+fn paid_to_bob<const RELEASE: u8>(node: &Node<Ledger<RELEASE>>) -> Option<u64> {
+    node.read(Consistency::Linearizable, |it| it.paid.get("bob").copied()).wait().expect("a read")
+}
+
+/// Repeats the call until the leader is connected to all members.
+fn finish_upgrade<const RELEASE: u8>(node: &Node<Ledger<RELEASE>>) -> u32 {
+    let began = std::time::Instant::now();
+    loop {
+        match node.finish_upgrade().wait() {
+            Ok(version) => return version,
+            Err(error) => assert!(began.elapsed() < TIMEOUT, "{error}"),
+        }
+    }
+}
+
+#[test]
+fn a_graceful_restart_replays_nothing_with_the_new_release() {
+    let site = Site::new();
+    let old = [0, 1, 2].map(|member| site.start::<FIRST>(member));
+    old[0].write(("bob".into(), 2000)).wait().expect("written").expect("paid");
+    old.iter().for_each(|node| assert_eq!(paid_to_bob(node), Some(2000)));
+
+    let _new = [0, 1, 2].map(|member| {
+        let node = site.upgrade::<CARELESS_LIMIT>(member, &old[member]);
+        assert_eq!(paid_to_bob(&node), Some(2000), "member {member}");
+        node
+    });
+    assert!(
+        !site.1.path().join("0/member/snap/db").exists(),
+        "etcd's guard file is in an application's"
+    );
+}
+
+#[test]
+fn a_replay_under_another_version_is_logged() {
+    let site = Arc::new(Site::new());
+    let alone = |site: &Site| site.builder(0).cluster([site.0[0].address().clone()]);
+    let theirs = Arc::clone(&site);
+    let mut old = Cluster::start_with(1, move |_, _| alone(&theirs).start::<Ledger<FIRST>>());
+    old.node(0).write(("bob".into(), 2000)).wait().expect("written").expect("paid");
+    old.crash(0);
+
+    // The second start follows a graceful stop.
+    for is_replay in [true, false] {
+        let (new, log) = with_messages(|| alone(&site).start::<Ledger<CAREFUL>>());
+        let new = new.expect("a node").with_timeout(TIMEOUT);
+        assert_eq!(paid_to_bob(&new), Some(2000));
+        new.write(("ann".into(), 1)).wait().expect("written").expect("paid");
+        block_on(new.shutdown()).expect("a clean stop");
+        let log: String = log.try_iter().collect();
+        let warning = "commands version 1, but they were written under version 0";
+        assert_eq!(log.contains(warning), is_replay, "{log}");
+    }
+}
+
+#[test]
+fn a_changed_response_stops_no_member() {
+    let site = Site::new();
+    let old = [0, 1, 2].map(|member| site.start::<FIRST>(member));
+    // Each release stores its own response to the writes that it applies.
+    let new = [0, 1, 2].map(|member| {
+        let key = IdempotencyKey::new(member.to_string(), TIMEOUT).expect("a key");
+        old[member]
+            .write_idempotent(key, ("bob".into(), 1))
+            .wait()
+            .expect("written")
+            .expect("paid");
+        let node = site.upgrade::<CARELESS_RECEIPT>(member, &old[member]);
+        block_on(node.ready()).expect("ready");
+        node
+    });
+    assert_eq!(finish_upgrade(&new[0]), 1);
+    let result = new[0].verify().wait().expect("a comparison");
+    assert!(result.members.iter().all(|member| member.verdict == Verdict::Agrees), "{result:?}");
+}
+
+#[test]
+fn a_fix_takes_effect_on_all_members_when_the_upgrade_is_finished() {
+    let site = Site::new();
+    let old = [0, 1, 2].map(|member| site.start::<FIRST>(member));
+    block_on(old[0].ready()).expect("ready");
+    let new = [0, 1, 2].map(|member| {
+        let node = site.upgrade::<CAREFUL>(member, &old[member]);
+        assert_eq!(node.write(("bob".into(), 2000)).wait(), Ok(Ok(Receipt { index: None })));
+        node
+    });
+    assert_eq!(finish_upgrade(&new[0]), 1);
+    assert_eq!(new[1].write(("bob".into(), 2000)).wait(), Ok(Err("above the limit".into())));
+    new.iter().for_each(|node| assert_eq!(paid_to_bob(node), Some(6000)));
+}
+
+#[test]
+fn a_changed_state_gets_a_snapshot_after_the_interval() {
+    let site = Site::new();
+    let mut limits = SnapshotLimits::default();
+    limits.interval_ms = 100;
+    let builder = site.builder(0).cluster([site.0[0].address().clone()]).snapshots(limits);
+    let node = builder.start::<Ledger<FIRST>>().expect("a node").with_timeout(TIMEOUT);
+    node.write(("bob".into(), 1)).wait().expect("written").expect("paid");
+    let began = std::time::Instant::now();
+    loop {
+        let status = node.status().wait().expect("a status");
+        if status.snapshots.newest.index == status.applied_index {
+            break;
+        }
+        assert!(began.elapsed() < TIMEOUT / 2, "no snapshot");
+    }
+}
+
+fn payment(random: &mut Random) -> (String, u64) {
+    (random.below(3).to_string(), random.below(1500))
+}
+
+#[test]
+fn the_check_of_an_upgrade_finds_a_changed_effect_and_a_changed_response() {
+    check_upgrade::<Ledger<FIRST>, Ledger<CAREFUL>>(payment).expect("a safe release");
+
+    let error = check_upgrade::<Ledger<FIRST>, Ledger<CARELESS_LIMIT>>(payment).expect_err("found");
+    assert_eq!(error.cause, Cause::ChangedEffect, "{error}");
+    assert!(error.to_string().contains("the states of the two releases differ"), "{error}");
+    let error =
+        check_upgrade::<Ledger<FIRST>, Ledger<CARELESS_RECEIPT>>(payment).expect_err("found");
+    assert_eq!(error.cause, Cause::ChangedResponse, "{error}");
+}
+
+/// A release whose new field has no default, or that forgets to raise its version.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Extended<Extra, const VERSION: u32> {
+    #[serde(flatten)]
+    ledger: Ledger<FIRST>,
+    extra: Extra,
+}
+
+impl<Extra, const VERSION: u32> State for Extended<Extra, VERSION>
+where
+    Extra:
+        Clone + Default + PartialEq + Serialize + for<'a> Deserialize<'a> + Send + Sync + 'static,
+{
+    const NAME: &str = "ledger";
+    const VERSION: u32 = VERSION;
+    type Codec = Json;
+    type Command = (String, u64);
+    type Response = Result<Receipt, String>;
+
+    fn apply(&mut self, entry: Entry<(String, u64)>) -> Result<Receipt, String> {
+        self.ledger.apply(entry)
+    }
+}
+
+#[test]
+fn the_check_of_an_upgrade_finds_a_changed_encoding() {
+    check_upgrade::<Ledger<FIRST>, Extended<Option<u8>, 1>>(payment).expect("a safe release");
+    for result in [
+        check_upgrade::<Ledger<FIRST>, Extended<u8, 1>>(payment),
+        check_upgrade::<Ledger<FIRST>, Extended<Option<u8>, 0>>(payment),
+    ] {
+        assert_eq!(result.map_err(|error| error.cause), Err(Cause::ChangedEncoding));
+    }
+}
+
+#[test]
+fn the_check_reports_the_command_that_breaks_an_invariant() {
+    let invariant = |it: &Ledger<FIRST>| assert!(it.paid.len() < 3, "too many payees");
+    let error = check(payment, invariant).expect_err("found");
+    assert!(error.cause == Cause::Invariant && error.entry >= 3, "{error}");
+    assert!(error.to_string().contains("too many payees"), "{error}");
+}
