@@ -1,7 +1,7 @@
 // This program is the hashicorp/raft side of the bench/library benchmark. The Raftwright side is
 // crates/raftwright/examples/throughput.rs.
 //
-// Usage: hashicorp DIRECTORY ADDRESS,... CALLERS SECONDS
+// Usage: hashicorp DIRECTORY ADDRESS MEMBER,... CALLERS SECONDS
 package main
 
 import (
@@ -10,7 +10,6 @@ import (
 	"io"
 	"log"
 	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -45,28 +44,22 @@ func (t total) Persist(to raft.SnapshotSink) error {
 }
 
 func main() {
-	if len(os.Args) != 5 {
+	if len(os.Args) != 6 {
 		log.Fatal("bench/library runs this program")
 	}
-	callers, err := strconv.Atoi(os.Args[3])
+	callers, err := strconv.Atoi(os.Args[4])
 	check(err)
-	duration, err := time.ParseDuration(os.Args[4] + "s")
+	duration, err := time.ParseDuration(os.Args[5] + "s")
 	check(err)
 
 	var servers []raft.Server
-	for at, address := range strings.Split(os.Args[2], ",") {
-		servers = append(servers, raft.Server{ID: raft.ServerID(strconv.Itoa(at)), Address: raft.ServerAddress(address)})
+	for address := range strings.SplitSeq(os.Args[3], ",") {
+		servers = append(servers, serverAt(address))
 	}
-	elected := make(chan *raft.Raft)
-	for _, server := range servers {
-		member := start(filepath.Join(os.Args[1], string(server.ID)), server)
-		check(member.BootstrapCluster(raft.Configuration{Servers: servers}).Error())
-		go func() {
-			<-member.LeaderCh()
-			elected <- member
-		}()
-	}
-	leader := <-elected
+	leader := start(os.Args[1], serverAt(os.Args[2]))
+	check(leader.BootstrapCluster(raft.Configuration{Servers: servers}).Error())
+	// Only the member that becomes the leader continues.
+	<-leader.LeaderCh()
 	early := write(leader, callers, warmUp)
 	begun := time.Now()
 	latencies := write(leader, callers, duration)
@@ -74,6 +67,10 @@ func main() {
 	slices.Sort(latencies)
 	fmt.Printf(`{"writes": %d, "per_second": %f, "p99_us": %d}`+"\n",
 		len(early)+len(latencies), rate, latencies[len(latencies)*99/100].Microseconds())
+}
+
+func serverAt(address string) raft.Server {
+	return raft.Server{ID: raft.ServerID(address), Address: raft.ServerAddress(address)}
 }
 
 func start(home string, server raft.Server) *raft.Raft {
