@@ -391,7 +391,7 @@ impl<M: StateMachine> Node<M> {
     /// Stops the node like [`Node::stop`], and waits until it has stopped.
     ///
     /// # Errors
-    /// Returns the node's failure, if it has failed.
+    /// Returns the node's failure, if it has failed or could not save its state.
     pub async fn shutdown(&self) -> Result<(), Failure> {
         self.stop();
         self.ended().await

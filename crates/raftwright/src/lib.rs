@@ -176,9 +176,9 @@ pub enum FailureClass {
     OtherDatabase,
     /// The data was written by another version, in a format that this version cannot read.
     UnknownFormat,
-    /// The state machine returned an error, panicked, or could not restore an intact snapshot. The
-    /// data is unchanged and the node tries again at the next startup, but you may have to fix the
-    /// application first.
+    /// The state machine returned an error, panicked, could not restore an intact snapshot, or could
+    /// not be saved at shutdown. The data is unchanged and the node tries again at the next startup,
+    /// but you may have to fix the application first.
     StateMachine,
     /// One of the node's threads panicked, which is a bug. As after a crash, no acknowledged write is
     /// lost, and the node can be restarted.

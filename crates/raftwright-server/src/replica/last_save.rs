@@ -75,6 +75,12 @@ impl Replica {
             && (has_changes || self.is_machine_busy())
     }
 
+    /// Returns `true` if a member that stopped now would have to replay commands, because its last
+    /// save has failed or is not finished.
+    pub(crate) fn is_unsaved(&self) -> bool {
+        self.snapshots.has_last_snapshot_failed() || self.is_last_save_pending()
+    }
+
     /// Logs once if a command from before the startup was written under an older commands version.
     /// `applied` are the entries of the job that has just finished.
     pub(super) fn report_replay(&mut self, applied: &[AppliedEntry]) {

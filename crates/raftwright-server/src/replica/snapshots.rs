@@ -260,6 +260,10 @@ impl ReplicaSnapshots {
         self.not_before = Time(0);
     }
 
+    pub(super) fn has_last_snapshot_failed(&self) -> bool {
+        self.last_snapshot == LastSnapshot::Failed
+    }
+
     /// Returns `true` after [`Self::begin_last_snapshot`].
     pub(super) fn is_stopping(&self) -> bool {
         self.last_snapshot != LastSnapshot::NotStopping

@@ -124,6 +124,8 @@ pub enum End {
 pub enum Next {
     /// Exit normally. If the member was removed, first store the given state in the data directory.
     Stop(Option<Box<NodeState>>),
+    /// Exit as requested, but report that the state was not saved and the next start replays commands.
+    Unsaved,
     /// Exit, because the state machine failed or a newer version wrote an entry.
     Halted(Halt),
     /// Exit, because the member's files are corrupt and it has no peer that could repair it.
@@ -420,6 +422,7 @@ impl Server {
     #[must_use]
     pub fn into_next(self, end: End) -> Next {
         match (end, self) {
+            (End::Stopped, Self::Member(member)) if member.replica().is_unsaved() => Next::Unsaved,
             (End::Stopped, _) => Next::Stop(None),
             (End::Halted(why), _) => Next::Halted(why),
             (End::LeftOut(why), _) => Next::LeftOut(why),

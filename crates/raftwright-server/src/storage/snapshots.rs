@@ -431,7 +431,7 @@ pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo
 ///
 /// # Errors
 /// Fails if none of the snapshots can be used and the log has been compacted, so that the state
-/// cannot be rebuilt from the log alone.
+/// cannot be rebuilt from the log alone. Also fails if an application cannot decode an intact snapshot.
 pub(super) fn restore_first_usable_snapshot(
     recovered: &RecoveredLog,
     snapshots: &Snapshots,
@@ -447,6 +447,12 @@ pub(super) fn restore_first_usable_snapshot(
             Ok(()) => {
                 *machine = next;
                 return Ok(notices_of_unusable_snapshots(&faults));
+            }
+            // A release that cannot decode the state must not rebuild it by replaying old commands.
+            Err(fault @ SnapshotError::Unusable { .. })
+                if machine.persistence() != Persistence::Files =>
+            {
+                return Err(fault);
             }
             Err(fault) => faults.push(fault),
         }

@@ -395,6 +395,9 @@ impl Process {
                 }
                 self.ends.get_or_insert("shutdown was requested".into());
             }
+            Next::Unsaved => {
+                self.ends = Some("shutdown was requested; the state is unsaved".into())
+            }
             Next::Live(_) if self.is_stopping => {
                 let what = format!("{} kept running after a shutdown request", self.address);
                 world.checkers.fail("starts", what);

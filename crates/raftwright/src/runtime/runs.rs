@@ -159,6 +159,12 @@ fn end_run(
             }
             Ok(ControlFlow::Break(()))
         }
+        Next::Unsaved => Err(Failure::new(
+            FailureClass::StateMachine,
+            "the node has stopped, but could not save its state, so its next start replays \
+             commands; the log says why; fix that, and restart the same release before you deploy \
+             another",
+        )),
         Next::Live(removal) => {
             if let Some(removal) = removal {
                 let (state, machine) = *removal;

@@ -186,6 +186,15 @@ fn a_state_that_cannot_be_encoded_keeps_its_log_and_survives_a_restart() {
 }
 
 #[test]
+fn a_shutdown_that_cannot_save_the_state_fails() {
+    let cluster = Cluster::start_with(1, |builder, _| builder.start::<Jobs>());
+    cluster.node(0).write(Command::PushByPriority("job".into())).wait().expect("written");
+    let failure = block_on(cluster.node(0).shutdown()).expect_err("no snapshot");
+    assert_eq!(failure.class, FailureClass::StateMachine);
+    assert!(failure.what.contains("its next start replays commands"), "{failure}");
+}
+
+#[test]
 fn bad_commands_are_not_applied_and_bad_responses_are_equal_on_all_members() {
     let cluster = Cluster::<Jobs>::start();
     let node = cluster.node(0);

@@ -143,6 +143,42 @@ fn a_replay_under_another_version_is_logged() {
     }
 }
 
+/// A release of [`Ledger`] whose new field lacks `#[serde(default)]`.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct LedgerWithFees {
+    paid: BTreeMap<String, u64>,
+    fees: u64,
+}
+
+impl State for LedgerWithFees {
+    const NAME: &str = "ledger";
+    type Codec = Json;
+    type Command = (String, u64);
+    type Response = ();
+
+    fn apply(&mut self, _: Entry<(String, u64)>) {
+        self.fees += 1;
+    }
+}
+
+#[test]
+fn a_release_that_cannot_decode_the_snapshot_does_not_replay_the_log_instead() {
+    let site = Site::new();
+    let alone = || site.builder(0).cluster([site.0[0].address().clone()]);
+    let old = alone().start::<Ledger<FIRST>>().expect("a node").with_timeout(TIMEOUT);
+    old.write(("bob".into(), 1)).wait().expect("written").expect("paid");
+    block_on(old.shutdown()).expect("a clean stop");
+
+    let failure = match alone().start::<LedgerWithFees>() {
+        Ok(node) => {
+            node.with_timeout(TIMEOUT).write(("ann".into(), 1)).wait().expect_err("no service");
+            block_on(node.ended()).expect_err("a failure")
+        }
+        Err(failure) => failure,
+    };
+    assert!(failure.what.contains("missing field `fees`"), "{failure}");
+}
+
 #[test]
 fn a_changed_response_stops_no_member() {
     let site = Site::new();
