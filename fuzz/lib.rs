@@ -12,10 +12,10 @@
 #![allow(clippy::print_stderr, reason = "the output of a test is shown if it fails")]
 
 pub mod image;
-#[path = "../crates/raftwright-server/tests/server/server/net.rs"]
+#[path = "../crates/lib/replica/tests/server/server/net.rs"]
 #[allow(dead_code, unreachable_pub, reason = "the server's tests use the rest")]
 mod net;
-#[path = "../crates/raftwright-store/tests/store/support/mod.rs"]
+#[path = "../crates/kv/store/tests/store/support/mod.rs"]
 mod store_support;
 mod targets {
     pub mod api;

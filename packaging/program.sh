@@ -23,7 +23,7 @@ build_static() {
     local target=$1-unknown-linux-musl
     # Cargo would rebuild the C libraries, and all crates above them, whenever a commit changes the date.
     env -u SOURCE_DATE_EPOCH CARGO_TARGET_DIR="$TARGET" \
-        "$ROOT/packaging/cross" "$target" build --release -p raftwright-bin >&2 || exit
+        "$ROOT/packaging/cross" "$target" build --release -p raft >&2 || exit
     echo "$TARGET/$target/release/raft"
 }
 

@@ -1,5 +1,5 @@
 // This program is the hashicorp/raft side of the bench/library benchmark. The Raftwright side is
-// crates/raftwright/examples/throughput.rs.
+// crates/lib/raftwright/examples/throughput.rs.
 //
 // Usage: hashicorp DIRECTORY ADDRESS MEMBER,... CALLERS SECONDS
 package main

@@ -12,9 +12,9 @@ use raftwright_log::{InitialMember, MemberIdentity};
 use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::{COMMAND_BYTES_MAX, Frame, Kind, RawFrame};
 use raftwright_protocol::{Answer, MemberChange, MemberName, Request, UserId};
-use raftwright_server::Hosted;
-use raftwright_server::replica::{LOCAL, Limits, Origin};
-use raftwright_server::server::ConnectionId;
+use raftwright_replica::Hosted;
+use raftwright_replica::replica::{LOCAL, Limits, Origin};
+use raftwright_replica::server::ConnectionId;
 use raftwright_store::{Command, Keys, NESTING_MAX, Op, Range, Store, Txn, message};
 use raftwright_testkit::memory::{Cap, within};
 

@@ -5,7 +5,7 @@
 use std::io::{Cursor, ErrorKind};
 
 use raftwright::StateMachine;
-use raftwright_etcd::{Database, Imported};
+use raftwright_etcd_api::{Database, Imported};
 use raftwright_store::Store;
 use raftwright_testkit::memory::{Cap, within};
 

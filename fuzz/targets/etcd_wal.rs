@@ -7,16 +7,16 @@ use std::fs::{self, File};
 
 use bytes::Bytes;
 use prost::Message;
-use raftwright_etcd::messages::wal_record::Type;
-use raftwright_etcd::messages::{SnapFile, WalRecord, WalSnapshot};
-use raftwright_etcd::{Database, Directory, LogTail};
+use raftwright_etcd_api::messages::wal_record::Type;
+use raftwright_etcd_api::messages::{SnapFile, WalRecord, WalSnapshot};
+use raftwright_etcd_api::{Database, Directory, LogTail};
 
 use crate::etcd_database::check_usable;
 use crate::{Part, Verdict, first_byte, records, text};
 
 pub const PARTS: &[Part] = &[raw_file, valid_records];
 
-const SNAPSHOT: &[u8] = include_bytes!("../../crates/raftwright-etcd/tests/files/etcd-3.7.db");
+const SNAPSHOT: &[u8] = include_bytes!("../../crates/kv/etcd-api/tests/files/etcd-3.7.db");
 
 /// The size of the hash that follows the database in a snapshot.
 const HASH_BYTES: usize = 32;

@@ -3,7 +3,7 @@
 //! Its result must not depend on how the bytes are split up, and `h2` must still decode every request
 //! that it could decode before.
 
-#[path = "../../crates/raftwright-service/src/http/connection/server_name.rs"]
+#[path = "../../crates/kv/server/src/http/connection/server_name.rs"]
 mod server_name;
 
 use std::collections::BTreeMap;

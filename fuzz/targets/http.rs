@@ -13,8 +13,8 @@ use std::{fs, thread};
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use raftwright::Address;
-use raftwright_service::http::{HttpAddress, ListenUrl, check_host, cross_site_rejection};
-use raftwright_service::{Config, Service};
+use raftwright_server::http::{HttpAddress, ListenUrl, check_host, cross_site_rejection};
+use raftwright_server::{Config, Service};
 use tempfile::TempDir;
 
 use crate::{Part, Verdict, text};

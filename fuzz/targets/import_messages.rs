@@ -4,8 +4,8 @@
 use std::io::{Seek, Write};
 
 use bytes::Bytes;
-use raftwright_etcd::{Database, LogTail};
-use raftwright_migrate::import::{Round, Stage, Status, Step, next_step};
+use raftwright_etcd_api::{Database, LogTail};
+use raftwright_import::import::{Round, Stage, Status, Step, next_step};
 
 use crate::etcd_database::check_usable;
 use crate::etcd_wal::database_file;

@@ -10,7 +10,7 @@ use aws_lc_rs::hmac;
 use axum::http::{HeaderMap, HeaderValue, header};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
-use raftwright_etcd::{ApiOptions, Client, JwtKeys};
+use raftwright_etcd_api::{ApiOptions, Client, JwtKeys};
 use serde_json::Value;
 
 use crate::api::Server;

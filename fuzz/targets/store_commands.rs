@@ -6,7 +6,7 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use raftwright_server::{Index, Queries, StateMachine};
+use raftwright_replica::{Index, Queries, StateMachine};
 use raftwright_store::{Answer, Command, Query, Rejection, Store, message};
 use raftwright_testkit::memory::{Cap, within};
 

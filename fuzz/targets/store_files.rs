@@ -8,7 +8,7 @@
 use std::io;
 
 use bytes::{Buf, BufMut, Bytes};
-use raftwright_server::{FileStorage, ListedFile, Maintenance, StateMachine};
+use raftwright_replica::{FileStorage, ListedFile, Maintenance, StateMachine};
 use raftwright_store::{Command, Keys, Op, Query, Range, StorageOptions, Store, Txn};
 use raftwright_testkit::log::state_file;
 use xxhash_rust::xxh3::xxh3_64;
@@ -128,7 +128,7 @@ impl Editor<'_> {
         let span = from.span.map(|span| {
             let mut end = span.end.to_le_bytes();
             self.change(&mut end);
-            raftwright_server::Span { end: u128::from_le_bytes(end), ..span }
+            raftwright_replica::Span { end: u128::from_le_bytes(end), ..span }
         });
         let file = state_file(&member.snapshots.state_files(), span, &bytes).unwrap();
         ListedFile { label: label.into(), ..file }
@@ -215,7 +215,7 @@ fn exercise(member: &mut Member, chance: &mut Chance) -> io::Result<()> {
         };
         apply_at(&mut member.store, position, &command.encode())?;
         member.store.reclaim();
-        member.store.leader_proposal(raftwright_server::Term(1), 0, 1);
+        member.store.leader_proposal(raftwright_replica::Term(1), 0, 1);
         if position % 8 == 0 {
             member.store.checkpoint()?.files(&member.snapshots.state_files())?;
         }

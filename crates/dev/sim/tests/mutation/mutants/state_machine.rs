@@ -1,0 +1,60 @@
+//! Mutants in the coordination between consensus and the state machine, which run concurrently.
+
+use super::{Edit, Mutant};
+
+const JOBS: &str = "lib/replica/src/replica/jobs.rs";
+
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
+        name: "answered-before-applied",
+        what: "a write is acknowledged after it is committed but before it is applied",
+        escaped: "synthetic",
+        caught_by: "acknowledged is applied",
+        edits: &[Edit {
+            file: JOBS,
+            find: "        self.jobs.last_number += 1;",
+            replace: "        let is_command = |entry: &&Entry| entry.kind == raftwright_log::Kind::COMMAND;
+        for entry in entries.iter().filter(is_command).filter(|_| MUTATED) {
+            let at = LogId { term: entry.term, index: entry.index };
+            let answer = Answer::Written { at, response: bytes::Bytes::new() };
+            self.proposals.answer(entry.index, entry.term, Some(answer), &mut self.ready);
+        }
+        self.jobs.last_number += 1;",
+        }],
+    },
+    Mutant {
+        name: "read-below-its-index",
+        what: "a linearizable read is served before its read index is applied",
+        escaped: "similar to etcd 741",
+        caught_by: "linearizability",
+        edits: &[Edit {
+            file: "lib/replica/src/replica/queries.rs",
+            find: "self.confirmed.insert((index, number), PendingRead { index, ..read });",
+            replace: "let index = if MUTATED { AT_ONCE } else { index };
+            self.confirmed.insert((index, number), PendingRead { index, ..read });",
+        }],
+    },
+    Mutant {
+        name: "old-session-table",
+        what: "a retried write is checked against an outdated session table",
+        escaped: "synthetic",
+        caught_by: "sessions kept",
+        edits: &[Edit {
+            file: "lib/replica/src/replica/clients.rs",
+            find: "        if needs_sessions && self.is_machine_busy() {",
+            replace: "        if !MUTATED && needs_sessions && self.is_machine_busy() {",
+        }],
+    },
+    Mutant {
+        name: "snapshot-with-another-index",
+        what: "a snapshot contains state from after its recorded index",
+        escaped: "an application of this library",
+        caught_by: "snapshot in place of log",
+        edits: &[Edit {
+            file: JOBS,
+            find: "            Some(_) => Vec::new(),",
+            replace: "            Some(_) if !MUTATED => Vec::new(),
+            Some(_) => self.entries_to_apply(now),",
+        }],
+    },
+];

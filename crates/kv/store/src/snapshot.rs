@@ -1,0 +1,172 @@
+//! The snapshot format of the store.
+//!
+//! There are two variants. A *full snapshot* is self-contained. A *checkpoint* refers to immutable
+//! files, which contain the records of the key-value store and the older messages. The checkpoint
+//! itself contains only the remaining state, such as counters and leases.
+//!
+//! All integers are little-endian. A *piece* is a `u32` length followed by that many bytes.
+//!
+//! ```text
+//! u8       format: 4 for a full snapshot, 6 for a checkpoint
+//! u64      number of messages in files
+//! u64      number of remaining messages
+//! pieces   the remaining messages
+//! ...      the key-value store (see mvcc/)
+//! ...      NOSPACE alarms (see alarms.rs)
+//! ...      fences, which are CORRUPT alarms
+//! piece    reserved, and empty (see too_old.rs)
+//! u64      number of leases that the leader times (see mvcc/leases.rs)
+//! u64s     if there are any: the term of that leader, and their IDs
+//! ```
+
+use std::io::{self, BufReader, Read, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_replica::{ListedFile, Snapshot, StateFiles, Term};
+
+use crate::alarms::Alarms;
+use crate::lsm::Storage;
+use crate::message_files::{MessageFiles, has_messages};
+use crate::messages::Messages;
+use crate::mvcc::{CheckpointFiles, MapView, MvccMap};
+use crate::snapshot_codec::{SnapshotReader, corruption_error, write_piece};
+use crate::{Store, too_old};
+
+/// First byte of a full snapshot.
+const FORMAT: u8 = 4;
+/// First byte of a checkpoint.
+pub(crate) const CHECKPOINT_FORMAT: u8 = 6;
+
+/// Buffer size in bytes for reading a snapshot.
+const BUFFER_BYTES: usize = 64 * 1024;
+
+/// The state of the store at one log index, from which a snapshot is written.
+#[derive(Debug)]
+pub(crate) struct StoreSnapshot {
+    pub(crate) messages: Messages,
+    /// Empty for a full snapshot.
+    pub(crate) message_files: MessageFiles,
+    pub(crate) map: MapView,
+    /// The files of the key-value store, or `None` for a full snapshot.
+    pub(crate) files: Option<CheckpointFiles>,
+    pub(crate) alarms: Alarms,
+    pub(crate) fences: Alarms,
+    pub(crate) timed_leases: (Term, Vec<u64>),
+}
+
+impl Snapshot for StoreSnapshot {
+    fn files(&self, dir: &StateFiles) -> io::Result<Vec<ListedFile>> {
+        let Some(files) = &self.files else { return Ok(Vec::new()) };
+        let mut list = files.write(dir)?;
+        list.extend(self.message_files.write(&self.messages, dir)?);
+        Ok(list)
+    }
+
+    fn write(&self, to: &mut dyn Write) -> io::Result<()> {
+        match &self.files {
+            None => self.encode(FORMAT, to, |to| self.map.write(to)),
+            Some(files) => {
+                self.encode(CHECKPOINT_FORMAT, to, |to| self.map.write_checkpoint(files, to))
+            }
+        }
+    }
+
+    fn hash(&self, hasher: &mut dyn Write) -> io::Result<()> {
+        self.encode(FORMAT, hasher, |to| self.map.hash(to))
+    }
+}
+
+impl StoreSnapshot {
+    /// Writes the snapshot in the given format. `write_map` writes the section for the key-value
+    /// store.
+    fn encode(
+        &self,
+        format: u8,
+        to: &mut dyn Write,
+        write_map: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<()> {
+        to.write_all(&[format])?;
+        let in_files = if format == CHECKPOINT_FORMAT { self.message_files.count() } else { 0 };
+        to.write_all(&in_files.to_le_bytes())?;
+        to.write_all(&(self.messages.count() - in_files).to_le_bytes())?;
+        for message in self.messages.iter_from(in_files) {
+            write_piece(to, message)?;
+        }
+
+        write_map(to)?;
+        self.alarms.write(to)?;
+        self.fences.write(to)?;
+        write_piece(to, &[])?;
+        let (term, ids) = &self.timed_leases;
+        to.write_all(&(ids.len() as u64).to_le_bytes())?;
+        if !ids.is_empty() {
+            to.write_all(&term.0.to_le_bytes())?;
+        }
+        ids.iter().try_for_each(|id| to.write_all(&id.to_le_bytes()))
+    }
+}
+
+/// Reads a full snapshot or a checkpoint into a new store with the default limits. `files` are the
+/// files that a checkpoint lists.
+pub(crate) fn read_snapshot(
+    from: &mut dyn Read,
+    files: Vec<ListedFile>,
+    storage: &Arc<Storage>,
+) -> io::Result<Store> {
+    let input = BufReader::with_capacity(BUFFER_BYTES, from);
+    let from = &mut SnapshotReader::new(input);
+
+    let [format] = from.array()?;
+    if format != FORMAT && format != CHECKPOINT_FORMAT {
+        let what = format!(
+            "the store's snapshot has format {format}; this version reads {FORMAT} and \
+             {CHECKPOINT_FORMAT}"
+        );
+        return Err(io::Error::new(io::ErrorKind::Unsupported, what));
+    }
+    if format == FORMAT && !files.is_empty() {
+        return Err(corruption_error("a full snapshot must not list any files"));
+    }
+
+    let (files_with_messages, map_files) = files.into_iter().partition(has_messages);
+    let (message_files, mut messages) = MessageFiles::read(files_with_messages)?;
+    let expected = from.u64()?;
+    if expected != messages.count() {
+        let what = format!("expected {expected} messages in files, but found {}", messages.count());
+        return Err(corruption_error(&what));
+    }
+    for _ in 0..from.u64()? {
+        messages.push(&Bytes::copy_from_slice(from.piece()?));
+    }
+
+    Ok(Store { messages, message_files, ..read_after_messages(from, format, map_files, storage)? })
+}
+
+/// Reads the part of a snapshot that follows the messages.
+pub(crate) fn read_after_messages(
+    from: &mut SnapshotReader<impl Read>,
+    format: u8,
+    map_files: Vec<ListedFile>,
+    storage: &Arc<Storage>,
+) -> io::Result<Store> {
+    too_old::check_files(&map_files)?;
+    let map = match format {
+        CHECKPOINT_FORMAT => MvccMap::read_checkpoint(from, map_files, storage)?,
+        _ => MvccMap::read(from)?,
+    };
+    let alarms = Alarms::read(from)?;
+    let fences = Alarms::read(from)?;
+    too_old::reject_if(!from.piece()?.is_empty())?;
+    let timed_count = from.u64()?;
+    if timed_count > 0 {
+        map.leases.write().take_over(Term(from.u64()?), 0);
+    }
+    for _ in 0..timed_count {
+        if !map.leases.write().start_timer(from.u64()?) {
+            return Err(corruption_error("a timer has no lease of its own"));
+        }
+    }
+    from.end()?;
+    Ok(Store { map, alarms, fences, storage: Arc::clone(storage), ..Store::default() })
+}

@@ -1,0 +1,44 @@
+//! Extracts the state of the store from a member's status report.
+//!
+//! A status report contains one [`Usage`] row for each size limit of the state machine. The row
+//! names are part of a released format and must not change. They are defined only in this file.
+
+use raftwright_replica::Usage;
+
+pub(crate) const MESSAGE_LOG: &str = "text log";
+pub(crate) const MAP: &str = "map";
+pub(crate) const HISTORY: &str = "history";
+pub(crate) const MEMORY: &str = "memory";
+/// This row is present only while the store is fenced (made read-only by a `CORRUPT` alarm).
+pub(crate) const FENCES: &str = "fences";
+/// This row is present only while a `NOSPACE` alarm is set.
+pub(crate) const ALARMS: &str = "alarms";
+
+/// The state of a member's store, according to the member's status report. Unlike a query, a status
+/// request needs no permissions on keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreStatus {
+    /// Total size of the keys, values, leases and history, and the quota for that total.
+    pub map: Usage,
+    /// Size of the message log in bytes.
+    pub message_log_bytes: u64,
+    /// Whether the store rejects writes because a fence is set.
+    pub is_fenced: bool,
+    /// Whether a client has set a `NOSPACE` alarm.
+    pub has_alarm: bool,
+}
+
+impl StoreStatus {
+    /// Decodes the usage rows of a status report. Returns `None` if the member runs a different
+    /// state machine, or if the state machine was too busy to report.
+    #[must_use]
+    pub fn decode(rows: &[Usage]) -> Option<Self> {
+        let row = |name| rows.iter().find(|row| row.what == name);
+        Some(Self {
+            map: row(MAP)?.clone(),
+            message_log_bytes: row(MESSAGE_LOG)?.bytes,
+            is_fenced: row(FENCES).is_some(),
+            has_alarm: row(ALARMS).is_some(),
+        })
+    }
+}

@@ -1,0 +1,128 @@
+//! Logs a node's notices, its messages for the operator, as `tracing` events with the target
+//! `raft`.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::thread::{self, JoinHandle};
+
+use raftwright_protocol::rejected::{HelloReason, HelloRejected};
+use raftwright_replica::notice::{Notice, Remedy, escaped};
+use tracing::subscriber::NoSubscriber;
+use tracing::{Dispatch, debug, dispatcher, error, info, warn};
+
+/// Maximum number of distinct handshake rejections to log. Logging more would not help the
+/// operator.
+const REJECTIONS_MAX: usize = 256;
+
+/// Maximum number of distinct access denials to log, and likewise of other messages about servers
+/// and clients.
+const MESSAGES_MAX: usize = 64;
+
+/// Logs a notice as a `tracing` event.
+///
+/// If the operator can fix the problem, the `remedy` field names the `Admin` or `Builder` method to
+/// use, and the fields `server`, `member`, `replaces` and `contact` hold its arguments. The
+/// application can turn these fields into a hint in its own terms, such as a command line. Leader
+/// changes carry the fields `leader` and `term`.
+pub(crate) fn emit(notice: &Notice) {
+    let text = notice.to_string();
+    let text = escaped(&text);
+    match notice {
+        Notice::Fact(_) => info!(target: "raft", "{text}"),
+        Notice::Leads { address, term, .. } => {
+            info!(target: "raft", leader = address, term, "{text}")
+        }
+        Notice::NoLeader { term } => info!(target: "raft", term, "{text}"),
+        Notice::Warning(_) => warn!(target: "raft", "{text}"),
+        Notice::Unreachable { bind, .. } => {
+            warn!(target: "raft", remedy = "bind", server = bind, "{text}")
+        }
+        Notice::AwaitsInit { address } => {
+            warn!(target: "raft", remedy = "init", server = address, "{text}")
+        }
+        Notice::OtherAddress { member, address, .. } => {
+            let member = member.to_string();
+            warn!(target: "raft", remedy = "change_address", member, server = address, "{text}")
+        }
+        Notice::LacksSecret { .. } => warn!(target: "raft", remedy = "join", "{text}"),
+        Notice::AwaitsAddition(Remedy { server, contact, .. }) => {
+            info!(target: "raft", remedy = "add_member", server, contact, "{text}");
+        }
+        Notice::ChangeNeeded { remedy: Remedy { server, replaces, contact }, .. } => {
+            let remedy = if replaces.is_some() { "replace_member" } else { "add_member" };
+            warn!(target: "raft", remedy, server, replaces, contact, "{text}");
+        }
+        Notice::Diverged { remedy: Remedy { server, replaces, contact }, .. } => {
+            error!(target: "raft", remedy = "replace_member", server, replaces, contact, "{text}");
+        }
+        Notice::HashMismatch { address, .. } => {
+            error!(target: "raft", remedy = "resync", server = address, "{text}")
+        }
+        Notice::NoSpace { .. } | Notice::Corrupt(_) | Notice::LostEntries(_) => {
+            error!(target: "raft", "{text}")
+        }
+    }
+}
+
+/// Logs one of the recent events that the status lists, such as a vote or a lost connection, at
+/// debug level.
+pub(crate) fn emit_event(kind: &str, text: &str) {
+    debug!(target: "raft", kind, "{}", escaped(text));
+}
+
+/// Spawns a named thread whose `tracing` events go to the current thread's subscriber.
+///
+/// # Errors
+/// Fails if the operating system cannot create a thread.
+pub fn spawn<T: Send + 'static>(
+    name: &str,
+    run: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<JoinHandle<T>> {
+    let subscriber = dispatcher::get_default(Dispatch::clone);
+    thread::Builder::new().name(name.into()).spawn(move || {
+        if subscriber.is::<NoSubscriber>() {
+            // Do not pin the empty subscriber, because the application may still install a global
+            // one.
+            return run();
+        }
+        dispatcher::with_default(&subscriber, run)
+    })
+}
+
+/// The messages about other servers and clients that have already been logged. Other servers retry
+/// forever, and would otherwise flood the log with duplicates.
+#[derive(Debug, Default)]
+pub(crate) struct Reported {
+    rejections: BTreeSet<String>,
+    denials: BTreeSet<String>,
+    messages: BTreeSet<String>,
+}
+
+impl Reported {
+    /// Records a handshake rejection. Returns `true` if it should be logged, that is, if it is new
+    /// and the limit has not been reached.
+    pub(crate) fn insert_rejection(&mut self, rejected: &HelloRejected) -> bool {
+        // Do not log the rejection if the expected server has been added again under a new ID. The
+        // member that dialed the old ID is about to receive the new configuration.
+        if let HelloReason::WrongNode { believed } = &rejected.reason
+            && [rejected.rejecter.incarnation, rejected.rejected.incarnation]
+                .iter()
+                .any(|incarnation| believed.incarnation == Some(*incarnation))
+        {
+            return false;
+        }
+        self.rejections.len() < REJECTIONS_MAX && self.rejections.insert(rejected.to_string())
+    }
+
+    /// Records an access denial. Returns `true` if it is new and the limit has not been reached.
+    ///
+    /// Denials have a separate limit because unknown peers can cause any number of them.
+    pub(crate) fn insert_denial(&mut self, text: &str) -> bool {
+        self.denials.len() < MESSAGES_MAX && self.denials.insert(text.to_owned())
+    }
+
+    /// Records a message. Returns `true` if it is new and the limit has not been reached.
+    pub(crate) fn insert_message(&mut self, text: &str) -> bool {
+        self.messages.len() < MESSAGES_MAX && self.messages.insert(text.to_owned())
+    }
+}

@@ -1,0 +1,167 @@
+//! The helper thread, which does slow disk I/O that must not delay writes to the log.
+//!
+//! It reads old entries for lagging members and for a state machine that is catching up. It also
+//! preallocates spare WAL segments and measures disk usage.
+
+use std::cell::Cell;
+use std::io;
+use std::sync::Arc;
+
+use raftwright_log::{Disk, LogReader, ReadError, Space, SpareMaker, StateFiles};
+use raftwright_replica::notice::Notice;
+use raftwright_replica::replica::LogRead;
+use tokio::sync::mpsc::UnboundedSender;
+
+use crate::event::ReactorEvent;
+use crate::workers::worker::Worker;
+use crate::{Failure, FailureClass, notice};
+
+/// A job for the helper thread.
+#[derive(Debug)]
+pub(crate) enum HelperJob {
+    /// Read entries back from the log.
+    Read(LogRead),
+    /// Preallocate a spare WAL segment, if the log needs one.
+    Spare,
+    /// Measure disk usage and free space.
+    Disk,
+}
+
+/// Starts the helper thread.
+pub(crate) fn start(
+    reader: LogReader,
+    spares: SpareMaker,
+    state_files: StateFiles,
+    disk: Arc<dyn Disk>,
+    answers: UnboundedSender<ReactorEvent>,
+) -> io::Result<Worker<HelperJob>> {
+    let size = DirectorySize::default();
+    let helper = Helper { reader, spares, state_files, disk, size };
+    Worker::start("raft-helper", answers, move |job| {
+        Some(match job {
+            HelperJob::Read(read) => helper.read(&read),
+            HelperJob::Disk => helper.measure_disk(),
+            HelperJob::Spare => helper.make_segment(),
+        })
+    })
+}
+
+/// The state of the helper thread.
+struct Helper {
+    reader: LogReader,
+    spares: SpareMaker,
+    state_files: StateFiles,
+    disk: Arc<dyn Disk>,
+    size: DirectorySize,
+}
+
+impl Helper {
+    /// Reads log entries back from disk.
+    fn read(&self, read: &LogRead) -> ReactorEvent {
+        let LogRead { request, first, last, bytes_max } = *read;
+        match self.reader.read(first, last, bytes_max) {
+            Ok(read) => ReactorEvent::LogRead { request, chunk: Some(read) },
+            // The entries were removed from the log after they were requested. The requester then
+            // asks again for entries that still exist.
+            Err(ReadError::Missing { .. }) => ReactorEvent::LogRead { request, chunk: None },
+            Err(error @ ReadError::Io { .. }) => {
+                ReactorEvent::WorkFailed { failure: Failure::from_error(FailureClass::Disk, error) }
+            }
+            Err(error @ ReadError::Corrupt { .. }) => {
+                ReactorEvent::LogCorrupt(*read, error.to_string())
+            }
+        }
+    }
+
+    /// Removes spare segments that are not needed, and then measures the free disk space and the
+    /// size of the data directory.
+    fn measure_disk(&self) -> ReactorEvent {
+        self.spares.fit_to_disk(self.free_space());
+        let free = self.free_space();
+        self.state_files.set_free_space(free);
+        // Without the size, the diagnosis judges by the free space alone.
+        let total = self.disk.total_space().unwrap_or(Space::Unknown);
+        ReactorEvent::Disk { used: self.size.measure(&*self.disk), free, total }
+    }
+
+    /// Returns the free disk space. If it cannot be determined, the disk is assumed not to be full.
+    /// A write that runs out of space still reports the problem.
+    fn free_space(&self) -> Space {
+        // `Unknown` is neither zero nor full.
+        self.disk.free_space().unwrap_or(Space::Unknown)
+    }
+
+    /// Preallocates a spare WAL segment, if the log needs one.
+    fn make_segment(&self) -> ReactorEvent {
+        self.spares.fit_to_disk(self.free_space());
+        let result = match self.spares.needed_spare_bytes() {
+            Some(bytes) => self.spares.make(bytes),
+            None => Ok(()),
+        };
+        ReactorEvent::Spare { result }
+    }
+}
+
+/// The size of the data directory at the last successful measurement.
+#[derive(Default)]
+struct DirectorySize {
+    bytes: Cell<u64>,
+    is_failing: Cell<bool>,
+}
+
+impl DirectorySize {
+    /// Returns the size of the data directory in bytes. If it cannot be measured, for example
+    /// because no file descriptor is free, logs a warning once and returns the previous size.
+    fn measure(&self, disk: &dyn Disk) -> u64 {
+        let measured = used_bytes(disk);
+        let was_failing = self.is_failing.replace(measured.is_err());
+        match measured {
+            Ok(bytes) => self.bytes.set(bytes),
+            // The first failure was logged.
+            Err(_) if was_failing => {}
+            Err(error) => notice::emit(&Notice::Warning(format!(
+                "cannot measure the data directory: {error}; its reported size may be outdated"
+            ))),
+        }
+        self.bytes.get()
+    }
+}
+
+/// Returns the total size of the files in the data directory, in bytes.
+fn used_bytes(disk: &dyn Disk) -> io::Result<u64> {
+    let mut total = 0;
+    for (dir, prefix) in [(".", ""), ("wal", "wal/"), ("snap", "snap/")] {
+        for name in disk.list(dir)? {
+            match disk.file_bytes(&format!("{prefix}{name}")) {
+                // The file was removed after the directory was listed.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                bytes => total += bytes?,
+            }
+        }
+    }
+    Ok(total)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use raftwright_log::RealDisk;
+
+    use super::*;
+
+    #[test]
+    fn a_directory_that_cannot_be_listed_does_not_count_as_empty() {
+        let temp = tempfile::tempdir().unwrap();
+        let (disk, wal) = (RealDisk::open(temp.path()).unwrap(), temp.path().join("wal"));
+        fs::create_dir(&wal).unwrap();
+        fs::write(wal.join("segment"), [0; 100]).unwrap();
+        let size = DirectorySize::default();
+        assert_eq!(size.measure(&disk), 100);
+
+        // A regular file cannot be listed, even by root.
+        fs::remove_dir_all(&wal).unwrap();
+        fs::write(&wal, []).unwrap();
+        assert_eq!(size.measure(&disk), 100);
+    }
+}

@@ -1,0 +1,127 @@
+//! The threads that work on snapshots and on the state machine's files.
+//!
+//! These jobs can take a long time. They are kept apart from the helper thread, so that log reads
+//! and segment preallocation never queue behind them. On Linux they also run at a lower priority,
+//! so that serving requests comes first when CPU time is scarce.
+
+use std::{fs, io};
+
+use raftwright_log::disk_budget::Volume;
+use raftwright_log::{Snapshots, layout};
+use raftwright_replica::storage::snapshots::{SnapshotDone, SnapshotJob, SnapshotWorker};
+use tokio::sync::mpsc::UnboundedSender;
+use tracing::warn;
+
+use crate::event::ReactorEvent;
+use crate::system;
+use crate::workers::readers::Readers;
+use crate::workers::worker::Worker;
+
+/// Free space for the log and the reserve that kept files must leave even to a tiny state.
+const FREE_BYTES_MIN: u64 = 16 * 1024 * 1024;
+
+/// The threads that run snapshot jobs.
+///
+/// State hashing and file maintenance (such as LSM compaction) each have their own thread. They
+/// must not delay a checkpoint, because a checkpoint frees memory and allows the log to be
+/// compacted.
+#[derive(Debug)]
+pub(crate) struct SnapshotThreads {
+    snapshots: Worker<SnapshotJob>,
+    hashes: Worker<SnapshotJob>,
+    merges: Worker<SnapshotJob>,
+    /// Runs slow queries at normal priority, because clients are waiting for them.
+    queries: Readers,
+    answers: UnboundedSender<ReactorEvent>,
+}
+
+impl SnapshotThreads {
+    pub(crate) fn start(
+        snapshots: &Snapshots,
+        answers: &UnboundedSender<ReactorEvent>,
+    ) -> io::Result<Self> {
+        let start = |name| start_thread(name, snapshots.clone(), answers.clone());
+        Ok(Self {
+            snapshots: start("raft-snapshot")?,
+            hashes: start("raft-hash")?,
+            merges: start("raft-merge")?,
+            queries: Readers::default(),
+            answers: answers.clone(),
+        })
+    }
+
+    pub(crate) fn submit(&self, job: SnapshotJob) {
+        match job {
+            SnapshotJob::Hash(_) => self.hashes.submit(job),
+            SnapshotJob::Maintain(_) => self.merges.submit(job),
+            SnapshotJob::Query(query) => {
+                let answers = self.answers.clone();
+                self.queries.spawn(move || {
+                    // The reactor may have stopped already.
+                    let _sent =
+                        answers.send(ReactorEvent::Snapshot(SnapshotDone::Answered(query.run())));
+                });
+            }
+            _ => self.snapshots.submit(job),
+        }
+    }
+}
+
+fn start_thread(
+    name: &str,
+    snapshots: Snapshots,
+    answers: UnboundedSender<ReactorEvent>,
+) -> io::Result<Worker<SnapshotJob>> {
+    let mut worker = SnapshotWorker::new(snapshots.clone());
+    let mut is_first = true;
+    Worker::start(name, answers, move |job| {
+        if std::mem::take(&mut is_first) {
+            system::lower_thread_priority();
+        }
+        if let SnapshotJob::Begin { info, .. } = &job {
+            make_room(&snapshots, info.bytes);
+        }
+        let result = worker.run(job);
+        if let Ok(Some(SnapshotDone::Written(Ok(info)))) = &result {
+            make_room(&snapshots, info.bytes);
+        }
+        match result {
+            Ok(done) => done.map(ReactorEvent::Snapshot),
+            Err(error) => Some(ReactorEvent::WorkFailed { failure: error.into() }),
+        }
+    })
+}
+
+/// Makes room before the member serves, so that no write is rejected while kept files take the space.
+pub(crate) fn make_room_at_startup(snapshots: &Snapshots) {
+    // A snapshot that cannot be read has been reported when the state was loaded.
+    let newest = snapshots.list().ok().and_then(|ids| snapshots.open(*ids.first()?).ok());
+    if let Some(newest) = newest {
+        make_room(snapshots, newest.info().bytes);
+    }
+}
+
+/// Deletes the files that earlier recoveries and repairs have kept, if the volume has room for
+/// fewer than two more copies of a state of `state_bytes`. The next recovery may need one copy, and
+/// the other allows for the log and for garbage.
+fn make_room(snapshots: &Snapshots, state_bytes: u64) {
+    let mut member_dir = snapshots.path();
+    member_dir.pop();
+    let needed = state_bytes.saturating_mul(2).saturating_add(FREE_BYTES_MIN);
+    let delete = || {
+        if Volume::of(&member_dir).free.as_limit() < needed {
+            for path in layout::superseded_files(&member_dir)? {
+                warn!(target: "raft", "disk space is low; deleting the old files in {}", path.display());
+                fs::remove_dir_all(path)?;
+            }
+        }
+        io::Result::Ok(())
+    };
+    if let Err(error) = delete() {
+        warn!(
+            target: "raft",
+            "cannot delete the old files in {}: {error}; delete before-recovery and damaged-* there",
+            member_dir.display()
+        );
+    }
+}
