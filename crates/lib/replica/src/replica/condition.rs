@@ -17,7 +17,7 @@
 //! A member that *relays* forwards writes to the leader, and rejects reads. A new cause only moves a
 //! member down this table. A member that has both halted and diverged has the restrictions of both,
 //! until its process exits. A divergence is stored, so a restart does not end it. A member that has lost
-//! its files never exits, because an operator may need its state (see `rescue.rs`).
+//! its files never exits, because an operator may need its state (see `repair/rescue.rs`).
 //!
 //! A member that may not vote neither sends nor receives Raft messages, as if it were partitioned. Raft
 //! tolerates partitions, so the member can safely resume from a leader's snapshot.

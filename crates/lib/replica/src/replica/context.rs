@@ -2,7 +2,7 @@
 
 use raftwright_core::{Raft, Time};
 
-use super::peers::Peers;
+use super::cluster::peers::Peers;
 use super::{Ready, Summary};
 
 /// The arguments that most methods of the replica's parts share. A part can read the core and the
@@ -19,7 +19,7 @@ pub(super) struct Context<'a> {
 /// part that the context is passed to.
 macro_rules! context {
     ($replica:ident, $now:ident) => {
-        &mut super::context::Context {
+        &mut $crate::replica::context::Context {
             now: $now,
             raft: &$replica.raft,
             machine: &$replica.machine,

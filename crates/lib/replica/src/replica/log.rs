@@ -12,7 +12,7 @@ use raftwright_core::{EntryKind, EntryMeta, Index, Message, Raft, WriteId};
 use raftwright_log::{Entry, Kind, LogBuffer, Write, encoded_len};
 use raftwright_protocol::wire::{WireError, decode_membership};
 
-use super::persist::MergedPersist;
+use super::write::persist::MergedPersist;
 use super::{Chunk, LogRead, Ready};
 
 /// The in-memory tail of the log, its next disk write, and the pending reads of older entries.

@@ -25,19 +25,19 @@
 //!
 //! # The path of a write
 //!
-//! 1. [`Replica::handle_request`] checks the write and adds it to the batch (`clients.rs`).
+//! 1. [`Replica::handle_request`] checks the write and adds it to the batch (`write/clients.rs`).
 //! 2. [`Replica::finish_step`] proposes the batch to the core. The core outputs `Proposed`, `Persist`
 //!    and `Send`, which `handle_core_output` turns into log entries, a disk write and messages. The
-//!    write now waits under the index of its entry (`proposals.rs`).
+//!    write now waits under the index of its entry (`write/proposals.rs`).
 //! 3. [`Replica::handle_persisted`] and [`Replica::receive_message`] tell the core which members have
 //!    the entry on disk. With a quorum, the core outputs `Apply`.
-//! 4. The next step puts the entry into a job (`jobs.rs`), which applies it (`machine.rs`).
+//! 4. The next step puts the entry into a job (`apply/jobs.rs`), which applies it (`apply/machine.rs`).
 //! 5. [`Replica::finish_job`] replies to the client.
 //!
-//! A follower forwards the write to the leader (`forwards.rs`). A write that arrives during a job waits
-//! for it (`postponed.rs`). If the leader loses its office after step 2, the outcome is unknown.
+//! A follower forwards the write to the leader (`write/forwards.rs`). A write that arrives during a job waits
+//! for it (`write/postponed.rs`). If the leader loses its office after step 2, the outcome is unknown.
 //!
-//! Reads are in `queries.rs`. `condition.rs` says when a member stops serving, and `leadership.rs`
+//! Reads are in `read/queries.rs`. `condition.rs` says when a member stops serving, and `cluster/leadership.rs`
 //! when leadership moves.
 //!
 //! # The parts
@@ -61,100 +61,71 @@ use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::wire::FitnessReport;
 use raftwright_protocol::{Reason, Request};
 
-use backup::BackupService;
-use backup_duty::BackupDuty;
-use cluster_time::ClusterClock;
-use database_commits::DatabaseCommits;
-use digest::LeaderProgress;
-use disk_space::DiskSpace;
-use file_repair::FileRepair;
-use forwards::Forwards;
-use jobs::Jobs;
-use leadership::Leadership;
+use apply::database_commits::DatabaseCommits;
+use apply::jobs::Jobs;
+use apply::summary::MachineSlot;
+use backup::duty::BackupDuty;
+use backup::service::BackupService;
+use cluster::leadership::Leadership;
+use cluster::members::MemberRequests;
+use cluster::peers::Peers;
 use log::ReplicaLog;
-use members::MemberRequests;
-use own_entries::OwnEntries;
-use peers::Peers;
-use postponed::PostponedRequests;
-use proposals::Proposals;
-use queries::Queries;
-use renewals::Renewals;
-use resync::Resyncs;
+use read::queries::Queries;
+use repair::digest::LeaderProgress;
+use repair::file_repair::FileRepair;
+use repair::resync::Resyncs;
+use repair::verification::Verifier;
 use signals::SignalHistory;
-use snapshots::ReplicaSnapshots;
-use state_files::FileScheduler;
-use summary::MachineSlot;
-use verification::Verifier;
+use snapshot::lifecycle::ReplicaSnapshots;
+use snapshot::presence::SnapshotCheck;
+use snapshot::state_files::FileScheduler;
+use write::cluster_time::ClusterClock;
+use write::disk_space::DiskSpace;
+use write::forwards::Forwards;
+use write::own_entries::OwnEntries;
+use write::postponed::PostponedRequests;
+use write::proposals::Proposals;
+use write::renewals::Renewals;
 
+mod apply;
 mod backup;
-mod backup_adoption;
-mod backup_duty;
-mod clients;
-mod cluster_time;
-mod commit_record;
+mod cluster;
 mod condition;
 mod context;
-mod database_commits;
-mod digest;
-mod disk_space;
-mod file_repair;
-mod forwards;
-mod frozen_state;
-mod idempotency;
-mod jobs;
-mod last_save;
-mod leadership;
 mod limits;
 mod log;
-mod machine;
-mod member_data;
-mod members;
-mod own_entries;
-mod peers;
-mod permissions;
-mod persist;
-mod postponed;
-mod proposals;
-mod queries;
+mod read;
 mod ready;
-mod renewals;
 mod repair;
-mod replay;
 mod report;
-mod rescue;
-mod resync;
 mod signals;
-mod slow_query;
-mod snapshot_check;
-mod snapshots;
+mod snapshot;
 mod start;
-mod state_files;
-mod summary;
-mod verification;
+mod write;
 
-pub use backup::{BackupNeeds, BackupView};
-pub use commit_record::CommitRecord;
-pub(crate) use commit_record::Database;
+pub use apply::commit_record::CommitRecord;
+pub(crate) use apply::commit_record::Database;
+pub use apply::jobs::{Halt, MachineJob, MachineResult};
+pub use apply::machine::Machine;
+pub use apply::replay::Replay;
+pub use apply::summary::Summary;
+pub use backup::service::{BackupNeeds, BackupView};
 pub use condition::Condition;
-pub use digest::Divergence;
-pub use frozen_state::{FrozenState, decode_configuration};
-pub(crate) use frozen_state::{decode_state_machine_name, decode_superseded};
-pub use jobs::{Halt, MachineJob, MachineResult};
 pub use limits::{ClientLimits, Limits};
 pub use log::entry_metadata;
-pub use machine::Machine;
 pub use raftwright_log::Chunk;
+pub use read::slow_query::{SlowAnswer, SlowQuery};
 pub use ready::{
     DIRECT, Forward, InstalledSnapshot, LOCAL, LogRead, Origin, OutgoingMessage, Ready, RoleChange,
     URGENT,
 };
-pub use replay::Replay;
+pub use repair::digest::Divergence;
 pub(crate) use report::known_members;
-pub use slow_query::{SlowAnswer, SlowQuery};
-pub use snapshots::{Compaction, SnapshotLimits};
+pub use snapshot::frozen_state::{FrozenState, decode_configuration};
+pub(crate) use snapshot::frozen_state::{decode_state_machine_name, decode_superseded};
+pub use snapshot::lifecycle::{Compaction, SnapshotLimits};
 pub(crate) use start::hash_mismatch_at;
 pub use start::{Unusable, initial_membership, read_shown_mark, recovered};
-pub use summary::Summary;
 
 /// One member's replica, which connects the Raft core to the log, the client sessions and the state
 /// machine.
@@ -222,7 +193,7 @@ pub struct Replica {
     step: Step,
     /// Output collected since the last step.
     ready: Ready,
-    snapshot_check: snapshot_check::SnapshotCheck,
+    snapshot_check: SnapshotCheck,
 }
 
 /// The bookkeeping between two steps.
@@ -539,7 +510,7 @@ impl Replica {
     /// Returns the address of a member in the current configuration.
     #[must_use]
     pub fn address_of(&self, id: NodeId) -> Option<&str> {
-        members::address_of(self.membership(), id)
+        cluster::members::address_of(self.membership(), id)
     }
 
     /// Passes an input directly to the Raft core. Use this only for inputs that affect nothing else

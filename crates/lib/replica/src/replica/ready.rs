@@ -12,10 +12,10 @@ use raftwright_log::Write;
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Rejection, Reply, Request, UserId};
 
-use super::digest::Divergence;
-use super::frozen_state::FrozenState;
-use super::jobs::Halt;
-use super::snapshots::Compaction;
+use super::apply::jobs::Halt;
+use super::repair::digest::Divergence;
+use super::snapshot::frozen_state::FrozenState;
+use super::snapshot::lifecycle::Compaction;
 use crate::state_machine::Show;
 
 /// Value of [`Origin::client`] for urgent requests from the application that embeds a member, such

@@ -21,8 +21,8 @@ use raftwright_protocol::{
     Answer, KnownMember, MembershipState, NodeStatus, Sections, ServerReport, SnapshotsView, fill,
 };
 
-use super::disk_space::byte_count;
-use super::members::describe_change;
+use super::cluster::members::describe_change;
+use super::write::disk_space::byte_count;
 use super::{Chunk, Replica};
 
 /// Maximum number of log entries in a report.

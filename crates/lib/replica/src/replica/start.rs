@@ -11,12 +11,12 @@ use raftwright_protocol::payload::Payload;
 use raftwright_protocol::verification::Verdict;
 use raftwright_protocol::wire::{WireError, decode_membership};
 
-use super::snapshots::applied_position;
+use super::snapshot::lifecycle::applied_position;
 use super::{
     BackupDuty, BackupService, ClusterClock, Condition, DatabaseCommits, DiskSpace, FileRepair,
     FileScheduler, Forwards, Jobs, LeaderProgress, Leadership, Limits, Machine, MachineSlot,
     MemberRequests, OwnEntries, Peers, PostponedRequests, Proposals, Queries, Ready, Renewals,
-    Replica, ReplicaLog, ReplicaSnapshots, Resyncs, SignalHistory, Step, Verifier, snapshot_check,
+    Replica, ReplicaLog, ReplicaSnapshots, Resyncs, SignalHistory, SnapshotCheck, Step, Verifier,
 };
 use crate::notice::Notice;
 
@@ -116,7 +116,7 @@ impl Replica {
             signals,
             ready: Ready::default(),
             leader_progress: LeaderProgress::default(),
-            snapshot_check: snapshot_check::SnapshotCheck::default(),
+            snapshot_check: SnapshotCheck::default(),
         };
 
         replica.start_with_new_state();

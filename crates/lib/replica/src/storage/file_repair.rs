@@ -1,4 +1,4 @@
-//! The file I/O for the repair of a state machine's corrupt files. `replica/file_repair.rs`
+//! The file I/O for the repair of a state machine's corrupt files. `replica/repair/file_repair.rs`
 //! describes the procedure and issues these jobs.
 
 use std::io;

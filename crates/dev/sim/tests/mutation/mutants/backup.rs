@@ -15,8 +15,8 @@ const RETENTION: &str = "lib/backup/src/upload/retention.rs";
 const TAKEOVER: &str = "lib/backup/src/upload/takeover.rs";
 const UPLOAD: &str = "lib/backup/src/upload/mod.rs";
 const VERIFY: &str = "lib/backup/src/upload/verify.rs";
-const ADOPTION: &str = "lib/replica/src/replica/backup_adoption.rs";
-const DUTY: &str = "lib/replica/src/replica/backup_duty.rs";
+const ADOPTION: &str = "lib/replica/src/replica/backup/adoption.rs";
+const DUTY: &str = "lib/replica/src/replica/backup/duty.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {

@@ -9,7 +9,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "similar to dragonboat 369",
         caught_by: "snapshot in place of log",
         edits: &[Edit {
-            file: "lib/replica/src/replica/snapshots.rs",
+            file: "lib/replica/src/replica/snapshot/lifecycle.rs",
             find: "        if !is_due || self.awaits_durable_log {",
             replace: "        if !is_due || self.awaits_durable_log && !(MUTATED && cx.machine.database.is_some()) {",
         }],
@@ -21,7 +21,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "snapshot in place of log",
         edits: &[Edit {
-            file: "lib/replica/src/replica/jobs.rs",
+            file: "lib/replica/src/replica/apply/jobs.rs",
             find: "!self.snapshots.is_resetting_log()",
             replace: "(MUTATED || !self.snapshots.is_resetting_log())",
         }],
@@ -32,7 +32,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "rule R9",
         caught_by: "snapshot in place of log",
         edits: &[Edit {
-            file: "lib/replica/src/replica/database_commits.rs",
+            file: "lib/replica/src/replica/apply/database_commits.rs",
             find: "        if has_committed {
             self.snapshots.note_database_commit(database.at);",
             replace:

@@ -34,7 +34,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "idempotency",
         edits: &[Edit {
-            file: "lib/replica/src/replica/idempotency.rs",
+            file: "lib/replica/src/replica/write/idempotency.rs",
             find: "            queued.kind = Kind::REJECTED_COMMAND;",
             replace: "            if MUTATED {
                 return self.ready.reject(origin, Outcome::NotApplied, reason.clone());

@@ -3,9 +3,9 @@
 use super::{Edit, Mutant};
 
 const BUFFER: &str = "lib/log/src/buffer.rs";
-const PROPOSALS: &str = "lib/replica/src/replica/proposals.rs";
-const CLIENTS: &str = "lib/replica/src/replica/clients.rs";
-const PERSIST: &str = "lib/replica/src/replica/persist.rs";
+const PROPOSALS: &str = "lib/replica/src/replica/write/proposals.rs";
+const CLIENTS: &str = "lib/replica/src/replica/write/clients.rs";
+const PERSIST: &str = "lib/replica/src/replica/write/persist.rs";
 const REPLICA: &str = "lib/replica/src/replica/mod.rs";
 
 pub(super) const ALL: &[Mutant] = &[
@@ -81,8 +81,8 @@ pub(super) const ALL: &[Mutant] = &[
         edits: &[
             Edit {
                 file: PROPOSALS,
-                find: "pub(super) fn record_proposal(&mut self, first: LogId, count: u64, log: &mut ReplicaLog) {",
-                replace: "pub(super) fn record_proposal(
+                find: "pub(crate) fn record_proposal(&mut self, first: LogId, count: u64, log: &mut ReplicaLog) {",
+                replace: "pub(crate) fn record_proposal(
         &mut self,
         first: LogId,
         count: u64,
@@ -174,7 +174,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "Redpanda 3036, aborted reads",
         caught_by: "certainly not applied",
         edits: &[Edit {
-            file: "lib/replica/src/replica/forwards.rs",
+            file: "lib/replica/src/replica/write/forwards.rs",
             find: "            ready.reject(forwarded.origin, Outcome::Unknown, Reason::LeaderLost)",
             replace: "            let outcome = if MUTATED { Outcome::NotApplied } else { Outcome::Unknown };
             ready.reject(forwarded.origin, outcome, Reason::LeaderLost)",
@@ -186,7 +186,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "pipeline order",
         edits: &[Edit {
-            file: "lib/replica/src/replica/clients.rs",
+            file: "lib/replica/src/replica/write/clients.rs",
             find: "if may_be_withdrawn || !self.proposals.contains(write) {",
             replace: "if !MUTATED && (may_be_withdrawn || !self.proposals.contains(write)) {",
         }],
@@ -245,7 +245,7 @@ find: "(fits_reserve || is_next)", replace: "(fits_reserve && !MUTATED || is_nex
         escaped: "synthetic",
         caught_by: "shown once",
         edits: &[Edit {
-            file: "lib/replica/src/replica/machine.rs",
+            file: "lib/replica/src/replica/apply/machine.rs",
             find: "Output::new(index > self.shown)",
             replace: "Output::new(MUTATED || index > self.shown)",
         }],

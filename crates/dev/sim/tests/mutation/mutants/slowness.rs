@@ -20,7 +20,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "our bug",
         caught_by: "stuck leader",
         edits: &[Edit {
-            file: "lib/replica/src/replica/leadership.rs",
+            file: "lib/replica/src/replica/cluster/leadership.rs",
             find: "|| self.jobs.running_ms(now) >= STUCK",
             replace: "|| !MUTATED && self.jobs.running_ms(now) >= STUCK",
         }],
@@ -31,7 +31,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "stuck leader",
         edits: &[Edit {
-            file: "lib/replica/src/replica/leadership.rs",
+            file: "lib/replica/src/replica/cluster/leadership.rs",
             find: "if report.is_stuck {",
             replace: "if report.is_stuck && !MUTATED {",
         }],

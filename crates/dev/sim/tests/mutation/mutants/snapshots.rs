@@ -4,9 +4,9 @@ use super::{Edit, Mutant};
 
 const CORE: &str = "lib/core/src/rules/snapshots.rs";
 const INCOMING: &str = "lib/replica/src/server/member/snapshot_transfers.rs";
-const FROZEN: &str = "lib/replica/src/replica/frozen_state.rs";
+const FROZEN: &str = "lib/replica/src/replica/snapshot/frozen_state.rs";
 const RECEIVER: &str = "lib/log/src/snapshot/receiver.rs";
-const REPLICA: &str = "lib/replica/src/replica/snapshots.rs";
+const REPLICA: &str = "lib/replica/src/replica/snapshot/lifecycle.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {

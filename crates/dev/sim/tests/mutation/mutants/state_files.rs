@@ -3,8 +3,8 @@
 use super::{Edit, Mutant};
 
 const FLUSHER: &str = "kv/store/src/mvcc/flusher.rs";
-const REPAIR: &str = "lib/replica/src/replica/file_repair.rs";
-const CARE: &str = "lib/replica/src/replica/state_files.rs";
+const REPAIR: &str = "lib/replica/src/replica/repair/file_repair.rs";
+const CARE: &str = "lib/replica/src/replica/snapshot/state_files.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
@@ -139,7 +139,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "liveness",
         edits: &[Edit {
-            file: "lib/replica/src/replica/snapshot_check.rs",
+            file: "lib/replica/src/replica/snapshot/presence.rs",
             find: "self.snapshots.request_file();\n        if !was_logged",
             replace: "if !MUTATED { self.snapshots.request_file() }\n        if !was_logged",
         }],

@@ -2,7 +2,7 @@
 
 use super::{Edit, Mutant};
 
-const JOBS: &str = "lib/replica/src/replica/jobs.rs";
+const JOBS: &str = "lib/replica/src/replica/apply/jobs.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
@@ -28,7 +28,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "similar to etcd 741",
         caught_by: "linearizability",
         edits: &[Edit {
-            file: "lib/replica/src/replica/queries.rs",
+            file: "lib/replica/src/replica/read/queries.rs",
             find: "self.confirmed.insert((index, number), PendingRead { index, ..read });",
             replace: "let index = if MUTATED { AT_ONCE } else { index };
             self.confirmed.insert((index, number), PendingRead { index, ..read });",
@@ -40,7 +40,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "sessions kept",
         edits: &[Edit {
-            file: "lib/replica/src/replica/clients.rs",
+            file: "lib/replica/src/replica/write/clients.rs",
             find: "        if needs_sessions && self.is_machine_busy() {",
             replace: "        if !MUTATED && needs_sessions && self.is_machine_busy() {",
         }],

@@ -6,7 +6,7 @@ use super::{Edit, Mutant};
 const CHANGE: &str = "lib/core/src/rules/change.rs";
 const READ: &str = "kv/store/src/mvcc/read.rs";
 const WATCHER: &str = "kv/store/src/watch/watcher.rs";
-const CLUSTER_TIME: &str = "lib/replica/src/replica/cluster_time.rs";
+const CLUSTER_TIME: &str = "lib/replica/src/replica/write/cluster_time.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
@@ -121,7 +121,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "lease lasts",
         edits: &[Edit {
-            file: "lib/replica/src/replica/renewals.rs",
+            file: "lib/replica/src/replica/write/renewals.rs",
             find: "self.queries.reply_when_confirmed(",
             replace: "if MUTATED { return self.ready.reply(origin, Answer::Written { at, response }); }
                 self.queries.reply_when_confirmed(",
@@ -405,7 +405,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "renewal in time",
         edits: &[Edit {
-            file: "lib/replica/src/replica/clients.rs",
+            file: "lib/replica/src/replica/write/clients.rs",
             find: "postponed.first_arrival()",
             replace: "postponed.first_arrival().filter(|_| !MUTATED)",
         }],

@@ -22,7 +22,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "[nomad 11998](https://github.com/hashicorp/nomad/issues/11998)",
         caught_by: "authority",
         edits: &[Edit {
-            file: "lib/replica/src/replica/forwards.rs",
+            file: "lib/replica/src/replica/write/forwards.rs",
             find: "        let Origin { connection, client, owner, user, .. } = origin;",
             replace: "        let Origin { connection, client, owner, mut user, .. } = origin;
                 if MUTATED {

@@ -2,7 +2,7 @@
 
 use super::{Edit, Mutant};
 
-const VERIFICATION: &str = "lib/replica/src/replica/verification.rs";
+const VERIFICATION: &str = "lib/replica/src/replica/repair/verification.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
@@ -11,7 +11,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "verdicts",
         edits: &[Edit {
-            file: "lib/replica/src/replica/frozen_state.rs",
+            file: "lib/replica/src/replica/snapshot/frozen_state.rs",
             find: "self.state.hash(&mut hasher)?;",
             replace: "if !MUTATED { self.state.hash(&mut hasher)?; }",
         }],
@@ -66,7 +66,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "resync",
         edits: &[Edit {
-            file: "lib/replica/src/replica/resync.rs",
+            file: "lib/replica/src/replica/repair/resync.rs",
             find: "if resync.after <= newest.index {",
             replace: "if MUTATED || resync.after <= newest.index {",
         }],

@@ -1,0 +1,4 @@
+//! Reads, which need no log entry.
+
+pub(super) mod queries;
+pub(super) mod slow_query;

@@ -1,0 +1,209 @@
+//! A point-in-time copy of the replicated state, and its encoding in snapshots.
+//!
+//! A snapshot has two parts. The first part, called `own` in the code, is the replica's own state:
+//! configuration, client sessions, users and so on. The second part is the state machine's data.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use raftwright_core::{Index, LogId, Membership, RequestId, Snapshot};
+use raftwright_protocol::backup::BackupState;
+use raftwright_protocol::format::has_format_4;
+use raftwright_protocol::member_data::{DataByMember, encode_member_data};
+use raftwright_protocol::wire::{decode_membership, encode_membership, encode_users};
+use xxhash_rust::xxh3::Xxh3Default;
+
+use crate::sessions::{Sessions, SessionsBody};
+use crate::state_machine;
+use crate::users::Users;
+
+/// A copy of the replicated state as of one log entry.
+///
+/// Another thread writes the copy as a snapshot, or hashes it, while the state machine continues to
+/// apply entries.
+#[derive(Debug)]
+pub struct FrozenState {
+    /// Last applied entry, and the configuration at that entry.
+    pub(crate) position: Snapshot,
+    /// Name of the state machine.
+    pub(crate) state_machine: &'static str,
+    /// The state machine's data. The fields from `sessions` to `hash_mismatch_at` are copied from
+    /// the [`Machine`](crate::replica::Machine) fields of the same names.
+    pub(crate) state: Box<dyn state_machine::Snapshot>,
+    pub(crate) sessions: Sessions,
+    pub(crate) last_command: Index,
+    pub(crate) last_change: Option<RequestId>,
+    pub(crate) final_membership: (Index, Arc<Membership>),
+    pub(crate) format: u32,
+    pub(crate) digest: u64,
+    pub(crate) time: u64,
+    pub(crate) users: Arc<Users>,
+    pub(crate) member_data: Arc<DataByMember>,
+    pub(crate) pending_bump: Option<u64>,
+    pub(crate) backup: Arc<BackupState>,
+    pub(crate) changed_at: Index,
+    pub(crate) hash_mismatch_at: Index,
+    /// Hash of the database commit record from which the cluster was recovered. Set only in the
+    /// first snapshot of a recovered cluster.
+    pub(crate) supersedes: Option<u64>,
+}
+
+/// Protobuf encoding of the first part of a snapshot, which contains the replica's own state, such
+/// as the configuration and the client sessions.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct ReplicaStateBody {
+    /// The cluster's format version.
+    #[prost(uint32, tag = "1")]
+    pub(crate) format: u32,
+    #[prost(uint64, tag = "2")]
+    pub(crate) membership_index: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(crate) membership: Bytes,
+    #[prost(uint64, tag = "4")]
+    pub(crate) final_membership_index: u64,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub(crate) final_membership: Bytes,
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    pub(crate) last_change: Option<Bytes>,
+    #[prost(message, optional, tag = "7")]
+    pub(crate) sessions: Option<SessionsBody>,
+    #[prost(fixed64, tag = "9")]
+    pub(crate) digest: u64,
+    #[prost(uint64, tag = "10")]
+    pub(crate) time: u64,
+    #[prost(bytes = "bytes", tag = "11")]
+    pub(crate) users: Bytes,
+    #[prost(string, tag = "12")]
+    state_machine: String,
+    /// Whether `bump` is present. The previous release reads this field, and it is part of the hash.
+    #[prost(bool, tag = "13")]
+    awaits_bump: bool,
+    #[prost(fixed64, optional, tag = "20")]
+    supersedes: Option<u64>,
+    #[prost(bytes = "bytes", tag = "21")]
+    pub(crate) member_data: Bytes,
+    #[prost(uint64, tag = "23")]
+    pub(crate) hash_mismatch_at: u64,
+    /// Absent if the cluster has never had a backup.
+    #[prost(message, optional, tag = "24")]
+    pub(crate) backup: Option<BackupState>,
+    #[prost(uint64, tag = "25")]
+    pub(crate) changed_at: u64,
+    #[prost(uint64, optional, tag = "26")]
+    pub(crate) bump: Option<u64>,
+    /// Index of the last applied command. Absent before format version 4.
+    #[prost(uint64, optional, tag = "27")]
+    pub(crate) last_command: Option<u64>,
+}
+
+/// A view of [`ReplicaStateBody`] with only the name of the state machine, so that the name can be
+/// checked before the other fields are decoded.
+#[derive(Clone, PartialEq, prost::Message)]
+struct StateMachineBody {
+    #[prost(string, optional, tag = "12")]
+    state_machine: Option<String>,
+}
+
+impl FrozenState {
+    /// Returns the last log entry that the copied state contains.
+    #[must_use]
+    pub const fn at(&self) -> LogId {
+        self.position.at
+    }
+
+    /// Returns the state machine's own data in the copied state.
+    #[must_use]
+    pub fn state(&self) -> &dyn state_machine::Snapshot {
+        &*self.state
+    }
+
+    /// Hashes the state, for comparison with other members. Takes as long as encoding a snapshot.
+    ///
+    /// The hash does not cover the stored responses. Two releases of an application may have encoded
+    /// them differently, although the members have the same state.
+    ///
+    /// # Errors
+    /// Returns any error from the state machine.
+    pub fn hash(&self) -> io::Result<u64> {
+        let mut hasher = Xxh3Default::new();
+        // `last_command` depends on the snapshots that this member has loaded before format version 4.
+        let mut body = ReplicaStateBody { format: 0, last_command: None, ..self.body() };
+        // Until the upgrade is finished, the previous release may have to verify a backup by this hash.
+        if let Some(sessions) = &mut body.sessions
+            && has_format_4(self.format)
+        {
+            sessions.clear_responses();
+        }
+        hasher.write_all(&body.encode_to_vec())?;
+        self.state.hash(&mut hasher)?;
+        Ok(hasher.digest())
+    }
+
+    /// Encodes the replica's own state, which precedes the state machine's data in a snapshot.
+    #[must_use]
+    pub fn own(&self) -> Vec<u8> {
+        self.body().encode_to_vec()
+    }
+
+    fn body(&self) -> ReplicaStateBody {
+        ReplicaStateBody {
+            format: self.format,
+            membership_index: self.position.membership_index.0,
+            membership: encode_membership(&self.position.membership),
+            final_membership_index: self.final_membership.0.0,
+            final_membership: encode_membership(&self.final_membership.1),
+            last_change: self.last_change.map(|id| Bytes::copy_from_slice(&id.0.to_be_bytes())),
+            sessions: Some(self.sessions.encode_sessions()),
+            digest: self.digest,
+            time: self.time,
+            users: encode_users(self.users.whole_view()),
+            state_machine: self.state_machine.into(),
+            awaits_bump: self.pending_bump.is_some(),
+            bump: self.pending_bump,
+            member_data: encode_member_data(&self.member_data).into(),
+            supersedes: self.supersedes,
+            backup: Some(BackupState::clone(&self.backup))
+                .filter(|it| *it != BackupState::default()),
+            changed_at: self.changed_at.0,
+            last_command: has_format_4(self.format).then_some(self.last_command.0),
+            hash_mismatch_at: self.hash_mismatch_at.0,
+        }
+    }
+}
+
+/// Returns the index and the contents of the configuration in a snapshot. `own` is the output of
+/// [`FrozenState::own`].
+///
+/// # Errors
+/// Returns an error if `own` is corrupt or too old.
+pub fn decode_configuration(own: &[u8]) -> io::Result<(Index, Membership)> {
+    let own = decode_replica_state(own)?;
+    let membership = decode_membership(&own.membership).map_err(invalid_data)?;
+    Ok((Index(own.membership_index), membership))
+}
+
+/// Returns the name of the state machine that wrote a snapshot.
+pub(crate) fn decode_state_machine_name(own: &[u8]) -> io::Result<Option<String>> {
+    Ok(StateMachineBody::decode(own).map_err(invalid_data)?.state_machine)
+}
+
+/// Returns the hash of the database commit record that this snapshot supersedes, if any. The
+/// snapshot may replace that database even though the record belongs to another cluster.
+pub(crate) fn decode_superseded(own: &[u8]) -> io::Result<Option<u64>> {
+    Ok(decode_replica_state(own)?.supersedes)
+}
+
+/// Decodes the replica's own state from the first part of a snapshot.
+pub(crate) fn decode_replica_state(own: &[u8]) -> io::Result<ReplicaStateBody> {
+    let own = ReplicaStateBody::decode(own).map_err(invalid_data)?;
+    if own.awaits_bump && own.bump.is_none() {
+        return Err(io::Error::new(io::ErrorKind::Unsupported, raftwright_log::TOO_OLD));
+    }
+    Ok(own)
+}
+
+pub(crate) fn invalid_data(what: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
+}
