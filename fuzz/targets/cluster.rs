@@ -15,7 +15,7 @@ use raftwright_protocol::{Answer, MemberChange, MemberName, Request, UserId};
 use raftwright_replica::Hosted;
 use raftwright_replica::replica::{LOCAL, Limits, Origin};
 use raftwright_replica::server::ConnectionId;
-use raftwright_store::{Command, Keys, NESTING_MAX, Op, Range, Store, Txn, message};
+use raftwright_store::{Command, Keys, NESTING_MAX, Range, Store, Txn, TxnOp, message};
 use raftwright_testkit::memory::{Cap, within};
 
 use crate::net::{Net, T, member_with, settings};
@@ -52,14 +52,14 @@ fn transaction(input: &[u8]) -> Verdict {
     for (level, [kind, count, length]) in
         levels.as_chunks().0.iter().take(NESTING_MAX + 1).enumerate()
     {
-        let mut ops = vec![Op::Txn(Box::new(txn))];
+        let mut ops = vec![TxnOp::Txn(Box::new(txn))];
         for number in 0..usize::from(*count).pow(2) / 8 {
             let width = usize::from(*length);
             let key = Bytes::from(format!("{:width$}{number}", level % usize::from(kind / 8 + 1)));
             ops.push(match kind % 4 {
-                0 | 1 => Op::Put(key, Bytes::new()),
-                2 => Op::Delete(Keys::prefix(key)),
-                _ => Op::Get(Range::of(Keys::One(key))),
+                0 | 1 => TxnOp::Put(key, Bytes::new()),
+                2 => TxnOp::Delete(Keys::prefix(key)),
+                _ => TxnOp::Get(Range::of(Keys::One(key))),
             });
         }
         txn = match kind & 4 {

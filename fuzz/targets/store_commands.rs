@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use raftwright_replica::{Index, Queries, StateMachine};
-use raftwright_store::{Answer, Command, Query, Rejection, Store, message};
+use raftwright_store::{Command, Query, Store, StoreAnswer, StoreRejection, message};
 use raftwright_testkit::memory::{Cap, within};
 
 use crate::store_support::chance::Chance;
@@ -44,7 +44,7 @@ fn command(input: &[u8]) -> Verdict {
     let (before, said) = (store.version(Index(0)), store.messages().count());
     let response = try_apply(&mut store, &bytes);
     if let Err(rejection) = command
-        && (matches!(rejection, Rejection::UnknownFormat { .. })
+        && (matches!(rejection, StoreRejection::UnknownFormat { .. })
             || raftwright_store::too_old::check_command(input).is_err())
     {
         assert!(response.is_err());
@@ -55,7 +55,7 @@ fn command(input: &[u8]) -> Verdict {
     let command = match command {
         Ok(command) => command,
         Err(rejection) => {
-            assert_eq!(Answer::decode(&response), Ok(Answer::Rejected(rejection)));
+            assert_eq!(StoreAnswer::decode(&response), Ok(StoreAnswer::Rejected(rejection)));
             assert_eq!((store.version(Index(0)), store.messages().count()), (before, said));
             return Err(rejection.to_string());
         }
@@ -63,7 +63,7 @@ fn command(input: &[u8]) -> Verdict {
     assert_eq!(command.encode(), bytes);
     match &command {
         Command::Message(_) => assert_eq!(store.messages().count(), said + 1),
-        _ => drop(Answer::decode(&response).expect("an answer")),
+        _ => drop(StoreAnswer::decode(&response).expect("an answer")),
     }
     Ok(())
 }
@@ -73,7 +73,7 @@ fn query(input: &[u8]) -> Verdict {
     let cap = Cap { base: 4096, each: 4 };
     let query = within(cap, input.len(), || Query::decode(&bytes));
     let store = old();
-    let answer = Answer::decode(&store.query(&input.to_vec().into())).expect("an answer");
+    let answer = StoreAnswer::decode(&store.query(&input.to_vec().into())).expect("an answer");
     assert!(saved(&store) == *OLD, "a query changed the store");
     match query {
         Ok(query) => {
@@ -82,7 +82,7 @@ fn query(input: &[u8]) -> Verdict {
             Ok(())
         }
         Err(rejection) => {
-            assert_eq!(answer, Answer::Rejected(rejection));
+            assert_eq!(answer, StoreAnswer::Rejected(rejection));
             Err(rejection.to_string())
         }
     }
@@ -91,7 +91,7 @@ fn query(input: &[u8]) -> Verdict {
 fn answer(input: &[u8]) -> Verdict {
     let bytes = Bytes::copy_from_slice(input);
     let cap = Cap { base: 4096, each: 40 };
-    let answer = within(cap, input.len(), || Answer::decode(&bytes));
+    let answer = within(cap, input.len(), || StoreAnswer::decode(&bytes));
     let answer = answer.map_err(|rejection| rejection.to_string())?;
     assert_eq!(answer.encode(), bytes);
     Ok(())

@@ -9,7 +9,7 @@ use std::io;
 
 use bytes::{Buf, BufMut, Bytes};
 use raftwright_replica::{FileStorage, ListedFile, Maintenance, StateMachine};
-use raftwright_store::{Command, Keys, Op, Query, Range, StorageOptions, Store, Txn};
+use raftwright_store::{Command, Keys, Query, Range, StorageOptions, Store, Txn, TxnOp};
 use raftwright_testkit::log::state_file;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -168,8 +168,8 @@ fn command(chance: &mut Chance, store: &Store) -> Bytes {
     let only = |op| Command::Txn(Txn { success: vec![op], ..Txn::default() });
     let command = match chance.below(12) {
         0 => Command::GrantLease { id: 1, ttl_ms: 1000 },
-        1 | 2 => only(Op::Update { key: chance.key(), value: None, lease: Some(1) }),
-        3 => only(Op::Delete(Keys::One(chance.key()))),
+        1 | 2 => only(TxnOp::Update { key: chance.key(), value: None, lease: Some(1) }),
+        3 => only(TxnOp::Delete(Keys::One(chance.key()))),
         4 => Command::Compact(store.revision().saturating_sub(11).max(1)),
         _ => Txn::put(chance.key(), vec![1; 20]).into(),
     };
@@ -208,7 +208,7 @@ fn exercise(member: &mut Member, chance: &mut Chance) -> io::Result<()> {
 
     for position in 50..80 {
         let command = match position {
-            70 => Txn { success: vec![Op::Delete(chance.some_keys())], ..Txn::default() }.into(),
+            70 => Txn { success: vec![TxnOp::Delete(chance.some_keys())], ..Txn::default() }.into(),
             71 => Command::RevokeLease(1),
             72 => Command::DiscardHistory(member.store.revision()),
             _ => Command::decode(&command(chance, &member.store)).unwrap(),

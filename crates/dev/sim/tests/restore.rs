@@ -308,10 +308,10 @@ impl Cluster {
             }
             _ => return,
         };
-        match raftwright_store::Answer::decode(&response) {
+        match raftwright_store::StoreAnswer::decode(&response) {
             Ok(
-                raftwright_store::Answer::Range { revision, .. }
-                | raftwright_store::Answer::Txn { revision, .. },
+                raftwright_store::StoreAnswer::Range { revision, .. }
+                | raftwright_store::StoreAnswer::Txn { revision, .. },
             ) => {
                 self.checker.check_revision(revision);
             }

@@ -18,7 +18,7 @@ mod caller;
 pub mod client;
 mod convert;
 mod database;
-mod message;
+mod lazy_message;
 mod method;
 mod metric_names;
 mod options;
@@ -49,7 +49,7 @@ pub use database::directory::{Directory, DirectoryError, wal_files};
 pub use database::import::{Database, FileHash, Imported, is_database};
 pub use database::members::StoredMember;
 pub use database::replay::LogTail;
-pub use message::Chunk;
+pub use lazy_message::BodyChunk;
 pub use method::Method;
 pub use metric_names::metrics_page;
 pub use options::ApiOptions;
@@ -66,7 +66,7 @@ pub use store_problem::store_problem;
 pub use transport::importing::response_during_import;
 pub use transport::request_body::request_window;
 pub use transport::websocket::{accept_websocket, is_websocket};
-pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, reject};
+pub use transport::{Api, Protocol, Response, ResponseBody, RoutedCall, error_response, reject};
 
 /// Describes how to recognize an etcd member that connects to the peer port, and what to tell the
 /// operator. etcd and this server can never be members of the same cluster.

@@ -25,7 +25,7 @@ const OUTDATED_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Access to a fixed range of the store's revisions.
 #[derive(Debug)]
-pub(crate) struct Source {
+pub(crate) struct ViewSource {
     pub(crate) oldest: u64,
     /// Reads must name their revision, because the view may be newer than this.
     pub(crate) newest: u64,
@@ -41,9 +41,9 @@ struct State {
 
 /// The sources of all long reads, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Sources(Mutex<Vec<Weak<Source>>>);
+pub(crate) struct ViewSources(Mutex<Vec<Weak<ViewSource>>>);
 
-impl Source {
+impl ViewSource {
     pub(crate) fn new(view: ReadView) -> Arc<Self> {
         Arc::new(Self {
             oldest: view.oldest(),
@@ -68,13 +68,13 @@ impl Source {
     }
 }
 
-impl Sources {
-    pub(crate) fn add(&self, source: &Arc<Source>) {
+impl ViewSources {
+    pub(crate) fn add(&self, source: &Arc<ViewSource>) {
         locked(&self.0).push(Arc::downgrade(source));
     }
 
     /// Returns the sources that are still in use.
-    fn all(&self) -> Vec<Arc<Source>> {
+    fn all(&self) -> Vec<Arc<ViewSource>> {
         let mut all = locked(&self.0);
         all.retain(|source| source.strong_count() > 0);
         all.iter().filter_map(Weak::upgrade).collect()
@@ -136,8 +136,8 @@ mod tests {
 
     #[test]
     fn a_long_read_releases_its_view_unless_its_revision_is_compacted() {
-        let (old, sources) = (store(5, true), Sources::default());
-        let reads = [(); 2].map(|()| Source::new(old.newest_view()));
+        let (old, sources) = (store(5, true), ViewSources::default());
+        let reads = [(); 2].map(|()| ViewSource::new(old.newest_view()));
         reads.iter().for_each(|source| sources.add(source));
         let revisions = || reads.each_ref().map(|it| it.view().ok().map(|view| view.revision()));
 

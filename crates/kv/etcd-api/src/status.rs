@@ -23,7 +23,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use raftwright::internal::budget::OverBudget;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Denial, Outcome, ProblemKind, Reason};
-use raftwright_store::{ReadError, Rejection};
+use raftwright_store::{ReadError, StoreRejection};
 use serde_json::json;
 
 /// etcd's error text for a transaction that exceeds the limit on operations.
@@ -268,46 +268,46 @@ impl From<ReadError> for Status {
     fn from(error: ReadError) -> Self {
         // The conversion omits the name of a corrupt file, which clients should not see. The server
         // has already logged it.
-        Rejection::from(error).into()
+        StoreRejection::from(error).into()
     }
 }
 
-impl From<Rejection> for Status {
-    fn from(rejection: Rejection) -> Self {
+impl From<StoreRejection> for Status {
+    fn from(rejection: StoreRejection) -> Self {
         let (code, text) = match rejection {
-            Rejection::EmptyKey => return Self::key_not_provided(),
-            Rejection::KeyTooLong => {
+            StoreRejection::EmptyKey => return Self::key_not_provided(),
+            StoreRejection::KeyTooLong => {
                 let text = format_args!("not applied: {rejection}; use a shorter key");
                 return Self::rejection(Code::InvalidArgument, text);
             }
-            Rejection::TooLarge => return Self::too_large(rejection),
-            Rejection::TooManyOps => {
+            StoreRejection::TooLarge => return Self::too_large(rejection),
+            StoreRejection::TooManyOps => {
                 return Self::new(Code::InvalidArgument, TOO_MANY_OPS)
                     .because(format_args!("{rejection}; split it"));
             }
-            Rejection::DuplicateKey => {
+            StoreRejection::DuplicateKey => {
                 (Code::InvalidArgument, "duplicate key given in txn request")
             }
-            Rejection::KeyNotFound => (Code::InvalidArgument, "key not found"),
-            Rejection::LeaseNotFound => (Code::NotFound, "requested lease not found"),
-            Rejection::LeaseExists => (Code::FailedPrecondition, "lease already exists"),
-            Rejection::Compacted { .. } => {
+            StoreRejection::KeyNotFound => (Code::InvalidArgument, "key not found"),
+            StoreRejection::LeaseNotFound => (Code::NotFound, "requested lease not found"),
+            StoreRejection::LeaseExists => (Code::FailedPrecondition, "lease already exists"),
+            StoreRejection::Compacted { .. } => {
                 (Code::OutOfRange, "mvcc: required revision has been compacted")
             }
-            Rejection::Future { .. } => {
+            StoreRejection::Future { .. } => {
                 (Code::OutOfRange, "mvcc: required revision is a future revision")
             }
-            Rejection::Fenced => {
+            StoreRejection::Fenced => {
                 return Self::new(Code::DataLoss, "corrupt cluster")
                     .because(format_args!("not applied: {rejection}; see: etcdctl alarm list"));
             }
-            Rejection::Unreadable => {
+            StoreRejection::Unreadable => {
                 let text = format_args!(
                     "{rejection}; retry on another member, and check this member's log"
                 );
                 return Self::rejection(Code::Unavailable, text);
             }
-            Rejection::UnknownFormat { .. } | Rejection::Malformed => {
+            StoreRejection::UnknownFormat { .. } | StoreRejection::Malformed => {
                 let text = format_args!("{rejection}; check that all members run the same version");
                 return Self::rejection(Code::Internal, text);
             }

@@ -1,6 +1,6 @@
 //! Finds the records of a large response without holding them in memory.
 //!
-//! gRPC needs the length of a response before its first byte. A [`Cursor`] therefore goes through
+//! gRPC needs the length of a response before its first byte. A [`ScanCursor`] therefore goes through
 //! the records twice. The first time, it reads only the index, which has the length of each value.
 //! The second time, it reads the records in batches, while the client receives the response.
 
@@ -15,14 +15,14 @@ use raftwright_store::{
 
 use crate::messages::range_request::SortTarget;
 use crate::sort::{Head, Order, Sort};
-use crate::source::Source;
+use crate::source::ViewSource;
 
 /// Maximum size in bytes of the records that one step of a scan finds.
 const STEP_BYTES: usize = 128 * 1024;
 
 /// Describes the records that a range request selects.
 #[derive(Debug)]
-pub(crate) struct Selection {
+pub(crate) struct RangeSelection {
     /// The ranges to read, in key order. There are several only if parts of the keys are read at
     /// different revisions. Their limits are 0.
     pub(crate) parts: VecDeque<Range>,
@@ -40,10 +40,10 @@ pub(crate) struct Filter {
     pub(crate) created: (i64, i64),
 }
 
-/// A position in a [`Selection`]. Each method that reads does a bounded amount of work, and changes
+/// A position in a [`RangeSelection`]. Each method that reads does a bounded amount of work, and changes
 /// nothing if it fails, so it can be repeated in another [`ReadMode`].
 #[derive(Clone, Debug)]
-pub(crate) struct Cursor {
+pub(crate) struct ScanCursor {
     /// All parts, for the next pass of a sort.
     parts: VecDeque<Range>,
     /// The parts that the current scan has not read yet.
@@ -58,9 +58,9 @@ pub(crate) struct Cursor {
 
 /// The records of a response that are read only when they are sent.
 #[derive(Debug)]
-pub(crate) struct Pending {
-    pub(crate) source: Arc<Source>,
-    pub(crate) cursor: Mutex<Cursor>,
+pub(crate) struct UnreadScan {
+    pub(crate) source: Arc<ViewSource>,
+    pub(crate) cursor: Mutex<ScanCursor>,
     /// Pays for the memory that the cursor has when it is created.
     pub(crate) charge: Mutex<Charge>,
 }
@@ -70,13 +70,13 @@ pub(crate) enum Listed<'a> {
     /// These records are in memory.
     Read(Vec<Record>),
     /// Only the record's length is known. All later records of the scan are unread as well.
-    Unread { head: &'a Head, pending: &'a Arc<Pending> },
+    Unread { head: &'a Head, pending: &'a Arc<UnreadScan> },
 }
 
-/// The next records of a [`Pending`]. The messages of a `RangeStream` take theirs in turn.
+/// The next records of a [`UnreadScan`]. The messages of a `RangeStream` take theirs in turn.
 #[derive(Clone, Debug)]
 pub(crate) struct Unread {
-    pub(crate) pending: Arc<Pending>,
+    pub(crate) pending: Arc<UnreadScan>,
     pub(crate) count: usize,
     /// The encoded length of the records, in bytes.
     pub(crate) len: usize,
@@ -107,7 +107,7 @@ impl Filter {
     }
 }
 
-impl Cursor {
+impl ScanCursor {
     pub(crate) fn new(parts: VecDeque<Range>, filter: Filter, sort: Option<Sort>) -> Self {
         let has_values = parts.iter().any(|part| part.only == Only::All);
         Self { rest: parts.clone(), parts, has_values, filter, sort, found: VecDeque::new() }

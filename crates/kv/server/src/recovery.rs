@@ -6,7 +6,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use raftwright::backup::{NewCluster, Restore, Survivor};
-use raftwright_store::{Answer, Keys, Only, Query, Range};
+use raftwright_store::{Keys, Only, Query, Range, StoreAnswer};
 
 pub use crate::startup::force_new_cluster::check_former_peers;
 
@@ -26,15 +26,15 @@ impl ItemCounts {
     /// encoded response.
     #[must_use]
     pub fn of(ask: impl Fn(&[u8]) -> Bytes) -> Self {
-        let ask = |query: Query| Answer::decode(&ask(&query.encode()));
+        let ask = |query: Query| StoreAnswer::decode(&ask(&query.encode()));
         let messages = match ask(Query::Count) {
-            Ok(Answer::Count(count)) => count,
+            Ok(StoreAnswer::Count(count)) => count,
             _ => 0,
         };
         let keys = Keys::prefix(Vec::new());
         let range = Range { only: Only::Count, ..Range::of(keys) };
         let (keys, revision) = match ask(Query::Range(range)) {
-            Ok(Answer::Range { revision, found }) => (found.count, revision),
+            Ok(StoreAnswer::Range { revision, found }) => (found.count, revision),
             _ => (0, 0),
         };
         Self { messages, keys, revision }

@@ -39,8 +39,8 @@ use crate::command::OVERLAPPING_TXN_FORMAT;
 use crate::mvcc::cost::{scanning_txn, txn_in};
 use crate::permissions::leases_of;
 use crate::{
-    COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Rejection,
-    Store, TIMER_FORMAT, TXN_FORMAT, status, too_old,
+    COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Store,
+    StoreRejection, TIMER_FORMAT, TXN_FORMAT, status, too_old,
 };
 
 /// Upper bound on the size of the stored records, as a multiple of the encoded size of their
@@ -74,12 +74,14 @@ impl Area {
             Some(MESSAGE_FORMAT) => Ok(Self::MessageLog),
             // In the log, this command would stop every member.
             Some(LEASE_FORMAT) if too_old::is_retired(command) => {
-                Err(invalid(Rejection::Malformed))
+                Err(invalid(StoreRejection::Malformed))
             }
             Some(
                 TXN_FORMAT | OVERLAPPING_TXN_FORMAT | LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT,
             ) => Ok(Self::Map),
-            first => Err(invalid(Rejection::UnknownFormat { format: first.unwrap_or_default() })),
+            first => {
+                Err(invalid(StoreRejection::UnknownFormat { format: first.unwrap_or_default() }))
+            }
         }
     }
 
@@ -185,7 +187,7 @@ impl Store {
     /// contain a command that lifts the fence, which this member has not applied yet.
     fn check_fence(&self, command: &Bytes) -> Result<(), NotAdmitted> {
         if self.is_fenced() && command.first() == Some(&MESSAGE_FORMAT) {
-            return Err(NotAdmitted::Invalid(Rejection::Fenced.to_string()));
+            return Err(NotAdmitted::Invalid(StoreRejection::Fenced.to_string()));
         }
         Ok(())
     }
@@ -338,7 +340,7 @@ impl Store {
     }
 }
 
-fn invalid(rejection: Rejection) -> NotAdmitted {
+fn invalid(rejection: StoreRejection) -> NotAdmitted {
     NotAdmitted::Invalid(rejection.to_string())
 }
 

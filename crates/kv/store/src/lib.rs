@@ -20,7 +20,7 @@
 //! ```
 //! use bytes::Bytes;
 //! use raftwright_replica::{Entry, LogId, Output, StateMachine};
-//! use raftwright_store::{Answer, Command, Done, Store, Txn, message};
+//! use raftwright_store::{StoreAnswer, Command, Done, Store, Txn, message};
 //!
 //! let mut store = Store::default();
 //! let mut apply = |index, command: Bytes| {
@@ -32,7 +32,7 @@
 //!
 //! let answer = apply(7, Command::from(Txn::put("beer", "cold")).encode())?;
 //! let done = vec![Done::Put];
-//! assert_eq!(Answer::decode(&answer), Ok(Answer::Txn { revision: 2, succeeded: true, done }));
+//! assert_eq!(StoreAnswer::decode(&answer), Ok(StoreAnswer::Txn { revision: 2, succeeded: true, done }));
 //! # Ok::<(), std::io::Error>(())
 //! ```
 
@@ -75,13 +75,13 @@ use mvcc::MvccMap;
 use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
 
-pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
+pub use command::answer::{ANSWER_BYTES_MAX, Done, FORMAT, Found, Query, StoreAnswer};
 pub use command::compare::{Compare, CompareOp, Test};
 pub use command::outline::{outline, verb_and_key};
-pub use command::rejection::Rejection;
+pub use command::rejection::StoreRejection;
 pub use command::txn::{
     CHANGE_BYTES_MAX, COMMAND_OPS_MAX, KEY_BYTES_MAX, Keys, LARGE_OPS_MAX, NESTED_OPS_MAX,
-    NESTING_MAX, OPS_MAX, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn,
+    NESTING_MAX, OPS_MAX, Only, Range, SMALL_READS_BYTES_MAX, Txn, TxnOp,
 };
 pub use command::{
     COMMANDS_VERSION, COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX,
@@ -282,9 +282,9 @@ impl Store {
     /// Returns a view for reading the [changes](watcher::ChangeReader) after the revision `after`.
     ///
     /// # Errors
-    /// Returns [`Rejection::Compacted`] if the changes have been compacted and this member does not
+    /// Returns [`StoreRejection::Compacted`] if the changes have been compacted and this member does not
     /// [hold](Self::hold_changes) them.
-    pub fn changes_view(&self, after: u64) -> Result<ReadView, Rejection> {
+    pub fn changes_view(&self, after: u64) -> Result<ReadView, StoreRejection> {
         self.map.changes_view(after)
     }
 
@@ -333,17 +333,17 @@ impl Store {
 
     /// Runs a query. This may block on disk I/O.
     #[must_use]
-    pub fn ask(&self, query: &Query) -> Answer {
+    pub fn ask(&self, query: &Query) -> StoreAnswer {
         self.begin_answer(query.clone()).finish()
     }
 
     /// Starts a query. Work that needs the disk is returned to the caller, which can run it on
     /// another thread.
-    fn begin_answer(&self, query: Query) -> Answering<Answer> {
+    fn begin_answer(&self, query: Query) -> Answering<StoreAnswer> {
         let answer = match query {
             Query::Range(range) => return self.map.range(range),
             Query::Events { keys, after, skip } => return self.map.events(keys, after, skip),
-            Query::Count => Answer::Count(self.messages.count()),
+            Query::Count => StoreAnswer::Count(self.messages.count()),
         };
         Answering::Done(answer)
     }
@@ -355,14 +355,14 @@ impl Store {
     }
 
     /// Returns the command, unless a fence forbids it.
-    fn check_writable(&self, command: Command) -> Result<Command, Rejection> {
+    fn check_writable(&self, command: Command) -> Result<Command, StoreRejection> {
         match command {
             Command::Message(_) | Command::SetAlarm { .. } | Command::SetFence { .. } => {
                 Ok(command)
             }
             // As in etcd, a fenced store still renews leases.
             Command::RenewLeases(_) | Command::TimeToLive(_) => Ok(command),
-            _ if self.is_fenced() => Err(Rejection::Fenced),
+            _ if self.is_fenced() => Err(StoreRejection::Fenced),
             _ => Ok(command),
         }
     }
@@ -408,7 +408,7 @@ impl StateMachine for Store {
     type Command = Bytes;
     type Response = Bytes;
 
-    /// Applies a command. The response is an encoded [`Answer`], unless the command is a message.
+    /// Applies a command. The response is an encoded [`StoreAnswer`], unless the command is a message.
     ///
     /// # Errors
     /// Returns [`io::ErrorKind::Unsupported`] if the command has an unknown or retired format, and
@@ -442,20 +442,20 @@ impl StateMachine for Store {
             Ok(Command::Txn(txn))
                 if entry.command[0] == OVERLAPPING_TXN_FORMAT && self.map.has_conflict(&txn)? =>
             {
-                Answer::Rejected(Rejection::DuplicateKey)
+                StoreAnswer::Rejected(StoreRejection::DuplicateKey)
             }
             Ok(Command::Txn(txn)) => self.map.apply(&txn)?,
             Ok(Command::GrantLease { id, ttl_ms }) => self.map.grant_lease(id, ttl_ms, now),
             Ok(Command::RenewLeases(ids)) => self.map.renew_leases(&ids, now),
             Ok(Command::TimeToLive(ids)) => {
                 let ttls_ms = self.leases().remaining(&ids, term, now, false);
-                Answer::Renewed { revision: self.revision(), ttls_ms }
+                StoreAnswer::Renewed { revision: self.revision(), ttls_ms }
             }
             Ok(Command::ExpireLeases(ids)) => {
                 self.has_expired_leases = true;
                 let unrenewed = self.leases().unrenewed(ids, now);
                 self.map.end_leases(unrenewed)?;
-                Answer::Changed { revision: self.revision() }
+                StoreAnswer::Changed { revision: self.revision() }
             }
             Ok(Command::RevokeLease(id)) => self.map.revoke_lease(id)?,
             Ok(Command::Compact(revision)) => {
@@ -468,18 +468,18 @@ impl StateMachine for Store {
             }
             Ok(Command::SetAlarm { member, is_on }) => {
                 self.alarms.set(member, is_on);
-                Answer::Changed { revision: self.revision() }
+                StoreAnswer::Changed { revision: self.revision() }
             }
             Ok(Command::SetFence { id, is_on }) => {
                 self.fences.set(id, is_on);
-                Answer::Changed { revision: self.revision() }
+                StoreAnswer::Changed { revision: self.revision() }
             }
             // A newer version sent this command, and members that run that version may have applied
             // it. Skipping the command would make this member's state diverge.
-            Err(rejection @ Rejection::UnknownFormat { .. }) => {
+            Err(rejection @ StoreRejection::UnknownFormat { .. }) => {
                 return Err(io::Error::new(io::ErrorKind::Unsupported, rejection.to_string()));
             }
-            Err(rejection) => Answer::Rejected(rejection),
+            Err(rejection) => StoreAnswer::Rejected(rejection),
         };
         self.record_time(entry.time_ms);
         Ok(answer.encode())
@@ -622,7 +622,7 @@ impl Queries for Store {
     fn begin_query(&self, query: &Bytes) -> Answering<Bytes> {
         match Query::decode(query) {
             Ok(query) => self.begin_answer(query).map(|answer| answer.encode()),
-            Err(rejection) => Answering::Done(Answer::Rejected(rejection).encode()),
+            Err(rejection) => Answering::Done(StoreAnswer::Rejected(rejection).encode()),
         }
     }
 

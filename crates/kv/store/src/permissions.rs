@@ -7,7 +7,7 @@ use raftwright_replica::{Access, Permissions, Scope};
 
 use crate::command::Command;
 use crate::command::answer::Query;
-use crate::command::txn::{Keys, Op, Txn};
+use crate::command::txn::{Keys, Txn, TxnOp};
 use crate::{COUNT, Leases, PRINT, Store};
 
 /// Returns `true` if a user with these permissions may run the command.
@@ -78,10 +78,10 @@ pub(crate) fn leases_of(txn: &Txn) -> BTreeSet<u64> {
     let mut ids = BTreeSet::new();
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
-            Op::Update { lease: Some(id), .. } => {
+            TxnOp::Update { lease: Some(id), .. } => {
                 ids.insert(*id);
             }
-            Op::Txn(nested) => ids.extend(leases_of(nested)),
+            TxnOp::Txn(nested) => ids.extend(leases_of(nested)),
             _ => {}
         }
     }
@@ -99,12 +99,12 @@ impl Txn {
     pub fn all_accesses(&self, allow: &impl Fn(Access, &Keys) -> bool) -> bool {
         self.compares.iter().all(|compare| allow(Access::Read, &compare.keys()))
             && self.success.iter().chain(&self.failure).all(|op| match op {
-                Op::Put(key, _) | Op::Update { key, .. } => {
+                TxnOp::Put(key, _) | TxnOp::Update { key, .. } => {
                     allow(Access::Write, &Keys::One(key.clone()))
                 }
-                Op::Delete(keys) => allow(Access::Write, keys),
-                Op::Get(range) => allow(Access::Read, &range.keys),
-                Op::Txn(txn) => txn.all_accesses(allow),
+                TxnOp::Delete(keys) => allow(Access::Write, keys),
+                TxnOp::Get(range) => allow(Access::Read, &range.keys),
+                TxnOp::Txn(txn) => txn.all_accesses(allow),
             })
     }
 }

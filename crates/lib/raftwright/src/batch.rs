@@ -39,7 +39,7 @@ pub(crate) struct Submission {
 /// One element of a batch: a new operation, or the cancellation of an earlier one.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "nearly all calls are submissions")]
-pub(crate) enum Call {
+pub(crate) enum BatchedCall {
     /// A new operation, and the result channels of any other callers that share it.
     Submit(Submission, Vec<oneshot::Sender<Outcome>>),
     /// The caller dropped its `Pending`, so the operation should be canceled.
@@ -100,8 +100,8 @@ pub(crate) fn deliver(results: impl Iterator<Item = (Caller, Outcome)>) {
 /// calls end up in one batch. The function returns when the last handle that can make a call is
 /// dropped.
 pub(crate) async fn forward_batches(
-    mut calls: mpsc::UnboundedReceiver<Call>,
-    send: impl Fn(Vec<Call>, Arc<Inbox>),
+    mut calls: mpsc::UnboundedReceiver<BatchedCall>,
+    send: impl Fn(Vec<BatchedCall>, Arc<Inbox>),
 ) {
     let inbox = Arc::<Inbox>::default();
     let mut batch = Vec::new();
@@ -130,11 +130,11 @@ pub(crate) async fn forward_batches(
 ///
 /// This preserves linearizability because all of the reads began before the batch is sent. The read
 /// index that the first barrier obtains is therefore recent enough for every one of them.
-fn share_barriers(calls: impl Iterator<Item = Call>) -> Vec<Call> {
+fn share_barriers(calls: impl Iterator<Item = BatchedCall>) -> Vec<BatchedCall> {
     let mut batch = Vec::new();
     for call in calls {
         match (batch.last_mut(), call) {
-            (Some(Call::Submit(first, sharers)), Call::Submit(next, _))
+            (Some(BatchedCall::Submit(first, sharers)), BatchedCall::Submit(next, _))
                 if sharers.len() < SHARERS_MAX && may_share(&first.operation, &next.operation) =>
             {
                 if sharers.is_empty() {
@@ -167,7 +167,7 @@ mod tests {
 
     use super::*;
 
-    fn read(change: fn(&mut Operation)) -> Call {
+    fn read(change: fn(&mut Operation)) -> BatchedCall {
         let op = Op::Send(Request::Barrier(Consistency::Linearizable));
         let mut operation = Operation {
             id: next_id(),
@@ -181,7 +181,7 @@ mod tests {
             relayed_for: None,
         };
         change(&mut operation);
-        Call::Submit(Submission { operation, done: oneshot::channel().0 }, Vec::new())
+        BatchedCall::Submit(Submission { operation, done: oneshot::channel().0 }, Vec::new())
     }
 
     #[test]

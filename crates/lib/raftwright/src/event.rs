@@ -17,7 +17,7 @@ use raftwright_replica::server::DialId;
 use raftwright_replica::storage::snapshots::SnapshotDone;
 use tokio::sync::mpsc;
 
-use crate::batch::{Call, Inbox, Submission};
+use crate::batch::{BatchedCall, Inbox, Submission};
 use crate::budget::ConnectionPermit;
 use crate::faults::Faults;
 use crate::monitor::Monitor;
@@ -96,7 +96,7 @@ pub(crate) enum NodeRequest {
     /// Run a client operation, such as a write or a read.
     Submit(Submission),
     /// Run a batch of operations from one thread, and deliver the results to that thread's inbox.
-    Batch(Vec<Call>, Arc<Inbox>),
+    Batch(Vec<BatchedCall>, Arc<Inbox>),
     /// Subscribe to leadership changes.
     WatchLeadership(mpsc::UnboundedSender<Leadership>),
     /// Subscribe to membership changes.

@@ -39,7 +39,7 @@ use crate::event::NodeRequest;
 pub use crate::faults::Faults;
 pub use crate::health::BoundedRequests;
 pub use crate::metrics::MetricsPage;
-pub use crate::monitor::{Call, KEY_BYTES, Monitor};
+pub use crate::monitor::{KEY_BYTES, Monitor, RecordedCall};
 pub use crate::net::dial::DialError;
 pub use crate::net::foreign_peers::ForeignPeers;
 pub use crate::net::rendezvous::{Rendezvous, Responder};

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use raftwright_protocol::UserId;
 use serde_json::Value;
 
-/// Maximum number of bytes of a key that a [`Call`] stores.
+/// Maximum number of bytes of a key that a [`RecordedCall`] stores.
 pub const KEY_BYTES: usize = 96;
 
 /// Receives measurements of client requests from a node. Install it with
@@ -23,10 +23,10 @@ pub const KEY_BYTES: usize = 96;
 pub trait Monitor: Debug + Send + Sync {
     /// Sets the name and key of `call` from its encoded command or query. `bytes` comes from the
     /// client and may be malformed.
-    fn describe(&self, call: &mut Call, bytes: &Bytes, is_query: bool);
+    fn describe(&self, call: &mut RecordedCall, bytes: &Bytes, is_query: bool);
 
     /// Records one client's requests that have just completed, or whose connection has closed.
-    fn record(&self, user: UserId, address: IpAddr, calls: &[Call]);
+    fn record(&self, user: UserId, address: IpAddr, calls: &[RecordedCall]);
 
     /// Records that `requests` requests from busy clients were delayed by fair scheduling.
     fn record_delays(&self, requests: u64);
@@ -39,9 +39,9 @@ pub trait Monitor: Debug + Send + Sync {
     fn report(&self, seconds: u32, done: Box<dyn FnOnce(Value) + Send>);
 }
 
-/// The measurements for one client request. A `Call` does not keep the request's buffers alive.
+/// The measurements for one client request. A `RecordedCall` does not keep the request's buffers alive.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct RecordedCall {
     /// Name of the operation, such as `Put`.
     pub name: &'static str,
     /// When the request arrived. This is `None` for a request that waits by design, such as a long
@@ -55,7 +55,7 @@ pub struct Call {
     key_length: usize,
 }
 
-impl Call {
+impl RecordedCall {
     /// Creates a call with an empty key and both sizes set to zero.
     #[must_use]
     pub const fn new(name: &'static str, began: Option<Instant>) -> Self {

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_protocol::users::{Access, AdminCommand, AuditRecord, Permission, Scope};
 use raftwright_replica::replica::Replica;
-use raftwright_store::{COUNT, Command, Keys, Op, PRINT, Query, Txn};
+use raftwright_store::{COUNT, Command, Keys, PRINT, Query, Txn, TxnOp};
 
 use super::CheckResult;
 use super::applied::is_text_message;
@@ -160,15 +160,15 @@ impl Rights {
     }
 
     fn allow_txn(&self, txn: &Txn, keys_of: KeysOfLease<'_>) -> bool {
-        let allow_op = |op: &Op| match op {
-            Op::Put(key, _) => self.allow_key(Access::Write, key),
-            Op::Update { key, lease, .. } => {
+        let allow_op = |op: &TxnOp| match op {
+            TxnOp::Put(key, _) => self.allow_key(Access::Write, key),
+            TxnOp::Update { key, lease, .. } => {
                 self.allow_key(Access::Write, key)
                     && lease.is_none_or(|id| self.allow_lease(id, keys_of))
             }
-            Op::Delete(keys) => self.allow_keys(Access::Write, keys),
-            Op::Get(range) => self.allow_keys(Access::Read, &range.keys),
-            Op::Txn(txn) => self.allow_txn(txn, keys_of),
+            TxnOp::Delete(keys) => self.allow_keys(Access::Write, keys),
+            TxnOp::Get(range) => self.allow_keys(Access::Read, &range.keys),
+            TxnOp::Txn(txn) => self.allow_txn(txn, keys_of),
         };
         txn.compares.iter().all(|compare| self.allow_key(Access::Read, &compare.key))
             && txn.success.iter().chain(&txn.failure).all(allow_op)

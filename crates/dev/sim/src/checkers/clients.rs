@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, Time};
 use raftwright_protocol::users::Access;
 use raftwright_protocol::{Consistency, Outcome, ReadAnswer, Reason};
-use raftwright_store::{Answer, Done, Keys, Query, Record, Rejection};
+use raftwright_store::{Done, Keys, Query, Record, StoreAnswer, StoreRejection};
 
 use super::{Checkers, applied, values};
 use crate::client::ClientResult;
@@ -231,7 +231,7 @@ impl Checkers {
             self.fail("linearizability", what);
         }
         self.history.index_reported(*applied);
-        if Answer::decode(response) == Ok(Answer::Rejected(Rejection::Unreadable)) {
+        if StoreAnswer::decode(response) == Ok(StoreAnswer::Rejected(StoreRejection::Unreadable)) {
             self.check_unreadable(query);
             if let Some(value) = value {
                 self.values.operation_failed(value, now);
@@ -242,7 +242,7 @@ impl Checkers {
             let checked = self.values.operation_answered(value, now, response);
             self.record_result("linearizability", checked);
         }
-        self.check_answer(query, *applied, Answer::decode(response).as_ref());
+        self.check_answer(query, *applied, StoreAnswer::decode(response).as_ref());
     }
 
     /// Compares the response to a query with the model's state at index `applied`.
@@ -250,7 +250,7 @@ impl Checkers {
         &mut self,
         query: &Query,
         applied: Index,
-        answer: Result<&Answer, &Rejection>,
+        answer: Result<&StoreAnswer, &StoreRejection>,
     ) {
         let expected = self.applied.map.expected_answer(query, applied);
         if let Some(probe) = answer.ok().and_then(|answer| probe_for_answer(query, answer)) {
@@ -292,18 +292,20 @@ impl Checkers {
 
 /// Returns `true` if this response is from a transaction that deleted a large range.
 fn deletes_many(response: &Bytes) -> bool {
-    let Ok(Answer::Txn { done, .. }) = Answer::decode(response) else { return false };
+    let Ok(StoreAnswer::Txn { done, .. }) = StoreAnswer::decode(response) else { return false };
     done.iter().any(|one| matches!(one, Done::Deleted(count) if *count >= LARGE_BATCH))
 }
 
 /// Returns the probe that this response to a query reaches, if any.
-fn probe_for_answer(query: &Query, answer: &Answer) -> Option<Probe> {
+fn probe_for_answer(query: &Query, answer: &StoreAnswer) -> Option<Probe> {
     match (query, answer) {
-        (_, Answer::Rejected(Rejection::Compacted { .. })) => Some(Probe::RevisionCompacted),
-        (Query::Range(range), Answer::Range { revision, .. }) => {
+        (_, StoreAnswer::Rejected(StoreRejection::Compacted { .. })) => {
+            Some(Probe::RevisionCompacted)
+        }
+        (Query::Range(range), StoreAnswer::Range { revision, .. }) => {
             (1..*revision).contains(&range.revision).then_some(Probe::OlderRevision)
         }
-        (_, Answer::Events { events, .. }) => (!events.is_empty()).then_some(Probe::WatchTold),
+        (_, StoreAnswer::Events { events, .. }) => (!events.is_empty()).then_some(Probe::WatchTold),
         _ => None,
     }
 }

@@ -31,7 +31,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term, Time};
 use raftwright_protocol::Request;
 use raftwright_replica::replica::{Origin, Ready, Replica};
-use raftwright_store::{Answer, Command, LEASE_FORMAT, TIMER_FORMAT};
+use raftwright_store::{Command, LEASE_FORMAT, StoreAnswer, TIMER_FORMAT};
 
 use super::Checkers;
 use super::applied::is_sent_once;
@@ -274,8 +274,8 @@ impl Checkers {
 
     /// Checks the response to such a renewal, which may have no log entry.
     pub(crate) fn check_renewal(&mut self, command: &Bytes, at: LogId, response: &Bytes) {
-        let (Ok(Command::RenewLeases(ids)), Ok(Answer::Renewed { ttls_ms, .. })) =
-            (Command::decode(command), Answer::decode(response))
+        let (Ok(Command::RenewLeases(ids)), Ok(StoreAnswer::Renewed { ttls_ms, .. })) =
+            (Command::decode(command), StoreAnswer::decode(response))
         else {
             return self.fail("conversation", format!("{command:?} returned {response:?}"));
         };

@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raftwright_core::{Index, Term};
 use raftwright_store::{
-    Answer, Command, Compare, CompareOp, Done, Found, Keys, Only, Op, Query, Range, Record,
-    RecordMeta, Rejection, Retention, TIMER_FORMAT, Test, Txn,
+    Command, Compare, CompareOp, Done, Found, Keys, Only, Query, Range, Record, RecordMeta,
+    Retention, StoreAnswer, StoreRejection, TIMER_FORMAT, Test, Txn, TxnOp,
 };
 
 use super::CheckResult;
@@ -145,11 +145,11 @@ impl MapModel {
             }
             Ok(Command::GrantLease { id, ttl_ms }) => {
                 self.leases.insert(id, (ttl_ms, now + ttl_ms));
-                Answer::Changed { revision: self.revision() }
+                StoreAnswer::Changed { revision: self.revision() }
             }
             Ok(Command::RenewLeases(ids)) => {
                 let ttls_ms = ids.iter().map(|id| self.renew_lease(*id, now)).collect();
-                Answer::Renewed { revision: self.revision(), ttls_ms }
+                StoreAnswer::Renewed { revision: self.revision(), ttls_ms }
             }
             Ok(Command::ExpireLeases(ids)) => {
                 for id in ids {
@@ -158,14 +158,14 @@ impl MapModel {
                         self.delete_leased_keys(at, id);
                     }
                 }
-                Answer::Changed { revision: self.revision() }
+                StoreAnswer::Changed { revision: self.revision() }
             }
             Ok(Command::RevokeLease(id)) => match self.leases.remove(&id) {
                 Some(_) => {
                     self.delete_leased_keys(at, id);
-                    Answer::Changed { revision: self.revision() }
+                    StoreAnswer::Changed { revision: self.revision() }
                 }
-                None => Answer::Rejected(Rejection::LeaseNotFound),
+                None => StoreAnswer::Rejected(StoreRejection::LeaseNotFound),
             },
             Ok(Command::Compact(revision @ 3..)) if !self.may_compact(at, revision - 1) => {
                 return Err(format!(
@@ -177,14 +177,14 @@ impl MapModel {
                 return Err(format!("{seen:?} discards history although there is enough space"));
             }
             Ok(Command::Compact(revision @ 3..)) if revision > self.revision() => {
-                Answer::Rejected(Rejection::Future { revision: self.revision() })
+                StoreAnswer::Rejected(StoreRejection::Future { revision: self.revision() })
             }
             Ok(Command::Compact(revision @ 3..)) => self.compact(at, revision - 1),
             Ok(Command::DiscardHistory(revision)) => self.compact(at, revision),
             Ok(Command::Compact(_) | Command::SetAlarm { .. }) => {
-                Answer::Changed { revision: self.revision() }
+                StoreAnswer::Changed { revision: self.revision() }
             }
-            Err(rejection) => Answer::Rejected(rejection),
+            Err(rejection) => StoreAnswer::Rejected(rejection),
         };
         match Command::decode(&seen.command) {
             Ok(Command::GrantLease { id, .. }) => self.timed.extend([(id, seen.at.term)]),
@@ -194,7 +194,7 @@ impl MapModel {
             _ => {}
         }
         self.timed.retain(|id, _| self.leases.contains_key(id));
-        match Answer::decode(&seen.response) {
+        match StoreAnswer::decode(&seen.response) {
             Ok(answer) if answer == expected => Ok(()),
             answer => Err(format!("{seen:?} returned {answer:?}, expected {expected:?}")),
         }
@@ -221,16 +221,16 @@ impl MapModel {
     }
 
     /// Compacts the history up to a revision. Returns the expected response.
-    fn compact(&mut self, at: Index, revision: u64) -> Answer {
+    fn compact(&mut self, at: Index, revision: u64) -> StoreAnswer {
         let (oldest, newest) = (self.oldest_revision(at), self.revision());
         if revision > newest {
-            return Answer::Rejected(Rejection::Future { revision: newest });
+            return StoreAnswer::Rejected(StoreRejection::Future { revision: newest });
         }
         if revision <= oldest {
-            return Answer::Rejected(Rejection::Compacted { oldest });
+            return StoreAnswer::Rejected(StoreRejection::Compacted { oldest });
         }
         self.compactions.insert(at, revision);
-        Answer::Changed { revision: newest }
+        StoreAnswer::Changed { revision: newest }
     }
 
     /// Removes all expired leases and deletes their keys, in order of expiry.
@@ -262,36 +262,37 @@ impl MapModel {
     }
 
     /// Applies a transaction to the model. Returns the expected response.
-    fn apply_transaction(&mut self, at: Index, txn: &Txn) -> Answer {
+    fn apply_transaction(&mut self, at: Index, txn: &Txn) -> StoreAnswer {
         let succeeded = txn.compares.iter().all(|compare| self.condition_holds(compare));
         let ops = if succeeded { &txn.success } else { &txn.failure };
         for (position, op) in ops.iter().enumerate() {
-            let (Op::Put(key, _) | Op::Update { key, .. }) = op else { continue };
-            let deletes_it = |later: &Op| matches!(later, Op::Delete(keys) if keys.contains(key));
+            let (TxnOp::Put(key, _) | TxnOp::Update { key, .. }) = op else { continue };
+            let deletes_it =
+                |later: &TxnOp| matches!(later, TxnOp::Delete(keys) if keys.contains(key));
             if ops[position..].iter().any(deletes_it) {
-                return Answer::Rejected(Rejection::DuplicateKey);
+                return StoreAnswer::Rejected(StoreRejection::DuplicateKey);
             }
         }
-        let has_lease = |op: &Op| match op {
-            Op::Update { lease: Some(lease), .. } => self.leases.contains_key(lease),
+        let has_lease = |op: &TxnOp| match op {
+            TxnOp::Update { lease: Some(lease), .. } => self.leases.contains_key(lease),
             _ => true,
         };
         if !ops.iter().all(has_lease) {
-            return Answer::Rejected(Rejection::LeaseNotFound);
+            return StoreAnswer::Rejected(StoreRejection::LeaseNotFound);
         }
         let next = self.revision() + 1;
         let mut done = Vec::new();
         for op in ops {
             done.push(match op {
-                Op::Put(key, value) => {
+                TxnOp::Put(key, value) => {
                     self.put_key(key, value, next, 0);
                     Done::Put
                 }
-                Op::Update { key, value: Some(value), lease: Some(lease) } => {
+                TxnOp::Update { key, value: Some(value), lease: Some(lease) } => {
                     self.put_key(key, value, next, *lease);
                     Done::Put
                 }
-                Op::Delete(keys) => {
+                TxnOp::Delete(keys) => {
                     let gone = self.records_at(keys, next);
                     for old in &gone {
                         self.add_record(encode_record(
@@ -302,15 +303,15 @@ impl MapModel {
                     }
                     Done::Deleted(gone.len() as u64)
                 }
-                Op::Get(range) => {
+                TxnOp::Get(range) => {
                     Done::Got(select_records(range, self.records_at(&range.keys, next)))
                 }
                 // The workload does not generate these operations.
-                Op::Update { .. } | Op::Txn(_) => continue,
+                TxnOp::Update { .. } | TxnOp::Txn(_) => continue,
             });
         }
         self.end_revision(at);
-        Answer::Txn { revision: self.revision(), succeeded, done }
+        StoreAnswer::Txn { revision: self.revision(), succeeded, done }
     }
 
     /// Sets the value and the lease of a key.
@@ -366,15 +367,15 @@ impl MapModel {
 
     /// Returns the expected response to a query on a member whose applied index is `applied`, or
     /// `None` if the model does not cover this kind of query.
-    pub(super) fn expected_answer(&self, query: &Query, applied: Index) -> Option<Answer> {
+    pub(super) fn expected_answer(&self, query: &Query, applied: Index) -> Option<StoreAnswer> {
         let (oldest, newest) = (self.oldest_revision(applied), self.revision_at(applied));
-        let compacted = Answer::Rejected(Rejection::Compacted { oldest });
+        let compacted = StoreAnswer::Rejected(StoreRejection::Compacted { oldest });
         Some(match query {
             Query::Count => return None,
             Query::Events { skip: 1.., .. } => return None,
             Query::Range(range) => match range.revision {
                 revision if revision > newest => {
-                    Answer::Rejected(Rejection::Future { revision: newest })
+                    StoreAnswer::Rejected(StoreRejection::Future { revision: newest })
                 }
                 revision @ 1.. if oldest > EMPTY && revision <= oldest && revision < newest => {
                     compacted
@@ -382,13 +383,13 @@ impl MapModel {
                 revision => {
                     let revision = if revision == 0 { newest } else { revision };
                     let found = select_records(range, self.records_at(&range.keys, revision));
-                    Answer::Range { revision: newest, found }
+                    StoreAnswer::Range { revision: newest, found }
                 }
             },
             Query::Events { after, .. } if *after < oldest => compacted,
             Query::Events { keys, after, .. } => {
                 let events = self.expected_events(keys, *after, newest);
-                Answer::Events { revision: newest, through: newest.max(*after), events }
+                StoreAnswer::Events { revision: newest, through: newest.max(*after), events }
             }
         })
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raftwright_core::Time;
 use raftwright_store::{
-    Answer, Command, Compare, CompareOp, Keys, Op, Query, Range, Record, Test, Txn,
+    Command, Compare, CompareOp, Keys, Query, Range, Record, StoreAnswer, Test, Txn, TxnOp,
 };
 
 use super::CheckResult;
@@ -43,7 +43,7 @@ pub(super) fn parse_key_write(command: &Bytes) -> Option<KeyRequest> {
     let Ok(Command::Txn(Txn { compares, success, .. })) = Command::decode(command) else {
         return None;
     };
-    let [Op::Put(key, to)] = success.as_slice() else { return None };
+    let [TxnOp::Put(key, to)] = success.as_slice() else { return None };
     if !has_own_history(key) {
         return None;
     }
@@ -104,14 +104,14 @@ impl KeyHistories {
         let Some(one) = history.operations().get(*number) else {
             return Err(format!("{operation:?} completed, but was never started"));
         };
-        let output = match (&one.input, Answer::decode(response)) {
-            (RegisterInput::Write(_), Ok(Answer::Txn { succeeded: true, .. })) => {
+        let output = match (&one.input, StoreAnswer::decode(response)) {
+            (RegisterInput::Write(_), Ok(StoreAnswer::Txn { succeeded: true, .. })) => {
                 RegisterOutput::Written
             }
-            (RegisterInput::Cas { .. }, Ok(Answer::Txn { succeeded, .. })) => {
+            (RegisterInput::Cas { .. }, Ok(StoreAnswer::Txn { succeeded, .. })) => {
                 RegisterOutput::Swapped(succeeded)
             }
-            (RegisterInput::Read, Ok(Answer::Range { found, .. })) => RegisterOutput::Value(
+            (RegisterInput::Read, Ok(StoreAnswer::Range { found, .. })) => RegisterOutput::Value(
                 found.records.first().map(Record::value).and_then(parse_value),
             ),
             (input, answer) => {

@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_store::Record;
-use raftwright_store::watcher::Selection;
+use raftwright_store::watcher::WatchFilter;
 
 use super::map::{MapModel, selects_key};
 use super::{Checkers, NamedCheckResult};
@@ -42,7 +42,7 @@ pub(crate) struct WatchEvent {
 /// The request that created a watch, and everything that its client has received.
 #[derive(Debug)]
 pub(crate) struct WatchHistory {
-    selection: Selection,
+    selection: WatchFilter,
     /// First revision that the client wants.
     start: u64,
     /// Revision of the last event or progress notification. Initially `start - 1`.
@@ -56,7 +56,7 @@ pub(crate) struct WatchHistory {
 impl WatchHistory {
     /// Creates the history of a watch that starts at revision `start`. If `start` is 0, the watch
     /// starts after `newest`, the member's current revision.
-    pub(crate) const fn new(selection: Selection, start: u64, newest: u64) -> Self {
+    pub(crate) const fn new(selection: WatchFilter, start: u64, newest: u64) -> Self {
         let start = if start == 0 { newest + 1 } else { start };
         Self { selection, start, known: start - 1, progress: 0, received: BTreeSet::new() }
     }
@@ -67,7 +67,7 @@ impl WatchHistory {
     }
 
     fn wants(&self, record: &Record) -> bool {
-        let Selection { keys, has_puts, has_deletions, .. } = &self.selection;
+        let WatchFilter { keys, has_puts, has_deletions, .. } = &self.selection;
         selects_key(keys, record.key())
             && *if record.is_deleted() { has_deletions } else { has_puts }
     }

@@ -236,7 +236,7 @@ impl VirtualClient {
         *asked = None;
         let Ok(success) = result else { return };
         let Answer::Read(ReadAnswer { response, version, .. }) = &success.answer else { return };
-        let Ok(answer) = raftwright_store::Answer::decode(response) else { return };
+        let Ok(answer) = raftwright_store::StoreAnswer::decode(response) else { return };
         let Ok(events) = watch.handle_answer(answer, *version) else {
             // The requested revision has been compacted, so the client must start a new watch.
             self.watching = None;

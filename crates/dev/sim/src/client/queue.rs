@@ -38,7 +38,7 @@ impl Cluster {
                 let oldest_kept = number.saturating_sub(pick(random, [0, 5, 20]));
                 let end = format!("{QUEUE}{oldest_kept:06}-{number}");
                 let jobs = Keys::Between(QUEUE.into(), end.into());
-                vec![store::Op::Get(first), store::Op::Delete(jobs)]
+                vec![store::TxnOp::Get(first), store::TxnOp::Delete(jobs)]
             }
             _ => {
                 let may_lease = self.leases > 0 && !self.world.faults_ended;
@@ -52,19 +52,19 @@ impl Cluster {
 
 /// Returns puts of new jobs with tiny values, and one put that overwrites a key outside the queue
 /// with a value of any size.
-fn append_jobs(random: &mut Random, number: u64, lease: Option<u64>) -> Vec<store::Op> {
+fn append_jobs(random: &mut Random, number: u64, lease: Option<u64>) -> Vec<store::TxnOp> {
     let mut puts = Vec::new();
     for position in 0..pick(random, [1, 1, 3, LARGE_BATCH]) {
         let key = Bytes::from(format!("{QUEUE}{number:06}/{position:02}"));
         let value = Bytes::from_static(pick(random, ["", "j"]).as_bytes());
         puts.push(match lease {
-            Some(_) => store::Op::Update { key, value: Some(value), lease },
-            None => store::Op::Put(key, value),
+            Some(_) => store::TxnOp::Update { key, value: Some(value), lease },
+            None => store::TxnOp::Put(key, value),
         });
     }
     let size = pick(random, [0, 0, 1, 1, 200, HUGE_VALUE_BYTES]);
     // Random bytes, because compression must not make the value small.
     let value = (0..size).map(|_| random.below(256) as u8).collect();
-    puts.push(store::Op::Put(random_key(random), value));
+    puts.push(store::TxnOp::Put(random_key(random), value));
     puts
 }

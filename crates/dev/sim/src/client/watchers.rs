@@ -21,11 +21,11 @@ use std::collections::BTreeMap;
 
 use raftwright_core::{Random, Time};
 use raftwright_store::watcher::{
-    Block, ChangeBatch, ChangeLimits, ChangeReader, Cursor, EventBatch, KeySet, PastChanges,
-    RecentChanges, Selection, allows_progress, compacted_revision,
+    Block, ChangeBatch, ChangeLimits, ChangeReader, EventBatch, KeySet, PastChanges, RecentChanges,
+    WatchCursor, WatchFilter, allows_progress, compacted_revision,
 };
 use raftwright_store::{
-    Answer, KeyChange, Keys, Query, Range, ReadError, ReadMode, Rejection, Store,
+    KeyChange, Keys, Query, Range, ReadError, ReadMode, Store, StoreAnswer, StoreRejection,
 };
 
 use crate::checkers::{Checkers, WatchEvent, WatchHistory};
@@ -75,7 +75,7 @@ type MemberStart = (usize, u64);
 
 #[derive(Debug)]
 struct Watcher {
-    selection: Selection,
+    selection: WatchFilter,
     /// The watcher acts in one of this many rounds. A high value simulates a slow client.
     acts_one_in: u64,
     member: Option<MemberStart>,
@@ -95,7 +95,7 @@ enum WatcherState {
 /// An active watch on one member.
 #[derive(Debug)]
 struct Watch {
-    cursor: Cursor,
+    cursor: WatchCursor,
     /// If set, the watch may have unread changes after this revision.
     mark: Option<u64>,
     reader: ChangeReader,
@@ -179,7 +179,7 @@ impl Watchers {
                 }
                 self.read_changes(member, checkers, state);
                 while checkers.violation().is_none() {
-                    if state.is_corruption(&Rejection::Unreadable) {
+                    if state.is_corruption(&StoreRejection::Unreadable) {
                         return;
                     } else if !self.watchers[index].has_work() {
                         break;
@@ -293,7 +293,7 @@ impl Watchers {
                 let newest = state.store.revision();
                 checkers.probe_if(*start > newest + 1, Probe::WatchFromFuture);
                 selection.compacted = compacted_revision(state.store).min(newest);
-                let cursor = Cursor::new(*start, newest);
+                let cursor = WatchCursor::new(*start, newest);
                 let history = WatchHistory::new(selection.clone(), *start, newest);
                 let reader = ChangeReader::new(selection, cursor.after());
                 let mark = Some(cursor.after());
@@ -327,7 +327,7 @@ impl Watcher {
         let (has_puts, has_deletions) =
             pick(random, [(true, true), (true, true), (true, false), (false, true)]);
         let has_previous = random.below(2) == 0;
-        let selection = Selection { keys, has_puts, has_deletions, has_previous, compacted: 0 };
+        let selection = WatchFilter { keys, has_puts, has_deletions, has_previous, compacted: 0 };
         Self { selection, acts_one_in: pick(random, [1, 2, 12]), member: None, state }
     }
 
@@ -354,7 +354,7 @@ impl Watch {
     /// revision as the error.
     fn send_changes(
         &mut self,
-        selection: &Selection,
+        selection: &WatchFilter,
         feed: &mut Feed,
         limits: ChangeLimits,
         checkers: &mut Checkers,
@@ -406,12 +406,12 @@ impl Watch {
     /// revision is not complete yet.
     fn read_history(
         &mut self,
-        selection: &Selection,
+        selection: &WatchFilter,
         feed: &mut Feed,
         limits: ChangeLimits,
         checkers: &mut Checkers,
         store: &Store,
-    ) -> Result<Option<EventBatch>, Rejection> {
+    ) -> Result<Option<EventBatch>, StoreRejection> {
         let after = self.cursor.after();
         if self.incomplete.is_none() {
             self.reader.seek(after);
@@ -454,7 +454,7 @@ fn read_store(
     store: &Store,
     reader: &ChangeReader,
     limits: ChangeLimits,
-) -> Result<ChangeBatch, Rejection> {
+) -> Result<ChangeBatch, StoreRejection> {
     let view = store.changes_view(reader.after())?;
     match reader.read(&view, limits, ReadMode::Fast) {
         Err(ReadError::WouldBlock) => Ok(reader.read(&view, limits, ReadMode::Blocking)?),
@@ -476,12 +476,12 @@ fn read_page(
 ) -> WatcherState {
     let query = Query::Range(page.clone());
     let answer = state.store.ask(&query);
-    if matches!(&answer, Answer::Rejected(rejection) if state.is_corruption(rejection)) {
+    if matches!(&answer, StoreAnswer::Rejected(rejection) if state.is_corruption(rejection)) {
         return WatcherState::Listing(page.clone());
     }
     checkers.check_answer(&query, state.applied, Ok(&answer));
     match answer {
-        Answer::Range { revision, found } => {
+        StoreAnswer::Range { revision, found } => {
             let listed = if page.revision == 0 { revision } else { page.revision };
             checkers.probe_if(listed < revision, Probe::ListAtOlderRevision);
             match (Range { limit: 0, ..page.clone() }).rest(revision, &found) {
@@ -490,7 +490,7 @@ fn read_page(
             }
         }
         // This member lags behind the member that served the first page. Retry later.
-        Answer::Rejected(Rejection::Future { .. }) => WatcherState::Listing(page.clone()),
+        StoreAnswer::Rejected(StoreRejection::Future { .. }) => WatcherState::Listing(page.clone()),
         _ => {
             checkers.probe(Probe::ListCompacted);
             WatcherState::Listing(first_page(keys))

@@ -160,7 +160,7 @@ impl Cluster {
         let random = &mut self.world.random;
         let compares =
             (0..random.below(3)).map(|_| random_condition(random, number, revision)).collect();
-        let mut ops = |least: u64| -> Vec<store::Op> {
+        let mut ops = |least: u64| -> Vec<store::TxnOp> {
             let count = least + random.below(3);
             (0..count).map(|position| random_op(random, number, position < least)).collect()
         };
@@ -349,7 +349,7 @@ impl Cluster {
             }
             3..6 if newest > 0 => {
                 let (key, value) = (random_key(random), Some(unique.to_string().into()));
-                let success = vec![store::Op::Update { key, value, lease: Some(lease) }];
+                let success = vec![store::TxnOp::Update { key, value, lease: Some(lease) }];
                 Command::Txn(Txn { success, ..Txn::default() })
             }
             _ => return None,
@@ -584,10 +584,10 @@ fn random_condition(random: &mut Random, number: u64, revision: u64) -> Compare 
 
 /// Returns a random operation for a transaction. If `puts` is set, the operation is always a put.
 /// Some transactions end up changing a key twice, which the store rejects.
-fn random_op(random: &mut Random, number: u64, puts: bool) -> store::Op {
+fn random_op(random: &mut Random, number: u64, puts: bool) -> store::TxnOp {
     match random.below(6) {
-        0 if !puts => store::Op::Get(Range::of(random_keys(random))),
-        1 if !puts => store::Op::Delete(random_keys(random)),
-        _ => store::Op::Put(random_key(random), number.to_string().into()),
+        0 if !puts => store::TxnOp::Get(Range::of(random_keys(random))),
+        1 if !puts => store::TxnOp::Delete(random_keys(random)),
+        _ => store::TxnOp::Put(random_key(random), number.to_string().into()),
     }
 }

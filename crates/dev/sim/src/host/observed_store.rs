@@ -26,8 +26,8 @@ use raftwright_replica::{
     StateFiles, StateMachine, StateView, StoredCheckpoint,
 };
 use raftwright_store::{
-    Answer, COMPACT_FORMAT, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Rejection,
-    Retention, Storage, Store, TIMER_FORMAT,
+    COMPACT_FORMAT, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Retention, Storage, Store,
+    StoreAnswer, StoreRejection, TIMER_FORMAT,
 };
 
 use super::database::Database;
@@ -81,7 +81,7 @@ pub(crate) struct StoreContents {
 pub(crate) struct MapContents {
     /// The responses to three queries: all keys at the current revision, all keys at the start of
     /// the retained history, and all changes in that history.
-    answers: [Answer; 3],
+    answers: [StoreAnswer; 3],
     /// Checksum of the bytes that members hash to compare their states. `None` if reading them
     /// failed.
     hash: Option<u32>,
@@ -100,7 +100,8 @@ impl MapContents {
 
     /// Returns `true` if all reads succeeded.
     pub(crate) fn is_whole(&self) -> bool {
-        self.hash.is_some() && !self.answers.contains(&Answer::Rejected(Rejection::Unreadable))
+        self.hash.is_some()
+            && !self.answers.contains(&StoreAnswer::Rejected(StoreRejection::Unreadable))
     }
 }
 
@@ -129,8 +130,9 @@ pub(crate) struct StoreState<'a> {
 
 impl StoreState<'_> {
     /// Returns `true` if a read failed because of corruption that the server has already detected.
-    pub(crate) fn is_corruption(&self, rejection: &Rejection) -> bool {
-        *rejection == Rejection::Unreadable && self.files.and_then(StateFiles::corruption).is_some()
+    pub(crate) fn is_corruption(&self, rejection: &StoreRejection) -> bool {
+        *rejection == StoreRejection::Unreadable
+            && self.files.and_then(StateFiles::corruption).is_some()
     }
 }
 

@@ -12,7 +12,7 @@ use raftwright_log::ListedFile;
 use raftwright_protocol::Request;
 use raftwright_replica::replica::Origin;
 use raftwright_replica::server::LOCAL;
-use raftwright_store::{Answer, Keys, Query, Range, Record, has_messages};
+use raftwright_store::{Keys, Query, Range, Record, StoreAnswer, has_messages};
 
 use crate::checkers::{corruption_on_disk, files_of_checkpoint, path_of, unlisted_files};
 use crate::cluster::Cluster;
@@ -127,7 +127,7 @@ impl Cluster {
         let mut records = Vec::new();
         if random.below(2) == 0 {
             self.hosts[hosts[0]].read_store(|state| {
-                if let Answer::Range { found, .. } =
+                if let StoreAnswer::Range { found, .. } =
                     state.store.ask(&Query::Range(Range::of(Keys::prefix(""))))
                 {
                     records.extend(found.records);

@@ -9,13 +9,17 @@ use bytes::Bytes;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, Reason, Rejection, Reply, Request, Sections, UserId};
 
-use crate::message::Message;
+use crate::lazy_message::LazyMessage;
 use crate::messages::{ConnectResponse, MemberStatusRequest, SendRequest, SendResponse};
 use crate::method::Method;
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
 
-pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+pub(super) async fn call(
+    etcd: &Etcd,
+    method: Method,
+    request: Bytes,
+) -> Result<LazyMessage, Status> {
     Ok(match method {
         Method::Connect => encode(&connect(etcd).await?),
         Method::Send => send(etcd, decode(request)?).await?,
@@ -32,7 +36,7 @@ async fn connect(etcd: &Etcd) -> Result<ConnectResponse, Status> {
 }
 
 /// Relays one request of the native protocol to the server, and returns the encoded reply.
-async fn send(etcd: &Etcd, sent: SendRequest) -> Result<Message, Status> {
+async fn send(etcd: &Etcd, sent: SendRequest) -> Result<LazyMessage, Status> {
     let secret = sent.secret[..].try_into().map_err(Status::malformed)?;
     let Some(Frame::Request { request, .. }) = Frame::from_bytes(&sent.frame) else {
         return Err(Status::malformed("the frame is not a valid request"));
@@ -78,7 +82,7 @@ async fn has_lost_files(etcd: &Etcd) -> bool {
 ///
 /// This is for servers that cannot authenticate the caller themselves, such as a server that is
 /// new or has corrupt data.
-async fn member_status(etcd: &Etcd, request: MemberStatusRequest) -> Result<Message, Status> {
+async fn member_status(etcd: &Etcd, request: MemberStatusRequest) -> Result<LazyMessage, Status> {
     // This member contacts the other server with its own credentials, not the caller's. That is
     // safe only while this member still receives changes to the users and roles, because it
     // relies on them to authorize the caller.
@@ -98,7 +102,7 @@ const fn is_diagnosis(request: &Request) -> bool {
 }
 
 /// Wraps a locally produced answer in a reply frame.
-fn response_with(answer: Answer) -> Message {
+fn response_with(answer: Answer) -> LazyMessage {
     let reply = Reply { answer, forwarded_to: None };
     encode(&SendResponse { frame: Frame::Reply { id: 0, reply }.to_bytes() })
 }

@@ -9,7 +9,7 @@
 
 use raftwright::internal::budget::{Budget, Charge};
 
-use crate::message::Message;
+use crate::lazy_message::LazyMessage;
 use crate::services::Etcd;
 use crate::services::view::ITEM_BYTES;
 
@@ -57,7 +57,7 @@ impl Etcd {
     }
 
     /// Charges the part of a response that is in memory.
-    pub(crate) fn charge_response(&self, message: &Message) -> Charge {
+    pub(crate) fn charge_response(&self, message: &LazyMessage) -> Charge {
         let mut charge = self.caller.account.charge_buffer(0);
         let mut bytes = memory_bytes(message);
         message.for_each_value(SHARED_VALUE_BYTES, |value| {
@@ -70,6 +70,6 @@ impl Etcd {
 }
 
 /// Returns the memory in bytes of the part of `message` that has been read.
-pub(crate) const fn memory_bytes(message: &Message) -> usize {
+pub(crate) const fn memory_bytes(message: &LazyMessage) -> usize {
     RESPONSE_BYTES + message.len() - message.unread_len() + message.read_items() * ITEM_BYTES
 }

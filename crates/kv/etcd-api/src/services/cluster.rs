@@ -11,7 +11,7 @@ use raftwright_protocol::{
 };
 use tokio::time::timeout;
 
-use crate::message::Message;
+use crate::lazy_message::LazyMessage;
 use crate::messages::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
@@ -30,7 +30,11 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 /// for the whole call.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+pub(super) async fn call(
+    etcd: &Etcd,
+    method: Method,
+    request: Bytes,
+) -> Result<LazyMessage, Status> {
     Ok(match method {
         Method::MemberAdd => encode(&add_member(etcd, decode(request)?).await?),
         Method::MemberRemove => encode(&remove_member(etcd, decode(request)?).await?),

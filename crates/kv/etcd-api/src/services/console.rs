@@ -20,7 +20,7 @@ use raftwright_protocol::Consistency;
 use raftwright_protocol::users::{Access, Scope, end_of_prefix};
 use raftwright_store::{Command, Keys, Lease, Only, Range, Record, Store};
 
-use crate::message::Message;
+use crate::lazy_message::LazyMessage;
 use crate::messages::{
     KeyListRequest, KeyListResponse, KeyRow, LeaseListRequest, LeaseListResponse, LeaseRow,
 };
@@ -50,7 +50,11 @@ const LEASE_KEY_BYTES_MAX: usize = 1024;
 /// is unbounded.
 type Span = (Bytes, Option<Bytes>);
 
-pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+pub(super) async fn call(
+    etcd: &Etcd,
+    method: Method,
+    request: Bytes,
+) -> Result<LazyMessage, Status> {
     Ok(match method {
         Method::KeyList => encode(&list_keys(etcd, decode(request)?).await?),
         Method::LeaseList => encode(&list_lease_rows(etcd, decode(request)?).await?),

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_protocol::users::Access;
-use raftwright_store::{KeyChange, Keys, Op, Record};
+use raftwright_store::{KeyChange, Keys, Record, TxnOp};
 use tokio::sync::mpsc;
 
 use crate::convert::key_value;
-use crate::message::Message;
+use crate::lazy_message::LazyMessage;
 use crate::messages::{
     CampaignRequest, CampaignResponse, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, RangeRequest, ResignRequest, ResignResponse,
@@ -28,7 +28,7 @@ pub(super) async fn call(
     etcd: &Arc<Etcd>,
     method: Method,
     request: Bytes,
-) -> Result<Message, Status> {
+) -> Result<LazyMessage, Status> {
     Ok(match method {
         Method::Campaign => encode(&campaign(etcd, decode(request)?).await?),
         Method::Proclaim => encode(&proclaim(etcd, decode(request)?).await?),
@@ -50,7 +50,7 @@ async fn campaign(
 /// Updates the leader's value. Fails if the caller is no longer the leader.
 async fn proclaim(etcd: &Etcd, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
     let entry = request.leader.ok_or_else(missing_leader)?;
-    let put = Op::Update {
+    let put = TxnOp::Update {
         key: entry.key.clone(),
         value: Some(request.value),
         lease: Some(entry.lease.cast_unsigned()),
@@ -64,7 +64,7 @@ async fn proclaim(etcd: &Etcd, request: ProclaimRequest) -> Result<ProclaimRespo
 /// Gives up leadership by deleting the leader's key. Does nothing if the key no longer exists.
 async fn resign(etcd: &Etcd, request: ResignRequest) -> Result<ResignResponse, Status> {
     let entry = request.leader.ok_or_else(missing_leader)?;
-    let delete = Op::Delete(Keys::One(entry.key.clone()));
+    let delete = TxnOp::Delete(Keys::One(entry.key.clone()));
     let (revision, _) = queue::run_if_held(etcd, &entry, delete).await?;
     Ok(ResignResponse { header: etcd.header(revision).await? })
 }

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use raftwright_protocol::Consistency;
 use raftwright_protocol::users::{Access, Permissions, Scope};
-use raftwright_store::{Answer, Command, Rejection, Store};
+use raftwright_store::{Command, Store, StoreAnswer, StoreRejection};
 
-use crate::message::Message;
+use crate::lazy_message::LazyMessage;
 use crate::messages::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
@@ -28,7 +28,11 @@ const LISTED_KEY_BYTES: usize = size_of::<Bytes>() + 4;
 /// Memory in bytes for each lease in a list: its ID, and its encoding.
 const LISTED_LEASE_BYTES: usize = 8 + 13;
 
-pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+pub(super) async fn call(
+    etcd: &Etcd,
+    method: Method,
+    request: Bytes,
+) -> Result<LazyMessage, Status> {
     Ok(match method {
         Method::LeaseGrant => encode(&grant_lease(etcd, decode(request)?).await?),
         Method::LeaseRevoke => encode(&revoke_lease(etcd, decode(request)?).await?),
@@ -57,13 +61,13 @@ pub(crate) async fn grant_lease(
             id => id,
         };
         match etcd.write(Command::GrantLease { id: id.cast_unsigned(), ttl_ms }).await {
-            Ok(Answer::Changed { revision }) => {
+            Ok(StoreAnswer::Changed { revision }) => {
                 let header = etcd.header(revision).await?;
                 return Ok(LeaseGrantResponse { header, id, ttl, error: String::new() });
             }
-            Ok(_) => return Err(Rejection::Malformed.into()),
+            Ok(_) => return Err(StoreRejection::Malformed.into()),
             // The random ID is already in use, so try another.
-            Err(error) if request.id == 0 && error == Rejection::LeaseExists.into() => {}
+            Err(error) if request.id == 0 && error == StoreRejection::LeaseExists.into() => {}
             Err(error) => return Err(error),
         }
     }
@@ -74,10 +78,10 @@ async fn revoke_lease(
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, Status> {
     match etcd.write(Command::RevokeLease(request.id.cast_unsigned())).await? {
-        Answer::Changed { revision } => {
+        StoreAnswer::Changed { revision } => {
             Ok(LeaseRevokeResponse { header: etcd.header(revision).await? })
         }
-        _ => Err(Rejection::Malformed.into()),
+        _ => Err(StoreRejection::Malformed.into()),
     }
 }
 
@@ -100,7 +104,7 @@ pub(crate) async fn renew_leases(
 }
 
 /// Handles `LeaseTimeToLive`. An unknown lease is reported with a TTL of -1.
-async fn lease_time(etcd: &Etcd, request: LeaseTimeToLiveRequest) -> Result<Message, Status> {
+async fn lease_time(etcd: &Etcd, request: LeaseTimeToLiveRequest) -> Result<LazyMessage, Status> {
     let id = request.id;
     let list_bytes = |store: &Store| {
         let leases = store.leases();
@@ -138,7 +142,7 @@ async fn lease_time(etcd: &Etcd, request: LeaseTimeToLiveRequest) -> Result<Mess
     Ok(encode(&response))
 }
 
-async fn list_leases(etcd: &Etcd, _: LeaseLeasesRequest) -> Result<Message, Status> {
+async fn list_leases(etcd: &Etcd, _: LeaseLeasesRequest) -> Result<LazyMessage, Status> {
     // As in etcd, the user needs read permission for the keys of every lease.
     let user = etcd.node.user();
     let count = etcd.read_own(Store::lease_count).await?;
@@ -165,10 +169,10 @@ impl Etcd {
     /// Sends a renewal or a [`Command::TimeToLive`] to the leader. Returns the revision, and the
     /// remaining time of each lease, which is 0 if the lease does not exist.
     pub(crate) async fn remaining_ms(&self, command: Command) -> Result<(u64, Vec<u64>), Status> {
-        match Answer::decode(&self.writer().write_without_session(command.encode()).await?)? {
-            Answer::Renewed { revision, ttls_ms } => Ok((revision, ttls_ms)),
-            Answer::Rejected(rejection) => Err(rejection.into()),
-            _ => Err(Rejection::Malformed.into()),
+        match StoreAnswer::decode(&self.writer().write_without_session(command.encode()).await?)? {
+            StoreAnswer::Renewed { revision, ttls_ms } => Ok((revision, ttls_ms)),
+            StoreAnswer::Rejected(rejection) => Err(rejection.into()),
+            _ => Err(StoreRejection::Malformed.into()),
         }
     }
 }

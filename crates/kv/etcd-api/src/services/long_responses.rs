@@ -14,8 +14,8 @@ use futures_util::{Stream, TryStreamExt, stream};
 use raftwright::internal::budget::Charge;
 use raftwright_store::{BATCH_BYTES, RECORD_BYTES, ReadMode, ReadView, Record};
 
+use crate::lazy_message::{BodyChunk, CHUNK_BYTES, LazyMessage};
 use crate::locked;
-use crate::message::{CHUNK_BYTES, Chunk, Message};
 use crate::services::Etcd;
 use crate::services::charges::memory_bytes;
 use crate::services::view::{ITEM_BYTES, mode_for, work_of};
@@ -34,7 +34,7 @@ pub(crate) struct Batches {
 
 impl Batches {
     /// Returns batches of about `bytes`, or larger ones if a record of `message` needs that.
-    fn of(message: &Message, bytes: usize) -> Self {
+    fn of(message: &LazyMessage, bytes: usize) -> Self {
         let largest = message.chunk_bytes_max() - CHUNK_BYTES + RECORD_BYTES;
         Self { bytes_max: bytes.max(largest), mode: mode_for(message.unread_len()) }
     }
@@ -58,7 +58,7 @@ impl Batches {
     }
 
     /// Loads the next batch of `message`, if its next chunk needs one.
-    async fn load(self, etcd: &Etcd, message: &mut Message) -> Result<(), Status> {
+    async fn load(self, etcd: &Etcd, message: &mut LazyMessage) -> Result<(), Status> {
         let Some(unread) = message.next_unread().cloned() else { return Ok(()) };
         let batch = self.read(etcd, unread).await;
         let added = batch.and_then(|batch| Ok(message.add_batch(batch)?));
@@ -76,8 +76,8 @@ impl Batches {
 /// Returns a response that has no unread records as a stream of chunks.
 pub(crate) fn chunks(
     etcd: Arc<Etcd>,
-    message: Message,
-) -> impl Stream<Item = io::Result<Chunk>> + Send {
+    message: LazyMessage,
+) -> impl Stream<Item = io::Result<BodyChunk>> + Send {
     let charge = etcd.charge_response(&message);
     send(etcd, message, charge, None)
 }
@@ -86,8 +86,8 @@ pub(crate) fn chunks(
 /// buffer.
 pub(crate) async fn read_chunks(
     etcd: Arc<Etcd>,
-    mut message: Message,
-) -> Result<impl Stream<Item = io::Result<Chunk>> + Send, Status> {
+    mut message: LazyMessage,
+) -> Result<impl Stream<Item = io::Result<BodyChunk>> + Send, Status> {
     if message.unread_len() == 0 {
         let charge = etcd.charge_response(&message);
         return Ok(send(etcd, message, charge, None));
@@ -117,10 +117,10 @@ pub(crate) async fn read_chunks(
 /// answers a read.
 fn send(
     etcd: Arc<Etcd>,
-    message: Message,
+    message: LazyMessage,
     charge: Charge,
     batches: Option<Batches>,
-) -> impl Stream<Item = io::Result<Chunk>> + Send {
+) -> impl Stream<Item = io::Result<BodyChunk>> + Send {
     let chunk_bytes = message.chunk_bytes_max().min(message.len());
     let is_long = message.len() > CHUNKS_IN_FLIGHT * message.chunk_bytes_max() || batches.is_some();
     let chunks = stream::unfold(Some((etcd, message, charge)), move |state| async move {

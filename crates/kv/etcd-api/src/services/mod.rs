@@ -45,15 +45,17 @@ use raftwright_protocol::{Address, Consistency, Reason, UserId};
 use raftwright_store::watcher::{
     ChangeLimits, ChangeReader, EventBatch, KeySet, compacted_revision,
 };
-use raftwright_store::{Activity, Answer, Command, Keys, ReadError, ReadView, Rejection, Store};
+use raftwright_store::{
+    Activity, Command, Keys, ReadError, ReadView, Store, StoreAnswer, StoreRejection,
+};
 use tokio::sync::watch::Sender;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use crate::call_counts::{CallCounters, CallCounts};
 use crate::caller::Caller;
+use crate::lazy_message::LazyMessage;
 use crate::locked;
-use crate::message::Message;
 use crate::messages::ResponseHeader;
 use crate::method::{Method, Service};
 use crate::options::ApiOptions;
@@ -67,7 +69,7 @@ use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
 use crate::services::request_limits::OPERATION_BYTES;
 use crate::services::watch::feed::{Feed, shared_limits};
 use crate::services::watch::shared_pass::SharedPass;
-use crate::source::Sources;
+use crate::source::ViewSources;
 use crate::status::{Code, Status};
 use crate::top::{ClientName, Collector, Recorder, Recording};
 
@@ -175,7 +177,7 @@ pub struct Shared {
     /// Limits the number of reads that wait for the disk. See [`view::disk_reads_max`].
     disk_reads: Arc<Semaphore>,
     /// The views of the store that long reads use.
-    pub(crate) sources: Sources,
+    pub(crate) sources: ViewSources,
     /// Call statistics for this server.
     call_counts: CallCounts,
     /// Builds the reports of `raft top`.
@@ -258,7 +260,7 @@ impl Etcd {
             snapshots: Semaphore::new(SNAPSHOTS_MAX),
             hashing: tokio::sync::Mutex::default(),
             disk_reads: Arc::new(Semaphore::new(disk_reads)),
-            sources: Sources::default(),
+            sources: ViewSources::default(),
             call_counts: CallCounts::default(),
             collector,
             options,
@@ -367,7 +369,7 @@ impl Etcd {
                     (after + 1, 0)
                 }
                 // The history no longer contains these changes.
-                Some(Err(ReadError::Rejected(Rejection::Compacted { oldest }))) => {
+                Some(Err(ReadError::Rejected(StoreRejection::Compacted { oldest }))) => {
                     self.feed().restart(oldest);
                     (oldest, 0)
                 }
@@ -395,7 +397,7 @@ impl Etcd {
     /// Reads the next batch of changes to any key after the revision `after`.
     async fn read_all_changes(
         &self,
-        view: Result<ReadView, Rejection>,
+        view: Result<ReadView, StoreRejection>,
         after: u64,
     ) -> Result<NewChanges, ReadError> {
         let view = Arc::new(view?);
@@ -547,11 +549,15 @@ impl Etcd {
 
     /// Sends a command to the leader, and waits until this member has applied it. If the store
     /// rejects the command, the rejection is returned as an error.
-    pub(crate) async fn write(&self, command: Command) -> Result<Answer, Status> {
+    pub(crate) async fn write(&self, command: Command) -> Result<StoreAnswer, Status> {
         self.write_through(&self.writer(), command).await
     }
 
-    async fn write_through(&self, node: &Node<Store>, command: Command) -> Result<Answer, Status> {
+    async fn write_through(
+        &self,
+        node: &Node<Store>,
+        command: Command,
+    ) -> Result<StoreAnswer, Status> {
         let counted = self.counters.begin_write();
         let pending = node.write(command.encode());
         // Drop the command before waiting, because it may hold the last reference to the request's
@@ -565,8 +571,8 @@ impl Etcd {
         }
         let response = response.map_err(Status::of_write);
         counted.end(response.as_ref().is_err_and(|status| status.code == Code::Unavailable));
-        match Answer::decode(&response?) {
-            Ok(Answer::Rejected(rejection)) | Err(rejection) => Err(rejection.into()),
+        match StoreAnswer::decode(&response?) {
+            Ok(StoreAnswer::Rejected(rejection)) | Err(rejection) => Err(rejection.into()),
             Ok(answer) => Ok(answer),
         }
     }
@@ -578,7 +584,7 @@ impl Etcd {
         method: Method,
         request: Bytes,
         recording: &mut Recording<'_>,
-    ) -> Result<Message, Status> {
+    ) -> Result<LazyMessage, Status> {
         recording.set_request(method, &request);
         // The request may have arrived long after its headers.
         let etcd = self.authenticate(method).await?;
@@ -592,7 +598,11 @@ impl Etcd {
     }
 
     /// Checks the request limits, and routes the call to its service.
-    async fn dispatch(self: &Arc<Self>, method: Method, request: Bytes) -> Result<Message, Status> {
+    async fn dispatch(
+        self: &Arc<Self>,
+        method: Method,
+        request: Bytes,
+    ) -> Result<LazyMessage, Status> {
         let operation_bytes =
             self.options.limits.check_request(method, &request)? * OPERATION_BYTES;
         let mut charge = self.charge(0);
@@ -618,7 +628,7 @@ impl Etcd {
         self: &Arc<Self>,
         method: Method,
         request: Bytes,
-    ) -> Result<Message, Status> {
+    ) -> Result<LazyMessage, Status> {
         match method.row().service {
             Service::Lease => lease::call(self, method, request).await,
             Service::Cluster => cluster::call(self, method, request).await,
@@ -638,6 +648,6 @@ pub(crate) fn decode<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Sta
     M::decode(bytes).map_err(Status::malformed)
 }
 
-pub(crate) fn encode(message: &impl prost::Message) -> Message {
-    Message::of(message)
+pub(crate) fn encode(message: &impl prost::Message) -> LazyMessage {
+    LazyMessage::of(message)
 }

@@ -30,18 +30,18 @@ use raftwright_protocol::users::{Access, Permissions};
 use raftwright_store::watcher::compacted_revision;
 use raftwright_store::{
     BATCH_BYTES, BATCH_KEYS, Batch, Keys, Only, Range, ReadError, ReadMode, ReadView, Record,
-    Rejection, Store,
+    Store, StoreRejection,
 };
 
 use crate::caller::DISK_READS_MAX;
+use crate::lazy_message::CHUNK_BYTES;
 use crate::locked;
-use crate::message::CHUNK_BYTES;
 use crate::services::Etcd;
 use crate::services::request_limits::RequestLimits;
 use crate::sort::{Head, Sort};
-use crate::source::Source;
+use crate::source::ViewSource;
 use crate::status::Status;
-use crate::unread::{Cursor, Listed, Pending, Selection, continue_at};
+use crate::unread::{Listed, RangeSelection, ScanCursor, UnreadScan, continue_at};
 
 /// Work units for each key that a scan visits. One unit is roughly the time that it takes to copy
 /// one byte.
@@ -73,7 +73,7 @@ pub(crate) const NEWEST_ONLY: u64 = u64::MAX;
 /// A consistent view of the keys and values, restricted to what the calling user may read.
 pub(crate) struct View<'a> {
     etcd: &'a Etcd,
-    source: Arc<Source>,
+    source: Arc<ViewSource>,
     compacted: u64,
     /// The users and their permissions. These are at least as recent as `source`.
     users: Arc<Users>,
@@ -140,14 +140,15 @@ impl Etcd {
     async fn view_from(
         &self,
         consistency: Consistency,
-        take: impl FnOnce(&Store) -> Result<ReadView, Rejection>,
+        take: impl FnOnce(&Store) -> Result<ReadView, StoreRejection>,
     ) -> Result<View<'_>, Status> {
         // A newly added member is empty until its snapshot arrives. Wait for the snapshot, or
         // clients would think that all keys have been deleted.
         if !self.is_current.load(Ordering::Relaxed) && self.read_own(Store::revision).await? == 1 {
             self.node.ready().await?;
         }
-        let read = |store: &Store| take(store).map(|view| (view.compacted(), Source::new(view)));
+        let read =
+            |store: &Store| take(store).map(|view| (view.compacted(), ViewSource::new(view)));
         // No permission is needed yet, because each read from the view checks its own keys.
         let (compacted, source) = self.node.read_inline_for_any_user(consistency, read).await??;
         Ok(View {
@@ -230,12 +231,12 @@ impl View<'_> {
     }
 
     /// Checks that this view can read `revision`, and resolves 0 to the latest revision.
-    fn resolve(&self, revision: u64) -> Result<u64, Rejection> {
-        let Source { oldest, newest, .. } = *self.source;
+    fn resolve(&self, revision: u64) -> Result<u64, StoreRejection> {
+        let ViewSource { oldest, newest, .. } = *self.source;
         match revision {
             0 => Ok(newest),
-            _ if revision > newest => Err(Rejection::Future { revision: newest }),
-            _ if revision < oldest => Err(Rejection::Compacted { oldest }),
+            _ if revision > newest => Err(StoreRejection::Future { revision: newest }),
+            _ if revision < oldest => Err(StoreRejection::Compacted { oldest }),
             _ => Ok(revision),
         }
     }
@@ -290,7 +291,7 @@ impl View<'_> {
     /// Passes the selected records to `visit`, for a response that includes all of them.
     pub(crate) async fn list(
         &mut self,
-        mut selection: Selection,
+        mut selection: RangeSelection,
         mut visit: impl FnMut(Listed<'_>),
     ) -> Result<Totals, Status> {
         self.etcd.counters.count_range();
@@ -305,7 +306,7 @@ impl View<'_> {
             return Box::pin(self.list_some(selection, visit)).await;
         }
 
-        let Selection { parts: mut rest, filter, limit, .. } = selection;
+        let RangeSelection { parts: mut rest, filter, limit, .. } = selection;
         let mut found = 0;
         while found < limit
             && let Some(part) = rest.front()
@@ -318,7 +319,7 @@ impl View<'_> {
             continue_at(&mut rest, batch.next);
             self.count_work(work).await;
             if batch.is_full {
-                let cursor = Cursor::new(rest.clone(), filter, None);
+                let cursor = ScanCursor::new(rest.clone(), filter, None);
                 let pending = self.pending(cursor.clone());
                 let measure = self.measure(cursor, limit - found, &pending, &mut visit);
                 let (measured, has_more) = Box::pin(measure).await?;
@@ -333,7 +334,7 @@ impl View<'_> {
     /// Implements [`Self::list`] for a selection that sorts or filters.
     async fn list_some(
         &mut self,
-        Selection { parts, filter, order, limit }: Selection,
+        RangeSelection { parts, filter, order, limit }: RangeSelection,
         mut visit: impl FnMut(Listed<'_>),
     ) -> Result<Totals, Status> {
         let count = self.count_all(&parts).await?;
@@ -345,11 +346,11 @@ impl View<'_> {
         let bytes = keys.saturating_add(8).saturating_mul(SORT_BYTES_PER_KEY).min(bytes_max);
         let sort = order.map(|order| Sort::new(order, wanted, bytes));
 
-        let pending = self.pending(Cursor::new(parts.clone(), filter, sort.clone()));
+        let pending = self.pending(ScanCursor::new(parts.clone(), filter, sort.clone()));
         // The order changes the length of the response only if the limit leaves records out.
         let sort = sort.filter(|_| (limit as u64) < count);
         let _guard = self.etcd.admit(if sort.is_some() { bytes } else { 0 }).await;
-        let cursor = Cursor::new(parts, filter, sort);
+        let cursor = ScanCursor::new(parts, filter, sort);
         let (_, more) = self.measure(cursor, limit, &pending, &mut visit).await?;
         Ok(Totals { count, more })
     }
@@ -400,19 +401,19 @@ impl View<'_> {
     }
 
     /// Prepares to read the records of `cursor` while the response is sent.
-    fn pending(&mut self, cursor: Cursor) -> Arc<Pending> {
+    fn pending(&mut self, cursor: ScanCursor) -> Arc<UnreadScan> {
         self.make_long();
         let charge = Mutex::new(self.etcd.charge(cursor.part_bytes()));
-        Arc::new(Pending { source: Arc::clone(&self.source), cursor: cursor.into(), charge })
+        Arc::new(UnreadScan { source: Arc::clone(&self.source), cursor: cursor.into(), charge })
     }
 
     /// Passes up to `limit` records of `cursor` to `visit` as unread. Returns their number, and
     /// whether more records follow.
     async fn measure(
         &mut self,
-        cursor: Cursor,
+        cursor: ScanCursor,
         limit: usize,
-        pending: &Arc<Pending>,
+        pending: &Arc<UnreadScan>,
         visit: &mut impl FnMut(Listed<'_>),
     ) -> Result<(usize, bool), Status> {
         // Pay in advance, or a burst of lists would all take their first step without a pause.

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use std::{io, iter};
 
 use bytes::Bytes;
-use raftwright::internal::{Call, Monitor, spawn_thread};
+use raftwright::internal::{Monitor, RecordedCall, spawn_thread};
 use raftwright::{Consistency, Node, block_on};
 use raftwright_protocol::UserId;
 use raftwright_store::{MESSAGE_FORMAT, Query, SizeOf, Store, verb_and_key};
@@ -209,7 +209,7 @@ fn serve(collector: &Weak<Collector>, requests: &Receiver<ReportRequest>) {
 }
 
 impl Monitor for Collector {
-    fn describe(&self, call: &mut Call, bytes: &Bytes, is_query: bool) {
+    fn describe(&self, call: &mut RecordedCall, bytes: &Bytes, is_query: bool) {
         let mut set = |name, key: &[u8]| {
             call.name = name;
             call.set_key(key);
@@ -230,7 +230,7 @@ impl Monitor for Collector {
         }
     }
 
-    fn record(&self, user: UserId, address: IpAddr, calls: &[Call]) {
+    fn record(&self, user: UserId, address: IpAddr, calls: &[RecordedCall]) {
         let mut last = locked(&self.last_client);
         last.take_if(|last| (last.0, last.1) != (user, address));
         let (.., client) = last.get_or_insert_with(|| {

@@ -6,14 +6,14 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
-use raftwright::internal::Call;
+use raftwright::internal::RecordedCall;
 
 use super::prefix::printable;
 use super::ranking::Amount;
 use super::report::{CallName, Calls, ClientName, Load, SlowCall};
 use crate::date_ms;
+use crate::lazy_message::LazyMessage;
 use crate::locked;
-use crate::message::Message;
 use crate::method::Method;
 use crate::services::Etcd;
 use crate::services::request_limits::first_key;
@@ -63,7 +63,7 @@ struct Run {
 /// that the client cancels are recorded too.
 pub(crate) struct Recording<'a> {
     etcd: &'a Etcd,
-    call: Call,
+    call: RecordedCall,
     count: Load,
     ended: Option<Instant>,
     is_of_console: bool,
@@ -114,11 +114,17 @@ impl Recorder {
 
     /// Records calls from `client` that have just finished. `count` holds the counters to add for
     /// each of them, such as the number of calls and failures.
-    pub(super) fn record(&self, client: &Arc<ClientName>, calls: &[Call], count: Load) {
+    pub(super) fn record(&self, client: &Arc<ClientName>, calls: &[RecordedCall], count: Load) {
         self.record_at(Instant::now(), client, calls, count);
     }
 
-    fn record_at(&self, now: Instant, client: &Arc<ClientName>, calls: &[Call], count: Load) {
+    fn record_at(
+        &self,
+        now: Instant,
+        client: &Arc<ClientName>,
+        calls: &[RecordedCall],
+        count: Load,
+    ) {
         let mut seconds = self.lock_and_rotate(now);
         for call in calls {
             let time_us = call.began.map_or(0, |began| (now - began).as_micros() as u64);
@@ -141,7 +147,7 @@ impl Recorder {
 
     /// Accounts for a read by the console. Returns `true` if the read should be omitted from the
     /// statistics because the console is still within [`CONSOLE_WEIGHT_MAX`].
-    fn omits_console_read(&self, now: Instant, call: &Call) -> bool {
+    fn omits_console_read(&self, now: Instant, call: &RecordedCall) -> bool {
         let (received_bytes, sent_bytes) = (call.received as u64, call.sent as u64);
         let mut seconds = self.lock_and_rotate(now);
         seconds.console_weight +=
@@ -171,15 +177,15 @@ impl Etcd {
     /// Starts recording a call.
     pub(crate) fn begin_recording(&self, method: Method) -> Recording<'_> {
         let began = (!method.waits()).then(Instant::now);
-        self.recording_of(Call::new(method.row().name, began))
+        self.recording_of(RecordedCall::new(method.row().name, began))
     }
 
     /// Starts recording a request that does not correspond to a gRPC method, such as `/version`.
     pub(crate) fn begin_recording_other(&self, name: &'static str) -> Recording<'_> {
-        self.recording_of(Call::new(name, Some(Instant::now())))
+        self.recording_of(RecordedCall::new(name, Some(Instant::now())))
     }
 
-    fn recording_of(&self, call: Call) -> Recording<'_> {
+    fn recording_of(&self, call: RecordedCall) -> Recording<'_> {
         let count = Load { calls: 1, ..Load::default() };
         Recording { etcd: self, call, count, ended: None, is_of_console: false }
     }
@@ -191,7 +197,7 @@ impl Etcd {
 
     /// Records messages on a stream.
     pub(crate) fn record_messages(&self, name: &'static str, key: &[u8], load: Load) {
-        let mut call = Call::new(name, None);
+        let mut call = RecordedCall::new(name, None);
         call.set_key(key);
         call.received = load.received_bytes as usize;
         call.sent = load.sent_bytes as usize;
@@ -222,7 +228,7 @@ impl Recording<'_> {
         self.call.set_key(first_key(method, request).unwrap_or_default());
     }
 
-    pub(crate) fn set_response(&mut self, response: &Message) {
+    pub(crate) fn set_response(&mut self, response: &LazyMessage) {
         self.call.sent = response.len();
     }
 
@@ -261,7 +267,7 @@ mod tests {
         for (second, client, name) in calls {
             let now = epoch + Duration::from_secs(second);
             let one = Load { calls: 1, ..Load::default() };
-            recorder.record_at(now, client, &[Call::new(name, None)], one);
+            recorder.record_at(now, client, &[RecordedCall::new(name, None)], one);
         }
         let since = |second| {
             let mut sum = Calls::default();
@@ -277,7 +283,7 @@ mod tests {
     #[test]
     fn a_client_cannot_hide_much_load_as_the_console() {
         let epoch = Instant::now() + Duration::from_secs(3600);
-        let (recorder, call) = (Recorder::new(epoch), Call::new("Range", None));
+        let (recorder, call) = (Recorder::new(epoch), RecordedCall::new("Range", None));
         for second in [0, 1] {
             let now = epoch + Duration::from_secs(second);
             assert_eq!((0..1000).filter(|_| recorder.omits_console_read(now, &call)).count(), 64);

@@ -14,7 +14,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 
 use crate::call_counts::CountedCall;
-use crate::message::{CHUNK_BYTES, Chunk, Message};
+use crate::lazy_message::{BodyChunk, CHUNK_BYTES, LazyMessage};
 use crate::method::{Method, Shape};
 use crate::services::Etcd;
 use crate::services::auth::login::needs_leader;
@@ -28,7 +28,7 @@ use crate::transport::{Response, ResponseBody, json};
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-type Frames = stream::BoxStream<'static, io::Result<Frame<Chunk>>>;
+type Frames = stream::BoxStream<'static, io::Result<Frame<BodyChunk>>>;
 
 /// Handles a gRPC call as the user that `etcd` is bound to, and counts the call in the metrics.
 pub(super) async fn answer(
@@ -57,7 +57,7 @@ pub(super) async fn answer(
 /// Defers counting a streaming call until its response body is dropped. The status code is taken
 /// from the trailers.
 fn count_at_end(response: Response, mut counted: CountedCall) -> Response {
-    let note_code = move |frame: Frame<Chunk>| {
+    let note_code = move |frame: Frame<BodyChunk>| {
         let code =
             frame.trailers_ref().and_then(|all| all.get(STATUS)?.to_str().ok()?.parse().ok());
         if let Some(code) = code {
@@ -138,7 +138,7 @@ async fn answer_stream(
 
 /// Encodes a group of stream responses as HTTP/2 data frames.
 fn frames_of(etcd: &Arc<Etcd>, call: Method, responses: Responses) -> Result<Frames, Status> {
-    let mut all = Message::default();
+    let mut all = LazyMessage::default();
     for message in responses? {
         etcd.counters.count_sent(call, message.len());
         all.append(message.into_frame());
@@ -181,7 +181,7 @@ pub(super) fn error_response(status: &Status) -> Response {
     with_headers(ResponseBody::default(), status_headers(Some(status)))
 }
 
-fn response(frames: impl Stream<Item = io::Result<Frame<Chunk>>> + Send + 'static) -> Response {
+fn response(frames: impl Stream<Item = io::Result<Frame<BodyChunk>>> + Send + 'static) -> Response {
     with_headers(StreamBody::new(frames).boxed_unsync(), HeaderMap::with_capacity(1))
 }
 

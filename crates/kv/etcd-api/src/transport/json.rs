@@ -23,7 +23,7 @@ use prost_reflect::MessageDescriptor;
 use raftwright::internal::budget::Charge;
 use serde_json::json;
 
-use crate::message::{CHUNK_BYTES, Chunk, Message};
+use crate::lazy_message::{BodyChunk, CHUNK_BYTES, LazyMessage};
 use crate::method::Method;
 use crate::services::Etcd;
 use crate::services::auth::login::needs_leader;
@@ -56,7 +56,7 @@ const CHUNK_OVERHEAD_BYTES: usize = 1024;
 /// Converts the response to a unary call, one chunk at a time.
 struct Chunks {
     etcd: Arc<Etcd>,
-    input: BoxStream<'static, io::Result<Chunk>>,
+    input: BoxStream<'static, io::Result<BodyChunk>>,
     /// The memory that came with the last chunk of the input.
     input_charge: Option<Charge>,
     transcoder: Transcoder,
@@ -65,7 +65,7 @@ struct Chunks {
 /// Converts the messages of a stream to lines.
 struct Lines {
     etcd: Arc<Etcd>,
-    messages: BoxStream<'static, Result<Message, Status>>,
+    messages: BoxStream<'static, Result<LazyMessage, Status>>,
     kind: MessageDescriptor,
     /// Set between the pieces of a large watch response.
     unfinished: Option<Transcoder>,
@@ -82,7 +82,7 @@ pub(crate) fn call_of(path: &str) -> Option<Method> {
     Method::of_json_path(below_version(path)?)
 }
 
-fn json_response(status: u16, json: impl Into<Chunk>) -> Response {
+fn json_response(status: u16, json: impl Into<BodyChunk>) -> Response {
     whole_response(status, "application/json", json)
 }
 
@@ -185,9 +185,11 @@ async fn answer_stream(
     Ok(streamed_response(stream::iter(first.map(Ok)).chain(rest)))
 }
 
-fn streamed_response(chunks: impl Stream<Item = io::Result<Chunk>> + Send + 'static) -> Response {
+fn streamed_response(
+    chunks: impl Stream<Item = io::Result<BodyChunk>> + Send + 'static,
+) -> Response {
     let body = StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync();
-    json_response(200, Chunk::default()).map(|_| body)
+    json_response(200, BodyChunk::default()).map(|_| body)
 }
 
 fn version() -> Response {
@@ -228,14 +230,14 @@ pub(super) async fn next_request(
 }
 
 /// Wraps JSON as a chunk, and charges its memory.
-fn charged(etcd: &Etcd, json: Vec<u8>) -> Chunk {
+fn charged(etcd: &Etcd, json: Vec<u8>) -> BodyChunk {
     let charge = etcd.caller.account.charge_buffer(CHUNK_OVERHEAD_BYTES + json.capacity());
-    Chunk::from(Bytes::from(json)).with_charge(charge)
+    BodyChunk::from(Bytes::from(json)).with_charge(charge)
 }
 
 impl Chunks {
     /// Returns about [`CHUNK_BYTES`] of JSON, or the rest of the response.
-    async fn next(&mut self) -> io::Result<Chunk> {
+    async fn next(&mut self) -> io::Result<BodyChunk> {
         let mut json = Vec::new();
         while json.len() < CHUNK_BYTES && !self.transcoder.is_finished() {
             if !self.transcoder.step(&mut json).map_err(|status| io::Error::other(status.text))? {
@@ -257,14 +259,14 @@ impl Chunks {
 impl Lines {
     /// Converts the next message. Each line becomes one HTTP chunk, because some clients parse every
     /// chunk as one object. Only a watch response that comes in pieces takes several chunks.
-    async fn next(&mut self) -> Option<Result<Chunk, Status>> {
+    async fn next(&mut self) -> Option<Result<BodyChunk, Status>> {
         match self.messages.next().await? {
             Ok(message) => Some(self.convert(message).await),
             Err(status) => Some(Err(status)),
         }
     }
 
-    async fn convert(&mut self, mut message: Message) -> Result<Chunk, Status> {
+    async fn convert(&mut self, mut message: LazyMessage) -> Result<BodyChunk, Status> {
         let _guard = self.etcd.caller.account.charge_buffer(COPIES * message.len());
         let mut json = Vec::new();
         let mut transcoder = self.unfinished.take().unwrap_or_else(|| {
@@ -289,7 +291,7 @@ impl Lines {
 
     /// Returns the line for an error that ends the stream. Within a line, an error can be reported
     /// only by aborting the response.
-    fn error_line(&self, status: &Status) -> io::Result<Chunk> {
+    fn error_line(&self, status: &Status) -> io::Result<BodyChunk> {
         if let Some(reason) = status.reason() {
             self.etcd.rejections.log("the rest of a stream", reason);
         }

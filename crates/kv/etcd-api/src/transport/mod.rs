@@ -28,8 +28,8 @@ use http_body_util::{BodyExt, Full};
 use raftwright::internal::budget::Account;
 use raftwright_protocol::UserId;
 
+use crate::lazy_message::BodyChunk;
 use crate::locked;
-use crate::message::Chunk;
 use crate::method::{Method, Service};
 use crate::services::Etcd;
 use crate::services::auth::login::{Client, Credentials, needs_leader};
@@ -38,7 +38,7 @@ use crate::top::{ClientName, NAME_BYTES};
 
 /// The body of a response. The body finishes at its first trailers frame. If it yields an error,
 /// the HTTP server must reset the stream or the connection.
-pub type ResponseBody = UnsyncBoxBody<Chunk, io::Error>;
+pub type ResponseBody = UnsyncBoxBody<BodyChunk, io::Error>;
 
 /// An HTTP response. The response to a failed call carries its [`Status`] as an extension.
 pub type Response = http::Response<ResponseBody>;
@@ -75,7 +75,7 @@ pub enum Protocol {
 
 /// A request that has been routed, and whose user is allowed to call its method.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct RoutedCall {
     /// `None` for `/version` and for unknown paths of the JSON gateway.
     method: Option<Method>,
     protocol: Protocol,
@@ -86,7 +86,7 @@ pub struct Call {
     pub is_authenticated: bool,
 }
 
-impl Call {
+impl RoutedCall {
     /// Returns `true` for a call of the `raft` command, which is served even at the connection limit.
     #[must_use]
     pub fn is_for_operators(&self) -> bool {
@@ -115,7 +115,7 @@ impl Protocol {
     }
 }
 
-fn whole_response(status: u16, content_type: &'static str, body: impl Into<Chunk>) -> Response {
+fn whole_response(status: u16, content_type: &'static str, body: impl Into<BodyChunk>) -> Response {
     let body = Full::new(body.into()).map_err(|never| match never {});
     let mut response = Response::new(body.boxed_unsync());
     *response.status_mut() =
@@ -167,7 +167,7 @@ impl Api {
     ///
     /// The handle has the credentials of `call`, and `raft top` attributes the request to its user.
     /// If `call` is `None`, both are those of the connection's last call.
-    fn service(&self, user: UserId, call: Option<&Call>, head: &Parts) -> Arc<Etcd> {
+    fn service(&self, user: UserId, call: Option<&RoutedCall>, head: &Parts) -> Arc<Etcd> {
         let agent = head.headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
         let agent = &agent[..agent.len().min(NAME_BYTES)];
         let LastCall { etcd, client } = &mut *locked(&self.last);
@@ -199,7 +199,7 @@ impl Api {
     ///
     /// # Errors
     /// Fails if the gRPC method does not exist or the client is not allowed to call the method.
-    pub async fn find_call(&self, head: &Parts, client: &Client) -> Result<Call, Status> {
+    pub async fn find_call(&self, head: &Parts, client: &Client) -> Result<RoutedCall, Status> {
         if let Client::Certificate(name) | Client::TrustedAs(name) = client {
             self.certificate.get_or_init(|| name.clone());
         }
@@ -240,7 +240,7 @@ impl Api {
                 }
             }
         };
-        Ok(Call { method, protocol, user, credentials, is_authenticated })
+        Ok(RoutedCall { method, protocol, user, credentials, is_authenticated })
     }
 
     /// Authenticates a request that is not for etcd's API, such as a console request. The user is
@@ -270,7 +270,7 @@ impl Api {
     }
 
     /// Handles a request with the permissions of its user.
-    pub async fn answer(&self, call: Call, head: &Parts, body: Body) -> Response {
+    pub async fn answer(&self, call: RoutedCall, head: &Parts, body: Body) -> Response {
         let runs_as_root = call.method.is_some_and(Method::runs_as_root);
         let user = if runs_as_root { UserId::ROOT } else { call.user };
         let etcd = self.service(user, Some(&call), head);

@@ -9,7 +9,7 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use prost_reflect::MessageDescriptor;
 use tokio::sync::mpsc;
 
-use crate::message::Message;
+use crate::lazy_message::LazyMessage;
 use crate::messages::{HealthCheckRequest, LeaseKeepAliveRequest, SnapshotRequest};
 use crate::method::Method;
 use crate::services::auth::login::needs_leader;
@@ -41,7 +41,7 @@ const BATCHES_MAX: usize = 8;
 
 /// A group of responses that are ready to be sent together, or the error that terminates the
 /// stream.
-pub(super) type Responses = Result<Vec<Message>, Status>;
+pub(super) type Responses = Result<Vec<LazyMessage>, Status>;
 
 /// How the requests of a stream are encoded.
 pub(super) enum Encoding {

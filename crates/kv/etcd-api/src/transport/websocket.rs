@@ -28,8 +28,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
+use crate::lazy_message::CHUNK_BYTES;
 use crate::locked;
-use crate::message::CHUNK_BYTES;
 use crate::method::Shape;
 use crate::status::{Code, Status};
 use crate::transport::{Api, Response, ResponseBody, json};

@@ -6,7 +6,7 @@ use std::io::{self, Cursor, ErrorKind};
 use raftwright::StateMachine;
 use raftwright_etcd_api::{Database, Imported, is_database};
 use raftwright_protocol::users::{Access, Scope, User};
-use raftwright_store::watcher::{ChangeLimits, ChangeReader, Selection};
+use raftwright_store::watcher::{ChangeLimits, ChangeReader, WatchFilter};
 use raftwright_store::{Keys, ReadMode, Storage, StorageOptions};
 
 const SNAPSHOTS: [&[u8]; 4] = [
@@ -54,7 +54,7 @@ fn keys_history_leases_and_users_are_read() {
         let view = store.read_view(5);
         assert_eq!(view.count(&Keys::prefix(""), 0, ReadMode::Fast), Ok(33));
         assert_eq!(view.count(&Keys::prefix(""), 6, ReadMode::Fast), Ok(41));
-        let beer = Selection { has_previous: true, ..Selection::of(Keys::One("beer".into())) };
+        let beer = WatchFilter { has_previous: true, ..WatchFilter::of(Keys::One("beer".into())) };
         let (history, limits) =
             (store.changes_view(5).unwrap(), ChangeLimits::of_bytes(usize::MAX));
         let (mut reader, mut changes) = (ChangeReader::new(&beer, 5), Vec::new());

@@ -10,7 +10,7 @@ use std::time::Instant;
 use raftwright::client::{Client, ClientOptions, Reason};
 use raftwright_log::disk_budget::{DiskBudget, DiskUsage, Volume};
 use raftwright_protocol::fill;
-use raftwright_store::{Answer, Command, Keys, Op, Txn};
+use raftwright_store::{Command, Keys, StoreAnswer, Txn, TxnOp};
 use raftwright_testkit::e2e::backup::{status, wait_for_error, wait_for_index};
 use raftwright_testkit::e2e::corruption::Block;
 use raftwright_testkit::e2e::health::{assert_healthy_but_for_load, get, wait_for_metric};
@@ -84,9 +84,9 @@ impl Volumes {
     }
 
     /// Returns the response to a command, or `None` if it is rejected because the disks are full.
-    fn write(&self, command: impl Into<Command>) -> Option<Answer> {
+    fn write(&self, command: impl Into<Command>) -> Option<StoreAnswer> {
         match self.client.write(command.into().encode()).wait() {
-            Ok(written) => Some(Answer::decode(&written.response).expect("an answer")),
+            Ok(written) => Some(StoreAnswer::decode(&written.response).expect("an answer")),
             Err(error) if error.reason == Some(Reason::DiskFull) => None,
             Err(error) => panic!("{error}"),
         }
@@ -116,8 +116,8 @@ impl Volumes {
     }
 
     fn delete_and_compact(&self) {
-        let delete = Txn { success: vec![Op::Delete(Keys::prefix(""))], ..Txn::default() };
-        let Some(Answer::Txn { revision, .. }) = self.write(delete) else {
+        let delete = Txn { success: vec![TxnOp::Delete(Keys::prefix(""))], ..Txn::default() };
+        let Some(StoreAnswer::Txn { revision, .. }) = self.write(delete) else {
             panic!("the deletion is refused");
         };
         self.write(Command::DiscardHistory(revision)).expect("room for a compaction");

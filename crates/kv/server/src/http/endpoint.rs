@@ -16,7 +16,7 @@ use futures_util::StreamExt;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use raftwright_etcd_api::{
-    Api, Call, Chunk, Client, Code, Etcd, Protocol, RejectionLog, Response, Status,
+    Api, BodyChunk, Client, Code, Etcd, Protocol, RejectionLog, Response, RoutedCall, Status,
     accept_websocket, error_response, reject,
 };
 use raftwright_protocol::UserId;
@@ -49,7 +49,7 @@ pub(crate) struct Endpoint {
 
 /// A request that has passed all checks.
 enum Admitted<'a> {
-    Call(&'a Api, Call),
+    Call(&'a Api, RoutedCall),
     Other(UserId, Client),
 }
 
@@ -242,7 +242,7 @@ impl Endpoint {
             let piece = piece.map_err(io::Error::other)?;
             let charge =
                 account.charge_buffer(PIECE_BYTES + if is_shared { 0 } else { piece.len() });
-            Ok(Frame::data(Chunk::from(piece).with_charge(charge)))
+            Ok(Frame::data(BodyChunk::from(piece).with_charge(charge)))
         };
         response.map(|body| StreamBody::new(body.into_data_stream().map(charged)).boxed_unsync())
     }

@@ -5,7 +5,7 @@ use bytes::{BufMut, Bytes};
 
 use crate::command::RENEWED_MAX;
 use crate::command::codec::{Reader, put_list, put_piece};
-use crate::command::rejection::Rejection;
+use crate::command::rejection::StoreRejection;
 use crate::command::txn::{Keys, LARGE_OPS_MAX, NESTING_MAX, Range};
 use crate::mvcc::Record;
 
@@ -31,7 +31,7 @@ pub enum Query {
         keys: Keys,
         /// The last revision whose changes the client has already received in full.
         after: u64,
-        /// Number of further changes that the client has already received in [`Answer::SomeEvents`]
+        /// Number of further changes that the client has already received in [`StoreAnswer::SomeEvents`]
         /// responses.
         skip: u64,
     },
@@ -41,7 +41,7 @@ pub enum Query {
 
 /// The store's response to a command or a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum StoreAnswer {
     /// The transaction was executed.
     Txn {
         /// The current revision. If the transaction changed anything, this is the revision that it
@@ -74,7 +74,7 @@ pub enum Answer {
     /// Response to [`Query::Count`].
     Count(u64),
     /// The request was rejected, and nothing was changed.
-    Rejected(Rejection),
+    Rejected(StoreRejection),
     /// A lease was granted or revoked, the history was compacted, or an alarm was set or cleared.
     Changed {
         /// The current revision.
@@ -89,7 +89,7 @@ pub enum Answer {
     },
     /// Some of the changes of a revision that is too large for one response. The client sends
     /// another [`Query::Events`] to read the next part. The final part arrives as an
-    /// [`Answer::Events`].
+    /// [`StoreAnswer::Events`].
     SomeEvents(Vec<Record>),
 }
 
@@ -146,8 +146,8 @@ impl Query {
     /// Decodes a query.
     ///
     /// # Errors
-    /// Returns a [`Rejection`] if the bytes are not a valid query.
-    pub fn decode(bytes: &Bytes) -> Result<Self, Rejection> {
+    /// Returns a [`StoreRejection`] if the bytes are not a valid query.
+    pub fn decode(bytes: &Bytes) -> Result<Self, StoreRejection> {
         let mut reader = Reader::of_format(bytes, FORMAT)?;
         let query = match reader.u8()? {
             0 => Self::Range(Range::decode(&mut reader)?),
@@ -157,14 +157,14 @@ impl Query {
                 skip: reader.u64()?,
             },
             2 => Self::Count,
-            _ => return Err(Rejection::Malformed),
+            _ => return Err(StoreRejection::Malformed),
         };
         reader.end()?;
         Ok(query)
     }
 }
 
-impl Answer {
+impl StoreAnswer {
     /// Encodes the response.
     #[must_use]
     pub fn encode(&self) -> Bytes {
@@ -213,8 +213,8 @@ impl Answer {
     /// Decodes a response.
     ///
     /// # Errors
-    /// Returns a [`Rejection`] if the bytes are not a valid response.
-    pub fn decode(bytes: &Bytes) -> Result<Self, Rejection> {
+    /// Returns a [`StoreRejection`] if the bytes are not a valid response.
+    pub fn decode(bytes: &Bytes) -> Result<Self, StoreRejection> {
         let mut reader = Reader::of_format(bytes, FORMAT)?;
         let from = &mut reader;
         let answer = match from.u8()? {
@@ -230,21 +230,21 @@ impl Answer {
                 events: from.reserved_list(usize::MAX, take_record)?,
             },
             3 => Self::Count(from.u64()?),
-            4 => Self::Rejected(Rejection::decode(from)?),
+            4 => Self::Rejected(StoreRejection::decode(from)?),
             5 => Self::Changed { revision: from.u64()? },
             6 => Self::Renewed {
                 revision: from.u64()?,
                 ttls_ms: from.reserved_list(RENEWED_MAX, Reader::u64)?,
             },
             7 => Self::SomeEvents(from.reserved_list(usize::MAX, take_record)?),
-            _ => return Err(Rejection::Malformed),
+            _ => return Err(StoreRejection::Malformed),
         };
         reader.end()?;
         Ok(answer)
     }
 }
 
-/// Encodes an [`Answer::Txn`].
+/// Encodes an [`StoreAnswer::Txn`].
 pub(crate) fn encode_txn(revision: u64, succeeded: bool, done: &[Done]) -> Bytes {
     // The client's session keeps this response to deduplicate retries, so avoid spare capacity.
     let mut bytes = Vec::with_capacity(TXN_ANSWER_BYTES + done.len());
@@ -274,7 +274,7 @@ impl Done {
         }
     }
 
-    fn decode(from: &mut Reader, nesting: usize) -> Result<Self, Rejection> {
+    fn decode(from: &mut Reader, nesting: usize) -> Result<Self, StoreRejection> {
         match from.u8()? {
             0 => Ok(Self::Put),
             1 => Ok(Self::Deleted(from.u64()?)),
@@ -286,7 +286,7 @@ impl Done {
                     done: from.reserved_list(LARGE_OPS_MAX, inner)?,
                 })
             }
-            _ => Err(Rejection::Malformed),
+            _ => Err(StoreRejection::Malformed),
         }
     }
 }
@@ -298,7 +298,7 @@ impl Found {
         put_list(to, &self.records, put_record);
     }
 
-    fn decode(from: &mut Reader) -> Result<Self, Rejection> {
+    fn decode(from: &mut Reader) -> Result<Self, StoreRejection> {
         let count = from.u64()?;
         let more = from.flag()?;
         Ok(Self { records: from.reserved_list(usize::MAX, take_record)?, count, more })
@@ -311,6 +311,6 @@ fn put_record(record: &Record, to: &mut Vec<u8>) {
 }
 
 /// Decodes a record from a response.
-fn take_record(from: &mut Reader) -> Result<Record, Rejection> {
-    Record::from_bytes(&from.piece()?).ok_or(Rejection::Malformed)
+fn take_record(from: &mut Reader) -> Result<Record, StoreRejection> {
+    Record::from_bytes(&from.piece()?).ok_or(StoreRejection::Malformed)
 }

@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes};
 
 use crate::command::codec::{Reader, put_piece};
-use crate::command::rejection::Rejection;
+use crate::command::rejection::StoreRejection;
 use crate::command::txn::Keys;
 
 /// A condition of a transaction, which tests one key or a range of keys.
@@ -63,7 +63,7 @@ impl Compare {
         self.test.encode(to);
     }
 
-    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Rejection> {
+    pub(crate) fn decode(from: &mut Reader) -> Result<Self, StoreRejection> {
         Ok(Self { key: from.piece()?, test: Test::decode(from, true)? })
     }
 
@@ -105,7 +105,7 @@ impl Test {
         }
     }
 
-    fn decode(from: &mut Reader, may_be_range: bool) -> Result<Self, Rejection> {
+    fn decode(from: &mut Reader, may_be_range: bool) -> Result<Self, StoreRejection> {
         Ok(match from.u8()? {
             0 => Self::Exists(from.flag()?),
             1 => Self::Value(CompareOp::decode(from)?, from.piece()?),
@@ -117,7 +117,7 @@ impl Test {
                 let end = from.optional(Reader::piece)?;
                 Self::Range { end, test: Box::new(Self::decode(from, false)?) }
             }
-            _ => return Err(Rejection::Malformed),
+            _ => return Err(StoreRejection::Malformed),
         })
     }
 }
@@ -133,7 +133,7 @@ impl CompareOp {
         }
     }
 
-    fn decode(from: &mut Reader) -> Result<Self, Rejection> {
+    fn decode(from: &mut Reader) -> Result<Self, StoreRejection> {
         from.one_of(&[Self::Equal, Self::NotEqual, Self::Less, Self::Greater])
     }
 }

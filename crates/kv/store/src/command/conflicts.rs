@@ -19,8 +19,8 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use crate::command::rejection::Rejection;
-use crate::command::txn::{Keys, Op, check_key};
+use crate::command::rejection::StoreRejection;
+use crate::command::txn::{Keys, TxnOp, check_key};
 
 /// Says when one branch may both put and delete a key. It may never put a key twice.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,24 +34,24 @@ pub(crate) enum Overlap {
 }
 
 /// Validates a branch, including its nested transactions.
-pub(crate) fn check_branch(ops: &[Op], overlap: Overlap) -> Result<(), Rejection> {
+pub(crate) fn check_branch(ops: &[TxnOp], overlap: Overlap) -> Result<(), StoreRejection> {
     // The common cases cannot conflict, and need no memory.
-    let changes = ops.iter().filter(|op| !matches!(op, Op::Get(_))).count();
-    if changes <= 1 && !ops.iter().any(|op| matches!(op, Op::Txn(_))) {
+    let changes = ops.iter().filter(|op| !matches!(op, TxnOp::Get(_))).count();
+    if changes <= 1 && !ops.iter().any(|op| matches!(op, TxnOp::Txn(_))) {
         return ops.iter().try_for_each(check_own_keys);
     }
     let mut changes = Changes::default();
     let keys_checked = changes.add_branch(ops, None).map(drop);
-    if changes.have_conflict(overlap) { Err(Rejection::DuplicateKey) } else { keys_checked }
+    if changes.have_conflict(overlap) { Err(StoreRejection::DuplicateKey) } else { keys_checked }
 }
 
 /// Validates the keys of an operation. For a nested transaction, these are the compared keys.
-fn check_own_keys(op: &Op) -> Result<(), Rejection> {
+fn check_own_keys(op: &TxnOp) -> Result<(), StoreRejection> {
     match op {
-        Op::Put(key, _) | Op::Update { key, .. } => check_key(key),
-        Op::Delete(keys) => keys.check(),
-        Op::Get(range) => range.keys.check(),
-        Op::Txn(txn) => txn.compares.iter().try_for_each(|compare| check_key(&compare.key)),
+        TxnOp::Put(key, _) | TxnOp::Update { key, .. } => check_key(key),
+        TxnOp::Delete(keys) => keys.check(),
+        TxnOp::Get(range) => range.keys.check(),
+        TxnOp::Txn(txn) => txn.compares.iter().try_for_each(|compare| check_key(&compare.key)),
     }
 }
 
@@ -106,9 +106,9 @@ impl<'a> Changes<'a> {
     /// unless it is empty.
     fn add_branch(
         &mut self,
-        ops: &'a [Op],
+        ops: &'a [TxnOp],
         parent: Option<usize>,
-    ) -> Result<Option<usize>, Rejection> {
+    ) -> Result<Option<usize>, StoreRejection> {
         if ops.is_empty() {
             return Ok(None);
         }
@@ -118,13 +118,13 @@ impl<'a> Changes<'a> {
             check_own_keys(op)?;
             let place = Place { position: self.next_position(), branch };
             match op {
-                Op::Put(key, _) | Op::Update { key, value: Some(_), lease: Some(_) } => {
+                TxnOp::Put(key, _) | TxnOp::Update { key, value: Some(_), lease: Some(_) } => {
                     self.puts.push(Put { key, place, needs_key: false });
                 }
-                Op::Update { key, .. } => self.puts.push(Put { key, place, needs_key: true }),
-                Op::Delete(keys) => self.deletes.push((keys, place)),
-                Op::Get(_) => {}
-                Op::Txn(txn) => {
+                TxnOp::Update { key, .. } => self.puts.push(Put { key, place, needs_key: true }),
+                TxnOp::Delete(keys) => self.deletes.push((keys, place)),
+                TxnOp::Get(_) => {}
+                TxnOp::Txn(txn) => {
                     let success = self.add_branch(&txn.success, Some(branch))?;
                     let failure = self.add_branch(&txn.failure, Some(branch))?;
                     for nested in success.into_iter().chain(failure) {

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::command::Command;
 use crate::command::compare::{Compare, Test};
-use crate::command::txn::{Keys, Op, Txn};
+use crate::command::txn::{Keys, Txn, TxnOp};
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -86,7 +86,7 @@ impl fmt::Display for Compare {
     }
 }
 
-impl fmt::Display for Op {
+impl fmt::Display for TxnOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Put(key, value) => write!(f, "put {} = {}", quote_bytes(key), quote_bytes(value)),

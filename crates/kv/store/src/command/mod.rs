@@ -13,7 +13,7 @@ pub(crate) mod txn;
 use bytes::{BufMut, Bytes};
 
 use crate::command::codec::{Reader, put_list};
-use crate::command::rejection::Rejection;
+use crate::command::rejection::StoreRejection;
 use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Txn};
 use crate::mvcc::RECORD_BYTES;
 
@@ -148,8 +148,8 @@ impl Command {
     /// Decodes and validates a command.
     ///
     /// # Errors
-    /// Returns a [`Rejection`] if the command is malformed or exceeds a limit.
-    pub fn decode(bytes: &Bytes) -> Result<Self, Rejection> {
+    /// Returns a [`StoreRejection`] if the command is malformed or exceeds a limit.
+    pub fn decode(bytes: &Bytes) -> Result<Self, StoreRejection> {
         match bytes.first() {
             Some(&MESSAGE_FORMAT) => Ok(Self::Message(bytes.slice(1..))),
             Some(format @ &(LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT)) => {
@@ -167,13 +167,13 @@ impl Command {
     }
 
     /// Decodes a command that [`encode_numbers`] has encoded.
-    fn decode_numbers(bytes: &Bytes, format: u8) -> Result<Self, Rejection> {
+    fn decode_numbers(bytes: &Bytes, format: u8) -> Result<Self, StoreRejection> {
         let mut reader = Reader::of_format(bytes, format)?;
         let kind = reader.u8()?;
         let numbers = reader.list(RENEWED_MAX, Reader::u64)?;
         reader.end()?;
         Ok(match (kind, &*numbers) {
-            _ if format != format_of(kind) => return Err(Rejection::Malformed),
+            _ if format != format_of(kind) => return Err(StoreRejection::Malformed),
             (2, &[id]) => Self::RevokeLease(id),
             (3, &[revision]) => Self::DiscardHistory(revision),
             (4, &[revision @ 1..=2]) => Self::Compact(revision),
@@ -184,7 +184,7 @@ impl Command {
             (8, _) => Self::RenewLeases(numbers),
             (9, _) => Self::TimeToLive(numbers),
             (10, _) => Self::ExpireLeases(numbers),
-            _ => return Err(Rejection::Malformed),
+            _ => return Err(StoreRejection::Malformed),
         })
     }
 }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use crate::command::codec::Reader;
 use crate::command::compare::{Compare, CompareOp, Test};
-use crate::command::rejection::Rejection;
-use crate::command::txn::{COMMAND_OPS_MAX, Op};
+use crate::command::rejection::StoreRejection;
+use crate::command::txn::{COMMAND_OPS_MAX, TxnOp};
 use crate::command::{
     COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_FORMAT, TIMER_FORMAT, TXN_FORMAT,
     parse_single_put,
@@ -58,14 +58,14 @@ fn outline_transaction(start: &Bytes) -> Option<String> {
 
 /// Returns the verb of a transaction, its first key, and whether it refers to more keys. The key
 /// comes from the first compare, or from the first operation if there are no compares.
-fn first_key(start: &Bytes) -> Result<Option<(&'static str, Bytes, bool)>, Rejection> {
+fn first_key(start: &Bytes) -> Result<Option<(&'static str, Bytes, bool)>, StoreRejection> {
     let mut reader = Reader::of_format(start, TXN_FORMAT)?;
     let compares = reader.u32()?;
     if compares > 0 {
         return Ok(Some(("txn", reader.start_of_piece()?, compares > 1)));
     }
     let ops = reader.u32()?;
-    // These numbers are the tags that `Op::encode` and `Keys::encode` write.
+    // These numbers are the tags that `TxnOp::encode` and `Keys::encode` write.
     let (verb, is_one_key) = match (ops, reader.u8()?) {
         (0, _) | (_, 4) => return Ok(None),
         (_, 0 | 3) => ("put", true),
@@ -77,11 +77,11 @@ fn first_key(start: &Bytes) -> Result<Option<(&'static str, Bytes, bool)>, Rejec
 
 /// Returns `true` if the transaction is a compare-and-swap: a single put, on the condition that the
 /// same key has a given value or does not exist.
-fn is_cas(start: &Bytes) -> Result<bool, Rejection> {
+fn is_cas(start: &Bytes) -> Result<bool, StoreRejection> {
     let mut reader = Reader::of_format(start, TXN_FORMAT)?;
     let compares = reader.list(COMMAND_OPS_MAX, Compare::decode)?;
-    let ops = reader.list(COMMAND_OPS_MAX, |from| Op::decode(from, 0))?;
-    let ([Compare { key, test }], [Op::Put(changed, _)]) = (&*compares, &*ops) else {
+    let ops = reader.list(COMMAND_OPS_MAX, |from| TxnOp::decode(from, 0))?;
+    let ([Compare { key, test }], [TxnOp::Put(changed, _)]) = (&*compares, &*ops) else {
         return Ok(false);
     };
     Ok(key == changed && matches!(test, Test::Exists(false) | Test::Value(CompareOp::Equal, _)))

@@ -7,7 +7,7 @@ use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, NESTED_OPS_MAX, OPS_M
 
 /// The reason why the store rejected a command or a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Rejection {
+pub enum StoreRejection {
     /// This version does not support the request's format.
     #[error("format {format} is not supported by this version")]
     UnknownFormat {
@@ -67,7 +67,7 @@ pub enum Rejection {
     Unreadable,
 }
 
-impl Rejection {
+impl StoreRejection {
     pub(crate) fn encode(self, to: &mut Vec<u8>) {
         let (code, number) = match self {
             Self::UnknownFormat { format } => (0, u64::from(format)),

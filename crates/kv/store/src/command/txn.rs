@@ -23,7 +23,7 @@ use crate::command::answer::Found;
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::compare::{Compare, CompareOp, Test};
 use crate::command::conflicts::{Overlap, check_branch};
-use crate::command::rejection::Rejection;
+use crate::command::rejection::StoreRejection;
 use crate::command::{OVERLAPPING_TXN_FORMAT, TXN_FORMAT};
 use crate::mvcc::RECORD_BYTES;
 
@@ -99,14 +99,14 @@ pub struct Txn {
     /// The conditions, all of which must hold for the transaction to succeed.
     pub compares: Vec<Compare>,
     /// The operations to run if all conditions hold.
-    pub success: Vec<Op>,
+    pub success: Vec<TxnOp>,
     /// The operations to run otherwise.
-    pub failure: Vec<Op>,
+    pub failure: Vec<TxnOp>,
 }
 
 /// An operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Op {
+pub enum TxnOp {
     /// Sets a key to a value, and detaches the key from its lease, if any.
     Put(Bytes, Bytes),
     /// Deletes keys.
@@ -190,7 +190,7 @@ impl Keys {
         }
     }
 
-    pub(super) fn check(&self) -> Result<(), Rejection> {
+    pub(super) fn check(&self) -> Result<(), StoreRejection> {
         match self {
             Self::One(key) => check_key(key),
             Self::From(key) => check_length(key),
@@ -211,12 +211,12 @@ impl Keys {
         }
     }
 
-    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Rejection> {
+    pub(crate) fn decode(from: &mut Reader) -> Result<Self, StoreRejection> {
         let keys = match from.u8()? {
             0 => Self::One(from.piece()?),
             1 => Self::Between(from.piece()?, from.piece()?),
             2 => Self::From(from.piece()?),
-            _ => return Err(Rejection::Malformed),
+            _ => return Err(StoreRejection::Malformed),
         };
         keys.check()?;
         Ok(keys)
@@ -228,12 +228,12 @@ fn key_after(key: &[u8]) -> Option<Bytes> {
     if key.len() < KEY_BYTES_MAX { Some([key, b"\0"].concat().into()) } else { end_of_prefix(key) }
 }
 
-pub(super) fn check_key(key: &[u8]) -> Result<(), Rejection> {
-    if key.is_empty() { Err(Rejection::EmptyKey) } else { check_length(key) }
+pub(super) fn check_key(key: &[u8]) -> Result<(), StoreRejection> {
+    if key.is_empty() { Err(StoreRejection::EmptyKey) } else { check_length(key) }
 }
 
-fn check_length(key: &[u8]) -> Result<(), Rejection> {
-    if key.len() > KEY_BYTES_MAX { Err(Rejection::KeyTooLong) } else { Ok(()) }
+fn check_length(key: &[u8]) -> Result<(), StoreRejection> {
+    if key.len() > KEY_BYTES_MAX { Err(StoreRejection::KeyTooLong) } else { Ok(()) }
 }
 
 impl Range {
@@ -270,13 +270,13 @@ impl Range {
         to.put_u8(self.only as u8 | if self.omits_large { OMITS_LARGE } else { 0 });
     }
 
-    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Rejection> {
+    pub(crate) fn decode(from: &mut Reader) -> Result<Self, StoreRejection> {
         let keys = Keys::decode(from)?;
         let revision = from.u64()?;
         let limit = from.u64()?;
         let byte = from.u8()?;
         let only = [Only::All, Only::Keys, Only::Count].get(usize::from(byte & !OMITS_LARGE));
-        let only = *only.ok_or(Rejection::Malformed)?;
+        let only = *only.ok_or(StoreRejection::Malformed)?;
         Ok(Self { keys, revision, limit, only, omits_large: byte & OMITS_LARGE != 0 })
     }
 }
@@ -285,13 +285,13 @@ impl Txn {
     /// Creates a transaction that sets a key to a value.
     #[must_use]
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Self { success: vec![Op::Put(key.into(), value.into())], ..Self::default() }
+        Self { success: vec![TxnOp::Put(key.into(), value.into())], ..Self::default() }
     }
 
     /// Creates a transaction that deletes keys.
     #[must_use]
     pub fn delete(keys: Keys) -> Self {
-        Self { success: vec![Op::Delete(keys)], ..Self::default() }
+        Self { success: vec![TxnOp::Delete(keys)], ..Self::default() }
     }
 
     /// Creates a compare-and-swap transaction, which sets the key to `new` if its current value
@@ -306,15 +306,15 @@ impl Txn {
         };
         Self {
             compares: vec![Compare { key: key.clone(), test }],
-            success: vec![Op::Put(key.clone(), new.into())],
-            failure: vec![Op::Get(Range::of(Keys::One(key)))],
+            success: vec![TxnOp::Put(key.clone(), new.into())],
+            failure: vec![TxnOp::Get(Range::of(Keys::One(key)))],
         }
     }
 
     /// Returns the maximum number of bytes that the transaction can add to the key-value store.
     pub(crate) fn max_added_bytes(&self) -> u64 {
-        let success: u64 = self.success.iter().map(Op::max_added_bytes).sum();
-        let failure: u64 = self.failure.iter().map(Op::max_added_bytes).sum();
+        let success: u64 = self.success.iter().map(TxnOp::max_added_bytes).sum();
+        let failure: u64 = self.failure.iter().map(TxnOp::max_added_bytes).sum();
         success.max(failure)
     }
 
@@ -322,18 +322,18 @@ impl Txn {
     /// format of its command.
     ///
     /// # Errors
-    /// Returns a [`Rejection`] if a key is empty or too long, or if etcd would report a duplicate
+    /// Returns a [`StoreRejection`] if a key is empty or too long, or if etcd would report a duplicate
     /// key.
-    pub fn check_keys(&self) -> Result<u8, Rejection> {
+    pub fn check_keys(&self) -> Result<u8, StoreRejection> {
         match self.check(Overlap::Storable) {
-            Err(Rejection::DuplicateKey) => {
+            Err(StoreRejection::DuplicateKey) => {
                 self.check(Overlap::AsInEtcd).map(|()| OVERLAPPING_TXN_FORMAT)
             }
             checked => checked.map(|()| TXN_FORMAT),
         }
     }
 
-    fn check(&self, overlap: Overlap) -> Result<(), Rejection> {
+    fn check(&self, overlap: Overlap) -> Result<(), StoreRejection> {
         for compare in &self.compares {
             check_key(&compare.key)?;
         }
@@ -355,7 +355,7 @@ impl Txn {
         }
         let mut count: usize = lengths.iter().sum();
         for op in self.success.iter().chain(&self.failure) {
-            if let Op::Txn(nested) = op {
+            if let TxnOp::Txn(nested) = op {
                 count += nested.count_if_short()?;
             }
         }
@@ -364,22 +364,22 @@ impl Txn {
 
     pub(crate) fn encode(&self, to: &mut Vec<u8>) {
         put_list(to, &self.compares, Compare::encode);
-        put_list(to, &self.success, Op::encode);
-        put_list(to, &self.failure, Op::encode);
+        put_list(to, &self.success, TxnOp::encode);
+        put_list(to, &self.failure, TxnOp::encode);
     }
 
-    pub(crate) fn decode(from: &mut Reader, format: u8) -> Result<Self, Rejection> {
+    pub(crate) fn decode(from: &mut Reader, format: u8) -> Result<Self, StoreRejection> {
         let txn = Self::decode_unchecked(from)?;
         if format == TXN_FORMAT {
             txn.check(Overlap::Storable)?;
         } else if txn.check_keys()? != format {
-            return Err(Rejection::Malformed);
+            return Err(StoreRejection::Malformed);
         }
         Ok(txn)
     }
 
     /// Decodes a transaction without validating its keys.
-    pub(crate) fn decode_unchecked(from: &mut Reader) -> Result<Self, Rejection> {
+    pub(crate) fn decode_unchecked(from: &mut Reader) -> Result<Self, StoreRejection> {
         // Limit the total number of items. A limit on the encoded size is not enough, because the
         // memory for the items and the time to validate them grow faster than that size.
         from.limit_items(LARGE_OPS_MAX);
@@ -387,8 +387,8 @@ impl Txn {
     }
 
     /// `nesting` is the remaining nesting depth.
-    fn decode_parts(from: &mut Reader, nesting: usize) -> Result<Self, Rejection> {
-        let op = |from: &mut Reader| Op::decode(from, nesting);
+    fn decode_parts(from: &mut Reader, nesting: usize) -> Result<Self, StoreRejection> {
+        let op = |from: &mut Reader| TxnOp::decode(from, nesting);
         Ok(Self {
             compares: from.list(LARGE_OPS_MAX, Compare::decode)?,
             success: from.list(LARGE_OPS_MAX, op)?,
@@ -397,7 +397,7 @@ impl Txn {
     }
 }
 
-impl Op {
+impl TxnOp {
     /// Returns the maximum number of bytes that the operation can add to the key-value store.
     fn max_added_bytes(&self) -> u64 {
         match self {
@@ -445,7 +445,7 @@ impl Op {
     }
 
     /// Decodes an operation, which may contain transactions up to `nesting` levels deep.
-    pub(crate) fn decode(from: &mut Reader, nesting: usize) -> Result<Self, Rejection> {
+    pub(crate) fn decode(from: &mut Reader, nesting: usize) -> Result<Self, StoreRejection> {
         match from.u8()? {
             0 => Ok(Self::Put(from.piece()?, from.piece()?)),
             1 => Ok(Self::Delete(Keys::decode(from)?)),
@@ -458,7 +458,7 @@ impl Op {
             4 if nesting > 0 => {
                 Txn::decode_parts(from, nesting - 1).map(|txn| Self::Txn(Box::new(txn)))
             }
-            _ => Err(Rejection::Malformed),
+            _ => Err(StoreRejection::Malformed),
         }
     }
 }

@@ -21,10 +21,10 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::command::rejection::Rejection;
+use crate::command::rejection::StoreRejection;
 use crate::command::txn::Keys;
 use crate::lsm::{Location, Plan, ReadMode, Revision, Search, Steps};
-use crate::watch::watcher::{CHANGE_BYTES, KeySet, Selection};
+use crate::watch::watcher::{CHANGE_BYTES, KeySet, WatchFilter};
 
 use super::layers::{Layers, Version};
 use super::memtable::Memtable;
@@ -54,7 +54,7 @@ pub(crate) struct Filter {
     pub(crate) keys: KeySet,
     /// The keys whose changes include the replaced record.
     pub(crate) previous: KeySet,
-    /// See [`Selection::compacted`].
+    /// See [`WatchFilter::compacted`].
     compacted: u64,
     has_puts: bool,
     has_deletions: bool,
@@ -163,8 +163,8 @@ impl Filter {
 impl ChangeReader {
     /// Creates a reader of one watcher's events after the revision `after`.
     #[must_use]
-    pub fn new(selection: &Selection, after: u64) -> Self {
-        let Selection { has_puts, has_deletions, has_previous, compacted, .. } = *selection;
+    pub fn new(selection: &WatchFilter, after: u64) -> Self {
+        let WatchFilter { has_puts, has_deletions, has_previous, compacted, .. } = *selection;
         let keys = KeySet::of([&selection.keys]);
         let previous = if has_previous { keys.clone() } else { KeySet::default() };
         // No key is lower than a zero byte, because keys are never empty.
@@ -223,7 +223,7 @@ impl ChangeReader {
         mode: ReadMode,
     ) -> Result<ChangeBatch, ReadError> {
         if self.after() < view.changes_after {
-            return Err(Rejection::Compacted { oldest: view.changes_after }.into());
+            return Err(StoreRejection::Compacted { oldest: view.changes_after }.into());
         }
         let last_revision = limits.last_revision.min(view.revision());
         let limits = ChangeLimits { last_revision, ..limits };

@@ -17,7 +17,7 @@ use raftwright_replica::NotAdmitted;
 use raftwright_replica::server::UNIT_BYTES;
 
 use crate::command::compare::{Compare, Test};
-use crate::command::txn::{Keys, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn};
+use crate::command::txn::{Keys, Only, Range, SMALL_READS_BYTES_MAX, Txn, TxnOp};
 use crate::command::{parse_single_put, unchecked_txn};
 
 use crate::lsm::ReadMode;
@@ -90,9 +90,9 @@ pub(crate) fn scanning_txn(command: &Bytes) -> Option<Txn> {
 }
 
 fn has_scan(txn: &Txn) -> bool {
-    let scans = |op: &Op| match op {
-        Op::Get(range) => is_scan(range),
-        Op::Txn(txn) => has_scan(txn),
+    let scans = |op: &TxnOp| match op {
+        TxnOp::Get(range) => is_scan(range),
+        TxnOp::Txn(txn) => has_scan(txn),
         _ => false,
     };
     txn.compares.iter().any(|compare| matches!(compare.test, Test::Range { .. }))
@@ -119,7 +119,7 @@ impl MvccMap {
         for op in txn.success.iter().chain(&txn.failure) {
             let before = *bytes;
             match op {
-                Op::Get(Range { keys: Keys::One(key), .. }) => {
+                TxnOp::Get(Range { keys: Keys::One(key), .. }) => {
                     *bytes += match self.layers.get(key, NEWEST, ReadMode::Fast) {
                         Ok(Some(version)) => version.size(),
                         Ok(None) => 0,
@@ -127,7 +127,7 @@ impl MvccMap {
                         Err(_) => UNIT_BYTES as u64,
                     };
                 }
-                Op::Get(Range { keys, limit, only: Only::All | Only::Keys, .. }) => {
+                TxnOp::Get(Range { keys, limit, only: Only::All | Only::Keys, .. }) => {
                     let limit = if *limit == 0 { u64::MAX } else { *limit };
                     if self.add_range_bytes(keys, limit, bytes).is_err() {
                         let records = self.layers.estimate_count(keys).min(limit);
@@ -136,10 +136,10 @@ impl MvccMap {
                         *bytes += records.saturating_mul(average).min(READ_BYTES_MAX);
                     }
                 }
-                Op::Txn(txn) => self.add_read_bytes(txn, bytes),
+                TxnOp::Txn(txn) => self.add_read_bytes(txn, bytes),
                 _ => {}
             }
-            if let Op::Get(Range { omits_large: true, .. }) = op {
+            if let TxnOp::Get(Range { omits_large: true, .. }) = op {
                 *bytes = SMALL_READS_BYTES_MAX.clamp(before, *bytes);
             }
         }
@@ -195,10 +195,10 @@ impl MvccMap {
         compares.map(Scans::one).fold(branch, Add::add)
     }
 
-    fn branch_scans(&self, ops: &[Op]) -> Scans {
-        let of_op = |op: &Op| match op {
-            Op::Get(range) if is_scan(range) => Scans::one(self.read_keys(range)),
-            Op::Txn(txn) => self.scans(txn),
+    fn branch_scans(&self, ops: &[TxnOp]) -> Scans {
+        let of_op = |op: &TxnOp| match op {
+            TxnOp::Get(range) if is_scan(range) => Scans::one(self.read_keys(range)),
+            TxnOp::Txn(txn) => self.scans(txn),
             _ => Scans::default(),
         };
         ops.iter().map(of_op).fold(Scans::default(), Add::add)

@@ -21,7 +21,7 @@ use super::flusher::Flusher;
 use super::layers::NEWEST;
 use crate::command::parse_single_put;
 use crate::lsm::{FileStatus, ReadMode};
-use crate::{CHANGE_BYTES_MAX, Keys, Op, Txn};
+use crate::{CHANGE_BYTES_MAX, Keys, Txn, TxnOp};
 
 /// A tombstone stores its key in the value log and in the index, whose inner pages repeat a very
 /// long key twice more.
@@ -35,10 +35,10 @@ const REPLACED_KEYS_MAX: usize = 25_000;
 const BYTES_PER_VISIT: u64 = 4;
 
 /// Calls `visit` for each operation of both branches, including those of nested transactions.
-fn visit_ops(txn: &Txn, visit: &mut impl FnMut(&Op)) {
+fn visit_ops(txn: &Txn, visit: &mut impl FnMut(&TxnOp)) {
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
-            Op::Txn(nested) => visit_ops(nested, visit),
+            TxnOp::Txn(nested) => visit_ops(nested, visit),
             op => visit(op),
         }
     }
@@ -65,7 +65,7 @@ impl MvccMap {
         let bytes_max = self.bytes.min(CHANGE_BYTES_MAX as u64);
         let mut bytes = 0;
         visit_ops(&txn, &mut |op| {
-            if let Op::Update { key, value: None, .. } = op {
+            if let TxnOp::Update { key, value: None, .. } = op {
                 bytes += match self.layers.get(key, NEWEST, ReadMode::Fast) {
                     Ok(version) => version.map_or(0, |version| version.size()),
                     // The size is not in memory, so assume the worst.
@@ -95,8 +95,8 @@ impl MvccMap {
         let Some(txn) = txn_in(command) else { return Ok(()) };
         let mut needed = 0;
         visit_ops(&txn, &mut |op| match op {
-            Op::Delete(Keys::One(key)) => needed += KEY_COPIES_MAX * key.len() as u64,
-            Op::Delete(keys) => needed += self.layers.files.index.deletion_bytes(keys),
+            TxnOp::Delete(Keys::One(key)) => needed += KEY_COPIES_MAX * key.len() as u64,
+            TxnOp::Delete(keys) => needed += self.layers.files.index.deletion_bytes(keys),
             _ => {}
         });
         let needed = needed.min(all_bytes);
@@ -223,7 +223,7 @@ impl MvccMap {
                 prefetch(&compare.key);
             }
             visit_ops(&txn, &mut |op| match op {
-                Op::Put(key, _) | Op::Update { key, .. } | Op::Delete(Keys::One(key)) => {
+                TxnOp::Put(key, _) | TxnOp::Update { key, .. } | TxnOp::Delete(Keys::One(key)) => {
                     prefetch(key)
                 }
                 _ => {}

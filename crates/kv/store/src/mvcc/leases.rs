@@ -30,7 +30,7 @@ use raftwright_replica::{LeaseRequest, LeaseResponse, LeaseTable, Term};
 
 use crate::command::{LEASE_FORMAT, RENEWED_MAX};
 use crate::permissions::clearly_permits_renewal;
-use crate::{Answer, Command, Rejection};
+use crate::{Command, StoreAnswer, StoreRejection};
 
 /// What a takeover adds to the TTL, in milliseconds. etcd needs at least 1 s to replace a leader,
 /// and then adds 1 s. Logs replay differently if this value changes.
@@ -124,7 +124,10 @@ impl LeaseTable for SharedLeases {
             Ok(Command::TimeToLive(ids)) => (leases.remaining(&ids, term, time_ms, true), None),
             _ => return None,
         };
-        Some(LeaseResponse { response: Answer::Renewed { revision, ttls_ms }.encode(), renewed })
+        Some(LeaseResponse {
+            response: StoreAnswer::Renewed { revision, ttls_ms }.encode(),
+            renewed,
+        })
     }
 
     fn revoked_by(&self, command: &Bytes) -> Option<u64> {
@@ -183,9 +186,14 @@ impl Leases {
     }
 
     /// Creates a fixed lease without keys. Fails if the ID is in use.
-    pub(crate) fn grant(&mut self, id: u64, ttl_ms: u64, ends_at: u64) -> Result<(), Rejection> {
+    pub(crate) fn grant(
+        &mut self,
+        id: u64,
+        ttl_ms: u64,
+        ends_at: u64,
+    ) -> Result<(), StoreRejection> {
         if self.all.contains_key(&id) {
-            return Err(Rejection::LeaseExists);
+            return Err(StoreRejection::LeaseExists);
         }
         self.all.insert(id, Lease { ttl_ms, ends_at, keys: BTreeSet::new() });
         let is_new = self.ends.insert((ends_at, id));

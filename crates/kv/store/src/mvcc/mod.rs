@@ -63,7 +63,7 @@
 //! ```
 //!
 //! The store is still at revision 5, and reads at revisions 4 and 5 return what they did before. A
-//! read or a watch at revision 3 now fails with [`Rejection::Compacted`]. The events of revision 4
+//! read or a watch at revision 3 now fails with [`StoreRejection::Compacted`]. The events of revision 4
 //! no longer include the records that they replaced.
 //!
 //! Compaction is a replicated command, so all members agree on which revisions are readable. The
@@ -106,8 +106,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::command::answer::Answer;
-use crate::command::rejection::Rejection;
+use crate::command::answer::StoreAnswer;
+use crate::command::rejection::StoreRejection;
 use crate::command::txn::Keys;
 use crate::lsm::Revision;
 
@@ -263,40 +263,40 @@ impl MvccMap {
     }
 
     /// Creates a lease that expires `ttl_ms` after the cluster time `now`.
-    pub(crate) fn grant_lease(&mut self, id: u64, ttl_ms: u64, now: u64) -> Answer {
+    pub(crate) fn grant_lease(&mut self, id: u64, ttl_ms: u64, now: u64) -> StoreAnswer {
         let mut leases = self.leases.write();
         match leases.grant(id, ttl_ms, now.saturating_add(ttl_ms)) {
             Ok(()) => {
                 leases.start_timer(id);
                 self.activity.leases_granted += 1;
-                Answer::Changed { revision: self.revision }
+                StoreAnswer::Changed { revision: self.revision }
             }
-            Err(rejection) => Answer::Rejected(rejection),
+            Err(rejection) => StoreAnswer::Rejected(rejection),
         }
     }
 
     /// Renews leases at the cluster time `now`. The response has the TTL of each lease, or 0 if the
     /// lease does not exist.
-    pub(crate) fn renew_leases(&mut self, ids: &[u64], now: u64) -> Answer {
+    pub(crate) fn renew_leases(&mut self, ids: &[u64], now: u64) -> StoreAnswer {
         let mut leases = self.leases.write();
         let ttls_ms: Vec<u64> = ids.iter().map(|id| leases.renew(*id, now)).collect();
         for id in ids {
             leases.start_timer(*id);
         }
-        Answer::Renewed { revision: self.revision, ttls_ms }
+        StoreAnswer::Renewed { revision: self.revision, ttls_ms }
     }
 
     /// Revokes a lease and deletes all of its keys in a single revision.
-    pub(crate) fn revoke_lease(&mut self, id: u64) -> io::Result<Answer> {
+    pub(crate) fn revoke_lease(&mut self, id: u64) -> io::Result<StoreAnswer> {
         let Some(lease) = self.leases.write().remove(id) else {
-            return Ok(Answer::Rejected(Rejection::LeaseNotFound));
+            return Ok(StoreAnswer::Rejected(StoreRejection::LeaseNotFound));
         };
         self.activity.leases_revoked += 1;
         for key in lease.keys {
             self.delete(&Keys::One(key))?;
         }
         self.commit_changes()?;
-        Ok(Answer::Changed { revision: self.revision })
+        Ok(StoreAnswer::Changed { revision: self.revision })
     }
 
     /// Revokes leases that have expired.
@@ -309,33 +309,37 @@ impl MvccMap {
     }
 
     /// Compacts the history at `revision`. The memory is freed later, by [`Self::free_slice`].
-    pub(crate) fn compact(&mut self, revision: u64) -> io::Result<Answer> {
+    pub(crate) fn compact(&mut self, revision: u64) -> io::Result<StoreAnswer> {
         // The first change has revision 2, so there is nothing to drop before it.
         if revision > 2 {
             if revision > self.revision {
-                return Ok(Answer::Rejected(Rejection::Future { revision: self.revision }));
+                return Ok(StoreAnswer::Rejected(StoreRejection::Future {
+                    revision: self.revision,
+                }));
             }
             if revision <= self.compacted() {
-                return Ok(Answer::Rejected(Rejection::Compacted { oldest: self.oldest }));
+                return Ok(StoreAnswer::Rejected(StoreRejection::Compacted {
+                    oldest: self.oldest,
+                }));
             }
             self.history_bytes = self.layers.history_bytes_after(revision)?;
             self.oldest = revision - 1;
         }
         self.compacted_at = self.compacted_at.max(revision);
-        Ok(Answer::Changed { revision: self.revision })
+        Ok(StoreAnswer::Changed { revision: self.revision })
     }
 
     /// Like [`Self::compact`], but also drops the changes of `revision`.
-    pub(crate) fn discard_history(&mut self, revision: u64) -> io::Result<Answer> {
+    pub(crate) fn discard_history(&mut self, revision: u64) -> io::Result<StoreAnswer> {
         if revision > self.revision {
-            return Ok(Answer::Rejected(Rejection::Future { revision: self.revision }));
+            return Ok(StoreAnswer::Rejected(StoreRejection::Future { revision: self.revision }));
         }
         if revision <= self.oldest {
-            return Ok(Answer::Rejected(Rejection::Compacted { oldest: self.oldest }));
+            return Ok(StoreAnswer::Rejected(StoreRejection::Compacted { oldest: self.oldest }));
         }
         self.history_bytes = self.layers.history_bytes_after(revision)?;
         self.oldest = revision;
-        Ok(Answer::Changed { revision: self.revision })
+        Ok(StoreAnswer::Changed { revision: self.revision })
     }
 
     /// Returns a revision such that compacting up to it leaves at most `bytes_max` bytes of

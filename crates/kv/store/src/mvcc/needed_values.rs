@@ -13,7 +13,7 @@ use std::io;
 use raftwright_replica::NotAdmitted;
 
 use crate::command::compare::Test;
-use crate::command::txn::{Keys, Only, Op, Range, Txn};
+use crate::command::txn::{Keys, Only, Range, Txn, TxnOp};
 use crate::lsm::{ReadMode, Revision};
 
 use super::MvccMap;
@@ -74,7 +74,7 @@ impl MvccMap {
         }
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
-                Op::Get(Range { keys, revision, only: Only::All, .. }) => {
+                TxnOp::Get(Range { keys, revision, only: Only::All, .. }) => {
                     // A future revision may exist by the time that the command is applied. A read
                     // at a compacted revision is rejected before it reads anything.
                     if *revision == 0 || *revision > self.revision {
@@ -83,11 +83,11 @@ impl MvccMap {
                         self.add_values(keys, *revision, needed)?;
                     }
                 }
-                Op::Update { key, value: None, .. } => {
+                TxnOp::Update { key, value: None, .. } => {
                     self.add_values(&Keys::One(key.clone()), NEWEST, needed)?;
                 }
-                Op::Txn(nested) => self.add_values_of_txn(nested, needed)?,
-                Op::Get(_) | Op::Update { .. } | Op::Put(..) | Op::Delete(_) => {}
+                TxnOp::Txn(nested) => self.add_values_of_txn(nested, needed)?,
+                TxnOp::Get(_) | TxnOp::Update { .. } | TxnOp::Put(..) | TxnOp::Delete(_) => {}
             }
         }
         Ok(())

@@ -4,14 +4,14 @@ use std::io;
 
 use raftwright_replica::Answering;
 
-use crate::command::answer::{ANSWER_BYTES_MAX, Answer, Found};
-use crate::command::rejection::Rejection;
+use crate::command::answer::{ANSWER_BYTES_MAX, Found, StoreAnswer};
+use crate::command::rejection::StoreRejection;
 use crate::command::txn::{
     CHANGE_BYTES_MAX, Keys, LARGE_OPS_MAX, NESTED_OPS_MAX, Only, Range, SMALL_READS_BYTES_MAX, Txn,
 };
 
 use crate::lsm::{ReadMode, Revision};
-use crate::watch::watcher::Selection;
+use crate::watch::watcher::WatchFilter;
 
 use super::history::ChangeHistory;
 use super::layers::{Layers, NEWEST, Version};
@@ -77,15 +77,15 @@ impl Budget {
 impl MvccMap {
     /// Reads a range at the revision that `range` specifies, up to about [`BATCH_BYTES`]. The client
     /// requests the next page itself, so a crowd of clients with long lists needs little memory.
-    pub(crate) fn range(&self, range: Range) -> Answering<Answer> {
+    pub(crate) fn range(&self, range: Range) -> Answering<StoreAnswer> {
         if let Err(rejection) = self.check_revision(range.revision) {
-            return Answering::Done(Answer::Rejected(rejection));
+            return Answering::Done(StoreAnswer::Rejected(rejection));
         }
         let revision = self.revision;
         let oldest = if range.revision == 0 { revision } else { range.revision };
         self.answer(oldest, move |layers, mode| {
             let found = layers.read_range(&range, &mut Budget::new(BATCH_BYTES), mode)?;
-            Ok(Answer::Range { revision, found })
+            Ok(StoreAnswer::Range { revision, found })
         })
     }
 
@@ -96,9 +96,9 @@ impl MvccMap {
     fn answer(
         &self,
         oldest: u64,
-        read: impl Fn(&Layers, ReadMode) -> Result<Answer, ReadError> + Send + 'static,
-    ) -> Answering<Answer> {
-        let rejected = |error: ReadError| Answer::Rejected(error.into());
+        read: impl Fn(&Layers, ReadMode) -> Result<StoreAnswer, ReadError> + Send + 'static,
+    ) -> Answering<StoreAnswer> {
+        let rejected = |error: ReadError| StoreAnswer::Rejected(error.into());
         match read(&self.layers, ReadMode::Fast) {
             Err(ReadError::WouldBlock) => {
                 let view = self.layers.copy_after(oldest);
@@ -111,12 +111,14 @@ impl MvccMap {
     }
 
     /// Checks that `revision` is neither compacted nor in the future. 0 means the newest revision.
-    pub(super) fn check_revision(&self, revision: u64) -> Result<(), Rejection> {
+    pub(super) fn check_revision(&self, revision: u64) -> Result<(), StoreRejection> {
         match revision {
             0 => Ok(()),
-            _ if revision > self.revision => Err(Rejection::Future { revision: self.revision }),
+            _ if revision > self.revision => {
+                Err(StoreRejection::Future { revision: self.revision })
+            }
             _ if revision < self.oldest_readable() => {
-                Err(Rejection::Compacted { oldest: self.oldest })
+                Err(StoreRejection::Compacted { oldest: self.oldest })
             }
             _ => Ok(()),
         }
@@ -140,12 +142,14 @@ impl MvccMap {
 
     /// Answers a query for the changes to `keys` after the revision `after`, omitting the first
     /// `skip` changes.
-    pub(crate) fn events(&self, keys: Keys, after: u64, skip: u64) -> Answering<Answer> {
+    pub(crate) fn events(&self, keys: Keys, after: u64, skip: u64) -> Answering<StoreAnswer> {
         if after < self.oldest {
-            return Answering::Done(Answer::Rejected(Rejection::Compacted { oldest: self.oldest }));
+            return Answering::Done(StoreAnswer::Rejected(StoreRejection::Compacted {
+                oldest: self.oldest,
+            }));
         }
         let (revision, instance) = (self.revision, self.instance);
-        let reader = ChangeReader::new(&Selection::of(keys), after);
+        let reader = ChangeReader::new(&WatchFilter::of(keys), after);
         let limits = ChangeLimits {
             last_revision: revision,
             ..ChangeLimits::of_bytes(BATCH_BYTES as usize)
@@ -164,13 +168,13 @@ impl MvccMap {
                     }
                     // Several revisions come only in a batch that fits, so this splits the first.
                     if !budget.try_spend(change.record.size()) {
-                        return Ok(Answer::SomeEvents(events));
+                        return Ok(StoreAnswer::SomeEvents(events));
                     }
                     events.push(change.record);
                 }
                 let through = batch.rest.after().max(after);
                 if is_whole && (!events.is_empty() || through >= revision) {
-                    return Ok(Answer::Events { revision, through, events });
+                    return Ok(StoreAnswer::Events { revision, through, events });
                 }
                 mode.allow_waiting()?;
                 batch = batch.rest.read_layers(layers, instance, after, limits, mode)?;

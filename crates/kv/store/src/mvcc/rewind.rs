@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::Store;
-use crate::command::rejection::Rejection;
+use crate::command::rejection::StoreRejection;
 use crate::lsm::ReadMode;
 
 use super::record::NO_LEASE;
@@ -35,7 +35,7 @@ impl Store {
     /// file cannot be read or written.
     pub fn rewind(&mut self, revision: u64) -> Result<u64, ReadError> {
         if revision == 0 {
-            return Err(Rejection::Compacted { oldest: self.map.oldest }.into());
+            return Err(StoreRejection::Compacted { oldest: self.map.oldest }.into());
         }
         self.map.check_revision(revision)?;
 

@@ -17,11 +17,11 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::command::answer::{Answer, Done};
+use crate::command::answer::{Done, StoreAnswer};
 use crate::command::compare::{Compare, Test};
 use crate::command::conflicts::{Overlap, check_branch};
-use crate::command::rejection::Rejection;
-use crate::command::txn::{CHANGE_BYTES_MAX, Keys, Op, Txn};
+use crate::command::rejection::StoreRejection;
+use crate::command::txn::{CHANGE_BYTES_MAX, Keys, Txn, TxnOp};
 
 use crate::lsm::ReadMode;
 
@@ -37,23 +37,23 @@ const DELETED_AT_ONCE: usize = 1024;
 
 /// The result of a check. The outer error is a failure to read a file, and the inner error rejects
 /// the transaction.
-type Checked<T> = io::Result<Result<T, Rejection>>;
+type Checked<T> = io::Result<Result<T, StoreRejection>>;
 
 /// A transaction whose conditions have been evaluated.
 struct TxnPlan<'a> {
     succeeded: bool,
     /// The operations of the selected branch.
-    ops: &'a [Op],
+    ops: &'a [TxnOp],
     /// The plans of the nested transactions in `ops`, in order.
     inner: Vec<Self>,
 }
 
 impl TxnPlan<'_> {
     /// Returns the operations that will run, including those of nested transactions, in order.
-    fn flatten(&self) -> Vec<Op> {
+    fn flatten(&self) -> Vec<TxnOp> {
         let mut inner = self.inner.iter();
-        let expand = |op: &Op| match op {
-            Op::Txn(_) => inner.next().expect("each nested transaction has a plan").flatten(),
+        let expand = |op: &TxnOp| match op {
+            TxnOp::Txn(_) => inner.next().expect("each nested transaction has a plan").flatten(),
             _ => vec![op.clone()],
         };
         self.ops.iter().flat_map(expand).collect()
@@ -68,16 +68,16 @@ impl MvccMap {
 
     /// Applies a transaction that has already been validated against the command limits. If a file
     /// operation fails, the transaction may be partly applied.
-    pub(crate) fn apply(&mut self, txn: &Txn) -> io::Result<Answer> {
+    pub(crate) fn apply(&mut self, txn: &Txn) -> io::Result<StoreAnswer> {
         let plan = self.plan(txn)?;
         // Operations cannot be undone, so check all of them before running the first.
         if let Err(rejection) = self.check_plan(&plan, &mut 0)? {
-            return Ok(Answer::Rejected(rejection));
+            return Ok(StoreAnswer::Rejected(rejection));
         }
         let done = self.run(&plan, &mut Budget::of_txn(txn))?;
         self.commit_changes()?;
         self.activity.transactions += 1;
-        Ok(Answer::Txn { revision: self.revision, succeeded: plan.succeeded, done })
+        Ok(StoreAnswer::Txn { revision: self.revision, succeeded: plan.succeeded, done })
     }
 
     /// Evaluates the conditions, including those of nested transactions, against the state before
@@ -90,7 +90,7 @@ impl MvccMap {
         let ops = if succeeded { &txn.success } else { &txn.failure };
         let mut inner = Vec::new();
         for op in ops {
-            if let Op::Txn(nested) = op {
+            if let TxnOp::Txn(nested) = op {
                 inner.push(self.plan(nested)?);
             }
         }
@@ -137,27 +137,27 @@ impl MvccMap {
         let mut inner = plan.inner.iter();
         for op in plan.ops {
             let added = match op {
-                Op::Put(key, value) => Ok(RECORD_BYTES + key.len() + value.len()),
-                Op::Get(range) => self.check_revision(range.revision).map(|()| 0),
-                Op::Update { key, value, lease } => {
+                TxnOp::Put(key, value) => Ok(RECORD_BYTES + key.len() + value.len()),
+                TxnOp::Get(range) => self.check_revision(range.revision).map(|()| 0),
+                TxnOp::Update { key, value, lease } => {
                     self.check_update(key, value.as_ref(), *lease)?
                 }
-                Op::Delete(_) => Ok(0),
-                Op::Txn(_) => {
+                TxnOp::Delete(_) => Ok(0),
+                TxnOp::Txn(_) => {
                     let plan = inner.next().expect("each nested transaction has a plan");
                     self.check_plan(plan, bytes)?.map(|()| 0)
                 }
             };
             match added {
                 Ok(added) if *bytes + added <= CHANGE_BYTES_MAX => *bytes += added,
-                Ok(_) => return Ok(Err(Rejection::TooLarge)),
+                Ok(_) => return Ok(Err(StoreRejection::TooLarge)),
                 Err(rejection) => return Ok(Err(rejection)),
             }
         }
         Ok(Ok(()))
     }
 
-    /// Checks that an [`Op::Update`] can succeed. Returns the size of the record that it will
+    /// Checks that an [`TxnOp::Update`] can succeed. Returns the size of the record that it will
     /// write.
     fn check_update(
         &self,
@@ -167,12 +167,12 @@ impl MvccMap {
     ) -> Checked<usize> {
         // etcd reports a missing lease before a missing key.
         if lease.is_some_and(|lease| lease != NO_LEASE && self.leases.read().get(lease).is_none()) {
-            return Ok(Err(Rejection::LeaseNotFound));
+            return Ok(Err(StoreRejection::LeaseNotFound));
         }
         let mut old_size = 0;
         if value.is_none() || lease.is_none() {
             let Some(old) = self.layers.get(key, NEWEST, ReadMode::Blocking)? else {
-                return Ok(Err(Rejection::KeyNotFound));
+                return Ok(Err(StoreRejection::KeyNotFound));
             };
             old_size = old.size() as usize;
         }
@@ -185,19 +185,19 @@ impl MvccMap {
         let mut done = Vec::with_capacity(plan.ops.len());
         for op in plan.ops {
             done.push(match op {
-                Op::Put(key, value) => {
+                TxnOp::Put(key, value) => {
                     self.put(key, value, NO_LEASE)?;
                     Done::Put
                 }
-                Op::Update { key, value, lease } => {
+                TxnOp::Update { key, value, lease } => {
                     self.update(key, value.as_deref(), *lease)?;
                     Done::Put
                 }
-                Op::Delete(keys) => Done::Deleted(self.delete(keys)?),
-                Op::Get(range) => {
+                TxnOp::Delete(keys) => Done::Deleted(self.delete(keys)?),
+                TxnOp::Get(range) => {
                     Done::Got(self.layers.read_range(range, budget, ReadMode::Blocking)?)
                 }
-                Op::Txn(_) => {
+                TxnOp::Txn(_) => {
                     let plan = inner.next().expect("each nested transaction has a plan");
                     Done::Txn { succeeded: plan.succeeded, done: self.run(plan, budget)? }
                 }

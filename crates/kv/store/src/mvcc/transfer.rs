@@ -10,8 +10,8 @@ use raftwright_replica::StateFiles;
 
 use crate::Store;
 use crate::command::TXN_FORMAT;
-use crate::command::answer::Answer;
-use crate::command::rejection::Rejection;
+use crate::command::answer::StoreAnswer;
+use crate::command::rejection::StoreRejection;
 use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Txn};
 use crate::lsm::{FileSet, ReadMode, Storage};
 
@@ -151,16 +151,17 @@ impl MapImport {
     /// # Errors
     /// The transaction exceeds a size limit or the quota.
     pub fn apply(&mut self, txn: &Txn) -> io::Result<()> {
-        let too_large = |why: Rejection| io::Error::new(ErrorKind::InvalidInput, why.to_string());
+        let too_large =
+            |why: StoreRejection| io::Error::new(ErrorKind::InvalidInput, why.to_string());
         let may_change_twice = match txn.check_keys() {
             Ok(format) => format != TXN_FORMAT,
-            Err(Rejection::DuplicateKey) => true,
+            Err(StoreRejection::DuplicateKey) => true,
             Err(why) => return Err(too_large(why)),
         };
         let map = &mut self.store.map;
         let before = map.revision;
-        if map.apply(txn)? == Answer::Rejected(Rejection::TooLarge) {
-            return Err(too_large(Rejection::TooLarge));
+        if map.apply(txn)? == StoreAnswer::Rejected(StoreRejection::TooLarge) {
+            return Err(too_large(StoreRejection::TooLarge));
         }
         if may_change_twice && map.revision > before {
             self.oldest = self.oldest.max(before + 1);

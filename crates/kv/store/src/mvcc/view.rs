@@ -5,7 +5,7 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::command::rejection::Rejection;
+use crate::command::rejection::StoreRejection;
 use crate::command::txn::{Keys, Only, Range};
 use crate::lsm::ReadMode;
 
@@ -64,7 +64,7 @@ pub struct Batch {
 pub enum ReadError {
     /// The requested revision is compacted or in the future.
     #[error(transparent)]
-    Rejected(#[from] Rejection),
+    Rejected(#[from] StoreRejection),
     /// The read cannot be completed in [`ReadMode::Fast`]. Retry it in another mode.
     #[error("the read would block on disk I/O")]
     WouldBlock,
@@ -83,7 +83,7 @@ impl From<io::Error> for ReadError {
     }
 }
 
-impl From<ReadError> for Rejection {
+impl From<ReadError> for StoreRejection {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Rejected(rejection) => rejection,
@@ -101,9 +101,9 @@ impl MvccMap {
 
     /// Returns a view for reading the changes after the revision `after`. This works even for
     /// compacted changes, as long as this member still holds them for its watchers.
-    pub(crate) fn changes_view(&self, after: u64) -> Result<ReadView, Rejection> {
+    pub(crate) fn changes_view(&self, after: u64) -> Result<ReadView, StoreRejection> {
         if after < self.changes_released_through() {
-            return Err(Rejection::Compacted { oldest: self.oldest });
+            return Err(StoreRejection::Compacted { oldest: self.oldest });
         }
         Ok(self.view_from(after.min(self.revision)))
     }
@@ -147,11 +147,13 @@ impl ReadView {
     }
 
     /// Checks that this view can read `revision`, and resolves 0 to the newest revision.
-    const fn checked(&self, revision: u64) -> Result<u64, Rejection> {
+    const fn checked(&self, revision: u64) -> Result<u64, StoreRejection> {
         match revision {
             0 => Ok(self.revision),
-            _ if revision > self.revision => Err(Rejection::Future { revision: self.revision }),
-            _ if revision < self.oldest => Err(Rejection::Compacted { oldest: self.oldest }),
+            _ if revision > self.revision => {
+                Err(StoreRejection::Future { revision: self.revision })
+            }
+            _ if revision < self.oldest => Err(StoreRejection::Compacted { oldest: self.oldest }),
             _ => Ok(revision),
         }
     }

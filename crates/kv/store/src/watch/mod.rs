@@ -11,7 +11,7 @@ pub mod watcher;
 
 use bytes::Bytes;
 
-use crate::command::answer::{Answer, Query};
+use crate::command::answer::{Query, StoreAnswer};
 use crate::command::txn::Keys;
 use crate::mvcc::Record;
 
@@ -63,10 +63,14 @@ impl Watch {
     ///
     /// # Errors
     /// Returns `answer` itself if it is not a list of changes. The watch is then unchanged.
-    pub fn handle_answer(&mut self, answer: Answer, version: u64) -> Result<Vec<Record>, Answer> {
+    pub fn handle_answer(
+        &mut self,
+        answer: StoreAnswer,
+        version: u64,
+    ) -> Result<Vec<Record>, StoreAnswer> {
         let (revision, through, events) = match answer {
-            Answer::Events { revision, through, events } => (revision, through, events),
-            Answer::SomeEvents(events) => {
+            StoreAnswer::Events { revision, through, events } => (revision, through, events),
+            StoreAnswer::SomeEvents(events) => {
                 self.incomplete.extend(events);
                 self.version = 0;
                 return Ok(Vec::new());

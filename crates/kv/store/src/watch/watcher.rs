@@ -2,7 +2,7 @@
 //! watcher's position in the history. Both the server and the simulator run this code.
 //!
 //! A server reads each change from the store once, into a shared buffer called [`RecentChanges`]. A
-//! watcher reads the changes after its [`Cursor`] from that buffer. If the watcher has fallen
+//! watcher reads the changes after its [`WatchCursor`] from that buffer. If the watcher has fallen
 //! behind the buffer, it reads from the store with a [`ChangeReader`] instead. If that reader would
 //! have to scan the history, one scan serves all such watchers, through [`PastChanges`].
 //!
@@ -31,7 +31,7 @@ const SKIPPED_BYTES: usize = 16;
 
 /// The filter and options of a watcher.
 #[derive(Clone, Debug)]
-pub struct Selection {
+pub struct WatchFilter {
     /// The watched keys.
     pub keys: Keys,
     /// Whether puts are reported.
@@ -48,7 +48,7 @@ pub struct Selection {
 /// The position of a watcher in the history. Every change up to this revision has either been sent
 /// or is not wanted.
 #[derive(Clone, Copy, Debug)]
-pub struct Cursor(u64);
+pub struct WatchCursor(u64);
 
 /// The events of one or more whole revisions, and the revision up to which the list is complete. An
 /// event includes the previous record only if that record should be sent.
@@ -102,7 +102,7 @@ pub fn allows_progress(through: u64, known: u64, has_unread: bool) -> bool {
     known <= through && !has_unread
 }
 
-impl Cursor {
+impl WatchCursor {
     /// Creates the cursor for a watcher that wants the changes from the revision `start` onward. If
     /// `start` is 0, the watcher gets the changes after the revision `newest`.
     #[must_use]
@@ -127,7 +127,7 @@ impl Cursor {
     }
 }
 
-impl Selection {
+impl WatchFilter {
     /// Selects all puts and deletions of `keys`, without previous records.
     #[must_use]
     pub const fn of(keys: Keys) -> Self {
@@ -224,7 +224,7 @@ impl RecentChanges {
     #[must_use]
     pub fn read(
         &self,
-        selection: &Selection,
+        selection: &WatchFilter,
         after: u64,
         batch_bytes: usize,
     ) -> Option<EventBatch> {
@@ -265,14 +265,14 @@ impl Block {
     }
 
     /// Returns `true` if the block has everything that a watcher needs right after `after`.
-    fn serves(&self, selection: &Selection, after: u64) -> bool {
+    fn serves(&self, selection: &WatchFilter, after: u64) -> bool {
         let filter = &self.reader.filter;
         (self.reader.after()..self.through).contains(&after)
             && filter.keys.covers(&selection.keys)
             && (!selection.has_previous || filter.previous.covers(&selection.keys))
     }
 
-    fn read(&self, selection: &Selection, after: u64, batch_bytes: usize) -> EventBatch {
+    fn read(&self, selection: &WatchFilter, after: u64, batch_bytes: usize) -> EventBatch {
         let key = |at: &usize| self.changes[*at].record.key();
         let keys = &selection.keys;
         let later = &self.by_key[self.by_key.partition_point(|at| key(at) < keys.first())..];
@@ -320,7 +320,7 @@ impl PastChanges {
     #[must_use]
     pub fn read(
         &self,
-        selection: &Selection,
+        selection: &WatchFilter,
         after: u64,
         batch_bytes: usize,
     ) -> Option<EventBatch> {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftwright_replica::disk_budget::Space;
 use raftwright_replica::{Admission, FileStorage, Maintenance, NotAdmitted};
 use raftwright_store::{
-    Command, Keys, Only, Op, Range, ReadMode, SMALL_READS_BYTES_MAX, StorageOptions, Txn,
+    Command, Keys, Only, Range, ReadMode, SMALL_READS_BYTES_MAX, StorageOptions, Txn, TxnOp,
 };
 
 use crate::support::chance::Chance;
@@ -26,7 +26,7 @@ fn new_member(seed: u64, options: StorageOptions) -> Member {
     member
 }
 
-fn txn(ops: impl IntoIterator<Item = Op>) -> Bytes {
+fn txn(ops: impl IntoIterator<Item = TxnOp>) -> Bytes {
     Command::Txn(Txn { success: ops.into_iter().collect(), ..Txn::default() }).encode()
 }
 
@@ -36,7 +36,7 @@ fn job(number: u64) -> Bytes {
 
 fn put_jobs(numbers: impl IntoIterator<Item = u64>, value_bytes: usize) -> Bytes {
     let unique = BTreeSet::from_iter(numbers);
-    txn(unique.into_iter().map(|number| Op::Put(job(number), vec![7; value_bytes].into())))
+    txn(unique.into_iter().map(|number| TxnOp::Put(job(number), vec![7; value_bytes].into())))
 }
 
 fn compact(member: &mut Member) {
@@ -63,13 +63,13 @@ fn reading_the_head_of_a_drained_queue_is_cheap_and_compaction_drops_its_tombsto
     let mut member = new_member(1, OPTIONS);
     // Large values elsewhere keep the value-log GC from ever being due.
     member.apply(&txn(
-        (0..12).map(|it| Op::Put(format!("/blob/{it}").into(), vec![1; 1 << 19].into()))
+        (0..12).map(|it| TxnOp::Put(format!("/blob/{it}").into(), vec![1; 1 << 19].into()))
     ));
     for first in (0..JOBS).step_by(100) {
         member.apply(&put_jobs(first..first + 100, 3));
         member.settle();
     }
-    member.apply(&txn([Op::Delete(Keys::Between(job(0), job(JOBS - 10)))]));
+    member.apply(&txn([TxnOp::Delete(Keys::Between(job(0), job(JOBS - 10)))]));
     let (head, visited) = first_keys(&member, Keys::prefix("/queue/"), 1);
     assert_eq!(head, [job(JOBS - 10)]);
     assert!(visited < 700, "the read visited {visited} keys");
@@ -97,7 +97,7 @@ fn skipping_deleted_keys_misses_no_existing_key() {
         };
         let keys = Vec::from_iter(BTreeSet::from_iter((0..8000).map(|_| key())));
         for part in keys.chunks(100) {
-            member.apply(&txn(part.iter().map(|key| Op::Put(key.clone(), Bytes::new()))));
+            member.apply(&txn(part.iter().map(|key| TxnOp::Put(key.clone(), Bytes::new()))));
             member.settle();
         }
 
@@ -107,13 +107,13 @@ fn skipping_deleted_keys_misses_no_existing_key() {
             rest.split_at_checked(chance.below(1500) as usize)
         {
             if let Some(first) = deleted.first() {
-                member.apply(&txn([Op::Delete(Keys::Between(first.clone(), next.clone()))]));
+                member.apply(&txn([TxnOp::Delete(Keys::Between(first.clone(), next.clone()))]));
             }
             kept.push(next.clone());
             rest = later;
         }
         if let Some(first) = rest.first() {
-            member.apply(&txn([Op::Delete(Keys::From(first.clone()))]));
+            member.apply(&txn([TxnOp::Delete(Keys::From(first.clone()))]));
         }
         assert_eq!(first_keys(&member, Keys::ALL, 1000).0, kept, "seed {seed}");
         let end = kept.pop().unwrap();
@@ -234,7 +234,7 @@ fn a_transaction_loads_no_large_records_for_reads_that_omit_them() {
     member.apply(&put_jobs(10..20, 20_000));
     member.checkpoint();
     let mut run = |only: Only, reads: Vec<Keys>| {
-        let get = |keys| Op::Get(Range { only, omits_large: true, ..Range::of(keys) });
+        let get = |keys| TxnOp::Get(Range { only, omits_large: true, ..Range::of(keys) });
         let before = member.store.file_stats().cache_misses;
         let bytes = member.apply(&txn(reads.into_iter().map(get))).len() as u64;
         (bytes, member.store.file_stats().cache_misses - before)
@@ -258,7 +258,7 @@ fn a_count_at_an_old_revision_does_not_visit_all_later_versions() {
     for round in 0..300 {
         member.apply(&put_jobs(0..20, 1));
         counts.push((member.store.revision(), 20));
-        member.apply(&txn([Op::Delete(Keys::From(job(15 + round % 5)))]));
+        member.apply(&txn([TxnOp::Delete(Keys::From(job(15 + round % 5)))]));
         counts.push((member.store.revision(), 15 + round % 5));
         if round == 280 {
             member.checkpoint();
@@ -278,19 +278,19 @@ fn a_deletion_of_long_keys_is_flushed_in_parts() {
     let mut member = new_member(1, OPTIONS);
     for number in 0..200 {
         let key = [&job(number)[..], &[b'x'; 10_000]].concat();
-        member.apply(&txn([Op::Put(key.into(), Bytes::new())]));
+        member.apply(&txn([TxnOp::Put(key.into(), Bytes::new())]));
     }
     member.checkpoint();
 
     // A single flush of all tombstones would fail, and would leave all of them in memory.
     member.disk.set_free(Some(3_000_000));
-    member.apply(&txn([Op::Delete(Keys::ALL)]));
+    member.apply(&txn([TxnOp::Delete(Keys::ALL)]));
     assert!(member.store.newest_view().memtable_bytes() < 1_800_000);
 }
 
 #[test]
 fn a_put_that_keeps_its_value_needs_space_for_that_value() {
-    let keep = |number| Op::Update { key: job(number), value: None, lease: Some(0) };
+    let keep = |number| TxnOp::Update { key: job(number), value: None, lease: Some(0) };
     for (cache_bytes, expected) in [(1 << 20, 200_000..201_000), (0, 200_000..2_000_000)] {
         let mut member = new_member(1, StorageOptions { cache_bytes, ..OPTIONS });
         member.apply(&put_jobs(0..10, 100_000));
@@ -354,7 +354,7 @@ impl OnVolume {
     }
 
     fn delete(&mut self, keys: Keys) -> Result<(), NotAdmitted> {
-        let command = txn([Op::Delete(keys)]);
+        let command = txn([TxnOp::Delete(keys)]);
         self.0.store.admits(&command, 0)?;
         self.0.apply(&command);
         self.settle();
@@ -366,7 +366,7 @@ impl OnVolume {
 fn put_random_keys(chance: &mut Chance) -> Bytes {
     let mut key =
         || -> Bytes { (0..48).map(|_| b"0123456789abcdef"[chance.below(16) as usize]).collect() };
-    txn((0..100).map(|_| Op::Put(key(), "job".into())))
+    txn((0..100).map(|_| TxnOp::Put(key(), "job".into())))
 }
 
 #[test]
@@ -419,7 +419,7 @@ fn the_reserve_covers_long_keys_with_a_lease_among_short_keys() {
     volume.0.apply(&Command::GrantLease { id: 1, ttl_ms: 1 << 30 }.encode());
     let mut put_leased = || {
         let key = (0..1000).map(|_| chance.below(256) as u8).collect();
-        txn([Op::Update { key, value: Some(Bytes::new()), lease: Some(1) }])
+        txn([TxnOp::Update { key, value: Some(Bytes::new()), lease: Some(1) }])
     };
     while volume.add(&put_leased()) {}
     volume.0.apply(&Command::RevokeLease(1).encode());
@@ -432,7 +432,7 @@ fn deletions_on_a_full_volume_wait_until_earlier_ones_are_reclaimed() {
     let mut keys = Vec::new();
     loop {
         let key: Bytes = (0..1000).map(|_| chance.below(256) as u8).collect();
-        if !volume.add(&txn([Op::Put(key.clone(), Bytes::new())])) {
+        if !volume.add(&txn([TxnOp::Put(key.clone(), Bytes::new())])) {
             break;
         }
         keys.push(key);
@@ -441,7 +441,7 @@ fn deletions_on_a_full_volume_wait_until_earlier_ones_are_reclaimed() {
     // The background work runs only while a deletion is waiting.
     let mut waits = 0;
     for key in keys {
-        let command = txn([Op::Delete(Keys::One(key))]);
+        let command = txn([TxnOp::Delete(Keys::One(key))]);
         if let Err(why) = volume.0.store.admits(&command, 0) {
             assert!(matches!(why, NotAdmitted::Undecided(_)), "{why:?}");
             waits += 1;
@@ -484,7 +484,7 @@ fn frequent_lists_make_the_store_drop_the_compacted_tombstones_in_their_way() {
         member.checkpoint();
         for first in (0..2000).step_by(100) {
             member.apply(&put_jobs(first..first + 100, 3));
-            member.apply(&txn([Op::Delete(Keys::Between(job(first + 1), job(first + 100)))]));
+            member.apply(&txn([TxnOp::Delete(Keys::Between(job(first + 1), job(first + 100)))]));
         }
         if is_flushed {
             member.checkpoint();
@@ -513,7 +513,7 @@ fn lists_cause_at_most_one_purge_for_each_history_compaction() {
     compact(&mut member);
     for first in (0..2000).step_by(100) {
         member.apply(&put_jobs(first..first + 100, 3));
-        member.apply(&txn([Op::Delete(Keys::Between(job(first + 1), job(first + 100)))]));
+        member.apply(&txn([TxnOp::Delete(Keys::Between(job(first + 1), job(first + 100)))]));
     }
     let mut checkpoints = 0;
     for _ in 0..300 {
@@ -533,8 +533,10 @@ fn counting_at_a_recent_revision_does_not_visit_all_changed_keys() {
     }
     let revision = member.store.revision();
     member.apply(&put_jobs([5, 20_000, 20_001], 3));
-    member
-        .apply(&txn([Op::Delete(Keys::Between(job(0), job(7))), Op::Put("/x".into(), "".into())]));
+    member.apply(&txn([
+        TxnOp::Delete(Keys::Between(job(0), job(7))),
+        TxnOp::Put("/x".into(), "".into()),
+    ]));
     // A fast read refuses to visit so many keys.
     let count =
         member.store.read_view(revision).count(&Keys::prefix("/queue/"), revision, ReadMode::Fast);

@@ -4,11 +4,11 @@
 use bytes::Bytes;
 use raftwright_replica::Maintenance;
 use raftwright_store::watcher::{
-    Block, ChangeBatch, ChangeLimits, ChangeReader, KeySet, PastChanges, Selection,
+    Block, ChangeBatch, ChangeLimits, ChangeReader, KeySet, PastChanges, WatchFilter,
 };
 use raftwright_store::{
-    Answer, Command, KeyChange, Keys, Op, Query, Range, ReadError, ReadMode, Record, Rejection,
-    StorageOptions, Store, Txn,
+    Command, KeyChange, Keys, Query, Range, ReadError, ReadMode, Record, StorageOptions, Store,
+    StoreAnswer, StoreRejection, Txn, TxnOp,
 };
 
 use crate::support::chance::Chance;
@@ -56,7 +56,7 @@ fn read(store: &Store, reader: &ChangeReader, limits: ChangeLimits) -> ChangeBat
 /// pages that were read, and of entries that were visited.
 fn cost(store: &Store, keys: Keys, after: u64) -> (usize, u64, usize) {
     let limits = ChangeLimits { plan_bytes_max: 16 << 10, ..ChangeLimits::of_bytes(4096) };
-    let mut reader = ChangeReader::new(&Selection::of(keys), after);
+    let mut reader = ChangeReader::new(&WatchFilter::of(keys), after);
     let (mut count, mut visited, misses) = (0, 0, store.file_stats().cache_misses);
     while reader.after() < store.revision() {
         let batch = read(store, &reader, limits);
@@ -89,7 +89,9 @@ fn few_keys_in_a_long_history_cost_few_reads() {
     let misses = member.store.file_stats().cache_misses;
     let answer =
         member.store.ask(&Query::Events { keys: Keys::prefix("config/"), after: 1, skip: 0 });
-    assert!(matches!(answer, Answer::Events { events, through: 2005, .. } if events.len() == 4));
+    assert!(
+        matches!(answer, StoreAnswer::Events { events, through: 2005, .. } if events.len() == 4)
+    );
     assert!(member.store.file_stats().cache_misses - misses < 30);
 }
 
@@ -134,7 +136,7 @@ fn a_large_revision_is_read_within_the_limit() {
     run(&mut member, Txn::delete(Keys::prefix("big/")));
     flush(&mut member);
     let store = &member.store;
-    let selection = Selection { has_previous: true, ..Selection::of(Keys::prefix("big/")) };
+    let selection = WatchFilter { has_previous: true, ..WatchFilter::of(Keys::prefix("big/")) };
     let start = ChangeReader::new(&selection, after);
 
     let too_small = ChangeLimits { first_bytes_max: 0, ..ChangeLimits::of_bytes(1000) };
@@ -159,7 +161,7 @@ fn a_large_revision_is_read_within_the_limit() {
 }
 
 /// Returns the events of `selection` in `history` after the revision `after`.
-fn expected(history: &[KeyChange], selection: &Selection, after: u64) -> Vec<Event> {
+fn expected(history: &[KeyChange], selection: &WatchFilter, after: u64) -> Vec<Event> {
     let later = history.iter().filter(|change| change.record.mod_revision() > after);
     events(selection.events(later, 0, usize::MAX).0)
 }
@@ -174,19 +176,20 @@ fn change(member: &mut Member, chance: &mut Chance) -> Vec<KeyChange> {
         .store
         .ask(&Query::Range(Range::of(keys.clone())))
     {
-        Answer::Range { found, .. } => found.records,
+        StoreAnswer::Range { found, .. } => found.records,
         other => panic!("{other:?}"),
     };
     let mut keys: Vec<Bytes> = (0..=chance.below(4)).map(|_| chance.key()).collect();
     keys.sort();
     keys.dedup();
     keys.reverse();
-    let mut ops: Vec<Op> = keys.iter().map(|key| Op::Put(key.clone(), chance.value())).collect();
+    let mut ops: Vec<TxnOp> =
+        keys.iter().map(|key| TxnOp::Put(key.clone(), chance.value())).collect();
     let old = records(member, &Keys::ALL);
     if chance.below(6) == 0 {
         let deleted = chance.some_keys();
         keys = records(member, &deleted).iter().map(|it| it.key().to_vec().into()).collect();
-        ops = vec![Op::Delete(deleted)];
+        ops = vec![TxnOp::Delete(deleted)];
     }
     run(member, Txn { success: ops, ..Txn::default() });
 
@@ -220,10 +223,10 @@ fn every_way_to_read_yields_the_same_changes() {
         let mut history: Vec<_> = (0..60).flat_map(|_| change(&mut member, chance)).collect();
 
         for _ in 0..4 {
-            let selection = Selection {
+            let selection = WatchFilter {
                 has_puts: chance.below(4) > 0,
                 has_previous: chance.below(2) > 0,
-                ..Selection::of(chance.some_keys())
+                ..WatchFilter::of(chance.some_keys())
             };
             let after = 1 + chance.below(member.store.revision());
             let (mut reader, mut delivered) = (ChangeReader::new(&selection, after), Vec::new());
@@ -268,7 +271,7 @@ fn a_block_serves_only_the_watchers_that_it_covers() {
         (first, false, 61, false),
     ];
     for (keys, has_previous, after, is_served) in cases {
-        let selection = Selection { has_previous, ..Selection::of(keys) };
+        let selection = WatchFilter { has_previous, ..WatchFilter::of(keys) };
         let served = past.read(&selection, after, usize::MAX).map(|batch| events(batch.0));
         assert_eq!(served, is_served.then(|| expected(&history, &selection, after)));
     }
@@ -280,9 +283,9 @@ pub(crate) fn changes_of(
     store: &Store,
     keys: &Keys,
     after: u64,
-) -> Result<(Vec<KeyChange>, u64), Rejection> {
+) -> Result<(Vec<KeyChange>, u64), StoreRejection> {
     let view = store.changes_view(after)?;
-    let selection = Selection { has_previous: true, ..Selection::of(keys.clone()) };
+    let selection = WatchFilter { has_previous: true, ..WatchFilter::of(keys.clone()) };
     let mut reader = ChangeReader::new(&selection, after);
     let mut changes = Vec::new();
     loop {

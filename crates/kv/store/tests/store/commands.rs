@@ -8,7 +8,7 @@ use raftwright_replica::{
 };
 use raftwright_store::{
     ANSWER_BYTES_MAX, CHANGE_BYTES_MAX, COMMAND_OPS_MAX, Command, KEY_BYTES_MAX, Keys, Limits,
-    OPS_MAX, Op, RECORD_BYTES, Store, Txn, message, outline, watcher,
+    OPS_MAX, RECORD_BYTES, Store, Txn, TxnOp, message, outline, watcher,
 };
 
 /// Applies a message, and returns the response and the printed lines.
@@ -164,7 +164,7 @@ fn commands_are_summarized_in_a_few_words() {
     assert_eq!(txn(Txn::cas("beer", Some("cold".into()), "warm")), "cas beer");
     assert_eq!(txn(Txn::default()), "txn");
     let mut other = Txn::cas("beer", None, "warm");
-    other.success = vec![Op::Put("wine".into(), "red".into())];
+    other.success = vec![TxnOp::Put("wine".into(), "red".into())];
     assert_eq!(txn(other), "txn beer");
 }
 

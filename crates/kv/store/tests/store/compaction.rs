@@ -3,7 +3,8 @@
 use raftwright_replica::{Maintenance, StateMachine, Term};
 use raftwright_store::watcher::compacted_revision;
 use raftwright_store::{
-    Answer, Command, Keys, Limits, MapImport, Op, Query, Range, RecordMeta, Retention, Store, Txn,
+    Command, Keys, Limits, MapImport, Query, Range, RecordMeta, Retention, Store, StoreAnswer, Txn,
+    TxnOp,
 };
 
 use crate::changes::changes_of;
@@ -20,8 +21,8 @@ fn compacted_member() -> Member {
     for key in ["a", "b", "c"] {
         member.apply(&Command::from(Txn::put(key, SECRET.repeat(1000))).encode());
     }
-    let put = |key: &'static str| Op::Put(key.into(), "new".into());
-    let success = vec![put("a"), Op::Delete(Keys::From("b".into())), put("c")];
+    let put = |key: &'static str| TxnOp::Put(key.into(), "new".into());
+    let success = vec![put("a"), TxnOp::Delete(Keys::From("b".into())), put("c")];
     member.apply(&Command::Txn(Txn { success, ..Txn::default() }).encode());
     member.apply(&Command::Compact(5).encode());
     member.store.defragment();
@@ -59,7 +60,10 @@ fn a_compaction_frees_what_its_revision_replaced_and_keeps_its_events() {
         assert_eq!((compacted_revision(store), store.key_count()), (5, 2));
         assert!(changes_of(store, &Keys::ALL, 3).is_err());
         let read = |revision| store.ask(&Query::Range(Range { revision, ..Range::of(Keys::ALL) }));
-        assert!(matches!((read(4), read(5)), (Answer::Rejected(_), Answer::Range { .. })));
+        assert!(matches!(
+            (read(4), read(5)),
+            (StoreAnswer::Rejected(_), StoreAnswer::Range { .. })
+        ));
         assert_eq!(store.changes_view(4).expect("a view").oldest(), 5, "revision 4 is incomplete");
     }
 }
@@ -69,7 +73,7 @@ fn the_next_compaction_frees_the_tombstones() {
     let mut member = Member::new(1, TINY);
     member.use_files();
     member.apply(&Command::from(Txn::put(SECRET.repeat(1000), "")).encode());
-    let delete = Txn { success: vec![Op::Delete(Keys::prefix(""))], ..Txn::default() };
+    let delete = Txn { success: vec![TxnOp::Delete(Keys::prefix(""))], ..Txn::default() };
     for (txn, is_freed) in [(delete, false), (Txn::put("a", ""), true)] {
         member.apply(&Command::Txn(txn).encode());
         member.apply(&Command::Compact(member.store.revision()).encode());
@@ -106,10 +110,10 @@ fn before_the_upgrade_is_finished_the_leader_proposes_only_the_old_command() {
 fn the_leader_leaves_the_newest_revision_to_the_runbook_of_a_full_store() {
     let limits = Limits { history: Retention::MANUAL, map_bytes_max: 10_000, ..Limits::default() };
     let mut store = Store::new(limits);
-    let delete = Txn { success: vec![Op::Delete(Keys::prefix(""))], ..Txn::default() };
+    let delete = Txn { success: vec![TxnOp::Delete(Keys::prefix(""))], ..Txn::default() };
     for txn in [Txn::put("a", vec![0; 5000]), Txn::put("b", vec![0; 4500]), delete] {
         crate::support::run(&mut store, txn);
     }
     let response = try_apply(&mut store, &Command::Compact(4).encode()).expect("no error");
-    assert_eq!(Answer::decode(&response), Ok(Answer::Changed { revision: 4 }));
+    assert_eq!(StoreAnswer::decode(&response), Ok(StoreAnswer::Changed { revision: 4 }));
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raftwright_replica::{Admission, Authorization, Permissions};
-use raftwright_store::{Command, Keys, NESTING_MAX, Op, Rejection, Store, TXN_FORMAT, Txn};
+use raftwright_store::{Command, Keys, NESTING_MAX, Store, StoreRejection, TXN_FORMAT, Txn, TxnOp};
 
 use crate::support::chance::Chance;
 
@@ -10,50 +10,54 @@ fn random_txn(chance: &mut Chance, depth: u64) -> Txn {
     let [success, failure] = [(); 2].map(|()| {
         let count = chance.below(4);
         let op = |_| match chance.below(60) {
-            0 => Op::Put(Bytes::new(), Bytes::new()),
-            1..12 => Op::Delete(chance.some_keys()),
-            12..18 => Op::Update { key: chance.key(), value: None, lease: Some(0) },
-            18..42 if depth > 0 => Op::Txn(random_txn(chance, depth - 1).into()),
-            _ => Op::Put(chance.key(), Bytes::new()),
+            0 => TxnOp::Put(Bytes::new(), Bytes::new()),
+            1..12 => TxnOp::Delete(chance.some_keys()),
+            12..18 => TxnOp::Update { key: chance.key(), value: None, lease: Some(0) },
+            18..42 if depth > 0 => TxnOp::Txn(random_txn(chance, depth - 1).into()),
+            _ => TxnOp::Put(chance.key(), Bytes::new()),
         };
         (0..count).map(op).collect()
     });
     Txn { compares: Vec::new(), success, failure }
 }
 
-fn changes_of(op: &Op) -> Vec<&Op> {
-    let Op::Txn(txn) = op else { return vec![op] };
+fn changes_of(op: &TxnOp) -> Vec<&TxnOp> {
+    let TxnOp::Txn(txn) = op else { return vec![op] };
     txn.success.iter().chain(&txn.failure).flat_map(changes_of).collect()
 }
 
 /// The rules, applied to every pair of changes.
-fn check_pairs(txn: &Txn, as_in_etcd: bool) -> Result<(), Rejection> {
-    let conflict = |first: &Op, second: &Op, are_nested: bool| match (first, second) {
-        (Op::Delete(Keys::From(_)), Op::Put(..)) => false,
-        (Op::Delete(Keys::From(_)), _) | (_, Op::Delete(Keys::From(_))) if as_in_etcd => false,
-        (_, Op::Delete(_)) if as_in_etcd && are_nested => false,
-        (Op::Put(key, _) | Op::Update { key, .. }, Op::Delete(keys))
-        | (Op::Delete(keys), Op::Put(key, _) | Op::Update { key, .. }) => keys.contains(key),
+fn check_pairs(txn: &Txn, as_in_etcd: bool) -> Result<(), StoreRejection> {
+    let conflict = |first: &TxnOp, second: &TxnOp, are_nested: bool| match (first, second) {
+        (TxnOp::Delete(Keys::From(_)), TxnOp::Put(..)) => false,
+        (TxnOp::Delete(Keys::From(_)), _) | (_, TxnOp::Delete(Keys::From(_))) if as_in_etcd => {
+            false
+        }
+        (_, TxnOp::Delete(_)) if as_in_etcd && are_nested => false,
+        (TxnOp::Put(key, _) | TxnOp::Update { key, .. }, TxnOp::Delete(keys))
+        | (TxnOp::Delete(keys), TxnOp::Put(key, _) | TxnOp::Update { key, .. }) => {
+            keys.contains(key)
+        }
         (
-            Op::Put(key, _) | Op::Update { key, .. },
-            Op::Put(other, _) | Op::Update { key: other, .. },
+            TxnOp::Put(key, _) | TxnOp::Update { key, .. },
+            TxnOp::Put(other, _) | TxnOp::Update { key: other, .. },
         ) => key == other,
         _ => false,
     };
     for ops in [&txn.success, &txn.failure] {
         for op in ops {
             match op {
-                Op::Put(key, _) if key.is_empty() => return Err(Rejection::EmptyKey),
-                Op::Txn(nested) => check_pairs(nested, as_in_etcd)?,
+                TxnOp::Put(key, _) if key.is_empty() => return Err(StoreRejection::EmptyKey),
+                TxnOp::Txn(nested) => check_pairs(nested, as_in_etcd)?,
                 _ => {}
             }
         }
         for (at, second) in ops.iter().enumerate() {
             for first in &ops[..at] {
-                let are_nested = matches!((first, second), (Op::Txn(_), Op::Txn(_)));
+                let are_nested = matches!((first, second), (TxnOp::Txn(_), TxnOp::Txn(_)));
                 let (earlier, later) = (changes_of(first), changes_of(second));
                 if earlier.iter().any(|a| later.iter().any(|b| conflict(a, b, are_nested))) {
-                    return Err(Rejection::DuplicateKey);
+                    return Err(StoreRejection::DuplicateKey);
                 }
             }
         }
@@ -66,7 +70,7 @@ fn the_result_equals_that_of_comparing_all_pairs() {
     for seed in 0..20_000 {
         let txn = random_txn(&mut Chance::new(seed, 4 << (seed % 5)), seed % 4);
         let expected = match check_pairs(&txn, false) {
-            Err(Rejection::DuplicateKey) => check_pairs(&txn, true).map(|()| false),
+            Err(StoreRejection::DuplicateKey) => check_pairs(&txn, true).map(|()| false),
             checked => checked.map(|()| true),
         };
         assert_eq!(txn.check_keys().map(|format| format == TXN_FORMAT), expected, "{txn:?}");
@@ -75,10 +79,10 @@ fn the_result_equals_that_of_comparing_all_pairs() {
 
 /// Returns a transaction with 10,000 puts inside `depth` others, each of which also deletes a key.
 fn deeply_nested(depth: usize) -> Txn {
-    let puts = (0..10_000).map(|key| Op::Put(format!("{key}").into(), Bytes::new()));
+    let puts = (0..10_000).map(|key| TxnOp::Put(format!("{key}").into(), Bytes::new()));
     let mut txn = Txn { success: puts.collect(), ..Txn::default() };
     for _ in 0..depth {
-        let success = vec![Op::Txn(txn.into()), Op::Delete(Keys::One("z".into()))];
+        let success = vec![TxnOp::Txn(txn.into()), TxnOp::Delete(Keys::One("z".into()))];
         txn = Txn { success, ..Txn::default() };
     }
     txn

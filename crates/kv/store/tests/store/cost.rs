@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raftwright_replica::{Admission, Entry, LogId, NotAdmitted, StateMachine};
-use raftwright_store::{Command, Compare, CompareOp, Keys, Op, Range, Store, Test, Txn};
+use raftwright_store::{Command, Compare, CompareOp, Keys, Range, Store, Test, Txn, TxnOp};
 
 fn encoded(txn: Txn) -> Bytes {
     Command::from(txn).encode()
@@ -24,12 +24,12 @@ fn compares(count: usize, test: Test) -> Txn {
     Txn { compares: vec![Compare { key: "data/".into(), test }; count], ..Txn::default() }
 }
 
-fn ops(count: usize, op: Op) -> Txn {
+fn ops(count: usize, op: TxnOp) -> Txn {
     Txn { success: vec![op; count], ..Txn::default() }
 }
 
-fn read(prefix: &'static str, revision: u64, limit: u64) -> Op {
-    Op::Get(Range { revision, limit, ..Range::of(Keys::prefix(prefix)) })
+fn read(prefix: &'static str, revision: u64, limit: u64) -> TxnOp {
+    TxnOp::Get(Range { revision, limit, ..Range::of(Keys::prefix(prefix)) })
 }
 
 #[test]
@@ -39,10 +39,10 @@ fn a_transaction_that_scans_too_many_keys_is_rejected() {
         |store: &Store, txn| matches!(store.admits(&encoded(txn), 0), Err(NotAdmitted::Invalid(_)));
     let exist = |count| compares(count, Test::Exists(true));
     assert!(!is_rejected(&store, exist(51)) && is_rejected(&store, exist(52)));
-    assert!(is_rejected(&store, ops(8, Op::Txn(Box::new(exist(8))))));
+    assert!(is_rejected(&store, ops(8, TxnOp::Txn(Box::new(exist(8))))));
     assert!(is_rejected(&store, ops(100, read("data/", 0, 0))));
     assert!(!is_rejected(&store, ops(100, read("data/", 0, 1))));
-    assert!(!is_rejected(&store, ops(100, Op::Delete(Keys::prefix("data/")))));
+    assert!(!is_rejected(&store, ops(100, TxnOp::Delete(Keys::prefix("data/")))));
 
     let equal = |count| compares(count, Test::Value(CompareOp::Equal, vec![0; 100_000].into()));
     assert!(!is_rejected(&store, equal(1)), "one range may have any size");

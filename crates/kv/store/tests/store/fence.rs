@@ -1,12 +1,12 @@
 //! Tests the fence, which makes a store read-only.
 
 use raftwright_replica::{Admission, Maintenance, StateMachine, Term};
-use raftwright_store::{Answer, Command, Keys, Rejection, Store, Txn, message};
+use raftwright_store::{Command, Keys, Store, StoreAnswer, StoreRejection, Txn, message};
 
 use crate::support::{apply, saved};
 
-fn run(store: &mut Store, command: &Command) -> Answer {
-    Answer::decode(&apply(store, &command.encode())).expect("an answer")
+fn run(store: &mut Store, command: &Command) -> StoreAnswer {
+    StoreAnswer::decode(&apply(store, &command.encode())).expect("an answer")
 }
 
 const fn fence(id: u64, is_on: bool) -> Command {
@@ -22,12 +22,12 @@ fn a_fenced_store_rejects_all_changes() {
     }
     let (put, delete) = (Txn::put("a", "").into(), Txn::delete(Keys::prefix("")).into());
     for command in [put, delete, grant(6), Command::RevokeLease(5), Command::DiscardHistory(2)] {
-        assert_eq!(run(store, &command), Answer::Rejected(Rejection::Fenced));
+        assert_eq!(run(store, &command), StoreAnswer::Rejected(StoreRejection::Fenced));
     }
     assert_eq!((store.next_wake(), store.leader_proposal(Term(9), 99, 1)), (None, None));
     assert!(store.admits(&message(b"beer"), 0).is_err());
     let renewed = run(store, &Command::RenewLeases(vec![5]));
-    assert_eq!(renewed, Answer::Renewed { revision: 1, ttls_ms: vec![10] });
+    assert_eq!(renewed, StoreAnswer::Renewed { revision: 1, ttls_ms: vec![10] });
     run(store, &fence(2, false));
     assert!(store.next_wake().is_some() && store.leader_proposal(Term(9), 99, 1).is_some());
 }

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use raftwright_replica::{Admission, FileStorage, Maintenance, NotAdmitted, StateMachine};
 use raftwright_store::watcher::compacted_revision;
 use raftwright_store::{
-    Answer, Command, Compare, CompareOp, Keys, Limits, MapImport, Only, Op, Query, Range,
-    ReadError, ReadMode, ReadView, Record, Rejection, Storage, StorageOptions, Store, Test, Txn,
-    message,
+    Command, Compare, CompareOp, Keys, Limits, MapImport, Only, Query, Range, ReadError, ReadMode,
+    ReadView, Record, Storage, StorageOptions, Store, StoreAnswer, StoreRejection, Test, Txn,
+    TxnOp, message,
 };
 
 use crate::changes::changes_of;
@@ -37,13 +37,13 @@ fn command(chance: &mut Chance, store: &Store) -> Bytes {
         2 | 3 => Command::GrantLease { id: lease, ttl_ms: (1 + chance.below(100)) * COMMAND_MS },
         4..10 => {
             let value = (chance.below(3) > 0).then(|| chance.value());
-            only(Op::Update {
+            only(TxnOp::Update {
                 key: chance.key(),
                 value,
                 lease: (chance.below(4) > 0).then_some(lease),
             })
         }
-        10 if chance.below(4) == 0 => only(Op::Delete(chance.some_keys())),
+        10 if chance.below(4) == 0 => only(TxnOp::Delete(chance.some_keys())),
         10..20 => Command::Txn(chance.full_txn(oldest, newest)),
         20..24 => return message(&chance.value()),
         _ => Txn::put(chance.key(), chance.value()).into(),
@@ -231,7 +231,7 @@ fn corruption_gives_an_error_and_never_a_wrong_answer() {
             if member.restart().is_ok() {
                 for query in [&everything, &events, &Query::Range(chance.range(0))] {
                     match member.store.ask(query) {
-                        Answer::Rejected(Rejection::Unreadable) => noticed += 1,
+                        StoreAnswer::Rejected(StoreRejection::Unreadable) => noticed += 1,
                         answer => assert_eq!(answer, oracle.ask(query), "byte {at} of {name}"),
                     }
                 }
@@ -370,7 +370,9 @@ fn a_record_without_an_intact_copy_is_unrepairable_until_it_is_overwritten_and_c
     member.checkpoint();
     let expected = Query::Range(Range::of(Keys::prefix("")));
     assert_eq!(member.repair(&[]).unwrap(), 0);
-    assert!(matches!(member.store.ask(&expected), Answer::Range { found, .. } if found.count == 2));
+    assert!(
+        matches!(member.store.ask(&expected), StoreAnswer::Range { found, .. } if found.count == 2)
+    );
 }
 
 /// Empties the index files of a member's newest checkpoint. Deleting them would not be enough,
@@ -384,7 +386,7 @@ fn remove_index(member: &Member) {
 
 /// Deletes a key, and makes enough garbage that the GC sweeps the file with its tombstone.
 fn delete_among_garbage(members: &mut [Member], key: &'static str) {
-    let delete = Txn { success: vec![Op::Delete(Keys::One(key.into()))], ..Txn::default() };
+    let delete = Txn { success: vec![TxnOp::Delete(Keys::One(key.into()))], ..Txn::default() };
     let garbage = (0..10).map(|_| put("busy", vec![2; 9000]));
     apply_to_all(members, [Command::Txn(delete).encode()].into_iter().chain(garbage));
     let compact = Command::DiscardHistory(members[0].store.revision()).encode();
@@ -520,7 +522,7 @@ fn space_comes_back_after_updates_and_after_a_deletion() {
         assert!(member.file_bytes() < 500 * 1040 * 18 / 10, "{} bytes", member.file_bytes());
     }
 
-    let delete = Txn { success: vec![Op::Delete(Keys::prefix(""))], ..Txn::default() };
+    let delete = Txn { success: vec![TxnOp::Delete(Keys::prefix(""))], ..Txn::default() };
     member.apply(&Command::Txn(delete).encode());
     member.apply(&Command::DiscardHistory(member.store.revision()).encode());
     member.settle();
@@ -547,7 +549,7 @@ fn catching_up_transfers_only_missing_and_corrupt_files() {
     let is_segment = |name: &String| member.disk.read(name).windows(500).any(|it| it == [7; 500]);
     let segment = member.file_names().into_iter().find(is_segment).unwrap();
     member.disk.corrupt(&segment, |bytes| bytes.fill(0));
-    assert_eq!(member.store.ask(&everything), Answer::Rejected(Rejection::Unreadable));
+    assert_eq!(member.store.ask(&everything), StoreAnswer::Rejected(StoreRejection::Unreadable));
     overwrite(&mut [&mut leader], chance, 800, 1);
     let (sent, all) = member.catch_up(&mut leader);
     assert!(sent < all / 4, "{sent} of {all} bytes");
@@ -567,7 +569,7 @@ fn with_a_corrupt_value(cache_bytes: u64) -> Member {
     member.restart().unwrap();
     // If there is a cache, it now has the value.
     let read = member.store.ask(&Query::Range(Range::of(Keys::One("bad".into()))));
-    assert!(matches!(read, Answer::Range { .. }));
+    assert!(matches!(read, StoreAnswer::Range { .. }));
 
     let find = |bytes: &[u8]| bytes.windows(200).position(|it| it == [7; 200]);
     let name = member.file_names().into_iter().find(|it| find(&member.disk.read(it)).is_some());
@@ -591,18 +593,18 @@ fn a_transaction_that_may_need_a_corrupt_value_is_not_admitted() {
         [
             compare(value),
             compare(range),
-            Txn { failure: vec![Op::Get(one.clone())], ..Txn::default() },
-            only(Op::Get(Range { revision: 4, ..one.clone() })),
-            only(Op::Get(Range { revision: 99, ..one.clone() })),
-            only(Op::Get(Range::of(Keys::From(key.into())))),
-            only(Op::Txn(Box::new(only(Op::Get(one))))),
-            only(Op::Update { key: key.into(), value: None, lease: Some(0) }),
+            Txn { failure: vec![TxnOp::Get(one.clone())], ..Txn::default() },
+            only(TxnOp::Get(Range { revision: 4, ..one.clone() })),
+            only(TxnOp::Get(Range { revision: 99, ..one.clone() })),
+            only(TxnOp::Get(Range::of(Keys::From(key.into())))),
+            only(TxnOp::Txn(Box::new(only(TxnOp::Get(one))))),
+            only(TxnOp::Update { key: key.into(), value: None, lease: Some(0) }),
         ]
     };
     for cache_bytes in [0, 1 << 20] {
         let mut member = with_a_corrupt_value(cache_bytes);
         // A pending deletion of `a` would make this read reach the next key.
-        let first = only(Op::Get(Range { limit: 1, ..Range::of(Keys::prefix("")) }));
+        let first = only(TxnOp::Get(Range { limit: 1, ..Range::of(Keys::prefix("")) }));
         for txn in needing("bad").into_iter().chain([first]) {
             let result = member.store.admits(&Command::Txn(txn.clone()).encode(), 0);
             let names_key =
@@ -611,7 +613,7 @@ fn a_transaction_that_may_need_a_corrupt_value_is_not_admitted() {
         }
 
         let without_value = [
-            only(Op::Get(Range { only: Only::Keys, ..Range::of(Keys::prefix("")) })),
+            only(TxnOp::Get(Range { only: Only::Keys, ..Range::of(Keys::prefix("")) })),
             Txn { failure: Vec::new(), ..Txn::cas("bad", None, "new") },
             Txn::put("bad", "new"),
         ];

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_replica::{Admission, Entry, Maintenance, NotAdmitted, StateMachine};
-use raftwright_store::watcher::{Selection, compacted_revision};
-use raftwright_store::{Answer, Command, Keys, Limits, Query, Retention, Storage, Store, Txn};
+use raftwright_store::watcher::{WatchFilter, compacted_revision};
+use raftwright_store::{Command, Keys, Limits, Query, Retention, Storage, Store, StoreAnswer, Txn};
 
 use crate::changes::changes_of;
 use crate::support::saved;
@@ -174,7 +174,7 @@ fn held_changes_stay_readable_after_compaction_only_for_watchers() {
     assert!(store.reclaim());
     assert_eq!(count(&store, 1), Some(1000));
     let query = Query::Events { keys: all(), after: 1, skip: 0 };
-    assert!(matches!(store.ask(&query), Answer::Rejected(_)), "as on all other members");
+    assert!(matches!(store.ask(&query), StoreAnswer::Rejected(_)), "as on all other members");
     store.release_changes(600);
     assert!(store.reclaim());
     assert_eq!((count(&store, 599), count(&store, 600)), (None, Some(401)));
@@ -201,7 +201,7 @@ fn an_event_of_the_compacted_revision_has_no_previous_record() {
     apply(&mut store, 0, Command::DiscardHistory(2).encode());
     let (has_puts, has_deletions, has_previous) = (true, true, true);
     let compacted = compacted_revision(&store);
-    let selection = Selection { keys: all(), has_puts, has_deletions, has_previous, compacted };
+    let selection = WatchFilter { keys: all(), has_puts, has_deletions, has_previous, compacted };
     let (changes, through) = changes_of(&store, &all(), 2).expect("changes");
     let (events, _) = selection.events(&changes, through, usize::MAX);
     let previous = events.iter().map(|event| (event.record.mod_revision(), event.before.is_some()));

@@ -6,23 +6,23 @@ use raftwright_replica::{
     Admission, Authorization, Entry, LeaseRequest, Maintenance, Permissions, StateMachine, Term,
 };
 use raftwright_store::{
-    Answer, Command, Compare, CompareOp, Done, Keys, LARGE_OPS_MAX, Limits, Only, Op, Query, Range,
-    Rejection, Store, Test, Txn,
+    Command, Compare, CompareOp, Done, Keys, LARGE_OPS_MAX, Limits, Only, Query, Range, Store,
+    StoreAnswer, StoreRejection, Test, Txn, TxnOp,
 };
 
 use crate::changes::changes_of;
 use crate::support;
 
 /// Applies a command at the given cluster time.
-fn at(store: &mut Store, time_ms: u64, command: Command) -> Answer {
+fn at(store: &mut Store, time_ms: u64, command: Command) -> StoreAnswer {
     in_term(store, 1, time_ms, command)
 }
 
-fn in_term(store: &mut Store, term: u64, time_ms: u64, command: Command) -> Answer {
+fn in_term(store: &mut Store, term: u64, time_ms: u64, command: Command) -> StoreAnswer {
     let id = LogId::new(1, term);
     let mut entry = Entry::new(id, command.encode());
     entry.time_ms = time_ms;
-    Answer::decode(&store.apply(entry).expect("no error")).expect("an answer")
+    StoreAnswer::decode(&store.apply(entry).expect("no error")).expect("an answer")
 }
 
 fn wake(store: &mut Store, time_ms: u64) {
@@ -31,18 +31,18 @@ fn wake(store: &mut Store, time_ms: u64) {
     store.wake(entry).expect("no error");
 }
 
-fn ops(success: Vec<Op>) -> Command {
+fn ops(success: Vec<TxnOp>) -> Command {
     Command::Txn(Txn { success, ..Txn::default() })
 }
 
-fn update(key: &'static str, value: Option<&'static str>, lease: Option<u64>) -> Op {
-    Op::Update { key: key.into(), value: value.map(Bytes::from), lease }
+fn update(key: &'static str, value: Option<&'static str>, lease: Option<u64>) -> TxnOp {
+    TxnOp::Update { key: key.into(), value: value.map(Bytes::from), lease }
 }
 
 /// Returns the keys with their values and leases.
 fn contents(store: &Store) -> Vec<(String, String, u64)> {
     let all = Query::Range(Range::of(Keys::prefix("")));
-    let Answer::Range { found, .. } = store.ask(&all) else { panic!("no range") };
+    let StoreAnswer::Range { found, .. } = store.ask(&all) else { panic!("no range") };
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     found.records.iter().map(|r| (text(r.key()), text(r.value()), r.lease())).collect()
 }
@@ -55,12 +55,12 @@ fn row(key: &str, value: &str, lease: u64) -> (String, String, u64) {
 fn the_keys_of_a_lease_are_deleted_when_it_expires() {
     let mut store = Store::default();
     let granted = at(&mut store, 100, Command::GrantLease { id: 7, ttl_ms: 1000 });
-    assert_eq!(granted, Answer::Changed { revision: 1 });
+    assert_eq!(granted, StoreAnswer::Changed { revision: 1 });
     let leased = ops(vec![update("b", Some("1"), Some(7)), update("a", Some("2"), Some(7))]);
     at(&mut store, 200, leased);
     at(&mut store, 200, Command::from(Txn::put("stays", "3")));
     let renewed = at(&mut store, 900, Command::RenewLeases(vec![7, 8]));
-    assert_eq!(renewed, Answer::Renewed { revision: 3, ttls_ms: vec![1000, 0] });
+    assert_eq!(renewed, StoreAnswer::Renewed { revision: 3, ttls_ms: vec![1000, 0] });
     // The next leader fixes the expiry time, at a full TTL and the grace period from now.
     in_term(&mut store, 2, 900, Command::ExpireLeases(Vec::new()));
     assert_eq!(store.next_wake(), Some(3900));
@@ -77,9 +77,9 @@ fn the_keys_of_a_lease_are_deleted_when_it_expires() {
     assert_eq!(contents(&store), [row("a", "4", 0), row("stays", "3", 0)]);
     assert_eq!((store.revision(), store.next_wake()), (5, None));
     let unknown = ops(vec![update("x", Some("1"), Some(7))]);
-    assert_eq!(at(&mut store, 2000, unknown), Answer::Rejected(Rejection::LeaseNotFound));
+    assert_eq!(at(&mut store, 2000, unknown), StoreAnswer::Rejected(StoreRejection::LeaseNotFound));
     let revoked = at(&mut store, 2000, Command::RevokeLease(7));
-    assert_eq!(revoked, Answer::Rejected(Rejection::LeaseNotFound));
+    assert_eq!(revoked, StoreAnswer::Rejected(StoreRejection::LeaseNotFound));
 }
 
 fn proposal(store: &Store, term: u64, time_ms: u64) -> Option<Command> {
@@ -91,7 +91,9 @@ fn from_memory(store: &Store, term: u64, now: u64, ask: fn(Vec<u64>) -> Command)
     let (command, term) = (&ask(vec![7]).encode(), Term(term));
     let request = LeaseRequest { command, permissions: None, term, time_ms: now, revision: 1 };
     let response = store.lease_table()?.respond(request)?.response;
-    let Ok(Answer::Renewed { ttls_ms, .. }) = Answer::decode(&response) else { panic!("no TTL") };
+    let Ok(StoreAnswer::Renewed { ttls_ms, .. }) = StoreAnswer::decode(&response) else {
+        panic!("no TTL")
+    };
     Some(ttls_ms[0])
 }
 
@@ -156,9 +158,9 @@ fn an_update_keeps_the_value_or_lease_that_it_omits() {
     let mut store = Store::default();
     at(&mut store, 0, Command::GrantLease { id: 7, ttl_ms: 1000 });
     let again = at(&mut store, 0, Command::GrantLease { id: 7, ttl_ms: 1000 });
-    assert_eq!(again, Answer::Rejected(Rejection::LeaseExists));
+    assert_eq!(again, StoreAnswer::Rejected(StoreRejection::LeaseExists));
     let missing = at(&mut store, 0, ops(vec![update("a", None, Some(7))]));
-    assert_eq!(missing, Answer::Rejected(Rejection::KeyNotFound));
+    assert_eq!(missing, StoreAnswer::Rejected(StoreRejection::KeyNotFound));
     at(&mut store, 0, ops(vec![update("a", Some("1"), Some(7))]));
     at(&mut store, 0, ops(vec![update("a", Some("2"), None)]));
     assert_eq!(contents(&store), [row("a", "2", 7)]);
@@ -171,7 +173,11 @@ fn an_update_keeps_the_value_or_lease_that_it_omits() {
 #[test]
 fn events_of_a_full_transaction_are_in_the_order_of_its_operations() {
     let mut store = Store::default();
-    at(&mut store, 0, ops(vec![update("b", Some("1"), Some(0)), Op::Put("a".into(), "2".into())]));
+    at(
+        &mut store,
+        0,
+        ops(vec![update("b", Some("1"), Some(0)), TxnOp::Put("a".into(), "2".into())]),
+    );
     let (changes, through) = changes_of(&store, &Keys::prefix(""), 1).expect("changes");
     let keys: Vec<&[u8]> = changes.iter().map(|change| change.record.key()).collect();
     assert_eq!((keys, through), (vec![&b"b"[..], b"a"], 2));
@@ -187,8 +193,9 @@ fn events_of_a_full_transaction_are_in_the_order_of_its_operations() {
 fn reads_in_a_nested_transaction_see_earlier_changes_but_its_conditions_do_not() {
     let mut store = Store::default();
     at(&mut store, 0, Command::from(Txn::put("a", "old")));
-    let get =
-        |revision| Op::Get(Range { revision, only: Only::All, ..Range::of(Keys::One("a".into())) });
+    let get = |revision| {
+        TxnOp::Get(Range { revision, only: Only::All, ..Range::of(Keys::One("a".into())) })
+    };
     let inner = Txn {
         compares: vec![Compare {
             key: "a".into(),
@@ -197,8 +204,8 @@ fn reads_in_a_nested_transaction_see_earlier_changes_but_its_conditions_do_not()
         success: vec![get(0), get(2)],
         failure: Vec::new(),
     };
-    let outer = vec![Op::Put("a".into(), "new".into()), Op::Txn(Box::new(inner))];
-    let Answer::Txn { done, .. } = at(&mut store, 0, ops(outer)) else { panic!("refused") };
+    let outer = vec![TxnOp::Put("a".into(), "new".into()), TxnOp::Txn(Box::new(inner))];
+    let StoreAnswer::Txn { done, .. } = at(&mut store, 0, ops(outer)) else { panic!("refused") };
     let [Done::Put, Done::Txn { succeeded: true, done }] = &*done else { panic!("{done:?}") };
     let value = |done: &Done| match done {
         Done::Got(found) => found.records[0].value().to_vec(),
@@ -213,28 +220,33 @@ fn compaction_removes_older_revisions() {
     for value in ["1", "2", "3", "4"] {
         at(&mut store, 0, Command::from(Txn::put("a", value)));
     }
-    assert_eq!(at(&mut store, 0, Command::DiscardHistory(4)), Answer::Changed { revision: 5 });
-    let compacted = Rejection::Compacted { oldest: 4 };
-    assert_eq!(at(&mut store, 0, Command::DiscardHistory(4)), Answer::Rejected(compacted));
-    let future = Rejection::Future { revision: 5 };
-    assert_eq!(at(&mut store, 0, Command::DiscardHistory(6)), Answer::Rejected(future));
+    assert_eq!(at(&mut store, 0, Command::DiscardHistory(4)), StoreAnswer::Changed { revision: 5 });
+    let compacted = StoreRejection::Compacted { oldest: 4 };
+    assert_eq!(at(&mut store, 0, Command::DiscardHistory(4)), StoreAnswer::Rejected(compacted));
+    let future = StoreRejection::Future { revision: 5 };
+    assert_eq!(at(&mut store, 0, Command::DiscardHistory(6)), StoreAnswer::Rejected(future));
     let read =
         |revision| store.ask(&Query::Range(Range { revision, ..Range::of(Keys::One("a".into())) }));
-    assert_eq!([read(3), read(4)], [Answer::Rejected(compacted), Answer::Rejected(compacted)]);
-    assert!(matches!(read(5), Answer::Range { found, .. } if found.records[0].value() == b"4"));
+    assert_eq!(
+        [read(3), read(4)],
+        [StoreAnswer::Rejected(compacted), StoreAnswer::Rejected(compacted)]
+    );
+    assert!(
+        matches!(read(5), StoreAnswer::Range { found, .. } if found.records[0].value() == b"4")
+    );
 }
 
 #[test]
 fn inner_transactions_have_a_common_limit() {
     let nested = |inner: usize| {
         let puts = |outer| {
-            (0..127).map(|key| Op::Put(format!("{outer} {key}").into(), Bytes::new())).collect()
+            (0..127).map(|key| TxnOp::Put(format!("{outer} {key}").into(), Bytes::new())).collect()
         };
-        let txn = |outer| Op::Txn(Box::new(Txn { success: puts(outer), ..Txn::default() }));
+        let txn = |outer| TxnOp::Txn(Box::new(Txn { success: puts(outer), ..Txn::default() }));
         at(&mut Store::default(), 0, ops((0..inner).map(txn).collect()))
     };
-    assert!(matches!(nested(LARGE_OPS_MAX / 128), Answer::Txn { succeeded: true, .. }));
-    assert_eq!(nested(LARGE_OPS_MAX / 128 + 1), Answer::Rejected(Rejection::TooManyOps));
+    assert!(matches!(nested(LARGE_OPS_MAX / 128), StoreAnswer::Txn { succeeded: true, .. }));
+    assert_eq!(nested(LARGE_OPS_MAX / 128 + 1), StoreAnswer::Rejected(StoreRejection::TooManyOps));
 }
 
 #[test]

@@ -4,8 +4,9 @@
 use bytes::Bytes;
 use raftwright_replica::{Admission, Index, Queries, StateMachine};
 use raftwright_store::{
-    Answer, COMMAND_OPS_MAX, Command, Compare, CompareOp, Done, KEY_BYTES_MAX, Keys, LARGE_OPS_MAX,
-    OPS_MAX, Only, Op, Query, Range, Record, Rejection, Store, Test, Txn, Watch,
+    COMMAND_OPS_MAX, Command, Compare, CompareOp, Done, KEY_BYTES_MAX, Keys, LARGE_OPS_MAX,
+    OPS_MAX, Only, Query, Range, Record, Store, StoreAnswer, StoreRejection, Test, Txn, TxnOp,
+    Watch,
 };
 
 use crate::support::chance::Chance;
@@ -22,8 +23,8 @@ fn again(seed: u64, test: &str) -> String {
     format!("RAFT_STORE_SEED={seed} cargo test -p raftwright-store --test store map::{test}")
 }
 
-fn outcome(answer: Answer) -> Outcome {
-    let Answer::Txn { revision, succeeded, done } = answer else { panic!("{answer:?}") };
+fn outcome(answer: StoreAnswer) -> Outcome {
+    let StoreAnswer::Txn { revision, succeeded, done } = answer else { panic!("{answer:?}") };
     (revision, succeeded, done.iter().flat_map(results).collect())
 }
 
@@ -38,10 +39,10 @@ fn results(done: &Done) -> Vec<(u64, Vec<Row>)> {
 }
 
 /// Reads all pages of a range. Returns their rows, the first page's count and the last one's `more`.
-fn all_rows(store: &Store, range: &Range) -> Result<(Vec<Row>, u64, bool), Rejection> {
+fn all_rows(store: &Store, range: &Range) -> Result<(Vec<Row>, u64, bool), StoreRejection> {
     let (revision, found) = match store.ask(&Query::Range(range.clone())) {
-        Answer::Range { revision, found } => (revision, found),
-        Answer::Rejected(rejection) => return Err(rejection),
+        StoreAnswer::Range { revision, found } => (revision, found),
+        StoreAnswer::Rejected(rejection) => return Err(rejection),
         other => panic!("{other:?}"),
     };
     let (page, count, more) = rows(&found);
@@ -56,19 +57,19 @@ fn all_events(
     keys: &Keys,
     mut after: u64,
     how: &str,
-) -> Result<Vec<Row>, Rejection> {
+) -> Result<Vec<Row>, StoreRejection> {
     let last = after.max(store.revision());
     let mut rows = Vec::new();
     loop {
         match store.ask(&Query::Events { keys: keys.clone(), after, skip: 0 }) {
-            Answer::Events { events, through, .. } => {
+            StoreAnswer::Events { events, through, .. } => {
                 assert!(through == last || (after + 1..last).contains(&through), "{how}");
                 assert!(events.is_sorted_by_key(Record::mod_revision), "{how}");
                 assert!(events.iter().all(|event| event.mod_revision() <= through), "{how}");
                 rows.extend(events.iter().map(row));
                 after = through;
             }
-            Answer::Rejected(rejection) => return Err(rejection),
+            StoreAnswer::Rejected(rejection) => return Err(rejection),
             other => panic!("{other:?}"),
         }
         if after == last {
@@ -135,7 +136,7 @@ fn complex_transactions_match_the_reference_model() {
             let txn = chance.full_txn(reference_model.oldest_readable(), reference_model.revision);
             let expected = reference_model.apply(&txn);
             let answer = apply(&mut store, &Command::Txn(txn.clone()).encode());
-            let answer = Answer::decode(&answer).expect("an answer");
+            let answer = StoreAnswer::decode(&answer).expect("an answer");
             assert_eq!(outcome(answer), expected, "{txn}\n{how}");
             if step % 5 == 0 {
                 compare_reads(&store, &reference_model, &mut chance, &how);
@@ -195,15 +196,17 @@ fn grow_and_shrink_a_tree(seed: u64) {
     // The tree grows at both ends and in the middle, and then shrinks until it is empty.
     for step in 0..260 {
         let ops = |chance: &mut Chance| match step {
-            0..180 => Op::Put(chance.key(), chance.value()),
-            180..255 => Op::Delete(Keys::One(chance.key())),
-            _ => Op::Delete(Keys::prefix([&b"k"[..], &[[0, b'a', b'b', 255][step % 4]]].concat())),
+            0..180 => TxnOp::Put(chance.key(), chance.value()),
+            180..255 => TxnOp::Delete(Keys::One(chance.key())),
+            _ => {
+                TxnOp::Delete(Keys::prefix([&b"k"[..], &[[0, b'a', b'b', 255][step % 4]]].concat()))
+            }
         };
         let count = if step < 255 { OPS_MAX } else { 1 };
-        let mut success: Vec<Op> = (0..count).map(|_| ops(&mut chance)).collect();
-        success.sort_by_key(Op::to_string);
+        let mut success: Vec<TxnOp> = (0..count).map(|_| ops(&mut chance)).collect();
+        success.sort_by_key(TxnOp::to_string);
         success.dedup_by(|one, other| match (one, other) {
-            (Op::Put(one, _), Op::Put(other, _)) => one == other,
+            (TxnOp::Put(one, _), TxnOp::Put(other, _)) => one == other,
             _ => false,
         });
         let txn = Txn { success, ..Txn::default() };
@@ -234,14 +237,14 @@ fn a_corrupt_put_is_rejected_or_applied_as_encoded() {
         match Command::decode(&bytes) {
             Ok(Command::Message(text)) => panic!("one changed bit made a message: {text:?}"),
             Ok(Command::Txn(txn)) => {
-                let answer = Answer::decode(&response).expect("an answer");
+                let answer = StoreAnswer::decode(&response).expect("an answer");
                 let mut reference_model = ReferenceModel::new(u64::MAX);
                 assert_eq!(outcome(answer), reference_model.apply(&txn), "{txn}");
                 compare_reads(&store, &reference_model, &mut Chance::new(1, 1), &txn.to_string());
             }
             Ok(other) => panic!("{other:?}"),
             Err(rejection) => {
-                assert_eq!(response, Answer::Rejected(rejection).encode(), "{bytes:?}");
+                assert_eq!(response, StoreAnswer::Rejected(rejection).encode(), "{bytes:?}");
                 assert_eq!(
                     store.version(Index(0)),
                     Store::default().version(Index(0)),
@@ -261,7 +264,7 @@ fn one(key: &'static str) -> Keys {
 }
 
 fn get(store: &Store, key: &'static str) -> Option<(Bytes, [u64; 3])> {
-    let Answer::Range { found, .. } = store.ask(&Query::Range(Range::of(one(key)))) else {
+    let StoreAnswer::Range { found, .. } = store.ask(&Query::Range(Range::of(one(key)))) else {
         panic!("no range");
     };
     found.records.first().map(row).map(|row| (row.1, [row.2, row.3, row.4]))
@@ -289,19 +292,19 @@ fn each_change_updates_the_revisions_and_version_of_a_key() {
 fn a_transaction_has_one_revision_and_sees_its_own_changes() {
     let mut store = Store::default();
     put(&mut store, "b", "old");
-    let get = |keys| Op::Get(Range::of(keys));
+    let get = |keys| TxnOp::Get(Range::of(keys));
     let success = vec![
         get(one("a")),
-        Op::Put("a".into(), "1".into()),
+        TxnOp::Put("a".into(), "1".into()),
         get(one("a")),
-        Op::Delete(one("b")),
+        TxnOp::Delete(one("b")),
         get(Keys::prefix("")),
     ];
     let (revision, succeeded, done) = outcome(run(&mut store, Txn { success, ..Txn::default() }));
     assert_eq!((revision, succeeded, store.revision()), (3, true, 3));
     let a = vec![("a".into(), "1".into(), 3, 3, 1)];
     assert_eq!(done, [(0, vec![]), (0, vec![]), (1, a.clone()), (1, vec![]), (1, a)]);
-    let Answer::Events { events, .. } =
+    let StoreAnswer::Events { events, .. } =
         store.ask(&Query::Events { keys: Keys::prefix(""), after: 2, skip: 0 })
     else {
         panic!("no events")
@@ -347,22 +350,23 @@ fn transactions_that_exceed_a_limit_change_nothing() {
     let mut store = Store::default();
     put(&mut store, "a", "1");
     let long = Bytes::from(vec![b'k'; KEY_BYTES_MAX + 1]);
-    let twice = |keys| vec![Op::Put("a".into(), "2".into()), Op::Delete(keys)];
-    let many = |count| (0..count).map(|n: usize| Op::Put(n.to_string().into(), Bytes::new()));
+    let twice = |keys| vec![TxnOp::Put("a".into(), "2".into()), TxnOp::Delete(keys)];
+    let many = |count| (0..count).map(|n: usize| TxnOp::Put(n.to_string().into(), Bytes::new()));
     let cases = [
-        (many(LARGE_OPS_MAX + 1).collect(), Rejection::TooManyOps),
-        (vec![Op::Put(Bytes::new(), Bytes::new())], Rejection::EmptyKey),
-        (vec![Op::Delete(Keys::One(long.clone()))], Rejection::KeyTooLong),
-        (vec![Op::Put(long, Bytes::new())], Rejection::KeyTooLong),
-        (twice(one("a")), Rejection::DuplicateKey),
-        (twice(Keys::prefix("a")).into_iter().rev().collect(), Rejection::DuplicateKey),
-        ([many(1), many(1)].into_iter().flatten().collect(), Rejection::DuplicateKey),
+        (many(LARGE_OPS_MAX + 1).collect(), StoreRejection::TooManyOps),
+        (vec![TxnOp::Put(Bytes::new(), Bytes::new())], StoreRejection::EmptyKey),
+        (vec![TxnOp::Delete(Keys::One(long.clone()))], StoreRejection::KeyTooLong),
+        (vec![TxnOp::Put(long, Bytes::new())], StoreRejection::KeyTooLong),
+        (twice(one("a")), StoreRejection::DuplicateKey),
+        (twice(Keys::prefix("a")).into_iter().rev().collect(), StoreRejection::DuplicateKey),
+        ([many(1), many(1)].into_iter().flatten().collect(), StoreRejection::DuplicateKey),
     ];
     for (ops, rejection) in cases {
         for failure in [false, true] {
-            let mut txn = Txn { success: vec![Op::Put("b".into(), "2".into())], ..Txn::default() };
+            let mut txn =
+                Txn { success: vec![TxnOp::Put("b".into(), "2".into())], ..Txn::default() };
             *(if failure { &mut txn.failure } else { &mut txn.success }) = ops.clone();
-            assert_eq!(run(&mut store, txn), Answer::Rejected(rejection));
+            assert_eq!(run(&mut store, txn), StoreAnswer::Rejected(rejection));
         }
     }
     assert_eq!((store.revision(), get(&store, "b")), (2, None));
@@ -374,12 +378,12 @@ fn transactions_that_exceed_a_limit_change_nothing() {
 fn overlaps_that_etcd_accepts_are_rejected_only_if_they_run() {
     let when = |exists, success| {
         let compares = vec![Compare { key: "a".into(), test: Test::Exists(exists) }];
-        Op::Txn(Box::new(Txn { compares, success, failure: Vec::new() }))
+        TxnOp::Txn(Box::new(Txn { compares, success, failure: Vec::new() }))
     };
     let (taken, skipped) = (|op| when(true, vec![op]), |op| when(false, vec![op]));
-    let (set, delete) = (|| Op::Put("a".into(), "2".into()), || Op::Delete(one("a")));
-    let keep_value = || Op::Update { key: "a".into(), value: None, lease: Some(0) };
-    let clear = || Op::Delete(Keys::ALL);
+    let (set, delete) = (|| TxnOp::Put("a".into(), "2".into()), || TxnOp::Delete(one("a")));
+    let keep_value = || TxnOp::Update { key: "a".into(), value: None, lease: Some(0) };
+    let clear = || TxnOp::Delete(Keys::ALL);
     for (success, is_applied) in [
         (vec![taken(set()), skipped(delete())], true),
         (vec![skipped(set()), taken(taken(delete()))], true),
@@ -398,7 +402,7 @@ fn overlaps_that_etcd_accepts_are_rejected_only_if_they_run() {
         let mut store = Store::default();
         put(&mut store, "a", "1");
         let txn = Txn { success, ..Txn::default() };
-        let duplicate = Answer::Rejected(Rejection::DuplicateKey);
+        let duplicate = StoreAnswer::Rejected(StoreRejection::DuplicateKey);
         // With format 2, all of these are rejected.
         let logged = [&[2][..], &Command::Txn(txn.clone()).encode()[1..]].concat();
         assert_eq!(apply(&mut store, &logged.into()), duplicate.encode());
@@ -412,11 +416,11 @@ fn the_changes_of_a_transaction_are_limited() {
     let mut store = Store::default();
     let large = Bytes::from(vec![0; 8 << 20]);
     let puts = |keys: &[&'static str]| Txn {
-        success: keys.iter().map(|key| Op::Put((*key).into(), large.clone())).collect(),
+        success: keys.iter().map(|key| TxnOp::Put((*key).into(), large.clone())).collect(),
         ..Txn::default()
     };
     let before = store.revision();
-    assert_eq!(run(&mut store, puts(&["a", "b"])), Answer::Rejected(Rejection::TooLarge));
+    assert_eq!(run(&mut store, puts(&["a", "b"])), StoreAnswer::Rejected(StoreRejection::TooLarge));
     assert_eq!(outcome(run(&mut store, puts(&["a"]))).0, before + 1);
 }
 
@@ -435,7 +439,7 @@ fn a_transaction_deletes_any_number_of_keys() {
     let mut next = |store: &Store| {
         let answer = store.query(&watch.query());
         assert!(answer.len() < 17 << 20);
-        watch.handle_answer(Answer::decode(&answer).expect("an answer"), 0).expect("events")
+        watch.handle_answer(StoreAnswer::decode(&answer).expect("an answer"), 0).expect("events")
     };
     assert_eq!(next(&store), []);
     // A lagging server has none of the events.
@@ -454,7 +458,7 @@ fn large_answers_are_shortened() {
         run(&mut store, Txn::put(key, vec![0; 400 << 10]));
     }
     let ask = |range: Range| match store.ask(&Query::Range(range)) {
-        Answer::Range { found, .. } => (found.records.len(), found.count, found.more),
+        StoreAnswer::Range { found, .. } => (found.records.len(), found.count, found.more),
         other => panic!("{other:?}"),
     };
     let all = || Range::of(Keys::prefix(""));
@@ -464,7 +468,7 @@ fn large_answers_are_shortened() {
     assert_eq!(ask(Range { only: Only::Count, ..all() }), (0, 3, false));
     let events = |after| match store.ask(&Query::Events { keys: Keys::prefix(""), after, skip: 0 })
     {
-        Answer::Events { events, through, revision } => (events.len(), through, revision),
+        StoreAnswer::Events { events, through, revision } => (events.len(), through, revision),
         other => panic!("{other:?}"),
     };
     assert_eq!((events(1), events(3), events(9)), ((2, 3, 4), (1, 4, 4), (0, 9, 4)));
@@ -472,9 +476,9 @@ fn large_answers_are_shortened() {
     for key in ["a", "b", "c"] {
         run(&mut store, Txn::put(key, vec![0; 7 << 20]));
     }
-    let gets = ["a", "b", "c"].map(|key| Op::Get(Range::of(one(key))));
+    let gets = ["a", "b", "c"].map(|key| TxnOp::Get(Range::of(one(key))));
     let txn = Txn { success: gets.into(), ..Txn::default() };
-    let Answer::Txn { done, .. } = run(&mut store, txn) else { panic!("refused") };
+    let StoreAnswer::Txn { done, .. } = run(&mut store, txn) else { panic!("refused") };
     let told: Vec<_> = done
         .iter()
         .map(|done| match done {
@@ -489,11 +493,11 @@ fn large_answers_are_shortened() {
 fn an_events_response_ends_at_a_revision_boundary() {
     let mut store = Store::default();
     run(&mut store, Txn::put("a", vec![0; 9 << 20]));
-    let puts = ["b", "c"].map(|key| Op::Put(key.into(), vec![0; 4 << 20].into()));
+    let puts = ["b", "c"].map(|key| TxnOp::Put(key.into(), vec![0; 4 << 20].into()));
     run(&mut store, Txn { success: puts.into(), ..Txn::default() });
     let events = |after| match store.ask(&Query::Events { keys: Keys::prefix(""), after, skip: 0 })
     {
-        Answer::Events { events, through, .. } => (events.len(), through),
+        StoreAnswer::Events { events, through, .. } => (events.len(), through),
         other => panic!("{other:?}"),
     };
     assert_eq!((events(1), events(2)), ((1, 2), (2, 3)));
@@ -507,14 +511,14 @@ fn a_revision_of_the_maximum_size_fills_an_events_response() {
     let puts = |last: usize| {
         let sizes = [("a", 0), ("b", last)].map(|(key, size)| (key, vec![0; size]));
         Txn {
-            success: sizes.map(|(key, value)| Op::Put(key.into(), value.into())).into(),
+            success: sizes.map(|(key, value)| TxnOp::Put(key.into(), value.into())).into(),
             ..Txn::default()
         }
     };
-    let fits = |size: &usize| matches!(run(&mut store, puts(*size)), Answer::Txn { .. });
+    let fits = |size: &usize| matches!(run(&mut store, puts(*size)), StoreAnswer::Txn { .. });
     (0..1000).map(|less| (16 << 20) - less).find(fits).expect("one of these sizes fits");
     run(&mut store, Txn::put("c", vec![0; 1 << 20]));
-    let Answer::Events { events, through, .. } =
+    let StoreAnswer::Events { events, through, .. } =
         store.ask(&Query::Events { keys: Keys::prefix(""), after: 1, skip: 0 })
     else {
         panic!("refused")
@@ -544,12 +548,12 @@ fn all_of(
     store: &mut Store,
     range: Range,
     between: &mut dyn FnMut(&mut Store),
-) -> Result<(Vec<Bytes>, u32), Rejection> {
+) -> Result<(Vec<Bytes>, u32), StoreRejection> {
     let (mut keys, mut answers, mut next) = (Vec::new(), 0, Some(range));
     while let Some(range) = next {
         let (revision, found) = match store.ask(&Query::Range(range.clone())) {
-            Answer::Range { revision, found } => (revision, found),
-            Answer::Rejected(rejection) => return Err(rejection),
+            StoreAnswer::Range { revision, found } => (revision, found),
+            StoreAnswer::Rejected(rejection) => return Err(rejection),
             other => panic!("{other:?}"),
         };
         // The query for each page must be one that a server accepts.
@@ -605,5 +609,5 @@ fn a_long_range_is_continued_at_the_same_revision() {
         |store: &mut Store| (0..20).for_each(|_| drop(run(store, Txn::put("d", "new"))));
     let rejected =
         all_of(&mut store, everything, &mut write).expect_err("the revision is compacted");
-    assert!(matches!(rejected, Rejection::Compacted { .. }), "{rejected:?}");
+    assert!(matches!(rejected, StoreRejection::Compacted { .. }), "{rejected:?}");
 }

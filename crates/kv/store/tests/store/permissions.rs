@@ -3,7 +3,7 @@
 use raftwright_replica::{
     Authorization, Entry, LogId, Permission, Permissions, Scope, StateMachine,
 };
-use raftwright_store::{Command, Compare, Keys, Op, Query, Range, Store, Test, Txn};
+use raftwright_store::{Command, Compare, Keys, Query, Range, Store, Test, Txn, TxnOp};
 
 fn may(read: &str, write: &str, command: impl Into<Command>) -> bool {
     let permission = |text: &str, read, write| {
@@ -42,8 +42,8 @@ fn a_transaction_needs_permission_for_all_its_keys() {
     let compare = Compare { key: "c".into(), test: Test::Exists(true) };
     let txn = |get: &'static str| Txn {
         compares: vec![compare.clone()],
-        success: vec![Op::Put("b".into(), "1".into())],
-        failure: vec![Op::Get(Range::of(Keys::One(get.into())))],
+        success: vec![TxnOp::Put("b".into(), "1".into())],
+        failure: vec![TxnOp::Get(Range::of(Keys::One(get.into())))],
     };
     assert!(may("c*", "b", txn("c")));
     assert!(!may("c", "b", txn("d")) && !may("d*", "b", txn("d")) && !may("c*", "a", txn("c")));
@@ -57,7 +57,7 @@ fn a_logged_transaction_needs_no_permission_for_an_empty_range() {
 #[test]
 fn a_lease_needs_permission_for_all_its_keys() {
     let attach = |key: &'static str, lease| {
-        let put = Op::Update { key: key.into(), value: Some("".into()), lease: Some(lease) };
+        let put = TxnOp::Update { key: key.into(), value: Some("".into()), lease: Some(lease) };
         Command::Txn(Txn { success: vec![put], ..Txn::default() })
     };
     let grant = |id| Command::GrantLease { id, ttl_ms: 1000 };

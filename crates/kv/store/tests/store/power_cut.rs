@@ -6,7 +6,7 @@ use std::error::Error;
 
 use bytes::Bytes;
 use raftwright_replica::{FileStorage, Maintenance};
-use raftwright_store::{Command, Keys, Op, Store, Txn};
+use raftwright_store::{Command, Keys, Store, Txn, TxnOp};
 use raftwright_testkit::log::{Crash, MemDisk, Random};
 
 use crate::support::member::{Member, TINY, apply_at, empty_store};
@@ -24,8 +24,8 @@ fn script() -> (Vec<Bytes>, Vec<Vec<u8>>) {
         let only = |op| Command::Txn(Txn { success: vec![op], ..Txn::default() });
         let command = match position % 14 {
             0 => Command::GrantLease { id: 1, ttl_ms: 10_000 },
-            3 | 7 => only(Op::Update { key, value: Some(value), lease: Some(1) }),
-            9 => only(Op::Delete(Keys::One(key))),
+            3 | 7 => only(TxnOp::Update { key, value: Some(value), lease: Some(1) }),
+            9 => only(TxnOp::Delete(Keys::One(key))),
             13 => Command::Compact(oracle.revision()),
             _ => Txn::put(key, value).into(),
         };

@@ -9,8 +9,8 @@ use crate::support::member::{COMMAND_MS, Member, TINY, apply_at};
 use bytes::Bytes;
 use raftwright_replica::{FileStorage, ListedFile, StateMachine};
 use raftwright_store::{
-    Answer, Command, Compare, CompareOp, Keys, Loss, Op, Query, Range, Record, Salvage,
-    SalvageSummary, StorageOptions, Store, Test, Txn, has_messages, message,
+    Command, Compare, CompareOp, Keys, Loss, Query, Range, Record, Salvage, SalvageSummary,
+    StorageOptions, Store, StoreAnswer, Test, Txn, TxnOp, has_messages, message,
 };
 
 /// A few records fit into a page, and a file has up to three levels.
@@ -47,7 +47,7 @@ fn kind_of(listed: &ListedFile) -> Kind {
 
 fn records(store: &Store) -> BTreeMap<Bytes, Record> {
     match store.ask(&Query::Range(Range::of(Keys::prefix("")))) {
-        Answer::Range { found, .. } if !found.more => {
+        StoreAnswer::Range { found, .. } if !found.more => {
             found.records.into_iter().map(|it| (Bytes::copy_from_slice(it.key()), it)).collect()
         }
         other => panic!("{other:?}"),
@@ -68,13 +68,13 @@ fn random_command(chance: &mut Chance, store: &Store) -> Bytes {
         2..5 => {
             let value = (chance.below(3) > 0).then(|| chance.value());
             let lease = (chance.below(3) > 0).then_some(id);
-            single(Op::Update { key: chance.key(), value, lease })
+            single(TxnOp::Update { key: chance.key(), value, lease })
         }
         5 => Command::Message(chance.value()),
         6..8 => Command::Txn(chance.full_txn(store.oldest_revision(), revision)),
         8..13 => Command::Txn(chance.txn(revision)),
-        13..18 => single(Op::Delete(Keys::One(chance.key()))),
-        _ => single(Op::Put(chance.key(), chance.value())),
+        13..18 => single(TxnOp::Delete(Keys::One(chance.key()))),
+        _ => single(TxnOp::Put(chance.key(), chance.value())),
     };
     command.encode()
 }

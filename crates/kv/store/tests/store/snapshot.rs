@@ -6,7 +6,9 @@ use std::io::ErrorKind;
 
 use bytes::Bytes;
 use raftwright_replica::{Admission, Index, NotAdmitted, Queries, StateMachine, Usage};
-use raftwright_store::{Answer, Command, Keys, Limits, Op, Query, Range, Store, Txn, message};
+use raftwright_store::{
+    Command, Keys, Limits, Query, Range, Store, StoreAnswer, Txn, TxnOp, message,
+};
 
 use crate::support::chance::Chance;
 use crate::support::{apply, keeping, saved, written};
@@ -262,11 +264,12 @@ fn commands_in_progress_count_until_they_are_applied() {
 #[test]
 fn a_put_takes_less_than_four_times_the_size_of_its_command() {
     for ops in [1, 2, 128] {
-        let put = |n: u8| Op::Put(Bytes::from(vec![n + 1]), Bytes::new());
+        let put = |n: u8| TxnOp::Put(Bytes::from(vec![n + 1]), Bytes::new());
         let txn = Txn { success: (0..ops).map(put).collect(), ..Txn::default() };
         let command = Command::from(txn).encode();
         let mut store = store();
-        let Answer::Txn { .. } = Answer::decode(&apply(&mut store, &command)).expect("an answer")
+        let StoreAnswer::Txn { .. } =
+            StoreAnswer::decode(&apply(&mut store, &command)).expect("an answer")
         else {
             panic!("a successful transaction")
         };
@@ -326,7 +329,7 @@ fn only_changes_of_the_requested_keys_end_a_wait() {
 #[test]
 fn invalid_queries_receive_an_error() {
     let answer = |query: &[u8]| {
-        Answer::decode(&store().query(&query.to_vec().into())).map(|answer| answer.encode())
+        StoreAnswer::decode(&store().query(&query.to_vec().into())).map(|answer| answer.encode())
     };
     for query in [&b""[..], b"\x01", b"\x01\x07", b"\x02\x00", b"\x01\x02\x00"] {
         let answer = answer(query).expect("an answer");

@@ -1,9 +1,9 @@
 //! Tests the queries that a client sends to watch keys.
 
-use raftwright_store::{Answer, Keys, Query, Watch};
+use raftwright_store::{Keys, Query, StoreAnswer, Watch};
 
-fn events(revision: u64, through: u64) -> Answer {
-    Answer::Events { revision, through, events: Vec::new() }
+fn events(revision: u64, through: u64) -> StoreAnswer {
+    StoreAnswer::Events { revision, through, events: Vec::new() }
 }
 
 #[test]
@@ -18,7 +18,7 @@ fn a_watch_continues_after_the_last_reported_change() {
     // A response from a lagging server must not move the watch backward.
     assert_eq!(watch.handle_answer(events(10, 10), 21), Ok(Vec::new()));
     assert_eq!(asks(&watch), (12, 21));
-    assert_eq!(watch.handle_answer(Answer::Count(3), 40), Err(Answer::Count(3)));
+    assert_eq!(watch.handle_answer(StoreAnswer::Count(3), 40), Err(StoreAnswer::Count(3)));
     assert_eq!(asks(&watch), (12, 21));
     let after = Query::Events { keys: Keys::One("beer".into()), after: 12, skip: 0 };
     assert_eq!(watch.query(), after.encode());

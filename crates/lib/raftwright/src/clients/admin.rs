@@ -19,7 +19,7 @@ use raftwright_protocol::{
 use raftwright_replica::server::{LocalClient, Operation};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::batch::{Call, Submission, next_id};
+use crate::batch::{BatchedCall, Submission, next_id};
 use crate::clients::pending::Pending;
 
 /// Default timeout for the operations of a node handle or a client.
@@ -47,7 +47,7 @@ const TIMEOUT_MAX: u64 = 1 << 50;
 pub struct Admin {
     submit: Arc<dyn Fn(Submission) + Send + Sync>,
     /// If the handle uses batching, operations go to this queue instead of to `submit`.
-    pub(crate) batches: Option<mpsc::UnboundedSender<Call>>,
+    pub(crate) batches: Option<mpsc::UnboundedSender<BatchedCall>>,
     pub(crate) timeout: Duration,
     pub(crate) user: UserId,
     /// The client ID under which the node schedules this handle's operations.
@@ -372,7 +372,7 @@ impl Admin {
         };
         // If the batching task has exited, the submission is dropped, which closes the result
         // channel.
-        let _sent = batches.send(Call::Submit(submission, Vec::new()));
+        let _sent = batches.send(BatchedCall::Submit(submission, Vec::new()));
         Pending { result, take, cancel: may_cancel.then(|| (id, batches.clone())) }
     }
 }

@@ -11,7 +11,7 @@ use raftwright_protocol::client_core::{ClientError, OpId, Success};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::coop::unconstrained;
 
-use crate::batch::Call;
+use crate::batch::BatchedCall;
 use crate::client::Served;
 
 /// An operation in progress. Use `.await` to get its result, or block on it with [`Pending::wait`].
@@ -25,7 +25,7 @@ pub struct Pending<T> {
     pub(super) take: fn(Success) -> Result<T, ClientError>,
     /// If dropping this value cancels the operation, the operation's ID and the queue to send the
     /// cancellation to.
-    pub(super) cancel: Option<(OpId, mpsc::UnboundedSender<Call>)>,
+    pub(super) cancel: Option<(OpId, mpsc::UnboundedSender<BatchedCall>)>,
 }
 
 impl<T> Pending<T> {
@@ -76,7 +76,7 @@ impl<T> Drop for Pending<T> {
     fn drop(&mut self) {
         if let Some((id, batches)) = self.cancel.take() {
             // The batching task may have exited.
-            let _sent = batches.send(Call::Cancel(id));
+            let _sent = batches.send(BatchedCall::Cancel(id));
         }
     }
 }

@@ -12,7 +12,7 @@ use raftwright_protocol::wire::{EncodedFrame, Frame};
 use raftwright_protocol::{Request, UserId};
 use raftwright_replica::server::ConnectionId;
 
-use crate::monitor::{Call, Monitor};
+use crate::monitor::{Monitor, RecordedCall};
 
 /// Capacity, in calls, that a connection's buffers keep after a burst of requests.
 const RETAINED_CAPACITY: usize = 256;
@@ -32,9 +32,9 @@ struct ConnectionCalls {
     user: Option<UserId>,
     /// Calls in progress with their request IDs, oldest first. A linear search is fast enough,
     /// because most replies are for the oldest call.
-    open: VecDeque<(u64, Call)>,
+    open: VecDeque<(u64, RecordedCall)>,
     /// Completed calls that have not been reported to the monitor yet.
-    answered: Vec<Call>,
+    answered: Vec<RecordedCall>,
 }
 
 impl CallTracker {
@@ -62,7 +62,7 @@ impl CallTracker {
                 _ => continue,
             };
             let began = *now.get_or_insert_with(Instant::now);
-            let mut call = Call::new("", (!waits).then_some(began));
+            let mut call = RecordedCall::new("", (!waits).then_some(began));
             call.received = bytes.len();
             monitor.describe(&mut call, bytes, is_query);
             connection.open.push_back((*id, call));

@@ -40,7 +40,7 @@ use tokio::sync::Notify;
 use tokio::time::{Sleep, sleep_until};
 
 use crate::backup::rescue;
-use crate::batch::{Call, Caller, Inbox, Submission, deliver};
+use crate::batch::{BatchedCall, Caller, Inbox, Submission, deliver};
 use crate::budget::ConnectionPermit;
 use crate::event::{NodeRequest, ReactorEvent};
 use crate::net::connection::{Connection, let_readers_deliver};
@@ -621,14 +621,14 @@ impl<'a> Reactor<'a> {
 
     /// Submits or cancels a batch of operations from one application thread. Their results are
     /// delivered to that thread's `inbox`.
-    fn handle_batch(&mut self, now: Time, calls: Vec<Call>, inbox: &Arc<Inbox>) {
+    fn handle_batch(&mut self, now: Time, calls: Vec<BatchedCall>, inbox: &Arc<Inbox>) {
         for call in calls {
             match call {
-                Call::Submit(Submission { operation, done }, sharers) => {
+                BatchedCall::Submit(Submission { operation, done }, sharers) => {
                     let caller = Caller { done, sharers, inbox: Some(Arc::clone(inbox)) };
                     self.context.clients.submit(now, operation, caller);
                 }
-                Call::Cancel(id) => self.context.clients.cancel(now, id),
+                BatchedCall::Cancel(id) => self.context.clients.cancel(now, id),
             }
         }
     }

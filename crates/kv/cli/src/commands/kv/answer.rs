@@ -1,16 +1,16 @@
 //! Decodes responses from the key-value store, and converts rejections into command-line errors.
 
 use bytes::Bytes;
-use raftwright_store::{Answer, Keys, Range, Rejection};
+use raftwright_store::{Keys, Range, StoreAnswer, StoreRejection};
 
 use super::records::format_bytes;
 use crate::errors::Problem;
 use crate::exit::Exit;
 
 /// Decodes a response from the key-value store. A rejected request becomes an error.
-pub(super) fn decode_answer(response: &Bytes) -> Result<Answer, Problem> {
-    match Answer::decode(response) {
-        Ok(Answer::Rejected(rejection)) => Err(rejection_problem(rejection)),
+pub(super) fn decode_answer(response: &Bytes) -> Result<StoreAnswer, Problem> {
+    match StoreAnswer::decode(response) {
+        Ok(StoreAnswer::Rejected(rejection)) => Err(rejection_problem(rejection)),
         Ok(answer) => Ok(answer),
         Err(error) => Err(unexpected_answer_problem(&error.to_string())),
     }
@@ -23,15 +23,17 @@ pub(super) fn unexpected_answer_problem(why: &str) -> Problem {
 
 /// Returns the error for a request that the store rejected without changing anything. A compacted
 /// or future revision gets the "not found" exit code.
-pub(super) fn rejection_problem(rejection: Rejection) -> Problem {
+pub(super) fn rejection_problem(rejection: StoreRejection) -> Problem {
     let (exit, hint) = match rejection {
-        Rejection::Compacted { .. } => (
+        StoreRejection::Compacted { .. } => (
             Exit::NotFound,
             "older revisions were compacted, or the cluster was restored: read the keys again",
         ),
-        Rejection::Future { .. } => (Exit::NotFound, "to read the newest revision, omit --rev"),
-        Rejection::Fenced => (Exit::Rejected, "nothing was changed; see raft member fence -h"),
-        Rejection::Unreadable => {
+        StoreRejection::Future { .. } => {
+            (Exit::NotFound, "to read the newest revision, omit --rev")
+        }
+        StoreRejection::Fenced => (Exit::Rejected, "nothing was changed; see raft member fence -h"),
+        StoreRejection::Unreadable => {
             (Exit::Corrupt, "try another member, and check this member's log output")
         }
         _ => (Exit::Rejected, "nothing was changed; correct the request, then retry"),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::Args;
 use raftwright::client::Written;
-use raftwright_store::{Answer, Command, Done, Keys, Range, Txn};
+use raftwright_store::{Command, Done, Keys, Range, StoreAnswer, Txn};
 use serde_json::{Value, json};
 
 use super::answer::{no_such_key_problem, rejection_problem, unexpected_answer_problem};
@@ -137,11 +137,11 @@ fn submit_transaction(
 }
 
 fn decode_transaction_outcome(written: Written) -> Result<TxnOutcome, Problem> {
-    match Answer::decode(&written.response) {
-        Ok(Answer::Txn { revision, succeeded, done }) => {
+    match StoreAnswer::decode(&written.response) {
+        Ok(StoreAnswer::Txn { revision, succeeded, done }) => {
             Ok(TxnOutcome { revision, succeeded, done, written })
         }
-        Ok(Answer::Rejected(rejection)) => Err(rejection_problem(rejection)),
+        Ok(StoreAnswer::Rejected(rejection)) => Err(rejection_problem(rejection)),
         Ok(_) => Err(undecodable_answer_problem("not a transaction result")),
         Err(error) => Err(undecodable_answer_problem(&error.to_string())),
     }
@@ -169,9 +169,10 @@ mod tests {
                 .map(|outcome| outcome.revision)
                 .map_err(|problem| problem.exit)
         };
-        let done = Answer::Txn { revision: 3, succeeded: true, done: vec![Done::Put] };
+        let done = StoreAnswer::Txn { revision: 3, succeeded: true, done: vec![Done::Put] };
         assert_eq!(exit(done.encode().into()), Ok(3));
-        let rejected = Answer::Rejected(raftwright_store::Rejection::Compacted { oldest: 2 });
+        let rejected =
+            StoreAnswer::Rejected(raftwright_store::StoreRejection::Compacted { oldest: 2 });
         assert_eq!(exit(rejected.encode().into()), Err(Exit::NotFound));
         for strange in [vec![], vec![0xff; 9]] {
             assert_eq!(exit(strange), Err(Exit::Unknown));

@@ -11,7 +11,7 @@ use std::{fs, iter};
 use clap::{Args, value_parser};
 use raftwright::client::{Client, Served};
 use raftwright_protocol::{Consistency, ReadAnswer};
-use raftwright_store::{Answer, Found, Keys, Only, Query, Range, Record};
+use raftwright_store::{Found, Keys, Only, Query, Range, Record, StoreAnswer};
 use serde_json::{Value, json};
 
 use super::answer::{decode_answer, no_such_key_problem, unexpected_answer_problem};
@@ -165,7 +165,7 @@ impl RangeReader<'_> {
 
 fn decode_range_answer(answer: &ReadAnswer) -> Result<(u64, Found), Problem> {
     match decode_answer(&answer.response)? {
-        Answer::Range { revision, found } => Ok((revision, found)),
+        StoreAnswer::Range { revision, found } => Ok((revision, found)),
         _ => Err(unexpected_answer_problem("not a range result")),
     }
 }
@@ -265,13 +265,13 @@ fn write_all_at_once(
 
 #[cfg(test)]
 mod tests {
-    use raftwright_store::Rejection;
+    use raftwright_store::StoreRejection;
 
     use super::*;
 
     #[test]
     fn a_partial_result_is_an_error_other_than_not_found() {
-        let gone = super::super::answer::rejection_problem(Rejection::Compacted { oldest: 9 });
+        let gone = super::super::answer::rejection_problem(StoreRejection::Compacted { oldest: 9 });
         assert_eq!(gone.exit, Exit::NotFound);
         let problem = incomplete_range_problem(gone, 7, 255, 388);
         assert_eq!(problem.exit, Exit::Rejected);

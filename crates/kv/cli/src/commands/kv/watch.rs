@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 use raftwright_protocol::{Consistency, WaitCondition};
-use raftwright_store::{Answer, Only, Query, Range, Record, Watch};
+use raftwright_store::{Only, Query, Range, Record, StoreAnswer, Watch};
 
 use super::answer::{decode_answer, unexpected_answer_problem};
 use super::records::{format_bytes, key_or_prefix, record_object};
@@ -57,7 +57,7 @@ impl WatchArgs {
         let now = Query::Range(Range { only: Only::Count, ..Range::of(keys.clone()) }).encode();
         let answer =
             config.wait(config.store_client(output)?.read(now, Consistency::Linearizable), READ)?;
-        let Answer::Range { revision, .. } = decode_answer(&answer.response)? else {
+        let StoreAnswer::Range { revision, .. } = decode_answer(&answer.response)? else {
             return Err(unexpected_answer_problem("the revision is missing"));
         };
 

@@ -2,7 +2,7 @@
 //! and leases.
 
 use clap::Args;
-use raftwright_store::{Answer, Command};
+use raftwright_store::{Command, StoreAnswer};
 use serde_json::json;
 
 use crate::client::ClientArgs;
@@ -29,7 +29,7 @@ impl FenceArgs {
         let output = &context.output;
         let command = Command::SetFence { id: FENCE, is_on: !self.lift }.encode();
         let written = config.wait(config.store_client(output)?.write(command), "applied")?;
-        let Ok(Answer::Changed { revision }) = Answer::decode(&written.response) else {
+        let Ok(StoreAnswer::Changed { revision }) = StoreAnswer::decode(&written.response) else {
             return Err(Problem::new(Exit::Rejected, "the server rejected the fence request"));
         };
         let text = if self.lift { "the fence is lifted" } else { "the cluster is fenced" };

@@ -16,7 +16,7 @@ use raftwright::internal::Users;
 use raftwright_protocol::users::{AdminCommand, Permission, ROOT_ROLE, User, UsersView};
 
 use crate::convert::{message_of, permission_of, scope_of};
-use crate::message::Message;
+use crate::lazy_message::LazyMessage;
 use crate::messages::auth_permission::Type;
 use crate::messages::{
     AuthNameRequest, AuthPasswordRequest, AuthPermission, AuthResponse, AuthRoleGetResponse,
@@ -33,7 +33,11 @@ use crate::status::{Code, Status, invalid};
 /// no command if the request changes nothing.
 type Plan = Result<Option<AdminCommand>, Status>;
 
-pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+pub(super) async fn call(
+    etcd: &Etcd,
+    method: Method,
+    request: Bytes,
+) -> Result<LazyMessage, Status> {
     match method {
         Method::Authenticate => authenticate(etcd, decode(request)?).await,
         Method::AuthStatus
@@ -53,7 +57,7 @@ async fn newest_users(etcd: &Etcd) -> Result<(Arc<Users>, Option<ResponseHeader>
 }
 
 /// Verifies a user name and password, and issues a token.
-async fn authenticate(etcd: &Etcd, request: AuthPasswordRequest) -> Result<Message, Status> {
+async fn authenticate(etcd: &Etcd, request: AuthPasswordRequest) -> Result<LazyMessage, Status> {
     if let Some(response) = etcd.log_in_without_quorum(&request).await? {
         return Ok(encode(&response));
     }
@@ -92,7 +96,7 @@ async fn authenticate(etcd: &Etcd, request: AuthPasswordRequest) -> Result<Messa
 }
 
 /// Handles all methods that modify users or roles, or that enable or disable authentication.
-async fn change_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+async fn change_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<LazyMessage, Status> {
     let hash = match password_of(method, request.clone())? {
         (password, _) if !password.is_empty() => {
             // Both requests with a password have the user's name as their first field.
@@ -127,7 +131,7 @@ async fn change_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<Mes
 
 /// Handles the read-only methods. Users other than administrators may read only their own user
 /// and their own roles.
-async fn read_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+async fn read_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<LazyMessage, Status> {
     let (users, header) = newest_users(etcd).await?;
     let view = users.whole_view();
     let caller = etcd.node.user();

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use raftwright_protocol::Consistency;
 use raftwright_store::{
-    Done, Found, Keys, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn, permits_txn,
+    Done, Found, Keys, Only, Range, SMALL_READS_BYTES_MAX, Txn, TxnOp, permits_txn,
 };
 
 use crate::messages::request_op::Request;
@@ -139,11 +139,11 @@ fn omit_large_records(txn: &mut Txn) -> bool {
     let mut reads = false;
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match op {
-            Op::Get(range) => {
+            TxnOp::Get(range) => {
                 range.omits_large = true;
                 reads = true;
             }
-            Op::Txn(txn) => reads |= omit_large_records(txn),
+            TxnOp::Txn(txn) => reads |= omit_large_records(txn),
             _ => {}
         }
     }

@@ -12,9 +12,9 @@ pub(crate) mod txn;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raftwright_store::{Answer, Command, Keys, Rejection, Store, Txn};
+use raftwright_store::{Command, Keys, Store, StoreAnswer, StoreRejection, Txn};
 
-use crate::message::Message;
+use crate::lazy_message::LazyMessage;
 use crate::messages::request_op::Request;
 use crate::messages::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, PutResponse,
@@ -35,7 +35,11 @@ pub(crate) struct TxnOutcome {
     pub(crate) results: Results,
 }
 
-pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+pub(super) async fn call(
+    etcd: &Etcd,
+    method: Method,
+    request: Bytes,
+) -> Result<LazyMessage, Status> {
     match method {
         Method::Range => {
             let request: RangeRequest = decode(request)?;
@@ -55,13 +59,13 @@ pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<
     }
 }
 
-async fn put(etcd: &Etcd, request: PutRequest) -> Result<Message, Status> {
+async fn put(etcd: &Etcd, request: PutRequest) -> Result<LazyMessage, Status> {
     let keeps_value_or_lease = request.ignore_value || request.ignore_lease;
     if request.lease == 0 && !request.prev_kv && !keeps_value_or_lease && !request.key.is_empty() {
         // Fast path for a plain put, which the store can apply without decoding the command.
         let put = Txn::put(request.key, request.value);
         let revision = run(etcd, put).await?.revision;
-        return Ok(Message::of(&PutResponse {
+        return Ok(LazyMessage::of(&PutResponse {
             header: etcd.header(revision).await?,
             prev_kv: None,
         }));
@@ -71,7 +75,7 @@ async fn put(etcd: &Etcd, request: PutRequest) -> Result<Message, Status> {
     Ok(results.put(&request, etcd.header(revision).await?))
 }
 
-async fn delete_range(etcd: &Etcd, request: DeleteRangeRequest) -> Result<Message, Status> {
+async fn delete_range(etcd: &Etcd, request: DeleteRangeRequest) -> Result<LazyMessage, Status> {
     let operation = Request::RequestDeleteRange(request.clone());
     let TxnOutcome { revision, mut results, .. } = run_operation(etcd, operation).await?;
     let header = etcd.header(revision).await?;
@@ -88,11 +92,11 @@ async fn run_operation(etcd: &Etcd, operation: Request) -> Result<TxnOutcome, St
 /// Replicates a transaction through the Raft log, and returns its result.
 pub(crate) async fn run(etcd: &Etcd, txn: Txn) -> Result<TxnOutcome, Status> {
     match etcd.write(Command::Txn(txn)).await? {
-        Answer::Txn { revision, succeeded, done } => {
+        StoreAnswer::Txn { revision, succeeded, done } => {
             let results = Results(done.into_iter(), VecDeque::new());
             Ok(TxnOutcome { revision, succeeded, results })
         }
-        _ => Err(Rejection::Malformed.into()),
+        _ => Err(StoreRejection::Malformed.into()),
     }
 }
 
@@ -107,13 +111,13 @@ pub(crate) async fn compact(
     etcd.writer().ready().await?;
     let HistoryBounds { newest, compacted, .. } = etcd.history_bounds().await?;
     if revision > newest {
-        return Err(Rejection::Future { revision: newest }.into());
+        return Err(StoreRejection::Future { revision: newest }.into());
     }
     if request.revision == 0 && compacted == 0 {
         return Ok(CompactionResponse { header: etcd.header(newest).await? });
     }
     if revision <= compacted {
-        return Err(Rejection::Compacted { oldest: compacted }.into());
+        return Err(StoreRejection::Compacted { oldest: compacted }.into());
     }
 
     let commands_version = etcd.own.commands_version().await?;

@@ -11,7 +11,7 @@
 use raftwright_protocol::Consistency;
 use raftwright_store::{Found, Only, Range, Record};
 
-use crate::message::{Fields, Message, Records};
+use crate::lazy_message::{Fields, LazyMessage, Records};
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::services::Etcd;
@@ -20,7 +20,7 @@ use crate::services::long_responses::Batches;
 use crate::services::view::{NEWEST_ONLY, Totals, View};
 use crate::sort::Order;
 use crate::status::{Status, invalid};
-use crate::unread::{Filter, Selection};
+use crate::unread::{Filter, RangeSelection};
 
 /// Protobuf field number of `RangeResponse.kvs`.
 const KVS: u32 = 2;
@@ -68,10 +68,10 @@ fn limit_of(request: &RangeRequest) -> usize {
 }
 
 /// Validates a range request and converts it to a read of a view.
-pub(super) fn selection_of(request: &RangeRequest) -> Result<Selection, Status> {
+pub(super) fn selection_of(request: &RangeRequest) -> Result<RangeSelection, Status> {
     let range = range_of(request)?;
     let only = if request.keys_only && range.only == Only::All { Only::Keys } else { range.only };
-    Ok(Selection {
+    Ok(RangeSelection {
         parts: [Range { only, limit: 0, ..range }].into(),
         filter: filter_of(request),
         order: order_of(request),
@@ -127,22 +127,22 @@ impl Selected {
     pub(super) async fn read(
         view: &mut View<'_>,
         request: &RangeRequest,
-        selection: Selection,
+        selection: RangeSelection,
     ) -> Result<Self, Status> {
         let mut records = Records::new(Vec::new(), fields_of(request));
         let Totals { count, more } = view.list(selection, |listed| records.push(listed)).await?;
         Ok(Self { records, count, more })
     }
 
-    pub(crate) fn into_message(self, header: Option<ResponseHeader>) -> Message {
+    pub(crate) fn into_message(self, header: Option<ResponseHeader>) -> LazyMessage {
         let count = self.count.cast_signed();
         let more = self.more;
         let fields = RangeResponse { header, kvs: Vec::new(), more, count };
-        Message::of(&fields).with_records(KVS, self.records)
+        LazyMessage::of(&fields).with_records(KVS, self.records)
     }
 }
 
-pub(super) async fn range(etcd: &Etcd, request: RangeRequest) -> Result<Message, Status> {
+pub(super) async fn range(etcd: &Etcd, request: RangeRequest) -> Result<LazyMessage, Status> {
     let (revision, selected) = select(etcd, &request).await?;
     let mut message = selected.into_message(etcd.header(revision).await?);
     message.is_read = true;

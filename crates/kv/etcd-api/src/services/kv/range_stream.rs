@@ -7,7 +7,7 @@
 
 use std::mem;
 
-use crate::message::{Message, Records};
+use crate::lazy_message::{LazyMessage, Records};
 use crate::messages::RangeRequest;
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::services::Etcd;
@@ -59,8 +59,11 @@ fn next_count(count: usize, bytes: usize) -> usize {
     }
 }
 
-/// Returns all messages of the stream, already framed for gRPC, as a single [`Message`].
-pub(super) async fn range_stream(etcd: &Etcd, request: RangeRequest) -> Result<Message, Status> {
+/// Returns all messages of the stream, already framed for gRPC, as a single [`LazyMessage`].
+pub(super) async fn range_stream(
+    etcd: &Etcd,
+    request: RangeRequest,
+) -> Result<LazyMessage, Status> {
     check_options(&request)?;
     if request.sort_target() != SortTarget::Key {
         // etcd's validation accepts a request that has a sort target but no sort order, and the
@@ -72,7 +75,7 @@ pub(super) async fn range_stream(etcd: &Etcd, request: RangeRequest) -> Result<M
     let mut view = etcd.view(consistency_of(&request), oldest_wanted(&request)).await?;
 
     let no_records = || Records::new(Vec::new(), fields_of(&request));
-    let mut all = Message::default();
+    let mut all = LazyMessage::default();
     let mut records = no_records();
     let mut batch_size = FIRST_RECORDS;
     all.is_read = true;

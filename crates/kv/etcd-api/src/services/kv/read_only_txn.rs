@@ -4,7 +4,7 @@
 use raftwright_protocol::Consistency;
 use raftwright_store::{Compare, Only, Range, Record, Test, Txn, permits_txn};
 
-use crate::message::Message;
+use crate::lazy_message::LazyMessage;
 use crate::messages::request_op::Request;
 use crate::messages::{RangeRequest, ResponseHeader, TxnRequest};
 use crate::services::Etcd;
@@ -61,7 +61,7 @@ pub(super) async fn read_only_txn(
     etcd: &Etcd,
     request: &TxnRequest,
     txn: &Txn,
-) -> Result<Message, Status> {
+) -> Result<LazyMessage, Status> {
     let mut ranges = Vec::new();
     add_ranges(request, &mut ranges);
     let is_serializable = !ranges.is_empty() && ranges.iter().all(|range| range.serializable);
@@ -82,7 +82,7 @@ async fn run_in_view(
     view: &mut View<'_>,
     request: &TxnRequest,
     header: Option<ResponseHeader>,
-) -> Result<Message, Status> {
+) -> Result<LazyMessage, Status> {
     let mut succeeded = true;
     for compare in &request.compare {
         succeeded = succeeded && holds(view, &compare_of(compare)?).await?;

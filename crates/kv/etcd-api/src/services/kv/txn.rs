@@ -14,9 +14,9 @@ use std::collections::VecDeque;
 use std::{mem, vec};
 
 use bytes::Bytes;
-use raftwright_store::{Compare, CompareOp, Done, Found, Op, Range, Rejection, Test, Txn};
+use raftwright_store::{Compare, CompareOp, Done, Found, Range, StoreRejection, Test, Txn, TxnOp};
 
-use crate::message::{Fields, Message, Records};
+use crate::lazy_message::{Fields, LazyMessage, Records};
 use crate::messages::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::messages::request_op::Request;
 use crate::messages::{
@@ -76,12 +76,12 @@ pub(super) fn inner_header(revision: u64) -> Option<ResponseHeader> {
 
 /// Starts the response to a transaction. Use [`add_response`] to append the responses of its
 /// operations.
-pub(super) fn txn_response(header: Option<ResponseHeader>, succeeded: bool) -> Message {
-    Message::of(&TxnResponse { header, succeeded, responses: Vec::new() })
+pub(super) fn txn_response(header: Option<ResponseHeader>, succeeded: bool) -> LazyMessage {
+    LazyMessage::of(&TxnResponse { header, succeeded, responses: Vec::new() })
 }
 
 /// Appends the response of one operation to the transaction's response.
-pub(super) fn add_response(txn: &mut Message, operation: &Request, response: Message) {
+pub(super) fn add_response(txn: &mut LazyMessage, operation: &Request, response: LazyMessage) {
     let kind = match operation {
         Request::RequestRange(_) => 1,
         Request::RequestPut(_) => 2,
@@ -99,9 +99,9 @@ pub(super) fn request_of(operation: &RequestOp) -> Result<&Request, Status> {
 
 /// Converts an etcd operation and appends the resulting store operations to `ops`. A write with
 /// `prev_kv` is preceded by a read of the affected keys.
-pub(crate) fn add_operation(operation: &Request, ops: &mut Vec<Op>) -> Result<(), Status> {
+pub(crate) fn add_operation(operation: &Request, ops: &mut Vec<TxnOp>) -> Result<(), Status> {
     match operation {
-        Request::RequestRange(request) => ops.push(Op::Get(range_of(request)?)),
+        Request::RequestRange(request) => ops.push(TxnOp::Get(range_of(request)?)),
         Request::RequestPut(request) => {
             let keys = keys_of(&request.key, &Bytes::new())?;
             if request.ignore_value && !request.value.is_empty() {
@@ -111,9 +111,9 @@ pub(crate) fn add_operation(operation: &Request, ops: &mut Vec<Op>) -> Result<()
                 return Err(invalid("lease is provided"));
             }
             if request.prev_kv {
-                ops.push(Op::Get(Range::of(keys)));
+                ops.push(TxnOp::Get(Range::of(keys)));
             }
-            ops.push(Op::Update {
+            ops.push(TxnOp::Update {
                 key: request.key.clone(),
                 value: (!request.ignore_value).then(|| request.value.clone()),
                 lease: (!request.ignore_lease).then_some(request.lease.cast_unsigned()),
@@ -122,11 +122,11 @@ pub(crate) fn add_operation(operation: &Request, ops: &mut Vec<Op>) -> Result<()
         Request::RequestDeleteRange(request) => {
             let keys = keys_of(&request.key, &request.range_end)?;
             if request.prev_kv {
-                ops.push(Op::Get(Range::of(keys.clone())));
+                ops.push(TxnOp::Get(Range::of(keys.clone())));
             }
-            ops.push(Op::Delete(keys));
+            ops.push(TxnOp::Delete(keys));
         }
-        Request::RequestTxn(request) => ops.push(Op::Txn(Box::new(txn_of(request)?))),
+        Request::RequestTxn(request) => ops.push(TxnOp::Txn(Box::new(txn_of(request)?))),
     }
     Ok(())
 }
@@ -211,11 +211,15 @@ impl Results {
     }
 
     /// Consumes the results of a put, and builds its response.
-    pub(super) fn put(&mut self, request: &PutRequest, header: Option<ResponseHeader>) -> Message {
+    pub(super) fn put(
+        &mut self,
+        request: &PutRequest,
+        header: Option<ResponseHeader>,
+    ) -> LazyMessage {
         let old = self.take_previous(request.prev_kv);
         // Skip the result of the put itself, which carries no data.
         self.0.next();
-        Message::of(&PutResponse { header, prev_kv: None }).with_records(PREV_KV, old)
+        LazyMessage::of(&PutResponse { header, prev_kv: None }).with_records(PREV_KV, old)
     }
 
     /// Consumes the results of a delete, and builds its response. `header` is called with `true` if
@@ -224,7 +228,7 @@ impl Results {
         &mut self,
         request: &DeleteRangeRequest,
         header: impl FnOnce(bool) -> Option<ResponseHeader>,
-    ) -> Message {
+    ) -> LazyMessage {
         let old = self.take_previous(request.prev_kv);
         let deleted = match self.0.next() {
             Some(Done::Deleted(count)) => count.cast_signed(),
@@ -232,7 +236,7 @@ impl Results {
         };
         let fields =
             DeleteRangeResponse { header: header(deleted > 0), deleted, prev_kvs: Vec::new() };
-        Message::of(&fields).with_records(PREV_KVS, old)
+        LazyMessage::of(&fields).with_records(PREV_KVS, old)
     }
 
     /// Consumes the results of the branch that ran, and builds the transaction's response.
@@ -242,7 +246,7 @@ impl Results {
         header: Option<ResponseHeader>,
         succeeded: bool,
         revisions: &mut Revisions,
-    ) -> Result<Message, Status> {
+    ) -> Result<LazyMessage, Status> {
         let mut message = txn_response(header, succeeded);
         for operation in if succeeded { &request.success } else { &request.failure } {
             let operation = request_of(operation)?;
@@ -256,7 +260,7 @@ impl Results {
                 }
                 Request::RequestTxn(request) => {
                     let Some(Done::Txn { succeeded, done }) = self.0.next() else {
-                        return Err(Rejection::Malformed.into());
+                        return Err(StoreRejection::Malformed.into());
                     };
                     let outer = mem::replace(&mut self.0, done.into_iter());
                     let response = self.txn(request, inner_header(0), succeeded, revisions)?;
@@ -270,7 +274,7 @@ impl Results {
     }
 }
 
-pub(crate) async fn txn(etcd: &Etcd, request: TxnRequest) -> Result<Message, Status> {
+pub(crate) async fn txn(etcd: &Etcd, request: TxnRequest) -> Result<LazyMessage, Status> {
     let txn = txn_of(&request)?;
     txn.check_keys()?;
     if is_read_only(&request) {

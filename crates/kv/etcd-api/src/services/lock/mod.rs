@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_store::Txn;
 
-use crate::message::Message;
+use crate::lazy_message::LazyMessage;
 use crate::messages::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use crate::method::{Method, Service};
 use crate::services::kv::{self, keys_of};
@@ -19,7 +19,7 @@ pub(super) async fn call(
     etcd: &Arc<Etcd>,
     method: Method,
     request: Bytes,
-) -> Result<Message, Status> {
+) -> Result<LazyMessage, Status> {
     Ok(match method {
         Method::Lock => encode(&lock(etcd, decode(request)?).await?),
         Method::Unlock => encode(&unlock(etcd, decode(request)?).await?),

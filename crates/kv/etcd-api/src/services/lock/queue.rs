@@ -30,8 +30,8 @@ use bytes::Bytes;
 use raftwright_protocol::UserId;
 use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{
-    Command, Compare, CompareOp, Done, KEY_BYTES_MAX, Keys, Op, Range, Record, Rejection, Store,
-    Test, Txn,
+    Command, Compare, CompareOp, Done, KEY_BYTES_MAX, Keys, Range, Record, Store, StoreRejection,
+    Test, Txn, TxnOp,
 };
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -136,7 +136,7 @@ async fn wait_for_caller(
 async fn leave_queue(etcd: &Etcd, entry: &LeaderKey, written: u64) {
     let key = entry.key.clone();
     let mut txn = Txn {
-        success: vec![Op::Delete(Keys::One(key.clone()))],
+        success: vec![TxnOp::Delete(Keys::One(key.clone()))],
         compares: vec![Compare { key, test: Test::Modified(CompareOp::Equal, written) }],
         failure: Vec::new(),
     };
@@ -145,7 +145,7 @@ async fn leave_queue(etcd: &Etcd, entry: &LeaderKey, written: u64) {
         let RangeRequest { key, range_end, .. } = queue_range(&entry.name);
         let none_is_older = Box::new(Test::Created(CompareOp::Greater, created - 1));
         let test = Test::Range { end: Some(range_end), test: none_is_older };
-        let failure = vec![Op::Txn(Box::new(txn))];
+        let failure = vec![TxnOp::Txn(Box::new(txn))];
         txn = Txn { compares: vec![Compare { key, test }], success: Vec::new(), failure };
     }
     // The client may keep its lease alive forever, so the key must go even if the cluster is
@@ -178,7 +178,7 @@ async fn join_queue(
     // Check the key length first, so that a rejected request leaves no lease behind. The suffix
     // is a slash, a sign and up to 16 hexadecimal digits.
     if name.len() + 18 > KEY_BYTES_MAX {
-        return Err(Rejection::KeyTooLong.into());
+        return Err(StoreRejection::KeyTooLong.into());
     }
     let lease = match lease {
         0 => grant_lease(etcd, LeaseGrantRequest { ttl: TTL, id: 0 }).await?.id,
@@ -188,11 +188,11 @@ async fn join_queue(
     let suffix = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
     let key = Bytes::from([name, suffix.as_bytes()].concat());
     let put =
-        Op::Update { key: key.clone(), value: Some(value), lease: Some(lease.cast_unsigned()) };
+        TxnOp::Update { key: key.clone(), value: Some(value), lease: Some(lease.cast_unsigned()) };
     let txn = Txn {
         compares: vec![Compare { key: key.clone(), test: Test::Created(CompareOp::Equal, 0) }],
         success: vec![put.clone()],
-        failure: vec![Op::Get(Range::of(Keys::One(key.clone())))],
+        failure: vec![TxnOp::Get(Range::of(Keys::One(key.clone())))],
     };
     loop {
         let TxnOutcome { revision, mut results, .. } = kv::run(etcd, txn.clone()).await?;
@@ -202,7 +202,7 @@ async fn join_queue(
         if is_canceled() {
             return Ok(None);
         }
-        let old = old.records.first().ok_or(Rejection::Malformed)?;
+        let old = old.records.first().ok_or(StoreRejection::Malformed)?;
         entry.rev = old.create_revision().cast_signed();
         // The earlier call may have deleted the key meanwhile.
         if let (revision, true) = run_if_held(etcd, &entry, put.clone()).await? {
@@ -216,7 +216,7 @@ async fn join_queue(
 pub(crate) async fn run_if_held(
     etcd: &Etcd,
     entry: &LeaderKey,
-    op: Op,
+    op: TxnOp,
 ) -> Result<(u64, bool), Status> {
     let test = Test::Created(CompareOp::Equal, entry.rev.cast_unsigned());
     let compares = vec![Compare { key: entry.key.clone(), test }];

@@ -25,7 +25,7 @@ use raftwright_protocol::Consistency;
 use raftwright_store::{Command, Keys, Range, Record, Store, StoreStatus};
 use tokio::time::{sleep, timeout};
 
-use crate::message::Message;
+use crate::lazy_message::LazyMessage;
 use crate::messages::alarm_request::AlarmAction;
 use crate::messages::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
@@ -68,7 +68,11 @@ impl Etcd {
     }
 }
 
-pub(super) async fn call(etcd: &Etcd, method: Method, request: Bytes) -> Result<Message, Status> {
+pub(super) async fn call(
+    etcd: &Etcd,
+    method: Method,
+    request: Bytes,
+) -> Result<LazyMessage, Status> {
     Ok(match method {
         Method::Alarm => encode(&alarm(etcd, decode(request)?).await?),
         Method::Status => encode(&status(etcd, decode(request)?).await?),

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raftwright_protocol::{CANNOT_REPAIR_ADVICE, Consistency};
 use raftwright_store::watcher::compacted_revision;
-use raftwright_store::{Rejection, Store};
+use raftwright_store::{Store, StoreRejection};
 use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -90,7 +90,7 @@ pub(crate) async fn snapshot(
             let text = format_args!(
                 "the snapshot is incomplete because {}; take it from another member, or again \
                  after the repair (see: raft why); {CANNOT_REPAIR_ADVICE}",
-                Rejection::Unreadable
+                StoreRejection::Unreadable
             );
             return Status::rejection(Code::DataLoss, text);
         }

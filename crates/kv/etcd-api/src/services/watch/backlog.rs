@@ -13,11 +13,11 @@ use std::sync::atomic::Ordering;
 use raftwright::internal::budget::Charge;
 use raftwright_protocol::{Consistency, UserId};
 use raftwright_store::watcher::{
-    ChangeBatch, ChangeLimits, ChangeReader, EventBatch, Selection, compacted_revision,
+    ChangeBatch, ChangeLimits, ChangeReader, EventBatch, WatchFilter, compacted_revision,
 };
 use raftwright_store::{KeyChange, Keys, ReadView, Store};
 
-use crate::message::events_len;
+use crate::lazy_message::events_len;
 use crate::services::Etcd;
 use crate::services::watch::REVISION_WORK;
 use crate::services::watch::feed::{EVENT_BYTES, Marks, WatcherId, piece_bytes};
@@ -61,7 +61,7 @@ pub(super) enum Stop {
 }
 
 impl Backlog {
-    pub(super) fn new(etcd: &Etcd, id: WatcherId, selection: &Selection, copies: usize) -> Self {
+    pub(super) fn new(etcd: &Etcd, id: WatcherId, selection: &WatchFilter, copies: usize) -> Self {
         let may_share = !matches!(selection.keys, Keys::One(_));
         etcd.shared_pass.candidates.fetch_add(may_share.into(), Ordering::Relaxed);
         Self {
@@ -80,7 +80,7 @@ impl Backlog {
     /// Returns what follows the revision `after`. The caller checks the user's permission.
     pub(super) async fn next(
         &mut self,
-        selection: &Selection,
+        selection: &WatchFilter,
         after: u64,
         marks: &Arc<Marks>,
     ) -> Result<Next, Stop> {

@@ -22,7 +22,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use raftwright_store::watcher::{ChangeLimits, EventBatch, RecentChanges, Selection};
+use raftwright_store::watcher::{ChangeLimits, EventBatch, RecentChanges, WatchFilter};
 use raftwright_store::{KeyChange, Keys};
 use tokio::sync::Notify;
 
@@ -260,7 +260,7 @@ impl Feed {
     }
 
     /// Registers a watcher, so that it is marked whenever its keys change.
-    pub(crate) fn add(&mut self, selection: &Selection, watcher: WatcherId, marks: &Arc<Marks>) {
+    pub(crate) fn add(&mut self, selection: &WatchFilter, watcher: WatcherId, marks: &Arc<Marks>) {
         self.watchers += 1;
         self.watchers_mut(&selection.keys).insert(watcher, Arc::clone(marks));
         if selection.has_previous {
@@ -366,7 +366,7 @@ impl Feed {
     /// buffer does not reach back that far.
     pub(crate) fn read(
         &self,
-        selection: &Selection,
+        selection: &WatchFilter,
         after: u64,
         bytes: usize,
     ) -> Option<EventBatch> {

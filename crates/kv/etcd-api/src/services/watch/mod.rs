@@ -34,11 +34,11 @@ use prost::Message as _;
 use raftwright::internal::budget::{Charge, SMALL_CALL_BYTES};
 use raftwright_protocol::UserId;
 use raftwright_protocol::users::Access;
-use raftwright_store::watcher::{Cursor, Selection, allows_progress, compacted_revision};
+use raftwright_store::watcher::{WatchCursor, WatchFilter, allows_progress, compacted_revision};
 use raftwright_store::{KeyChange, Keys, Store};
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
-use crate::message::{Message, Piece, events_len, records_of};
+use crate::lazy_message::{LazyMessage, Piece, events_len, records_of};
 use crate::messages::watch_create_request::FilterType;
 use crate::messages::watch_request::RequestUnion;
 use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -88,7 +88,7 @@ pub(crate) fn watch<R>(
     etcd: &Arc<Etcd>,
     requests: R,
     copies: usize,
-) -> impl Stream<Item = Result<Vec<Message>, Status>> + Send + use<R>
+) -> impl Stream<Item = Result<Vec<LazyMessage>, Status>> + Send + use<R>
 where
     R: Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
 {
@@ -98,8 +98,8 @@ where
 
 #[derive(Debug)]
 struct Watcher {
-    selection: Selection,
-    cursor: Cursor,
+    selection: WatchFilter,
+    cursor: WatchCursor,
     wants_idle_progress: bool,
     accepts_fragments: bool,
     /// `true` if no events have been sent since the last tick of the progress timer.
@@ -153,7 +153,7 @@ struct WatchStream {
     /// Timer for the progress notifications of idle watchers.
     progress: Interval,
     /// Responses that `next` has not returned yet.
-    responses: Vec<Message>,
+    responses: Vec<LazyMessage>,
     /// The memory of the events in `responses` that were read from the store.
     response_charges: Vec<Charge>,
     /// `true` if the stream has just waited for the memory of its next batch.
@@ -201,7 +201,7 @@ impl WatchStream {
 
     /// Handles requests, changes and timers until at least one response is ready, and returns the
     /// ready responses.
-    async fn next(&mut self) -> Result<Vec<Message>, Status> {
+    async fn next(&mut self) -> Result<Vec<LazyMessage>, Status> {
         let marks = Arc::clone(&self.marks);
         let etcd = Arc::clone(&self.etcd);
         while self.responses.is_empty() {
@@ -251,12 +251,12 @@ impl WatchStream {
     ) -> Result<(), Status> {
         let header = self.etcd.header(revision).await?;
         self.newest = self.newest.max(revision);
-        self.queue(Message::of(&WatchResponse { header, ..response }), events, None);
+        self.queue(LazyMessage::of(&WatchResponse { header, ..response }), events, None);
         Ok(())
     }
 
     /// Queues `fields` followed by `events`, as a response or as a piece of one.
-    fn queue(&mut self, fields: Message, events: Vec<KeyChange>, piece: Option<Piece>) {
+    fn queue(&mut self, fields: LazyMessage, events: Vec<KeyChange>, piece: Option<Piece>) {
         self.work += RESPONSE_WORK + events.len() * EVENT_WORK;
         self.etcd.counters.count_events(events.len());
         let first = events.first().map(|event| event.record.clone());
@@ -335,12 +335,12 @@ impl WatchStream {
             Err(status) => return self.reject(revision, cancel_reason(&status)).await,
         }
 
-        let cursor = Cursor::new(request.start_revision.max(0).cast_unsigned(), revision);
+        let cursor = WatchCursor::new(request.start_revision.max(0).cast_unsigned(), revision);
         let watch_id = match request.watch_id {
             0 => (self.next_id..).find(|id| !self.watchers.contains_key(id)).unwrap_or_default(),
             id => id,
         };
-        let selection = Selection { compacted: compacted.min(revision), ..(&request).into() };
+        let selection = WatchFilter { compacted: compacted.min(revision), ..(&request).into() };
         if let Err(reason) = self.add(watch_id, &request, selection, cursor) {
             return self.reject(revision, reason.into()).await;
         }
@@ -398,8 +398,8 @@ impl WatchStream {
         &mut self,
         watch_id: i64,
         request: &WatchCreateRequest,
-        selection: Selection,
-        cursor: Cursor,
+        selection: WatchFilter,
+        cursor: WatchCursor,
     ) -> Result<(), &'static str> {
         if request.start_revision < 0 {
             return Err("etcdserver: mvcc: required revision has been compacted");
@@ -648,10 +648,10 @@ impl WatchStream {
         if watcher.accepts_fragments {
             self.queue_events(watch_id, revision, events, later_len > 0).await?;
         } else {
-            let mut fields = Message::default();
+            let mut fields = LazyMessage::default();
             if !has_begun {
                 let header = self.etcd.header(revision).await?;
-                fields = Message::of(&WatchResponse { header, watch_id, ..Default::default() });
+                fields = LazyMessage::of(&WatchResponse { header, watch_id, ..Default::default() });
             }
             self.newest = self.newest.max(revision);
             self.queue(fields, events, Some(Piece { is_first: !has_begun, later_len }));
@@ -719,7 +719,7 @@ impl Drop for WatchStream {
     }
 }
 
-impl From<&WatchCreateRequest> for Selection {
+impl From<&WatchCreateRequest> for WatchFilter {
     fn from(request: &WatchCreateRequest) -> Self {
         // Copy the keys. The fields of a decoded request share one buffer, and a reference would
         // keep the whole buffer alive.

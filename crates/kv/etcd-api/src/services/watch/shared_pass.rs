@@ -21,7 +21,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raftwright::internal::budget::{Account, Charge};
-use raftwright_store::watcher::{Block, ChangeReader, EventBatch, KeySet, PastChanges, Selection};
+use raftwright_store::watcher::{
+    Block, ChangeReader, EventBatch, KeySet, PastChanges, WatchFilter,
+};
 use raftwright_store::{ReadView, Store};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -62,7 +64,7 @@ struct State {
 
 #[derive(Debug)]
 struct Member {
-    selection: Selection,
+    selection: WatchFilter,
     marks: Arc<Marks>,
     /// The watcher needs the changes after this revision.
     after: u64,
@@ -108,7 +110,7 @@ impl SharedPass {
     pub(super) fn read(
         &self,
         (id, marks): (WatcherId, &Arc<Marks>),
-        selection: &Selection,
+        selection: &WatchFilter,
         after: u64,
         waits: bool,
     ) -> Option<EventBatch> {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raftwright_store::watcher::Selection;
+use raftwright_store::watcher::WatchFilter;
 use raftwright_store::{KeyChange, Keys};
 
 use crate::services::Etcd;
@@ -14,14 +14,14 @@ pub(crate) struct Subscription<'a> {
     etcd: &'a Etcd,
     stream: u64,
     /// The position of a selection is its watch ID.
-    selections: Vec<Selection>,
+    selections: Vec<WatchFilter>,
     marks: Arc<Marks>,
 }
 
 impl<'a> Subscription<'a> {
     /// Subscribes to `keys`. Do this before reading them, so that no change is missed in between.
     pub(crate) fn new(etcd: &'a Etcd, keys: impl IntoIterator<Item = Keys>) -> Self {
-        let select = |keys| Selection {
+        let select = |keys| WatchFilter {
             keys,
             has_puts: true,
             has_deletions: true,

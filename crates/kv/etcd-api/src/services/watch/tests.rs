@@ -27,8 +27,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The client side of a watch stream.
 struct Client {
     requests: mpsc::UnboundedSender<Result<WatchRequest, Status>>,
-    responses: BoxStream<'static, Result<Vec<Message>, Status>>,
-    ready: std::vec::IntoIter<Message>,
+    responses: BoxStream<'static, Result<Vec<LazyMessage>, Status>>,
+    ready: std::vec::IntoIter<LazyMessage>,
     /// The most bytes that the server has prepared at once.
     prepared_max: usize,
 }
@@ -52,14 +52,14 @@ impl Client {
         self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
     }
 
-    async fn next_message(&mut self) -> Message {
+    async fn next_message(&mut self) -> LazyMessage {
         loop {
             if let Some(message) = self.ready.next() {
                 return message;
             }
             let next = timeout(TIMEOUT, self.responses.next()).await.expect("a response in time");
             let ready = next.expect("the stream is open").expect("no error");
-            self.prepared_max = self.prepared_max.max(ready.iter().map(Message::len).sum());
+            self.prepared_max = self.prepared_max.max(ready.iter().map(LazyMessage::len).sum());
             self.ready = ready.into_iter();
         }
     }
@@ -316,7 +316,7 @@ async fn an_idle_watcher_gets_progress_after_the_first_interval() {
     stream.send_changes().await.expect("the initial marks are cleared");
     stream.responses.clear();
     stream.notify_idle().await.expect("the notification is queued");
-    let decode = |response: Message| WatchResponse::decode(response.into_bytes());
+    let decode = |response: LazyMessage| WatchResponse::decode(response.into_bytes());
     let responses = stream.responses.drain(..).flat_map(decode);
     let progress = responses.map(|response| (response.watch_id, revision(&response)));
     assert_eq!(progress.collect::<Vec<_>>(), [(1, 1)]);
@@ -537,7 +537,7 @@ async fn the_feed_reads_previous_records_only_for_the_affected_watchers() {
     for key in ["a", "b", "pod"].repeat(2) {
         let revision = put_all(&etcd, [key.to_owned()].into_iter()).await.cast_unsigned();
         etcd.wait_for_feed(revision).await;
-        let selection = Selection { has_previous: key != "a", ..Selection::of(Keys::ALL) };
+        let selection = WatchFilter { has_previous: key != "a", ..WatchFilter::of(Keys::ALL) };
         let (events, _) =
             etcd.feed().read(&selection, revision - 1, EVENT_BYTES).expect("the feed has them");
         changes.extend(events.into_iter().map(|event| KeyChange { before: None, ..event }));

@@ -31,7 +31,7 @@ use h2::server::{Builder, SendResponse};
 use h2::{Reason, RecvStream, SendStream};
 use http_body_util::BodyExt;
 use raftwright::internal::budget::{Account, Charge};
-use raftwright_etcd_api::{Chunk, Response, Status, request_window};
+use raftwright_etcd_api::{BodyChunk, Response, Status, request_window};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
@@ -94,7 +94,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// An HTTP/2 connection and its calls in progress. `begin` creates the future for a new call.
 struct Session<'a, B, F> {
     connection: &'a Connection,
-    h2: Box<h2::server::Connection<Socket, Chunk>>,
+    h2: Box<h2::server::Connection<Socket, BodyChunk>>,
     socket: Socket,
     begin: B,
     calls: FuturesUnordered<F>,
@@ -147,7 +147,7 @@ pub(super) async fn serve(
 
 impl<B, F> Session<'_, B, F>
 where
-    B: Fn(Parts, RecvStream, SendResponse<Chunk>, Charge) -> F,
+    B: Fn(Parts, RecvStream, SendResponse<BodyChunk>, Charge) -> F,
     F: Future<Output = ()>,
 {
     /// Runs rounds until the connection is closed. If `closing` completes first, or the connection
@@ -224,7 +224,7 @@ where
     }
 
     /// Starts a call for a new request, or rejects the request if there is no memory left to queue it.
-    fn accept(&mut self, request: Request<RecvStream>, mut respond: SendResponse<Chunk>) {
+    fn accept(&mut self, request: Request<RecvStream>, mut respond: SendResponse<BodyChunk>) {
         let (head, body) = request.into_parts();
         let headers =
             head.headers.iter().map(|(name, value)| 128 + name.as_str().len() + value.len());
@@ -253,7 +253,7 @@ async fn run_call(
     handlers: &Semaphore,
     head: Parts,
     mut stream: RecvStream,
-    mut respond: SendResponse<Chunk>,
+    mut respond: SendResponse<BodyChunk>,
     mut charge: Charge,
 ) {
     let account = connection.permit.account();
@@ -367,7 +367,7 @@ fn receive(
 /// the stream.
 async fn send_response(
     response: Response,
-    respond: &mut SendResponse<Chunk>,
+    respond: &mut SendResponse<BodyChunk>,
     account: &Arc<Account>,
 ) -> Result<(), h2::Error> {
     let (head, mut body) = response.into_parts();
@@ -395,7 +395,7 @@ async fn send_response(
                 stream.send_reset(Reason::INTERNAL_ERROR);
                 return Ok(());
             }
-            None => return stream.send_data(Chunk::default(), true),
+            None => return stream.send_data(BodyChunk::default(), true),
         };
         if chunk.charge.is_none() {
             let bytes = PIECE_BYTES + chunk.remaining();
@@ -411,7 +411,7 @@ async fn send_response(
 
 /// Waits until the client has read most of the data sent so far, so that the stream can accept
 /// more.
-async fn wait_for_capacity(stream: &mut SendStream<Chunk>) -> Result<(), h2::Error> {
+async fn wait_for_capacity(stream: &mut SendStream<BodyChunk>) -> Result<(), h2::Error> {
     stream.reserve_capacity(1);
     while stream.capacity() == 0 {
         poll_fn(|context| stream.poll_capacity(context)).await.ok_or(Reason::CANCEL)??;

@@ -18,7 +18,7 @@ use crate::lsm::ReadMode;
 use crate::mvcc::layers::NEWEST;
 use crate::mvcc::record::NO_LEASE;
 use crate::permissions::leases_of;
-use crate::{Command, Compare, Keys, Op, Test, Txn};
+use crate::{Command, Compare, Keys, Test, Txn, TxnOp};
 
 /// The response that is stored if the original response is unknown. A client that retries the
 /// request cannot decode it, and so gets an error instead of wrong data.
@@ -62,11 +62,11 @@ impl Salvage {
         for op in ops {
             match op {
                 // A deletion takes a revision only if it finds a key.
-                Op::Delete(keys) if self.is_uncertain(keys)? => {
+                TxnOp::Delete(keys) if self.is_uncertain(keys)? => {
                     self.doubt_revisions();
                     is_response_known = false;
                 }
-                Op::Get(range) => {
+                TxnOp::Get(range) => {
                     is_response_known &= range.revision == 0
                         && !self.is_uncertain(&range.keys)?
                         && !self.has_lost_value(&range.keys)?;
@@ -80,7 +80,7 @@ impl Salvage {
 
     /// Returns `true` if lost data could change which branches of a transaction run, or whether it
     /// is rejected.
-    fn is_outcome_unknown(&self, compares: &[&Compare], ops: &[&Op]) -> io::Result<bool> {
+    fn is_outcome_unknown(&self, compares: &[&Compare], ops: &[&TxnOp]) -> io::Result<bool> {
         for compare in compares {
             let keys = compare.keys();
             let test =
@@ -98,12 +98,12 @@ impl Salvage {
             let is_unknown = match op {
                 // Such an update fails if the key does not exist, or if the kept value makes the
                 // transaction too large.
-                Op::Update { key, value, lease } if value.is_none() || lease.is_none() => {
+                TxnOp::Update { key, value, lease } if value.is_none() || lease.is_none() => {
                     let key = Keys::One(key.clone());
                     self.is_uncertain(&key)? || value.is_none() && self.has_lost_value(&key)?
                 }
                 // Such a read fails if its revision is compacted or in the future.
-                Op::Get(range) => range.revision != 0 && self.summary.renumbered_after.is_some(),
+                TxnOp::Get(range) => range.revision != 0 && self.summary.renumbered_after.is_some(),
                 _ => false,
             };
             if is_unknown {
@@ -114,16 +114,16 @@ impl Salvage {
     }
 
     /// Records that these operations may have run.
-    fn skip(&mut self, ops: &[&Op]) {
+    fn skip(&mut self, ops: &[&TxnOp]) {
         self.summary.skipped_entries += 1;
         for op in ops {
             match op {
-                Op::Put(key, _) | Op::Update { key, .. } | Op::Delete(Keys::One(key)) => {
+                TxnOp::Put(key, _) | TxnOp::Update { key, .. } | TxnOp::Delete(Keys::One(key)) => {
                     // Copy the key, so that it does not keep the whole command in memory.
                     self.skipped_keys.insert(Bytes::copy_from_slice(key));
                 }
-                Op::Delete(keys) => self.skipped_ranges.push(keys.clone()),
-                Op::Get(_) | Op::Txn(_) => continue,
+                TxnOp::Delete(keys) => self.skipped_ranges.push(keys.clone()),
+                TxnOp::Get(_) | TxnOp::Txn(_) => continue,
             }
             self.doubt_revisions();
         }
@@ -219,11 +219,11 @@ impl Salvage {
 }
 
 /// Collects the conditions and operations of both branches, including nested transactions.
-fn flatten<'a>(txn: &'a Txn, compares: &mut Vec<&'a Compare>, ops: &mut Vec<&'a Op>) {
+fn flatten<'a>(txn: &'a Txn, compares: &mut Vec<&'a Compare>, ops: &mut Vec<&'a TxnOp>) {
     compares.extend(&txn.compares);
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
-            Op::Txn(nested) => flatten(nested, compares, ops),
+            TxnOp::Txn(nested) => flatten(nested, compares, ops),
             _ => ops.push(op),
         }
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raftwright_core::Random;
-use raftwright_store::{Command, Compare, CompareOp, Keys, Only, Op, Range, Test, Txn};
+use raftwright_store::{Command, Compare, CompareOp, Keys, Only, Range, Test, Txn, TxnOp};
 
 /// Generates random commands over a limited number of keys.
 pub struct Chance {
@@ -47,12 +47,12 @@ impl Chance {
     }
 
     /// Returns a random operation. Most deletions affect a single key, so that the store grows.
-    fn op(&mut self) -> Op {
+    fn op(&mut self) -> TxnOp {
         match self.below(16) {
-            0..10 => Op::Put(self.key(), self.value()),
-            10..13 => Op::Delete(Keys::One(self.key())),
-            13 => Op::Delete(Keys::prefix(self.key())),
-            _ => Op::Get(self.range(0)),
+            0..10 => TxnOp::Put(self.key(), self.value()),
+            10..13 => TxnOp::Delete(Keys::One(self.key())),
+            13 => TxnOp::Delete(Keys::prefix(self.key())),
+            _ => TxnOp::Get(self.range(0)),
         }
     }
 
@@ -66,8 +66,8 @@ impl Chance {
         keys.sort_unstable();
         keys.dedup();
         let keys = keys.split_off(keys.len() - 1 - self.below(keys.len() as u64) as usize / 2);
-        let mut success = vec![Op::Delete(Keys::From(keys[0].clone()))];
-        success.extend(keys.into_iter().map(|key| Op::Put(key, self.value())));
+        let mut success = vec![TxnOp::Delete(Keys::From(keys[0].clone()))];
+        success.extend(keys.into_iter().map(|key| TxnOp::Put(key, self.value())));
         Some(Txn { success, ..Txn::default() })
     }
 
@@ -101,18 +101,18 @@ impl Chance {
     }
 
     fn full_parts(&mut self, oldest: u64, newest: u64, nesting: u64) -> Txn {
-        let ops = |chance: &mut Self| -> Vec<Op> {
+        let ops = |chance: &mut Self| -> Vec<TxnOp> {
             let one = |chance: &mut Self| match chance.below(8) {
                 0 if nesting > 0 => {
-                    Op::Txn(Box::new(chance.full_parts(oldest, newest, nesting - 1)))
+                    TxnOp::Txn(Box::new(chance.full_parts(oldest, newest, nesting - 1)))
                 }
                 1 => {
                     let revision = oldest + chance.below(newest - oldest + 1);
-                    Op::Get(chance.range(revision))
+                    TxnOp::Get(chance.range(revision))
                 }
                 2 => {
                     let (value, lease) = (Some(chance.value()), Some(0));
-                    Op::Update { key: chance.key(), value, lease }
+                    TxnOp::Update { key: chance.key(), value, lease }
                 }
                 _ => chance.op(),
             };

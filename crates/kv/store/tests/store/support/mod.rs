@@ -11,7 +11,7 @@ use std::io;
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_replica::{Entry, Maintenance, Snapshot, StateMachine};
-use raftwright_store::{Answer, Command, Found, Limits, Record, Retention, Store, Txn};
+use raftwright_store::{Command, Found, Limits, Record, Retention, Store, StoreAnswer, Txn};
 
 /// The fields of a record: key, value, `create_revision`, `mod_revision`, version.
 pub type Row = (Bytes, Bytes, u64, u64, u64);
@@ -49,9 +49,9 @@ pub fn keeping(revisions: u64) -> Store {
 }
 
 /// Encodes and applies a transaction, and decodes the response.
-pub fn run(store: &mut Store, txn: Txn) -> Answer {
+pub fn run(store: &mut Store, txn: Txn) -> StoreAnswer {
     let answer = apply(store, &Command::from(txn).encode());
-    Answer::decode(&answer).expect("an answer")
+    StoreAnswer::decode(&answer).expect("an answer")
 }
 
 pub fn written(snapshot: &dyn Snapshot) -> Vec<u8> {

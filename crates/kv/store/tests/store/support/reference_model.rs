@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raftwright_store::{
-    Compare, CompareOp, Keys, Only, Op, RECORD_BYTES, Range, Rejection, Test, Txn,
+    Compare, CompareOp, Keys, Only, RECORD_BYTES, Range, StoreRejection, Test, Txn, TxnOp,
 };
 
 use super::Row;
@@ -44,7 +44,7 @@ impl ReferenceModel {
         let (mut done, mut changed) = (Vec::new(), false);
         for op in ops {
             done.push(match op {
-                Op::Put(key, value) | Op::Update { key, value: Some(value), .. } => {
+                TxnOp::Put(key, value) | TxnOp::Update { key, value: Some(value), .. } => {
                     let old = self.state(key, next).map(|old| (old.2, old.4));
                     let (created, version) = old.unwrap_or((next, 0));
                     let row = (key.clone(), value.clone(), created, next, version + 1);
@@ -52,7 +52,7 @@ impl ReferenceModel {
                     changed = true;
                     (0, Vec::new())
                 }
-                Op::Delete(keys) => {
+                TxnOp::Delete(keys) => {
                     let gone = self.all(keys, next);
                     for (key, ..) in &gone {
                         let row = (key.clone(), Bytes::new(), 0, next, 0);
@@ -61,12 +61,12 @@ impl ReferenceModel {
                     changed |= !gone.is_empty();
                     (gone.len() as u64, Vec::new())
                 }
-                Op::Get(range) => {
+                TxnOp::Get(range) => {
                     let revision = if range.revision == 0 { next } else { range.revision };
                     let (rows, count, _) = self.cut(range, self.all(&range.keys, revision));
                     (count, rows)
                 }
-                Op::Update { .. } | Op::Txn(_) => panic!("{op}"),
+                TxnOp::Update { .. } | TxnOp::Txn(_) => panic!("{op}"),
             });
         }
         if changed {
@@ -78,11 +78,11 @@ impl ReferenceModel {
 
     /// Collects the operations that the conditions select, including those of nested transactions.
     /// Returns `true` if all conditions of `txn` itself hold.
-    fn choose<'a>(&self, txn: &'a Txn, ops: &mut Vec<&'a Op>) -> bool {
+    fn choose<'a>(&self, txn: &'a Txn, ops: &mut Vec<&'a TxnOp>) -> bool {
         let succeeded = txn.compares.iter().all(|compare| self.holds(compare));
         for op in if succeeded { &txn.success } else { &txn.failure } {
             match op {
-                Op::Txn(txn) => drop(self.choose(txn, ops)),
+                TxnOp::Txn(txn) => drop(self.choose(txn, ops)),
                 _ => ops.push(op),
             }
         }
@@ -150,13 +150,13 @@ impl ReferenceModel {
         if self.oldest == 1 { 1 } else { self.revision.min(self.oldest + 1) }
     }
 
-    pub fn range(&self, range: &Range) -> Result<(Vec<Row>, u64, bool), Rejection> {
+    pub fn range(&self, range: &Range) -> Result<(Vec<Row>, u64, bool), StoreRejection> {
         let revision = if range.revision == 0 { self.revision } else { range.revision };
         if revision > self.revision {
-            return Err(Rejection::Future { revision: self.revision });
+            return Err(StoreRejection::Future { revision: self.revision });
         }
         if revision < self.oldest_readable() {
-            return Err(Rejection::Compacted { oldest: self.oldest });
+            return Err(StoreRejection::Compacted { oldest: self.oldest });
         }
         Ok(self.cut(range, self.all(&range.keys, revision)))
     }
@@ -172,9 +172,9 @@ impl ReferenceModel {
         (rows, count, more)
     }
 
-    pub fn events(&self, keys: &Keys, after: u64) -> Result<Vec<Row>, Rejection> {
+    pub fn events(&self, keys: &Keys, after: u64) -> Result<Vec<Row>, StoreRejection> {
         if after < self.oldest {
-            return Err(Rejection::Compacted { oldest: self.oldest });
+            return Err(StoreRejection::Compacted { oldest: self.oldest });
         }
         let all = self.keys.values().flatten();
         let wanted = all.filter(|row| row.3 > after && contains(keys, &row.0));

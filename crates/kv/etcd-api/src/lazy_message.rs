@@ -1,8 +1,8 @@
 //! Encodes protobuf responses lazily, without copying the values that they contain.
 //!
 //! A range response can be as large as the store, so encoding it up front would need a second copy
-//! of all its values in memory. Instead, a [`Message`] holds references to the store's records and
-//! encodes them one [`Chunk`] at a time, as fast as the client reads. A large value is copied only
+//! of all its values in memory. Instead, a [`LazyMessage`] holds references to the store's records and
+//! encodes them one [`BodyChunk`] at a time, as fast as the client reads. A large value is copied only
 //! once, into the socket's output buffer.
 //!
 //! This works because protobuf fields can be encoded separately and concatenated in any order. Only
@@ -16,9 +16,9 @@
 //! Unread    a cursor for the other 800 records
 //! ```
 //!
-//! The sender calls [`Message::next_chunk`] repeatedly. When the `Unread` part reaches the front,
+//! The sender calls [`LazyMessage::next_chunk`] repeatedly. When the `Unread` part reaches the front,
 //! the sender reads a batch of its records and passes the batch to
-//! [`Message::add_batch`], which inserts a new `Records` part in front of the remaining ones.
+//! [`LazyMessage::add_batch`], which inserts a new `Records` part in front of the remaining ones.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -50,7 +50,7 @@ const DELETION: [u8; 2] = [1 << 3, 1];
 /// A protobuf message, or a sequence of gRPC-framed messages, stored as a list of parts that are
 /// encoded on demand.
 #[derive(Debug, Default)]
-pub(crate) struct Message {
+pub(crate) struct LazyMessage {
     parts: VecDeque<Part>,
     /// Number of encoded bytes that have not been moved into a chunk yet.
     len: usize,
@@ -108,7 +108,7 @@ pub(crate) struct Records {
 /// A piece of an encoded response that is ready to be written to the socket. Read it through its
 /// [`Buf`] implementation.
 #[derive(Debug, Default)]
-pub struct Chunk {
+pub struct BodyChunk {
     /// The encoded bytes, except for the large values, which are referenced by `values`.
     bytes: Bytes,
     values: VecDeque<Value>,
@@ -121,7 +121,7 @@ pub struct Chunk {
 /// A large value that a chunk references instead of copying it.
 #[derive(Debug)]
 struct Value {
-    /// How many bytes of [`Chunk::bytes`] must be written between the previous value and this
+    /// How many bytes of [`BodyChunk::bytes`] must be written between the previous value and this
     /// value.
     gap: usize,
     record: Record,
@@ -253,7 +253,7 @@ impl Records {
     }
 }
 
-impl Message {
+impl LazyMessage {
     /// Creates a message that starts with the encoding of `fields`.
     pub(crate) fn of(fields: &impl prost::Message) -> Self {
         Self::from(fields.encode_to_vec())
@@ -425,7 +425,7 @@ impl Message {
     /// Encodes the next [`CHUNK_BYTES`] bytes, or slightly more, and removes them from the message.
     ///
     /// Encoding stops early at records that have not been read yet, so the chunk may be empty.
-    pub(crate) fn next_chunk(&mut self) -> Chunk {
+    pub(crate) fn next_chunk(&mut self) -> BodyChunk {
         let bytes = Vec::with_capacity(self.len.min(256 + 96 * self.items).min(CHUNK_BYTES / 8));
         let mut to = ChunkWriter { bytes, ..ChunkWriter::default() };
         while to.bytes.len() + to.value_bytes < CHUNK_BYTES
@@ -456,7 +456,7 @@ impl Message {
         }
         let remaining = to.bytes.len() + to.value_bytes;
         self.len -= remaining;
-        Chunk { bytes: to.bytes.into(), values: to.values, remaining, charge: None }
+        BodyChunk { bytes: to.bytes.into(), values: to.values, remaining, charge: None }
     }
 
     /// Encodes the whole message.
@@ -474,7 +474,7 @@ impl Message {
     }
 }
 
-impl From<Vec<u8>> for Message {
+impl From<Vec<u8>> for LazyMessage {
     fn from(encoded: Vec<u8>) -> Self {
         // Leave room for a frame header in front and for records at the end.
         let len = encoded.len();
@@ -519,7 +519,7 @@ impl ChunkWriter {
     }
 }
 
-impl Chunk {
+impl BodyChunk {
     /// Attaches the memory of a chunk that is about to be sent. The server waits for the client from
     /// now on, until the chunk is dropped.
     #[must_use]
@@ -529,13 +529,13 @@ impl Chunk {
     }
 }
 
-impl From<Bytes> for Chunk {
+impl From<Bytes> for BodyChunk {
     fn from(bytes: Bytes) -> Self {
         Self { remaining: bytes.len(), bytes, ..Self::default() }
     }
 }
 
-impl Buf for Chunk {
+impl Buf for BodyChunk {
     fn remaining(&self) -> usize {
         self.remaining
     }
