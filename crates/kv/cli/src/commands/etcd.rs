@@ -15,6 +15,7 @@ mod peers;
 mod settings;
 pub mod table;
 mod translate;
+mod urls;
 mod yaml;
 
 use std::env::{self, consts};

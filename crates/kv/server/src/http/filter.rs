@@ -6,7 +6,6 @@ use axum::http::{HeaderMap, HeaderValue, Version, header};
 use raftwright_etcd_api::{Code, Protocol, Status};
 
 use crate::http::host_check::requested_host;
-use crate::http::routes::is_health_path;
 
 /// Selects the HTTP requests to reject, regardless of who sends them. The default rejects only the
 /// requests to the JSON gateway that a browser sends on behalf of another site.
@@ -85,4 +84,10 @@ impl RequestFilter {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns `true` for the health check and metrics paths, which need no authentication.
+pub(crate) fn is_health_path(path: &str) -> bool {
+    ["/livez", "/readyz", "/health", "/metrics"].contains(&path)
+        || ["/livez/", "/readyz/"].iter().any(|probe| path.starts_with(probe))
 }

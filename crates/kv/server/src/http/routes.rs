@@ -30,12 +30,6 @@ use crate::http::{metrics, page};
 /// How long the console waits before reconnecting after it loses its event stream.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Returns `true` for the health check and metrics paths, which need no authentication.
-pub(crate) fn is_health_path(path: &str) -> bool {
-    ["/livez", "/readyz", "/health", "/metrics"].contains(&path)
-        || ["/livez/", "/readyz/"].iter().any(|probe| path.starts_with(probe))
-}
-
 /// State shared by all HTTP requests.
 pub(crate) struct App {
     watch: Arc<ClusterMonitor>,

@@ -11,12 +11,11 @@ use raftwright_core::NodeId;
 use super::layout::GUARD_NAME;
 use super::node_file::{MemberIdentity, NodeFile, NodeState};
 use super::{DataDir, NODE_NAME, write_node};
+use crate::dir::layout::CORRUPT_PREFIX;
 use crate::disk::{Disk, write_file};
 use crate::error::{OpenError, corruption_error, io_error};
 use crate::format::segment::WAL_DIR;
 use crate::snapshot::SNAPSHOT_DIR;
-
-pub(super) const PREFIX: &str = "damaged-";
 
 impl DataDir {
     /// Moves the log and the snapshots aside, and assigns the directory to the member `new`. If a
@@ -83,10 +82,10 @@ pub(crate) fn reject_interrupted_repair(disk: &dyn Disk, id: NodeId) -> Result<(
 /// Returns the names of the directories to which repairs have moved corrupt files.
 pub(super) fn corrupt_copies(disk: &dyn Disk) -> io::Result<Vec<String>> {
     let mut names = disk.list(".")?;
-    names.retain(|name| name.starts_with(PREFIX));
+    names.retain(|name| name.starts_with(CORRUPT_PREFIX));
     Ok(names)
 }
 
 fn copy_name(id: NodeId) -> String {
-    format!("{PREFIX}{id}")
+    format!("{CORRUPT_PREFIX}{id}")
 }

@@ -22,12 +22,14 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::{NODE_NAME, corrupt, read_node};
+use super::{NODE_NAME, read_node};
 use crate::disk::{Disk, RealDisk, write_file};
 use crate::error::{OpenError, io_error};
 use crate::format::segment::{WAL_DIR, segment_number};
 use crate::nonces::NonceGenerator;
 use crate::snapshot::SNAPSHOT_DIR;
+
+pub(super) const CORRUPT_PREFIX: &str = "damaged-";
 
 /// Name of the subdirectory that contains the member's files.
 pub const MEMBER_DIR: &str = "member";
@@ -236,7 +238,7 @@ pub fn superseded_files(member: &Path) -> io::Result<Vec<PathBuf>> {
     for entry in fs::read_dir(member)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let is_kept = name == BEFORE_RECOVERY || name.starts_with(corrupt::PREFIX);
+        let is_kept = name == BEFORE_RECOVERY || name.starts_with(CORRUPT_PREFIX);
         if !is_kept || !entry.file_type()?.is_dir() {
             continue;
         }

@@ -28,12 +28,12 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep};
 
 use super::Budget;
+use super::pressure::POLL_INTERVAL;
 use super::pressure::Victims;
 use crate::threads::lock;
 
@@ -55,10 +55,6 @@ const LASTING_SHARE: usize = 4;
 
 /// A client has made progress when it has transferred this many bytes.
 const PROGRESS_BYTES: usize = 16 * 1024;
-
-/// How often the first waiting call checks the counter. Polling keeps the release of memory free of
-/// locks and wake-ups.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The memory that one connection holds, and the progress of its client.
 #[derive(Debug)]

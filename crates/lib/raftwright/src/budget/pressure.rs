@@ -13,10 +13,13 @@ use raftwright_protocol::report::host::{ClientMemory, EVICTION_WINDOW_MS, Host, 
 use raftwright_replica::notice::Notice;
 use tokio::time::Instant;
 
-use super::memory::POLL_INTERVAL;
 use super::{Account, Budget};
 use crate::notice;
 use crate::threads::lock;
+
+/// How often the first waiting call checks the counter. Polling keeps the release of memory free of
+/// locks and wake-ups.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A client has stalled if it makes no progress for this many milliseconds.
 const STALLED_MS: u64 = 3000;

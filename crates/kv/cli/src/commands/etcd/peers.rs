@@ -26,8 +26,10 @@ use raftwright_log::is_data_dir;
 use raftwright_protocol::Address;
 use raftwright_server::host::is_wildcard;
 
+use super::settings::owned;
+use super::settings::reject_any;
 use super::settings::{Settings, invalid};
-use super::translate::{listen_url, owned, reject_any};
+use super::urls::listen_url;
 use crate::commands::server::peers::{PeerArgs, StateFlag, cluster_state};
 use crate::errors::Problem;
 use crate::offline::open::member_address;

@@ -351,6 +351,19 @@ impl Settings {
     }
 }
 
+/// Accepts any text. Use it with [`Settings::list`] for a list of plain strings.
+pub(super) fn owned(text: &str) -> Result<String, String> {
+    Ok(text.to_owned())
+}
+
+/// Returns an error for the first of these flags that is set.
+pub(super) fn reject_any(settings: &Settings, names: &[&str], why: &str) -> Result<(), Problem> {
+    match names.iter().find(|name| settings.is_given(name)) {
+        Some(name) => Err(invalid(name, why)),
+        None => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,20 +4,22 @@
 //! share one code path. The remaining flags are applied to the resulting [`Config`].
 
 use std::io;
-use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use raftwright::AllowedNames;
 use raftwright_protocol::fill;
-use raftwright_server::http::{HttpAddress, ListenUrl};
+use raftwright_server::http::ListenUrl;
 use raftwright_server::{ApiOptions, Config};
 use raftwright_store::Retention;
 
 use super::api::{api_options, request_filter};
 use super::go_syntax::{duration, integer};
 use super::peers::{Peers, peers};
+use super::settings::owned;
+use super::settings::reject_any;
 use super::settings::{Settings, invalid};
+use super::urls::listen_url;
 use crate::commands::server::ServerProcess;
 use crate::commands::server::args::{ServerArgs, ServerOptions};
 use crate::commands::server::log::{LogFormat, LogLevel, LogOutput};
@@ -27,7 +29,7 @@ use crate::context::Context;
 use crate::errors::Problem;
 use crate::host::select::FlagNames;
 use crate::host::system;
-use crate::values::{address, parse_member_name};
+use crate::values::parse_member_name;
 
 /// The storage quota if `--quota-backend-bytes` is 0. etcd also defaults to 2 GiB.
 const DEFAULT_QUOTA: u64 = 2 << 30;
@@ -137,11 +139,6 @@ fn own_variables() -> Result<ServerOptions, Problem> {
     Ok(variables)
 }
 
-/// Accepts any text. Use it with [`Settings::list`] for a list of plain strings.
-pub(super) fn owned(text: &str) -> Result<String, String> {
-    Ok(text.to_owned())
-}
-
 /// Parses a duration. A number without a unit is in nanoseconds, as in etcd's YAML file. Returns
 /// `None` unless it is positive, which selects the default.
 fn interval(text: &str) -> Result<Option<Duration>, String> {
@@ -232,40 +229,6 @@ fn log_format(text: &str) -> Result<LogFormat, String> {
     }
 }
 
-/// Parses an `http`, `https`, `unix` or `unixs` URL to listen on. Port 0 is replaced with a free
-/// port.
-pub(super) fn listen_url(text: &str) -> Result<ListenUrl, String> {
-    let (scheme, rest) = text.split_once(':').unwrap_or_default();
-    let scheme = &*scheme.to_ascii_lowercase();
-    let rest = rest.strip_prefix("//").unwrap_or(rest).trim_end_matches('/');
-    let address = match (scheme, rest.rsplit_once(':')) {
-        ("unix" | "unixs", _) if !rest.is_empty() => HttpAddress::Unix(rest.into()),
-        ("http" | "https", Some((host, port))) => {
-            let free = || TcpListener::bind("127.0.0.1:0")?.local_addr();
-            let port = match port {
-                "0" => free().map_err(|error| error.to_string())?.port(),
-                port => port.parse().map_err(|_| format!("'{port}' is not a port number"))?,
-            };
-            // An `Address` without a host means localhost, including IPv6 where available.
-            let host = match host {
-                "" | "0.0.0.0" => all_addresses(),
-                "localhost" => "",
-                host => host,
-            };
-            // In a URL, the percent sign before an IPv6 zone is escaped as `%25`.
-            address(&format!("{}:{port}", host.replacen("%25", "%", 1)))?.into()
-        }
-        _ => return Err(format!("expected a URL such as https://10.0.0.1:2379, got '{text}'")),
-    };
-    Ok(ListenUrl { address, needs_tls: scheme.ends_with('s'), serves_grpc: true })
-}
-
-/// Returns the wildcard host that covers all addresses of this machine. In Go, and therefore in
-/// etcd, `0.0.0.0` includes IPv6.
-fn all_addresses() -> &'static str {
-    if TcpListener::bind("[::]:0").is_ok() { "[::]" } else { "0.0.0.0" }
-}
-
 fn client_urls(settings: &Settings) -> Result<Vec<ListenUrl>, Problem> {
     let mut urls = settings.list("listen-client-urls", listen_url)?;
     let http_urls = settings.list("listen-client-http-urls", listen_url)?;
@@ -302,14 +265,6 @@ fn tls12_suites(settings: &Settings) -> Result<Option<Vec<String>>, Problem> {
         Some("TLS1.2") => Ok(suites),
         Some("TLS1.3") => Ok(Some(Vec::new())),
         _ => Err(invalid("tls-min-version", "must be TLS1.2 or TLS1.3")),
-    }
-}
-
-/// Returns an error for the first of these flags that is set.
-pub(super) fn reject_any(settings: &Settings, names: &[&str], why: &str) -> Result<(), Problem> {
-    match names.iter().find(|name| settings.is_given(name)) {
-        Some(name) => Err(invalid(name, why)),
-        None => Ok(()),
     }
 }
 

@@ -9,6 +9,11 @@ use crate::report::problem::rolled_back;
 use crate::report::signals::Dispute;
 use crate::{MemberProblem, MembershipState, NodeStatus, ProblemKind, ServerRole};
 
+/// The advice for members that are running, but do not respond to the observer.
+pub(super) const RUNNING: &str = "the members that do not respond are running, but not reachable at \
+    their recorded addresses. If DNS is stale, this ends by itself. Otherwise check the firewalls, \
+    and read their logs";
+
 /// The remedy for [`Absence::Untrusted`].
 pub(super) const UNTRUSTED: Remedy = Remedy::Advice {
     text: "if the server's certificate has expired, lacks this host name or comes from the wrong \
@@ -94,7 +99,7 @@ impl Diagnosis {
                 silent
             }
             it if it.is_silent() && self.is_running_unseen(server) => {
-                silent.with_remedy(Remedy::Advice { text: super::quorum::RUNNING })
+                silent.with_remedy(Remedy::Advice { text: RUNNING })
             }
             Absence::Silent | Absence::Stopped | Absence::Closed => {
                 silent.with_remedy(Remedy::Start { servers: vec![server.address.clone()] })

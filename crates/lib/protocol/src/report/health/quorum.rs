@@ -1,6 +1,7 @@
 //! Findings about the whole cluster: why it has no leader, and how it can get one again.
 
 use super::finding::advice_for;
+use super::members::RUNNING;
 use super::members::UNTRUSTED;
 use super::servers::{addresses, join_names};
 use super::{Absence, Diagnosis, Finding, Recovery, Remedy, Server, VotingRights};
@@ -11,11 +12,6 @@ type VoterSet = fn(VotingRights) -> bool;
 
 const OLD: VoterSet = |vote| vote.old;
 const NEW: VoterSet = |vote| vote.new;
-
-/// The advice for members that are running, but do not respond to the observer.
-pub(super) const RUNNING: &str = "the members that do not respond are running, but not reachable at \
-    their recorded addresses. If DNS is stale, this ends by itself. Otherwise check the firewalls, \
-    and read their logs";
 
 impl Diagnosis {
     /// Says why there is no status, assuming that no server has reported one.

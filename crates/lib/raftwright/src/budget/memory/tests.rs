@@ -1,6 +1,7 @@
 //! Tests of the rules that depend on time. They backdate a client's progress instead of waiting.
 
 use std::pin::pin;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use raftwright_protocol::report::host::Host;
