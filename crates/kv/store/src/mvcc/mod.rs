@@ -217,6 +217,13 @@ impl MvccMap {
         self.released_through.min(self.oldest)
     }
 
+    /// Checks the order of the revisions that bound the history.
+    fn assert_revisions(&self) {
+        let Self { revision, oldest, released_through, .. } = *self;
+        assert!((1..=revision).contains(&oldest), "the history begins at {oldest} of {revision}");
+        assert!(released_through <= revision, "revision {released_through} of {revision} is freed");
+    }
+
     /// Returns the oldest revision that can be read. As in etcd, a revision whose changes were
     /// compacted cannot be read, unless it is the newest revision.
     fn oldest_readable(&self) -> u64 {
@@ -326,6 +333,7 @@ impl MvccMap {
             self.oldest = revision - 1;
         }
         self.compacted_at = self.compacted_at.max(revision);
+        self.assert_revisions();
         Ok(StoreAnswer::Changed { revision: self.revision })
     }
 
@@ -339,6 +347,7 @@ impl MvccMap {
         }
         self.history_bytes = self.layers.history_bytes_after(revision)?;
         self.oldest = revision;
+        self.assert_revisions();
         Ok(StoreAnswer::Changed { revision: self.revision })
     }
 
@@ -359,6 +368,7 @@ impl MvccMap {
         // A watcher may ask to hold changes that are already freed, so never let this revision
         // decrease.
         self.released_through = self.released_through.max(unneeded);
+        self.assert_revisions();
         self.adopt_files_quickly();
         self.purge_if_scans_are_slow();
         if self.has_files() {

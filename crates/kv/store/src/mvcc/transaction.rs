@@ -203,6 +203,7 @@ impl MvccMap {
                 }
             });
         }
+        assert!(inner.next().is_none(), "a nested transaction has a plan, but has not run");
         Ok(done)
     }
 

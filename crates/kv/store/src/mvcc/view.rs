@@ -109,6 +109,8 @@ impl MvccMap {
     }
 
     fn view_from(&self, after: u64) -> ReadView {
+        self.assert_revisions();
+        assert!(after <= self.revision, "a view would begin in the future");
         ReadView {
             revision: self.revision,
             oldest: after.max(self.released_through),
@@ -261,6 +263,10 @@ impl ReadView {
                 batch.next = scan.next_key().map(Bytes::copy_from_slice);
             }
         }
+
+        assert!(batch.records.len() <= limit, "a batch exceeds its limit");
+        assert!(batch.next.is_some() || !batch.is_full, "a full batch must say where to continue");
+        assert!(unread.is_empty() || mode != ReadMode::Fast, "a fast read would wait for the disk");
 
         // Start all disk reads before waiting for the first, so that they overlap.
         if unread.len() > 1 {

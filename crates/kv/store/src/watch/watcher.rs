@@ -146,6 +146,7 @@ impl WatchFilter {
         through: u64,
         batch_bytes: usize,
     ) -> EventBatch {
+        assert!(batch_bytes > 0, "an empty batch would make no progress");
         let mut events = Vec::new();
         let mut bytes = 0;
         let mut last = 0;
@@ -190,6 +191,11 @@ impl RecentChanges {
     /// Appends the next changes, which must be complete up to the revision `through`. Evicts the
     /// oldest revisions while the buffer exceeds its size limit.
     pub fn push(&mut self, changes: Vec<KeyChange>, through: u64) {
+        assert!(
+            through >= self.through,
+            "changes up to {through} follow those up to {}",
+            self.through
+        );
         for change in changes {
             self.bytes += change.bytes();
             self.changes.push_back(change);
@@ -228,6 +234,7 @@ impl RecentChanges {
         after: u64,
         batch_bytes: usize,
     ) -> Option<EventBatch> {
+        assert!(self.after <= self.through, "the buffer begins after its end");
         if after < self.after {
             return None;
         }
@@ -273,6 +280,7 @@ impl Block {
     }
 
     fn read(&self, selection: &WatchFilter, after: u64, batch_bytes: usize) -> EventBatch {
+        assert!(after < self.through, "the block has no changes after revision {after}");
         let key = |at: &usize| self.changes[*at].record.key();
         let keys = &selection.keys;
         let later = &self.by_key[self.by_key.partition_point(|at| key(at) < keys.first())..];

@@ -65,6 +65,7 @@ impl ReplicaLog {
             self.buffer.append_encoded(&entries[..whole], part);
             entries = &entries[whole..];
         }
+        assert!(entries.is_empty(), "the buffer lacks entries that the core has accepted");
     }
 
     /// Returns the encoded log entries that a message to a peer must carry. Entries that have
@@ -121,7 +122,8 @@ impl ReplicaLog {
     /// read.
     pub(super) fn begin_read_for_peer(&mut self, request: u64) -> u64 {
         self.last_read += 1;
-        self.for_peers.insert(self.last_read, request);
+        let replaced = self.for_peers.insert(self.last_read, request);
+        assert!(replaced.is_none(), "two log reads have the same number");
         self.last_read
     }
 
@@ -178,6 +180,7 @@ impl ReplicaLog {
                 }
                 break;
             };
+            assert!(index <= self.bound, "entry {index} would be applied before it is committed");
             assert_eq!(entry.index, index, "entries must be applied in order and without a gap");
             budget = budget.saturating_sub(encoded_len(entry.payload.len()) as u64);
             entries.push(entry);

@@ -311,6 +311,7 @@ impl SessionClass {
         session.last_use = at;
         self.answer_bytes -= session.drop_acknowledged_answers(lowest);
 
+        assert!(session.answer_bytes <= self.answer_bytes, "a session is a part of its class");
         if sequence < lowest {
             return Admission::Forgotten;
         }

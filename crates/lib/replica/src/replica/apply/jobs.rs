@@ -360,8 +360,16 @@ impl Replica {
         let machine = self.machine.lend().expect("no job owns the state machine");
         if let Some(Snapshot { at, .. }) = &snapshot {
             assert_eq!(at.index, self.machine.applied(), "a snapshot must be at the applied index");
+            assert!(entries.is_empty(), "entries would move the state past its snapshot");
         }
 
+        if let Some(first) = entries.first() {
+            assert_eq!(
+                first.index,
+                self.machine.applied().next(),
+                "a job would skip or repeat entries"
+            );
+        }
         if let Some(commits) = &mut self.database_commits {
             commits.count_entries(&entries);
         }
@@ -437,6 +445,14 @@ impl Replica {
 
         let before = self.machine.applied();
         self.machine = MachineSlot::Idle(machine);
+        assert!(self.machine.applied() >= before, "a job has moved the state back");
+        if let (Some(last), None) = (applied.last(), &halt) {
+            assert_eq!(
+                last.index,
+                self.machine.applied(),
+                "a job has not reported all its entries"
+            );
+        }
         self.log.put_back(unapplied);
         self.report_replay(&applied);
         self.finish_entries(now, applied);

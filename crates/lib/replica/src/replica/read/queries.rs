@@ -388,7 +388,8 @@ impl Queries {
         let is_next =
             self.deferred.first_key_value().is_none_or(|(first, _)| query.number < *first);
         if is_next && self.slow.len() < SLOW_QUERIES_MAX {
-            self.slow.insert(query.number, Some(read));
+            let replaced = self.slow.insert(query.number, Some(read));
+            assert!(replaced.is_none(), "read {} is on the disk twice", query.number);
             ready.file_jobs.push(SnapshotJob::Query(query));
         } else {
             self.deferred.insert(query.number, read);
@@ -437,6 +438,7 @@ impl Queries {
         if read.request.wait.is_some() {
             self.waiting_bytes -= read.bytes();
         }
+        assert!(self.waiting_bytes <= self.bytes, "the waiting reads are a part of all reads");
     }
 
     /// Records that the Raft core confirmed a client's read: it may be answered once `index` is
@@ -449,6 +451,11 @@ impl Queries {
         if read.is_abandoned {
             self.subtract_read_bytes(&read);
         } else {
+            assert_eq!(
+                read.request.consistency,
+                Consistency::Linearizable,
+                "a local read has waited"
+            );
             self.confirmed.insert((index, number), PendingRead { index, ..read });
         }
     }

@@ -50,7 +50,8 @@ impl Forwards {
             _ => None,
         };
         let is_without_session = request.is_without_session();
-        self.0.insert(number, ForwardedRequest { origin, to, is_without_session, transfer });
+        let forwarded = ForwardedRequest { origin, to, is_without_session, transfer };
+        assert!(self.0.insert(number, forwarded).is_none(), "request {number} is forwarded twice");
         let Origin { connection, client, owner, user, .. } = origin;
         let client = if connection == LOCAL { IN_PROCESS_BIT | client } else { connection };
         Forward { to, number, client, owner, user, request }

@@ -58,6 +58,7 @@ impl MergedPersist {
         let write_id = write_id?;
         let start = first.unwrap_or_else(|| last.next());
         let entries = if start <= last { slice(start, last) } else { Vec::new() };
+        assert_eq!(entries.is_empty(), start > last, "a write must have the bytes of its entries");
         // The disk needs a truncation only if an earlier write stored an entry at `first`.
         let truncate_from = first.filter(|first| reset.is_none() && *first <= *handed);
         if first.is_some() {

@@ -202,6 +202,7 @@ impl Proposals {
             self.pending_bytes -= pending.bytes;
             ready.reject(pending.origin, Outcome::Unknown, Reason::LeaderLost);
         }
+        assert!(!self.batch.is_empty() || self.pending_bytes == 0, "failed requests still count");
     }
 }
 

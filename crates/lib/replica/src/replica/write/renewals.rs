@@ -130,6 +130,7 @@ impl Replica {
     }
 
     fn reply_from_memory(&mut self, origin: Origin, response: Bytes) {
+        assert!(self.raft.is_leader(), "only the leader knows the latest renewals");
         let at = LogId { term: self.raft.term(), index: self.machine.applied() };
         self.queries.reply_when_confirmed(origin, Answer::Written { at, response });
     }
