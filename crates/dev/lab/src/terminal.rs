@@ -8,6 +8,6 @@ use std::io::{self, IsTerminal, Write};
 pub(crate) fn show_progress(text: impl fmt::Display) {
     if io::stderr().is_terminal() {
         // Ignore errors, because standard error may have been closed.
-        let _ = write!(io::stderr(), "\r\x1b[K{text}");
+        let _written = write!(io::stderr(), "\r\x1b[K{text}");
     }
 }

@@ -45,7 +45,7 @@ mod system {
         }
 
         pub(super) fn signal(&self, signal: Signal) {
-            let _ = pidfd_send_signal(&self.file, signal);
+            let _sent = pidfd_send_signal(&self.file, signal);
         }
     }
 }
@@ -80,7 +80,7 @@ mod system {
 
         pub(super) fn signal(&self, signal: Signal) {
             if !readable(&self.file, Duration::ZERO) {
-                let _ = kill_process(self.pid, signal);
+                let _sent = kill_process(self.pid, signal);
             }
         }
     }

@@ -178,10 +178,10 @@ impl Seen {
             ("standard error", self.err.iter().map(String::as_str).collect()),
         ];
         for (stream, lines) in streams {
-            let _ = write!(story, "\n  the last lines on {stream}:");
+            let _written = write!(story, "\n  the last lines on {stream}:");
             for line in lines.iter().skip(lines.len().saturating_sub(12)) {
                 let shown: String = line.chars().take(300).collect();
-                let _ = write!(story, "\n    {shown}");
+                let _written = write!(story, "\n    {shown}");
             }
         }
         story
@@ -205,7 +205,7 @@ fn follow(
         let mut stream = BufReader::new(stream);
         let mut line = Vec::new();
         while stream.read_until(b'\n', &mut line).is_ok_and(|size| size > 0) {
-            let _ = record.write_all(&line);
+            let _written = record.write_all(&line);
             if line.last() == Some(&b'\n') {
                 line.pop();
             }

@@ -71,8 +71,8 @@ pub fn write_endpoints_file(socket: &Path, servers: &[Address]) -> io::Result<()
 /// Removes a control socket and the list of servers next to it.
 pub fn remove_socket_and_endpoints(socket: &Path) {
     // Either file may be missing already.
-    let _ = fs::remove_file(socket.with_extension("servers"));
-    let _ = fs::remove_file(socket);
+    let _removed = fs::remove_file(socket.with_extension("servers"));
+    let _removed = fs::remove_file(socket);
 }
 
 /// Connects to all of this user's running local clusters. Returns each control socket's path and

@@ -180,19 +180,19 @@ impl Printer {
         } else {
             parts.map(|(style, text)| format!("{style}{text}{style:#}")).collect()
         };
-        let _ = writeln!(self.with_colours(io::stderr()), "{line}");
+        let _written = writeln!(self.with_colours(io::stderr()), "{line}");
     }
 
     /// Writes an error message with its hint to standard error, as text or JSON.
     pub fn write_problem(&self, problem: &Problem) {
         let mut stderr = self.with_colours(io::stderr());
         if self.format.is_json() {
-            let _ = writeln!(stderr, "{}", with_format_version(problem.object()));
+            let _written = writeln!(stderr, "{}", with_format_version(problem.object()));
             return;
         }
-        let _ = writeln!(stderr, "{ERROR}error:{ERROR:#} {}", problem.what);
+        let _written = writeln!(stderr, "{ERROR}error:{ERROR:#} {}", problem.what);
         if let Some(hint) = &problem.hint {
-            let _ = writeln!(stderr, "{HINT}hint:{HINT:#} {hint}");
+            let _written = writeln!(stderr, "{HINT}hint:{HINT:#} {hint}");
         }
     }
 

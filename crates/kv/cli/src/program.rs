@@ -172,7 +172,7 @@ fn report_parse_error(
         && !output.format.is_json()
     {
         // This prints to standard error, and the exit code reports a failure in any case.
-        let _ = error.print();
+        let _written = error.print();
         return Exit::Usage.into();
     }
     let words = args.get(1..).unwrap_or_default();

@@ -365,13 +365,13 @@ impl MetricsPage {
         self.current = (self.full_name)(name);
         let name = &self.current;
         // Writing to a string cannot fail.
-        let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
+        let _written = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
     }
 
     /// Writes a sample of the current metric. `suffix` is appended to the metric's name, and
     /// includes any labels.
     fn write_sample(&mut self, suffix: &str, value: impl Display) {
-        let _ = writeln!(self.text, "{}{suffix} {value}", self.current);
+        let _written = writeln!(self.text, "{}{suffix} {value}", self.current);
     }
 
     /// Writes a gauge. `help` must be one line.

@@ -95,9 +95,9 @@ impl ServerProcess {
         let reap = move || {
             let status = child.wait();
             // A server's last lines show why it exited, so they are printed before the exit.
-            let _ = (stdout_reader.join(), stderr_reader.join());
-            let _ = events.send(DevEvent::ServerExit(ServerExit::new(address, pid, status)));
-            let _ = sender.send(());
+            let _ended = (stdout_reader.join(), stderr_reader.join());
+            let _sent = events.send(DevEvent::ServerExit(ServerExit::new(address, pid, status)));
+            let _sent = sender.send(());
         };
         thread::Builder::new().spawn(reap).map_err(failed)?;
         Ok(Self { pid, is_paused: false, faults: Faults::default(), stdin, ended })
@@ -122,14 +122,14 @@ impl ServerProcess {
         self.faults.is_slow = is_slow;
         if let Some(stdin) = self.stdin.as_mut().filter(|_| !self.is_paused) {
             // The write fails only if the process has exited, which is reported elsewhere.
-            let _ = stdin.write_all(&[encode_faults(self.faults)]);
+            let _written = stdin.write_all(&[encode_faults(self.faults)]);
         }
     }
 
     fn signal(&self, signal: Signal) {
         if let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) {
             // This fails only if the process has exited, which is reported elsewhere.
-            let _ = kill_process(pid, signal);
+            let _sent = kill_process(pid, signal);
         }
     }
 
@@ -142,7 +142,7 @@ impl ServerProcess {
     /// Kills the server's process and waits for it to exit.
     pub(super) fn kill(&self) {
         self.signal(Signal::KILL);
-        let _ = self.ended.recv();
+        let _ended = self.ended.recv();
     }
 }
 
@@ -184,7 +184,7 @@ fn show_output_lines(from: Option<impl Read>, address: &str, log: &Mutex<LogFile
         log_line(log, &line);
         let whole = [before.as_bytes(), &line, b"\n"].concat();
         // Keep reading if the output is closed, because the server would block otherwise.
-        let _ = to.write_all(&whole).and_then(|()| to.flush());
+        let _written = to.write_all(&whole).and_then(|()| to.flush());
     }
 }
 
@@ -217,7 +217,7 @@ fn send_notices(
 
 fn log_line(log: &Mutex<LogFile>, line: &[u8]) {
     // The cluster keeps running if the copy of its output cannot be written.
-    let _ = log.lock().unwrap_or_else(PoisonError::into_inner).append_line(line);
+    let _best_effort = log.lock().unwrap_or_else(PoisonError::into_inner).append_line(line);
 }
 
 fn lines_of(from: Option<impl Read>) -> impl Iterator<Item = Vec<u8>> {

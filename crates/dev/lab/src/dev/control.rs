@@ -162,7 +162,7 @@ impl Drop for ControlSocket {
 /// Reads one request from a connection of the control socket and answers it.
 fn serve_control_request(stream: &UnixStream, events: &Sender<DevEvent>) {
     // This fails only if the connection is closed, which the read detects.
-    let _ = stream.set_read_timeout(Some(REQUEST_MAX));
+    let _is_set = stream.set_read_timeout(Some(REQUEST_MAX));
     let mut line = String::new();
     if BufReader::new(stream.take(REQUEST_BYTES_MAX)).read_line(&mut line).is_err() {
         return;
@@ -174,7 +174,7 @@ fn serve_control_request(stream: &UnixStream, events: &Sender<DevEvent>) {
     let answer = answer.unwrap_or_else(|problem| problem.object());
     let mut stream = stream;
     // The requester may have disconnected.
-    let _ = writeln!(stream, "{answer}");
+    let _written = writeln!(stream, "{answer}");
 }
 
 /// Handles a request from the console, which may only request what its buttons offer.

@@ -280,7 +280,7 @@ impl Process {
             match line {
                 Show::Text(line) => text.extend_from_slice(line),
                 Show::View(view) => {
-                    let _ = view.render(&mut text);
+                    let _written = view.render(&mut text);
                 }
             }
             text.push(b'\n');

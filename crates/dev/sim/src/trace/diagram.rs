@@ -64,7 +64,7 @@ pub fn draw_text(trace: &[TraceLine], period: Period) -> String {
     };
     out.push_str(&diagram.title_row());
     for line in &diagram.rows {
-        let _ = writeln!(out, "{}", diagram.event_row(line).trim_end());
+        let _written = writeln!(out, "{}", diagram.event_row(line).trim_end());
     }
     out
 }
@@ -75,10 +75,10 @@ pub fn draw_mermaid(trace: &[TraceLine], period: Period) -> String {
     let diagram = Diagram::new(trace, period);
     let mut out = "sequenceDiagram\n".to_owned();
     for (participant, title) in &diagram.columns {
-        let _ = writeln!(out, "    participant {} as {title}", mermaid_name(*participant));
+        let _written = writeln!(out, "    participant {} as {title}", mermaid_name(*participant));
     }
     for line in &diagram.rows {
-        let _ = writeln!(out, "    {}", diagram.mermaid_statement(line));
+        let _written = writeln!(out, "    {}", diagram.mermaid_statement(line));
     }
     out
 }

@@ -33,7 +33,7 @@ impl TraceHash {
     /// Adds formatted text, followed by a zero byte.
     pub fn text(&mut self, text: fmt::Arguments<'_>) {
         // Writing to a hash never fails.
-        let _ = fmt::write(self, text);
+        let _written = fmt::write(self, text);
         self.0.update(&[0]);
     }
 

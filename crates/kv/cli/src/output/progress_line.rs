@@ -44,14 +44,14 @@ impl ProgressLine {
             return;
         }
         if self.begun.elapsed() > PROGRESS_DELAY {
-            let _ = write!(io::stderr(), "\r{} {size}: {percent}%\x1b[K", self.doing);
+            let _written = write!(io::stderr(), "\r{} {size}: {percent}%\x1b[K", self.doing);
             self.shown = Some(percent);
         }
     }
 
     pub(crate) fn clear(&mut self) {
         if self.shown.take().is_some() {
-            let _ = write!(io::stderr(), "\r\x1b[K");
+            let _written = write!(io::stderr(), "\r\x1b[K");
         }
     }
 }

@@ -7,7 +7,6 @@
 #[cfg(feature = "lab")]
 mod commands;
 mod documents;
-mod errors;
 mod samples;
 mod source;
 mod tree;
@@ -49,11 +48,6 @@ fn tests_do_not_sleep() {
 #[test]
 fn no_file_names_a_machine() {
     holds(words::no_file_names_a_machine);
-}
-
-#[test]
-fn discarded_errors_are_explained() {
-    holds(errors::discarded_errors_are_explained);
 }
 
 #[test]

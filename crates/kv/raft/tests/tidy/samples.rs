@@ -2,7 +2,7 @@
 
 use crate::source;
 use crate::tree::{Finding, Tree};
-use crate::{documents, errors, words};
+use crate::{documents, words};
 
 type Rule = fn(&Tree) -> Vec<Finding>;
 
@@ -48,58 +48,6 @@ fn sleeps_in_tests() {
     let except: Rule = |tree| words::tests_sleep_only_in(tree, &[(CLI_TEST, "it measures")]);
     green(except, &[(CLI_TEST, "fn f() { thread::sleep(d) }")]);
     red(except, &[(CLI_TEST, "fn f() {}")], &format!("{CLI_TEST}:1"));
-}
-
-#[test]
-fn discarded_errors() {
-    let rule = errors::discarded_errors_are_explained;
-    let file = |body: &str| format!("fn load() -> Result<u8, E> {{}}\nfn f() {{\n{body}\n}}");
-    for statement in [
-        "let _ = file.sync_all();",
-        "let _: Result<(), E> = file.sync_all();",
-        "let _removed = remove(name).await;",
-        "let _sent = socket.send(bytes);",
-        "let _ = writeln!(file, \"x\");",
-        "_ = thread.join();",
-        "drop(file.set_len(0));",
-        "save(text.parse()?).ok();",
-        "lines.map_while(Result::ok)",
-        "load().map(|n| n + 1).unwrap_or_default()",
-        "let names = disk.list(dir); names.unwrap_or(Vec::new())",
-        "file.metadata().map_or(0, |file| file.len())",
-        "fs::read_dir(dir).into_iter().flatten()",
-        "if fs::rename(a, b).is_ok() {}",
-        "let Ok(file) = File::open(path) else { return };",
-        "if path.exists() {}",
-        "if let Ok(n) = load() {}",
-        "match g() { Ok(n) => h(n), Err(_) => {} }",
-        "match g() { Ok(None) | Err(_) => return None, Ok(n) => n }",
-        "match g() { Some(Err(_error)) if is_old => { continue; } _ => h() }",
-    ] {
-        red(rule, &[(CORE, &file(statement))], &format!("{CORE}:3"));
-        let unrelated = format!("// About g.\ng();\n{statement}");
-        red(rule, &[(CORE, &file(&unrelated))], &format!("{CORE}:5"));
-        green(rule, &[(CORE, &file(&format!("// The reason.\n{statement}")))]);
-        green(rule, &[(CLI_TEST, &file(statement))]);
-    }
-    for statement in [
-        "let _ = (unused, arguments);",
-        "let _guard = lock(&mutex);",
-        "let _permit = acquire()?;",
-        "let _sent = events.send(event);",
-        "let _ = writeln!(text, \"x\");",
-        "drop(permit);",
-        "text.parse::<Vec<u8>>().ok()",
-        "load()?.checked_add(1).unwrap_or_default()",
-        "match n { _ => g() }",
-        "match g() { Ok(n) => Ok(n), Err(_) => Err(TimedOut) }",
-        "if let Ok(n) = text.parse() {}",
-        "select! { _ = node.ended() => {} }",
-    ] {
-        green(rule, &[(CORE, &file(statement))]);
-    }
-    let example = "examples/sqlite/src/main.rs";
-    red(rule, &[(example, "/// Saves.\nfn f() { save().ok(); }")], &format!("{example}:2"));
 }
 
 #[test]

@@ -23,8 +23,6 @@ pub(crate) struct Tree {
 pub(crate) struct RustFile {
     /// Path from the repository root.
     pub(crate) path: String,
-    /// The production code of the file. Test code is replaced with spaces.
-    pub(crate) production: String,
     /// The test code of the file. Production code is replaced with spaces.
     pub(crate) tests: String,
 }
@@ -111,9 +109,8 @@ impl Tree {
                     .iter()
                     .any(|home| stem == home || path.starts_with(&format!("{home}/")));
             let code = source::code_of(text);
-            let (production, tests) =
-                if only_tests { (String::new(), code) } else { source::split_tests(&code) };
-            Some(RustFile { path: path.to_owned(), production, tests })
+            let tests = if only_tests { code } else { source::split_tests(&code).1 };
+            Some(RustFile { path: path.to_owned(), tests })
         };
         self.files().filter_map(rust).collect()
     }

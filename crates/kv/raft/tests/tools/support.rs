@@ -96,7 +96,7 @@ impl TestDir {
             let sender = sender.clone();
             thread::spawn(move || {
                 for line in BufReader::new(stream).split(b'\n').map_while(Result::ok) {
-                    let _ = sender.send(String::from_utf8_lossy(&line).into_owned());
+                    let _sent = sender.send(String::from_utf8_lossy(&line).into_owned());
                 }
             });
         }
@@ -173,8 +173,8 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let _sent = self.child.kill();
+        let _ended = self.child.wait();
     }
 }
 

@@ -317,10 +317,10 @@ impl Listener {
                 let socket = SockRef::from(&stream);
                 // These calls fail only if the connection is already closed, which the first read
                 // will detect.
-                let _ = socket.set_tcp_nodelay(true);
-                let _ = crate::system::limit_unsent(&socket);
-                let _ = socket.set_tcp_keepalive(&probes);
-                let _ = set_user_timeout(&stream, DEAD_AFTER);
+                let _is_set = socket.set_tcp_nodelay(true);
+                let _is_set = crate::system::limit_unsent(&socket);
+                let _is_set = socket.set_tcp_keepalive(&probes);
+                let _is_set = set_user_timeout(&stream, DEAD_AFTER);
                 Ok(Accepted::Tcp(stream.into_std()?, peer))
             }
         }

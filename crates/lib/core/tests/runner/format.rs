@@ -56,12 +56,12 @@ pub(crate) fn status(node: &Node) -> String {
     let status = raft.status();
     let leader = status.leader.map_or("none".into(), |id| id.to_string());
     let mut text = format!("{} {} term={} leader={leader}", status.id, status.role, status.term);
-    let _ = write!(text, " last={} durable={}", status.last_log_id, status.durable_index);
-    let _ = write!(text, " commit={}", status.commit_index);
+    let _written = write!(text, " last={} durable={}", status.last_log_id, status.durable_index);
+    let _written = write!(text, " commit={}", status.commit_index);
     text.extend(status.handing_over.map(|to| format!(" handing over to {to}")));
-    let _ = write!(text, " applied={}", node.applied);
+    let _written = write!(text, " applied={}", node.applied);
     for peer in status.peers {
-        let _ =
+        let _written =
             write!(text, "\n   {} match={} next={}", peer.id, peer.match_index, peer.next_index);
         if !peer.connected {
             text.push_str(" not connected");

@@ -195,7 +195,7 @@ impl NodeFile {
         }
         line("epoch", self.epoch.to_string());
         let crc = crc32c::crc32c(text.as_bytes());
-        let _ = writeln!(text, "checksum {crc:08x}");
+        let _written = writeln!(text, "checksum {crc:08x}");
         Ok(text)
     }
 

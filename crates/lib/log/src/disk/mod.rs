@@ -182,7 +182,7 @@ impl Drop for RealFile {
         // the descriptor, and with it the lock, until it executes its program.
         if *self.is_locked.get_mut() {
             // If this fails, the lock is still released when the last descriptor is closed.
-            let _ = self.file.unlock();
+            let _unlocked = self.file.unlock();
         }
     }
 }
@@ -629,7 +629,7 @@ impl Disk for RealDisk {
 impl DiskFile for RealFile {
     fn discard(&self, offset: u64, bytes: u64) {
         // Best effort: the space is also freed when the file is closed.
-        let _ = system::punch_hole(&self.file, offset, bytes);
+        let _best_effort = system::punch_hole(&self.file, offset, bytes);
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
@@ -648,7 +648,7 @@ impl DiskFile for RealFile {
     fn prefetch(&self, offset: u64, bytes: u64) {
         // Errors are ignored, because this is only a hint.
         if let Some(bytes) = NonZero::new(bytes) {
-            let _ = system::read_ahead(&self.file, offset, bytes);
+            let _best_effort = system::read_ahead(&self.file, offset, bytes);
         }
     }
 

@@ -37,7 +37,7 @@ impl Trash {
         // file frees its space anyway.
         let free_all = move || {
             for file in files {
-                let _ = file.free();
+                let _removed = file.free();
             }
         };
         // Without the thread, `add` closes each file at once.

@@ -78,10 +78,10 @@ fn write(disk: &dyn Disk, starts: &Starts) -> io::Result<()> {
 fn encode(starts: &Starts) -> String {
     let mut text = format!("{TITLE}\n");
     for (epoch, nonce) in starts {
-        let _ = writeln!(text, "{epoch} {nonce:016x}");
+        let _written = writeln!(text, "{epoch} {nonce:016x}");
     }
     let crc = crc32c::crc32c(text.as_bytes());
-    let _ = writeln!(text, "checksum {crc:08x}");
+    let _written = writeln!(text, "checksum {crc:08x}");
     text
 }
 

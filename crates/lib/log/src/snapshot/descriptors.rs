@@ -235,7 +235,7 @@ impl Drop for Handle {
         let mut obsolete = locked(&cache.obsolete);
         if !cache.has_handle(self.key.0) && obsolete.remove(&name) {
             // Best effort: pruning after the next snapshot also removes the file.
-            let _ = cache.disk.remove_gradually(&name);
+            let _removed = cache.disk.remove_gradually(&name);
         }
     }
 }

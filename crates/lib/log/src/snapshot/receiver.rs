@@ -233,7 +233,7 @@ impl SnapshotReceiver {
             if let Err(error) = self.accept_file(&incoming) {
                 // Remove the file, on a best-effort basis. Retrying a failed fsync would not be
                 // safe, because the retry could succeed without writing the data.
-                let _ = self.store.remove(&incoming.name);
+                let _removed = self.store.remove(&incoming.name);
                 return Err(error);
             }
             if let Some(piece) = self.awaited.pop() {
@@ -333,10 +333,10 @@ impl SnapshotReceiver {
     fn remove_incomplete_files(&mut self) {
         if let Some(incoming) = self.current.take() {
             // Best effort, because everything can be received again.
-            let _ = self.store.remove(&incoming.name);
+            let _removed = self.store.remove(&incoming.name);
         }
         // Best effort: pruning after the next snapshot also removes the file.
-        let _ = self.store.remove(&self.temporary);
+        let _removed = self.store.remove(&self.temporary);
     }
 }
 

@@ -91,7 +91,7 @@ impl SnapshotReader {
         });
         if saved.is_err() {
             // Best effort: the next attempt also removes the file.
-            let _ = remove_file_if_exists(to, &temporary);
+            let _removed = remove_file_if_exists(to, &temporary);
         }
         saved
     }

@@ -521,7 +521,7 @@ impl Drop for StateFile {
         self.discard_if_scratch();
         if *self.is_temporary.get_mut() {
             // Best effort: pruning after the next snapshot also removes the file.
-            let _ = remove_file_if_exists(&*self.store.disk, &self.id.file_name());
+            let _removed = remove_file_if_exists(&*self.store.disk, &self.id.file_name());
         }
     }
 }

@@ -164,6 +164,6 @@ impl TemporaryFile {
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
         // Best effort: the next attempt also removes the file.
-        let _ = remove_file_if_exists(&*self.store.disk, &self.name);
+        let _removed = remove_file_if_exists(&*self.store.disk, &self.name);
     }
 }

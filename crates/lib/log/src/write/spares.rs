@@ -105,7 +105,7 @@ impl SpareMaker {
         for spare in surplus {
             // Best effort, and without an fsync. If the file survives, the next startup treats it
             // as a spare.
-            let _ = self.shared.disk.remove(&segment_name(spare.file.number));
+            let _removed = self.shared.disk.remove(&segment_name(spare.file.number));
         }
     }
 
@@ -369,7 +369,7 @@ impl SharedLogState {
             Err(error) => {
                 let path = self.disk.path(&segment_name(number));
                 // Best effort: the next attempt also removes the file.
-                let _ = self.disk.remove(&temporary_name(number));
+                let _removed = self.disk.remove(&temporary_name(number));
                 if is_full(&error) {
                     return Err(SpareSegmentError::NoSpace { path, bytes });
                 }

@@ -140,7 +140,7 @@ impl Log {
     fn write_elsewhere(&self, text: &str) {
         if self.outputs.contains(&LogOutput::Stdout) {
             // As for standard error, a reader that has gone away must not stop the server.
-            let _ = io::stdout().write_all(text.as_bytes());
+            let _written = io::stdout().write_all(text.as_bytes());
         }
         for file in self.files.lock().unwrap_or_else(PoisonError::into_inner).iter_mut() {
             if let Err(error) = file.write(text, Timestamp::now()) {
@@ -205,7 +205,7 @@ impl Log {
 /// Writes with a single call, so that the text is not interleaved with other output.
 fn write_to_stderr(text: &str) {
     // There is no other place to report that standard error has failed.
-    let _ = io::stderr().write_all(text.as_bytes());
+    let _written = io::stderr().write_all(text.as_bytes());
 }
 
 fn with_milliseconds<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {

@@ -98,7 +98,7 @@ fn stop_on_key(stop: Sender<()>) -> impl Fn(Option<u8>) + Send + 'static {
         // In this terminal mode, Ctrl-D arrives as the ordinary byte 4.
         if matches!(key, None | Some(b'q' | b'Q' | 4)) {
             // Sending fails if the loop has already finished, which is harmless.
-            let _ = stop.send(());
+            let _sent = stop.send(());
         }
     }
 }

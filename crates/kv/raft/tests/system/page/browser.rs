@@ -230,7 +230,7 @@ impl Drop for Browser {
         if !self.session.is_empty() {
             http::try_send(self.port, &format!("DELETE {} HTTP/1.1\r\n", self.session));
         }
-        let _ = self.driver.kill();
-        let _ = self.driver.wait();
+        let _sent = self.driver.kill();
+        let _ended = self.driver.wait();
     }
 }

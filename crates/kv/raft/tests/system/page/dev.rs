@@ -69,8 +69,8 @@ impl Drop for Dev {
     fn drop(&mut self) {
         let pid = i32::try_from(self.process.id()).ok().and_then(Pid::from_raw);
         // The process may have exited already.
-        let _ = kill_process(pid.expect("above zero"), Signal::TERM);
-        let _ = self.process.wait();
+        let _sent = kill_process(pid.expect("above zero"), Signal::TERM);
+        let _ended = self.process.wait();
     }
 }
 

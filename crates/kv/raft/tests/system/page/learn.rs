@@ -43,8 +43,8 @@ impl Learn {
 
 impl Drop for Learn {
     fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        let _sent = self.process.kill();
+        let _ended = self.process.wait();
     }
 }
 
