@@ -37,7 +37,7 @@ fn generate() -> Result<Vec<(PathBuf, Vec<u8>)>> {
     config.btree_map(["."]).disable_comments(["."]);
     let raft = rust_code(config, &raft_dir, &["raft.proto"], "raft.rs")?;
 
-    let etcd_dir = crates.join("kv/etcd-api/proto");
+    let etcd_dir = crates.join("kv/handlers/proto");
     let files = ["etcd.proto", "admin.proto", "auth.proto", "console.proto", "database.proto"];
     let etcd = rust_code(prost_build::Config::new(), &etcd_dir, &files, "etcdserverpb.rs")?;
 

@@ -6,7 +6,8 @@
 //! JSON, so the handlers only ever see protobuf.
 //!
 //! - `transport/` implements the two protocols and routes each request to its method.
-//! - `services/` has one module for each gRPC service.
+//! - `services/` has one module for each gRPC service. The handlers for keys, leases and watches
+//!   are in [`raftwright_handlers`], so that the simulator can run them.
 //! - `database/` reads and writes etcd's database files.
 //! - [`client`] makes gRPC calls to other servers.
 //! - [`top`] measures client load and data sizes for `raft top`.
@@ -14,30 +15,18 @@
 //! [`Node`]: raftwright::Node
 
 mod call_counts;
-mod caller;
 pub mod client;
 mod convert;
 mod database;
-mod lazy_message;
 mod method;
 mod metric_names;
 mod options;
 mod password;
 mod rejection_log;
 mod services;
-mod sort;
-mod source;
-mod status;
 mod store_problem;
 pub mod top;
 mod transport;
-mod unread;
-
-/// Messages of etcd's API, generated from `proto/` by `make protobuf`.
-#[allow(missing_docs, clippy::all, reason = "generated code")]
-pub mod messages {
-    include!("../proto/etcd.rs");
-}
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -49,11 +38,11 @@ pub use database::directory::{Directory, DirectoryError, wal_files};
 pub use database::import::{Database, FileHash, Imported, is_database};
 pub use database::members::StoredMember;
 pub use database::replay::LogTail;
-pub use lazy_message::BodyChunk;
 pub use method::Method;
 pub use metric_names::metrics_page;
 pub use options::ApiOptions;
 pub use password::{BCRYPT_COST, BCRYPT_COSTS, hash_password, is_hash_of};
+pub use raftwright_handlers::{BodyChunk, Code, Status, messages};
 pub use rejection_log::RejectionLog;
 pub use services::auth::jwt::JwtKeys;
 pub use services::auth::login::Client;
@@ -61,7 +50,6 @@ pub use services::health::{Phase, READY_CHECKS, ROLLOUT_CHECK};
 pub use services::maintenance::ETCD_VERSION;
 pub use services::request_limits::RequestLimits;
 pub use services::{Counts, Etcd};
-pub use status::{Code, Status};
 pub use store_problem::store_problem;
 pub use transport::importing::response_during_import;
 pub use transport::request_body::request_window;
@@ -82,10 +70,6 @@ pub use raftwright_protocol::member_data::MEMBER_NAME;
 
 /// The member data key under which a server publishes its client URLs, as a comma-separated list.
 pub const MEMBER_CLIENT_URLS: &str = "client_url";
-
-/// Minimum and maximum lease TTL in seconds, as in etcd.
-const TTL_MIN: i64 = 2;
-const TTL_MAX: i64 = 9_000_000_000;
 
 /// Returns the current wall-clock time in milliseconds since the Unix epoch.
 #[must_use]

@@ -8,7 +8,9 @@ use crate::password::BCRYPT_COST;
 use crate::services::auth::jwt::JwtKeys;
 use crate::services::auth::tokens::TOKEN_TTL;
 use crate::services::request_limits::RequestLimits;
-use crate::services::watch::PROGRESS_INTERVAL;
+
+/// Default interval between progress notifications, for idle watchers that have requested them.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Settings for etcd's API.
 #[derive(Clone, Debug)]

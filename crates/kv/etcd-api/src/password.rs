@@ -30,11 +30,11 @@ use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bcrypt::HashParts;
+use raftwright_handlers::status::{Code, Status};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 
 use crate::locked;
-use crate::status::{Code, Status};
 
 /// Maximum number of remembered results. When it is reached, all of them are forgotten.
 const REMEMBERED_MAX: usize = 32_768;

@@ -26,6 +26,7 @@ use bytes::Bytes;
 use futures_util::future::select_ok;
 use prost::Message;
 use raftwright::internal::{DialError, Tunnel, TunnelConnection, TunnelFuture};
+use raftwright_handlers::status::Code;
 use raftwright_protocol::health::{Absence, NoAnswer};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Address, Answer, Denial, ProblemKind, Reason, Reply, Request};
@@ -41,7 +42,6 @@ use crate::messages::{
 };
 use crate::method::Method;
 use crate::services::maintenance::snapshot::KEEP_ALIVE_INTERVAL;
-use crate::status::Code;
 use crate::{MEMBER_CLIENT_URLS, locked};
 
 /// Timeout for each part of a snapshot download. It is long because the server scans all its

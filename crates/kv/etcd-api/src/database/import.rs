@@ -24,7 +24,7 @@ use crate::messages::{
     AlarmMember, AlarmType, AuthPermission, KeyValue, StoredLease, StoredRole, StoredUser,
 };
 use crate::password::checked_hash;
-use crate::{TTL_MAX, TTL_MIN};
+use raftwright_handlers::lease::{TTL_MAX, TTL_MIN};
 
 /// The supported values of `storageVersion`. etcd versions before 3.6 do not write this key.
 const VERSIONS: [&str; 4] = ["", "3.5.0", "3.6.0", "3.7.0"];

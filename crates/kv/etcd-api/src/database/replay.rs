@@ -24,6 +24,8 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::{Buf, Bytes};
 use prost::Message;
 use raftwright::internal::Users;
+use raftwright_handlers::kv::txn::txn_of;
+use raftwright_handlers::lease::{TTL_MAX, TTL_MIN};
 use raftwright_protocol::users::{AdminCommand, Permissions, ROOT_ROLE};
 use raftwright_store::{Command, MapImport, Txn, permits_leases, permits_txn};
 
@@ -39,8 +41,6 @@ use crate::messages::{
 use crate::method::Method;
 use crate::password::{BCRYPT_COST, checked_hash};
 use crate::services::auth::{password_of, plan};
-use crate::services::kv::txn::txn_of;
-use crate::{TTL_MAX, TTL_MIN};
 
 /// Consecutive entries at the end of etcd's log. All their requests are known and well-formed.
 #[derive(Clone, Debug, Default)]

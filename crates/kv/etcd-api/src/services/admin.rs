@@ -6,14 +6,14 @@
 //! The client manages its own sessions and retries, so a tunneled write is still applied at most once.
 
 use bytes::Bytes;
+use raftwright_handlers::read::lazy_message::LazyMessage;
+use raftwright_handlers::status::{Code, Status};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, Reason, Rejection, Reply, Request, Sections, UserId};
 
-use crate::lazy_message::LazyMessage;
 use crate::messages::{ConnectResponse, MemberStatusRequest, SendRequest, SendResponse};
 use crate::method::Method;
 use crate::services::{Etcd, decode, encode};
-use crate::status::{Code, Status};
 
 pub(super) async fn call(
     etcd: &Etcd,

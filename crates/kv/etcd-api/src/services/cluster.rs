@@ -5,21 +5,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftwright::internal::new_secret_advice;
 use raftwright::{ClientError, PeerTrust};
+use raftwright_handlers::Backend;
+use raftwright_handlers::REQUEST_TIMEOUT;
+use raftwright_handlers::read::lazy_message::LazyMessage;
+use raftwright_handlers::status::{Code, Status, invalid, precondition};
 use raftwright_protocol::wire::ADDRESS_BYTES_MAX;
 use raftwright_protocol::{
     Address, Changed, KnownMember, MemberChange, MemberName, NodeId, NodeStatus, Outcome, Reason,
 };
 use tokio::time::timeout;
 
-use crate::lazy_message::LazyMessage;
 use crate::messages::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse,
 };
 use crate::method::Method;
-use crate::services::{Etcd, REQUEST_TIMEOUT, decode, encode};
-use crate::status::{Code, Status, invalid, precondition};
+use crate::services::{Etcd, decode, encode};
 use crate::{MEMBER_CLIENT_URLS, MEMBER_NAME};
 
 /// How long a call waits for a new member to catch up and become a voter. With a large data set

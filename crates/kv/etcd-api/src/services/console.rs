@@ -16,19 +16,21 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
+use raftwright_handlers::Backend;
+use raftwright_handlers::LISTED_BYTES;
+use raftwright_handlers::lease::remaining_ms;
+use raftwright_handlers::read::lazy_message::LazyMessage;
+use raftwright_handlers::read::view::{NEWEST_ONLY, View};
+use raftwright_handlers::status::Status;
 use raftwright_protocol::Consistency;
 use raftwright_protocol::users::{Access, Scope, end_of_prefix};
 use raftwright_store::{Command, Keys, Lease, Only, Range, Record, Store};
 
-use crate::lazy_message::LazyMessage;
 use crate::messages::{
     KeyListRequest, KeyListResponse, KeyRow, LeaseListRequest, LeaseListResponse, LeaseRow,
 };
 use crate::method::Method;
-use crate::services::charges::LISTED_BYTES;
-use crate::services::view::{NEWEST_ONLY, View};
 use crate::services::{Etcd, decode, encode};
-use crate::status::Status;
 
 /// Maximum number of rows in a response.
 const ROWS_MAX: usize = 100;
@@ -85,9 +87,9 @@ async fn list_keys(etcd: &Etcd, request: KeyListRequest) -> Result<KeyListRespon
     // The work is quadratic in the number of spans, because each span's read is checked against
     // all of the user's permissions.
     let span_count = readable(etcd)?.0.len();
-    etcd.throttle(request.prefix.len() + span_count * span_count * KEY_WORK).await;
+    etcd.caller.throttle(request.prefix.len() + span_count * span_count * KEY_WORK).await;
 
-    let mut view = etcd.view(Consistency::Linearizable, NEWEST_ONLY).await?;
+    let mut view = View::open(etcd, Consistency::Linearizable, NEWEST_ONLY).await?;
     let (spans, _) = readable(etcd)?;
     let header = etcd.header(view.revision()).await?;
     let within = span_of(&request.prefix);
@@ -96,7 +98,7 @@ async fn list_keys(etcd: &Etcd, request: KeyListRequest) -> Result<KeyListRespon
 
     let mut from = request.from.clone();
     let mut work = 0;
-    let mut memory = etcd.charge(0);
+    let mut memory = etcd.caller.charge(0);
     'spans: for span in &spans {
         while let Some(keys) = intersect(span, &within, &from) {
             let found = find_match(&mut view, &keys, &request.search, &mut work).await?;
@@ -112,7 +114,7 @@ async fn list_keys(etcd: &Etcd, request: KeyListRequest) -> Result<KeyListRespon
             work += ROW_WORK;
         }
     }
-    etcd.throttle(work).await;
+    etcd.caller.throttle(work).await;
     Ok(response)
 }
 
@@ -123,8 +125,8 @@ async fn list_lease_rows(
     request: LeaseListRequest,
 ) -> Result<LeaseListResponse, Status> {
     let count = etcd.read_own(Store::lease_count).await?;
-    etcd.throttle(count * LISTED_BYTES).await;
-    let _guard = etcd.admit(count * LISTED_BYTES).await;
+    etcd.caller.throttle(count * LISTED_BYTES).await;
+    let _guard = etcd.caller.admit(count * LISTED_BYTES).await;
 
     let read = |store: &Store| {
         let (spans, is_administrator) = readable(etcd)?;
@@ -136,13 +138,13 @@ async fn list_lease_rows(
     };
     let mut rows = etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await??;
     let work = rows.iter().map(|row| LISTED_BYTES + KEY_WORK * row.count as usize).sum();
-    etcd.throttle(work).await;
+    etcd.caller.throttle(work).await;
 
     // The extra row was read only to find where the next page starts.
     let next = rows.get(ROWS_MAX).map_or(0, |row| row.id);
     rows.truncate(ROWS_MAX);
     let question = Command::TimeToLive(rows.iter().map(|row| row.id).collect());
-    let (_, times) = etcd.remaining_ms(question).await?;
+    let (_, times) = remaining_ms(etcd, question).await?;
     for (row, remaining_ms) in rows.iter_mut().zip(times) {
         row.remaining_ms = remaining_ms;
     }
@@ -165,7 +167,7 @@ fn intersect(one: &Span, other: &Span, from: &Bytes) -> Option<Keys> {
 }
 
 /// Counts the keys that are in both `within` and one of `spans`.
-async fn count_keys(view: &View<'_>, spans: &[Span], within: &Span) -> Result<u64, Status> {
+async fn count_keys(view: &View<'_, Etcd>, spans: &[Span], within: &Span) -> Result<u64, Status> {
     let mut count = 0;
     for span in spans {
         if let Some(keys) = intersect(span, within, &within.0) {
@@ -178,7 +180,7 @@ async fn count_keys(view: &View<'_>, spans: &[Span], within: &Span) -> Result<u6
 /// Returns the first record whose key contains `search`. If `work` exceeds [`WORK_MAX`] before a
 /// match is found, returns the record at which the scan stopped. The record's value may be omitted.
 async fn find_match(
-    view: &mut View<'_>,
+    view: &mut View<'_, Etcd>,
     keys: &Keys,
     search: &str,
     work: &mut usize,
@@ -201,7 +203,7 @@ async fn find_match(
 /// Builds the row for `record`, which is either the key itself or the folder that contains it. Also
 /// returns the key at which the scan for the next row starts.
 async fn key_row(
-    view: &mut View<'_>,
+    view: &mut View<'_, Etcd>,
     spans: &[Span],
     request: &KeyListRequest,
     record: &Record,

@@ -7,22 +7,23 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_protocol::users::Access;
+use raftwright_handlers::Backend;
+use raftwright_handlers::kv::{keys_of, range};
+use raftwright_handlers::read::lazy_message::LazyMessage;
+use raftwright_handlers::read::view::check_read;
+use raftwright_handlers::status::Status;
+use raftwright_handlers::watch::subscription::Subscription;
 use raftwright_store::{KeyChange, Keys, Record, TxnOp};
 use tokio::sync::mpsc;
 
 use crate::convert::key_value;
-use crate::lazy_message::LazyMessage;
 use crate::messages::{
     CampaignRequest, CampaignResponse, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, RangeRequest, ResignRequest, ResignResponse,
 };
 use crate::method::Method;
-use crate::services::kv::{keys_of, range};
 use crate::services::lock::queue::{self, failure, queue_range};
-use crate::services::watch::subscription::Subscription;
 use crate::services::{Etcd, decode, encode};
-use crate::status::Status;
 
 pub(super) async fn call(
     etcd: &Arc<Etcd>,
@@ -109,7 +110,7 @@ async fn follow_leader(
 ) -> Result<(), Status> {
     let RangeRequest { key, range_end, .. } = queue_range(&request.name);
     let keys = keys_of(&key, &range_end)?;
-    let subscription = Subscription::new(etcd, [keys.clone()]);
+    let subscription = Subscription::new(&etcd.handlers, Arc::clone(&etcd.client), [keys.clone()]);
     let mut sent_revision = 0;
     let mut send = async |revision, leader: &Record| {
         if leader.mod_revision() != mem::replace(&mut sent_revision, leader.mod_revision()) {
@@ -123,7 +124,7 @@ async fn follow_leader(
     'find: loop {
         // As in etcd, each search for the leader is a new request.
         let etcd = &etcd.authenticate(Method::Observe).await?;
-        let may_read = || etcd.check_access(Access::Read, &keys).is_ok();
+        let may_read = || check_read(&**etcd, &keys).is_ok();
         let (mut after, leader) = find_leader(etcd, request).await?;
         if let Some(leader) = &leader {
             send(after, leader).await?;

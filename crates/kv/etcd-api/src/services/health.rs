@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use raftwright::Leadership;
+use raftwright_handlers::status::{Code, Status, precondition};
 use raftwright_protocol::{Consistency, MemberProblem, MembershipState, NodeStatus, ProblemKind};
 use raftwright_store::Store;
 use tokio::time::{sleep, timeout};
@@ -16,7 +17,6 @@ use crate::messages::health_check_response::ServingStatus;
 use crate::messages::{HealthCheckRequest, HealthCheckResponse};
 use crate::services::cluster::is_learner;
 use crate::services::{Etcd, maintenance};
-use crate::status::{Code, Status, precondition};
 use crate::store_problem;
 
 /// The names of the `/readyz` checks, as in etcd. `/livez` runs only the first check.
@@ -175,7 +175,7 @@ impl Etcd {
     fn follow_phase(&self, status: &NodeStatus) {
         if let Some(dismissal) = &status.dismissal {
             // The users are as obsolete as the data, so they must not authorize another call.
-            self.is_current.store(false, Ordering::Relaxed);
+            self.handlers.is_current.store(false, Ordering::Relaxed);
             self.set_phase(Phase::Dismissed(dismissal.kind));
         } else if let MembershipState::Removed { .. } = status.membership_state {
             self.set_phase(Phase::Removed);

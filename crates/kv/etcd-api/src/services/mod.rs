@@ -1,38 +1,33 @@
 //! The handlers of the etcd API, with one module per gRPC service.
 //!
 //! [`Etcd`] holds the state that all handlers share, and routes each call to its service. A
-//! service's module, such as [`kv`], then routes the call to a handler. For
+//! service's module, such as `kv.rs`, then routes the call to a handler. For
 //! example, [`Etcd::call`] handles a `KV/Put` like this:
 //!
 //! 1. It checks the encoded request against the size limits (see [`request_limits`]).
-//! 2. [`kv`] decodes the request and converts it to a command for the store.
-//! 3. [`Etcd::write`] sends the command to the leader, and waits until this member has applied it.
+//! 2. `kv.rs` decodes the request, and its handler converts it to a command for the store.
+//! 3. `backend.rs` passes the command to the node, and waits until this member has applied it.
 //! 4. The handler builds the response, which the transport sends as gRPC or JSON.
 //!
 //! [`Etcd::start`] also spawns three background tasks. The first tracks this member's health. The
-//! second copies each change from the store into the [`Feed`], from which all watchers read, and runs
-//! the [`SharedPass`]. The third updates gauges and releases old history once per second.
+//! second [feeds the watchers](run_feed). The third updates gauges and releases old history once per second.
 
 mod admin;
 pub(crate) mod auth;
-pub(crate) mod charges;
+mod backend;
 pub(crate) mod cluster;
 mod console;
 pub(crate) mod election;
 pub(crate) mod health;
-pub(crate) mod kv;
-pub(crate) mod lease;
+mod kv;
 pub(crate) mod lock;
-pub(crate) mod long_responses;
 pub(crate) mod maintenance;
 pub(crate) mod request_limits;
-mod view;
-pub(crate) mod watch;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use axum::http::HeaderMap;
@@ -40,23 +35,19 @@ use bytes::Bytes;
 use raftwright::Node;
 use raftwright::client::Client;
 use raftwright::internal::budget::Account;
-use raftwright_protocol::client_core::ClientError;
-use raftwright_protocol::{Address, Consistency, Reason, UserId};
-use raftwright_store::watcher::{
-    ChangeLimits, ChangeReader, EventBatch, KeySet, compacted_revision,
-};
-use raftwright_store::{
-    Activity, Command, Keys, ReadError, ReadView, Store, StoreAnswer, StoreRejection,
-};
+use raftwright_handlers::Caller;
+use raftwright_handlers::REQUEST_TIMEOUT;
+use raftwright_handlers::read::lazy_message::LazyMessage;
+use raftwright_handlers::status::Status;
+use raftwright_handlers::watch::{release_history, run_feed};
+use raftwright_protocol::{Address, Consistency, UserId};
+use raftwright_store::watcher::compacted_revision;
+use raftwright_store::{Activity, Store};
 use tokio::sync::watch::Sender;
 use tokio::sync::{OnceCell, Semaphore};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::call_counts::{CallCounters, CallCounts};
-use crate::caller::Caller;
-use crate::lazy_message::LazyMessage;
-use crate::locked;
-use crate::messages::ResponseHeader;
 use crate::method::{Method, Service};
 use crate::options::ApiOptions;
 use crate::password::PasswordHashes;
@@ -67,33 +58,10 @@ use crate::services::health::Phase;
 use crate::services::lock::without_code;
 use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
 use crate::services::request_limits::OPERATION_BYTES;
-use crate::services::watch::feed::{Feed, shared_limits};
-use crate::services::watch::shared_pass::SharedPass;
-use crate::source::ViewSources;
-use crate::status::{Code, Status};
 use crate::top::{ClientName, Collector, Recorder, Recording};
-
-/// How long to wait before retrying a failed request to the node.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
-
-/// After a change that affects at least this many watchers, the feed pauses. The pause lasts
-/// [`PAUSE_PER_WATCHER`] for each affected watcher, up to a total of [`PAUSE_MAX`].
-///
-/// Watch responses use the same thread as the responses to writes. The pause gives writes time to
-/// proceed, and lets the next watch response carry the events of all those writes at once.
-const MANY_WATCHERS: usize = 50;
-const PAUSE_PER_WATCHER: Duration = Duration::from_micros(30);
-const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// How often the gauges in the node's status are updated.
 const COUNTS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Timeout for a request to the cluster. etcd uses the same timeout.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
-
-/// This bit is set in the reported cluster ID so that the ID always has 16 hexadecimal digits.
-/// `etcdctl` pads a shorter ID with leading spaces, which scripts do not expect.
-const FIRST_DIGIT: u64 = 1 << 60;
 
 /// Creates a client for the server at an address.
 type Connect = Box<dyn Fn(Address) -> io::Result<Client> + Send + Sync>;
@@ -142,14 +110,10 @@ pub struct Shared {
     pub(crate) is_serving: Sender<bool>,
     /// Connections and streams watch the phase, and close when the server stops or is removed.
     pub(crate) phase: Sender<Phase>,
-    /// The recent changes, and the keys that each watcher is watching.
-    feed: Mutex<Feed>,
+    /// The state of the handlers for keys, leases and watches.
+    pub(crate) handlers: raftwright_handlers::Shared,
     /// The settings of this server.
     pub(crate) options: ApiOptions,
-    /// The feed has read all changes up to and including this revision.
-    feed_revision: Sender<u64>,
-    /// Reads the history once for all watchers of wide ranges that are behind the feed.
-    shared_pass: SharedPass,
     leases_renewed: AtomicU64,
     /// A rate-limited log of rejected calls and connections.
     pub rejections: Arc<RejectionLog>,
@@ -157,12 +121,6 @@ pub struct Shared {
     pub(crate) passwords: PasswordHashes,
     /// The auth tokens that this member has issued or seen in use.
     tokens: LocalTokens,
-    /// Each watch stream holds a clone, so the reference count tells their number.
-    watch_streams: Arc<()>,
-    /// The same for the watchers that read from the store instead of the feed.
-    slow_watchers: Arc<()>,
-    /// `true` once this member has applied everything that was committed before it started.
-    pub(crate) is_current: AtomicBool,
     /// `true` if this member was a voter at the last status poll, in which case calls skip the
     /// learner check.
     has_vote: AtomicBool,
@@ -174,27 +132,10 @@ pub struct Shared {
     pub(crate) snapshots: Semaphore,
     /// Held while the store is hashed. Hundreds of scans at once would take most of a thread's time.
     hashing: tokio::sync::Mutex<()>,
-    /// Limits the number of reads that wait for the disk. See [`view::disk_reads_max`].
-    disk_reads: Arc<Semaphore>,
-    /// The views of the store that long reads use.
-    pub(crate) sources: ViewSources,
     /// Call statistics for this server.
     call_counts: CallCounts,
     /// Builds the reports of `raft top`.
     collector: Arc<Collector>,
-}
-
-impl Shared {
-    pub(crate) fn feed(&self) -> MutexGuard<'_, Feed> {
-        locked(&self.feed)
-    }
-}
-
-/// What the feed has read from the store.
-enum NewChanges {
-    Whole(EventBatch),
-    /// The next revision is too large for the feed. These are its lowest and its highest key.
-    Bounds(Vec<u8>, Vec<u8>),
 }
 
 /// Current values of the metrics about the store and its watchers.
@@ -235,7 +176,6 @@ impl Etcd {
         connect: impl Fn(Address) -> io::Result<Client> + Send + Sync + 'static,
     ) -> Arc<Self> {
         let node = node.with_timeout(REQUEST_TIMEOUT).without_request_tokens();
-        let disk_reads = view::disk_reads_max(node.budget().bytes_max(), options.limits);
         let shared = Arc::new(Shared {
             own: node.urgent(),
             connect: Box::new(connect),
@@ -244,23 +184,19 @@ impl Etcd {
             term: AtomicU64::new(0),
             is_serving: Sender::new(false),
             phase: Sender::new(Phase::Open),
-            feed: Mutex::new(Feed::new(node.budget().bytes_max())),
-            feed_revision: Sender::new(0),
-            shared_pass: SharedPass::new(node.budget().account()),
+            handlers: raftwright_handlers::Shared::new(
+                node.budget(),
+                options.limits.message_bytes(),
+            ),
             leases_renewed: AtomicU64::new(0),
             passwords: PasswordHashes::new(options.bcrypt_cost),
             rejections: Arc::default(),
             tokens: LocalTokens::new(options.token_ttl),
-            watch_streams: Arc::default(),
-            slow_watchers: Arc::default(),
-            is_current: AtomicBool::new(false),
             has_vote: AtomicBool::new(false),
             has_passed_rollout: AtomicBool::new(false),
             learner_cache: None.into(),
             snapshots: Semaphore::new(SNAPSHOTS_MAX),
             hashing: tokio::sync::Mutex::default(),
-            disk_reads: Arc::new(Semaphore::new(disk_reads)),
-            sources: ViewSources::default(),
             call_counts: CallCounts::default(),
             collector,
             options,
@@ -309,148 +245,13 @@ impl Etcd {
         self.node.as_user(self.login).applying_locally()
     }
 
-    /// Copies every change from the store into the feed, so that each change is read only once for
-    /// all watchers. Runs as a background task until the node stops.
+    /// Feeds the watchers until the node stops.
     async fn follow_changes(self: Arc<Self>) {
-        // After startup, the node first replays old commands. Wait for that to finish, so that they
-        // are not reported as new changes.
-        while self.own.ready().await.is_err() {
-            if self.node.has_ended() {
-                return;
-            }
-            sleep(RETRY_PAUSE).await;
-        }
-        self.is_current.store(true, Ordering::Relaxed);
-
-        let follow = async {
-            let mut version = 0;
-            loop {
-                match self.update_feed(version).await {
-                    Ok(newer) => version = newer,
-                    // The node reports why it has stopped, and the diagnosis why it cannot read.
-                    Err(_) if self.node.has_ended() => return,
-                    Err(_) => sleep(RETRY_PAUSE).await,
-                }
-            }
-        };
         tokio::select! {
-            () = follow => {}
-            () = self.run_shared_pass() => {}
+            () = run_feed(&*self) => {}
+            // The node reports why it has stopped.
+            _ = self.node.ended() => {}
         }
-    }
-
-    /// Brings the feed up to date with the store, and then waits until the state has changed from
-    /// `version`. Returns the new version of the state.
-    async fn update_feed(&self, version: u64) -> Result<u64, ClientError> {
-        loop {
-            let (after, has_watchers) = {
-                let feed = self.feed();
-                (feed.through(), feed.watchers() > 0)
-            };
-            let read = |store: &Store| {
-                // Prevent a compaction from discarding changes that the feed has not read yet.
-                store.hold_changes(after);
-                // Without watchers, only the revision is needed.
-                let view = has_watchers.then(|| store.changes_view(after));
-                (view, store.revision())
-            };
-            let (view, revision) = self.read_own(read).await?;
-            let changes = match view {
-                Some(view) => Some(self.read_all_changes(view, after).await),
-                None => None,
-            };
-
-            let (through, marked) = match changes {
-                Some(Ok(NewChanges::Whole((changes, through)))) => {
-                    (through, self.feed().push(changes, through))
-                }
-                Some(Ok(NewChanges::Bounds(first, last))) => {
-                    self.feed().skip_revision(&first, &last);
-                    (after + 1, 0)
-                }
-                // The history no longer contains these changes.
-                Some(Err(ReadError::Rejected(StoreRejection::Compacted { oldest }))) => {
-                    self.feed().restart(oldest);
-                    (oldest, 0)
-                }
-                // There are no watchers, or the read failed. Skip the changes, so that each watcher
-                // tries to read them from the store and reports the error to its client.
-                Some(Err(_)) | None => {
-                    self.feed().restart(revision);
-                    (revision, 0)
-                }
-            };
-            self.feed_revision.send_replace(through);
-
-            if marked >= MANY_WATCHERS {
-                sleep(PAUSE_PER_WATCHER.mul_f64(marked as f64).min(PAUSE_MAX)).await;
-            }
-            if through >= revision {
-                // A repair replaces the store without changing its version, and the new store must
-                // be told to hold changes too.
-                let changed = timeout(REQUEST_TIMEOUT / 2, self.own.changed(version)).await;
-                return changed.unwrap_or(Ok(version));
-            }
-        }
-    }
-
-    /// Reads the next batch of changes to any key after the revision `after`.
-    async fn read_all_changes(
-        &self,
-        view: Result<ReadView, StoreRejection>,
-        after: u64,
-    ) -> Result<NewChanges, ReadError> {
-        let view = Arc::new(view?);
-        let read = |reader: ChangeReader, limits| {
-            self.read_view(&view, move |map, mode| reader.read(map, limits, mode))
-        };
-        let all = KeySet::of([&Keys::ALL]);
-        let limits = shared_limits(self.node.budget().bytes_max());
-        let mut reader = ChangeReader::scanning(all.clone(), KeySet::default(), after);
-        let mut batch = read(reader.clone(), limits).await?;
-        let previous = self.feed().previous_keys(&batch.changes);
-        if batch.is_whole() && !previous.is_empty() {
-            batch = read(ChangeReader::scanning(all, KeySet::of(&previous), after), limits).await?;
-        }
-        if batch.is_whole() {
-            return Ok(NewChanges::Whole((batch.changes, batch.rest.after())));
-        }
-        drop(batch);
-
-        let limits =
-            ChangeLimits { last_revision: after + 1, ..ChangeLimits::of_bytes(limits.bytes_max) };
-        // No key is empty, so an empty `first` means that there was no key yet.
-        let (mut first, mut last) = (Vec::new(), Vec::new());
-        while reader.after() == after {
-            let batch = read(reader, limits).await?;
-            for key in batch.changes.iter().map(|change| change.record.key()) {
-                if first.is_empty() || *key < *first {
-                    key.clone_into(&mut first);
-                }
-                if *key > *last {
-                    key.clone_into(&mut last);
-                }
-            }
-            reader = batch.rest;
-            self.throttle(limits.bytes_max).await;
-        }
-        Ok(NewChanges::Bounds(first, last))
-    }
-
-    /// Reads this member's local state for internal use, without a permission check. `read` runs on
-    /// the calling thread, so it must be quick.
-    pub(crate) async fn read_own<T>(
-        &self,
-        read: impl FnOnce(&Store) -> T,
-    ) -> Result<T, ClientError> {
-        self.own.read_inline_for_any_user(Consistency::Local, read).await
-    }
-
-    /// Waits until the feed has read all changes up to and including `revision`.
-    pub(crate) async fn wait_for_feed(&self, revision: u64) {
-        let mut through = self.feed_revision.subscribe();
-        // This cannot fail, because the sender lives as long as this service.
-        let _reached = through.wait_for(|through| *through >= revision).await;
     }
 
     /// Returns the current gauge values, or `None` if the state cannot be read within 1 s.
@@ -471,9 +272,9 @@ impl Etcd {
         // The caller receives `None` rather than counts of zero.
         let of_store = own.read_inline_for_any_user(Consistency::Local, read).await.ok()?;
         Some(Counts {
-            watchers: self.feed().watchers(),
-            slow_watchers: Arc::strong_count(&self.slow_watchers) - 1,
-            watch_streams: Arc::strong_count(&self.watch_streams) - 1,
+            watchers: self.handlers.watchers(),
+            slow_watchers: self.handlers.slow_watchers(),
+            watch_streams: self.handlers.watch_streams(),
             auth_revision: self.node.users().revision().0,
             ..of_store
         })
@@ -492,8 +293,7 @@ impl Etcd {
             if let Some(counts) = self.counts().await {
                 self.publish_counts(counts);
             }
-            let read_by_now = self.feed().release();
-            self.release_history(read_by_now).await;
+            release_history(&*self).await;
             self.maintain_tokens();
             sleep(COUNTS_INTERVAL).await;
         }
@@ -504,20 +304,6 @@ impl Etcd {
         self.node.set_gauge("keys", counts.keys);
         self.node.set_gauge("leases", counts.leases as u64);
         self.node.set_gauge("watchers", counts.watchers as u64);
-    }
-
-    /// Lets the store free compacted changes up to the revision `through`. Also makes long reads
-    /// release old memtables and files.
-    async fn release_history(&self, through: u64) {
-        let release = |store: &Store| {
-            let replaced = self.sources.renew(store);
-            store.release_changes(through);
-            replaced
-        };
-        // If the state cannot be read, the next interval tries again.
-        let _replaced = self.read_own(release).await;
-        let now = tokio::time::Instant::now();
-        self.sources.expire(now, self.node.budget().bytes_max() as u64 / 4);
     }
 
     /// Returns the cluster ID. Once this has succeeded, it never fails again, and the member ID is
@@ -535,46 +321,6 @@ impl Etcd {
             }
         });
         Box::pin(id).await.copied()
-    }
-
-    /// Builds a response header for `revision`. The term matters because clients abandon a member
-    /// that reports an older term than they have already seen.
-    pub(crate) async fn header(&self, revision: u64) -> Result<Option<ResponseHeader>, Status> {
-        let cluster_id = self.cluster_id().await? as u64 | FIRST_DIGIT;
-        let member_id = self.member_id.load(Ordering::Relaxed);
-        let raft_term = self.term.load(Ordering::Relaxed);
-        let revision = revision.cast_signed();
-        Ok(Some(ResponseHeader { cluster_id, member_id, revision, raft_term }))
-    }
-
-    /// Sends a command to the leader, and waits until this member has applied it. If the store
-    /// rejects the command, the rejection is returned as an error.
-    pub(crate) async fn write(&self, command: Command) -> Result<StoreAnswer, Status> {
-        self.write_through(&self.writer(), command).await
-    }
-
-    async fn write_through(
-        &self,
-        node: &Node<Store>,
-        command: Command,
-    ) -> Result<StoreAnswer, Status> {
-        let counted = self.counters.begin_write();
-        let pending = node.write(command.encode());
-        // Drop the command before waiting, because it may hold the last reference to the request's
-        // buffer.
-        drop(command);
-        let response = pending.await;
-        if let Err(ClientError { reason: Some(Reason::Denied { .. }), .. }) = response {
-            // A denial has no log entry to wait for, but later requests must see its cause. It
-            // stands even if this member fails to catch up.
-            let _caught_up = Box::pin(node.ready()).await;
-        }
-        let response = response.map_err(Status::of_write);
-        counted.end(response.as_ref().is_err_and(|status| status.code == Code::Unavailable));
-        match StoreAnswer::decode(&response?) {
-            Ok(StoreAnswer::Rejected(rejection)) | Err(rejection) => Err(rejection.into()),
-            Ok(answer) => Ok(answer),
-        }
     }
 
     /// Handles a call that has a single request and a single response, and records it for
@@ -605,9 +351,9 @@ impl Etcd {
     ) -> Result<LazyMessage, Status> {
         let operation_bytes =
             self.options.limits.check_request(method, &request)? * OPERATION_BYTES;
-        let mut charge = self.charge(0);
+        let mut charge = self.caller.charge(0);
         charge.raise_to(operation_bytes)?;
-        self.throttle(operation_bytes).await;
+        self.caller.throttle(operation_bytes).await;
 
         if method == Method::Check {
             return Ok(encode(&Box::pin(health::check(self, &decode(request)?)).await?));
@@ -630,7 +376,7 @@ impl Etcd {
         request: Bytes,
     ) -> Result<LazyMessage, Status> {
         match method.row().service {
-            Service::Lease => lease::call(self, method, request).await,
+            Service::Lease => kv::call_lease(self, method, request).await,
             Service::Cluster => cluster::call(self, method, request).await,
             Service::Maintenance => maintenance::call(self, method, request).await,
             Service::Auth => auth::call(self, method, request).await,

@@ -5,10 +5,10 @@
 //! a transaction directly in the encoded bytes.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use raftwright_handlers::status::{Code, Status};
 use raftwright_store::{CHANGE_BYTES_MAX, LARGE_OPS_MAX, NESTED_OPS_MAX, NESTING_MAX, OPS_MAX};
 
 use crate::method::{Method, Service};
-use crate::status::{Code, Status};
 
 /// Estimated bytes of memory, and work units, for one decoded operation of a transaction and its
 /// response.

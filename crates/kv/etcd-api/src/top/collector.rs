@@ -18,12 +18,14 @@ use std::{io, iter};
 use bytes::Bytes;
 use raftwright::internal::{Monitor, RecordedCall, spawn_thread};
 use raftwright::{Consistency, Node, block_on};
+use raftwright_handlers::client_name::ClientName;
 use raftwright_protocol::UserId;
 use raftwright_store::{MESSAGE_FORMAT, Query, SizeOf, Store, verb_and_key};
 use serde_json::Value;
 
+use super::Lag;
 use super::recorder::{Recorder, SECONDS_MAX};
-use super::report::{ClientName, Load, Report, Size, Sizes};
+use super::report::{Load, Report, Size, Sizes};
 use super::{Prefix, Ranking, Watched};
 use crate::date_ms;
 use crate::locked;
@@ -135,8 +137,10 @@ impl Collector {
 
             // `lags` returns a copy, so the watch feed is locked only while the list is copied.
             let etcd = self.etcd.get().and_then(Weak::upgrade);
-            for (marks, key, lag) in etcd.map(|etcd| etcd.feed().lags()).unwrap_or_default() {
-                let client = ClientName::clone(&marks.client);
+            let lags = etcd.map(|etcd| etcd.handlers.watcher_lags()).unwrap_or_default();
+            for (client, key, lag_revisions) in lags {
+                let (client, lag) =
+                    (ClientName::clone(&client), Lag { watchers: 1, lag_revisions });
                 report.watchers.add(&Watched { client, prefix: Prefix::of(&key) }, &lag);
             }
             report.watchers.shrink();

@@ -15,8 +15,9 @@ mod report;
 
 pub use collector::Collector;
 pub use prefix::{DEPTH_MAX, Prefix};
+pub use raftwright_handlers::client_name::ClientName;
+pub(crate) use raftwright_handlers::client_name::NAME_BYTES;
 pub use ranking::{Amount, Group, Ranking};
 pub use recorder::SECONDS_MAX;
 pub(crate) use recorder::{Recorder, Recording};
-pub(crate) use report::NAME_BYTES;
-pub use report::{CallName, Calls, ClientName, Lag, Load, Report, Size, Sizes, SlowCall, Watched};
+pub use report::{CallName, Calls, Lag, Load, Report, Size, Sizes, SlowCall, Watched};

@@ -10,11 +10,11 @@
 //! user17                         ->  user
 //! ```
 
-use std::borrow::{Borrow, Cow};
-use std::fmt::Write;
+use std::borrow::Borrow;
 use std::hash::{Hash, Hasher};
 
 use raftwright::internal::KEY_BYTES;
+use raftwright_handlers::client_name::printable;
 use serde::{Deserialize, Serialize};
 
 use super::ranking::{Amount, Group, Ranking};
@@ -53,32 +53,6 @@ fn prefix_of(key: &[u8]) -> &[u8] {
         })
     };
     &key[..level_ends(key).take(DEPTH_MAX).last().or_else(word_end).unwrap_or(key.len())]
-}
-
-/// Escapes `bytes` so that they are safe to print on a terminal. Escaping is idempotent.
-pub(super) fn printable(bytes: &[u8]) -> Cow<'_, str> {
-    // Unlike `all`, `fold` has no early exit, which lets the compiler vectorize the check.
-    let is_plain = bytes.iter().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
-    if is_plain && let Ok(text) = str::from_utf8(bytes) {
-        return text.into();
-    }
-    let mut text = String::new();
-    let escape = |text: &mut String, bytes: &[u8]| {
-        for byte in bytes {
-            _ = write!(text, "\\x{byte:02x}");
-        }
-    };
-    for chunk in bytes.utf8_chunks() {
-        for character in chunk.valid().chars() {
-            if matches!(character, ' '..='~') || character.escape_debug().len() == 1 {
-                text.push(character);
-            } else {
-                escape(&mut text, character.encode_utf8(&mut [0; 4]).as_bytes());
-            }
-        }
-        escape(&mut text, chunk.invalid());
-    }
-    text.into()
 }
 
 impl Prefix {

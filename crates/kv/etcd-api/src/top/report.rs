@@ -3,18 +3,15 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::net::IpAddr;
 
+use raftwright_handlers::client_name::ClientName;
 use serde::{Deserialize, Serialize};
 
-use super::prefix::{Prefix, printable};
+use super::prefix::Prefix;
 use super::ranking::{Amount, Group, Ranking};
 
 /// How many of the slowest calls are retained.
 const SLOWEST: usize = 10;
-
-/// User names and user agents are truncated to this many bytes.
-pub(crate) const NAME_BYTES: usize = 64;
 
 /// For ranking, one call weighs as much as this many bytes. The server's fair queuing uses the same
 /// ratio.
@@ -49,20 +46,6 @@ pub struct Calls {
     pub slowest: Vec<SlowCall>,
     /// Number of requests from busy clients that fair queuing has delayed.
     pub delayed: u64,
-}
-
-/// Identifies a client.
-///
-/// If a table has too many clients, those with little load are merged by clearing their fields:
-/// first `agent`, then `address`, then `user`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ClientName {
-    /// The user name.
-    pub user: String,
-    /// The client's IP address.
-    pub address: String,
-    /// The client's `User-Agent` header, or `raft` for the native protocol.
-    pub agent: String,
 }
 
 /// A kind of call.
@@ -203,31 +186,6 @@ impl Calls {
     pub(super) fn shrink(&mut self) {
         self.clients.shrink();
         self.prefixes.shrink();
-    }
-}
-
-impl ClientName {
-    /// Returns the name for use in a sentence, such as `alice at 10.0.0.1 (grpc-go/1.70.0)`.
-    pub(crate) fn describe(&self) -> String {
-        let Self { user, address, agent } = self;
-        if agent.is_empty() {
-            format!("{user} at {address}")
-        } else {
-            format!("{user} at {address} ({agent})")
-        }
-    }
-
-    /// Creates a client name. `user` and `agent` come from the client, so they are escaped and
-    /// truncated.
-    #[must_use]
-    pub fn new(user: &str, address: IpAddr, agent: &[u8]) -> Self {
-        let short = |name: &[u8]| {
-            let mut text = printable(&name[..name.len().min(NAME_BYTES)]).into_owned();
-            text.truncate(text.floor_char_boundary(NAME_BYTES));
-            text
-        };
-        let address = address.to_canonical().to_string();
-        Self { user: short(user.as_bytes()), address, agent: short(agent) }
     }
 }
 

@@ -3,16 +3,15 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName};
 use futures_util::{Stream, StreamExt, stream};
+use raftwright_handlers::status::Status;
 use tokio::time::timeout;
 
 use crate::services::Etcd;
 use crate::services::health::Phase;
-use crate::status::Status;
 use crate::transport::streams::Responses;
 
 /// How long a call that requires a leader waits for one. This is long enough for a leadership
@@ -62,7 +61,7 @@ pub(super) async fn check_leader(etcd: &Etcd) -> Result<(), Status> {
     let found = timeout(HANDOVER_TIMEOUT, is_serving.wait_for(|is_serving| *is_serving)).await;
     match found {
         Ok(_) => Ok(()),
-        Err(_) if etcd.is_current.load(Ordering::Relaxed) => Err(Status::no_leader()),
+        Err(_) if etcd.handlers.is_current() => Err(Status::no_leader()),
         // That error cancels a watch for good. etcd accepts no call before it has had a leader.
         Err(_) => Err(Status::starting()),
     }

@@ -12,17 +12,19 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
+use raftwright_handlers::read::lazy_message::{BodyChunk, CHUNK_BYTES, LazyMessage};
+use raftwright_handlers::read::long_responses::{chunks, read_chunks};
+use raftwright_handlers::status::{Code, Status};
 
 use crate::call_counts::CountedCall;
-use crate::lazy_message::{BodyChunk, CHUNK_BYTES, LazyMessage};
 use crate::method::{Method, Shape};
 use crate::services::Etcd;
 use crate::services::auth::login::needs_leader;
-use crate::services::long_responses::{chunks, read_chunks};
-use crate::status::{Code, Status, header_value};
 use crate::top::Recording;
 use crate::transport::call_limits::{check_leader, within_time_limit};
 use crate::transport::request_body::{BodyReader, discard};
+use crate::transport::status::add_reason;
+use crate::transport::status::header_value;
 use crate::transport::streams::{self, Encoding, Responses};
 use crate::transport::{Response, ResponseBody, json};
 
@@ -110,7 +112,7 @@ async fn answer_within_limits(
         let data = Box::pin(read_chunks(Arc::clone(etcd), message)).await?.map_ok(Frame::data);
         return Ok(response(data.chain(stream::iter([end]))));
     }
-    let charge = etcd.charge_response(&message);
+    let charge = etcd.caller.charge_response(&message);
     let chunk = message.next_chunk().with_charge(charge);
     Ok(response(stream::iter([Ok(Frame::data(chunk)), end])))
 }
@@ -203,6 +205,6 @@ fn status_headers(status: Option<&Status>) -> HeaderMap {
     if let Some(text) = header_value(&status.text) {
         headers.insert(HeaderName::from_static("grpc-message"), text);
     }
-    status.add_reason(&mut headers);
+    add_reason(status, &mut headers);
     headers
 }

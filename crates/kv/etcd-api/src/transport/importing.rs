@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use axum::http::header::USER_AGENT;
 use axum::http::request::Parts;
+use raftwright_handlers::status::{Code, Status, TRY_ANOTHER_ENDPOINT};
 use raftwright_protocol::ProblemKind;
 
 use super::{Response, grpc};
 use crate::method::Method;
 use crate::services::auth::login::is_go_client;
-use crate::status::{Code, Status, TRY_ANOTHER_ENDPOINT};
 
 /// A call with less time left may not get another attempt at this server, which delays each connection.
 const LAST_ATTEMPT: Duration = Duration::from_secs(1);

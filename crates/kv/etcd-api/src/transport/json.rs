@@ -21,18 +21,20 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use prost_reflect::MessageDescriptor;
 use raftwright::internal::budget::Charge;
+use raftwright_handlers::read::lazy_message::{BodyChunk, CHUNK_BYTES, LazyMessage};
+use raftwright_handlers::read::long_responses::read_chunks;
+use raftwright_handlers::status::{Code, Status};
 use serde_json::json;
 
-use crate::lazy_message::{BodyChunk, CHUNK_BYTES, LazyMessage};
 use crate::method::Method;
 use crate::services::Etcd;
 use crate::services::auth::login::needs_leader;
-use crate::services::long_responses::read_chunks;
 use crate::services::maintenance::ETCD_VERSION;
-use crate::status::{Code, Status};
 use crate::top::Recording;
 use crate::transport::call_limits::{check_leader, within_time_limit};
 use crate::transport::request_body::BodyReader;
+use crate::transport::status::add_reason;
+use crate::transport::status::http_status;
 use crate::transport::streams::{self, Encoding};
 use crate::transport::transcoder::{Transcoder, from_json, types_of};
 use crate::transport::{Response, whole_response};
@@ -96,8 +98,8 @@ pub(crate) fn error_response(call: Option<Method>, status: &Status) -> Response 
         // Send the text twice, because some clients read `error` and others read `message`.
         format!("{{\"error\":{text},\"message\":{text},\"code\":{code}}}")
     };
-    let mut response = json_response(status.http_status(), Bytes::from(json));
-    status.add_reason(response.headers_mut());
+    let mut response = json_response(http_status(status), Bytes::from(json));
+    add_reason(status, response.headers_mut());
     response
 }
 
@@ -106,7 +108,7 @@ pub(crate) fn error_response(call: Option<Method>, status: &Status) -> Response 
 fn stream_error(status: &Status) -> String {
     let text = &status.text;
     let code = status.code as u16;
-    let http_code = status.http_status();
+    let http_code = http_status(status);
     let error = json!({ "code": code, "message": text, "grpc_code": code, "http_code": http_code });
     json!({ "error": error }).to_string()
 }
@@ -208,7 +210,7 @@ pub(super) async fn only_request(
     // The HTTP server has already rejected a malformed length.
     let length = headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
     let json = reader.whole_json(length).await?;
-    etcd.throttle(BYTE_WORK * json.len()).await;
+    etcd.caller.throttle(BYTE_WORK * json.len()).await;
     convert_request(etcd, &json, kind)
 }
 
@@ -225,7 +227,7 @@ pub(super) async fn next_request(
     kind: MessageDescriptor,
 ) -> Result<Option<Bytes>, Status> {
     let Some(json) = reader.next_json().await? else { return Ok(None) };
-    etcd.caller.throttle(REQUEST_WORK + BYTE_WORK * json.len()).await;
+    etcd.caller.add_work(REQUEST_WORK + BYTE_WORK * json.len()).await;
     convert_request(etcd, &json, kind).map(Some)
 }
 
@@ -251,7 +253,7 @@ impl Chunks {
         }
         let work = BYTE_WORK * json.len();
         let chunk = charged(&self.etcd, json);
-        self.etcd.throttle(work).await;
+        self.etcd.caller.throttle(work).await;
         Ok(chunk)
     }
 }
@@ -278,7 +280,7 @@ impl Lines {
             let before = json.len();
             transcoder.push(message.next_chunk());
             while transcoder.step(&mut json)? {}
-            self.etcd.throttle(BYTE_WORK * (json.len() - before)).await;
+            self.etcd.caller.throttle(BYTE_WORK * (json.len() - before)).await;
         }
         if transcoder.is_finished() {
             json.extend(b"}\n");

@@ -9,6 +9,7 @@ mod grpc;
 pub(crate) mod importing;
 mod json;
 pub(crate) mod request_body;
+mod status;
 mod streams;
 mod transcoder;
 pub(crate) mod websocket;
@@ -26,15 +27,16 @@ use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use raftwright::internal::budget::Account;
+use raftwright_handlers::read::lazy_message::BodyChunk;
+use raftwright_handlers::status::{Code, Status};
 use raftwright_protocol::UserId;
 
-use crate::lazy_message::BodyChunk;
 use crate::locked;
 use crate::method::{Method, Service};
 use crate::services::Etcd;
 use crate::services::auth::login::{Client, Credentials, needs_leader};
-use crate::status::{Code, Status};
 use crate::top::{ClientName, NAME_BYTES};
+use crate::transport::status::http_status;
 
 /// The body of a response. The body finishes at its first trailers frame. If it yields an error,
 /// the HTTP server must reset the stream or the connection.
@@ -142,7 +144,7 @@ pub fn error_response(head: &Parts, status: Status) -> Response {
         }
         Protocol::Other => {
             let text = Bytes::from(format!("{}\n", status.reason().unwrap_or(&status.text)));
-            whole_response(status.http_status(), "text/plain; charset=utf-8", text)
+            whole_response(http_status(&status), "text/plain; charset=utf-8", text)
         }
     };
     response.extensions_mut().insert(status);

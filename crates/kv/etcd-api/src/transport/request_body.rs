@@ -13,11 +13,12 @@ use flate2::bufread::GzDecoder;
 use futures_util::{StreamExt, TryStreamExt};
 use http_body_util::{BodyExt, Limited};
 use raftwright::internal::budget::{Budget, Charge};
+use raftwright_handlers::REQUEST_TIMEOUT;
+use raftwright_handlers::status::{Code, Status};
 use tokio::time::{Instant, timeout};
 
+use crate::services::Etcd;
 use crate::services::request_limits::RequestLimits;
-use crate::services::{Etcd, REQUEST_TIMEOUT};
-use crate::status::{Code, Status};
 
 /// Size of the header that precedes each gRPC message: a compression flag (1 byte) and the length
 /// (4 bytes).
@@ -101,7 +102,7 @@ impl BodyReader {
         Self {
             body: body.into_data_stream(),
             rest: Bytes::new(),
-            charge: etcd.charge(0),
+            charge: etcd.caller.charge(0),
             is_admitted: false,
             etcd: Arc::clone(etcd),
         }
@@ -133,7 +134,7 @@ impl BodyReader {
             if let Ok(result) = Box::pin(timeout(REQUEST_TIMEOUT, call.as_mut())).await {
                 return result;
             }
-            self.charge = self.etcd.charge(self.charge.bytes());
+            self.charge = self.etcd.caller.charge(self.charge.bytes());
         }
         call.await
     }
@@ -172,7 +173,8 @@ impl BodyReader {
                 (may_wait, admitted_at) = (false, Some(Instant::now()));
             }
             if admitted_at.take_if(|at| at.elapsed() >= RESERVATION_TIMEOUT).is_some() {
-                (self.charge, self.is_admitted) = (self.etcd.charge(bytes.capacity()), false);
+                (self.charge, self.is_admitted) =
+                    (self.etcd.caller.charge(bytes.capacity()), false);
                 self.charge.await_client(true);
             }
             let piece = self.rest.split_to(self.rest.len().min(count - bytes.len()));
@@ -189,7 +191,9 @@ impl BodyReader {
 
     /// Reads and decompresses the message of a gRPC call that has a single request.
     pub(super) async fn only_message(&mut self) -> Result<Bytes, Status> {
-        self.message(request_window(self.etcd.budget())).await?.ok_or_else(Status::incomplete)
+        self.message(request_window(self.etcd.caller.budget()))
+            .await?
+            .ok_or_else(Status::incomplete)
     }
 
     /// Reads and decompresses the next message of a gRPC stream. Returns `None` at its end.
@@ -217,7 +221,7 @@ impl BodyReader {
         let plain_length = gzip_length(&message)?;
         self.etcd.options.limits.check_message(plain_length)?;
         self.charge.raise_to(length + plain_length)?;
-        self.etcd.throttle(GZIP_WORK * plain_length).await;
+        self.etcd.caller.throttle(GZIP_WORK * plain_length).await;
         decompress(&message, plain_length).map(Some)
     }
 

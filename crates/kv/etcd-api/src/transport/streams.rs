@@ -7,16 +7,18 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use prost_reflect::MessageDescriptor;
+use raftwright_handlers::lease;
+use raftwright_handlers::read::lazy_message::LazyMessage;
+use raftwright_handlers::status::Status;
+use raftwright_handlers::watch::{StreamOptions, watch};
 use tokio::sync::mpsc;
 
-use crate::lazy_message::LazyMessage;
 use crate::messages::{HealthCheckRequest, LeaseKeepAliveRequest, SnapshotRequest};
 use crate::method::Method;
 use crate::services::auth::login::needs_leader;
 use crate::services::lock::queue::NAME_COPIES;
 use crate::services::maintenance::snapshot::snapshot;
-use crate::services::{Etcd, decode, election, encode, health, lease, watch};
-use crate::status::Status;
+use crate::services::{Etcd, decode, election, encode, health};
 use crate::top::Load;
 use crate::transport::call_limits::limit_stream;
 use crate::transport::json;
@@ -65,7 +67,13 @@ pub(super) async fn open(
     let responses = match call {
         Method::Watch => {
             let copies = if matches!(encoding, Encoding::Grpc) { 1 } else { json::COPIES };
-            watch::watch(&etcd, requests(&etcd, call, reader, encoding), copies).boxed()
+            let options = StreamOptions {
+                client: Arc::clone(&etcd.client),
+                copies,
+                progress_interval: etcd.options.progress_interval,
+                logs_in_again: etcd.credentials.is_go_client,
+            };
+            watch(&etcd, requests(&etcd, call, reader, encoding), options).boxed()
         }
         Method::LeaseKeepAlive => {
             keep_leases_alive(Arc::clone(&etcd), requests(&etcd, call, reader, encoding)).boxed()
@@ -136,10 +144,10 @@ fn keep_leases_alive(
     let renew = move |requests: Vec<Result<_, Status>>| {
         let etcd = Arc::clone(&etcd);
         async move {
-            let _guard = etcd.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES);
+            let _guard = etcd.caller.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES);
             let requests = requests.into_iter().collect::<Result<Vec<_>, _>>()?;
             let etcd = etcd.authenticate(Method::LeaseKeepAlive).await?;
-            let responses = lease::renew_leases(&etcd, &requests).await?;
+            let responses = lease::renew_leases(&*etcd, &requests).await?;
             let load = Load {
                 calls: requests.len() as u64,
                 received_bytes: encoded_bytes(&requests) as u64,

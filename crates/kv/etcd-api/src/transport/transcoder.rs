@@ -25,18 +25,17 @@ use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor,
     SerializeOptions,
 };
+use raftwright_handlers::status::{Code, Status};
 use serde_json::Value;
 
 use crate::method::Method;
 use crate::services::request_limits::RequestLimits;
-use crate::status::{Code, Status};
 
 /// Maximum number of bytes that are decoded at once, unless a single record is larger.
 const STEP_BYTES: usize = 16 * 1024;
 
-static MESSAGES: LazyLock<Option<DescriptorPool>> = LazyLock::new(|| {
-    DescriptorPool::decode(&include_bytes!("../../proto/descriptors.bin")[..]).ok()
-});
+static MESSAGES: LazyLock<Option<DescriptorPool>> =
+    LazyLock::new(|| DescriptorPool::decode(crate::messages::DESCRIPTORS).ok());
 
 /// Converts one protobuf message to JSON. The elements of each list must be adjacent in the input.
 pub(super) struct Transcoder {

@@ -24,14 +24,14 @@ use fastwebsockets::{
 use futures_util::stream;
 use http_body_util::BodyExt;
 use raftwright::internal::budget::Charge;
+use raftwright_handlers::read::lazy_message::CHUNK_BYTES;
+use raftwright_handlers::status::{Code, Status};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::lazy_message::CHUNK_BYTES;
 use crate::locked;
 use crate::method::Shape;
-use crate::status::{Code, Status};
 use crate::transport::{Api, Response, ResponseBody, json};
 
 /// The constant from which the handshake's response is computed (RFC 6455, section 1.3).
@@ -134,7 +134,7 @@ impl Api {
         answer: impl FnOnce(Parts, Body) -> F,
     ) {
         let etcd = self.any_service();
-        let memory = Mutex::new(InputMemory { charge: etcd.charge(0), frame_bytes: 0 });
+        let memory = Mutex::new(InputMemory { charge: etcd.caller.charge(0), frame_bytes: 0 });
         let (stream, output) = tokio::io::split(stream);
         let input = ChargedInput { stream, memory: &memory };
         let (mut input, output) = after_handshake_split(input, output, Role::Server);

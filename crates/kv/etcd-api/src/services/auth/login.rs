@@ -13,15 +13,15 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, header};
 use raftwright::internal::Users;
-use raftwright_protocol::users::{Access, ROOT_ROLE};
+use raftwright_handlers::REQUEST_TIMEOUT;
+use raftwright_handlers::status::{Code, Status};
+use raftwright_protocol::users::ROOT_ROLE;
 use raftwright_protocol::{ProblemKind, UserId};
-use raftwright_store::Keys;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::method::{Callers, Method};
-use crate::services::{Etcd, REQUEST_TIMEOUT, lock};
-use crate::status::{Code, Status};
+use crate::services::{Etcd, lock};
 
 /// How long a call waits after startup for this member to load the users.
 const USERS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -101,17 +101,17 @@ impl Etcd {
     /// knows the current users. Returns `false` if it has not caught up. The wait is short, because
     /// the cluster may have no leader.
     pub async fn wait_for_users(&self) -> bool {
-        if self.is_current.load(Ordering::Relaxed) {
+        if self.handlers.is_current() {
             return true;
         }
         let is_current = Box::pin(self.has_latest_users()).await;
-        self.is_current.fetch_or(is_current, Ordering::Relaxed) || is_current
+        self.handlers.is_current.fetch_or(is_current, Ordering::Relaxed) || is_current
     }
 
     /// Holds a call for up to [`REQUEST_TIMEOUT`] if there has been no leader since startup, as etcd
     /// does. The Go client logs in whenever it reopens a watch, and gives up the watch if that fails.
     pub(crate) async fn wait_for_first_leader(&self) {
-        if !self.is_current.load(Ordering::Relaxed) {
+        if !self.handlers.is_current() {
             let mut is_serving = self.is_serving.subscribe();
             // Without a leader, the call goes on to fail with the usual error.
             let _found = timeout(REQUEST_TIMEOUT, is_serving.wait_for(|it| *it)).await;
@@ -122,7 +122,7 @@ impl Etcd {
     /// on its disk. The risk of stale users is the same as on a running member that becomes
     /// partitioned.
     async fn has_stored_users(&self) -> bool {
-        if self.is_current.load(Ordering::Relaxed) || self.is_serving() {
+        if self.handlers.is_current() || self.is_serving() {
             return self.wait_for_users().await;
         }
         let Ok(status) = self.own_status().await else { return false };
@@ -355,16 +355,6 @@ impl Etcd {
     /// Fails if the user does not have the `root` role or no longer exists.
     pub fn check_administrator(&self, user: UserId) -> Result<(), Status> {
         self.node.users().check(user, |_| false).map_err(Status::permission_denied)
-    }
-
-    /// Checks that the current user may read or write `keys`.
-    ///
-    /// For a read, call this after reading. Only then is this member guaranteed to have applied
-    /// every permission change that preceded the read.
-    pub(crate) fn check_access(&self, access: Access, keys: &Keys) -> Result<(), Status> {
-        let checked =
-            self.node.users().check(self.node.user(), |user| user.allow(access, &keys.scope()));
-        checked.map_err(Status::permission_denied)
     }
 }
 

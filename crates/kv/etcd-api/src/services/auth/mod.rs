@@ -13,10 +13,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright::internal::Users;
+use raftwright_handlers::Backend;
+use raftwright_handlers::read::lazy_message::LazyMessage;
+use raftwright_handlers::status::{Code, Status, invalid};
+use raftwright_protocol::Consistency;
 use raftwright_protocol::users::{AdminCommand, Permission, ROOT_ROLE, User, UsersView};
+use raftwright_store::Store;
 
 use crate::convert::{message_of, permission_of, scope_of};
-use crate::lazy_message::LazyMessage;
 use crate::messages::auth_permission::Type;
 use crate::messages::{
     AuthNameRequest, AuthPasswordRequest, AuthPermission, AuthResponse, AuthRoleGetResponse,
@@ -27,7 +31,6 @@ use crate::messages::{
 use crate::method::Method;
 use crate::password;
 use crate::services::{Etcd, decode, encode};
-use crate::status::{Code, Status, invalid};
 
 /// The command that carries out a request, or the error with which the request is rejected. There is
 /// no command if the request changes nothing.
@@ -52,7 +55,7 @@ pub(super) async fn call(
 /// Reads the users linearizably, and returns them with a response header.
 async fn newest_users(etcd: &Etcd) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
     etcd.writer().ready().await?;
-    let revision = etcd.history_bounds().await?.newest;
+    let revision = etcd.read(Consistency::Local, Store::revision).await?;
     Ok((etcd.node.users(), etcd.header(revision).await?))
 }
 

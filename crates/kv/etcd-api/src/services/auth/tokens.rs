@@ -23,14 +23,15 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use raftwright_handlers::REQUEST_TIMEOUT;
+use raftwright_handlers::status::Status;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::users::{AdminCommand, Tokens, UsersView};
 use raftwright_protocol::{Reason, UserId};
 use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 
-use crate::services::{Etcd, REQUEST_TIMEOUT};
-use crate::status::Status;
+use crate::services::Etcd;
 use crate::{date_ms, locked};
 
 /// How long a token stays valid by default after it was issued or last used. Some clients fetch a

@@ -5,15 +5,14 @@
 //! token is bound to the old password hash (or, for a JWT, to the old auth revision), so every
 //! member that has applied the change rejects the token.
 
-use std::sync::atomic::Ordering;
-
+use raftwright_handlers::Backend;
+use raftwright_handlers::status::Status;
 use raftwright_protocol::MembershipState;
 use raftwright_store::Store;
 
 use super::{not_enabled, wrong_password};
 use crate::messages::{AuthPasswordRequest, AuthenticateResponse};
 use crate::services::Etcd;
-use crate::status::Status;
 
 impl Etcd {
     /// Issues a token if there is no quorum and this member's copy of the users confirms an
@@ -45,8 +44,7 @@ impl Etcd {
         };
         // If this member has not reached a quorum since startup, the connection has already waited
         // for one, so do not wait again.
-        let lacks_quorum =
-            async { !self.is_current.load(Ordering::Relaxed) || self.lacks_quorum().await };
+        let lacks_quorum = async { !self.handlers.is_current() || self.lacks_quorum().await };
         // Run both checks concurrently, because `etcdctl` allows only 2 s for authentication.
         let (lacks_quorum, is_right) = tokio::join!(lacks_quorum, is_right);
         if !lacks_quorum {

@@ -6,14 +6,15 @@ pub(crate) mod queue;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftwright_handlers::Backend;
+use raftwright_handlers::kv::{self, keys_of};
+use raftwright_handlers::read::lazy_message::LazyMessage;
+use raftwright_handlers::status::{Code, Status, TRY_ANOTHER_ENDPOINT};
 use raftwright_store::Txn;
 
-use crate::lazy_message::LazyMessage;
 use crate::messages::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use crate::method::{Method, Service};
-use crate::services::kv::{self, keys_of};
 use crate::services::{Etcd, decode, encode};
-use crate::status::{Code, Status, TRY_ANOTHER_ENDPOINT};
 
 pub(super) async fn call(
     etcd: &Arc<Etcd>,

@@ -27,6 +27,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftwright_handlers::Backend;
+use raftwright_handlers::decode_answer;
+use raftwright_handlers::kv::{self, TxnOutcome};
+use raftwright_handlers::lease::grant_lease;
+use raftwright_handlers::read::view::read_view;
+use raftwright_handlers::status::{Code, Status};
+use raftwright_handlers::watch::subscription::Subscription;
 use raftwright_protocol::UserId;
 use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{
@@ -40,10 +47,6 @@ use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{LeaderKey, LeaseGrantRequest, RangeRequest, ResponseHeader};
 use crate::services::Etcd;
 use crate::services::health::Phase;
-use crate::services::kv::{self, TxnOutcome};
-use crate::services::lease::grant_lease;
-use crate::services::watch::subscription::Subscription;
-use crate::status::{Code, Status};
 
 /// TTL in seconds of the lease that is granted if a request specifies no lease. etcd uses the same
 /// TTL.
@@ -85,7 +88,7 @@ pub(crate) async fn acquire(
     let (caller, result) = oneshot::channel();
     let etcd = Arc::clone(etcd);
     // Wait in a separate task, which can still delete the key if the call is canceled.
-    let charge = etcd.charge(TASK_BYTES + NAME_COPIES * name.len() + value.len());
+    let charge = etcd.caller.charge(TASK_BYTES + NAME_COPIES * name.len() + value.len());
     tokio::spawn(async move {
         let _charge = charge;
         wait_for_caller(&etcd, &name, lease, value, caller).await;
@@ -152,7 +155,8 @@ async fn leave_queue(etcd: &Etcd, entry: &LeaderKey, written: u64) {
     // unavailable at the moment, if this member cannot apply the deletion, or if the user has
     // lost the permission for it.
     let etcd = etcd.as_user(UserId::ROOT);
-    while let Err(status) = etcd.write_through(&etcd.node, Command::Txn(txn.clone())).await {
+    let command = Command::Txn(txn).encode();
+    while let Err(status) = decode_answer(etcd.node.write(command.clone()).await) {
         let is_temporary = matches!(status.code, Code::Unavailable | Code::ResourceExhausted);
         let gives_up = !is_temporary || etcd.phase() != Phase::Open || etcd.node.has_ended();
         let next = if gives_up { "the key stays until its lease expires" } else { "trying again" };
@@ -198,7 +202,7 @@ async fn join_queue(
         let TxnOutcome { revision, mut results, .. } = kv::run(etcd, txn.clone()).await?;
         let mut entry =
             LeaderKey { name: name.clone(), key: key.clone(), rev: revision.cast_signed(), lease };
-        let Some(Done::Got(old)) = results.0.next() else { return Ok(Some((entry, revision))) };
+        let Some(Done::Got(old)) = results.next_done() else { return Ok(Some((entry, revision))) };
         if is_canceled() {
             return Ok(None);
         }
@@ -239,7 +243,7 @@ async fn wait_until_first(
         ..queue_range(&entry.name)
     };
     loop {
-        let (revision, found) = kv::range::find(etcd, &request).await?;
+        let (revision, found) = kv::range::find(&**etcd, &request).await?;
         // The result is this client's key, followed by the key just ahead of it, if there is
         // one.
         match &found[..] {
@@ -253,12 +257,12 @@ async fn wait_until_first(
 /// Waits until one of `records` is modified or deleted.
 async fn wait_for_change(etcd: &Arc<Etcd>, records: &[Record]) -> Result<(), Status> {
     let keys = records.iter().map(|old| Keys::One(Bytes::copy_from_slice(old.key())));
-    let subscription = Subscription::new(etcd, keys);
+    let subscription = Subscription::new(&etcd.handlers, Arc::clone(&etcd.client), keys);
     loop {
         let view = Arc::new(etcd.read_own(Store::newest_view).await?);
         for old in records {
             let key = Bytes::copy_from_slice(old.key());
-            let record = etcd.read_view(&view, move |map, mode| map.get(&key, mode)).await?;
+            let record = read_view(&**etcd, &view, move |map, mode| map.get(&key, mode)).await?;
             if record.is_none_or(|record| record.mod_revision() != old.mod_revision()) {
                 return Ok(());
             }
@@ -270,11 +274,28 @@ async fn wait_for_change(etcd: &Arc<Etcd>, records: &[Record]) -> Result<(), Sta
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
+
+    use raftwright::Address;
+    use tempfile::TempDir;
+
     use super::*;
+
+    /// Starts a cluster of one member. The caller has to keep the data directory.
+    fn start() -> (TempDir, Arc<Etcd>) {
+        let dir = tempfile::tempdir().unwrap();
+        let port = TcpListener::bind(("127.0.0.1", 0)).and_then(|socket| socket.local_addr());
+        let address = Address::local(port.unwrap().port());
+        let builder = raftwright::node(dir.path()).listen(address.clone()).cluster([address]);
+        let node = builder.start_with(Store::default).unwrap();
+        let collector = crate::top::Collector::start(&node).unwrap();
+        let connect = |_| Err(std::io::ErrorKind::Unsupported.into());
+        (dir, Etcd::start(node, collector, crate::ApiOptions::default(), connect))
+    }
 
     #[tokio::test]
     async fn a_late_or_canceled_lock_call_does_not_delete_the_key_of_the_holder() {
-        let (_dir, etcd) = crate::services::watch::tests::start().await;
+        let (_dir, etcd) = start();
         let name = Bytes::from("l");
         let (held, _) = acquire(&etcd, name.clone(), 0, Bytes::new()).await.unwrap();
         let join =
@@ -288,7 +309,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_call_releases_the_lock_even_if_its_user_no_longer_exists() {
-        let (_dir, etcd) = crate::services::watch::tests::start().await;
+        let (_dir, etcd) = start();
         let (held, _) = acquire(&etcd, Bytes::from("l"), 0, Bytes::new()).await.unwrap();
         let removed = Arc::new(etcd.as_user(UserId::of_number(7)));
         leave_queue(&removed, &held, held.rev.cast_unsigned()).await;

@@ -21,11 +21,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftwright::internal::FileStorage;
+use raftwright_handlers::Backend;
+use raftwright_handlers::REQUEST_TIMEOUT;
+use raftwright_handlers::read::lazy_message::LazyMessage;
+use raftwright_handlers::read::view::NEWEST_ONLY;
+use raftwright_handlers::read::view::View;
+use raftwright_handlers::status::{Status, precondition};
+use raftwright_handlers::write;
 use raftwright_protocol::Consistency;
 use raftwright_store::{Command, Keys, Range, Record, Store, StoreStatus};
 use tokio::time::{sleep, timeout};
 
-use crate::lazy_message::LazyMessage;
 use crate::messages::alarm_request::AlarmAction;
 use crate::messages::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
@@ -34,9 +40,7 @@ use crate::messages::{
 };
 use crate::method::Method;
 use crate::services::cluster::is_learner;
-use crate::services::view::NEWEST_ONLY;
-use crate::services::{Etcd, REQUEST_TIMEOUT, decode, encode};
-use crate::status::{Status, precondition};
+use crate::services::{Etcd, decode, encode};
 
 /// The etcd version that this server reports to clients. Some clients use certain features only
 /// with this version or later.
@@ -112,7 +116,7 @@ async fn alarm(etcd: &Etcd, request: AlarmRequest) -> Result<AlarmResponse, Stat
                 AlarmType::Corrupt => Command::SetFence { id: member, is_on },
                 _ => Command::SetAlarm { member, is_on },
             };
-            etcd.write(command).await?;
+            write(etcd, command).await?;
             alarms = BTreeSet::from([requested_alarm]);
         }
         _ => alarms.clear(),
@@ -230,7 +234,7 @@ async fn hash(etcd: &Etcd, request: HashKvRequest) -> Result<HashKvResponse, Sta
     let revision = request.revision.max(0).cast_unsigned();
     let oldest_revision = if revision == 0 { NEWEST_ONLY } else { revision };
     let _guard = etcd.hashing.lock().await;
-    let mut view = etcd.view(Consistency::Linearizable, oldest_revision).await?;
+    let mut view = View::open(etcd, Consistency::Linearizable, oldest_revision).await?;
 
     // Start at 1, because JSON would omit a hash of 0, and etcd's hash of an empty store is not
     // 0.

@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use raftwright_handlers::Backend;
+use raftwright_handlers::status::{Code, Status};
 use raftwright_protocol::{CANNOT_REPAIR_ADVICE, Consistency};
 use raftwright_store::watcher::compacted_revision;
 use raftwright_store::{Store, StoreRejection};
@@ -26,7 +28,6 @@ use crate::database::export::Export;
 use crate::messages::{ResponseHeader, SnapshotResponse};
 use crate::services::Etcd;
 use crate::services::maintenance::ETCD_VERSION;
-use crate::status::{Code, Status};
 
 /// Maximum number of file bytes in one response.
 const BLOB_BYTES: usize = 64 * 1024;

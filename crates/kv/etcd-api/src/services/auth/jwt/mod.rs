@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use raftwright::internal::Users;
+use raftwright_handlers::status::{Code, Status};
 use raftwright_protocol::{Index, UserId};
 use serde::Deserialize;
 use serde_json::json;
 
 use crate::date_ms;
-use crate::status::{Code, Status};
 
 /// The algorithm and the keys with which a server signs and verifies JSON Web Tokens.
 #[derive(derive_more::Debug)]

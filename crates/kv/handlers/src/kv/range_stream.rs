@@ -7,16 +7,17 @@
 
 use std::mem;
 
-use crate::lazy_message::{LazyMessage, Records};
-use crate::messages::RangeRequest;
-use crate::messages::range_request::{SortOrder, SortTarget};
-use crate::services::Etcd;
-use crate::services::kv::range::{
+use crate::backend::Backend;
+use crate::kv::range::{
     Selected, consistency_of, fields_of, filter_of, oldest_wanted, range, range_of, selection_of,
 };
-use crate::services::view::Totals;
+use crate::messages::RangeRequest;
+use crate::messages::range_request::{SortOrder, SortTarget};
+use crate::read::lazy_message::{LazyMessage, Records};
+use crate::read::unread::Listed;
+use crate::read::view::Totals;
+use crate::read::view::View;
 use crate::status::{Code, Status};
-use crate::unread::Listed;
 
 /// Protobuf field number of the only field of `RangeStreamResponse`.
 const RANGE_RESPONSE: u32 = 1;
@@ -60,8 +61,8 @@ fn next_count(count: usize, bytes: usize) -> usize {
 }
 
 /// Returns all messages of the stream, already framed for gRPC, as a single [`LazyMessage`].
-pub(super) async fn range_stream(
-    etcd: &Etcd,
+pub async fn range_stream(
+    etcd: &impl Backend,
     request: RangeRequest,
 ) -> Result<LazyMessage, Status> {
     check_options(&request)?;
@@ -72,7 +73,7 @@ pub(super) async fn range_stream(
         return Ok(range(etcd, request).await?.into_field(RANGE_RESPONSE).into_frame());
     }
     let selection = selection_of(&request)?;
-    let mut view = etcd.view(consistency_of(&request), oldest_wanted(&request)).await?;
+    let mut view = View::open(etcd, consistency_of(&request), oldest_wanted(&request)).await?;
 
     let no_records = || Records::new(Vec::new(), fields_of(&request));
     let mut all = LazyMessage::default();

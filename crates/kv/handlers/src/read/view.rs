@@ -16,10 +16,9 @@
 //!
 //! A [list](View::list) keeps its first records in memory, as far as memory is plentiful, so that
 //! an ordinary response is read only once. The other records are [read while they are
-//! sent](crate::unread).
+//! sent](crate::read::unread).
 
 use std::collections::VecDeque;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -33,15 +32,15 @@ use raftwright_store::{
     Store, StoreRejection,
 };
 
-use crate::caller::DISK_READS_MAX;
-use crate::lazy_message::CHUNK_BYTES;
+use crate::backend::Backend;
+use crate::backend::Observation;
+use crate::caller::ITEM_BYTES;
 use crate::locked;
-use crate::services::Etcd;
-use crate::services::request_limits::RequestLimits;
-use crate::sort::{Head, Sort};
-use crate::source::ViewSource;
+use crate::read::lazy_message::CHUNK_BYTES;
+use crate::read::sort::{Head, Sort};
+use crate::read::source::ViewSource;
+use crate::read::unread::{Listed, RangeSelection, ScanCursor, UnreadScan, continue_at};
 use crate::status::Status;
-use crate::unread::{Listed, RangeSelection, ScanCursor, UnreadScan, continue_at};
 
 /// Work units for each key that a scan visits. One unit is roughly the time that it takes to copy
 /// one byte.
@@ -49,10 +48,6 @@ const KEY_WORK: usize = 64;
 
 /// Work units for a read that misses the cache, which costs two thread switches and a disk read.
 const DISK_WORK: usize = 32 * 1024;
-
-/// Bytes of memory per record or event for the references that a response holds, allowing for the
-/// spare capacity of a `Vec`.
-pub(crate) const ITEM_BYTES: usize = 32;
 
 /// A call may always keep this many bytes of records, which is less than it is charged anyway.
 const KEPT_BYTES_MIN: usize = 4096;
@@ -67,12 +62,12 @@ const SORT_SHARE: usize = 16;
 /// useful data.
 const CACHED_WORK_MAX: usize = 16 << 20;
 
-/// Pass this to [`Etcd::view`] if the view needs only the latest revision.
-pub(crate) const NEWEST_ONLY: u64 = u64::MAX;
+/// Pass this to [`View::open`] if the view needs only the latest revision.
+pub const NEWEST_ONLY: u64 = u64::MAX;
 
 /// A consistent view of the keys and values, restricted to what the calling user may read.
-pub(crate) struct View<'a> {
-    etcd: &'a Etcd,
+pub struct View<'a, B> {
+    etcd: &'a B,
     source: Arc<ViewSource>,
     compacted: u64,
     /// The users and their permissions. These are at least as recent as `source`.
@@ -83,7 +78,7 @@ pub(crate) struct View<'a> {
     recent_work: usize,
     /// Total work units up to the last pause.
     work: usize,
-    /// `true` once `source` is [renewed](crate::source) regularly.
+    /// `true` once `source` is [renewed](crate::read::source) regularly.
     is_long: bool,
 }
 
@@ -99,7 +94,7 @@ pub(crate) struct HistoryBounds {
     /// The history contains all changes after this revision.
     pub(crate) oldest: u64,
     /// The compacted revision as it is reported to etcd clients.
-    pub(crate) compacted: u64,
+    pub compacted: u64,
 }
 
 /// Chooses the mode for a disk read, given the total work of its call. Large reads do not fill the
@@ -108,122 +103,115 @@ pub(crate) const fn mode_for(work: usize) -> ReadMode {
     if work > CACHED_WORK_MAX { ReadMode::Streaming } else { ReadMode::Blocking }
 }
 
-/// Returns how many reads may use the disk at once, for a client memory budget of `budget` bytes.
-///
-/// Each of them briefly holds a page and a copy of a record in it. Both may be as large as a
-/// request, even if the read returns little, as for a compare or a sort by value.
-pub(super) fn disk_reads_max(budget: usize, limits: RequestLimits) -> usize {
-    (budget / (4 * limits.message_bytes())).max(DISK_READS_MAX)
-}
-
 /// Returns the work units that it took to read `batch`.
 pub(crate) const fn work_of(batch: &Batch) -> usize {
     batch.visited * KEY_WORK + batch.read_bytes as usize
 }
 
-impl Etcd {
+/// Runs `read` against a view of the store. The first attempt runs on the current thread and
+/// uses only memory. If the read needs the disk, it is repeated on a thread that may block.
+pub async fn read_view<T: Send + 'static>(
+    etcd: &impl Backend,
+    view: &Arc<ReadView>,
+    read: impl Fn(&ReadView, ReadMode) -> Result<T, ReadError> + Send + 'static,
+) -> Result<T, ReadError> {
+    read_view_in(etcd, ReadMode::Blocking, view, read).await
+}
+
+/// Like [`read_view`], but uses `mode` if the read needs the disk.
+pub(crate) async fn read_view_in<T: Send + 'static>(
+    etcd: &impl Backend,
+    mode: ReadMode,
+    view: &Arc<ReadView>,
+    read: impl Fn(&ReadView, ReadMode) -> Result<T, ReadError> + Send + 'static,
+) -> Result<T, ReadError> {
+    match read(view, ReadMode::Fast) {
+        Err(ReadError::WouldBlock) => {}
+        result => return result,
+    }
+    let view = Arc::clone(view);
+    let from_disk = async {
+        etcd.caller().throttle(DISK_WORK).await;
+        let of_connection = Arc::clone(&etcd.caller().disk_reads).acquire_owned().await;
+        let of_server = Arc::clone(&etcd.shared().disk_reads).acquire_owned().await;
+        let work = move || {
+            // Hold the permits inside the closure, because the read occupies its thread even if
+            // the call is canceled.
+            let _permits = (of_connection, of_server);
+            read(&view, mode)
+        };
+        etcd.run_blocking(work).await
+    };
+    Box::pin(from_disk).await.map_err(|error| ReadError::Failed(error.to_string()))?
+}
+
+impl HistoryBounds {
+    /// Returns the range of revisions in the history of `store`.
+    #[must_use]
+    pub(crate) const fn of(store: &Store) -> Self {
+        Self {
+            newest: store.revision(),
+            oldest: store.oldest_revision(),
+            compacted: compacted_revision(store),
+        }
+    }
+}
+
+impl<'a, B: Backend> View<'a, B> {
     /// Returns a view that can read every revision from `oldest_wanted` to the latest one.
-    pub(crate) async fn view(
-        &self,
+    pub async fn open(
+        etcd: &'a B,
         consistency: Consistency,
         oldest_wanted: u64,
-    ) -> Result<View<'_>, Status> {
-        self.view_from(consistency, |store| Ok(store.read_view(oldest_wanted))).await
+    ) -> Result<Self, Status> {
+        Self::with_source(etcd, consistency, |store| Ok(store.read_view(oldest_wanted))).await
     }
 
     /// Returns a local view that can read every revision from `oldest` on. A large write may cause a
     /// compaction at once, so this also uses the compacted history that is held for watchers.
-    pub(crate) async fn view_of_own_write(&self, oldest: u64) -> Result<View<'_>, Status> {
-        self.view_from(Consistency::Local, |store| store.changes_view(oldest)).await
+    pub(crate) async fn of_own_write(etcd: &'a B, oldest: u64) -> Result<Self, Status> {
+        Self::with_source(etcd, Consistency::Local, |store| store.changes_view(oldest)).await
     }
 
-    async fn view_from(
-        &self,
+    async fn with_source(
+        etcd: &'a B,
         consistency: Consistency,
         take: impl FnOnce(&Store) -> Result<ReadView, StoreRejection>,
-    ) -> Result<View<'_>, Status> {
+    ) -> Result<Self, Status> {
         // A newly added member is empty until its snapshot arrives. Wait for the snapshot, or
         // clients would think that all keys have been deleted.
-        if !self.is_current.load(Ordering::Relaxed) && self.read_own(Store::revision).await? == 1 {
-            self.node.ready().await?;
+        if !etcd.shared().is_current() && etcd.read_own(Store::revision).await? == 1 {
+            etcd.read(Consistency::Linearizable, |_| ()).await?;
         }
         let read =
             |store: &Store| take(store).map(|view| (view.compacted(), ViewSource::new(view)));
         // No permission is needed yet, because each read from the view checks its own keys.
-        let (compacted, source) = self.node.read_inline_for_any_user(consistency, read).await??;
-        Ok(View {
-            etcd: self,
+        let (compacted, source) = etcd.read(consistency, read).await??;
+        Ok(Self {
+            etcd,
             source,
             compacted,
-            users: self.node.users(),
-            kept: self.charge(0),
+            users: etcd.users(),
+            kept: etcd.caller().charge(0),
             recent_work: 0,
             work: 0,
             is_long: false,
         })
     }
 
-    /// Runs `read` against a view of the store. The first attempt runs on the current thread and
-    /// uses only memory. If the read needs the disk, it is repeated on a thread that may block.
-    pub(crate) async fn read_view<T: Send + 'static>(
-        &self,
-        view: &Arc<ReadView>,
-        read: impl Fn(&ReadView, ReadMode) -> Result<T, ReadError> + Send + 'static,
-    ) -> Result<T, ReadError> {
-        self.read_view_in(ReadMode::Blocking, view, read).await
-    }
-
-    /// Like [`Self::read_view`], but uses `mode` if the read needs the disk.
-    pub(crate) async fn read_view_in<T: Send + 'static>(
-        &self,
-        mode: ReadMode,
-        view: &Arc<ReadView>,
-        read: impl Fn(&ReadView, ReadMode) -> Result<T, ReadError> + Send + 'static,
-    ) -> Result<T, ReadError> {
-        match read(view, ReadMode::Fast) {
-            Err(ReadError::WouldBlock) => {}
-            result => return result,
-        }
-        let view = Arc::clone(view);
-        let from_disk = async {
-            self.throttle(DISK_WORK).await;
-            let of_connection = Arc::clone(&self.caller.disk_reads).acquire_owned().await;
-            let of_server = Arc::clone(&self.disk_reads).acquire_owned().await;
-            let work = move || {
-                // Hold the permits inside the closure, because the read occupies its thread even if
-                // the call is canceled.
-                let _permits = (of_connection, of_server);
-                read(&view, mode)
-            };
-            self.node.run_blocking(work).await
-        };
-        Box::pin(from_disk).await.map_err(|error| ReadError::Failed(error.to_string()))?
-    }
-
-    /// Returns the range of revisions in this member's history. This requires no permission.
-    pub(crate) async fn history_bounds(&self) -> Result<HistoryBounds, Status> {
-        let read = |store: &Store| HistoryBounds {
-            newest: store.revision(),
-            oldest: store.oldest_revision(),
-            compacted: compacted_revision(store),
-        };
-        Ok(self.node.read_inline_for_any_user(Consistency::Local, read).await?)
-    }
-}
-
-impl View<'_> {
-    pub(crate) fn revision(&self) -> u64 {
+    /// Returns the newest revision in this view.
+    pub fn revision(&self) -> u64 {
         self.source.newest
     }
 
     /// Returns the compacted revision, or 0 if the history has never been compacted.
-    pub(crate) fn compacted(&self) -> u64 {
+    pub fn compacted(&self) -> u64 {
         self.compacted
     }
 
     /// Checks that `permits` accepts the user's permissions. Administrators always pass.
     pub(crate) fn check(&self, permits: impl FnOnce(&Permissions) -> bool) -> Result<(), Status> {
-        self.users.check(self.etcd.node.user(), permits).map_err(Status::permission_denied)
+        self.users.check(self.etcd.user(), permits).map_err(Status::permission_denied)
     }
 
     fn check_keys(&self, keys: &Keys) -> Result<(), Status> {
@@ -246,24 +234,24 @@ impl View<'_> {
         &self,
         read: impl Fn(&ReadView, ReadMode) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, Status> {
-        Ok(self.etcd.read_view_in(mode_for(self.work), &self.source.view()?, read).await?)
+        Ok(read_view_in(self.etcd, mode_for(self.work), &self.source.view()?, read).await?)
     }
 
     /// Counts the keys in `keys` at `revision`. A revision of 0 means the latest one.
-    pub(crate) async fn count(&self, keys: &Keys, revision: u64) -> Result<u64, Status> {
+    pub async fn count(&self, keys: &Keys, revision: u64) -> Result<u64, Status> {
         self.check_keys(keys)?;
         let (keys, revision) = (keys.clone(), self.resolve(revision)?);
         let count = self.read(move |view, mode| view.count(&keys, revision, mode)).await?;
         if revision != self.revision() {
             // Counting at an older revision has to visit every key.
-            self.etcd.throttle(count as usize * KEY_WORK).await;
+            self.etcd.caller().throttle(count as usize * KEY_WORK).await;
         }
         Ok(count)
     }
 
     /// Calls `visit` for each record in `range`, in key order and up to the range's limit, until it
     /// returns `false`. The records are not charged, so `visit` must not collect them.
-    pub(crate) async fn scan(
+    pub async fn scan(
         &mut self,
         range: &Range,
         mut visit: impl FnMut(Record) -> bool,
@@ -294,7 +282,7 @@ impl View<'_> {
         mut selection: RangeSelection,
         mut visit: impl FnMut(Listed<'_>),
     ) -> Result<Totals, Status> {
-        self.etcd.counters.count_range();
+        self.etcd.record(Observation::Range);
         for part in &mut selection.parts {
             self.check_keys(&part.keys)?;
             part.revision = self.resolve(part.revision)?;
@@ -342,14 +330,14 @@ impl View<'_> {
         // for more records than it keeps.
         let wanted = limit.saturating_add(1);
         let keys = (count as usize).min(wanted.saturating_add(256).saturating_mul(2));
-        let bytes_max = self.etcd.node.budget().bytes_max() / SORT_SHARE;
+        let bytes_max = self.etcd.caller().budget().bytes_max() / SORT_SHARE;
         let bytes = keys.saturating_add(8).saturating_mul(SORT_BYTES_PER_KEY).min(bytes_max);
         let sort = order.map(|order| Sort::new(order, wanted, bytes));
 
         let pending = self.pending(ScanCursor::new(parts.clone(), filter, sort.clone()));
         // The order changes the length of the response only if the limit leaves records out.
         let sort = sort.filter(|_| (limit as u64) < count);
-        let _guard = self.etcd.admit(if sort.is_some() { bytes } else { 0 }).await;
+        let _guard = self.etcd.caller().admit(if sort.is_some() { bytes } else { 0 }).await;
         let cursor = ScanCursor::new(parts, filter, sort);
         let (_, more) = self.measure(cursor, limit, &pending, &mut visit).await?;
         Ok(Totals { count, more })
@@ -365,14 +353,14 @@ impl View<'_> {
 
     /// Returns how many more bytes of records this view may keep in memory to be faster.
     fn spare_bytes(&self) -> usize {
-        self.etcd.spare_bytes().saturating_sub(self.kept.bytes())
+        self.etcd.caller().spare_bytes().saturating_sub(self.kept.bytes())
     }
 
     /// Reads and charges as many of the first records of `range` as this view may keep.
     async fn read_to_keep(&mut self, range: Range) -> Result<Batch, Status> {
         let (kept, spare) = (self.kept.bytes(), self.spare_bytes());
         // A small result takes no more memory than the buffer for reading it later.
-        let small = if self.etcd.caller.account.has_room(CHUNK_BYTES) {
+        let small = if self.etcd.caller().account.has_room(CHUNK_BYTES) {
             CHUNK_BYTES
         } else {
             KEPT_BYTES_MIN
@@ -403,7 +391,7 @@ impl View<'_> {
     /// Prepares to read the records of `cursor` while the response is sent.
     fn pending(&mut self, cursor: ScanCursor) -> Arc<UnreadScan> {
         self.make_long();
-        let charge = Mutex::new(self.etcd.charge(cursor.part_bytes()));
+        let charge = Mutex::new(self.etcd.caller().charge(cursor.part_bytes()));
         Arc::new(UnreadScan { source: Arc::clone(&self.source), cursor: cursor.into(), charge })
     }
 
@@ -417,7 +405,7 @@ impl View<'_> {
         visit: &mut impl FnMut(Listed<'_>),
     ) -> Result<(usize, bool), Status> {
         // Pay in advance, or a burst of lists would all take their first step without a pause.
-        self.etcd.throttle(limit.min(BATCH_KEYS) * KEY_WORK).await;
+        self.etcd.caller().throttle(limit.min(BATCH_KEYS) * KEY_WORK).await;
         let is_sorted = cursor.is_sorted();
         let cursor = Arc::new(Mutex::new(cursor));
         let mut count = 0;
@@ -454,7 +442,7 @@ impl View<'_> {
 
     fn make_long(&mut self) {
         if !std::mem::replace(&mut self.is_long, true) {
-            self.etcd.sources.add(&self.source);
+            self.etcd.shared().sources.add(&self.source);
         }
     }
 
@@ -468,6 +456,15 @@ impl View<'_> {
         let work = std::mem::take(&mut self.recent_work);
         self.work += work;
         self.make_long();
-        self.etcd.throttle(work).await;
+        self.etcd.caller().throttle(work).await;
     }
+}
+
+/// Checks that the user may read `keys`.
+///
+/// Call this after reading. Only then is this member guaranteed to have applied every permission change
+/// that preceded the read.
+pub fn check_read(etcd: &impl Backend, keys: &Keys) -> Result<(), Status> {
+    let checked = etcd.users().check(etcd.user(), |user| user.allow(Access::Read, &keys.scope()));
+    checked.map_err(Status::permission_denied)
 }

@@ -45,7 +45,7 @@ pub(crate) struct Head {
     pub(crate) record: Record,
     pub(crate) value_len: usize,
     /// The revision at which the record was found.
-    pub(crate) revision: u64,
+    pub revision: u64,
 }
 
 /// The state of a sort.

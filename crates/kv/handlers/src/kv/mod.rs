@@ -4,62 +4,40 @@
 //! served from a view of this member's state.
 
 mod large_results;
-pub(crate) mod range;
-pub(crate) mod range_stream;
+pub mod range;
+pub mod range_stream;
 mod read_only_txn;
-pub(crate) mod txn;
+pub mod txn;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raftwright_store::{Command, Keys, Store, StoreAnswer, StoreRejection, Txn};
+use raftwright_protocol::Consistency;
+use raftwright_store::{Command, Keys, StoreAnswer, StoreRejection, Txn};
 
-use crate::lazy_message::LazyMessage;
+use crate::backend::Backend;
+use crate::backend::write;
+use crate::kv::txn::{Results, add_operation};
 use crate::messages::request_op::Request;
 use crate::messages::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, PutResponse,
-    RangeRequest, RequestOp,
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, PutResponse, RequestOp,
 };
-use crate::method::Method;
-use crate::services::kv::txn::{Results, add_operation};
-use crate::services::view::HistoryBounds;
-use crate::services::{Etcd, decode, encode};
+use crate::read::lazy_message::LazyMessage;
+use crate::read::view::HistoryBounds;
 use crate::status::Status;
 
 /// The result of an applied transaction.
-pub(crate) struct TxnOutcome {
+pub struct TxnOutcome {
     /// The store's revision after the transaction.
-    pub(crate) revision: u64,
+    pub revision: u64,
     /// `true` if all compares succeeded, so that the `success` branch ran.
-    pub(crate) succeeded: bool,
-    pub(crate) results: Results,
+    pub succeeded: bool,
+    /// The results of the operations that ran.
+    pub results: Results,
 }
 
-pub(super) async fn call(
-    etcd: &Etcd,
-    method: Method,
-    request: Bytes,
-) -> Result<LazyMessage, Status> {
-    match method {
-        Method::Range => {
-            let request: RangeRequest = decode(request)?;
-            if !request.serializable {
-                etcd.check_not_learner().await?;
-            }
-            range::range(etcd, request).await
-        }
-        Method::Put => put(etcd, decode(request)?).await,
-        Method::Txn => txn::txn(etcd, decode(request)?).await,
-        // These futures are large. Boxing them keeps the future of the frequent calls small and
-        // cheap to move.
-        Method::RangeStream => Box::pin(range_stream::range_stream(etcd, decode(request)?)).await,
-        Method::DeleteRange => Box::pin(delete_range(etcd, decode(request)?)).await,
-        Method::Compact => Ok(encode(&Box::pin(compact(etcd, decode(request)?)).await?)),
-        _ => Err(Status::unknown_method()),
-    }
-}
-
-async fn put(etcd: &Etcd, request: PutRequest) -> Result<LazyMessage, Status> {
+/// Handles `Put`.
+pub async fn put(etcd: &impl Backend, request: PutRequest) -> Result<LazyMessage, Status> {
     let keeps_value_or_lease = request.ignore_value || request.ignore_lease;
     if request.lease == 0 && !request.prev_kv && !keeps_value_or_lease && !request.key.is_empty() {
         // Fast path for a plain put, which the store can apply without decoding the command.
@@ -75,7 +53,11 @@ async fn put(etcd: &Etcd, request: PutRequest) -> Result<LazyMessage, Status> {
     Ok(results.put(&request, etcd.header(revision).await?))
 }
 
-async fn delete_range(etcd: &Etcd, request: DeleteRangeRequest) -> Result<LazyMessage, Status> {
+/// Handles `DeleteRange`.
+pub async fn delete_range(
+    etcd: &impl Backend,
+    request: DeleteRangeRequest,
+) -> Result<LazyMessage, Status> {
     let operation = Request::RequestDeleteRange(request.clone());
     let TxnOutcome { revision, mut results, .. } = run_operation(etcd, operation).await?;
     let header = etcd.header(revision).await?;
@@ -83,15 +65,15 @@ async fn delete_range(etcd: &Etcd, request: DeleteRangeRequest) -> Result<LazyMe
 }
 
 /// Runs a single operation as a transaction without compares.
-async fn run_operation(etcd: &Etcd, operation: Request) -> Result<TxnOutcome, Status> {
+async fn run_operation(etcd: &impl Backend, operation: Request) -> Result<TxnOutcome, Status> {
     let mut txn = Txn::default();
     add_operation(&operation, &mut txn.success)?;
     large_results::run_and_read(etcd, txn, [&[RequestOp { request: Some(operation) }], &[]]).await
 }
 
 /// Replicates a transaction through the Raft log, and returns its result.
-pub(crate) async fn run(etcd: &Etcd, txn: Txn) -> Result<TxnOutcome, Status> {
-    match etcd.write(Command::Txn(txn)).await? {
+pub async fn run(etcd: &impl Backend, txn: Txn) -> Result<TxnOutcome, Status> {
+    match write(etcd, Command::Txn(txn)).await? {
         StoreAnswer::Txn { revision, succeeded, done } => {
             let results = Results(done.into_iter(), VecDeque::new());
             Ok(TxnOutcome { revision, succeeded, results })
@@ -101,15 +83,14 @@ pub(crate) async fn run(etcd: &Etcd, txn: Txn) -> Result<TxnOutcome, Status> {
 }
 
 /// Discards the history before `request.revision`. The changes made at that revision can still
-/// be watched. A `physical` compaction also waits for the work that it causes in this member's
-/// files.
-pub(crate) async fn compact(
-    etcd: &Etcd,
+/// be watched. The caller implements `request.physical`.
+pub async fn compact(
+    etcd: &impl Backend,
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Status> {
     let revision = request.revision.max(0).cast_unsigned();
-    etcd.writer().ready().await?;
-    let HistoryBounds { newest, compacted, .. } = etcd.history_bounds().await?;
+    let HistoryBounds { newest, compacted, .. } =
+        etcd.read(Consistency::Linearizable, HistoryBounds::of).await?;
     if revision > newest {
         return Err(StoreRejection::Future { revision: newest }.into());
     }
@@ -120,12 +101,8 @@ pub(crate) async fn compact(
         return Err(StoreRejection::Compacted { oldest: compacted }.into());
     }
 
-    let commands_version = etcd.own.commands_version().await?;
-    etcd.write(Command::compaction(revision, commands_version)).await?;
-    if request.physical {
-        etcd.read_own(Store::finish_compaction).await?;
-        etcd.wait_for_defragmentation().await?;
-    }
+    let commands_version = etcd.commands_version().await?;
+    write(etcd, Command::compaction(revision, commands_version)).await?;
     Ok(CompactionResponse { header: etcd.header(newest).await? })
 }
 
@@ -133,7 +110,7 @@ pub(crate) async fn compact(
 ///
 /// An empty `range_end` selects only `key`, and `"\0"` selects all keys from `key` on. Any other
 /// value is the exclusive end of the range.
-pub(crate) fn keys_of(key: &Bytes, range_end: &Bytes) -> Result<Keys, Status> {
+pub fn keys_of(key: &Bytes, range_end: &Bytes) -> Result<Keys, Status> {
     if key.is_empty() {
         return Err(Status::key_not_provided());
     }

@@ -1,6 +1,6 @@
 //! Sends large responses in chunks, as fast as their clients read.
 //!
-//! A response is charged for the records that it has in memory. Its [unread](crate::unread) records
+//! A response is charged for the records that it has in memory. Its [unread](crate::read::unread) records
 //! are read one batch at a time while the client consumes the response, so they need only a buffer.
 //! For example, a list of 100 MiB with values of 1 KiB can be sent with a buffer of 260 KiB: one
 //! batch, and three chunks on their way to the socket.
@@ -14,13 +14,15 @@ use futures_util::{Stream, TryStreamExt, stream};
 use raftwright::internal::budget::Charge;
 use raftwright_store::{BATCH_BYTES, RECORD_BYTES, ReadMode, ReadView, Record};
 
-use crate::lazy_message::{BodyChunk, CHUNK_BYTES, LazyMessage};
+use crate::backend::Backend;
+use crate::caller::ITEM_BYTES;
+use crate::caller::memory_bytes;
 use crate::locked;
-use crate::services::Etcd;
-use crate::services::charges::memory_bytes;
-use crate::services::view::{ITEM_BYTES, mode_for, work_of};
+use crate::read::lazy_message::{BodyChunk, CHUNK_BYTES, LazyMessage};
+use crate::read::unread::Unread;
+use crate::read::view::read_view_in;
+use crate::read::view::{mode_for, work_of};
 use crate::status::{Code, Status};
-use crate::unread::Unread;
 
 /// Maximum number of chunks per response that have been encoded but not yet written to the socket.
 const CHUNKS_IN_FLIGHT: usize = 3;
@@ -45,20 +47,24 @@ impl Batches {
     }
 
     /// Reads the first records of `unread`. There may be none yet, for example during a sort.
-    pub(crate) async fn read(self, etcd: &Etcd, unread: Unread) -> Result<Vec<Record>, Status> {
+    pub(crate) async fn read(
+        self,
+        etcd: &impl Backend,
+        unread: Unread,
+    ) -> Result<Vec<Record>, Status> {
         let Unread { pending, count, .. } = unread;
         let view = pending.source.view()?;
         let read = move |view: &ReadView, mode| {
             locked(&pending.cursor).read(count, self.bytes_max, view, mode)
         };
-        let batch = etcd.read_view_in(self.mode, &view, read).await?;
+        let batch = read_view_in(etcd, self.mode, &view, read).await?;
         drop(view);
-        etcd.throttle(work_of(&batch)).await;
+        etcd.caller().throttle(work_of(&batch)).await;
         Ok(batch.records)
     }
 
     /// Loads the next batch of `message`, if its next chunk needs one.
-    async fn load(self, etcd: &Etcd, message: &mut LazyMessage) -> Result<(), Status> {
+    async fn load(self, etcd: &impl Backend, message: &mut LazyMessage) -> Result<(), Status> {
         let Some(unread) = message.next_unread().cloned() else { return Ok(()) };
         let batch = self.read(etcd, unread).await;
         let added = batch.and_then(|batch| Ok(message.add_batch(batch)?));
@@ -74,41 +80,42 @@ impl Batches {
 }
 
 /// Returns a response that has no unread records as a stream of chunks.
-pub(crate) fn chunks(
-    etcd: Arc<Etcd>,
+pub fn chunks(
+    etcd: Arc<impl Backend>,
     message: LazyMessage,
-) -> impl Stream<Item = io::Result<BodyChunk>> + Send {
-    let charge = etcd.charge_response(&message);
+) -> impl Stream<Item = io::Result<BodyChunk>> {
+    let charge = etcd.caller().charge_response(&message);
     send(etcd, message, charge, None)
 }
 
 /// Like [`chunks`], but the response may have unread records. It then waits for the memory of its
 /// buffer.
-pub(crate) async fn read_chunks(
-    etcd: Arc<Etcd>,
+pub async fn read_chunks(
+    etcd: Arc<impl Backend>,
     mut message: LazyMessage,
-) -> Result<impl Stream<Item = io::Result<BodyChunk>> + Send, Status> {
+) -> Result<impl Stream<Item = io::Result<BodyChunk>>, Status> {
     if message.unread_len() == 0 {
-        let charge = etcd.charge_response(&message);
+        let charge = etcd.caller().charge_response(&message);
         return Ok(send(etcd, message, charge, None));
     }
-    let waiting = etcd.charge(memory_bytes(&message));
+    let waiting = etcd.caller().charge(memory_bytes(&message));
 
     let batches =
-        Batches::of(&message, etcd.spare_bytes().clamp(CHUNK_BYTES, BATCH_BYTES as usize));
+        Batches::of(&message, etcd.caller().spare_bytes().clamp(CHUNK_BYTES, BATCH_BYTES as usize));
     // The next batch is read while the last chunks of the previous batch are still in flight.
     let buffer_bytes = batches.bytes_max + CHUNKS_IN_FLIGHT * message.chunk_bytes_max();
     let unread_bytes = message.unread_len() + (message.items() - message.read_items()) * ITEM_BYTES;
-    let mut charge = etcd.admit(buffer_bytes.min(unread_bytes) + message.working_bytes()).await;
+    let mut charge =
+        etcd.caller().admit(buffer_bytes.min(unread_bytes) + message.working_bytes()).await;
     drop(waiting);
     charge.grow(memory_bytes(&message));
 
     // An error can be sent as a status only before the response has started.
-    Box::pin(batches.load(&etcd, &mut message)).await?;
+    Box::pin(batches.load(&*etcd, &mut message)).await?;
     if message.unread_len() == 0 {
         // The values are known now, and other responses may share them.
         drop(charge);
-        charge = etcd.charge_response(&message);
+        charge = etcd.caller().charge_response(&message);
     }
     Ok(send(etcd, message, charge, Some(batches)))
 }
@@ -116,20 +123,20 @@ pub(crate) async fn read_chunks(
 /// Returns a response as a stream of chunks. The stream is throttled if the response is long or
 /// answers a read.
 fn send(
-    etcd: Arc<Etcd>,
+    etcd: Arc<impl Backend>,
     message: LazyMessage,
     charge: Charge,
     batches: Option<Batches>,
-) -> impl Stream<Item = io::Result<BodyChunk>> + Send {
+) -> impl Stream<Item = io::Result<BodyChunk>> {
     let chunk_bytes = message.chunk_bytes_max().min(message.len());
     let is_long = message.len() > CHUNKS_IN_FLIGHT * message.chunk_bytes_max() || batches.is_some();
     let chunks = stream::unfold(Some((etcd, message, charge)), move |state| async move {
         let (etcd, mut message, charge) = state?;
         if message.is_read || is_long {
-            etcd.throttle(chunk_bytes).await;
+            etcd.caller().throttle(chunk_bytes).await;
         }
         if let Some(batches) = batches
-            && let Err(status) = Box::pin(batches.load(&etcd, &mut message)).await
+            && let Err(status) = Box::pin(batches.load(&*etcd, &mut message)).await
         {
             // The response has already started, so the only way to tell the client that it is
             // incomplete is to reset the stream.
@@ -140,7 +147,7 @@ fn send(
             // The memory of the whole response is released when its last chunk has been sent.
             return Some((Ok(chunk.with_charge(charge)), None));
         }
-        Some((Ok(chunk.with_charge(etcd.charge(0))), Some((etcd, message, charge))))
+        Some((Ok(chunk.with_charge(etcd.caller().charge(0))), Some((etcd, message, charge))))
     });
     // A batch without records produces an empty chunk. Skip those chunks, because proxies treat
     // empty frames as an attack.

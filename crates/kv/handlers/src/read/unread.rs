@@ -14,8 +14,8 @@ use raftwright_store::{
 };
 
 use crate::messages::range_request::SortTarget;
-use crate::sort::{Head, Order, Sort};
-use crate::source::ViewSource;
+use crate::read::sort::{Head, Order, Sort};
+use crate::read::source::ViewSource;
 
 /// Maximum size in bytes of the records that one step of a scan finds.
 const STEP_BYTES: usize = 128 * 1024;
@@ -62,7 +62,7 @@ pub(crate) struct UnreadScan {
     pub(crate) source: Arc<ViewSource>,
     pub(crate) cursor: Mutex<ScanCursor>,
     /// Pays for the memory that the cursor has when it is created.
-    pub(crate) charge: Mutex<Charge>,
+    pub charge: Mutex<Charge>,
 }
 
 /// Records that a range scan has found.
@@ -79,7 +79,7 @@ pub(crate) struct Unread {
     pub(crate) pending: Arc<UnreadScan>,
     pub(crate) count: usize,
     /// The encoded length of the records, in bytes.
-    pub(crate) len: usize,
+    pub len: usize,
 }
 
 /// Moves the start of `parts` to `next`, which is the [`Batch::next`] of the first part.

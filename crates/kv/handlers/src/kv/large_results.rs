@@ -24,13 +24,14 @@ use raftwright_store::{
     Done, Found, Keys, Only, Range, SMALL_READS_BYTES_MAX, Txn, TxnOp, permits_txn,
 };
 
+use crate::backend::Backend;
+use crate::kv::range::{Selected, range_of, selection_of};
+use crate::kv::txn::{has_changed, request_of};
+use crate::kv::{TxnOutcome, keys_of, run};
 use crate::messages::request_op::Request;
 use crate::messages::{RangeRequest, RequestOp};
-use crate::services::Etcd;
-use crate::services::kv::range::{Selected, range_of, selection_of};
-use crate::services::kv::txn::{has_changed, request_of};
-use crate::services::kv::{TxnOutcome, keys_of, run};
-use crate::services::view::NEWEST_ONLY;
+use crate::read::view::NEWEST_ONLY;
+use crate::read::view::View;
 use crate::status::{Code, Status};
 
 /// Work units for each earlier change that a read is compared with.
@@ -50,13 +51,13 @@ enum Step {
 /// Runs `txn`, and gets the complete results of its reads. `branches` are its success and
 /// failure operations as the client sent them.
 pub(super) async fn run_and_read(
-    etcd: &Etcd,
+    etcd: &impl Backend,
     mut txn: Txn,
     branches: [&[RequestOp]; 2],
 ) -> Result<TxnOutcome, Status> {
     // The store checks no permissions for empty ranges, but etcd does.
     if !txn.all_accesses(&|_, keys| !keys.is_empty()) {
-        let view = Box::pin(etcd.view(Consistency::Linearizable, NEWEST_ONLY)).await?;
+        let view = Box::pin(View::open(etcd, Consistency::Linearizable, NEWEST_ONLY)).await?;
         view.check(|user| permits_txn(user, &txn))?;
     }
     // A result cannot wait for memory once it exists, so the write waits before it is proposed. A
@@ -64,7 +65,7 @@ pub(super) async fn run_and_read(
     let reads = omit_large_records(&mut txn);
     let request_bytes: usize = branches.into_iter().flatten().map(RequestOp::encoded_len).sum();
     let bytes = SMALL_READS_BYTES_MAX as usize;
-    let result = etcd.admit(if reads && request_bytes < bytes { bytes } else { 0 }).await;
+    let result = etcd.caller().admit(if reads && request_bytes < bytes { bytes } else { 0 }).await;
     let mut outcome = run(etcd, txn).await?;
     drop(result);
     let operations = branches[usize::from(!outcome.succeeded)];
@@ -91,7 +92,7 @@ pub(super) async fn run_and_read(
 /// Returns one item for each read in `steps`, which has a result if that read is partial. The
 /// transaction took the store from the revision `before` to the revision `after`.
 async fn read_history(
-    etcd: &Etcd,
+    etcd: &impl Backend,
     steps: Vec<Step>,
     before: u64,
     after: u64,
@@ -103,7 +104,7 @@ async fn read_history(
     });
     let mut results = VecDeque::new();
     let Some(oldest) = revisions.min() else { return Ok(results) };
-    let mut view = etcd.view_of_own_write(oldest).await?;
+    let mut view = View::of_own_write(etcd, oldest).await?;
 
     let mut changed: Vec<Bounds> = Vec::new();
     let mut later: Vec<Bounds> = Vec::new();
@@ -123,7 +124,7 @@ async fn read_history(
             Step::PartialRead(request) => {
                 let mut selection = selection_of(&request)?;
                 if request.revision <= 0 {
-                    etcd.throttle((changed.len() + later.len()) * CHANGE_WORK).await;
+                    etcd.caller().throttle((changed.len() + later.len()) * CHANGE_WORK).await;
                     selection.parts = split(&selection.parts[0], &changed, before, after);
                     omit_recreated(&mut selection.parts, &later, after);
                 }

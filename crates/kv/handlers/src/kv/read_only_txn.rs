@@ -4,13 +4,13 @@
 use raftwright_protocol::Consistency;
 use raftwright_store::{Compare, Only, Range, Record, Test, Txn, permits_txn};
 
-use crate::lazy_message::LazyMessage;
+use crate::backend::Backend;
+use crate::kv::range::{Selected, oldest_wanted, selection_of};
+use crate::kv::txn::{add_response, compare_of, inner_header, request_of, txn_response};
 use crate::messages::request_op::Request;
 use crate::messages::{RangeRequest, ResponseHeader, TxnRequest};
-use crate::services::Etcd;
-use crate::services::kv::range::{Selected, oldest_wanted, selection_of};
-use crate::services::kv::txn::{add_response, compare_of, inner_header, request_of, txn_response};
-use crate::services::view::{NEWEST_ONLY, View};
+use crate::read::lazy_message::LazyMessage;
+use crate::read::view::{NEWEST_ONLY, View};
 use crate::status::Status;
 
 /// Returns the operations of both branches.
@@ -40,7 +40,7 @@ fn add_ranges<'a>(txn: &'a TxnRequest, ranges: &mut Vec<&'a RangeRequest>) {
 
 /// Returns `true` if `compare` holds for every key in its range. If the range has no keys, the
 /// compare is evaluated against a nonexistent key.
-async fn holds(view: &mut View<'_>, compare: &Compare) -> Result<bool, Status> {
+async fn holds(view: &mut View<'_, impl Backend>, compare: &Compare) -> Result<bool, Status> {
     let test = match &compare.test {
         Test::Range { test, .. } => test,
         test => test,
@@ -58,7 +58,7 @@ async fn holds(view: &mut View<'_>, compare: &Compare) -> Result<bool, Status> {
 /// Runs a transaction for which [`is_read_only`] is `true`. `txn` is the same request,
 /// converted to a transaction of the store.
 pub(super) async fn read_only_txn(
-    etcd: &Etcd,
+    etcd: &impl Backend,
     request: &TxnRequest,
     txn: &Txn,
 ) -> Result<LazyMessage, Status> {
@@ -67,7 +67,7 @@ pub(super) async fn read_only_txn(
     let is_serializable = !ranges.is_empty() && ranges.iter().all(|range| range.serializable);
     let consistency = if is_serializable { Consistency::Local } else { Consistency::Linearizable };
     let oldest = ranges.into_iter().map(oldest_wanted).min().unwrap_or(NEWEST_ONLY);
-    let mut view = etcd.view(consistency, oldest).await?;
+    let mut view = View::open(etcd, consistency, oldest).await?;
     // The user needs permission for both branches, regardless of which one runs.
     view.check(|user| permits_txn(user, txn))?;
 
@@ -79,7 +79,7 @@ pub(super) async fn read_only_txn(
 
 /// Evaluates the compares against `view`, and then runs the chosen branch.
 async fn run_in_view(
-    view: &mut View<'_>,
+    view: &mut View<'_, impl Backend>,
     request: &TxnRequest,
     header: Option<ResponseHeader>,
 ) -> Result<LazyMessage, Status> {

@@ -4,25 +4,113 @@
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::BoxStream;
 use prost::Message as _;
 use raftwright::Address;
+use raftwright::Node;
+use raftwright::internal::Users;
+use raftwright_protocol::Consistency;
+use raftwright_protocol::client_core::ClientError;
+use raftwright_store::Keys;
+use raftwright_store::watcher::WatchFilter;
 use raftwright_store::{Command, Storage, StorageOptions, Store, Txn};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
+use super::feed::EVENT_BYTES;
 use super::*;
+use crate::kv;
 use crate::messages::event::EventType;
 use crate::messages::request_op::Request;
+use crate::messages::watch_create_request::FilterType;
+use crate::messages::watch_request::RequestUnion;
 use crate::messages::{
     CompactionRequest, DeleteRangeRequest, Event, PutRequest, RequestOp, TxnRequest, TxnResponse,
     WatchCancelRequest, WatchProgressRequest,
 };
-use crate::services::kv;
+use crate::messages::{ResponseHeader, WatchCreateRequest};
+use crate::{Caller, Code, Shared, write};
 
 /// Timeout for every wait in these tests. It is reached only if something is broken.
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A member without users.
+struct Etcd {
+    own: Node<Store>,
+    caller: Caller,
+    shared: Shared,
+}
+
+impl Backend for Etcd {
+    fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    fn shared(&self) -> &Shared {
+        &self.shared
+    }
+
+    fn user(&self) -> UserId {
+        UserId::ROOT
+    }
+
+    fn users(&self) -> Arc<Users> {
+        self.own.users()
+    }
+
+    async fn authenticate_watch(self: &Arc<Self>) -> Result<Arc<Self>, Status> {
+        Ok(Arc::clone(self))
+    }
+
+    async fn header(&self, revision: u64) -> Result<Option<ResponseHeader>, Status> {
+        Ok(Some(ResponseHeader { revision: revision.cast_signed(), ..Default::default() }))
+    }
+
+    async fn write(&self, command: Bytes) -> Result<Bytes, ClientError> {
+        self.own.write(command).await
+    }
+
+    async fn write_without_session(&self, command: Bytes) -> Result<Bytes, ClientError> {
+        self.own.write_without_session(command).await
+    }
+
+    async fn commands_version(&self) -> Result<u32, ClientError> {
+        self.own.commands_version().await
+    }
+
+    async fn read<T>(
+        &self,
+        consistency: Consistency,
+        read: impl FnOnce(&Store) -> T,
+    ) -> Result<T, ClientError> {
+        self.own.read_inline_for_any_user(consistency, read).await
+    }
+
+    async fn read_own<T>(&self, read: impl FnOnce(&Store) -> T) -> Result<T, ClientError> {
+        self.read(Consistency::Local, read).await
+    }
+
+    async fn changed(&self, version: u64) -> Result<u64, ClientError> {
+        self.own.changed(version).await
+    }
+
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ClientError> {
+        self.own.run_blocking(work).await
+    }
+
+    fn record(&self, _: Observation<'_>) {}
+}
+
+fn options() -> StreamOptions {
+    let progress_interval = Duration::from_secs(600);
+    StreamOptions { client: Arc::default(), copies: 1, progress_interval, logs_in_again: false }
+}
 
 /// The client side of a watch stream.
 struct Client {
@@ -38,7 +126,7 @@ impl Client {
         let (requests, receiver) = mpsc::unbounded_channel();
         let receiver =
             stream::unfold(receiver, async |mut receiver| Some((receiver.recv().await?, receiver)));
-        let responses = watch(etcd, receiver, 1).boxed();
+        let responses = watch(etcd, receiver, options()).boxed();
         Self { requests, responses, ready: Vec::new().into_iter(), prepared_max: 0 }
     }
 
@@ -126,7 +214,7 @@ fn key(event: &Event) -> &[u8] {
 }
 
 /// Starts a single-node cluster. The caller has to keep the returned data directory alive.
-pub(crate) async fn start() -> (TempDir, Arc<Etcd>) {
+async fn start() -> (TempDir, Arc<Etcd>) {
     start_with(StorageOptions::default()).await
 }
 
@@ -150,13 +238,23 @@ async fn start_with(options: StorageOptions) -> (TempDir, Arc<Etcd>) {
         .cluster([address])
         .start_with(move || Store::default().with_storage(&storage))
         .expect("the node starts");
-    let collector = crate::top::Collector::start(&node).expect("a thread");
-    (
-        dir,
-        Etcd::start(node, collector, crate::ApiOptions::default(), |_| {
-            Err(std::io::ErrorKind::Unsupported.into())
-        }),
-    )
+    let etcd = Arc::new(Etcd {
+        caller: Caller::new(node.budget().account(), [127, 0, 0, 1].into()),
+        shared: Shared::new(node.budget(), 1 << 20),
+        own: node.with_timeout(TIMEOUT).applying_locally(),
+    });
+    let theirs = Arc::clone(&etcd);
+    tokio::spawn(async move {
+        let release = async {
+            let mut seconds = interval(Duration::from_secs(1));
+            loop {
+                seconds.tick().await;
+                release_history(&*theirs).await;
+            }
+        };
+        tokio::join!(run_feed(&*theirs), release)
+    });
+    (dir, etcd)
 }
 
 /// Changes one to three of the keys `a` to `h` in one transaction, and returns the resulting
@@ -264,7 +362,7 @@ async fn a_watcher_that_misses_changes_is_cancelled() {
         end = change(&etcd, number).await.max(end);
     }
     let revision = end - 1;
-    kv::compact(&etcd, CompactionRequest { revision, physical: false })
+    kv::compact(&*etcd, CompactionRequest { revision, physical: false })
         .await
         .expect("the compaction succeeds");
     let mut client = Client::new(&etcd);
@@ -300,15 +398,15 @@ async fn watch_ids_are_unique_and_a_watch_can_start_at_a_future_revision() {
     assert_eq!(events.first().map(changed_at), Some(future));
     // The IDs of canceled watchers are not reused.
     assert_eq!(client.create(all_keys(0)).await.0, 3);
-    assert_eq!(etcd.feed().watchers(), 2);
+    assert_eq!(etcd.shared().feed().watchers(), 2);
     drop(client);
-    assert_eq!(etcd.feed().watchers(), 0);
+    assert_eq!(etcd.shared().feed().watchers(), 0);
 }
 
 #[tokio::test]
 async fn an_idle_watcher_gets_progress_after_the_first_interval() {
     let (_dir, etcd) = start().await;
-    let mut stream = WatchStream::new(etcd, stream::empty(), 1);
+    let mut stream = WatchStream::new(etcd, stream::empty(), options());
     for progress_notify in [false, true] {
         let request = WatchCreateRequest { progress_notify, ..all_keys(0) };
         stream.handle_create(request).await.expect("the watcher is created");
@@ -329,7 +427,7 @@ async fn progress_is_not_older_than_a_write_that_the_feed_has_yet_to_read() {
     // This blocks the feed's thread.
     let written = std::thread::spawn(|| raftwright::block_on(put)).join().expect("no panic");
     written.expect("the write succeeds");
-    let mut stream = WatchStream::new(etcd, stream::empty(), 1);
+    let mut stream = WatchStream::new(etcd, stream::empty(), options());
     let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
     stream.handle_request(WatchRequest { request_union: Some(progress) }).await.expect("accepted");
     assert_eq!(stream.newest_known(), 2);
@@ -359,7 +457,7 @@ async fn watchers_receive_changes_that_are_compacted_before_the_feed_reads_them(
 /// Puts 500 bytes under each key, in the given order, and returns the resulting revision.
 async fn put_all(etcd: &Etcd, keys: impl Iterator<Item = String>) -> i64 {
     let puts: Vec<Command> = keys.map(|key| Txn::put(key, vec![b'v'; 500]).into()).collect();
-    for outcome in join_all(puts.into_iter().map(|put| etcd.write(put))).await {
+    for outcome in join_all(puts.into_iter().map(|put| write(etcd, put))).await {
         outcome.expect("the put succeeds");
     }
     store_revision(etcd).await
@@ -405,7 +503,7 @@ async fn watchers_of_single_keys_do_not_read_the_history_of_other_keys() {
 #[tokio::test]
 async fn lagging_watchers_of_wide_ranges_share_a_pass() {
     let (_dir, etcd) = start_on_files().await;
-    etcd.shared_pass.set_reader_timeout(10 * TIMEOUT);
+    etcd.shared().shared_pass.set_reader_timeout(10 * TIMEOUT);
     let end = put_all(&etcd, (0..600).map(|number| format!("pod{}", number % 20))).await;
 
     let before = cache_misses(&etcd).await;
@@ -428,7 +526,7 @@ async fn lagging_watchers_of_wide_ranges_share_a_pass() {
     stalled_watcher(&etcd).await.0.read(end).await;
     let alone = cache_misses(&etcd).await - before;
     assert!(together < 2 * alone, "11 watchers read {together} pages, and one read {alone}");
-    assert_eq!(etcd.shared_pass.sharers(), 0);
+    assert_eq!(etcd.shared().shared_pass.sharers(), 0);
 }
 
 #[tokio::test]
@@ -457,7 +555,7 @@ async fn a_large_revision_is_sent_in_pieces() {
     // Two watchers are up to date when the revision is applied, and two resume afterward.
     connect(false).await;
     connect(true).await;
-    etcd.write(Txn::delete(Keys::prefix("pod")).into()).await.expect("the deletion succeeds");
+    write(&*etcd, Txn::delete(Keys::prefix("pod")).into()).await.expect("the deletion succeeds");
     let end = put_all(&etcd, ["pod".to_owned()].into_iter()).await;
     connect(false).await;
     connect(true).await;
@@ -480,14 +578,14 @@ async fn a_large_revision_is_sent_in_pieces() {
 async fn a_compaction_interrupts_a_large_revision() {
     let (_dir, etcd) = start_on_files().await;
     let last = put_all(&etcd, (0..100).map(|number| format!("pod{number:03}"))).await;
-    etcd.write(Txn::delete(Keys::prefix("pod")).into()).await.expect("the deletion succeeds");
+    write(&*etcd, Txn::delete(Keys::prefix("pod")).into()).await.expect("the deletion succeeds");
     let (mut whole, mut fragments) = (Client::new(&etcd), Client::new(&etcd));
     whole.create(pods(last + 1)).await;
     fragments.create(WatchCreateRequest { fragment: true, ..pods(last + 1) }).await;
     assert!(whole.next_message().await.piece.is_some() && fragments.next().await.fragment);
 
     let deletion = last.cast_unsigned() + 1;
-    etcd.write(Command::DiscardHistory(deletion)).await.expect("the compaction succeeds");
+    write(&*etcd, Command::DiscardHistory(deletion)).await.expect("the compaction succeeds");
     // The store releases the compacted changes after one of the next writes.
     let is_held = |store: &Store| {
         store.release_changes(u64::MAX);
@@ -536,11 +634,17 @@ async fn the_feed_reads_previous_records_only_for_the_affected_watchers() {
     let mut changes = Vec::new();
     for key in ["a", "b", "pod"].repeat(2) {
         let revision = put_all(&etcd, [key.to_owned()].into_iter()).await.cast_unsigned();
-        etcd.wait_for_feed(revision).await;
+        etcd.shared().wait_for_feed(revision).await;
         let selection = WatchFilter { has_previous: key != "a", ..WatchFilter::of(Keys::ALL) };
-        let (events, _) =
-            etcd.feed().read(&selection, revision - 1, EVENT_BYTES).expect("the feed has them");
+        let (events, _) = etcd
+            .shared()
+            .feed()
+            .read(&selection, revision - 1, EVENT_BYTES)
+            .expect("the feed has them");
         changes.extend(events.into_iter().map(|event| KeyChange { before: None, ..event }));
     }
-    assert_eq!(etcd.feed().previous_keys(&changes), [Keys::One("b".into()), Keys::prefix("pod")]);
+    assert_eq!(
+        etcd.shared().feed().previous_keys(&changes),
+        [Keys::One("b".into()), Keys::prefix("pod")]
+    );
 }

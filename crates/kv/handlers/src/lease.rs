@@ -3,24 +3,28 @@
 //! Only the leader knows the latest renewals, so it answers both renewals and questions about the
 //! remaining time, usually from its memory.
 
-use std::sync::atomic::Ordering;
-
 use bytes::Bytes;
 use raftwright_protocol::Consistency;
 use raftwright_protocol::users::{Access, Permissions, Scope};
 use raftwright_store::{Command, Store, StoreAnswer, StoreRejection};
 
-use crate::lazy_message::LazyMessage;
+use crate::backend::Backend;
+use crate::backend::Observation;
+use crate::backend::write;
+use crate::caller::LISTED_BYTES;
 use crate::messages::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use crate::method::Method;
-use crate::services::charges::LISTED_BYTES;
-use crate::services::{Etcd, decode, encode};
+use crate::read::lazy_message::LazyMessage;
 use crate::status::{Code, Status};
-use crate::{TTL_MAX, TTL_MIN};
+
+/// The minimum TTL of a lease in seconds, as in etcd.
+pub const TTL_MIN: i64 = 2;
+
+/// The maximum TTL of a lease in seconds, as in etcd.
+pub const TTL_MAX: i64 = 9_000_000_000;
 
 /// Memory in bytes for each key of a lease in a response, apart from the encoded key itself.
 const LISTED_KEY_BYTES: usize = size_of::<Bytes>() + 4;
@@ -28,24 +32,10 @@ const LISTED_KEY_BYTES: usize = size_of::<Bytes>() + 4;
 /// Memory in bytes for each lease in a list: its ID, and its encoding.
 const LISTED_LEASE_BYTES: usize = 8 + 13;
 
-pub(super) async fn call(
-    etcd: &Etcd,
-    method: Method,
-    request: Bytes,
-) -> Result<LazyMessage, Status> {
-    Ok(match method {
-        Method::LeaseGrant => encode(&grant_lease(etcd, decode(request)?).await?),
-        Method::LeaseRevoke => encode(&revoke_lease(etcd, decode(request)?).await?),
-        Method::LeaseTimeToLive => lease_time(etcd, decode(request)?).await?,
-        Method::LeaseLeases => list_leases(etcd, decode(request)?).await?,
-        _ => return Err(Status::unknown_method()),
-    })
-}
-
 /// Grants a lease. A TTL below the minimum is raised to the minimum, and an ID of 0 selects a
 /// random ID.
-pub(crate) async fn grant_lease(
-    etcd: &Etcd,
+pub async fn grant_lease(
+    etcd: &impl Backend,
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, Status> {
     if request.ttl > TTL_MAX {
@@ -60,7 +50,7 @@ pub(crate) async fn grant_lease(
             0 => rand::random_range(1..i64::MAX),
             id => id,
         };
-        match etcd.write(Command::GrantLease { id: id.cast_unsigned(), ttl_ms }).await {
+        match write(etcd, Command::GrantLease { id: id.cast_unsigned(), ttl_ms }).await {
             Ok(StoreAnswer::Changed { revision }) => {
                 let header = etcd.header(revision).await?;
                 return Ok(LeaseGrantResponse { header, id, ttl, error: String::new() });
@@ -73,11 +63,12 @@ pub(crate) async fn grant_lease(
     }
 }
 
-async fn revoke_lease(
-    etcd: &Etcd,
+/// Handles `LeaseRevoke`, which also deletes the keys of the lease.
+pub async fn revoke_lease(
+    etcd: &impl Backend,
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, Status> {
-    match etcd.write(Command::RevokeLease(request.id.cast_unsigned())).await? {
+    match write(etcd, Command::RevokeLease(request.id.cast_unsigned())).await? {
         StoreAnswer::Changed { revision } => {
             Ok(LeaseRevokeResponse { header: etcd.header(revision).await? })
         }
@@ -86,14 +77,14 @@ async fn revoke_lease(
 }
 
 /// Renews leases. An unknown lease is not an error, but is reported with a TTL of 0.
-pub(crate) async fn renew_leases(
-    etcd: &Etcd,
+pub async fn renew_leases(
+    etcd: &impl Backend,
     requests: &[LeaseKeepAliveRequest],
 ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
     let ids = requests.iter().map(|request| request.id.cast_unsigned()).collect();
-    let (revision, ttls_ms) = etcd.remaining_ms(Command::RenewLeases(ids)).await?;
+    let (revision, ttls_ms) = remaining_ms(etcd, Command::RenewLeases(ids)).await?;
     let renewed = ttls_ms.iter().filter(|ttl| **ttl > 0).count();
-    etcd.leases_renewed.fetch_add(renewed as u64, Ordering::Relaxed);
+    etcd.record(Observation::LeasesRenewed(renewed));
     let header = etcd.header(revision).await?;
     let response = |(request, ttl_ms): (&LeaseKeepAliveRequest, u64)| LeaseKeepAliveResponse {
         header,
@@ -104,7 +95,10 @@ pub(crate) async fn renew_leases(
 }
 
 /// Handles `LeaseTimeToLive`. An unknown lease is reported with a TTL of -1.
-async fn lease_time(etcd: &Etcd, request: LeaseTimeToLiveRequest) -> Result<LazyMessage, Status> {
+pub async fn lease_time(
+    etcd: &impl Backend,
+    request: LeaseTimeToLiveRequest,
+) -> Result<LazyMessage, Status> {
     let id = request.id;
     let list_bytes = |store: &Store| {
         let leases = store.leases();
@@ -112,8 +106,8 @@ async fn lease_time(etcd: &Etcd, request: LeaseTimeToLiveRequest) -> Result<Lazy
         keys.map(|key| LISTED_KEY_BYTES + key.len()).sum()
     };
     let bytes = if request.keys { etcd.read_own(list_bytes).await? } else { 0 };
-    let _guard = etcd.admit(bytes).await;
-    etcd.throttle(bytes).await;
+    let _guard = etcd.caller().admit(bytes).await;
+    etcd.caller().throttle(bytes).await;
 
     let read = |store: &Store| {
         let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
@@ -125,55 +119,61 @@ async fn lease_time(etcd: &Etcd, request: LeaseTimeToLiveRequest) -> Result<Lazy
         }
         (store.revision(), response)
     };
-    let permits = |user: &Permissions, (_, response): &(u64, LeaseTimeToLiveResponse)| {
-        response.keys.iter().all(|key| user.allow(Access::Read, &Scope::key(key)))
-    };
     // Both parts need a quorum's confirmation, so wait for them together.
     let (found, remaining) = tokio::join!(
-        etcd.node.read_inline(Consistency::Linearizable, read, permits),
-        etcd.remaining_ms(Command::TimeToLive(vec![id.cast_unsigned()])),
+        etcd.read(Consistency::Linearizable, read),
+        remaining_ms(etcd, Command::TimeToLive(vec![id.cast_unsigned()])),
     );
     let (revision, mut response) = found?;
+    let may_read = |user: &Permissions| {
+        response.keys.iter().all(|key| user.allow(Access::Read, &Scope::key(key)))
+    };
+    etcd.users().check(etcd.user(), may_read).map_err(Status::permission_denied)?;
     match remaining?.1[..] {
         [left_ms] if left_ms > 0 && response.granted_ttl > 0 => response.ttl = seconds(left_ms),
         _ => response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() },
     }
     response.header = etcd.header(revision).await?;
-    Ok(encode(&response))
+    Ok(LazyMessage::of(&response))
 }
 
-async fn list_leases(etcd: &Etcd, _: LeaseLeasesRequest) -> Result<LazyMessage, Status> {
+/// Handles `LeaseLeases`.
+pub async fn list_leases(
+    etcd: &impl Backend,
+    _: LeaseLeasesRequest,
+) -> Result<LazyMessage, Status> {
     // As in etcd, the user needs read permission for the keys of every lease.
-    let user = etcd.node.user();
+    let user = etcd.user();
     let count = etcd.read_own(Store::lease_count).await?;
-    let _guard = etcd.admit(count * LISTED_LEASE_BYTES).await;
-    etcd.throttle(count * LISTED_BYTES).await;
+    let _guard = etcd.caller().admit(count * LISTED_LEASE_BYTES).await;
+    etcd.caller().throttle(count * LISTED_BYTES).await;
 
     let read = |store: &Store| {
         let ids = store.lease_ids();
         let leases = store.leases();
         let mut keys = ids.iter().filter_map(|id| leases.get(*id)).flat_map(|lease| &lease.keys);
-        let checked = etcd.node.users().check(user, |permissions| {
+        let checked = etcd.users().check(user, |permissions| {
             keys.all(|key| permissions.allow(Access::Read, &Scope::key(key)))
         });
         checked.map(|()| (store.revision(), ids))
     };
-    let listed = etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await?;
+    let listed = etcd.read(Consistency::Linearizable, read).await?;
     let (revision, ids) = listed.map_err(Status::permission_denied)?;
 
     let leases = ids.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
-    Ok(encode(&LeaseLeasesResponse { header: etcd.header(revision).await?, leases }))
+    Ok(LazyMessage::of(&LeaseLeasesResponse { header: etcd.header(revision).await?, leases }))
 }
 
-impl Etcd {
-    /// Sends a renewal or a [`Command::TimeToLive`] to the leader. Returns the revision, and the
-    /// remaining time of each lease, which is 0 if the lease does not exist.
-    pub(crate) async fn remaining_ms(&self, command: Command) -> Result<(u64, Vec<u64>), Status> {
-        match StoreAnswer::decode(&self.writer().write_without_session(command.encode()).await?)? {
-            StoreAnswer::Renewed { revision, ttls_ms } => Ok((revision, ttls_ms)),
-            StoreAnswer::Rejected(rejection) => Err(rejection.into()),
-            _ => Err(StoreRejection::Malformed.into()),
-        }
+/// Sends a renewal or a [`Command::TimeToLive`] to the leader. Returns the revision, and the
+/// remaining time of each lease, which is 0 if the lease does not exist.
+pub async fn remaining_ms(
+    etcd: &impl Backend,
+    command: Command,
+) -> Result<(u64, Vec<u64>), Status> {
+    match StoreAnswer::decode(&etcd.write_without_session(command.encode()).await?)? {
+        StoreAnswer::Renewed { revision, ttls_ms } => Ok((revision, ttls_ms)),
+        StoreAnswer::Rejected(rejection) => Err(rejection.into()),
+        _ => Err(StoreRejection::Malformed.into()),
     }
 }
 

@@ -19,31 +19,32 @@
 
 use std::fmt::Display;
 
-use axum::http::{HeaderMap, HeaderValue};
 use raftwright::internal::budget::OverBudget;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Denial, Outcome, ProblemKind, Reason};
 use raftwright_store::{ReadError, StoreRejection};
-use serde_json::json;
 
 /// etcd's error text for a transaction that exceeds the limit on operations.
 const TOO_MANY_OPS: &str = "too many operations in txn request";
 
 /// The text with which etcd's Go client retries even a write (`isSafeRetryMutableRPC`). A refused
 /// HTTP/2 stream would be resent only once, possibly to this member again.
-pub(crate) const TRY_ANOTHER_ENDPOINT: &str = "there is no connection available";
+pub const TRY_ANOTHER_ENDPOINT: &str = "there is no connection available";
 
 /// A gRPC error status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    pub(crate) code: Code,
-    pub(crate) text: String,
+    /// The gRPC status code.
+    pub code: Code,
+    /// The gRPC status message.
+    pub text: String,
     /// The cause and the suggested fix, for a human reader. `None` for routine results from the
     /// store, such as a lease that does not exist.
-    pub(crate) reason: Option<Box<str>>,
+    pub reason: Option<Box<str>>,
     /// What keeps this server from serving, for the `raft` command.
-    pub(crate) problem: Option<ProblemKind>,
-    pub(crate) is_for_another_member: bool,
+    pub problem: Option<ProblemKind>,
+    /// `true` if the call had no effect, and failed only because this member is leaving.
+    pub is_for_another_member: bool,
 }
 
 /// The gRPC status codes that this server returns.
@@ -71,17 +72,17 @@ impl Status {
     }
 
     /// Creates an error with one of etcd's error texts, and adds etcd's prefix `etcdserver: `.
-    pub(crate) fn new(code: Code, text: &str) -> Self {
+    pub fn new(code: Code, text: &str) -> Self {
         Self::with_text(code, format!("etcdserver: {text}"))
     }
 
     /// Creates an error with exactly this text, for those etcd errors that have no prefix.
-    pub(crate) const fn with_text(code: Code, text: String) -> Self {
+    pub const fn with_text(code: Code, text: String) -> Self {
         Self { code, text, reason: None, problem: None, is_for_another_member: false }
     }
 
     /// Attaches the cause and the suggested fix.
-    pub(crate) fn because(self, reason: impl Display) -> Self {
+    pub fn because(self, reason: impl Display) -> Self {
         Self { reason: Some(reason.to_string().into()), ..self }
     }
 
@@ -104,7 +105,8 @@ impl Status {
         self.is_for_another_member
     }
 
-    pub(crate) fn is_stopped(&self) -> bool {
+    /// Returns `true` for [`Self::stopped`].
+    pub fn is_stopped(&self) -> bool {
         self.text == Self::stopped().text
     }
 
@@ -119,35 +121,41 @@ impl Status {
         Self::new(Code::InvalidArgument, "key is not provided")
     }
 
-    pub(crate) fn unknown_method() -> Self {
+    /// Creates the error for a method that this server does not have.
+    pub fn unknown_method() -> Self {
         Self::new(Code::Unimplemented, "unknown method")
     }
 
-    pub(crate) fn too_large(what: impl Display) -> Self {
+    /// Creates the error for a request that exceeds a size limit.
+    pub fn too_large(what: impl Display) -> Self {
         Self::new(Code::InvalidArgument, "request is too large")
             .because(format_args!("{what}; send smaller requests"))
     }
 
-    pub(crate) fn too_many_ops(what: impl Display) -> Self {
+    /// Creates the error for a transaction that exceeds the limit on operations.
+    pub fn too_many_ops(what: impl Display) -> Self {
         Self::new(Code::InvalidArgument, TOO_MANY_OPS)
             .because(format_args!("a transaction has {what}; split it, or raise --max-txn-ops"))
     }
 
-    pub(crate) fn invalid_token() -> Self {
+    /// Creates the error after which etcd's clients log in again.
+    pub fn invalid_token() -> Self {
         Self::new(Code::Unauthenticated, "invalid auth token")
             .because("the token has expired, or its user has changed; authenticate again")
     }
 
-    pub(crate) fn no_user(why: &str) -> Self {
+    /// Creates the error for a call without credentials.
+    pub fn no_user(why: &str) -> Self {
         Self::new(Code::InvalidArgument, "user name is empty").because(why)
     }
 
     /// Returns `true` if a failure to authenticate lasts until the client has other credentials.
-    pub(crate) const fn is_about_credentials(&self) -> bool {
+    pub const fn is_about_credentials(&self) -> bool {
         matches!(self.code, Code::Unauthenticated | Code::InvalidArgument | Code::PermissionDenied)
     }
 
-    pub(crate) fn permission_denied(reason: Reason) -> Self {
+    /// Converts the reason of a failed permission check.
+    pub fn permission_denied(reason: Reason) -> Self {
         match reason {
             // The leader may know of a change that this member has not applied yet. etcd's clients
             // authenticate again after these two errors.
@@ -164,30 +172,31 @@ impl Status {
             .because(format_args!("{what}; send fewer requests at once"))
     }
 
-    pub(crate) fn is_too_many_requests(&self) -> bool {
+    /// Returns `true` for etcd's `too many requests`.
+    pub fn is_too_many_requests(&self) -> bool {
         self.code == Code::ResourceExhausted && self.text.ends_with("too many requests")
     }
 
     /// Creates the error that closes a stream when this server shuts down or is removed from the
     /// cluster.
-    pub(crate) fn stopped() -> Self {
+    pub fn stopped() -> Self {
         Self::new(Code::Unavailable, "server stopped")
     }
 
     /// Creates the error for a request that was truncated or did not arrive in time.
-    pub(crate) fn incomplete() -> Self {
+    pub fn incomplete() -> Self {
         let text = "not applied: the request did not arrive completely within 7 s; send it again";
         Self::rejection(Code::Internal, text)
     }
 
     /// Creates the error for a request that is not valid protobuf.
-    pub(crate) fn malformed(what: impl Display) -> Self {
+    pub fn malformed(what: impl Display) -> Self {
         Self::with_text(Code::Internal, format!("grpc: error unmarshalling request: {what}"))
             .because("the request is malformed; use an etcd client")
     }
 
     /// Creates the timeout error for a call that may or may not have been applied.
-    pub(crate) fn timed_out() -> Self {
+    pub fn timed_out() -> Self {
         Self::new(Code::Unavailable, "request timed out")
             .because("outcome unknown: the cluster did not respond in time; run: raft why")
     }
@@ -196,54 +205,19 @@ impl Status {
     ///
     /// Use this only if the client has asked to require a leader, because etcd's Go client reacts
     /// by closing all its watches.
-    pub(crate) fn no_leader() -> Self {
+    pub fn no_leader() -> Self {
         Self::new(Code::Unavailable, "no leader")
             .because("this server has no leader or has not caught up with it; run: raft why")
     }
 
     /// Creates the error for a call that arrives after startup, before the server is able to serve
     /// it. etcd would let such a call time out.
-    pub(crate) fn starting() -> Self {
+    pub fn starting() -> Self {
         let status = Self::new(Code::Unavailable, "request timed out");
         Self { problem: Some(ProblemKind::NoLeader), ..status }.because(
             "not applied: this server has not caught up with a leader since startup; run: raft why",
         )
     }
-
-    /// Adds `raft-reason` and `raft-problem` to the headers or trailers of a response, if they have
-    /// a value. The problem is a JSON string.
-    pub(crate) fn add_reason(&self, headers: &mut HeaderMap) {
-        if let Some(reason) = self.reason.as_deref().and_then(header_value) {
-            headers.insert("raft-reason", reason);
-        }
-        if let Some(kind) = self.problem.and_then(|it| header_value(&json!(it).to_string())) {
-            headers.insert("raft-problem", kind);
-        }
-    }
-
-    /// Returns the HTTP status code that corresponds to this error.
-    pub(crate) const fn http_status(&self) -> u16 {
-        match self.code {
-            Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
-            Code::Unauthenticated => 401,
-            Code::PermissionDenied => 403,
-            Code::NotFound => 404,
-            Code::ResourceExhausted => 429,
-            Code::Internal | Code::Unknown | Code::DataLoss => 500,
-            Code::Unimplemented => 501,
-            Code::Unavailable => 503,
-        }
-    }
-}
-
-/// Converts `text` to a header value, percent-encoding `%` and all bytes that are not printable
-/// ASCII.
-pub(crate) fn header_value(text: &str) -> Option<HeaderValue> {
-    let encoded = text.bytes().map(|byte| match byte {
-        b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    });
-    encoded.collect::<String>().try_into().ok()
 }
 
 impl From<OverBudget> for Status {
@@ -352,12 +326,12 @@ impl From<ClientError> for Status {
 }
 
 /// Returns an `InvalidArgument` error with one of etcd's error texts.
-pub(crate) fn invalid(text: &str) -> Status {
+pub fn invalid(text: &str) -> Status {
     Status::new(Code::InvalidArgument, text)
 }
 
 /// Creates the error for a call that the current cluster membership does not allow.
-pub(crate) fn precondition(text: &str) -> Status {
+pub fn precondition(text: &str) -> Status {
     Status::new(Code::FailedPrecondition, text)
         .because(format_args!("{text}; see: etcdctl member list"))
 }

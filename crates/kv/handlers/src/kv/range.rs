@@ -6,21 +6,21 @@
 //!
 //! For example, to return the 10 most recently modified keys out of 100,000, the server scans all
 //! 100,000 keys in the index, keeps the 10 with the highest `mod_revision`, and reads only their
-//! values. See [`crate::sort`].
+//! values. See [`crate::read::sort`].
 
 use raftwright_protocol::Consistency;
 use raftwright_store::{Found, Only, Range, Record};
 
-use crate::lazy_message::{Fields, LazyMessage, Records};
+use crate::backend::Backend;
+use crate::kv::keys_of;
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{RangeRequest, RangeResponse, ResponseHeader};
-use crate::services::Etcd;
-use crate::services::kv::keys_of;
-use crate::services::long_responses::Batches;
-use crate::services::view::{NEWEST_ONLY, Totals, View};
-use crate::sort::Order;
+use crate::read::lazy_message::{Fields, LazyMessage, Records};
+use crate::read::long_responses::Batches;
+use crate::read::sort::Order;
+use crate::read::unread::{Filter, RangeSelection};
+use crate::read::view::{NEWEST_ONLY, Totals, View};
 use crate::status::{Status, invalid};
-use crate::unread::{Filter, RangeSelection};
 
 /// Protobuf field number of `RangeResponse.kvs`.
 const KVS: u32 = 2;
@@ -125,7 +125,7 @@ impl Selected {
 
     /// Reads `selection`, which is derived from `request`, from `view`.
     pub(super) async fn read(
-        view: &mut View<'_>,
+        view: &mut View<'_, impl Backend>,
         request: &RangeRequest,
         selection: RangeSelection,
     ) -> Result<Self, Status> {
@@ -142,7 +142,8 @@ impl Selected {
     }
 }
 
-pub(super) async fn range(etcd: &Etcd, request: RangeRequest) -> Result<LazyMessage, Status> {
+/// Handles `Range`. Send the response with [`read_chunks`](crate::read::long_responses::read_chunks).
+pub async fn range(etcd: &impl Backend, request: RangeRequest) -> Result<LazyMessage, Status> {
     let (revision, selected) = select(etcd, &request).await?;
     let mut message = selected.into_message(etcd.header(revision).await?);
     message.is_read = true;
@@ -151,15 +152,15 @@ pub(super) async fn range(etcd: &Etcd, request: RangeRequest) -> Result<LazyMess
 
 /// Runs a range request with a small limit. Returns the store's latest revision and the
 /// selected records.
-pub(crate) async fn find(
-    etcd: &Etcd,
+pub async fn find(
+    etcd: &impl Backend,
     request: &RangeRequest,
 ) -> Result<(u64, Vec<Record>), Status> {
     let (revision, Selected { mut records, .. }) = select(etcd, request).await?;
     let Some(mut unread) = records.unread.take() else {
         return Ok((revision, records.into_list()));
     };
-    let _guard = etcd.admit(unread.len).await;
+    let _guard = etcd.caller().admit(unread.len).await;
     let batches = Batches::for_all(&unread);
     let mut list = records.into_list();
     while unread.count > 0 {
@@ -170,8 +171,8 @@ pub(crate) async fn find(
     Ok((revision, list))
 }
 
-async fn select(etcd: &Etcd, request: &RangeRequest) -> Result<(u64, Selected), Status> {
+async fn select(etcd: &impl Backend, request: &RangeRequest) -> Result<(u64, Selected), Status> {
     let selection = selection_of(request)?;
-    let mut view = etcd.view(consistency_of(request), oldest_wanted(request)).await?;
+    let mut view = View::open(etcd, consistency_of(request), oldest_wanted(request)).await?;
     Ok((view.revision(), Selected::read(&mut view, request, selection).await?))
 }

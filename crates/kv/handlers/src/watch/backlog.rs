@@ -11,26 +11,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use raftwright::internal::budget::Charge;
-use raftwright_protocol::{Consistency, UserId};
 use raftwright_store::watcher::{
     ChangeBatch, ChangeLimits, ChangeReader, EventBatch, WatchFilter, compacted_revision,
 };
 use raftwright_store::{KeyChange, Keys, ReadView, Store};
 
-use crate::lazy_message::events_len;
-use crate::services::Etcd;
-use crate::services::watch::REVISION_WORK;
-use crate::services::watch::feed::{EVENT_BYTES, Marks, WatcherId, piece_bytes};
+use crate::backend::Backend;
+use crate::read::lazy_message::events_len;
+use crate::read::view::read_view;
 use crate::status::Status;
+use crate::watch::REVISION_WORK;
+use crate::watch::feed::{EVENT_BYTES, Marks, WatcherId, piece_bytes};
 
 /// A plan may always take this many bytes, which the charge for its watcher includes.
 const PLAN_BYTES_MIN: usize = 512;
 
 /// The state of a watcher that reads from the store.
-#[derive(derive_more::Debug)]
-pub(super) struct Backlog {
-    #[debug(skip)]
-    etcd: Arc<Etcd>,
+pub(super) struct Backlog<B: Backend> {
+    /// The stream checks the permissions, because its user may change.
+    etcd: Arc<B>,
     id: WatcherId,
     /// The transport needs this many bytes of memory for each byte of events.
     copies: usize,
@@ -60,20 +59,24 @@ pub(super) enum Stop {
     Failed(Status),
 }
 
-impl Backlog {
-    pub(super) fn new(etcd: &Etcd, id: WatcherId, selection: &WatchFilter, copies: usize) -> Self {
+impl<B: Backend> Backlog<B> {
+    pub(crate) fn new(
+        etcd: &Arc<B>,
+        id: WatcherId,
+        selection: &WatchFilter,
+        copies: usize,
+    ) -> Self {
         let may_share = !matches!(selection.keys, Keys::One(_));
-        etcd.shared_pass.candidates.fetch_add(may_share.into(), Ordering::Relaxed);
+        etcd.shared().shared_pass.candidates.fetch_add(may_share.into(), Ordering::Relaxed);
         Self {
-            // The stream checks the permissions, and its user may change.
-            etcd: Arc::new(etcd.as_user(UserId::ROOT)),
+            etcd: Arc::clone(etcd),
             id,
             copies,
             reader: ChangeReader::new(selection, 0),
-            plan_charge: etcd.shared_pass.account.charge(0),
+            plan_charge: etcd.shared().shared_pass.account.charge(0),
             may_share,
             has_waited: false,
-            _counted: Arc::clone(&etcd.slow_watchers),
+            _counted: Arc::clone(&etcd.shared().slow_watchers),
         }
     }
 
@@ -88,7 +91,7 @@ impl Backlog {
         // A watcher waits only once per batch. If the pass could not serve it, it reads by itself.
         let waits = !std::mem::take(&mut self.has_waited);
         if self.may_share && self.reader.is_scanning() {
-            match self.etcd.shared_pass.read((self.id, marks), selection, after, waits) {
+            match self.etcd.shared().shared_pass.read((self.id, marks), selection, after, waits) {
                 Some(batch) => return Ok(Next::Events(batch, None)),
                 None if waits => {
                     self.has_waited = true;
@@ -98,7 +101,7 @@ impl Backlog {
             }
         }
 
-        for bytes_max in [EVENT_BYTES, self.piece_bytes()] {
+        for bytes_max in [EVENT_BYTES.min(self.piece_bytes()), self.piece_bytes()] {
             let (batch, charge) = self.read(ChangeLimits::of_bytes(bytes_max)).await?;
             if batch.is_whole() {
                 return Ok(Next::Events((batch.changes, self.reader.after()), Some(charge)));
@@ -109,7 +112,7 @@ impl Backlog {
         let mut len = 0;
         let limits = ChangeLimits { omits_previous_values: true, ..self.piece_limits(after + 1) };
         while self.reader.after() == after {
-            self.etcd.feed().note_piece(after + 1);
+            self.etcd.shared().feed().note_piece(after + 1);
             let (batch, _charge) = self.read(limits).await?;
             len += events_len(&batch.changes, &batch.omitted_lengths);
         }
@@ -124,7 +127,7 @@ impl Backlog {
         revision: u64,
     ) -> Result<(Vec<KeyChange>, Charge), Stop> {
         loop {
-            self.etcd.feed().note_piece(revision);
+            self.etcd.shared().feed().note_piece(revision);
             let (batch, charge) = self.read(self.piece_limits(revision)).await?;
             if !batch.changes.is_empty() || self.reader.after() >= revision {
                 return Ok((batch.changes, charge));
@@ -133,7 +136,7 @@ impl Backlog {
     }
 
     fn piece_bytes(&self) -> usize {
-        piece_bytes(self.etcd.budget().bytes_max())
+        piece_bytes(self.etcd.caller().budget().bytes_max())
     }
 
     fn piece_limits(&self, revision: u64) -> ChangeLimits {
@@ -144,16 +147,16 @@ impl Backlog {
     async fn read(&mut self, mut limits: ChangeLimits) -> Result<(ChangeBatch, Charge), Stop> {
         let etcd = Arc::clone(&self.etcd);
         limits.first_bytes_max = 0;
-        limits.sharers = if self.may_share { etcd.shared_pass.sharers() } else { 1 };
+        limits.sharers = if self.may_share { etcd.shared().shared_pass.sharers() } else { 1 };
         loop {
-            let mut charge = etcd.admit(self.copies * limits.bytes_max).await;
+            let mut charge = etcd.caller().admit(self.copies * limits.bytes_max).await;
             limits.plan_bytes_max = self.charge_new_plan();
 
             let batch = self.read_store(limits).await?;
             self.reader = batch.rest.clone();
             self.plan_charge.set(self.reader.plan_bytes());
             charge.set(self.copies * batch.changes.iter().map(KeyChange::bytes).sum::<usize>());
-            etcd.throttle(batch.visited * REVISION_WORK + charge.bytes()).await;
+            etcd.caller().throttle(batch.visited * REVISION_WORK + charge.bytes()).await;
             if batch.needed_bytes == 0 {
                 return Ok((batch, charge));
             }
@@ -164,8 +167,8 @@ impl Backlog {
     /// Reserves memory for a new plan, and returns that amount. The plans and the shared pass together
     /// get an eighth of the budget. A smaller plan only means more searches.
     fn charge_new_plan(&mut self) -> usize {
-        let used = self.etcd.shared_pass.account.bytes();
-        let free = (self.etcd.budget().bytes_max() / 8).saturating_sub(used);
+        let used = self.etcd.shared().shared_pass.account.bytes();
+        let free = (self.etcd.caller().budget().bytes_max() / 8).saturating_sub(used);
         let bytes = (free / 2).min(self.piece_bytes()).max(PLAN_BYTES_MIN);
         self.plan_charge.grow(bytes);
         bytes
@@ -176,17 +179,23 @@ impl Backlog {
             let view = store.changes_view(self.reader.after());
             view.map_err(|_compacted| Stop::Compacted(compacted_revision(store)))
         };
-        let opened = self.etcd.node.read_inline_for_any_user(Consistency::Local, open).await;
+        let opened = self.etcd.read_own(open).await;
         let view = opened.map_err(|error| Stop::Failed(error.into()))??;
         let reader = self.reader.clone();
         let read = move |map: &ReadView, mode| reader.read(map, limits, mode);
-        self.etcd.read_view(&Arc::new(view), read).await.map_err(|error| Stop::Failed(error.into()))
+        read_view(&*self.etcd, &Arc::new(view), read)
+            .await
+            .map_err(|error| Stop::Failed(error.into()))
     }
 }
 
-impl Drop for Backlog {
+impl<B: Backend> Drop for Backlog<B> {
     fn drop(&mut self) {
-        self.etcd.shared_pass.candidates.fetch_sub(self.may_share.into(), Ordering::Relaxed);
-        self.etcd.shared_pass.leave(self.id);
+        self.etcd
+            .shared()
+            .shared_pass
+            .candidates
+            .fetch_sub(self.may_share.into(), Ordering::Relaxed);
+        self.etcd.shared().shared_pass.leave(self.id);
     }
 }

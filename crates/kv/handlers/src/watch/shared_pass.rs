@@ -28,9 +28,10 @@ use raftwright_store::{ReadView, Store};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
+use crate::backend::Backend;
 use crate::locked;
-use crate::services::Etcd;
-use crate::services::watch::feed::{EVENT_BYTES, Marks, WatcherId, buffer_bytes, shared_limits};
+use crate::read::view::read_view;
+use crate::watch::feed::{EVENT_BYTES, Marks, WatcherId, buffer_bytes, shared_limits};
 
 /// How long the pass waits for a watcher that has stopped reading. The watcher that has waited
 /// longest also gets a block at this interval, however many others are behind it.
@@ -49,7 +50,7 @@ pub(crate) struct SharedPass {
     /// Number of lagging watchers of ranges, including those that use the index so far.
     pub(super) candidates: AtomicUsize,
     /// Pays for the blocks, and for the plans of all lagging watchers.
-    pub(super) account: Arc<Account>,
+    pub account: Arc<Account>,
 }
 
 #[derive(Debug)]
@@ -193,43 +194,40 @@ impl State {
     }
 }
 
-impl Etcd {
-    /// Reads blocks for the waiting watchers, without end.
-    pub(crate) async fn run_shared_pass(&self) {
-        let SharedPass { state, changed, .. } = &self.shared_pass;
-        loop {
-            let turn = locked(state).next_turn(Instant::now());
-            match turn {
-                Turn::Idle => changed.notified().await,
-                Turn::WaitUntil(due) => {
-                    // The next turn is chosen in the same way, whichever comes first.
-                    let _has_changed = timeout_at(due, changed.notified()).await;
-                }
-                Turn::Read(after) => {
-                    let reader = locked(state).reader(after, Instant::now());
-                    let block = self.read_block(reader).await;
-                    locked(state).finish_turn(after, block, Instant::now());
-                }
+/// Reads blocks for the waiting watchers, without end.
+pub(crate) async fn run_shared_pass(etcd: &impl Backend) {
+    let SharedPass { state, changed, .. } = &etcd.shared().shared_pass;
+    loop {
+        let turn = locked(state).next_turn(Instant::now());
+        match turn {
+            Turn::Idle => changed.notified().await,
+            Turn::WaitUntil(due) => {
+                // The next turn is chosen in the same way, whichever comes first.
+                let _has_changed = timeout_at(due, changed.notified()).await;
+            }
+            Turn::Read(after) => {
+                let reader = locked(state).reader(after, Instant::now());
+                let block = read_block(etcd, reader).await;
+                locked(state).finish_turn(after, block, Instant::now());
             }
         }
     }
+}
 
-    /// Reads a block.
-    ///
-    /// Returns `None` if the first revision is too large, compacted or unreadable. Each watcher
-    /// then reads that revision itself, and reports any error to its client.
-    async fn read_block(&self, reader: ChangeReader) -> Option<Block> {
-        let account = &self.shared_pass.account;
-        let limits = shared_limits(account.budget().bytes_max());
-        // Only one block is read at a time, so it need not wait for room.
-        let _guard = account.charge(limits.first_bytes_max);
+/// Reads a block.
+///
+/// Returns `None` if the first revision is too large, compacted or unreadable. Each watcher
+/// then reads that revision itself, and reports any error to its client.
+async fn read_block(etcd: &impl Backend, reader: ChangeReader) -> Option<Block> {
+    let account = &etcd.shared().shared_pass.account;
+    let limits = shared_limits(account.budget().bytes_max());
+    // Only one block is read at a time, so it need not wait for room.
+    let _guard = account.charge(limits.first_bytes_max);
 
-        let open = |store: &Store| store.changes_view(reader.after());
-        let Ok(Ok(view)) = self.read_own(open).await else { return None };
-        let read = move |map: &ReadView, mode| {
-            Ok(Block::new(reader.clone(), reader.read(map, limits, mode)?))
-        };
-        // The watchers meet the same error in their own reads.
-        self.read_view(&Arc::new(view), read).await.ok()?
-    }
+    let open = |store: &Store| store.changes_view(reader.after());
+    let Ok(Ok(view)) = etcd.read_own(open).await else { return None };
+    let read =
+        move |map: &ReadView, mode| Ok(Block::new(reader.clone(), reader.read(map, limits, mode)?));
+    // The watchers meet the same error in their own reads.
+    read_view(etcd, &Arc::new(view), read).await.ok()?
 }

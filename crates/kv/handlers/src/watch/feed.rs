@@ -26,8 +26,8 @@ use raftwright_store::watcher::{ChangeLimits, EventBatch, RecentChanges, WatchFi
 use raftwright_store::{KeyChange, Keys};
 use tokio::sync::Notify;
 
+use crate::client_name::ClientName;
 use crate::locked;
-use crate::top::{ClientName, Lag};
 
 /// Target size of a batch of events in bytes. A batch is larger only if a single revision is. Tests
 /// use a small value so that they reach the limit.
@@ -232,15 +232,15 @@ impl Feed {
         self.watchers
     }
 
-    /// Returns each watcher's stream, start key and lag, for `raft top`.
-    pub(crate) fn lags(&self) -> Vec<(Arc<Marks>, Bytes, Lag)> {
+    /// Returns each watcher's client, start key and lag in revisions, for `raft top`.
+    pub(crate) fn lags(&self) -> Vec<(Arc<ClientName>, Bytes, u64)> {
         let ranges = self.ranges.iter().map(|((from, _), watchers)| (from, watchers));
         let mut lags = Vec::with_capacity(self.watchers);
         for (key, watchers) in self.single.iter().chain(ranges) {
             for (watcher, marks) in watchers {
                 let mark = marks.get(watcher.watch_id);
                 let lag_revisions = mark.map_or(0, |mark| self.through().saturating_sub(mark));
-                lags.push((Arc::clone(marks), key.clone(), Lag { watchers: 1, lag_revisions }));
+                lags.push((Arc::clone(&marks.client), key.clone(), lag_revisions));
             }
         }
         lags

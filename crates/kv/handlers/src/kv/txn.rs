@@ -16,18 +16,18 @@ use std::{mem, vec};
 use bytes::Bytes;
 use raftwright_store::{Compare, CompareOp, Done, Found, Range, StoreRejection, Test, Txn, TxnOp};
 
-use crate::lazy_message::{Fields, LazyMessage, Records};
+use crate::backend::Backend;
+use crate::kv::large_results::run_and_read;
+use crate::kv::range::{Selected, range_of};
+use crate::kv::read_only_txn::{is_read_only, read_only_txn};
+use crate::kv::{TxnOutcome, keys_of};
 use crate::messages::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::messages::request_op::Request;
 use crate::messages::{
     Compare as CompareMessage, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
-use crate::services::Etcd;
-use crate::services::kv::large_results::run_and_read;
-use crate::services::kv::range::{Selected, range_of};
-use crate::services::kv::read_only_txn::{is_read_only, read_only_txn};
-use crate::services::kv::{TxnOutcome, keys_of};
+use crate::read::lazy_message::{Fields, LazyMessage, Records};
 use crate::status::{Status, invalid};
 
 /// Protobuf field numbers of `PutResponse.prev_kv` and `DeleteRangeResponse.prev_kvs`.
@@ -36,7 +36,7 @@ const PREV_KVS: u32 = 3;
 
 /// The results of a transaction's store operations, in execution order. The second field is empty,
 /// or has one item per read, which [replaces](super::large_results) the store's result if it is set.
-pub(crate) struct Results(pub(crate) vec::IntoIter<Done>, pub(super) VecDeque<Option<Selected>>);
+pub struct Results(pub(crate) vec::IntoIter<Done>, pub(super) VecDeque<Option<Selected>>);
 
 /// Tracks which revision to report in the response header of each operation in a transaction.
 struct Revisions {
@@ -132,7 +132,7 @@ pub(crate) fn add_operation(operation: &Request, ops: &mut Vec<TxnOp>) -> Result
 }
 
 /// Converts an etcd transaction to a transaction of the store.
-pub(crate) fn txn_of(request: &TxnRequest) -> Result<Txn, Status> {
+pub fn txn_of(request: &TxnRequest) -> Result<Txn, Status> {
     let compares = request.compare.iter().map(compare_of).collect::<Result<_, _>>()?;
     let mut txn = Txn { compares, ..Txn::default() };
     for (from, to) in [(&request.success, &mut txn.success), (&request.failure, &mut txn.failure)] {
@@ -191,6 +191,11 @@ pub(super) fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
 }
 
 impl Results {
+    /// Consumes the result of the next operation of the store.
+    pub fn next_done(&mut self) -> Option<Done> {
+        self.0.next()
+    }
+
     /// Consumes the result of a read.
     fn take_range(&mut self, request: &RangeRequest) -> Selected {
         let found = match self.0.next() {
@@ -211,7 +216,7 @@ impl Results {
     }
 
     /// Consumes the results of a put, and builds its response.
-    pub(super) fn put(
+    pub(crate) fn put(
         &mut self,
         request: &PutRequest,
         header: Option<ResponseHeader>,
@@ -224,7 +229,7 @@ impl Results {
 
     /// Consumes the results of a delete, and builds its response. `header` is called with `true` if
     /// at least one key was deleted.
-    pub(super) fn delete_range(
+    pub(crate) fn delete_range(
         &mut self,
         request: &DeleteRangeRequest,
         header: impl FnOnce(bool) -> Option<ResponseHeader>,
@@ -274,7 +279,8 @@ impl Results {
     }
 }
 
-pub(crate) async fn txn(etcd: &Etcd, request: TxnRequest) -> Result<LazyMessage, Status> {
+/// Handles `Txn`. A transaction that cannot write needs no log entry.
+pub async fn txn(etcd: &impl Backend, request: TxnRequest) -> Result<LazyMessage, Status> {
     let txn = txn_of(&request)?;
     txn.check_keys()?;
     if is_read_only(&request) {

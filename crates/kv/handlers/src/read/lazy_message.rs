@@ -30,10 +30,10 @@ use raftwright::internal::budget::Charge;
 use raftwright_store::{KeyChange, ReadError, Record};
 
 use crate::locked;
-use crate::unread::{Listed, Unread};
+use crate::read::unread::{Listed, Unread};
 
 /// Target size of a chunk. Once a chunk has reached this size, no more records are added to it.
-pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
+pub const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Values smaller than this are copied into the chunk, because a reference would cost more than the
 /// copy.
@@ -50,7 +50,7 @@ const DELETION: [u8; 2] = [1 << 3, 1];
 /// A protobuf message, or a sequence of gRPC-framed messages, stored as a list of parts that are
 /// encoded on demand.
 #[derive(Debug, Default)]
-pub(crate) struct LazyMessage {
+pub struct LazyMessage {
     parts: VecDeque<Part>,
     /// Number of encoded bytes that have not been moved into a chunk yet.
     len: usize,
@@ -64,18 +64,18 @@ pub(crate) struct LazyMessage {
     /// Memory in bytes that is needed to find those records, for example to sort them.
     working_bytes: usize,
     /// `true` if this answers a read of keys, which has changed nothing.
-    pub(crate) is_read: bool,
+    pub is_read: bool,
     /// Set if this is only a part of a response on a stream.
-    pub(crate) piece: Option<Piece>,
+    pub piece: Option<Piece>,
 }
 
 /// The place of a message in a watch response that is too large to hold in memory. Every piece has
 /// at least one event, and only the first has other fields.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Piece {
+pub struct Piece {
     pub(crate) is_first: bool,
     /// The encoded length of all later pieces, in bytes.
-    pub(crate) later_len: usize,
+    pub later_len: usize,
 }
 
 #[derive(Debug)]
@@ -255,11 +255,13 @@ impl Records {
 
 impl LazyMessage {
     /// Creates a message that starts with the encoding of `fields`.
-    pub(crate) fn of(fields: &impl prost::Message) -> Self {
+    pub fn of(fields: &impl prost::Message) -> Self {
         Self::from(fields.encode_to_vec())
     }
 
-    pub(crate) const fn len(&self) -> usize {
+    /// Returns the number of encoded bytes that have not been moved into a chunk yet.
+    #[allow(clippy::len_without_is_empty, reason = "it is a size, not a number of items")]
+    pub const fn len(&self) -> usize {
         self.len
     }
 
@@ -269,7 +271,7 @@ impl LazyMessage {
     }
 
     /// Returns the encoded length of the records that have not been read yet.
-    pub(crate) const fn unread_len(&self) -> usize {
+    pub const fn unread_len(&self) -> usize {
         self.unread_len
     }
 
@@ -396,7 +398,7 @@ impl LazyMessage {
 
     /// Prepends the 5-byte gRPC frame header: the compression flag and the length. The pieces of a
     /// response share one frame.
-    pub(crate) fn into_frame(self) -> Self {
+    pub fn into_frame(self) -> Self {
         let later_len = match self.piece {
             Some(Piece { is_first: false, .. }) => return self,
             Some(Piece { later_len, .. }) => later_len,
@@ -414,7 +416,8 @@ impl LazyMessage {
         self
     }
 
-    pub(crate) fn append(&mut self, mut other: Self) {
+    /// Adds `other` at the end.
+    pub fn append(&mut self, mut other: Self) {
         self.count(other.len, other.items, other.largest);
         self.unread_len += other.unread_len;
         self.unread_items += other.unread_items;
@@ -425,7 +428,7 @@ impl LazyMessage {
     /// Encodes the next [`CHUNK_BYTES`] bytes, or slightly more, and removes them from the message.
     ///
     /// Encoding stops early at records that have not been read yet, so the chunk may be empty.
-    pub(crate) fn next_chunk(&mut self) -> BodyChunk {
+    pub fn next_chunk(&mut self) -> BodyChunk {
         let bytes = Vec::with_capacity(self.len.min(256 + 96 * self.items).min(CHUNK_BYTES / 8));
         let mut to = ChunkWriter { bytes, ..ChunkWriter::default() };
         while to.bytes.len() + to.value_bytes < CHUNK_BYTES

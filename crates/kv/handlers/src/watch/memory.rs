@@ -1,0 +1,50 @@
+//! Accounts for the memory of a watch stream, and sizes its batches to the memory that is left.
+
+use raftwright::internal::budget::SMALL_CALL_BYTES;
+use raftwright_store::{KeyChange, Keys};
+
+use super::WatchStream;
+use crate::backend::Backend;
+use crate::backend::Observation;
+use crate::caller::SHARED_VALUE_BYTES;
+use crate::read::lazy_message::records_of;
+use crate::watch::feed::{EVENT_BYTES, watcher_bytes};
+
+impl<B: Backend> WatchStream<B> {
+    /// Charges a new watcher of `keys` to the connection. Returns `false` if there is no room for it.
+    pub(super) fn charge_watcher(&mut self, keys: &Keys) -> bool {
+        if let Err(error) = self.etcd.caller().account.check_lasting_room(watcher_bytes(keys)) {
+            let why = format!("{error}; raise --client-memory, or watch fewer keys");
+            self.etcd.record(Observation::WatchRefused(&why));
+            return false;
+        }
+        self.charge.grow(watcher_bytes(keys));
+        true
+    }
+
+    /// Releases the memory of a watcher that has been removed.
+    pub(super) fn release_watcher(&mut self, keys: &Keys) {
+        self.charge.set(self.charge.bytes() - watcher_bytes(keys));
+        assert_eq!(self.charge.bytes() == 0, self.watchers.is_empty(), "only watchers are charged");
+    }
+
+    /// Returns the target size of a batch. Without spare memory, batches are so small that they never
+    /// wait, and that a frozen client holds little.
+    pub(super) fn batch_bytes(&self) -> usize {
+        if self.etcd.caller().budget().spare_bytes() >= self.options.copies * EVENT_BYTES {
+            EVENT_BYTES
+        } else {
+            SMALL_CALL_BYTES / 2 / self.options.copies
+        }
+    }
+
+    /// Returns the memory that sending `events` takes, apart from values that watchers share.
+    pub(super) fn own_bytes(&self, events: &[KeyChange]) -> usize {
+        let mut bytes = 0;
+        for record in records_of(events) {
+            let is_shared = self.options.copies == 1 && record.value().len() >= SHARED_VALUE_BYTES;
+            bytes += record.as_bytes().len() - if is_shared { record.value().len() } else { 0 };
+        }
+        self.options.copies * bytes
+    }
+}
