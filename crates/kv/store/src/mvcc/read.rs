@@ -13,6 +13,7 @@ use crate::command::txn::{
 use crate::lsm::{ReadMode, Revision};
 use crate::watch::watcher::WatchFilter;
 
+use super::ReadView;
 use super::history::ChangeHistory;
 use super::layers::{Layers, NEWEST, Version};
 use super::whole::ALL;
@@ -81,12 +82,18 @@ impl MvccMap {
         if let Err(rejection) = self.check_revision(range.revision) {
             return Answering::Done(StoreAnswer::Rejected(rejection));
         }
-        let revision = self.revision;
-        let oldest = if range.revision == 0 { revision } else { range.revision };
-        self.answer(oldest, move |layers, mode| {
-            let found = layers.read_range(&range, &mut Budget::new(BATCH_BYTES), mode)?;
-            Ok(StoreAnswer::Range { revision, found })
-        })
+        let view = self.read_view(if range.revision == 0 { self.revision } else { range.revision });
+        let answer = |view: &ReadView, range: &Range, mode| {
+            let found = view.read_page(range, mode)?;
+            Ok(StoreAnswer::Range { revision: view.revision(), found })
+        };
+        let rejected = |error: ReadError| StoreAnswer::Rejected(error.into());
+        match answer(&view, &range, ReadMode::Fast) {
+            Err(ReadError::WouldBlock) => Answering::Slow(Box::new(move || {
+                answer(&view, &range, ReadMode::Blocking).unwrap_or_else(rejected)
+            })),
+            result => Answering::Done(result.unwrap_or_else(rejected)),
+        }
     }
 
     /// Runs `read` immediately if it needs only memory.
@@ -183,8 +190,38 @@ impl MvccMap {
     }
 }
 
+impl ReadView {
+    /// Reads the first records of `range`, up to about [`BATCH_BYTES`], and counts the whole range.
+    fn read_page(&self, range: &Range, mode: ReadMode) -> Result<Found, ReadError> {
+        let mut found = Found::default();
+        let (mut rest, mut bytes) = (range.clone(), 0);
+        let mut has_rest = range.only != Only::Count;
+        while has_rest {
+            let mut batch = if found.records.is_empty() {
+                self.read(&rest, mode)?
+            } else {
+                self.read_within(&rest, BATCH_BYTES.saturating_sub(bytes), mode)?
+            };
+            bytes += batch.bytes;
+            let is_at_limit = rest.limit > 0 && batch.records.len() as u64 == rest.limit;
+            rest.limit = rest.limit.saturating_sub(batch.records.len() as u64);
+            found.records.append(&mut batch.records);
+            let Some(next) = batch.next else {
+                found.count = found.records.len() as u64;
+                return Ok(found);
+            };
+            rest.keys = rest.keys.starting_at(next);
+            has_rest = !is_at_limit && !batch.is_full;
+        }
+        found.count = self.count(&range.keys, range.revision, mode)?;
+        found.more = range.only != Only::Count && found.count > found.records.len() as u64;
+        Ok(found)
+    }
+}
+
 impl Layers {
-    /// Reads a range. The caller must have checked that its revision is readable.
+    /// Reads a range within a transaction, whose earlier changes no view has. The caller must have
+    /// checked that its revision is readable.
     ///
     /// At an older revision, the cost grows with the number of keys in the range and with their
     /// changes since that revision.

@@ -174,7 +174,12 @@ impl ReadView {
     /// # Errors
     /// See [`ReadError`].
     pub fn count(&self, keys: &Keys, revision: u64, mode: ReadMode) -> Result<u64, ReadError> {
-        Ok(self.layers.count(keys, self.checked(revision)?, mode)?)
+        let revision = self.checked(revision)?;
+        if revision == self.revision && *keys == Keys::ALL {
+            // The estimate is exact for all keys. It reads no file, so it works even if one is corrupt.
+            return Ok(self.layers.estimate_count(keys));
+        }
+        Ok(self.layers.count(keys, revision, mode)?)
     }
 
     /// Returns the first records of a range, up to the range's limit.
