@@ -13,8 +13,8 @@ use raftwright_protocol::{Address, IdempotencyKey};
 use raftwright_replica::server::NoConnection;
 
 use crate::client::VirtualClient;
-use crate::client::watchers::Watchers;
 use crate::disk::FailureMode;
+use crate::etcd::EtcdClients;
 use crate::faults::RunSettings;
 use crate::host::{Host, Incoming, address, alternative_address, connection_id};
 use crate::network::{DialResult, Participant, WireEnd, WireId};
@@ -36,8 +36,8 @@ pub(crate) struct Cluster {
     pub hosts: Vec<Host>,
     /// The clients.
     pub clients: Vec<VirtualClient>,
-    /// Simulated clients of etcd's Watch API.
-    pub(crate) watchers: Watchers,
+    /// The clients of etcd's API and its handlers, if the run has them.
+    pub(crate) etcd: Option<EtcdClients>,
     /// Hosts that stay down, unless they are needed for a quorum.
     pub dead: BTreeSet<usize>,
     /// Connections from unknown peers that a server is allowed to accept, because the peer only
@@ -98,10 +98,10 @@ impl Cluster {
         }
 
         let mut cluster = Self {
+            etcd: world.settings.has_etcd_clients.then(|| EtcdClients::new(&world)),
             world,
             hosts,
             clients: Vec::new(),
-            watchers: Watchers::new(plan.seed),
             dead: BTreeSet::new(),
             claims: BTreeSet::new(),
             lost: BTreeSet::new(),
@@ -158,7 +158,7 @@ impl Cluster {
                     Participant::UnknownPeer(_) => {}
                 }
             }
-            self.watchers.take_turn(&mut self.world, &self.hosts);
+            self.run_etcd_clients();
         }
     }
 

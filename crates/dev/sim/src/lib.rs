@@ -16,6 +16,7 @@
 //! [`Violation`] if a guarantee is broken. Start reading at [`run()`].
 //!
 //! The simulator does not cover what `Node` adds to `Server`: sockets, threads and the real clock.
+//! Of etcd's API, it runs the handlers for keys, leases and watches, but not HTTP, TLS or logins.
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
@@ -48,6 +49,7 @@ mod checkers;
 mod client;
 mod cluster;
 pub mod disk;
+mod etcd;
 mod faults;
 mod host;
 pub mod linear;

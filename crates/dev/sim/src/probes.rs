@@ -304,7 +304,6 @@ probes! {
     WatchFromFuture "watch from a future revision"
         "a watch started at a revision that the member had not reached yet",
     WatchBehind "watch behind the feed" "a lagging watch read changes from the store's history",
-    WatchSharesPass "watch shares a pass" "a lagging watch read changes from a shared block",
     WatchInPieces "watch reads a revision in pieces"
         "the changes of one revision did not fit into one read",
     WatchReadsSnapshot "watch reads a snapshot"
@@ -323,14 +322,10 @@ probes! {
         "a watcher received a value that is larger than any memtable",
     WatchEndOfLease "watch sees the end of a lease"
         "a watcher received the deletion of a lease's keys",
-    FeedAfterSnapshot "snapshot installed under a watcher"
-        "a snapshot replaced the store of a member with watchers",
-    FeedCompacted "feed compacted"
-        "changes were compacted before a member's change feed had read them",
-    ListAtOlderRevision "list at an older revision"
-        "keys changed between two pages of a paginated list",
-    ListCompacted "list compacted"
-        "the revision of a paginated list was compacted between two pages",
+    WatchDenied "watch denied" "a watcher was refused or canceled, because its user lacked permission",
+    EtcdAnswered "etcd call answered" "a handler of etcd's API answered a call",
+    EtcdLargeResult "etcd result read while sent"
+        "a response did not fit into memory, and was read as the client received it",
     HistoryCompacted "history compacted" "a client compacted the key-value history",
     LargeRangeDeleted "large range deleted"
         "one operation deleted sixteen or more keys, which fills several small memtables",

@@ -100,6 +100,14 @@ impl AuthorityChecker {
         Ok(())
     }
 
+    /// Returns `true` if the user may read all of `ranges` at the index `since`, or at a later one.
+    pub(super) fn may_have_read(&self, since: Index, ranges: &[Keys]) -> bool {
+        let later = self.changes.range(since..).filter_map(|(_, rights)| rights.as_ref());
+        let allows =
+            |rights: &Rights| ranges.iter().all(|keys| rights.allow_keys(Access::Read, keys));
+        self.rights_at(since).into_iter().chain(later).any(allows)
+    }
+
     /// Returns `true` if there is a key for which the user lacks this access at this log index.
     pub(super) fn is_restricted(&self, at: Index, access: Access) -> bool {
         !self.rights_at(at).is_ok_and(|rights| rights.allow_keys(access, &Keys::prefix("")))

@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raftwright_core::{Index, Term};
+use raftwright_store::SMALL_READS_BYTES_MAX;
 use raftwright_store::{
     Command, Compare, CompareOp, Done, Found, Keys, Only, Query, Range, Record, RecordMeta,
     Retention, StoreAnswer, StoreRejection, TIMER_FORMAT, Test, Txn, TxnOp,
@@ -65,8 +66,14 @@ impl MapModel {
     }
 
     /// Returns the newest revision as of a log index.
-    fn revision_at(&self, applied: Index) -> u64 {
+    pub(super) fn revision_at(&self, applied: Index) -> u64 {
         EMPTY + self.revisions.partition_point(|(at, _)| *at <= applied) as u64
+    }
+
+    /// Returns the log index of the entry that created a revision, or 0 if there is none.
+    pub(super) fn index_of(&self, revision: u64) -> Index {
+        let position = revision.checked_sub(EMPTY + 1);
+        position.and_then(|it| self.revisions.get(it as usize)).map_or(Index(0), |(at, _)| *at)
     }
 
     /// Returns the revision up to which the history was compacted as of a log index.
@@ -274,7 +281,7 @@ impl MapModel {
             }
         }
         let has_lease = |op: &TxnOp| match op {
-            TxnOp::Update { lease: Some(lease), .. } => self.leases.contains_key(lease),
+            TxnOp::Update { lease: Some(lease @ 1..), .. } => self.leases.contains_key(lease),
             _ => true,
         };
         if !ops.iter().all(has_lease) {
@@ -282,6 +289,7 @@ impl MapModel {
         }
         let next = self.revision() + 1;
         let mut done = Vec::new();
+        let mut small_bytes = SMALL_READS_BYTES_MAX;
         for op in ops {
             done.push(match op {
                 TxnOp::Put(key, value) => {
@@ -304,7 +312,11 @@ impl MapModel {
                     Done::Deleted(gone.len() as u64)
                 }
                 TxnOp::Get(range) => {
-                    Done::Got(select_records(range, self.records_at(&range.keys, next)))
+                    let mut found = select_records(range, self.records_at(&range.keys, next));
+                    if range.omits_large {
+                        omit_large_records(&mut found, &mut small_bytes);
+                    }
+                    Done::Got(found)
                 }
                 // The workload does not generate these operations.
                 TxnOp::Update { .. } | TxnOp::Txn(_) => continue,
@@ -336,7 +348,7 @@ impl MapModel {
     }
 
     /// Returns the records of these keys at a revision, without deleted ones.
-    fn records_at(&self, keys: &Keys, revision: u64) -> Vec<Record> {
+    pub(super) fn records_at(&self, keys: &Keys, revision: u64) -> Vec<Record> {
         let at = |states: &Vec<Record>| {
             let last = states.iter().rfind(|record| record.mod_revision() <= revision);
             last.filter(|record| !record.is_deleted()).cloned()
@@ -440,8 +452,20 @@ fn select_records(range: &Range, mut records: Vec<Record>) -> Found {
     Found { records, count: count as u64, more }
 }
 
+/// Keeps the first records that fit into the `bytes` that are left for the reads of a transaction.
+fn omit_large_records(found: &mut Found, bytes: &mut u64) {
+    for (position, record) in found.records.iter().enumerate() {
+        let Some(left) = bytes.checked_sub(record.as_bytes().len() as u64) else {
+            found.records.truncate(position);
+            found.more = true;
+            return;
+        };
+        *bytes = left;
+    }
+}
+
 /// Encodes a record of the key-value store as specified in `docs/reference/store-format.md`.
-fn encode_record(key: &[u8], value: &[u8], meta: RecordMeta) -> Record {
+pub(super) fn encode_record(key: &[u8], value: &[u8], meta: RecordMeta) -> Record {
     let numbers = [meta.create_revision, meta.mod_revision, meta.version, meta.lease];
     let numbers = numbers.map(u64::to_le_bytes).concat();
     let length = (key.len() as u32).to_le_bytes();

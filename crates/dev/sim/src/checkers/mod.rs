@@ -22,6 +22,7 @@ mod databases;
 mod disks;
 mod durability;
 mod elections;
+mod etcd_calls;
 mod final_checks;
 mod history;
 mod idempotency;
@@ -64,9 +65,10 @@ use crate::trace::TraceEvent;
 pub(crate) use clients::{StartedRead, StartedWrite, WatchProgress};
 pub use commits::is_quorum;
 pub(crate) use disks::error_of_start;
+pub(crate) use etcd_calls::{EtcdRequest, StartedCall};
 pub(crate) use idempotency::KeyedCall;
 pub(crate) use state_files::{corruption_on_disk, files_of_checkpoint, path_of, unlisted_files};
-pub(crate) use watches::{WatchEvent, WatchHistory};
+pub(crate) use watches::WatchHistory;
 
 /// All checkers of a simulated run, and the first violation that they found.
 #[derive(Debug, Default)]

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftwright_log::{ListedFile, SnapshotError, SnapshotInfo, SnapshotReader};
 use raftwright_replica::replica::{Ready, Replica};
 use raftwright_replica::storage::snapshots::restore_from_reader;
-use raftwright_store::{Query, Storage, StorageOptions, has_messages};
+use raftwright_store::{Storage, StorageOptions, has_messages};
 
 use super::{CheckResult, Checkers, disks};
 use crate::disk::{FileContents, STATE_FILE, SimulatedDisk};
@@ -76,7 +76,7 @@ impl Checkers {
     }
 
     /// Checks that an injected fault explains why a client's read failed as unreadable.
-    pub(super) fn check_unreadable(&mut self, query: &Query) {
+    pub(super) fn check_unreadable(&mut self, query: &impl std::fmt::Debug) {
         self.probe(Probe::ReadUnreadable);
         if !self.state_files.hosts.keys().any(|host| self.may_be_unreadable(*host)) {
             self.fail(

@@ -14,14 +14,24 @@
 //!   record is not compacted.
 //! - `is_create`: an event's create revision equals its mod revision if, and only if, the key did
 //!   not exist before.
+//! - `kept`: a compaction does not cancel a watcher that has caught up, if the member has the memory.
+//! - `liveness`: after the faults, every watcher catches up (`etcd/mod.rs`).
+//!
+//! The checker `authority` also checks that a watcher gets no event once its user has lost the keys.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raftwright_core::Index;
+use raftwright_handlers::messages::event::EventType;
+use raftwright_handlers::messages::{Event, KeyValue};
+use raftwright_handlers::{Code, Status};
 use raftwright_store::Record;
+use raftwright_store::RecordMeta;
 use raftwright_store::watcher::WatchFilter;
 
+use super::etcd_calls::is_unreadable;
+use super::map::encode_record;
 use super::map::{MapModel, selects_key};
 use super::{Checkers, NamedCheckResult};
 use crate::client::queue::{HUGE_VALUE_BYTES, LARGE_BATCH};
@@ -32,11 +42,28 @@ const OLD_REVISIONS: u64 = 20;
 
 /// An event as a client receives it.
 #[derive(Clone, Debug)]
-pub(crate) struct WatchEvent {
+struct WatchEvent {
     /// New record of the key.
-    pub record: Record,
+    record: Record,
     /// The key's previous record.
-    pub previous: Option<Record>,
+    previous: Option<Record>,
+}
+
+impl From<&Event> for WatchEvent {
+    fn from(event: &Event) -> Self {
+        let record_of = |it: &KeyValue| {
+            let meta = RecordMeta {
+                create_revision: it.create_revision.cast_unsigned(),
+                mod_revision: it.mod_revision.cast_unsigned(),
+                version: it.version.cast_unsigned(),
+                lease: it.lease.cast_unsigned(),
+            };
+            encode_record(&it.key, &it.value, meta)
+        };
+        let record = record_of(event.kv.as_ref().expect("an event has a key"));
+        assert_eq!(record.is_deleted(), event.r#type() == EventType::Delete, "{event:?}");
+        Self { record, previous: event.prev_kv.as_ref().map(record_of) }
+    }
 }
 
 /// The request that created a watch, and everything that its client has received.
@@ -117,8 +144,7 @@ impl WatchHistory {
         let before = map.record_before(record);
         // As in etcd, a watcher that lags gets no previous records for the compacted revision.
         let is_dropped = previous.is_none() && map.was_compacted_at(revision);
-        let has_previous =
-            self.selection.has_previous && revision > self.selection.compacted && !is_dropped;
+        let has_previous = self.selection.has_previous && !is_dropped;
         let (checker, what) = if !self.wants(record) {
             ("watch filter", "that does not match its filter")
         } else if revision < self.start {
@@ -146,9 +172,10 @@ impl Checkers {
     pub(crate) fn check_watch_response(
         &mut self,
         watch: &mut WatchHistory,
-        events: &[WatchEvent],
+        events: &[Event],
         through: u64,
     ) {
+        let events = &Vec::from_iter(events.iter().map(WatchEvent::from));
         let is_unsorted = |pair: &[WatchEvent]| {
             let (one, next) = (&pair[0].record, &pair[1].record);
             one.mod_revision() == next.mod_revision() && one.key() > next.key()
@@ -194,36 +221,56 @@ impl Checkers {
         (watch.known, watch.progress) = (revision, revision);
     }
 
-    /// Checks a watch that a member cancels because of a compaction. As of log index `applied`, the
-    /// watch's next revision must be compacted, and `compacted` must be the first revision that is
-    /// still available.
+    /// Checks a watch that a member cancels because the history is compacted before the revision
+    /// `compacted`. `must_be_kept` says that the member had the missing events in memory.
     pub(crate) fn check_watch_compacted(
         &mut self,
         watch: &WatchHistory,
         compacted: u64,
-        applied: Index,
+        must_be_kept: bool,
     ) {
         self.probe(Probe::WatchCompacted);
-        let oldest = self.applied.map.oldest_revision(applied);
-        if watch.known >= oldest || compacted != oldest + 1 {
-            let what = format!(
-                "was wrongly canceled with compact revision {compacted}; the history is compacted \
-                 up to {oldest}"
-            );
+        let what = format!("was wrongly canceled with compact revision {compacted}");
+        if watch.known + 1 >= compacted || !self.applied.map.was_compacted_at(compacted) {
             self.fail_watch("watch resumable", watch, &what);
+        } else if must_be_kept {
+            self.fail_watch("watch kept", watch, &what);
         }
     }
 
-    /// Checks a member's change feed, from which its watchers read, when the feed finds that the
-    /// changes after revision `after` are compacted. This is allowed only if the state was restored
-    /// from a snapshot.
-    pub(crate) fn check_missed_changes(&mut self, after: u64, restored_revision: u64) {
-        self.probe(Probe::FeedCompacted);
-        if restored_revision == 0 {
-            self.fail(
-                "watch reliable",
-                format!("a change feed missed the changes after revision {after}"),
+    /// Checks that the user with limited permissions was allowed to read the watched keys when the last
+    /// of `events` had happened, and after the watch was requested at the index `requested_at`.
+    pub(crate) fn check_watch_permission(
+        &mut self,
+        watch: &WatchHistory,
+        events: &[Event],
+        requested_at: Index,
+    ) {
+        let last = events.last().map_or(0, |event| WatchEvent::from(event).record.mod_revision());
+        let since = requested_at.max(self.applied.map.index_of(last));
+        if !self.authority.may_have_read(since, std::slice::from_ref(&watch.selection.keys)) {
+            self.fail_watch(
+                "authority",
+                watch,
+                &format!("received revision {last} without permission"),
             );
+        }
+    }
+
+    /// Checks a watcher that was refused or canceled, for which only permissions are a reason.
+    pub(crate) fn check_watch_denied(&mut self, reason: &str, is_limited: bool) {
+        self.probe(Probe::WatchDenied);
+        if !is_limited || !reason.contains("permission denied") {
+            self.fail("watch reliable", format!("a watcher was canceled: {reason}"));
+        }
+    }
+
+    /// Checks the error that has ended a watch stream. Clients resume only after `Unavailable`.
+    pub(crate) fn check_watch_end(&mut self, status: &Status) {
+        if is_unreadable(status) {
+            self.check_unreadable(&"a watch");
+        } else if status.code != Code::Unavailable {
+            self.fail("watch resumable", format!("a watch stream ended with {status:?}"));
         }
     }
 

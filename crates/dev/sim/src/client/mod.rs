@@ -5,7 +5,6 @@
 
 mod local;
 pub(crate) mod queue;
-pub(crate) mod watchers;
 pub(crate) mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};

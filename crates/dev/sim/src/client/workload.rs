@@ -46,7 +46,7 @@ const TXN_KEYS: [&[u8]; 5] = [b"yard/1", b"yard/2", b"yard/3", b"yard/4", b"yard
 const GREEDY_ONE_IN: u64 = 8;
 
 /// Name of the user with limited permissions, and of that user's role.
-const USER: &str = "alice";
+pub(crate) const USER: &str = "alice";
 
 /// Number of reads that the greedy client submits at once.
 const GREEDY_READS: usize = 200;
@@ -551,7 +551,7 @@ fn random_permissions(random: &mut Random) -> Vec<Permission> {
 }
 
 /// Returns a random one of the [`TXN_KEYS`] keys.
-pub(super) fn random_key(random: &mut Random) -> Bytes {
+pub(crate) fn random_key(random: &mut Random) -> Bytes {
     Bytes::from_static(pick(random, TXN_KEYS))
 }
 

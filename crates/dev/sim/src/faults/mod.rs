@@ -369,6 +369,8 @@ pub(crate) struct RunSettings {
     pub has_queue: bool,
     /// Whether clients compact the MVCC history.
     pub has_compactions: bool,
+    /// Whether members run the handlers of etcd's API, and have clients that use them.
+    pub has_etcd_clients: bool,
     /// Whether administrators also add learners and invite servers.
     pub has_invitations: bool,
     /// Interval at which the members' state hashes are compared, in milliseconds. `None` disables
@@ -449,15 +451,23 @@ impl RunSettings {
             settings.byzantine = None;
         }
 
-        // Draw the features that the clients and the leader use.
-        let has_users = random_stream(plan.seed, "users", 0).below(USERS_ONE_IN) == 0;
+        // Draw the features that the clients and the leader use. The handlers of etcd's API have much to
+        // do with users and compactions, so runs with both are more frequent.
+        settings.has_etcd_clients = schedule == Schedule::Random
+            && settings.clients > 0
+            && random_stream(plan.seed, "etcd", 0).below(2) == 0;
+        let has = |name, one_in: u64| {
+            let one_in = if settings.has_etcd_clients { one_in.min(3) } else { one_in };
+            random_stream(plan.seed, name, 0).below(one_in) == 0
+        };
+        let (has_users, compacts) =
+            (has("users", USERS_ONE_IN), has("compactions", COMPACTIONS_ONE_IN));
         settings.has_users = has_users && settings.clients > 1;
         settings.has_keys = random_stream(plan.seed, "keys", 0).below(KEYS_ONE_IN) == 0;
         // Leases and compactions need version 1 of the commands, so they are rejected until the
         // upgrade.
         settings.has_leases = random_stream(plan.seed, "leases", 0).below(LEASES_ONE_IN) == 0;
         settings.slow_down_machine_for_leases(plan.seed);
-        let compacts = random_stream(plan.seed, "compactions", 0).below(COMPACTIONS_ONE_IN) == 0;
         settings.has_compactions = compacts || settings.mixed_versions;
         settings.has_invitations = random_stream(plan.seed, "invitations", 0).below(4) == 0;
         let random = &mut random_stream(plan.seed, "verify", 0);

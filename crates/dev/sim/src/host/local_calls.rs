@@ -1,11 +1,11 @@
 //! The server side of in-process clients, which run inside a simulated server instead of connecting
-//! over the network. They submit operations through [`LocalClients`], as the handlers of etcd's API
-//! do.
+//! over the network. They submit operations through [`LocalClients`], and so do the handlers of etcd's
+//! API.
 //!
 //! The checkers verify that a *polite* client, which has only a few requests in flight, is served
 //! promptly even while the greedy client floods the server.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use raftwright_protocol::{Answer, Outcome, Reason, Request, UserId};
 use raftwright_replica::server::{LocalClient, LocalClients, Operation};
 use raftwright_replica::{Authorization, Queries};
 
-use super::Process;
+use super::{Host, Process};
 use crate::host::observed_store::ObservedStore;
 use crate::probes::Probe;
 use crate::world::World;
@@ -46,6 +46,9 @@ pub(super) struct LocalCalls {
     open: BTreeMap<OpId, OpenCall>,
     /// The number of failed operations of each non-greedy client, by [`LocalCaller::number`].
     failures: BTreeMap<u64, u32>,
+    /// The operations that the handlers of etcd's API have in progress.
+    of_handlers: BTreeSet<OpId>,
+    handler_results: Vec<(OpId, Result<Answer, ClientError>)>,
 }
 
 #[derive(Debug)]
@@ -64,7 +67,62 @@ impl LocalCalls {
     pub(super) fn new(world: &World, address: String, host: usize, start: u64) -> Self {
         let random = &mut random_stream(world.plan.seed, "process", start << 16 | host as u64);
         let clients = LocalClients::new(address, random.next_u128(), random.next_u64());
-        Self { clients, last_id: 0, open: BTreeMap::new(), failures: BTreeMap::new() }
+        Self {
+            clients,
+            last_id: 0,
+            open: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            of_handlers: BTreeSet::new(),
+            handler_results: Vec::new(),
+        }
+    }
+}
+
+impl Host {
+    /// Submits an operation of a handler of etcd's API, with a timeout in milliseconds. The server must be
+    /// running.
+    pub(crate) fn submit_for_handler(
+        &mut self,
+        world: &mut World,
+        op: Op,
+        client: LocalClient,
+        user: UserId,
+        timeout: u64,
+    ) -> OpId {
+        world.set_current_actor(self.participant());
+        let Process { local, due, .. } = self.process.as_mut().expect("the server is running");
+        local.last_id += 1;
+        let (id, applies_locally) = (OpId(local.last_id), matches!(op, Op::Write(_)));
+        let operation = Operation {
+            id,
+            applies_locally,
+            op,
+            client,
+            user,
+            timeout,
+            wants_token: false,
+            sharers: 0,
+            relayed_for: None,
+        };
+        local.of_handlers.insert(id);
+        local.clients.submit(world.now(), operation, id);
+        *due = Some(world.now());
+        id
+    }
+
+    /// Cancels an operation of a handler, unless it has finished.
+    pub(crate) fn cancel_for_handler(&mut self, world: &mut World, id: OpId) {
+        world.set_current_actor(self.participant());
+        if let Some(process) = self.process.as_mut().filter(|it| it.local.of_handlers.contains(&id))
+        {
+            process.local.clients.cancel(world.now(), id);
+            process.due = Some(world.now());
+        }
+    }
+
+    /// Returns the handlers' operations that have finished since the last call.
+    pub(crate) fn take_handler_results(&mut self) -> Vec<(OpId, Result<Answer, ClientError>)> {
+        self.process.as_mut().map(|it| mem::take(&mut it.local.handler_results)).unwrap_or_default()
     }
 }
 
@@ -135,6 +193,10 @@ impl Process {
     pub(super) fn finish_local_calls(&mut self, world: &mut World) {
         self.local.clients.release_applied(world.now(), &self.server);
         for (key, result) in self.local.clients.take_results().collect::<Vec<_>>() {
+            if self.local.of_handlers.remove(&key) {
+                self.local.handler_results.push((key, result.map(|success| success.answer)));
+                continue;
+            }
             let Some(OpenCall { caller, id, query, applies_locally }) =
                 self.local.open.remove(&key)
             else {

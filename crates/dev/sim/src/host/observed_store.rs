@@ -120,20 +120,8 @@ pub(crate) struct MachineActivity {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StoreState<'a> {
     pub(crate) store: &'a Store,
-    /// Index of the last command that the store has applied.
-    pub(crate) applied: Index,
     /// Revision of the snapshot that the store was restored from, or 0 if there was none.
     pub(crate) restored_revision: u64,
-    /// The store's files, if it uses any.
-    pub(crate) files: Option<&'a StateFiles>,
-}
-
-impl StoreState<'_> {
-    /// Returns `true` if a read failed because of corruption that the server has already detected.
-    pub(crate) fn is_corruption(&self, rejection: &StoreRejection) -> bool {
-        *rejection == StoreRejection::Unreadable
-            && self.files.and_then(StateFiles::corruption).is_some()
-    }
 }
 
 /// Gives the checkers access to a server's current state machine.
@@ -211,7 +199,6 @@ struct ObservedState {
     wakes: u32,
     /// Revision of the snapshot that the store was restored from, or 0 if there was none.
     restored_revision: u64,
-    files: Option<StateFiles>,
     flaw: Flaw,
     activity: MachineActivity,
 }
@@ -266,6 +253,11 @@ impl StoreObserver {
         self.view.try_read(|_, _| ()).is_ok()
     }
 
+    /// Returns the handle through which an application reads the state.
+    pub(crate) fn view(&self) -> StateView<ObservedStore> {
+        self.view.clone()
+    }
+
     /// Returns the flaw that was injected into the state, or [`Flaw::NONE`].
     pub(crate) fn flaw(&self) -> Flaw {
         self.read(|state| state.flaw)
@@ -289,9 +281,7 @@ impl StoreObserver {
             return;
         }
         self.read(|state| {
-            let applied = state.trail.last().map_or(Index(0), |last| last.at.index);
-            let (restored_revision, files) = (state.restored_revision, state.files.as_ref());
-            read(StoreState { store: &state.store, applied, restored_revision, files });
+            read(StoreState { store: &state.store, restored_revision: state.restored_revision });
         });
     }
 
@@ -331,6 +321,11 @@ impl ObservedStore {
         }
         let state = ObservedState { store, ..ObservedState::default() };
         Self { state: Arc::new(Mutex::new(state)), limits, database: None }
+    }
+
+    /// Calls `read` on the wrapped store.
+    pub(crate) fn with_store<T>(&self, read: impl FnOnce(&Store) -> T) -> T {
+        read(&lock(&self.state).store)
     }
 
     /// Wraps a snapshot of the store, so that it includes the trail, the alarm and the flaw.
@@ -434,9 +429,7 @@ impl StateMachine for ObservedStore {
 #[deny(clippy::missing_trait_methods, reason = "as above")]
 impl FileStorage for ObservedStore {
     fn use_files(&mut self, files: StateFiles) {
-        let mut state = lock(&self.state);
-        state.store.use_files(files.clone());
-        state.files = Some(files);
+        lock(&self.state).store.use_files(files);
     }
 
     fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {

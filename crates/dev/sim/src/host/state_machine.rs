@@ -48,6 +48,19 @@ impl Host {
         }
     }
 
+    /// Returns the revision of the snapshot that the store was restored from, which is 0 if there was
+    /// none. Returns `None` if the store is not readable.
+    pub(crate) fn restored_revision(&self) -> Option<u64> {
+        let mut revision = None;
+        self.read_store(|state| revision = Some(state.restored_revision));
+        revision
+    }
+
+    /// Returns the index of the last entry that the member has applied, or 0 if there is no member.
+    pub(crate) fn applied_index(&self) -> raftwright_core::Index {
+        self.member().map(|member| member.replica().applied_index()).unwrap_or_default()
+    }
+
     /// Completes the state machine's pending job immediately.
     pub(crate) fn complete_machine_job(&mut self, world: &mut World) {
         if let Some(process) = &mut self.process {

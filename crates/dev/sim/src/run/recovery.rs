@@ -41,7 +41,7 @@ use crate::world::random::{random_stream, shuffle};
 impl Cluster {
     /// Returns the normal time limit for recovery, in milliseconds. Every member must accept writes
     /// within this time after the faults have ended.
-    const fn recovery_time_max(&self) -> u64 {
+    pub(crate) const fn recovery_time_max(&self) -> u64 {
         10 * self.world.settings.t
     }
 
@@ -440,6 +440,7 @@ impl Cluster {
     pub(crate) fn finish_and_compare_members(&mut self) {
         self.stop_clients();
         self.wait_for_agreement(self.recovery_time_max());
+        self.finish_etcd_clients();
         self.wait_for_removal_notices();
         // Wait again, because a removed member may have deposed the leader. This happens if it was
         // told to campaign before its removal.
@@ -449,9 +450,6 @@ impl Cluster {
             Ok(members) => {
                 self.world.checkers.check_final_state(self.world.clock.now(), &members);
                 self.compare_member_states(&members);
-                if let Some((host, _)) = members.first() {
-                    self.watchers.finish(&mut self.world.checkers, &self.hosts[*host]);
-                }
             }
             Err(why) => self.world.checkers.fail("liveness", why),
         }

@@ -53,6 +53,7 @@ fn home_of_switch(path: &str) -> &'static str {
     match path.split('/').nth(1) {
         Some("core") => "crate",
         Some("store") => "raftwright_replica",
+        Some("handlers") => "raftwright_store",
         _ => "raftwright_core",
     }
 }
@@ -101,6 +102,8 @@ pub(crate) fn mutate_all(mutants: &[Mutant], target: &Path) -> PathBuf {
                 } else if is_root_of("lib/replica") {
                     // The store does not depend directly on raftwright-core.
                     text.push_str("\npub use raftwright_core::is_mutated;\n");
+                } else if is_root_of("kv/store") {
+                    text.push_str("\npub use raftwright_replica::is_mutated;\n");
                 } else if file.ends_with("Cargo.toml") {
                     text = without_tests(&text);
                 }

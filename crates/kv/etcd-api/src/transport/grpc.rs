@@ -140,11 +140,11 @@ async fn answer_stream(
 
 /// Encodes a group of stream responses as HTTP/2 data frames.
 fn frames_of(etcd: &Arc<Etcd>, call: Method, responses: Responses) -> Result<Frames, Status> {
-    let mut all = LazyMessage::default();
-    for message in responses? {
+    let responses = responses?;
+    for message in &responses {
         etcd.counters.count_sent(call, message.len());
-        all.append(message.into_frame());
     }
+    let all = LazyMessage::framed(responses);
     Ok(chunks(Arc::clone(etcd), all).map_ok(Frame::data).boxed())
 }
 

@@ -410,6 +410,16 @@ impl LazyMessage {
         self.prepend(head)
     }
 
+    /// Joins the responses of a stream, each in its gRPC frame.
+    #[must_use]
+    pub fn framed(responses: Vec<Self>) -> Self {
+        let mut all = Self::default();
+        for response in responses {
+            all.append(response.into_frame());
+        }
+        all
+    }
+
     fn prepend(mut self, head: Vec<u8>) -> Self {
         self.len += head.len();
         self.parts.push_front(Part::Encoded(head));

@@ -10,6 +10,8 @@ mod consensus;
 mod corruption;
 mod database;
 mod disk;
+mod etcd_calls;
+mod etcd_watches;
 mod health;
 mod idempotency;
 mod membership;
@@ -59,6 +61,8 @@ pub(crate) fn all() -> Vec<Mutant> {
         state_machine::ALL,
         database::ALL,
         store::ALL,
+        etcd_calls::ALL,
+        etcd_watches::ALL,
         state_files::ALL,
         users::ALL,
         idempotency::ALL,

@@ -68,6 +68,18 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "state-file-not-synced",
+        what: "an SSTable or value-log file is published without an fsync",
+        escaped: "synthetic",
+        caught_by: "state files",
+        edits: &[Edit {
+            file: "lib/log/src/snapshot/streamed.rs",
+            find: "        self.file.sync_all()",
+            replace: "        if MUTATED { return Ok(()); }
+        self.file.sync_all()",
+        }],
+    },
+    Mutant {
         name: "replaced-files-stay",
         what: "files that no checkpoint lists are never removed",
         escaped: "synthetic",

@@ -45,7 +45,7 @@ pub(super) const ALL: &[Mutant] = &[
             file: READ,
             find: "            _ if revision < self.oldest_readable() =>",
             replace: "            _ if revision < self.oldest_readable() && !MUTATED =>",
-        }],
+        }, Edit { file: "kv/store/src/mvcc/view.rs", find: "        ReadView {\n            revision: self.revision,", replace: "        let after = if MUTATED { after.min(self.oldest) } else { after };\n        ReadView {\n            revision: self.revision," }],
     },
     Mutant {
         name: "shorter-history",
