@@ -1,4 +1,24 @@
 //! Threading helpers that nodes and clients share.
+//!
+//! These are the threads of a node. The last three belong to the etcd-compatible server.
+//!
+//! | thread | work |
+//! |---|---|
+//! | `raft`, `raft-2` | the reactor and the state machine |
+//! | `raft-wal` | writes and syncs the log |
+//! | `raft-helper` | preallocates WAL segments, and reads old entries for lagging peers |
+//! | `raft-snapshot` | flushes memtables, writes and transfers snapshots, and finds and repairs corrupt files |
+//! | `raft-merge`, `raft-trash` | LSM compaction and value-log GC; gradual deletion of files |
+//! | `raft-host` | checks that the log's files are still in place, reads the log back, and measures memory and file descriptors |
+//! | `raft-hash` | hashes the state for comparison between members |
+//! | `raft-backup` | uploads the continuous backup |
+//! | `raft-bootstrap` | examines the backup target before a cluster is created |
+//! | `raft-accept`, `raft-dial` | TLS handshakes of the native protocol |
+//! | `raft-read` (up to 32) | `Node::read` closures, and reads that need the disk |
+//! | `raft-output`, `notices` | print the state machine's output and the server's log messages |
+//! | `http` | accepts HTTP connections, and serves `--health` |
+//! | `http-clients` (`--http-threads`) | etcd requests; each has helper threads for password hashing, large sorts and similar work |
+//! | `supervisor`, `top` | quota tracking and readiness notification; reports for `raft top` |
 
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
