@@ -27,6 +27,7 @@ mod full_disk;
 mod health;
 mod init;
 mod install;
+mod keys;
 mod listening;
 mod mistakes;
 mod owners;
