@@ -14,8 +14,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use raftwright_core::{Config, Direction, Index, LogId, Membership, NodeId, Random, Term, Time};
 use raftwright_log::{DataDir, LockHolder, Log, NodeState, Options, decode_entries};
-use raftwright_protocol::wire::FitnessReport;
-use raftwright_protocol::wire::SnapshotAnswer;
+use raftwright_protocol::wire::{FitnessReport, SnapshotAnswer};
 use raftwright_protocol::{Answer, Consistency, Request};
 use raftwright_replica::replica::{
     Chunk, Limits, Machine, Origin, OutgoingMessage, Ready, Replica, initial_membership, recovered,

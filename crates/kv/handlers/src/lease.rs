@@ -8,9 +8,7 @@ use raftwright_protocol::Consistency;
 use raftwright_protocol::users::{Access, Permissions, Scope};
 use raftwright_store::{Command, Store, StoreAnswer, StoreRejection};
 
-use crate::backend::Backend;
-use crate::backend::Observation;
-use crate::backend::write;
+use crate::backend::{Backend, Observation, write};
 use crate::caller::LISTED_BYTES;
 use crate::messages::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,

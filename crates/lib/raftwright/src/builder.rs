@@ -30,7 +30,6 @@ use crate::handle::SharedHandle;
 use crate::health::Checks;
 use crate::join::prepare_secret;
 use crate::net::handshake_threads::HandshakeThreads;
-use crate::notice;
 use crate::observe::Observed;
 use crate::runtime::context::NodeContext;
 use crate::runtime::listen::ListenAddress;
@@ -43,7 +42,7 @@ use crate::security::secret::Secret;
 use crate::security::tls::TlsKey;
 use crate::workers::output::Lines;
 use crate::workers::readers::Readers;
-use crate::{Failure, FailureClass, JoinToken, Node};
+use crate::{Failure, FailureClass, JoinToken, Node, notice};
 
 /// Default election timeout.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);

@@ -12,8 +12,7 @@ use raftwright_log::{SnapshotInfo, Space, SpareSegmentError};
 use raftwright_protocol::Reply;
 use raftwright_protocol::wire::Frame;
 use raftwright_replica::replica::{Chunk, LogRead, MachineResult, Origin};
-use raftwright_replica::server::ConnectionId;
-use raftwright_replica::server::DialId;
+use raftwright_replica::server::{ConnectionId, DialId};
 use raftwright_replica::storage::snapshots::SnapshotDone;
 use tokio::sync::mpsc;
 

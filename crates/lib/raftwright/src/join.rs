@@ -24,9 +24,8 @@ use tokio::time::sleep;
 
 use crate::client::{Client, ClientOptions};
 use crate::clients::join_tokens::redeem_join_token;
-use crate::notice;
 use crate::security::policy::Security;
-use crate::{Changes, Failure, FailureClass, JoinToken, Membership, Secret};
+use crate::{Changes, Failure, FailureClass, JoinToken, Membership, Secret, notice};
 
 /// Delay between attempts to redeem a join token or to be added to the cluster.
 const RETRY: Duration = Duration::from_secs(1);

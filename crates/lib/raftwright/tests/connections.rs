@@ -5,8 +5,7 @@ mod support;
 
 use std::time::{Duration, Instant};
 
-use raftwright::PeerTrust;
-use raftwright::{FailureClass, block_on};
+use raftwright::{FailureClass, PeerTrust, block_on};
 use raftwright_core::{Index, LogId, Message, NodeId, RequestVote, Term, VoteResponse};
 use raftwright_log::{Kind, NodeState, encode_entry};
 use raftwright_protocol::hello::{PeerIdentity, Role};

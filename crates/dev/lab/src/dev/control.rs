@@ -144,7 +144,7 @@ impl ControlSocket {
             for stream in listener.incoming().flatten() {
                 let events = events.clone();
                 // Without a thread, the connection is closed and the requester reports that.
-                let _ =
+                let _spawned =
                     thread::Builder::new().spawn(move || serve_control_request(&stream, &events));
             }
         };

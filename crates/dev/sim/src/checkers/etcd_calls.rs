@@ -382,7 +382,7 @@ impl Checkers {
             let is_right = expected == response
                 && state.has_changed == (before < revision)
                 && state.keys == State::at(map, revision).keys;
-            if is_right { Ok(before) } else { Err(expected) }
+            if is_right { Ok(before) } else { Err(Box::new(expected)) }
         };
         if !(1..=map.revision()).contains(&revision) {
             return Err((RESPONSES, format!("has the unknown revision {revision}")));

@@ -31,7 +31,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term, Time};
 use raftwright_protocol::Request;
 use raftwright_replica::replica::{Origin, Ready, Replica};
-use raftwright_store::{Command, LEASE_FORMAT, StoreAnswer, TIMER_FORMAT};
+use raftwright_store::{Command, Keys, LEASE_FORMAT, Record, StoreAnswer, TIMER_FORMAT};
 
 use super::Checkers;
 use super::applied::is_sent_once;
@@ -202,6 +202,12 @@ impl Checkers {
     /// last command until it expires.
     pub(crate) fn next_lease_end(&self) -> Option<(u64, u64)> {
         self.applied.map.next_lease_end()
+    }
+
+    /// Returns the ID of a lease to which a key is attached.
+    pub(crate) fn lease_with_keys(&self) -> Option<u64> {
+        let records = self.applied.map.records_at(&Keys::ALL, self.map_revision());
+        records.iter().map(Record::lease).find(|id| *id != 0)
     }
 
     /// Returns `true` if a lease was granted and has neither expired nor been revoked.

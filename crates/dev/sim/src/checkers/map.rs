@@ -20,10 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raftwright_core::{Index, Term};
-use raftwright_store::SMALL_READS_BYTES_MAX;
 use raftwright_store::{
     Command, Compare, CompareOp, Done, Found, Keys, Only, Query, Range, Record, RecordMeta,
-    Retention, StoreAnswer, StoreRejection, TIMER_FORMAT, Test, Txn, TxnOp,
+    Retention, SMALL_READS_BYTES_MAX, StoreAnswer, StoreRejection, TIMER_FORMAT, Test, Txn, TxnOp,
 };
 
 use super::CheckResult;

@@ -26,13 +26,11 @@ use raftwright_core::Index;
 use raftwright_handlers::messages::event::EventType;
 use raftwright_handlers::messages::{Event, KeyValue};
 use raftwright_handlers::{Code, Status};
-use raftwright_store::Record;
-use raftwright_store::RecordMeta;
 use raftwright_store::watcher::WatchFilter;
+use raftwright_store::{Record, RecordMeta};
 
 use super::etcd_calls::is_unreadable;
-use super::map::encode_record;
-use super::map::{MapModel, selects_key};
+use super::map::{MapModel, encode_record, selects_key};
 use super::{Checkers, NamedCheckResult};
 use crate::client::queue::{HUGE_VALUE_BYTES, LARGE_BATCH};
 use crate::probes::Probe;

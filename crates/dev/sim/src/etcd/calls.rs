@@ -142,8 +142,10 @@ impl Cluster {
         let compaction = (newest + 1).saturating_sub(random.below(4));
         let may_compact =
             settings.has_compactions && !is_limited && compaction > self.compacted + 2;
+        if settings.has_leases && random.below(if is_limited { 2 } else { 4 }) == 0 {
+            return self.random_lease_request(random);
+        }
         match random.below(24) {
-            0..4 if settings.has_leases => self.random_lease_request(random),
             4 if may_compact => {
                 self.compacted = compaction;
                 EtcdRequest::Compact(CompactionRequest {
@@ -191,7 +193,10 @@ impl Cluster {
             0..2 => EtcdRequest::Renew(
                 [id, unique.cast_signed()].map(|id| LeaseKeepAliveRequest { id }),
             ),
-            2 | 3 => EtcdRequest::TimeToLive(LeaseTimeToLiveRequest { id, keys: true }),
+            2 | 3 => {
+                let id = self.world.checkers.lease_with_keys().map_or(id, u64::cast_signed);
+                EtcdRequest::TimeToLive(LeaseTimeToLiveRequest { id, keys: true })
+            }
             4 | 5 => EtcdRequest::Kv(random_put(random, unique, id)),
             choice => {
                 // A revocation skips an ID, so that the same lease is never revoked twice.

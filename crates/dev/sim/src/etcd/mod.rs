@@ -176,7 +176,7 @@ impl EtcdClients {
         let (t, is_calm) = (cluster.world.settings.t, cluster.world.faults_ended);
         self.choose_member(index, &mut cluster.world, &cluster.hosts);
         let (client, random) = (&mut self.clients[index], &mut self.random);
-        client.due = cluster.world.time() + 1 + random.below(t / 3);
+        client.due = cluster.world.time() + 1 + random.below(t / 6);
         if is_calm {
             client.pace.0.set(0);
             self.servers.values_mut().for_each(|server| server.other_clients.set(0));

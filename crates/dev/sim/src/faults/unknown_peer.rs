@@ -25,8 +25,7 @@ use raftwright_protocol::hello::{
 };
 use raftwright_protocol::wire::{Admit, EncodedFrame, Frame};
 use raftwright_replica::replica::{Machine, initial_membership};
-use raftwright_replica::server::ConnectionId;
-use raftwright_replica::server::{self, Action, LogSpace, Member, Server};
+use raftwright_replica::server::{self, Action, ConnectionId, LogSpace, Member, Server};
 use raftwright_replica::storage::database::load_state;
 
 use crate::cluster::Cluster;

@@ -5,14 +5,13 @@ use raftwright_core::{Index, RoleKind, Time};
 use raftwright_log::{NodeState, Space};
 use raftwright_protocol::Request;
 use raftwright_protocol::wire::SnapshotAnswer;
-use raftwright_replica::Persistence;
-use raftwright_replica::Show;
 use raftwright_replica::notice::Notice;
 use raftwright_replica::replica::{
     Halt, InstalledSnapshot, Origin, OutgoingMessage, Ready, Replica,
 };
 use raftwright_replica::server::{Action, ReplicaHooks, Server};
 use raftwright_replica::storage::snapshots::SnapshotJob;
+use raftwright_replica::{Persistence, Show};
 
 use super::database::is_disk_fault;
 use super::{Incoming, Process};

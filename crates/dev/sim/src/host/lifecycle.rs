@@ -23,8 +23,6 @@ use raftwright_log::{
     SpareMaker, SpareSegmentError,
 };
 use raftwright_protocol::member_data::MEMBER_NAME;
-use raftwright_replica::Persistence;
-use raftwright_replica::StateMachine;
 use raftwright_replica::notice::Notice;
 use raftwright_replica::replica::{
     Halt, Limits, LogRead, Machine, initial_membership, read_shown_mark,
@@ -35,6 +33,7 @@ use raftwright_replica::server::{
 use raftwright_replica::storage::database::load_state;
 use raftwright_replica::storage::repair::{Corruption, NoRepair, continue_after_state};
 use raftwright_replica::storage::snapshots::{SnapshotJob, SnapshotWorker};
+use raftwright_replica::{Persistence, StateMachine};
 use raftwright_store::Storage;
 
 use super::database::is_disk_fault;

@@ -38,8 +38,7 @@ use raftwright_protocol::format::{FORMAT_OLDEST, newest_format};
 use raftwright_protocol::{Address, Request};
 use raftwright_replica::StateMachine;
 use raftwright_replica::replica::{BackupNeeds, Chunk, LogRead, MachineJob, Origin};
-use raftwright_replica::server::ConnectionId;
-use raftwright_replica::server::{Action, LOCAL, Member, Server};
+use raftwright_replica::server::{Action, ConnectionId, LOCAL, Member, Server};
 use raftwright_replica::storage::snapshots::{SnapshotDone, SnapshotJob};
 
 use crate::disk::{FailureMode, FileContents, SimulatedDisk};

@@ -6,8 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raftwright_core::{Index, NodeId};
 use raftwright_protocol::wire::EncodedFrame;
-use raftwright_replica::server::ConnectionId;
-use raftwright_replica::server::{DialId, WriteStatus};
+use raftwright_replica::server::{ConnectionId, DialId, WriteStatus};
 
 use super::{Process, credential_of};
 use crate::network::{DialResult, Participant, WireEnd, WireId};

@@ -14,10 +14,9 @@ use raftwright_protocol::wire::Frame;
 use raftwright_replica::replica::{OutgoingMessage, Ready, Replica};
 use raftwright_replica::server::LOCAL;
 
-use super::fields;
 use super::flights::Flights;
 use super::sentences::{self, Names, entries};
-use super::{Flight, LogEntry, MessageKind, Rule, Sentence};
+use super::{Flight, LogEntry, MessageKind, Rule, Sentence, fields};
 use crate::trace::{TraceEvent, TraceLine};
 
 /// Writes the sentences of a run.

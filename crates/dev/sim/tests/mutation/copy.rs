@@ -73,7 +73,7 @@ pub(crate) fn mutate_all(mutants: &[Mutant], target: &Path) -> PathBuf {
         .flat_map(members)
         .chain(["fuzz".into()])
     {
-        let single = ["Cargo.toml", "build.rs"].map(|name| krate.join(name));
+        let single = ["Cargo.toml", "build.rs", "README.md"].map(|name| krate.join(name));
         files.extend(single.into_iter().filter(|file| root().join(file).exists()));
         // The manifests of the testkit and the fuzzer are valid even without their sources.
         for part in ["src", "examples", "proto", "tests/operator"] {

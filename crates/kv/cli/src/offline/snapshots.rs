@@ -9,9 +9,8 @@ use serde_json::{Value, json};
 use super::open::missing_log_problem;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::output::Table;
 use crate::output::progress_line::ProgressLine;
-use crate::output::text;
+use crate::output::{Table, text};
 
 /// Reads every snapshot in full to check it for corruption.
 pub(crate) fn check_snapshots(inspection: &mut Inspection, dir: &Path) -> Result<(), Problem> {

@@ -6,15 +6,15 @@
 use std::fmt::Write;
 use std::{fs, io};
 
-use raftwright::Failure;
-use raftwright::FailureClass;
+use raftwright::{Failure, FailureClass};
 use raftwright_cli::Route;
 use raftwright_cli::errors::{Problem, READ};
 use raftwright_cli::exit::Exit;
 use raftwright_cli::output::with_format_version;
 use raftwright_protocol::client_core::ClientError;
-use raftwright_protocol::{Address, Outcome};
-use raftwright_protocol::{Index, InitObstacle, Reason, RequestName, RequestToken};
+use raftwright_protocol::{
+    Address, Index, InitObstacle, Outcome, Reason, RequestName, RequestToken,
+};
 use raftwright_store::Store;
 use serde_json::json;
 

@@ -5,10 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftwright::internal::new_secret_advice;
 use raftwright::{ClientError, PeerTrust};
-use raftwright_handlers::Backend;
-use raftwright_handlers::REQUEST_TIMEOUT;
 use raftwright_handlers::read::lazy_message::LazyMessage;
 use raftwright_handlers::status::{Code, Status, invalid, precondition};
+use raftwright_handlers::{Backend, REQUEST_TIMEOUT};
 use raftwright_protocol::wire::ADDRESS_BYTES_MAX;
 use raftwright_protocol::{
     Address, Changed, KnownMember, MemberChange, MemberName, NodeId, NodeStatus, Outcome, Reason,

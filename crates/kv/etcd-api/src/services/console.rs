@@ -16,12 +16,11 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use raftwright_handlers::Backend;
-use raftwright_handlers::LISTED_BYTES;
 use raftwright_handlers::lease::remaining_ms;
 use raftwright_handlers::read::lazy_message::LazyMessage;
 use raftwright_handlers::read::view::{NEWEST_ONLY, View};
 use raftwright_handlers::status::Status;
+use raftwright_handlers::{Backend, LISTED_BYTES};
 use raftwright_protocol::Consistency;
 use raftwright_protocol::users::{Access, Scope, end_of_prefix};
 use raftwright_store::{Command, Keys, Lease, Only, Range, Record, Store};

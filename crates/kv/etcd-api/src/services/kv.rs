@@ -1,10 +1,9 @@
 //! Routes the calls of the KV and Lease services to their [handlers](raftwright_handlers).
 
 use bytes::Bytes;
-use raftwright_handlers::Backend;
 use raftwright_handlers::kv::{compact, delete_range, put, range, range_stream, txn};
 use raftwright_handlers::lease::{grant_lease, lease_time, list_leases, revoke_lease};
-use raftwright_handlers::{LazyMessage, Status};
+use raftwright_handlers::{Backend, LazyMessage, Status};
 use raftwright_store::Store;
 
 use crate::messages::{CompactionRequest, RangeRequest};

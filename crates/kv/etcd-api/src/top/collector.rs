@@ -23,13 +23,11 @@ use raftwright_protocol::UserId;
 use raftwright_store::{MESSAGE_FORMAT, Query, SizeOf, Store, verb_and_key};
 use serde_json::Value;
 
-use super::Lag;
 use super::recorder::{Recorder, SECONDS_MAX};
 use super::report::{Load, Report, Size, Sizes};
-use super::{Prefix, Ranking, Watched};
-use crate::date_ms;
-use crate::locked;
+use super::{Lag, Prefix, Ranking, Watched};
 use crate::services::Shared;
+use crate::{date_ms, locked};
 
 /// Maximum number of queued report requests. Further requests get no response.
 const WAITING_MAX: usize = 64;

@@ -7,18 +7,16 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use raftwright::internal::RecordedCall;
-use raftwright_handlers::client_name::ClientName;
-use raftwright_handlers::client_name::printable;
+use raftwright_handlers::client_name::{ClientName, printable};
 use raftwright_handlers::read::lazy_message::LazyMessage;
 use raftwright_handlers::status::Status;
 
 use super::ranking::Amount;
 use super::report::{CallName, Calls, Load, SlowCall};
-use crate::date_ms;
-use crate::locked;
 use crate::method::Method;
 use crate::services::Etcd;
 use crate::services::request_limits::first_key;
+use crate::{date_ms, locked};
 
 /// How many seconds of call statistics are retained.
 pub const SECONDS_MAX: u32 = 60;

@@ -23,8 +23,7 @@ use crate::services::auth::login::needs_leader;
 use crate::top::Recording;
 use crate::transport::call_limits::{check_leader, within_time_limit};
 use crate::transport::request_body::{BodyReader, discard};
-use crate::transport::status::add_reason;
-use crate::transport::status::header_value;
+use crate::transport::status::{add_reason, header_value};
 use crate::transport::streams::{self, Encoding, Responses};
 use crate::transport::{Response, ResponseBody, json};
 

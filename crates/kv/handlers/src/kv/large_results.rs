@@ -30,8 +30,7 @@ use crate::kv::txn::{has_changed, request_of};
 use crate::kv::{TxnOutcome, keys_of, run};
 use crate::messages::request_op::Request;
 use crate::messages::{RangeRequest, RequestOp};
-use crate::read::view::NEWEST_ONLY;
-use crate::read::view::View;
+use crate::read::view::{NEWEST_ONLY, View};
 use crate::status::{Code, Status};
 
 /// Work units for each earlier change that a read is compared with.

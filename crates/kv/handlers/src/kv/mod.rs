@@ -15,8 +15,7 @@ use bytes::Bytes;
 use raftwright_protocol::Consistency;
 use raftwright_store::{Command, Keys, StoreAnswer, StoreRejection, Txn};
 
-use crate::backend::Backend;
-use crate::backend::write;
+use crate::backend::{Backend, write};
 use crate::kv::txn::{Results, add_operation};
 use crate::messages::request_op::Request;
 use crate::messages::{

@@ -6,7 +6,7 @@
 //!
 //! For example, to return the 10 most recently modified keys out of 100,000, the server scans all
 //! 100,000 keys in the index, keeps the 10 with the highest `mod_revision`, and reads only their
-//! values. See [`crate::read::sort`].
+//! values. See `read/sort.rs`.
 
 use raftwright_protocol::Consistency;
 use raftwright_store::{Found, Only, Range, Record};

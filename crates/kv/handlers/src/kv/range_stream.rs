@@ -15,8 +15,7 @@ use crate::messages::RangeRequest;
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::read::lazy_message::{LazyMessage, Records};
 use crate::read::unread::Listed;
-use crate::read::view::Totals;
-use crate::read::view::View;
+use crate::read::view::{Totals, View};
 use crate::status::{Code, Status};
 
 /// Protobuf field number of the only field of `RangeStreamResponse`.

@@ -35,7 +35,7 @@ const PREV_KV: u32 = 2;
 const PREV_KVS: u32 = 3;
 
 /// The results of a transaction's store operations, in execution order. The second field is empty,
-/// or has one item per read, which [replaces](super::large_results) the store's result if it is set.
+/// or has one item per read, which replaces the store's result if it is set.
 pub struct Results(pub(crate) vec::IntoIter<Done>, pub(super) VecDeque<Option<Selected>>);
 
 /// Tracks which revision to report in the response header of each operation in a transaction.

@@ -18,7 +18,7 @@
 //!
 //! The sender calls [`LazyMessage::next_chunk`] repeatedly. When the `Unread` part reaches the front,
 //! the sender reads a batch of its records and passes the batch to
-//! [`LazyMessage::add_batch`], which inserts a new `Records` part in front of the remaining ones.
+//! `add_batch`, which inserts a new `Records` part in front of the remaining ones.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

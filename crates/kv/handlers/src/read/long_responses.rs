@@ -15,13 +15,11 @@ use raftwright::internal::budget::Charge;
 use raftwright_store::{BATCH_BYTES, RECORD_BYTES, ReadMode, ReadView, Record};
 
 use crate::backend::Backend;
-use crate::caller::ITEM_BYTES;
-use crate::caller::memory_bytes;
+use crate::caller::{ITEM_BYTES, memory_bytes};
 use crate::locked;
 use crate::read::lazy_message::{BodyChunk, CHUNK_BYTES, LazyMessage};
 use crate::read::unread::Unread;
-use crate::read::view::read_view_in;
-use crate::read::view::{mode_for, work_of};
+use crate::read::view::{mode_for, read_view_in, work_of};
 use crate::status::{Code, Status};
 
 /// Maximum number of chunks per response that have been encoded but not yet written to the socket.

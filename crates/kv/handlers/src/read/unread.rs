@@ -1,6 +1,6 @@
 //! Finds the records of a large response without holding them in memory.
 //!
-//! gRPC needs the length of a response before its first byte. A [`ScanCursor`] therefore goes through
+//! gRPC needs the length of a response before its first byte. A `ScanCursor` therefore goes through
 //! the records twice. The first time, it reads only the index, which has the length of each value.
 //! The second time, it reads the records in batches, while the client receives the response.
 

@@ -14,7 +14,7 @@
 //!
 //! Writes proceed during the pauses, but the view does not see them.
 //!
-//! A [list](View::list) keeps its first records in memory, as far as memory is plentiful, so that
+//! A list keeps its first records in memory, as far as memory is plentiful, so that
 //! an ordinary response is read only once. The other records are [read while they are
 //! sent](crate::read::unread).
 
@@ -32,8 +32,7 @@ use raftwright_store::{
     Store, StoreRejection,
 };
 
-use crate::backend::Backend;
-use crate::backend::Observation;
+use crate::backend::{Backend, Observation};
 use crate::caller::ITEM_BYTES;
 use crate::locked;
 use crate::read::lazy_message::CHUNK_BYTES;

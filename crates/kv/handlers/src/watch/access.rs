@@ -7,11 +7,14 @@ use raftwright_store::Keys;
 use raftwright_store::watcher::compacted_revision;
 
 use super::{WatchStream, Watcher};
-use crate::backend::Backend;
-use crate::backend::Observation;
+use crate::backend::{Backend, Observation};
 use crate::messages::WatchResponse;
 use crate::read::view::check_read;
 use crate::status::{Code, Status};
+
+/// The cancel reason for a watcher whose user lacks, or has lost, read permission for the keys.
+pub(super) const DENIED: &str =
+    "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
 impl<B: Backend> WatchStream<B> {
     /// Authenticates a stream whose credentials have never been valid. Returns `false` after it has

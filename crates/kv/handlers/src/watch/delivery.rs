@@ -4,9 +4,8 @@ use std::mem;
 
 use raftwright_store::KeyChange;
 
-use super::{
-    DENIED, LargeRevision, RESPONSE_WORK, REVISION_WORK, SLICE_WORK, WatchStream, Watcher,
-};
+use super::access::DENIED;
+use super::{LargeRevision, RESPONSE_WORK, REVISION_WORK, SLICE_WORK, WatchStream, Watcher};
 use crate::backend::Backend;
 use crate::messages::WatchResponse;
 use crate::read::lazy_message::{LazyMessage, Piece, events_len};

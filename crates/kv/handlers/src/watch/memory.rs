@@ -4,8 +4,7 @@ use raftwright::internal::budget::SMALL_CALL_BYTES;
 use raftwright_store::{KeyChange, Keys};
 
 use super::WatchStream;
-use crate::backend::Backend;
-use crate::backend::Observation;
+use crate::backend::{Backend, Observation};
 use crate::caller::SHARED_VALUE_BYTES;
 use crate::read::lazy_message::records_of;
 use crate::watch::feed::{EVENT_BYTES, watcher_bytes};

@@ -45,8 +45,7 @@ use raftwright_store::KeyChange;
 use raftwright_store::watcher::{WatchCursor, WatchFilter};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-use crate::backend::Backend;
-use crate::backend::Observation;
+use crate::backend::{Backend, Observation};
 use crate::client_name::ClientName;
 use crate::messages::{WatchRequest, WatchResponse};
 use crate::read::lazy_message::{LazyMessage, Piece};
@@ -69,9 +68,6 @@ const SLICE_WORK: usize = 64 * 1024;
 /// The watch ID in responses that are not for a specific watcher, or that report a failure to
 /// create one.
 const NO_WATCHER: i64 = -1;
-
-/// The cancel reason for a watcher whose user lacks, or has lost, read permission for the keys.
-const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
 /// The properties of a watch stream and its client.
 #[derive(Clone, Debug)]

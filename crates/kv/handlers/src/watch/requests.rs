@@ -9,14 +9,13 @@ use raftwright_store::watcher::{WatchCursor, WatchFilter};
 use raftwright_store::{Keys, Store};
 use tokio::time::timeout;
 
-use super::{DENIED, NO_WATCHER, RESPONSE_WORK, WatchStream, Watcher};
-use crate::backend::Backend;
-use crate::backend::Observation;
+use super::access::DENIED;
+use super::{NO_WATCHER, RESPONSE_WORK, WatchStream, Watcher};
+use crate::backend::{Backend, Observation};
 use crate::messages::watch_create_request::FilterType;
 use crate::messages::watch_request::RequestUnion;
 use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::read::view::HistoryBounds;
-use crate::read::view::check_read;
+use crate::read::view::{HistoryBounds, check_read};
 use crate::status::{Code, Status};
 use crate::watch::feed::WatcherId;
 

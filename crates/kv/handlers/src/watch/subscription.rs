@@ -9,7 +9,7 @@ use crate::backend::Shared;
 use crate::client_name::ClientName;
 use crate::watch::feed::{EVENT_BYTES, Marks, WatcherId};
 
-/// Watchers in the [feed](super::feed) that belong to a handler instead of a watch stream. They are
+/// Watchers in the feed that belong to a handler instead of a watch stream. They are
 /// removed when this value is dropped.
 pub struct Subscription<'a> {
     shared: &'a Shared,

@@ -8,31 +8,27 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::BoxStream;
 use prost::Message as _;
-use raftwright::Address;
-use raftwright::Node;
 use raftwright::internal::Users;
+use raftwright::{Address, Node};
 use raftwright_protocol::Consistency;
 use raftwright_protocol::client_core::ClientError;
-use raftwright_store::Keys;
 use raftwright_store::watcher::WatchFilter;
-use raftwright_store::{Command, Storage, StorageOptions, Store, Txn};
+use raftwright_store::{Command, Keys, Storage, StorageOptions, Store, Txn};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::feed::EVENT_BYTES;
 use super::*;
-use crate::kv;
 use crate::messages::event::EventType;
 use crate::messages::request_op::Request;
 use crate::messages::watch_create_request::FilterType;
 use crate::messages::watch_request::RequestUnion;
 use crate::messages::{
-    CompactionRequest, DeleteRangeRequest, Event, PutRequest, RequestOp, TxnRequest, TxnResponse,
-    WatchCancelRequest, WatchProgressRequest,
+    CompactionRequest, DeleteRangeRequest, Event, PutRequest, RequestOp, ResponseHeader,
+    TxnRequest, TxnResponse, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest,
 };
-use crate::messages::{ResponseHeader, WatchCreateRequest};
-use crate::{Caller, Code, Shared, write};
+use crate::{Caller, Code, Shared, kv, write};
 
 /// Timeout for every wait in these tests. It is reached only if something is broken.
 const TIMEOUT: Duration = Duration::from_secs(60);

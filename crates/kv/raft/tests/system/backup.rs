@@ -96,7 +96,7 @@ impl Drop for S3 {
             let name = file.file_name().to_string_lossy().into_owned();
             let is_own = self.ports.iter().any(|port| name.ends_with(&format!("-{port}.sock")));
             if is_own && name.starts_with("seaweedfs-") {
-                fs::remove_file(file.path()).ok();
+                let _removed = fs::remove_file(file.path());
             }
         }
     }

@@ -64,7 +64,7 @@ pub(crate) fn follow_the_guide(system: &Path, folder: &Path, package: &Path) {
         let root = guide.root(place);
         done(Command::new("cp").arg("-al").arg(system).arg(&root));
         fs::create_dir_all(root.join("mnt/backups")).expect("created");
-        fs::remove_file(root.join("etc/hosts")).ok();
+        let _removed = fs::remove_file(root.join("etc/hosts"));
         fs::write(root.join("etc/hosts"), Machines::hosts(&NAMES)).expect("written");
     }
     let (mut is_code, mut losses) = (false, 0);

@@ -1,8 +1,7 @@
 //! Tests each rule on small sample projects that violate it, and on similar projects that do not.
 
-use crate::source;
 use crate::tree::{Finding, Tree};
-use crate::{documents, words};
+use crate::{documents, source, words};
 
 type Rule = fn(&Tree) -> Vec<Finding>;
 

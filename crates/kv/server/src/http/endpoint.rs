@@ -24,8 +24,7 @@ use tower_service::Service;
 
 use crate::http::access::{AccessPolicy, end_when_denied, find_page_user};
 use crate::http::connection::{Connection, Tls};
-use crate::http::filter::RequestFilter;
-use crate::http::filter::is_health_path;
+use crate::http::filter::{RequestFilter, is_health_path};
 use crate::http::host_check::{add_security_headers, check_host};
 use crate::http::listen::{Content, HttpListeners};
 use crate::http::page::is_page_path;

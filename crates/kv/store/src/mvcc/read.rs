@@ -13,11 +13,10 @@ use crate::command::txn::{
 use crate::lsm::{ReadMode, Revision};
 use crate::watch::watcher::WatchFilter;
 
-use super::ReadView;
 use super::history::ChangeHistory;
 use super::layers::{Layers, NEWEST, Version};
 use super::whole::ALL;
-use super::{BATCH_BYTES, ChangeLimits, ChangeReader, MvccMap, RECORD_BYTES, ReadError};
+use super::{BATCH_BYTES, ChangeLimits, ChangeReader, MvccMap, RECORD_BYTES, ReadError, ReadView};
 
 /// Maximum size in bytes of the events in one response, including their length prefixes. The puts
 /// of one transaction always fit, unless it is a [large](Txn::is_large) transaction.

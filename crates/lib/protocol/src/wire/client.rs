@@ -21,8 +21,7 @@ use crate::report::Sections;
 use crate::request::{
     Answer, Consistency, MemberChange, ReadAnswer, Reply, Request, WaitCondition,
 };
-use crate::session::SessionPosition;
-use crate::session::{ClientId, WriteResult};
+use crate::session::{ClientId, SessionPosition, WriteResult};
 use crate::users::UserId;
 
 const CORRUPT_COMMAND: &str = "the command does not match its checksum";

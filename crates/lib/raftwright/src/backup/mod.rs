@@ -107,7 +107,7 @@ impl NewCluster {
 
 impl Builder {
     /// Sets the amount that a restored or recovered cluster passes to
-    /// [`StateMachine::bump_revision`](crate::StateMachine::bump_revision). The default is
+    /// [`StateMachine::bump_counters`](crate::StateMachine::bump_counters). The default is
     /// [`DEFAULT_REVISION_BUMP`]. Members with different amounts reject each other.
     ///
     /// The new revision must exceed every revision that clients remember, including those from an

@@ -33,8 +33,7 @@ use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep};
 
 use super::Budget;
-use super::pressure::POLL_INTERVAL;
-use super::pressure::Victims;
+use super::pressure::{POLL_INTERVAL, Victims};
 use crate::threads::lock;
 
 /// A call that needs at most this many bytes never waits, because a waiting call takes as much.

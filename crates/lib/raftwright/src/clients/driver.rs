@@ -18,8 +18,7 @@ use raftwright_protocol::client_core::{
 use raftwright_protocol::hello::{PeerIdentity, Welcome};
 use raftwright_protocol::wire::{COMMAND_BYTES_MAX, Frame};
 use raftwright_protocol::{Address, Rejection, Reply};
-use raftwright_replica::server::ConnectionId;
-use raftwright_replica::server::Operation;
+use raftwright_replica::server::{ConnectionId, Operation};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};

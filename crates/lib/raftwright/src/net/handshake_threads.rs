@@ -28,11 +28,10 @@ use crate::event::ReactorEvent;
 use crate::net::connection::CONNECTION_BYTES;
 use crate::net::dial;
 use crate::net::transport::{HANDSHAKE_MAX, NewConnection};
-use crate::notice;
 use crate::security::handshake::explain_answer;
 use crate::security::policy::{DeniedMember, PeerTrust, Security};
-use crate::system;
 use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
+use crate::{notice, system};
 
 /// Additional time for a handshake with peer certificates, which may have to resolve the host names
 /// in the certificate. Each unresponsive name server adds 5 s to a lookup.

@@ -13,8 +13,7 @@ use raftwright_log::NodeState;
 use raftwright_protocol::MembershipState;
 use raftwright_protocol::hello::HelloRejected;
 use raftwright_replica::notice::{Notice, escaped};
-use raftwright_replica::server::ConnectionId;
-use raftwright_replica::server::{LocalClients, Settings};
+use raftwright_replica::server::{ConnectionId, LocalClients, Settings};
 use tokio::sync::mpsc;
 
 #[cfg(feature = "backup")]

@@ -12,9 +12,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::net::dial;
-use crate::notice;
 use crate::runtime::context::NodeContext;
-use crate::{Failure, FailureClass};
+use crate::{Failure, FailureClass, notice};
 
 /// Size of the listen backlog: the number of connections that may wait to be accepted.
 const BACKLOG: i32 = 1024;

@@ -31,10 +31,9 @@ use raftwright_replica::replica::{MachineJob, MachineResult};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
-use crate::Failure;
 use crate::event::ReactorEvent;
-use crate::notice;
 use crate::threads::{DetachedRuntime, lock};
+use crate::{Failure, notice};
 
 /// The result of a node that has stopped, or `None` while it is still running.
 pub(crate) type End = Option<Result<(), Failure>>;

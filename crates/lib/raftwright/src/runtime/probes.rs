@@ -16,8 +16,7 @@ use raftwright_protocol::report::host::{Host, Link, PAUSE_MS_MAX, WINDOW_MS, slo
 use raftwright_protocol::report::signals::Contact;
 use raftwright_protocol::stats::{Durations, Probes};
 use raftwright_protocol::wire::Frame;
-use raftwright_replica::server::ConnectionId;
-use raftwright_replica::server::Member;
+use raftwright_replica::server::{ConnectionId, Member};
 
 use crate::runtime::sockets::Sockets;
 

@@ -33,8 +33,9 @@ use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, MembershipState, Reply};
 use raftwright_replica::notice::Notice;
 use raftwright_replica::replica::{FrozenState, LogRead, MachineResult, Origin};
-use raftwright_replica::server::ConnectionId;
-use raftwright_replica::server::{Action, DialId, LogSpace, Member, Next, NoHooks, Server};
+use raftwright_replica::server::{
+    Action, ConnectionId, DialId, LogSpace, Member, Next, NoHooks, Server,
+};
 use raftwright_replica::storage::snapshots::{SnapshotDone, SnapshotJob};
 use tokio::sync::Notify;
 use tokio::time::{Sleep, sleep_until};
@@ -46,7 +47,6 @@ use crate::event::{NodeRequest, ReactorEvent};
 use crate::net::connection::{Connection, let_readers_deliver};
 use crate::net::dial::no_connection;
 use crate::net::transport::NewConnection;
-use crate::notice;
 use crate::observe::count;
 use crate::runtime::calls::CallTracker;
 use crate::runtime::context::NodeContext;
@@ -59,7 +59,7 @@ use crate::workers::output::OutputThread;
 use crate::workers::snapshots::SnapshotThreads;
 use crate::workers::wal::Wal;
 use crate::workers::worker::Worker;
-use crate::{Failure, Leadership, Membership};
+use crate::{Failure, Leadership, Membership, notice};
 
 /// Maximum number of times that one cycle yields to the reader tasks to collect more events.
 const READ_ROUNDS_MAX: u32 = 32;

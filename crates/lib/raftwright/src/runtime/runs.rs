@@ -33,7 +33,6 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::join::mark_as_used;
-use crate::notice;
 use crate::runtime::context::NodeContext;
 use crate::runtime::listen::ListenAddress;
 use crate::runtime::reactor::{Reactor, Workers};
@@ -41,7 +40,7 @@ use crate::workers::output::{Lines, OutputThread};
 use crate::workers::snapshots::{SnapshotThreads, make_room_at_startup};
 use crate::workers::wal::Wal;
 use crate::workers::{helper, host};
-use crate::{Failure, FailureClass};
+use crate::{Failure, FailureClass, notice};
 
 /// State that is passed from one run of the server to the next.
 struct CarryOver {

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use raftwright_core::Index;
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::wire::EncodedFrame;
-use raftwright_replica::server::ConnectionId;
-use raftwright_replica::server::{self, DialId};
+use raftwright_replica::server::{self, ConnectionId, DialId};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::AbortHandle;
 

@@ -15,7 +15,7 @@
 //! 2. Each new member is created from the backup. Its first snapshot contains the state at revision
 //!    500, and a pending bump of 1000. The member serves no reads yet.
 //! 3. When the first entry is committed, each member calls
-//!    [`StateMachine::bump_revision`](crate::StateMachine::bump_revision), and serves revision 1500.
+//!    [`StateMachine::bump_counters`](crate::StateMachine::bump_counters), and serves revision 1500.
 //!
 //! No server may be running in the data directory while these functions are called.
 

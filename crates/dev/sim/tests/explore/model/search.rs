@@ -9,10 +9,9 @@ use super::action::EventCode;
 use super::catalog::{Renaming, StateCatalog};
 use super::member::{MemberState, Setting};
 use super::rules::Chronicle;
-use super::script;
 use super::table::Visited;
 use super::world::{Stepper, WorldState};
-use super::{Bounds, Closure, RuleViolation, SearchProgress};
+use super::{Bounds, Closure, RuleViolation, SearchProgress, script};
 
 /// For each state, its parent state and the event that led from the parent to it.
 type StateParents = Vec<(u32, EventCode)>;

@@ -10,8 +10,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "linearizability",
         edits: &[Edit {
             file: "kv/handlers/src/kv/range.rs",
-            find: "if request.serializable {",
-            replace: "if request.serializable || MUTATED {",
+            find: "View::open(etcd, consistency_of(request),",
+            replace: "View::open(etcd, if MUTATED { Consistency::Local } else { consistency_of(request) },",
         }],
     },
     Mutant {

@@ -72,12 +72,23 @@ pub(super) const ALL: &[Mutant] = &[
         what: "an SSTable or value-log file is published without an fsync",
         escaped: "synthetic",
         caught_by: "state files",
-        edits: &[Edit {
-            file: "lib/log/src/snapshot/streamed.rs",
-            find: "        self.file.sync_all()",
-            replace: "        if MUTATED { return Ok(()); }
-        self.file.sync_all()",
-        }],
+        edits: &[
+            Edit {
+                file: "lib/log/src/snapshot/streamed.rs",
+                find: "    /// Writes the remaining data and syncs the file.",
+                replace: "    pub(super) fn finish_without_sync(mut self) -> io::Result<()> {
+        self.write()?;
+        self.file.write_at(&[&self.buffer[self.begin..]], self.offset)
+    }
+
+    /// Writes the remaining data and syncs the file.",
+            },
+            Edit {
+                file: "lib/log/src/snapshot/state_file.rs",
+                find: "stream.finish()?;",
+                replace: "if MUTATED { stream.finish_without_sync()? } else { stream.finish()? }",
+            },
+        ],
     },
     Mutant {
         name: "replaced-files-stay",

@@ -10,8 +10,7 @@ use raftwright_etcd_api::{ApiOptions, BCRYPT_COST, BCRYPT_COSTS, JwtKeys, Reques
 use raftwright_server::http::RequestFilter;
 
 use super::go_syntax::{duration, integer};
-use super::settings::owned;
-use super::settings::{Settings, invalid};
+use super::settings::{Settings, invalid, owned};
 use crate::errors::Problem;
 
 /// How long a JSON Web Token is valid if `--auth-token` has no `ttl` option. etcd has the same

@@ -26,9 +26,7 @@ use raftwright_log::is_data_dir;
 use raftwright_protocol::Address;
 use raftwright_server::host::is_wildcard;
 
-use super::settings::owned;
-use super::settings::reject_any;
-use super::settings::{Settings, invalid};
+use super::settings::{Settings, invalid, owned, reject_any};
 use super::urls::listen_url;
 use crate::commands::server::peers::{PeerArgs, StateFlag, cluster_state};
 use crate::errors::Problem;

@@ -12,8 +12,7 @@ use serde_json::{Value, json};
 use super::verify::{corruption_objects, incomplete_write_object, shown_index};
 use crate::errors::Problem;
 use crate::offline::snapshots;
-use crate::output::text;
-use crate::output::{Format, Printer, Table};
+use crate::output::{Format, Printer, Table, text};
 
 pub(super) fn show_log_stat(
     inspection: &Inspection,

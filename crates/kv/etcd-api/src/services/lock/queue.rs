@@ -27,13 +27,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftwright_handlers::Backend;
-use raftwright_handlers::decode_answer;
 use raftwright_handlers::kv::{self, TxnOutcome};
 use raftwright_handlers::lease::grant_lease;
 use raftwright_handlers::read::view::read_view;
 use raftwright_handlers::status::{Code, Status};
 use raftwright_handlers::watch::subscription::Subscription;
+use raftwright_handlers::{Backend, decode_answer};
 use raftwright_protocol::UserId;
 use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{

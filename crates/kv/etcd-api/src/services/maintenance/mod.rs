@@ -21,13 +21,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftwright::internal::FileStorage;
-use raftwright_handlers::Backend;
-use raftwright_handlers::REQUEST_TIMEOUT;
 use raftwright_handlers::read::lazy_message::LazyMessage;
-use raftwright_handlers::read::view::NEWEST_ONLY;
-use raftwright_handlers::read::view::View;
+use raftwright_handlers::read::view::{NEWEST_ONLY, View};
 use raftwright_handlers::status::{Status, precondition};
-use raftwright_handlers::write;
+use raftwright_handlers::{Backend, REQUEST_TIMEOUT, write};
 use raftwright_protocol::Consistency;
 use raftwright_store::{Command, Keys, Range, Record, Store, StoreStatus};
 use tokio::time::{sleep, timeout};

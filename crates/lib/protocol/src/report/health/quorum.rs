@@ -1,8 +1,7 @@
 //! Findings about the whole cluster: why it has no leader, and how it can get one again.
 
 use super::finding::advice_for;
-use super::members::RUNNING;
-use super::members::UNTRUSTED;
+use super::members::{RUNNING, UNTRUSTED};
 use super::servers::{addresses, join_names};
 use super::{Absence, Diagnosis, Finding, Recovery, Remedy, Server, VotingRights};
 use crate::{LostEntries, MembershipState, NodeStatus, ProblemKind, ServerRole, join_words};

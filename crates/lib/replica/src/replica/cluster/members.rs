@@ -20,8 +20,7 @@ use raftwright_core::{
 };
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
-use raftwright_protocol::format::FormatChange;
-use raftwright_protocol::format::describe;
+use raftwright_protocol::format::{FormatChange, describe};
 use raftwright_protocol::{
     Address, Answer, Changed, MemberChange, MemberName, MemberRow, MembersView, Outcome, Reason,
     Rejection, fill,

@@ -15,9 +15,8 @@ use raftwright_protocol::{ClientId, Request, UserId};
 
 use super::fair_queue::{ClientAccount, FairQueue, StartedRequests};
 use crate::replica::{ClientLimits, DIRECT, Origin, Replica};
-use crate::server::ConnectionId;
 use crate::server::action::{Action, WriteStatus};
-use crate::server::{LOCAL, REPLY_BYTES_MAX};
+use crate::server::{ConnectionId, LOCAL, REPLY_BYTES_MAX};
 
 /// Minimum number of client accounts on one connection at which idle accounts are removed.
 const FORWARDED_ACCOUNTS_MAX: usize = 1024;

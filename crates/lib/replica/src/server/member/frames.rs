@@ -9,10 +9,9 @@ use raftwright_protocol::{Reason, Rejection, Reply, Request, UserId};
 
 use super::{Action, ConnectionKind, Member};
 use crate::replica::{Chunk, Origin, entry_metadata};
-use crate::server::ConnectionId;
 use crate::server::action::WriteStatus;
 use crate::server::dials::Redial;
-use crate::server::limit_request_of_peer;
+use crate::server::{ConnectionId, limit_request_of_peer};
 use raftwright_protocol::credential::Credential;
 
 impl Member {

@@ -24,10 +24,9 @@ use raftwright_protocol::hello::{
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{Answer, MembershipState, Outcome, Reason, Request};
 use raftwright_replica::replica::Origin;
-use raftwright_replica::server::ConnectionId;
 use raftwright_replica::server::{
-    Action, DialId, Dismissal, End, Joining, LOCAL, Next, NoConnection, NoHooks, Server,
-    WriteStatus,
+    Action, ConnectionId, DialId, Dismissal, End, Joining, LOCAL, Next, NoConnection, NoHooks,
+    Server, WriteStatus,
 };
 
 use net::{

@@ -16,10 +16,9 @@ use raftwright_protocol::wire::{EncodedFrame, FRAME_BYTES_MAX, Frame, FrameDecod
 use raftwright_protocol::{Answer, UserId};
 use raftwright_replica::notice::Notice;
 use raftwright_replica::replica::{Limits, LogRead, Machine, initial_membership};
-use raftwright_replica::server::ConnectionId;
 use raftwright_replica::server::{
-    Action, End, Joining, LogSpace, Member, NoConnection, NoHooks, Server, Settings, Start,
-    WriteStatus,
+    Action, ConnectionId, End, Joining, LogSpace, Member, NoConnection, NoHooks, Server, Settings,
+    Start, WriteStatus,
 };
 use raftwright_replica::storage::database::load_state;
 use raftwright_replica::storage::snapshots::{SnapshotJob, SnapshotWorker};

@@ -8,11 +8,10 @@ use raftwright_log::{InitialMember, MemberIdentity, NodeState};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, Reason, Request};
 use raftwright_replica::replica::Origin;
-use raftwright_replica::server::ConnectionId;
 use raftwright_replica::server::bootstrap::cluster_id;
 use raftwright_replica::server::{
-    Action, BackupJob, BackupResult, ClusterState, End, Joining, LOCAL, NoConnection, Server,
-    Settings, WriteStatus,
+    Action, BackupJob, BackupResult, ClusterState, ConnectionId, End, Joining, LOCAL, NoConnection,
+    Server, Settings, WriteStatus,
 };
 
 use super::net::{NO_KEY, decoded, member, settings, step, take};

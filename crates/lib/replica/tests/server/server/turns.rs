@@ -11,10 +11,9 @@ use raftwright_protocol::hello::{PeerIdentity, Role};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, ClientId, Consistency, MemberChange, Outcome, Request, UserId};
 use raftwright_replica::replica::{ClientLimits, Limits, Origin, Replica, URGENT};
-use raftwright_replica::server::ConnectionId;
 use raftwright_replica::server::{
-    Action, End, LOCAL, LocalClients, NoHooks, Operation, ReplicaHooks, Server, UNIT_BYTES,
-    WriteStatus,
+    Action, ConnectionId, End, LOCAL, LocalClients, NoHooks, Operation, ReplicaHooks, Server,
+    UNIT_BYTES, WriteStatus,
 };
 use raftwright_replica::storage::snapshots::{SnapshotDone, SnapshotJob};
 use raftwright_replica::{
