@@ -51,6 +51,9 @@ pub(super) async fn call_lease(
 /// Compacts the history. A `physical` compaction also waits for the work that it causes in this member's
 /// files.
 async fn compact_files(etcd: &Etcd, request: CompactionRequest) -> Result<LazyMessage, Status> {
+    // The handler reads before it writes. A member that cannot apply entries must send the client to
+    // another one before that.
+    etcd.writer().ready().await?;
     let response = compact(etcd, request).await?;
     if request.physical && request.revision > 0 {
         etcd.read_own(Store::finish_compaction).await?;
