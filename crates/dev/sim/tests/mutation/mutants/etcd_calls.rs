@@ -142,7 +142,7 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
-        name: "other-branch-unchecked",
+        name: "read-only-branch-unchecked",
         what: "a read-only transaction needs no permission for the branch that does not run",
         escaped: "synthetic",
         caught_by: "authority",
