@@ -191,10 +191,15 @@ impl Shared {
 /// Fails with etcd's timeout error if the outcome is unknown. After any other error, which includes a
 /// rejection by the store, the command has changed nothing.
 pub async fn write(etcd: &impl Backend, command: Command) -> Result<StoreAnswer, Status> {
-    let encoded = command.encode();
-    // Drop the command before waiting, because it may hold the last reference to the request's buffer.
-    drop(command);
-    let response = etcd.write(encoded).await;
+    write_encoded(etcd, command.encode()).await
+}
+
+/// Like [`write()`], for a command that is already encoded.
+pub(crate) async fn write_encoded(
+    etcd: &impl Backend,
+    command: Bytes,
+) -> Result<StoreAnswer, Status> {
+    let response = etcd.write(command).await;
     if let Err(ClientError { reason: Some(Reason::Denied { .. }), .. }) = response {
         // A denial has no log entry to wait for, but later requests must see its cause. It stands even
         // if this member fails to catch up.

@@ -36,7 +36,7 @@ use raftwright_replica::{Admission, NotAdmitted, Usage};
 
 use crate::alarms::ALARMS_MAX;
 use crate::command::OVERLAPPING_TXN_FORMAT;
-use crate::mvcc::cost::{scanning_txn, txn_in};
+use crate::mvcc::cost::{has_scan, txn_in};
 use crate::permissions::leases_of;
 use crate::{
     COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Store,
@@ -117,20 +117,7 @@ impl Quota {
 
 impl Admission for Store {
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
-        self.check_fence(command)?;
-        // A long scan would stall every member when it is applied, so it must not reach the log.
-        if let Some(txn) = scanning_txn(command) {
-            self.map.check_scans(&txn, ahead)?;
-        }
-        self.map.check_deletions(command)?;
-        if self.map.has_corrupt_file()
-            && let Some(txn) = txn_in(command)
-        {
-            self.map.check_values(&txn)?;
-        }
-        self.check_alarms(command)?;
-        self.check_memory_for_leases(command)?;
-        self.admit_by_size(command, ahead)
+        self.admit_command(command, ahead).map(drop)
     }
 
     /// Returns `true` if the key-value store is full even without its history: either the command
@@ -172,7 +159,7 @@ impl Admission for Store {
     }
 
     fn may_be_costly(command: &Bytes) -> bool {
-        scanning_txn(command).is_some()
+        txn_in(command).is_some_and(|txn| has_scan(&txn))
     }
 
     fn cost(&self, command: &Bytes) -> u32 {
@@ -181,6 +168,25 @@ impl Admission for Store {
 }
 
 impl Store {
+    /// Runs all checks, and returns how many bytes of existing data the command may write again.
+    pub(crate) fn admit_command(&self, command: &Bytes, ahead: u64) -> Result<u64, NotAdmitted> {
+        self.check_fence(command)?;
+        let mut copied_bytes = 0;
+        if let Some(txn) = txn_in(command) {
+            // A long scan would stall every member when it is applied, so it must not reach the log.
+            self.map.check_scans(&txn, ahead)?;
+            self.map.check_deletions(&txn)?;
+            if self.map.has_corrupt_file() {
+                self.map.check_values(&txn)?;
+            }
+            copied_bytes = self.map.copied_bytes(&txn);
+        }
+        self.check_alarms(command)?;
+        self.check_memory_for_leases(command)?;
+        self.admit_by_size(command, ahead)?;
+        Ok(copied_bytes)
+    }
+
     /// Rejects a message while the store is fenced.
     ///
     /// Writes to the key-value store are not rejected here but in `apply`, because the log may

@@ -62,8 +62,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use raftwright_replica::{
     Answering, Authorization, Entry, Extensions, FileNeeds, FileStorage, Index, LeaseTable,
-    ListedFile, Maintenance, Permissions, Queries, Raw, Show, Snapshot, StateFiles, StateMachine,
-    StoredCheckpoint, Term,
+    ListedFile, Maintenance, NotAdmitted, Permissions, Queries, Raw, Show, Snapshot, StateFiles,
+    StateMachine, StoredCheckpoint, Term,
 };
 
 use admission::{adds_data, clears_rejected_bytes};
@@ -571,8 +571,8 @@ impl FileStorage for Store {
         Command::decode(command).is_ok_and(|command| adds_data(&command))
     }
 
-    fn copied_bytes(&self, command: &Bytes) -> u64 {
-        self.map.copied_bytes(command)
+    fn admit(&self, command: &Bytes, ahead: u64) -> Result<u64, NotAdmitted> {
+        self.admit_command(command, ahead)
     }
 }
 

@@ -454,8 +454,8 @@ impl FileStorage for ObservedStore {
         <Store as FileStorage>::adds_data(command)
     }
 
-    fn copied_bytes(&self, command: &Bytes) -> u64 {
-        lock(&self.state).store.copied_bytes(command)
+    fn admit(&self, command: &Bytes, ahead: u64) -> Result<u64, NotAdmitted> {
+        self.with_present_limits().store.admit(command, ahead)
     }
 
     fn open_checkpoint(

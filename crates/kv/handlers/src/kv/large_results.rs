@@ -56,6 +56,8 @@ pub(super) async fn run_and_read(
 ) -> Result<TxnOutcome, Status> {
     // The store checks no permissions for empty ranges, but etcd does.
     if !txn.all_accesses(&|_, keys| !keys.is_empty()) {
+        // As in etcd, an invalid request is reported before a lack of permission.
+        txn.check_keys()?;
         let view = Box::pin(View::open(etcd, Consistency::Linearizable, NEWEST_ONLY)).await?;
         view.check(|user| permits_txn(user, &txn))?;
     }

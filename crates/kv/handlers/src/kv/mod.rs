@@ -15,7 +15,7 @@ use bytes::Bytes;
 use raftwright_protocol::Consistency;
 use raftwright_store::{Command, Keys, StoreAnswer, StoreRejection, Txn};
 
-use crate::backend::{Backend, write};
+use crate::backend::{Backend, write, write_encoded};
 use crate::kv::txn::{Results, add_operation};
 use crate::messages::request_op::Request;
 use crate::messages::{
@@ -72,7 +72,7 @@ async fn run_operation(etcd: &impl Backend, operation: Request) -> Result<TxnOut
 
 /// Replicates a transaction through the Raft log, and returns its result.
 pub async fn run(etcd: &impl Backend, txn: Txn) -> Result<TxnOutcome, Status> {
-    match write(etcd, Command::Txn(txn)).await? {
+    match write_encoded(etcd, txn.into_command()?).await? {
         StoreAnswer::Txn { revision, succeeded, done } => {
             let results = Results(done.into_iter(), VecDeque::new());
             Ok(TxnOutcome { revision, succeeded, results })

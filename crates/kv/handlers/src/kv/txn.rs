@@ -282,8 +282,8 @@ impl Results {
 /// Handles `Txn`. A transaction that cannot write needs no log entry.
 pub async fn txn(etcd: &impl Backend, request: TxnRequest) -> Result<LazyMessage, Status> {
     let txn = txn_of(&request)?;
-    txn.check_keys()?;
     if is_read_only(&request) {
+        txn.check_keys()?;
         return Box::pin(read_only_txn(etcd, &request, &txn)).await;
     }
 

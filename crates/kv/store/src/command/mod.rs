@@ -125,13 +125,8 @@ impl Command {
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Message(text) => message(text),
-            Self::Txn(txn) => {
-                let mut bytes = Vec::with_capacity(txn.max_added_bytes() as usize + OTHER_BYTES);
-                // An invalid transaction is rejected when it is decoded.
-                bytes.push(txn.check_keys().unwrap_or(TXN_FORMAT));
-                txn.encode(&mut bytes);
-                bytes.into()
-            }
+            // An invalid transaction is rejected when it is decoded.
+            Self::Txn(txn) => encode_txn_command(txn, txn.check_keys().unwrap_or(TXN_FORMAT)),
             Self::RevokeLease(id) => encode_numbers(2, &[*id]),
             Self::DiscardHistory(revision) => encode_numbers(3, &[*revision]),
             Self::Compact(revision @ ..=2) => encode_numbers(4, &[*revision]),
@@ -189,11 +184,28 @@ impl Command {
     }
 }
 
+impl Txn {
+    /// Validates the transaction, and encodes it as a command. Consumes the transaction, because it may
+    /// hold the last reference to a request's buffer.
+    ///
+    /// # Errors
+    /// See [`Self::check_keys`].
+    pub fn into_command(self) -> Result<Bytes, StoreRejection> {
+        Ok(encode_txn_command(&self, self.check_keys()?))
+    }
+}
+
+fn encode_txn_command(txn: &Txn, format: u8) -> Bytes {
+    let mut bytes = Vec::with_capacity(txn.max_added_bytes() as usize + OTHER_BYTES);
+    bytes.push(format);
+    txn.encode(&mut bytes);
+    bytes.into()
+}
+
 /// Decodes the transaction in a command without validating its keys. Returns `None` for other kinds
 /// of commands.
 ///
-/// The leader's event loop inspects a command several times before it proposes the command. It
-/// leaves the validation to `apply`.
+/// The leader uses this to queue and to admit a command. It leaves the validation to `apply`.
 pub(crate) fn unchecked_txn(command: &Bytes) -> Option<Txn> {
     let Some(&format @ (TXN_FORMAT | OVERLAPPING_TXN_FORMAT)) = command.first() else {
         return None;

@@ -83,13 +83,8 @@ pub(crate) fn txn_in(command: &Bytes) -> Option<Txn> {
     if parse_single_put(command).is_some() { None } else { unchecked_txn(command) }
 }
 
-/// Decodes the transaction in a command if it scans keys, which means that it compares a range,
-/// reads a range, or reads at a specific revision.
-pub(crate) fn scanning_txn(command: &Bytes) -> Option<Txn> {
-    txn_in(command).filter(has_scan)
-}
-
-fn has_scan(txn: &Txn) -> bool {
+/// Returns `true` if a transaction compares a range, reads a range, or reads at a specific revision.
+pub(crate) fn has_scan(txn: &Txn) -> bool {
     let scans = |op: &TxnOp| match op {
         TxnOp::Get(range) => is_scan(range),
         TxnOp::Txn(txn) => has_scan(txn),

@@ -58,13 +58,12 @@ impl MvccMap {
         flusher.waiting_bytes() + work_bytes + for_deletion
     }
 
-    /// Returns the size of the values that a command keeps while it changes their keys' leases.
+    /// Returns the size of the values that a transaction keeps while it changes their keys' leases.
     /// Each of them is written again as a part of the new record.
-    pub(crate) fn copied_bytes(&self, command: &Bytes) -> u64 {
-        let Some(txn) = txn_in(command) else { return 0 };
+    pub(crate) fn copied_bytes(&self, txn: &Txn) -> u64 {
         let bytes_max = self.bytes.min(CHANGE_BYTES_MAX as u64);
         let mut bytes = 0;
-        visit_ops(&txn, &mut |op| {
+        visit_ops(txn, &mut |op| {
             if let TxnOp::Update { key, value: None, .. } = op {
                 bytes += match self.layers.get(key, NEWEST, ReadMode::Fast) {
                     Ok(version) => version.map_or(0, |version| version.size()),
@@ -81,20 +80,19 @@ impl MvccMap {
     ///
     /// A deletion waits while earlier ones are being reclaimed, and is rejected if it is too large
     /// even then.
-    pub(crate) fn check_deletions(&self, command: &Bytes) -> Result<(), NotAdmitted> {
+    pub(crate) fn check_deletions(&self, txn: &Txn) -> Result<(), NotAdmitted> {
         let Some(flusher) = &self.flusher else { return Ok(()) };
         let FileStatus { deletion_bytes: all_bytes, work_bytes, .. } = flusher.tree.status();
         let room = flusher.tree.storage.disk_usage().free.as_limit().saturating_sub(work_bytes);
         // Estimates count whole files, so they cannot tell apart deletions below this size.
         let small_bytes = 4 * flusher.memtable_bytes();
-        // Usually all keys could be deleted, and the command need not be decoded.
+        // Usually all keys could be deleted.
         if all_bytes <= room.max(small_bytes) {
             return Ok(());
         }
 
-        let Some(txn) = txn_in(command) else { return Ok(()) };
         let mut needed = 0;
-        visit_ops(&txn, &mut |op| match op {
+        visit_ops(txn, &mut |op| match op {
             TxnOp::Delete(Keys::One(key)) => needed += KEY_COPIES_MAX * key.len() as u64,
             TxnOp::Delete(keys) => needed += self.layers.files.index.deletion_bytes(keys),
             _ => {}

@@ -297,8 +297,8 @@ fn a_put_that_keeps_its_value_needs_space_for_that_value() {
         member.apply(&put_jobs(10..1000, 1));
         member.checkpoint();
         first_keys(&member, Keys::ALL, 2);
-        assert!(expected.contains(&member.store.copied_bytes(&txn([keep(0), keep(1)]))));
-        assert_eq!(member.store.copied_bytes(&put_jobs(0..2, 1)), 0);
+        assert!(expected.contains(&member.store.admit(&txn([keep(0), keep(1)]), 0).unwrap()));
+        assert_eq!(member.store.admit(&put_jobs(0..2, 1), 0), Ok(0));
     }
 }
 

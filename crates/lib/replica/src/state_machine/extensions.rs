@@ -255,7 +255,7 @@ pub trait Maintenance: StateMachine {
 #[debug("Extensions")]
 #[must_use]
 pub struct Extensions<M: StateMachine> {
-    pub(super) admits: fn(&M, &M::Command, u64) -> Result<(), NotAdmitted>,
+    pub(super) admit: fn(&M, &M::Command, u64) -> Result<u64, NotAdmitted>,
     pub(super) is_full: fn(&M) -> bool,
     pub(super) usage: fn(&M) -> Vec<Usage>,
     pub(super) may_be_costly: fn(&Bytes) -> bool,
@@ -282,7 +282,6 @@ pub struct Extensions<M: StateMachine> {
     pub(super) file_stats: fn(&M) -> FileStats,
     pub(super) prefetch: fn(&M, &Bytes),
     pub(super) adds_data: fn(&M::Command) -> bool,
-    pub(super) copied_bytes: fn(&M, &Bytes) -> u64,
 }
 
 type Checkpoint<M> = fn(&mut M) -> io::Result<Box<dyn Snapshot>>;
@@ -293,7 +292,7 @@ type Restore<M> = fn(&mut M, &mut dyn Read, Vec<ListedFile>) -> io::Result<()>;
 impl<M: StateMachine> Extensions<M> {
     /// No optional traits are enabled.
     pub const NONE: Self = Self {
-        admits: |_, _, _| Ok(()),
+        admit: |_, _, _| Ok(0),
         is_full: |_| false,
         usage: |_| Vec::new(),
         may_be_costly: |_| false,
@@ -329,7 +328,6 @@ impl<M: StateMachine> Extensions<M> {
         file_stats: |_| FileStats::default(),
         prefetch: |_, _| {},
         adds_data: |_| true,
-        copied_bytes: |_, _| 0,
     };
 
     /// Calls [`Maintenance::reclaim`] if that trait is enabled, and otherwise returns `false`.
@@ -355,7 +353,7 @@ impl<M: StateMachine> Extensions<M> {
         M: Admission,
     {
         Self {
-            admits: M::admits,
+            admit: |state, command, ahead| state.admits(command, ahead).map(|()| 0),
             is_full: M::is_full,
             usage: M::usage,
             may_be_costly: M::may_be_costly,
@@ -418,7 +416,7 @@ impl<M: StateMachine> Extensions<M> {
         }
     }
 
-    /// Enables [`FileStorage`].
+    /// Enables [`FileStorage`]. Call it after [`Self::with_admission`], whose check it replaces.
     #[doc(hidden)]
     pub const fn with_file_storage(self) -> Self
     where
@@ -433,7 +431,7 @@ impl<M: StateMachine> Extensions<M> {
             file_stats: M::file_stats,
             prefetch: M::prefetch,
             adds_data: M::adds_data,
-            copied_bytes: M::copied_bytes,
+            admit: M::admit,
             ..self
         }
     }

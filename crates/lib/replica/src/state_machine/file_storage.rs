@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raftwright_log::{ListedFile, StateFiles};
 use raftwright_protocol::report::files::FileStats;
 
-use super::{Snapshot, StateMachine, StoredCheckpoint};
+use super::{NotAdmitted, Snapshot, StateMachine, StoredCheckpoint};
 
 /// A state machine that keeps most of its state in immutable files, as an LSM tree does. Enable
 /// this trait with [`Extensions::with_file_storage`](super::Extensions::with_file_storage).
@@ -95,12 +95,13 @@ pub trait FileStorage: StateMachine {
     /// [`FileNeeds::reserved_bytes`] of disk space free.
     fn adds_data(command: &Self::Command) -> bool;
 
-    /// Returns how many bytes of existing data the encoded command may write again. The leader
-    /// requires disk space for them, in addition to the size of the command. Must be fast.
-    fn copied_bytes(&self, command: &Bytes) -> u64 {
-        let _ = command;
-        0
-    }
+    /// Takes the place of [`Admission::admits`](super::Admission::admits), and also returns how many
+    /// bytes of existing data the command may write again. The leader requires disk space for these
+    /// *copied bytes*, in addition to the size of the command. Must be fast.
+    ///
+    /// # Errors
+    /// Returns the reason for rejecting the command.
+    fn admit(&self, command: &Self::Command, ahead: u64) -> Result<u64, NotAdmitted>;
 }
 
 /// What a [`FileStorage`] state machine currently needs from its server.

@@ -296,8 +296,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         let Some(state) = self.state.try_read() else {
             return Err(NotAdmitted::Undecided("the leader's state machine is busy".into()));
         };
-        (M::EXTENSIONS.admits)(&state, &command, ahead)?;
-        Ok((M::EXTENSIONS.copied_bytes)(&state, bytes))
+        (M::EXTENSIONS.admit)(&state, &command, ahead)
     }
 
     fn cost(&self, command: &Bytes) -> Option<u32> {

@@ -32,8 +32,8 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use raftwright_replica::{
-    Authorization, Entry, Extensions, FileNeeds, FileStorage, ListedFile, Maintenance, Permissions,
-    Queries, Raw, Snapshot, StateFiles, StateMachine,
+    Authorization, Entry, Extensions, FileNeeds, FileStorage, ListedFile, Maintenance, NotAdmitted,
+    Permissions, Queries, Raw, Snapshot, StateFiles, StateMachine,
 };
 
 use super::layers::{Layers, NEWEST, Version};
@@ -279,6 +279,10 @@ impl FileStorage for Salvage {
 
     fn adds_data(command: &Bytes) -> bool {
         Store::adds_data(command)
+    }
+
+    fn admit(&self, command: &Bytes, ahead: u64) -> Result<u64, NotAdmitted> {
+        self.store.admit(command, ahead)
     }
 }
 

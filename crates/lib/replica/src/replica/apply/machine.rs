@@ -220,7 +220,7 @@ impl Machine {
     /// entries that are admitted but not applied yet. Updates `was_full` if the command is rejected
     /// for lack of space. `cannot_repair` makes the rejection for a corrupt file final.
     ///
-    /// Returns the command's [copied bytes](crate::FileStorage::copied_bytes).
+    /// Returns the command's [copied bytes](crate::FileStorage::admit).
     pub(crate) fn admit(
         &mut self,
         command: &Bytes,

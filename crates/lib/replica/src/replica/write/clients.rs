@@ -468,7 +468,7 @@ impl Replica {
     }
 
     /// Checks whether a request may be appended to the log, and returns the reason if it may not.
-    /// Otherwise, returns its [copied bytes](crate::FileStorage::copied_bytes).
+    /// Otherwise, returns its [copied bytes](crate::FileStorage::admit).
     ///
     /// If this member is out of disk space but a quorum of the others is not, this also schedules a
     /// leadership transfer.

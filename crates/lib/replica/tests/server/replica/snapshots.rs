@@ -363,8 +363,8 @@ impl FileStorage for InFiles {
         command == "copy"
     }
 
-    fn copied_bytes(&self, command: &Bytes) -> u64 {
-        if command == "copy" { 10 * MIB } else { 0 }
+    fn admit(&self, command: &Bytes, _: u64) -> Result<u64, raftwright_replica::NotAdmitted> {
+        Ok(if command == "copy" { 10 * MIB } else { 0 })
     }
 }
 
