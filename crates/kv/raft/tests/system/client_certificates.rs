@@ -122,8 +122,15 @@ fn unfinished_handshakes_expire_on_all_ports_but_idle_connections_stay() {
     let mut idle = Http2::open(health, 1 << 20);
     idle.flush();
     let (own, http) = (server.own, server.http);
-    let beginnings =
-        [(http, ""), (http, "\x16"), (health, "PRI"), (own, ""), (own, "\x16"), (own, "\0")];
+    let beginnings = [
+        (http, ""),
+        (http, "\x16"),
+        (health, "PRI"),
+        (health, "GET /"),
+        (own, ""),
+        (own, "\x16"),
+        (own, "\0"),
+    ];
     let sockets = beginnings.map(|(port, text)| {
         let mut socket = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
         socket

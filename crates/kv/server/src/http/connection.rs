@@ -46,7 +46,8 @@ pub use tls::Tls;
 const CONNECTION_BYTES: usize = 20 * 1024;
 const TLS_BYTES: usize = 12 * 1024;
 
-/// How long a client may take for the TLS handshake, and then for the preface of HTTP/2.
+/// How long a client may take for the TLS handshake, and then for the preface of HTTP/2 or the
+/// first headers of HTTP/1.1.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum size of a request's headers, in bytes.
@@ -268,7 +269,9 @@ async fn serve_http1(
 ) {
     let Connection { endpoint, api, .. } = connection;
     let websocket = Mutex::new(None);
+    let has_request = AtomicBool::new(false);
     let answer = async |request: Request<Incoming>| {
+        has_request.store(true, Ordering::Relaxed);
         let (mut head, body) = request.into_parts();
         if api.is_some()
             && is_websocket(&head)
@@ -294,8 +297,16 @@ async fn serve_http1(
     let served = builder.serve_connection(TokioIo::new(stream), service_fn(&answer));
     let mut served = Box::pin(served.with_upgrades());
     let mut closing = pin!(closing);
+    // The timeout of `hyper` would also close a connection that is idle between two requests.
+    let lacks_headers = async {
+        sleep(HANDSHAKE_TIMEOUT).await;
+        if has_request.load(Ordering::Relaxed) {
+            pending::<()>().await;
+        }
+    };
     tokio::select! {
         _ = &mut served => {}
+        () = lacks_headers => return,
         () = connection.permit.evicted() => return,
         () = &mut closing => {
             served.as_mut().graceful_shutdown();
