@@ -280,9 +280,8 @@ fn defragmentation_frees_dead_data_and_the_metrics_show_it() {
     let mut all = pairs(0..100, "a", 2_000);
     put_all(port, &all, 0);
     all.splice(..10, pairs(0..10, "b", 2_000));
-    put_all(port, &all[..10], 0);
-    // The values that the compacted revision itself has replaced remain part of the history.
-    let revision = put_all(port, &[("other".into(), "key".into())], 0);
+    // As in etcd, a compaction frees the values that its own revision has replaced.
+    let revision = put_all(port, &all[..10], 0);
     let compaction = json!({ "revision": revision, "physical": true });
     let response = ask(port, "kv/compaction", &compaction.to_string());
     assert!(response["error"].is_null(), "{response}");

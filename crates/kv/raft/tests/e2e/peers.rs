@@ -51,6 +51,24 @@ fn members_demand_a_secret_that_is_set_even_on_one_machine() {
 }
 
 #[test]
+fn a_running_cluster_turns_on_the_secret_in_two_rolling_restarts() {
+    let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
+    std::fs::write(test_dir.join("secret"), "the secret of this cluster").expect("written");
+    let start =
+        |peer: Peer, name, flags| peer.start(&test_dir, name, &[a, b], &format!("{NEW} {flags}"));
+    let mut servers = [start(a, "a", ""), start(b, "b", "")];
+    servers[0].wait_err("is the leader");
+    for flags in ["--secret-file secret --insecure", "--secret-file secret"] {
+        for (server, (peer, name)) in servers.iter_mut().zip([(a, "a"), (b, "b")]) {
+            server.kill();
+            *server = start(peer, name, flags);
+            // With two members, an election proves that they accept each other.
+            server.wait_err("is the leader");
+        }
+    }
+}
+
+#[test]
 fn a_learner_keeps_its_id_and_serves_few_calls_until_it_is_promoted() {
     let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
     let first = a.start(&test_dir, "a", &[a], NEW);
