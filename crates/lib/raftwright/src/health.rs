@@ -25,6 +25,19 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of outstanding requests of one kind.
 const UNANSWERED_MAX: usize = 64;
 
+/// The reason why a health check has failed. Its text is meant for the body of an HTTP response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Unhealthy {
+    /// The node has stopped, or its event loop has not responded within 1 s. If this lasts, restart the
+    /// process.
+    #[error("this server is not responding: {0}")]
+    Unresponsive(String),
+    /// The node runs, but cannot serve requests now. A restart would not help.
+    #[error("{0}")]
+    NotReady(String),
+}
+
 /// The request limits for a node's health checks.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
@@ -39,8 +52,8 @@ impl<M: StateMachine> Node<M> {
     /// process.
     ///
     /// # Errors
-    /// Returns a human-readable reason if the node has stopped or does not respond within 1 s.
-    pub async fn liveness(&self) -> Result<(), String> {
+    /// Fails with [`Unhealthy::Unresponsive`].
+    pub async fn liveness(&self) -> Result<(), Unhealthy> {
         self.checked_status().await.map(drop)
     }
 
@@ -50,17 +63,21 @@ impl<M: StateMachine> Node<M> {
     /// 5 s. A node that was offline therefore becomes ready only after it has caught up.
     ///
     /// # Errors
-    /// Returns a human-readable reason if the node is not ready.
-    pub async fn readiness(&self) -> Result<(), String> {
+    /// Fails with [`Unhealthy::NotReady`], or like [`Node::liveness`].
+    pub async fn readiness(&self) -> Result<(), Unhealthy> {
         let status = self.checked_status().await?;
         if let Some(obstacle) = status.obstacle() {
-            return Err(obstacle);
+            return Err(Unhealthy::NotReady(obstacle));
         }
-        status.leader.ok_or("this server knows no leader")?;
+        if status.leader.is_none() {
+            return Err(Unhealthy::NotReady("this server knows no leader".into()));
+        }
 
         let barrier = |node: &Self| node.read_barrier(Consistency::Linearizable);
         let read = self.check(&self.shared.checks.read_requests, READ_TIMEOUT, barrier).await;
-        read.map_err(|why| format!("this server has not caught up with a leader: {why}"))
+        read.map_err(|why| {
+            Unhealthy::NotReady(format!("this server has not caught up with a leader: {why}"))
+        })
     }
 
     /// Returns this node's metrics in the Prometheus text format. Serve them with the content type
@@ -68,7 +85,7 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Errors
     /// Returns the same errors as [`Node::liveness`].
-    pub async fn metrics(&self) -> Result<String, String> {
+    pub async fn metrics(&self) -> Result<String, Unhealthy> {
         let status = self.checked_status().await?;
         Ok(MetricsPage::default().with_node(&status, self.budget()).into())
     }
@@ -78,10 +95,10 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Errors
     /// Returns the same errors as [`Node::liveness`].
-    pub async fn checked_status(&self) -> Result<NodeStatus, String> {
+    pub async fn checked_status(&self) -> Result<NodeStatus, Unhealthy> {
         let status =
             self.check(&self.shared.checks.status_requests, TIMEOUT, |node| node.status()).await;
-        status.map_err(|why| format!("this server is not responding: {why}"))
+        status.map_err(Unhealthy::Unresponsive)
     }
 
     /// Sends the request that `ask` creates with high priority, and waits at most `limit` for the

@@ -72,6 +72,7 @@ pub use clients::admin::Admin;
 pub use clients::pending::{Pending, Reading, block_on};
 pub use feed::{Applied, Feed};
 pub use handle::Node;
+pub use health::Unhealthy;
 pub use metrics::METRICS_CONTENT_TYPE;
 pub use pipeline::Pipeline;
 pub use raftwright_protocol::client_core::ClientError;

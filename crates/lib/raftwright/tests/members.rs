@@ -16,7 +16,7 @@ use raftwright::client::{Changed, Reason};
 use raftwright::internal::redeem_join_token;
 use raftwright::{
     Address, Builder, Bytes, Changes, FailureClass, JoinToken, KnownMember, Membership,
-    MembershipState, Node, Secret, block_on, node,
+    MembershipState, Node, Secret, Unhealthy, block_on, node,
 };
 use support::{Echo, TIMEOUT, on_each_message, with_messages};
 use tempfile::TempDir;
@@ -283,10 +283,12 @@ fn health_and_metrics_follow_the_state_of_a_node() {
 
     let waiting = start(b.with_secret_of(&a));
     check_until(|| waiting.liveness(), Result::is_ok).expect("live");
-    let has_no_cluster = Err("this server does not belong to a cluster yet".into());
+    let has_no_cluster =
+        Err(Unhealthy::NotReady("this server does not belong to a cluster yet".into()));
     let _not_ready = check_until(|| waiting.readiness(), |ready| *ready == has_no_cluster);
     block_on(waiting.shutdown()).expect("a clean end");
-    assert!(block_on(waiting.liveness()).is_err() && block_on(waiting.metrics()).is_err());
+    assert!(matches!(block_on(waiting.liveness()), Err(Unhealthy::Unresponsive(_))));
+    assert!(block_on(waiting.metrics()).is_err());
 }
 
 #[test]

@@ -255,7 +255,7 @@ impl Etcd {
     /// # Errors
     /// Returns a human-readable reason if the event loop does not respond within 1 s.
     pub async fn own_status(&self) -> Result<NodeStatus, String> {
-        self.own.checked_status().await
+        self.own.checked_status().await.map_err(|why| why.to_string())
     }
 
     /// Returns the [problem of the store](store_problem), if it has one. Returns `None` if the state
@@ -336,7 +336,7 @@ impl Etcd {
         if self.phase() == Phase::Stopping {
             return Err("this server is stopping".into());
         }
-        self.own.readiness().await
+        self.own.readiness().await.map_err(|why| why.to_string())
     }
 
     /// Runs etcd's `/health` check. `query` is the query string of the URL.
