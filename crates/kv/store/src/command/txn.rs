@@ -50,6 +50,9 @@ pub const SMALL_READS_BYTES_MAX: u64 = 64 * 1024;
 /// The bit for [`Range::omits_large`] in the byte that encodes [`Range::only`].
 const OMITS_LARGE: u8 = 0x80;
 
+/// [`Keys::ALL`], for iterators that borrow their range.
+pub(crate) static ALL: Keys = Keys::ALL;
+
 /// A single key or a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Keys {

@@ -31,7 +31,7 @@ use crate::lsm::{FileSet, IndexEntry, MergeIterator, ReadMode, Revision, Summary
 use super::history::{KeyChange, Lookup, Replaced};
 use super::memtable::{Memtable, MemtableScan};
 use super::record::{Record, RecordMeta};
-use super::whole::ALL;
+use crate::command::txn::ALL;
 
 /// A revision that selects the newest state, including the changes of a command that is still being
 /// applied.

@@ -233,7 +233,7 @@ impl MvccMap {
     pub(crate) fn key_count(&self) -> u64 {
         // The estimate is exact for the range of all keys, because the metadata of each index file
         // stores its total.
-        self.layers.estimate_count(&whole::ALL)
+        self.layers.estimate_count(&Keys::ALL)
     }
 
     /// Finishes a command. Increments the revision if the command changed any key, and flushes if

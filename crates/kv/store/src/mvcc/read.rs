@@ -15,8 +15,8 @@ use crate::watch::watcher::WatchFilter;
 
 use super::history::ChangeHistory;
 use super::layers::{Layers, NEWEST, Version};
-use super::whole::ALL;
 use super::{BATCH_BYTES, ChangeLimits, ChangeReader, MvccMap, RECORD_BYTES, ReadError, ReadView};
+use crate::command::txn::ALL;
 
 /// Maximum size in bytes of the events in one response, including their length prefixes. The puts
 /// of one transaction always fit, unless it is a [large](Txn::is_large) transaction.

@@ -40,8 +40,8 @@ use super::history::{ChangeHistory, ChangeId, KeyChange};
 use super::layers::NEWEST;
 use super::record::NO_LEASE;
 use super::tree::{LeafRecord, Tree};
-use super::whole::ALL;
 use super::{MapView, MvccMap, Record};
+use crate::command::txn::ALL;
 
 /// Upper limit for the revisions in a snapshot. No real store reaches it.
 pub(super) const REVISION_MAX: u64 = 1 << 62;

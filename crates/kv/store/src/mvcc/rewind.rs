@@ -10,8 +10,8 @@ use crate::command::rejection::StoreRejection;
 use crate::lsm::ReadMode;
 
 use super::record::NO_LEASE;
-use super::whole::ALL;
 use super::{MvccMap, ReadError};
+use crate::command::txn::ALL;
 
 impl Store {
     /// Returns the revisions that [`Self::rewind`] accepts, which are all revisions that can be

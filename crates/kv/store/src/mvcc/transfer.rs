@@ -18,8 +18,8 @@ use crate::lsm::{FileSet, ReadMode, Storage};
 use super::flusher::Flusher;
 use super::layers::NEWEST;
 use super::record::NO_LEASE;
-use super::whole::ALL;
 use super::{MvccMap, Record, RecordMeta};
+use crate::command::txn::ALL;
 
 /// Highest revision at which an import may start. It leaves room for later changes and for the
 /// revision bumps of restores.

@@ -7,14 +7,11 @@ use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::command::txn::Keys;
+use crate::command::txn::ALL;
 use crate::lsm::{ReadMode, Revision};
 
 use super::layers::{Layers, NEWEST, Version};
 use super::{MvccMap, Record};
-
-/// The range of all keys.
-pub(super) static ALL: Keys = Keys::ALL;
 
 /// The state of the key-value store at one point in the log, including its history and leases.
 ///

@@ -16,10 +16,12 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::net::handshake_socket::HandshakeSocket;
-use crate::net::rendezvous::IMPORTING;
 use crate::net::transport::Transport;
 use crate::security::policy::{DeniedMember, Security};
 use crate::security::tls::is_untrusted;
+
+/// Key in the data of a rejecting server, which marks the reason as the activity of an import.
+pub(super) const IMPORTING: &str = "importing";
 
 /// How long a connection attempt may run before the next address is tried in parallel.
 const HEAD_START: Duration = Duration::from_millis(250);

@@ -24,7 +24,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use crate::net::dial;
+use crate::net::dial::{self, IMPORTING};
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::handshake_threads::{ACCEPT_RETRY, LOOKUPS_MAX, RuntimeThread};
 use crate::net::transport::{HANDSHAKE_MAX, Transport};
@@ -34,9 +34,6 @@ use crate::{Builder, Failure};
 
 /// Key of the request text in the data of a hello.
 const QUESTION: &str = "question";
-
-/// Key in the data of a rejecting server, which marks the reason as the activity of an import.
-pub(super) const IMPORTING: &str = "importing";
 
 /// Timeout for establishing a TCP connection.
 const CONNECT_MAX: Duration = Duration::from_secs(2);

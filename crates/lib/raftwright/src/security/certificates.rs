@@ -27,7 +27,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::notice;
-use crate::security::peers::PEER_PROTOCOL;
 use crate::security::policy::denied;
 use crate::security::secret::PEM_BEGIN;
 use crate::security::tls::provider;
@@ -41,6 +40,9 @@ use crate::threads::lock;
 
 /// The ALPN protocol name for clients that authenticate with a certificate.
 pub(crate) const PROTOCOL: &[u8] = b"raft-certificate";
+
+/// The ALPN protocol name for members that authenticate with certificates.
+pub(crate) const PEER_PROTOCOL: &[u8] = b"raft-peer";
 
 /// The ALPN protocols that a server offers: for clients with certificates, for members, and for its
 /// HTTP listener.

@@ -33,12 +33,13 @@ use tokio::net::TcpStream;
 
 use crate::net::foreign_peers::{ForeignPeers, reject_http};
 use crate::net::transport::{NewConnection, Transport};
+use crate::security::certificates::PEER_PROTOCOL;
 use crate::security::certificates::{
     ClientCertificate, PROTOCOL, ServerCertificates, user_of_certificate,
 };
 use crate::security::local_secret;
 use crate::security::local_users::{LocalAccess, LocalUsers, is_local};
-use crate::security::peers::{PEER_PROTOCOL, host_of};
+use crate::security::peers::host_of;
 use crate::security::policy::{
     DeniedMember, PeerTrust, Purpose, Security, WRONG_PORT, denied, needs_local_secret,
     new_connection, reject,

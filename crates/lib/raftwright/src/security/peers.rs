@@ -27,6 +27,7 @@ use tokio::time::timeout;
 use webpki::EndEntityCert;
 
 use crate::net::transport::{HANDSHAKE_MAX, NewConnection};
+use crate::security::certificates::PEER_PROTOCOL;
 use crate::security::certificates::{CertificateFiles, ServerCertificates};
 use crate::security::handshake::SecuredSocket;
 use crate::security::policy::{denied, new_connection};
@@ -34,9 +35,6 @@ use crate::security::tls::{self, TlsKey};
 use crate::security::x509::fields::lacks_alternative_names;
 use crate::security::x509::names::{AllowedNames, is_valid_for};
 use crate::threads::lock;
-
-/// The ALPN protocol name for members that authenticate with certificates.
-pub(crate) const PEER_PROTOCOL: &[u8] = b"raft-peer";
 
 /// TLS exporter labels for the values that the two ends sign. The labels differ so that neither end
 /// can reflect the other's signature.

@@ -37,8 +37,8 @@ use raftwright_replica::{
 };
 
 use super::layers::{Layers, NEWEST, Version};
-use super::whole::ALL;
 use super::{RECORD_BYTES, RecordMeta};
+use crate::command::txn::ALL;
 use crate::lsm::{ReadMode, Remains, Revision};
 use crate::{Keys, Storage, StorageOptions, Store};
 

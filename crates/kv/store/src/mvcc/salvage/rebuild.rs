@@ -17,12 +17,12 @@ use raftwright_replica::{ListedFile, StateFile, StateFiles};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Loss, Salvage, overlaps};
+use crate::command::txn::ALL;
 use crate::lsm::{Logged, ReadMode, Remains, Revision, checksum_of, read_unverified};
 use crate::message_files::MessageFileWriter;
 use crate::mvcc::layers::{Layers, NEWEST, Version};
 use crate::mvcc::leases::Leases;
 use crate::mvcc::record::NO_LEASE;
-use crate::mvcc::whole::ALL;
 use crate::snapshot::read_snapshot;
 use crate::snapshot_codec::corruption_error;
 use crate::{KEY_BYTES_MAX, MapImport, Record, RecordMeta, Storage, Store, has_messages};

@@ -33,8 +33,6 @@ const COMMIT_RECORD_BYTES_PER_INTERVAL: u64 = 4 * 1024 * 1024;
 /// How long a snapshot file is kept after it was last needed, in commit intervals. This lets an
 /// interrupted transfer resume with the same file, and gives a backup time to open it.
 const KEEP_INTERVALS: u64 = 60;
-/// How long to wait before retrying a snapshot file that could not be written, in commit intervals.
-pub(crate) const RETRY_INTERVALS: u64 = 3;
 
 /// Maximum number of early commits that scans can trigger per commit interval. The limit exists
 /// because commands are blocked during each commit.

@@ -37,7 +37,6 @@ use raftwright_log::{LogWriter, SnapshotInfo};
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Outcome, Reason, Rejection};
 
-use crate::replica::apply::database_commits::RETRY_INTERVALS;
 use crate::replica::apply::machine::Machine;
 use crate::replica::context::{Context, context};
 use crate::replica::snapshot::frozen_state::FrozenState;
@@ -46,6 +45,8 @@ use crate::state_machine::Persistence;
 
 /// Delay before retrying a failed snapshot, in milliseconds.
 const RETRY_MS: u64 = 10_000;
+/// The same with a database, in commit intervals.
+const RETRY_INTERVALS: u64 = 3;
 
 /// The next snapshot is due when the log has grown by this multiple of the last snapshot's size.
 /// Large snapshots are thus taken less often.
