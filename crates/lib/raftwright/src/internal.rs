@@ -11,8 +11,12 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use raftwright_log::RealDisk;
 use raftwright_protocol::client_core::{ClientError, Op};
+use raftwright_protocol::users::{AdminCommand, UsersView};
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{ClientId, Consistency, Reason, Reply, Request, UserId};
+use raftwright_protocol::{
+    Answer, Changed, ClientId, Consistency, MemberChange, MembersView, Reason, Reply, Request,
+    Sections, ServerReport, UserId,
+};
 pub use raftwright_replica::server::ClusterState;
 use raftwright_replica::server::LocalClient;
 pub use raftwright_replica::users::Users;
@@ -31,6 +35,7 @@ pub use crate::backup::{
 };
 use crate::batch;
 use crate::budget::Budget;
+use crate::clients::admin::{Admin, take};
 use crate::clients::encoding::take_response;
 pub use crate::clients::join_tokens::{create_join_token, redeem_join_token};
 use crate::clients::remote_client::{Written, written_from};
@@ -72,6 +77,43 @@ pub struct ImportedState<M> {
     pub hash: u128,
     /// The ID of the cluster that the data came from, or 0 if it is unknown.
     pub cluster: u128,
+}
+
+/// The requests that only the `raft` binary needs. They are not part of the API.
+#[doc(hidden)]
+impl Admin {
+    /// Returns a report with the status of the contacted server and the requested additional
+    /// sections.
+    pub fn report(&self, sections: Sections) -> Pending<ServerReport> {
+        self.send(Request::Report(sections), take!(Answer::Report(report) => *report))
+    }
+
+    /// Returns the members of the cluster, as the leader sees them.
+    pub fn members(&self) -> Pending<MembersView> {
+        self.send(Request::Members, take!(Answer::Members(view) => *view))
+    }
+
+    /// Performs any membership change, and completes when the change is done. The other membership
+    /// methods are shortcuts for this one.
+    pub fn change_members(&self, change: MemberChange) -> Pending<Changed> {
+        self.submit(Op::Change(change), take!(Answer::Changed(end) => end))
+    }
+
+    /// Changes users or roles. If the command changed nothing, the inner `Result` is an `Err` with
+    /// the reason.
+    pub fn administer(&self, command: AdminCommand) -> Pending<Result<(), String>> {
+        let take = take!(Answer::Written { response, .. } => match &*response {
+            [] => Ok(()),
+            why => Err(String::from_utf8_lossy(why).into_owned()),
+        });
+        self.submit(Op::Administer(command), take)
+    }
+
+    /// Returns the leader's users and roles, together with up to `audit_records` of the most recent
+    /// audit records.
+    pub fn list_users(&self, audit_records: u32) -> Pending<UsersView> {
+        self.send(Request::Users { audit_records }, take!(Answer::Users(view) => *view))
+    }
 }
 
 /// Additional [`Node`] methods for front ends.

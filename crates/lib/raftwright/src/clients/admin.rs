@@ -10,11 +10,10 @@ use std::time::Duration;
 use raftwright_core::LogId;
 use raftwright_protocol::client_core::{ClientError, Op, OpId, Success};
 use raftwright_protocol::format::commands_version;
-use raftwright_protocol::users::{AdminCommand, UsersView};
 use raftwright_protocol::verification::Verification;
 use raftwright_protocol::{
-    Address, Answer, Changed, ClientId, MemberChange, MemberName, MembersView, NodeStatus, Request,
-    RequestToken, Sections, ServerReport, UserId, WriteResult,
+    Address, Answer, Changed, ClientId, MemberChange, MemberName, NodeStatus, Request,
+    RequestToken, UserId, WriteResult,
 };
 use raftwright_replica::server::{LocalClient, Operation};
 use tokio::sync::{mpsc, oneshot};
@@ -264,43 +263,6 @@ impl Admin {
     pub fn finish_upgrade(&self) -> Pending<u32> {
         let take = take!(Answer::UpgradeFinished { format } => commands_version(format));
         self.send(Request::FinishUpgrade, take)
-    }
-}
-
-/// The requests that only the `raft` binary needs. They are not part of the API.
-#[doc(hidden)]
-impl Admin {
-    /// Returns a report with the status of the contacted server and the requested additional
-    /// sections.
-    pub fn report(&self, sections: Sections) -> Pending<ServerReport> {
-        self.send(Request::Report(sections), take!(Answer::Report(report) => *report))
-    }
-
-    /// Returns the members of the cluster, as the leader sees them.
-    pub fn members(&self) -> Pending<MembersView> {
-        self.send(Request::Members, take!(Answer::Members(view) => *view))
-    }
-
-    /// Performs any membership change, and completes when the change is done. The other membership
-    /// methods are shortcuts for this one.
-    pub fn change_members(&self, change: MemberChange) -> Pending<Changed> {
-        self.submit(Op::Change(change), take!(Answer::Changed(end) => end))
-    }
-
-    /// Changes users or roles. If the command changed nothing, the inner `Result` is an `Err` with
-    /// the reason.
-    pub fn administer(&self, command: AdminCommand) -> Pending<Result<(), String>> {
-        let take = take!(Answer::Written { response, .. } => match &*response {
-            [] => Ok(()),
-            why => Err(String::from_utf8_lossy(why).into_owned()),
-        });
-        self.submit(Op::Administer(command), take)
-    }
-
-    /// Returns the leader's users and roles, together with up to `audit_records` of the most recent
-    /// audit records.
-    pub fn list_users(&self, audit_records: u32) -> Pending<UsersView> {
-        self.send(Request::Users { audit_records }, take!(Answer::Users(view) => *view))
     }
 
     /// Creates a handle that passes its operations to `submit`.
