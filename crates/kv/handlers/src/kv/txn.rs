@@ -291,6 +291,7 @@ pub async fn txn(etcd: &impl Backend, request: TxnRequest) -> Result<LazyMessage
         run_and_read(etcd, txn, [&request.success, &request.failure]).await?;
     // A transaction creates a new revision only if it changes a key.
     let is_new = results.0.as_slice().iter().any(has_changed);
+    assert!(revision > u64::from(is_new), "a transaction cannot create revision {revision}");
     let mut revisions = Revisions { current: revision - u64::from(is_new), last: revision };
     results.txn(&request, etcd.header(revision).await?, succeeded, &mut revisions)
 }

@@ -404,6 +404,7 @@ impl LazyMessage {
             Some(Piece { later_len, .. }) => later_len,
             None => 0,
         };
+        assert!(self.unread_len <= self.len, "the frame would end before its unread records");
         let mut head = Vec::with_capacity(5);
         head.put_u8(0);
         head.put_u32((self.len + later_len) as u32);

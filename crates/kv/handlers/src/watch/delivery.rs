@@ -137,6 +137,10 @@ impl<B: Backend> WatchStream<B> {
     ) -> Result<(), Status> {
         let watcher = self.watchers.get_mut(&watch_id).filter(|_| !events.is_empty());
         let Some(watcher) = watcher else { return Ok(()) };
+        assert!(
+            events.iter().all(|event| event.record.mod_revision() <= through),
+            "an event is newer than the revision {through} of its response"
+        );
         watcher.is_idle = false;
         let mut parts = split(events, watcher.accepts_fragments).into_iter().peekable();
         while let Some(events) = parts.next() {

@@ -262,7 +262,8 @@ impl Feed {
     /// Registers a watcher, so that it is marked whenever its keys change.
     pub(crate) fn add(&mut self, selection: &WatchFilter, watcher: WatcherId, marks: &Arc<Marks>) {
         self.watchers += 1;
-        self.watchers_mut(&selection.keys).insert(watcher, Arc::clone(marks));
+        let old = self.watchers_mut(&selection.keys).insert(watcher, Arc::clone(marks));
+        assert!(old.is_none(), "{watcher:?} is registered twice");
         if selection.has_previous {
             self.with_previous.insert(watcher);
         }
@@ -286,7 +287,7 @@ impl Feed {
         self.watchers -= 1;
         self.with_previous.remove(&watcher);
         let watchers = self.watchers_mut(keys);
-        watchers.remove(&watcher);
+        assert!(watchers.remove(&watcher).is_some(), "{watcher:?} was not registered");
         if watchers.is_empty() {
             match keys {
                 Keys::One(key) => self.single.remove(key),
@@ -301,6 +302,12 @@ impl Feed {
     /// Returns an estimate of the work, expressed as a number of watchers. The caller uses it to
     /// decide how long to pause.
     pub(crate) fn push(&mut self, changes: Vec<KeyChange>, through: u64) -> usize {
+        let revisions = || changes.iter().map(|change| change.record.mod_revision());
+        assert!(revisions().is_sorted(), "the feed needs changes in revision order");
+        assert!(
+            revisions().all(|revision| self.through() < revision && revision <= through),
+            "the feed would repeat a change, or announce it too early"
+        );
         let mut marked = self.ranges.len() / RANGES_PER_WATCHER;
         self.visit_affected(&changes, |_, watchers, after| {
             for (watcher, marks) in watchers {
@@ -342,6 +349,7 @@ impl Feed {
     /// Skips the next revision, which is too large to buffer. Marks the watchers of the keys from
     /// `first` to `last`, which are the bounds of its keys, so that they read it from the store.
     pub(crate) fn skip_revision(&mut self, first: &[u8], last: &[u8]) {
+        assert!(first <= last, "the bounds of a revision are reversed");
         let single = self.single.iter().filter(|(key, _)| *first <= ***key && ***key <= *last);
         let ranges = self.ranges.iter().filter(|((from, end), _)| {
             **from <= *last && end.as_ref().is_none_or(|end| *first < **end)

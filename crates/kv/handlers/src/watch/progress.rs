@@ -29,6 +29,8 @@ impl<B: Backend> WatchStream<B> {
             }
             feed.through()
         };
+        assert!(revision >= known_revision, "a progress notification would go back in time");
+        assert!(self.large.is_none(), "a progress notification would split a revision");
         self.wants_progress = false;
         let response = WatchResponse { watch_id: NO_WATCHER, ..Default::default() };
         self.queue_response(revision, response, Vec::new()).await
