@@ -324,6 +324,9 @@ probes! {
         "a watcher received the deletion of a lease's keys",
     WatchDenied "watch denied" "a watcher was refused or canceled, because its user lacked permission",
     EtcdAnswered "etcd call answered" "a handler of etcd's API answered a call",
+    EtcdOlderRevision "etcd read at an older revision"
+        "a range was read at a revision that was no longer the newest",
+    EtcdCompacted "etcd read of a compacted revision" "a call failed because its revision was compacted",
     EtcdLargeResult "etcd result read while sent"
         "a response did not fit into memory, and was read as the client received it",
     HistoryCompacted "history compacted" "a client compacted the key-value history",

@@ -422,6 +422,9 @@ impl Checkers {
             return Err(("authority", "reveals keys without permission".into()));
         }
         self.history.index_reported(map.index_of(revision));
+        if ranges.iter().any(|range| (1..revision).contains(&range.revision.cast_unsigned())) {
+            self.probe(Probe::EtcdOlderRevision);
+        }
         Ok(if may_write(request) { revision } else { 0 })
     }
 
@@ -452,6 +455,9 @@ impl Checkers {
             Code::Internal => text.starts_with("applied, but"),
             _ => false,
         };
+        if status.code == Code::OutOfRange && text.contains("compacted") {
+            self.probe(Probe::EtcdCompacted);
+        }
         if !has_cause {
             self.fail(
                 RESPONSES,
