@@ -10,8 +10,8 @@ use raftwright::internal::budget::Budget;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Consistency, Reason, UserId};
 use raftwright_store::{Command, Store, StoreAnswer};
-use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::caller::{Caller, DISK_READS_MAX};
 use crate::client_name::ClientName;
@@ -111,6 +111,8 @@ pub struct Shared {
     feed: Mutex<Feed>,
     /// The feed has read all changes up to and including this revision.
     pub(crate) feed_revision: Sender<u64>,
+    /// Notified when a watcher has been added to the feed.
+    pub(crate) has_new_watcher: Notify,
     /// Reads the history once for all watchers of wide ranges that are behind the feed.
     pub(crate) shared_pass: SharedPass,
     /// Each watch stream holds a clone, so the reference count tells their number.
@@ -135,6 +137,7 @@ impl Shared {
             is_current: AtomicBool::new(false),
             feed: Mutex::new(Feed::new(budget.bytes_max())),
             feed_revision: Sender::new(0),
+            has_new_watcher: Notify::new(),
             shared_pass: SharedPass::new(budget.account()),
             watch_streams: Arc::default(),
             slow_watchers: Arc::default(),

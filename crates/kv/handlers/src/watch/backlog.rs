@@ -80,18 +80,27 @@ impl<B: Backend> Backlog<B> {
         }
     }
 
-    /// Returns what follows the revision `after`. The caller checks the user's permission.
+    /// Returns what follows the revision `after`, in a batch of about `batch_bytes`. The caller checks
+    /// the user's permission.
     pub(super) async fn next(
         &mut self,
         selection: &WatchFilter,
         after: u64,
+        batch_bytes: usize,
         marks: &Arc<Marks>,
     ) -> Result<Next, Stop> {
+        let batch_bytes = batch_bytes.max(EVENT_BYTES);
         self.reader.seek(after);
         // A watcher waits only once per batch. If the pass could not serve it, it reads by itself.
         let waits = !std::mem::take(&mut self.has_waited);
         if self.may_share && self.reader.is_scanning() {
-            match self.etcd.shared().shared_pass.read((self.id, marks), selection, after, waits) {
+            match self.etcd.shared().shared_pass.read(
+                (self.id, marks),
+                selection,
+                after,
+                batch_bytes,
+                waits,
+            ) {
                 Some(batch) => return Ok(Next::Events(batch, None)),
                 None if waits => {
                     self.has_waited = true;
@@ -101,12 +110,15 @@ impl<B: Backend> Backlog<B> {
             }
         }
 
-        for bytes_max in [EVENT_BYTES.min(self.piece_bytes()), self.piece_bytes()] {
+        for bytes_max in [batch_bytes.min(self.piece_bytes()), self.piece_bytes()] {
             let (batch, charge) = self.read(ChangeLimits::of_bytes(bytes_max)).await?;
             if batch.is_whole() {
                 return Ok(Next::Events((batch.changes, self.reader.after()), Some(charge)));
             }
             self.reader.seek(after);
+            if bytes_max == self.piece_bytes() {
+                break;
+            }
         }
 
         let mut len = 0;

@@ -56,7 +56,13 @@ impl<B: Backend> WatchStream<B> {
             let Watcher { selection, backlog, .. } = watcher;
             let id = WatcherId { stream: self.number, watch_id };
             let new = || Box::new(Backlog::new(&self.etcd, id, selection, self.options.copies));
-            Box::pin(backlog.get_or_insert_with(new).next(selection, after, &self.marks)).await
+            Box::pin(backlog.get_or_insert_with(new).next(
+                selection,
+                after,
+                batch_bytes,
+                &self.marks,
+            ))
+            .await
         };
         self.work += RESPONSE_WORK;
 

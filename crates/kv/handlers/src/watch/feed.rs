@@ -29,8 +29,8 @@ use tokio::sync::Notify;
 use crate::client_name::ClientName;
 use crate::locked;
 
-/// Target size of a batch of events in bytes. A batch is larger only if a single revision is. Tests
-/// use a small value so that they reach the limit.
+/// Target size of a batch of events in bytes, unless much memory is spare or a single revision is larger.
+/// Tests use a small value so that they reach the limit.
 pub(crate) const EVENT_BYTES: usize = if cfg!(test) { 1024 } else { 64 * 1024 };
 
 /// Maximum size in bytes of the buffer of recent changes, and of the blocks of the shared pass.

@@ -120,6 +120,10 @@ async fn update_feed(etcd: &impl Backend, version: u64) -> Result<u64, ClientErr
         if marked >= MANY_WATCHERS {
             sleep(PAUSE_PER_WATCHER.mul_f64(marked as f64).min(PAUSE_MAX)).await;
         }
+        if !has_watchers {
+            // Following every change would wake this thread for nothing. A new watcher ends the pause.
+            let _has_watcher = timeout(PAUSE_MAX, etcd.shared().has_new_watcher.notified()).await;
+        }
         if through >= revision {
             // A repair replaces the store without changing its version, and the new store must
             // be told to hold changes too.

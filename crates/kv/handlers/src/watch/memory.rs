@@ -7,7 +7,10 @@ use super::WatchStream;
 use crate::backend::{Backend, Observation};
 use crate::caller::SHARED_VALUE_BYTES;
 use crate::read::lazy_message::records_of;
-use crate::watch::feed::{EVENT_BYTES, watcher_bytes};
+use crate::watch::feed::{EVENT_BYTES, piece_bytes, watcher_bytes};
+
+/// A batch takes at most one of this many equal parts of the spare memory.
+const SHARES_OF_SPARE: usize = 32;
 
 impl<B: Backend> WatchStream<B> {
     /// Charges a new watcher of `keys` to the connection. Returns `false` if there is no room for it.
@@ -29,12 +32,16 @@ impl<B: Backend> WatchStream<B> {
 
     /// Returns the target size of a batch. Without spare memory, batches are so small that they never
     /// wait, and that a frozen client holds little.
+    ///
+    /// Otherwise, they are as large as one read of the store. A busy client gets to only so many
+    /// responses per second, whatever their size, so it would never catch up with small ones.
     pub(super) fn batch_bytes(&self) -> usize {
-        if self.etcd.caller().budget().spare_bytes() >= self.options.copies * EVENT_BYTES {
-            EVENT_BYTES
-        } else {
-            SMALL_CALL_BYTES / 2 / self.options.copies
+        let budget = self.etcd.caller().budget();
+        let spare = budget.spare_bytes() / self.options.copies;
+        if spare < EVENT_BYTES {
+            return SMALL_CALL_BYTES / 2 / self.options.copies;
         }
+        (spare / SHARES_OF_SPARE).min(piece_bytes(budget.bytes_max())).max(EVENT_BYTES)
     }
 
     /// Returns the memory that sending `events` takes, apart from values that watchers share.

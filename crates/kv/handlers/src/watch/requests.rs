@@ -146,6 +146,7 @@ impl<B: Backend> WatchStream<B> {
             WatcherId { stream: self.number, watch_id },
             &self.marks,
         );
+        self.etcd.shared().has_new_watcher.notify_one();
         let watcher = Watcher {
             selection,
             cursor,

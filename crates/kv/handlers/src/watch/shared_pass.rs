@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::backend::Backend;
 use crate::locked;
 use crate::read::view::read_view;
-use crate::watch::feed::{EVENT_BYTES, Marks, WatcherId, buffer_bytes, shared_limits};
+use crate::watch::feed::{Marks, WatcherId, buffer_bytes, shared_limits};
 
 /// How long the pass waits for a watcher that has stopped reading. The watcher that has waited
 /// longest also gets a block at this interval, however many others are behind it.
@@ -113,10 +113,11 @@ impl SharedPass {
         (id, marks): (WatcherId, &Arc<Marks>),
         selection: &WatchFilter,
         after: u64,
+        batch_bytes: usize,
         waits: bool,
     ) -> Option<EventBatch> {
         let state = &mut *locked(&self.state);
-        let batch = state.blocks.read(selection, after, EVENT_BYTES);
+        let batch = state.blocks.read(selection, after, batch_bytes);
         let is_waiting = waits && batch.is_none();
         let member = Member {
             selection: selection.clone(),

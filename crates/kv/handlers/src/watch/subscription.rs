@@ -40,6 +40,7 @@ impl<'a> Subscription<'a> {
         for (watch_id, selection) in (0..).zip(&selections) {
             feed.add(selection, WatcherId { stream, watch_id }, &marks);
         }
+        shared.has_new_watcher.notify_one();
         Self { shared, stream, selections, marks }
     }
 

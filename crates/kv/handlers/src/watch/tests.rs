@@ -3,12 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::BoxStream;
 use prost::Message as _;
-use raftwright::internal::Users;
+use raftwright::internal::{FileStorage, Users};
 use raftwright::{Address, Node};
 use raftwright_protocol::Consistency;
 use raftwright_protocol::client_core::ClientError;
@@ -38,6 +40,8 @@ struct Etcd {
     own: Node<Store>,
     caller: Caller,
     shared: Shared,
+    /// How often the feed has waited for a change.
+    waits: AtomicU64,
 }
 
 impl Backend for Etcd {
@@ -90,6 +94,7 @@ impl Backend for Etcd {
     }
 
     async fn changed(&self, version: u64) -> Result<u64, ClientError> {
+        self.waits.fetch_add(1, Ordering::Relaxed);
         self.own.changed(version).await
     }
 
@@ -237,6 +242,7 @@ async fn start_with(options: StorageOptions) -> (TempDir, Arc<Etcd>) {
     let etcd = Arc::new(Etcd {
         caller: Caller::new(node.budget().account(), [127, 0, 0, 1].into()),
         shared: Shared::new(node.budget(), 1 << 20),
+        waits: AtomicU64::new(0),
         own: node.with_timeout(TIMEOUT).applying_locally(),
     });
     let theirs = Arc::clone(&etcd);
@@ -463,7 +469,17 @@ async fn store_revision(etcd: &Etcd) -> i64 {
     etcd.read_own(Store::revision).await.expect("the node runs").cast_signed()
 }
 
+/// Returns the cache misses so far, once no background work is left that would add to them.
 async fn cache_misses(etcd: &Etcd) -> u64 {
+    let is_busy = |store: &Store| {
+        let needs = store.file_needs();
+        needs.wants_checkpoint || needs.work.is_some()
+    };
+    let (begun, mut pace) = (Instant::now(), interval(Duration::from_millis(10)));
+    while etcd.read_own(is_busy).await.expect("the node runs") {
+        assert!(begun.elapsed() < TIMEOUT, "the background work does not end");
+        pace.tick().await;
+    }
     etcd.read_own(Store::file_stats).await.expect("the node runs").cache_misses
 }
 
@@ -477,6 +493,32 @@ async fn stalled_watcher(etcd: &Arc<Etcd>) -> (Client, Vec<Event>) {
     client.create(all_keys(2)).await;
     let events = client.next().await.events;
     (client, events)
+}
+
+#[tokio::test]
+async fn a_watcher_that_lags_gets_large_responses() {
+    let (_dir, etcd) = start().await;
+    let mut client = Client::new(&etcd);
+    client.create(all_keys(0)).await;
+    // The feed holds the first number of changes, and only the store holds the second.
+    for count in [20, 200] {
+        let end = put_all(&etcd, (0..count).map(|number| format!("{count}/{number}"))).await;
+        etcd.shared().wait_for_feed(end.cast_unsigned()).await;
+        client.prepared_max = 0;
+        assert_eq!(client.read(end).await.len(), count);
+        assert!(client.prepared_max > 2 * EVENT_BYTES, "{} bytes", client.prepared_max);
+    }
+}
+
+#[tokio::test]
+async fn without_watchers_the_feed_does_not_wake_for_each_change() {
+    let (_dir, etcd) = start().await;
+    let (begun, before) = (Instant::now(), etcd.waits.load(Ordering::Relaxed));
+    for number in 0..100 {
+        change(&etcd, number).await;
+    }
+    let waits = u128::from(etcd.waits.load(Ordering::Relaxed) - before);
+    assert!(waits <= 2 + begun.elapsed().as_millis() / 100, "{waits} wake-ups");
 }
 
 #[tokio::test]
