@@ -121,10 +121,12 @@ impl Admission for Store {
     }
 
     /// Returns `true` if the key-value store is full even without its history: either the command
-    /// that was last rejected still does not fit, or not even the smallest put fits.
+    /// that was last rejected still does not fit, or not even the smallest put fits. The same
+    /// goes for the memory of leases, because clients get the same error.
     fn is_full(&self) -> bool {
         let needed = self.rejected_bytes.load(Ordering::Relaxed).max(RECORD_BYTES as u64 + 1);
         needed > self.tightest_quota(Area::Map, 0).room()
+            || self.memory_quota().is_some_and(|memory| memory.room() == 0)
     }
 
     fn usage(&self) -> Vec<Usage> {

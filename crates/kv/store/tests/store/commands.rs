@@ -70,6 +70,10 @@ fn the_limit_on_memory_is_kept() {
     assert_eq!(store.admits(&delete, 1000), Ok(()));
     let names: Vec<String> = store.usage().into_iter().map(|fill| fill.what).collect();
     assert_eq!(names, ["text log", "map", "history", "memory"]);
+
+    assert!(!store.is_full());
+    apply(&mut store, &[b'x'; 32], false);
+    assert!(store.is_full(), "leases fail with the error of a full store, which needs its alarm");
 }
 
 #[test]
