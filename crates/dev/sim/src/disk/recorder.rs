@@ -213,6 +213,10 @@ impl DiskFile for RecordedFile {
         self.record(format_args!("sync"), self.file.sync_data())
     }
 
+    fn write_back(&self) -> io::Result<()> {
+        self.sync_data()
+    }
+
     fn sync_all(&self) -> io::Result<()> {
         self.record(format_args!("sync all"), self.file.sync_all())
     }

@@ -135,6 +135,11 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     }
     /// Makes the file's contents durable, with the metadata needed to read them (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
+    /// Tells that another part of a large file has been written, which the disk may now sync. One large
+    /// sync at the end would delay the syncs of the log. This promises no durability.
+    fn write_back(&self) -> io::Result<()> {
+        self.sync_data()
+    }
     /// Makes the file's contents and all its metadata durable (`fsync`).
     fn sync_all(&self) -> io::Result<()>;
     /// Returns the length of the file in bytes.
@@ -174,6 +179,37 @@ struct RealFile {
     reads: Arc<Reads>,
     read_only: bool,
     is_locked: AtomicBool,
+    write_back: Mutex<WriteBack>,
+}
+
+/// Decides after which parts of a large file [`DiskFile::write_back`] syncs.
+///
+/// With a sync after each MiB, a disk that needs 30 ms for any sync could write only 33 MB/s. The slower
+/// the fastest sync of the file was, the more parts therefore share one.
+#[derive(Debug, Default)]
+struct WriteBack {
+    fastest_sync: Option<Duration>,
+    unsynced_parts: u32,
+}
+
+impl WriteBack {
+    /// The time that each part of 1 MiB may spend on syncs, which allows 250 MB/s.
+    const TIME_PER_PART: Duration = Duration::from_millis(4);
+    const PARTS_MAX: u32 = 16;
+
+    /// Counts a part, and returns `true` if a sync is due.
+    fn add_part(&mut self) -> bool {
+        self.unsynced_parts += 1;
+        self.unsynced_parts >= Self::PARTS_MAX
+            || self
+                .fastest_sync
+                .is_none_or(|took| took < (self.unsynced_parts + 1) * Self::TIME_PER_PART)
+    }
+
+    fn note_sync(&mut self, took: Duration) {
+        self.unsynced_parts = 0;
+        self.fastest_sync = Some(self.fastest_sync.map_or(took, |fastest| fastest.min(took)));
+    }
 }
 
 impl Drop for RealFile {
@@ -374,7 +410,15 @@ impl RealDisk {
         // Not all file systems support direct I/O. Writes then go through the page cache.
         let direct = if read_only { None } else { system::open_direct(&self.directory, name).ok() };
         let reads = Arc::clone(&self.reads);
-        Ok(RealFile { file, direct, staging, reads, read_only, is_locked: AtomicBool::new(false) })
+        Ok(RealFile {
+            file,
+            direct,
+            staging,
+            reads,
+            read_only,
+            is_locked: AtomicBool::new(false),
+            write_back: Mutex::default(),
+        })
     }
 
     fn remove_and_keep_open(&self, name: &str) -> io::Result<RemovedFile> {
@@ -719,6 +763,17 @@ impl DiskFile for RealFile {
         self.file.sync_data()
     }
 
+    #[expect(clippy::disallowed_types, reason = "only the real disk is timed")]
+    fn write_back(&self) -> io::Result<()> {
+        let state = &mut *self.write_back.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.add_part() {
+            let begun = std::time::Instant::now();
+            self.sync_data()?;
+            state.note_sync(begun.elapsed());
+        }
+        Ok(())
+    }
+
     fn sync_all(&self) -> io::Result<()> {
         self.file.sync_all()
     }
@@ -770,6 +825,21 @@ pub(crate) fn write_file(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Resul
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_disk_with_slow_syncs_gets_fewer_of_them() {
+        let syncs_of_64_parts = |ms| {
+            let (mut state, mut syncs) = (WriteBack::default(), 0);
+            for _ in 0..64 {
+                if state.add_part() {
+                    state.note_sync(Duration::from_millis(ms));
+                    syncs += 1;
+                }
+            }
+            syncs
+        };
+        assert_eq!([1, 7, 30, 1000].map(syncs_of_64_parts), [64, 64, 10, 4]);
+    }
 
     #[test]
     fn a_lock_is_released_while_a_child_process_still_has_its_descriptor() {

@@ -82,10 +82,8 @@ impl StreamedFile {
             Writing::Background => self.file.write_bypassing_cache(whole, self.offset, true)?,
             Writing::Cached => {
                 self.file.write_at(&[whole], self.offset)?;
-                // Sync regularly, because a single large fsync at the end would delay the log's
-                // fsyncs.
                 if whole.len() == SECTION_BYTES_MAX {
-                    self.file.sync_data()?;
+                    self.file.write_back()?;
                 }
             }
         }
