@@ -10,8 +10,8 @@
 //!
 //! 1. A checkpoint at revision 100 queues flush A. Another thread will write the checkpoint, but
 //!    has not started yet.
-//! 2. Commands continue up to revision 180, until too many changes are waiting in memory. The
-//!    applying thread queues flush B, and runs A and then B itself.
+//! 2. Commands fill the next memtable up to revision 180, so the applying thread queues flush B.
+//!    Whenever too many changes are waiting in memory, it runs the oldest flush itself: A, and later B.
 //! 3. The checkpoint thread finds that A is already done, and lists the files from A's result. They
 //!    end at revision 100 and do not include the files of B.
 
@@ -24,10 +24,7 @@ use raftwright_replica::{ListedFile, StateFiles, is_full};
 use crate::lsm::{FileSet, FlushPoint, LsmTree, Revision, Storage};
 
 use super::MvccMap;
-use super::memtable::Memtable;
-
-/// Memory overhead of each record in a memtable, in bytes.
-const RECORD_OVERHEAD: u64 = 128;
+use super::memtable::{Memtable, RECORD_OVERHEAD};
 
 /// The [sequence](Flusher::sequence) of a store that started empty. An import from etcd's database
 /// or a full snapshot uses 0. A checkpoint keeps its number, which may be higher.
@@ -223,7 +220,14 @@ impl MvccMap {
         let Some(flusher) = &mut self.flusher else { return };
         let mut memtable = Arc::default();
         if self.layers.active.start < self.end {
-            let active = mem::replace(&mut self.layers.active, Memtable::starting_at(self.end));
+            // With a cold index, the number of shadowed keys predicts the time for a restart, which
+            // inherits nothing.
+            let entries =
+                flusher.tree.status().index_entries + self.layers.active.history.count_after(0);
+            let is_cached = flusher.tree.storage.caches_index(entries);
+            let inherited_bytes = if is_cached { flusher.memtable_bytes() } else { 0 };
+            let next = self.layers.active.successor(self.end, inherited_bytes);
+            let active = mem::replace(&mut self.layers.active, next);
             memtable = Arc::new(active);
             self.layers.sealed.push(Arc::clone(&memtable));
         }
@@ -250,8 +254,8 @@ impl MvccMap {
         Some(CheckpointFiles { sequence: flusher.sequence, flushes: flusher.queued.clone() })
     }
 
-    /// Helps with the background work if that is behind, and flushes on the calling thread if too
-    /// many changes are waiting in memory. Returns `true` if it flushed.
+    /// Helps with the background work if that is behind, and flushes the oldest memtable on the
+    /// calling thread if too many changes are waiting in memory. Returns `true` if it flushed.
     ///
     /// This is backpressure: it slows writes down to the speed of the disk. If the disk is full,
     /// the changes stay in memory. They cannot grow much further, because the Raft log is then out
@@ -259,18 +263,35 @@ impl MvccMap {
     pub(super) fn limit_memory(&mut self) -> io::Result<bool> {
         let Some(flusher) = &mut self.flusher else { return Ok(false) };
         flusher.pay_for_changes()?;
-        let is_due = flusher.new_bytes >= flusher.memtable_bytes()
-            && flusher.waiting_bytes() >= WAITING_MAX * flusher.memtable_bytes();
-        if !is_due {
+        let memtable_bytes = flusher.memtable_bytes();
+        if flusher.new_bytes < memtable_bytes {
             return Ok(false);
         }
+        let waiting_bytes = flusher.waiting_bytes();
+        let is_over_limit = waiting_bytes >= WAITING_MAX * memtable_bytes;
+        // While a flush is outstanding, no checkpoint seals the active memtable. Do it here, so that a
+        // command never has to wait for more than one memtable.
+        let is_behind = waiting_bytes > flusher.new_bytes;
+        let Some(dir) = flusher.tree.dir().filter(|_| is_over_limit || is_behind) else {
+            return Ok(false);
+        };
+        self.queue_flush();
 
-        let Some(dir) = self.dir() else { return Ok(false) };
-        match self.flush_now(&dir) {
-            Ok(()) => Ok(true),
-            Err(error) if is_full(&error) => Ok(false),
-            Err(error) => Err(error),
+        let Some(flusher) = self.flusher.as_ref().filter(|_| is_over_limit) else {
+            return Ok(false);
+        };
+        for flush in &flusher.queued {
+            if flusher.waiting_bytes() < WAITING_MAX * memtable_bytes {
+                break;
+            }
+            match flush.run(&dir) {
+                Ok(_) => {}
+                Err(error) if is_full(&error) => return Ok(false),
+                Err(error) => return Err(error),
+            }
         }
+        self.adopt_files();
+        Ok(true)
     }
 
     /// Writes all changes to files on the calling thread.

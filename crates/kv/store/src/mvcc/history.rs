@@ -95,8 +95,8 @@ struct ChangeSummary {
     existed: bool,
 }
 
-/// Identifies a change in the history. IDs start at 1. The default value, 0, stands for any change
-/// that is older than the history.
+/// Identifies a change in the history. IDs start at 1, or continue those of the previous memtable. The
+/// default value, 0, stands for any change that is older than the history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ChangeId(pub(super) u64);
 
@@ -129,6 +129,11 @@ pub(crate) struct ChangeHistory {
 }
 
 impl ChangeHistory {
+    /// Returns an empty history whose IDs continue those of this one.
+    pub(super) fn successor(&self) -> Self {
+        Self { count: self.count, ..Self::default() }
+    }
+
     /// Returns the number of bytes that the changes after `revision` add to the history. Those
     /// changes must not have been freed.
     pub(crate) fn bytes_after(&self, revision: u64) -> u64 {

@@ -189,6 +189,21 @@ impl Layers {
         Ok(version.as_ref().map(Version::as_replaced))
     }
 
+    /// Returns where a version is stored. A record that a memtable has only
+    /// [inherited](super::memtable) is also in a file, which is its only copy after a restart.
+    pub(super) fn locate<'a>(&self, version: Version<'a>) -> io::Result<Version<'a>> {
+        let Version::InMemory(record) = version else { return Ok(version) };
+        let (key, revision) = (record.key(), record.mod_revision());
+        if revision > self.files.point.end.main {
+            return Ok(version);
+        }
+        // The files may end within this revision, so look for the very same change.
+        Ok(match self.files.index.get(key, revision, ReadMode::Streaming)? {
+            Some(entry) if entry.meta == record.meta() => Version::InFile(key.into(), entry),
+            _ => version,
+        })
+    }
+
     /// Returns the metadata of the last change of `key`, even if that change is a deletion.
     pub(super) fn last_change(&self, key: &[u8]) -> io::Result<Option<RecordMeta>> {
         if let Some(newest) = self.memtables().rev().find_map(|memtable| memtable.newest(key)) {

@@ -16,6 +16,13 @@
 //! ```
 //!
 //! The memtable contributes 2 - 2 = 0 keys, so the total is still 2: `a` and `c`.
+//!
+//! # Inherited records
+//!
+//! Most writes replace a key that was written recently. If each memtable started empty, the first write
+//! of a key after a flush would search the files for its previous version. A memtable may therefore start
+//! with the tree of its predecessor, which costs one pointer. These records are both `current` and
+//! `shadowed`, so they count for nothing, and they are in no change, so they are not flushed again.
 
 use std::iter::{Peekable, Take};
 
@@ -29,11 +36,16 @@ use super::tree::{Iter, LeafRecord, Tree};
 /// Maximum number of keys that a count may visit in [`ReadMode::Fast`].
 const FAST_KEYS_MAX: usize = 8192;
 
+/// Memory overhead of each record in a memtable, in bytes.
+pub(super) const RECORD_OVERHEAD: u64 = 128;
+
 /// The changes since `start`, indexed by key and by revision.
 #[derive(Debug, Default)]
 pub(super) struct Memtable {
     /// The newest record of each key, except for deleted keys.
     pub(super) current: Tree,
+    /// The memory that the records in `current` use, in bytes.
+    current_bytes: u64,
     pub(super) history: ChangeHistory,
     /// The changed keys that also exist in the layers below. This tree is only used for counting,
     /// so its records are irrelevant.
@@ -58,12 +70,28 @@ impl Memtable {
         Self { start, ..Self::default() }
     }
 
+    /// Returns the memtable that follows this one from `start` on. It inherits the newest records if they
+    /// use at most `bytes_max` bytes of memory.
+    pub(super) fn successor(&self, start: Revision, bytes_max: u64) -> Self {
+        if self.current_bytes > bytes_max {
+            return Self::starting_at(start);
+        }
+        Self {
+            current: self.current.clone(),
+            current_bytes: self.current_bytes,
+            history: self.history.successor(),
+            shadowed: self.current.clone(),
+            start,
+        }
+    }
+
     /// Returns a copy that can be read at `revision` or later. The copy shares all records with the
     /// original.
     pub(super) fn copy_after(&self, revision: u64) -> Self {
         let history = self.history.copy_after(revision);
         Self {
             current: self.current.clone(),
+            current_bytes: self.current_bytes,
             history,
             shadowed: self.shadowed.clone(),
             start: self.start,
@@ -180,7 +208,7 @@ impl Memtable {
         self.current.count(keys) as i64 - self.shadowed.count(keys) as i64
     }
 
-    /// Returns how many keys of the lower layers this memtable has replaced or deleted.
+    /// Returns how many keys of the lower layers this memtable has inherited, replaced or deleted.
     pub(super) const fn shadowed_count(&self) -> usize {
         self.shadowed.len()
     }
@@ -242,7 +270,15 @@ impl Memtable {
             self.shadowed
                 .put(record.key(), |_| LeafRecord::new(record.clone(), ChangeId::default()));
         }
-        let replaced = before.as_ref().map(|old| Replaced::of(&old.record)).or(below);
+        let in_memory = before.as_ref().map(|old| Replaced::of(&old.record));
+        if !record.is_deleted() {
+            self.current_bytes += record.size() + RECORD_OVERHEAD;
+        }
+        if let Some(old) = in_memory {
+            // A store without files also fills `current` directly, and never has a second memtable.
+            self.current_bytes = self.current_bytes.saturating_sub(old.size + RECORD_OVERHEAD);
+        }
+        let replaced = in_memory.or(below);
         if is_history {
             self.history.push(record, before, replaced);
         }

@@ -101,12 +101,15 @@ impl MvccMap {
     ) -> Result<(), NotAdmitted> {
         // The error names a file, which clients should not see. The server reports it by itself.
         let no_index = |_: io::Error| unreadable("the index at the key", keys.first());
+        let mut add = |found: io::Result<Option<Version<'_>>>| {
+            let version = found.map_err(no_index)?.map(|version| self.layers.locate(version));
+            needed.add(version.transpose().map_err(no_index)?)
+        };
         if let Keys::One(key) = keys {
-            let version = self.layers.get(key, revision, ReadMode::Streaming).map_err(no_index)?;
-            return needed.add(version);
+            return add(self.layers.get(key, revision, ReadMode::Streaming));
         }
         for step in self.layers.scan(keys, revision, ReadMode::Streaming).map_err(no_index)? {
-            needed.add(step.map_err(no_index)?)?;
+            add(step)?;
         }
         Ok(())
     }

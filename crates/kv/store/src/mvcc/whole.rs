@@ -204,7 +204,7 @@ impl Layers {
     ) -> io::Result<Wanted> {
         let mut wanted = Wanted::new();
         for version in self.scan(&ALL, revision, ReadMode::Streaming)?.existing() {
-            let Version::InFile(key, entry) = version? else { continue };
+            let Version::InFile(key, entry) = self.locate(version?)? else { continue };
             if revs.contains(&entry.rev) {
                 wanted.push((entry.rev, entry.checksum(&key)));
             }
@@ -220,11 +220,11 @@ impl Layers {
         Ok(wanted)
     }
 
-    /// Returns the records in the memtables that were current at `revision`, in revision order.
+    /// Returns the records that are only in the memtables and were current at `revision`, in revision order.
     fn records_in_memory(&self, revision: u64) -> io::Result<Vec<&Record>> {
         let mut records = Vec::new();
         for version in self.scan_memtables(&ALL, revision).existing() {
-            if let Version::InMemory(record) = version? {
+            if let Version::InMemory(record) = self.locate(version?)? {
                 records.push(record);
             }
         }

@@ -274,6 +274,36 @@ fn a_count_at_an_old_revision_does_not_visit_all_later_versions() {
 }
 
 #[test]
+fn updates_of_a_few_keys_do_not_search_the_files_after_a_flush() {
+    let searches = |keys| {
+        let mut member = new_member(1, OPTIONS);
+        member.apply(&put_jobs(0..keys, 100));
+        member.checkpoint();
+        member.store.reclaim();
+        let before = member.store.file_stats();
+        member.apply(&put_jobs(0..10, 100));
+        let after = member.store.file_stats();
+        after.cache_hits + after.cache_misses - before.cache_hits - before.cache_misses
+    };
+    assert_eq!(searches(200), 0);
+    assert!(searches(400) >= 10, "more than a memtable's size has stayed in memory");
+}
+
+#[test]
+fn a_command_flushes_one_memtable_at_most_if_a_checkpoint_is_slow() {
+    let mut member = new_member(1, OPTIONS);
+    member.apply(&put_jobs([0], 1000));
+    member.capture();
+    let mut flushed_max = 0;
+    for number in 1..400 {
+        let before = member.file_bytes();
+        member.apply(&put_jobs([number], 1000));
+        flushed_max = flushed_max.max(member.file_bytes().saturating_sub(before) as u64);
+    }
+    assert!((1..OPTIONS.memtable_bytes * 5 / 4).contains(&flushed_max), "{flushed_max} bytes");
+}
+
+#[test]
 fn a_deletion_of_long_keys_is_flushed_in_parts() {
     let mut member = new_member(1, OPTIONS);
     for number in 0..200 {

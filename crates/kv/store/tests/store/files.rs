@@ -558,7 +558,7 @@ fn catching_up_transfers_only_missing_and_corrupt_files() {
 }
 
 /// Returns a member whose only value-log file has a corrupt value for the key `bad`.
-fn with_a_corrupt_value(cache_bytes: u64) -> Member {
+fn with_a_corrupt_value(cache_bytes: u64, restarts: bool) -> Member {
     // All values are in the same page.
     let mut member = Member::new(1, StorageOptions { cache_bytes, page_bytes: 4096, ..TINY });
     member.use_files();
@@ -566,7 +566,11 @@ fn with_a_corrupt_value(cache_bytes: u64) -> Member {
         member.apply(&Command::Txn(Txn::put(key, vec![byte; 200])).encode());
     }
     member.checkpoint();
-    member.restart().unwrap();
+    // Without a restart, the memtable inherits the values.
+    if restarts {
+        member.restart().unwrap();
+    }
+    member.store.reclaim();
     // If there is a cache, it now has the value.
     let read = member.store.ask(&Query::Range(Range::of(Keys::One("bad".into()))));
     assert!(matches!(read, StoreAnswer::Range { .. }));
@@ -601,8 +605,8 @@ fn a_transaction_that_may_need_a_corrupt_value_is_not_admitted() {
             only(TxnOp::Update { key: key.into(), value: None, lease: Some(0) }),
         ]
     };
-    for cache_bytes in [0, 1 << 20] {
-        let mut member = with_a_corrupt_value(cache_bytes);
+    for (cache_bytes, restarts) in [(0, true), (1 << 20, true), (1 << 20, false)] {
+        let mut member = with_a_corrupt_value(cache_bytes, restarts);
         // A pending deletion of `a` would make this read reach the next key.
         let first = only(TxnOp::Get(Range { limit: 1, ..Range::of(Keys::prefix("")) }));
         for txn in needing("bad").into_iter().chain([first]) {
