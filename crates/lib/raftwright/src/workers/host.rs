@@ -15,8 +15,9 @@ use crate::notice;
 use crate::observe::Observed;
 use crate::workers::worker::Worker;
 
-/// Number of bytes of the log that one job reads back.
-const SCRUB_BYTES: u64 = 2 * 1024 * 1024;
+/// Number of bytes of the log that one job reads back. A pass over 256 MiB then takes half an hour. At a
+/// low load, each block has 4 KiB and costs a disk read, so a higher rate would rival the requests.
+const SCRUB_BYTES: u64 = 128 * 1024;
 
 /// Starts the thread. Each job checks that the log and the identity are still in the data directory,
 /// and measures how close the process is to its resource limits.
