@@ -51,11 +51,25 @@ fn members_demand_a_secret_that_is_set_even_on_one_machine() {
 }
 
 #[test]
+fn a_member_that_keeps_a_replaced_secret_loses_its_open_connection() {
+    let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
+    let [first, _second] = [(a, "a"), (b, "b")].map(|(peer, name)| {
+        let file = format!("secret-{name}");
+        std::fs::write(test_dir.join(&file), "the secret of this cluster").expect("written");
+        peer.start(&test_dir, name, &[a, b], &format!("{NEW} --secret-file {file}"))
+    });
+    first.wait_err("is the leader");
+    std::fs::write(test_dir.join("secret-a"), "a secret that b lacks").expect("written");
+    first.wait_err("accepts only members with the same secret");
+}
+
+#[test]
 fn a_running_cluster_turns_on_the_secret_in_two_rolling_restarts() {
     let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
     std::fs::write(test_dir.join("secret"), "the secret of this cluster").expect("written");
-    let start =
-        |peer: Peer, name, flags| peer.start(&test_dir, name, &[a, b], &format!("{NEW} {flags}"));
+    let start = |peer: Peer, name, flags| {
+        peer.start(&test_dir, name, &[a, b], format!("{NEW} {flags}").trim())
+    };
     let mut servers = [start(a, "a", ""), start(b, "b", "")];
     servers[0].wait_err("is the leader");
     for flags in ["--secret-file secret --insecure", "--secret-file secret"] {

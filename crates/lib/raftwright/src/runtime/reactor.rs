@@ -404,7 +404,7 @@ impl<'a> Reactor<'a> {
         match event {
             ReactorEvent::Accepted { connection, permit } => self.accept(now, connection, permit),
             ReactorEvent::Denied { text } => self.context.log_denial(text),
-            ReactorEvent::SecretWithdrawn => self.sockets.cut_clients(&self.context.sender),
+            ReactorEvent::SecretWithdrawn => self.sockets.cut_all(&self.context.sender),
             ReactorEvent::DeniedMember { cause, from } => self.handle_denied_member(cause, from),
             ReactorEvent::ConnectionLimit => self.context.log_connection_limit(),
             ReactorEvent::Frames { connection, frames } => {

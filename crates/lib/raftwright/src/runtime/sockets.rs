@@ -106,16 +106,12 @@ impl Sockets {
         }
     }
 
-    /// Closes all client connections, and all connections that have not identified themselves yet.
-    /// Called when a cluster secret is withdrawn.
-    ///
-    /// Connections to members stay open, because members authenticate with their own keys.
-    pub(crate) fn cut_clients(&self, events: &UnboundedSender<ReactorEvent>) {
-        for (id, connection) in &self.connections {
-            if connection.is_client.get() || !connection.trusted.get() {
-                // This cannot fail, because the caller holds the receiver.
-                let _sent = events.send(ReactorEvent::Cut(*id));
-            }
+    /// Closes all connections, because a cluster secret was withdrawn. That includes those of members,
+    /// whose machine may be the reason for the withdrawal. The others reconnect at once.
+    pub(crate) fn cut_all(&self, events: &UnboundedSender<ReactorEvent>) {
+        for id in self.connections.keys() {
+            // This cannot fail, because the caller holds the receiver.
+            let _sent = events.send(ReactorEvent::Cut(*id));
         }
     }
 

@@ -8,7 +8,7 @@
 //! step  lines in the file  effect
 //! 1     OLD, NEW           everyone accepts NEW
 //! 2     NEW, OLD           everyone uses NEW
-//! 3     NEW                OLD is rejected, and client connections are closed
+//! 3     NEW                OLD is rejected, and all connections are closed
 //! ```
 
 use std::fs::{DirBuilder, File, OpenOptions};
