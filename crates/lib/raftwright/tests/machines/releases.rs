@@ -44,6 +44,11 @@ impl<const RELEASE: u8> State for Ledger<RELEASE> {
     type Command = (String, u64);
     type Response = Result<Receipt, String>;
 
+    /// The suffix stands for a new field, which the first release ignores.
+    fn needed_version((to, _): &(String, u64)) -> u32 {
+        u32::from(RELEASE != FIRST && to.ends_with("+memo"))
+    }
+
     fn apply(&mut self, entry: Entry<(String, u64)>) -> Result<Receipt, String> {
         let is_new = RELEASE == CAREFUL && entry.version >= 1;
         let (to, amount) = entry.command;
@@ -119,6 +124,35 @@ fn a_graceful_restart_replays_nothing_with_the_new_release() {
         !site.1.path().join("0/member/snap/db").exists(),
         "etcd's guard file is in an application's"
     );
+}
+
+#[test]
+fn a_new_member_does_not_replay_commands_whose_code_was_deleted() {
+    let site = Site::new();
+    let alone = || site.builder(0).cluster([site.0[0].address().clone()]);
+    let old = alone().start::<Ledger<FIRST>>().expect("a node").with_timeout(TIMEOUT);
+    old.write(("bob".into(), 2000)).wait().expect("written").expect("paid");
+    block_on(old.shutdown()).expect("a clean stop");
+
+    let first = alone().start::<Ledger<CARELESS_LIMIT>>().expect("a node").with_timeout(TIMEOUT);
+    let joiner = site.builder(1).cluster([site.0[0].address().clone()]);
+    let second = joiner.start::<Ledger<CARELESS_LIMIT>>().expect("a node").with_timeout(TIMEOUT);
+    first.add_member(site.0[1].address()).wait().expect("added");
+    assert_eq!(paid_to_bob(&second), Some(2000));
+}
+
+#[test]
+fn an_old_leader_gets_no_command_that_it_would_misread() {
+    let site = Site::new();
+    let old = [0, 1, 2].map(|member| site.start::<FIRST>(member));
+    paid_to_bob(&old[0]);
+    let new = site.upgrade::<CAREFUL>(0, &old[0]);
+    // The other two have elected a leader among themselves, and keep it.
+    new.write(("bob".into(), 1)).wait().expect("written").expect("paid");
+
+    let error = new.write(("bob+memo".into(), 1)).wait().expect_err("it needs version 1");
+    assert_eq!(error.outcome, raftwright::Outcome::NotApplied);
+    assert!(error.to_string().contains("finish the upgrade"), "{error}");
 }
 
 #[test]

@@ -242,6 +242,7 @@ impl Replica {
         self.continue_backup_duty(now);
         self.serve_backup(now);
         self.release_log_for_space();
+        self.forget_first_entry(now);
         self.propose_queued_requests(now);
         self.propose_own_command(now);
         self.note_rejections(now, Asked::Write);

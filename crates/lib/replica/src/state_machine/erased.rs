@@ -42,6 +42,9 @@ pub trait MachineType: Send + Sync {
     /// [published](DynStateMachine::publish).
     fn hide(&self);
 
+    /// Returns the commands version that a command needs, or 0 if it cannot be decoded.
+    fn needed_version(&self, command: &Bytes) -> u32;
+
     /// Returns `true` if a user with these permissions may propose the command.
     fn permits_proposal(&self, permissions: &Permissions, command: &Bytes) -> bool;
 

@@ -252,6 +252,10 @@ impl<M: StateMachine> MachineType for Common<M> {
         }
     }
 
+    fn needed_version(&self, command: &Bytes) -> u32 {
+        decode_command::<M>(command).map_or(0, |command| M::needed_version(&command))
+    }
+
     fn permits_proposal(&self, permissions: &Permissions, command: &Bytes) -> bool {
         let Ok(command) = decode_command::<M>(command) else { return false };
         (M::EXTENSIONS.permits_proposal)(permissions, &command)

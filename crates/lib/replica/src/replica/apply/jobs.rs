@@ -99,6 +99,8 @@ pub(crate) struct AppliedEntry {
     pub(crate) answer: Option<Answer>,
     /// Digest of the log up to this entry.
     pub(crate) digest: u64,
+    /// The commands version that the cluster had agreed on at this entry.
+    pub(crate) commands_version: u32,
 }
 
 /// The reason why a member cannot apply a committed entry and has to stop.

@@ -2,10 +2,11 @@
 //!
 //! A restart rebuilds the state by applying the log after the last snapshot. If the application has
 //! changed `apply` in the meantime, the replay changes the past. For example, a new limit on transfers
-//! would refuse a payment that was acknowledged last week. Three things guard against that:
+//! would refuse a payment that was acknowledged last week. Four things guard against that:
 //!
 //! - A member that shuts down takes a snapshot, or commits its database.
 //! - A crash replays little, because a small state gets a snapshot every minute (`snapshot/lifecycle.rs`).
+//! - A new member starts from a snapshot, even if the log still has all entries.
 //! - A replay under another commands version is logged.
 //!
 //! The built-in store keeps its state in files and needs none of this, because its releases never
@@ -85,11 +86,11 @@ impl Replica {
     /// `applied` are the entries of the job that has just finished.
     pub(crate) fn report_replay(&mut self, applied: &[AppliedEntry]) {
         let Some(last) = self.unreported_replay else { return };
-        let (written, running) =
-            (self.machine.commands_version(), commands_version(self.machine.newest_format));
+        let running = commands_version(self.machine.newest_format);
         let is_command =
             |entry: &&AppliedEntry| matches!(entry.answer, Some(Answer::Written { .. }));
-        let Some(first) = applied.iter().find(is_command).map(|entry| entry.index) else { return };
+        let Some(entry) = applied.iter().find(is_command) else { return };
+        let (first, written) = (entry.index, entry.commands_version);
         self.unreported_replay = None;
         if first <= last && written != running && self.persistence() != Persistence::Files {
             self.ready.warning = Some(format!(

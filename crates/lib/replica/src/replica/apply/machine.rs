@@ -463,7 +463,8 @@ impl Machine {
             {
                 bytes += response.len() as u64;
             }
-            applied.push(AppliedEntry { index, term, answer, digest: self.digest });
+            let (digest, commands_version) = (self.digest, self.commands_version());
+            applied.push(AppliedEntry { index, term, answer, digest, commands_version });
             let shown = output.into_lines();
             if !shown.is_empty() {
                 self.suppress_output_until(index);

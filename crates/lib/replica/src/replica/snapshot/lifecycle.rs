@@ -646,12 +646,7 @@ impl Replica {
         if through.index <= self.raft.log_start().index {
             return;
         }
-        // A database can be ahead of its snapshot file, and the file is useless without the log
-        // after it.
-        let file =
-            self.database_commits.as_ref().and_then(|it| it.file().or(self.snapshots.writing));
-        let held = file.map(|file| file.index).into_iter().chain(self.log_held_for_backup()).min();
-        let unneeded = self.snapshots.last_unneeded_entry(&self.raft, held);
+        let unneeded = self.last_unneeded_entry();
         assert!(unneeded.index <= through.index, "compaction must stay within the snapshot");
         let excess = self.snapshots.size.saturating_sub(LARGE_SNAPSHOT_BYTES);
         let log_bytes_max = self.limits.snapshots.log_bytes_max.saturating_add(excess);
@@ -667,6 +662,32 @@ impl Replica {
             log_bytes_max: log_bytes_max.min(self.disk_budget().log_for_peers),
             spare_bytes,
         });
+    }
+
+    /// Returns the last entry that neither a peer, nor the backup, nor a snapshot file needs.
+    fn last_unneeded_entry(&self) -> LogId {
+        // A database can be ahead of its snapshot file, and the file is useless without the log
+        // after it.
+        let file =
+            self.database_commits.as_ref().and_then(|it| it.file().or(self.snapshots.writing));
+        let held = file.map(|file| file.index).into_iter().chain(self.log_held_for_backup()).min();
+        self.snapshots.last_unneeded_entry(&self.raft, held)
+    }
+
+    /// Makes the core forget the first entry once a snapshot covers it, so that a new member starts
+    /// from the snapshot. A quiet cluster keeps its whole log for years, and the new member's release
+    /// may have deleted the code for those commands (`apply/last_save.rs`).
+    pub(crate) fn forget_first_entry(&mut self, now: Time) {
+        let first = Index(1);
+        if self.raft.log_start().index < first
+            && self.snapshots.newest.index >= first
+            && self.persistence() != Persistence::Files
+            && self.may_drop_covered_entries()
+            && self.last_unneeded_entry().index >= first
+            && let Ok(term) = self.raft.term_at(first)
+        {
+            self.step_core(now, Input::Compacted { through: LogId { term, index: first } });
+        }
     }
 
     /// Returns the bytes of log to keep although a snapshot covers them.

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use raftwright_core::{Input, NodeId, Room, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
-use raftwright_protocol::format::has_format_4;
+use raftwright_protocol::format::{COMMANDS_STEP, has_format_4};
 use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::{
@@ -272,6 +272,13 @@ impl Replica {
                     "the leader {leader} runs an older version; upgrade it first"
                 ))
             }
+            // It could also drop a field that it does not know, and so admit a command that means
+            // something else to the upgraded members.
+            Some(to) if self.is_too_new_for(to, &request) => Reason::Invalid(format!(
+                "the command needs a newer version than the leader {} runs; finish the upgrade of \
+                 the cluster first",
+                leader_address.unwrap_or_default()
+            )),
             Some(to) if !origin.forwarded && self.peers.is_linked(to) => {
                 let number = self.peers.next_number();
                 let forward = self.forwards.add(number, to, origin, request);
@@ -281,6 +288,17 @@ impl Replica {
             None => Reason::NoLeader,
         };
         self.ready.reject(origin, Outcome::NotApplied, rejection);
+    }
+
+    /// Returns `true` if the request has a command that the release of a connected peer does not know.
+    fn is_too_new_for(&self, peer: NodeId, request: &Request) -> bool {
+        let Request::Write { command, .. } = request else { return false };
+        // Only an upgrade in progress costs a decoding.
+        if !self.peers.is_linked(peer) || self.peers.understands(peer, self.machine.newest_format) {
+            return false;
+        }
+        let needed = self.machine.machine_type.needed_version(command);
+        needed > 0 && !self.peers.understands(peer, needed.saturating_mul(COMMANDS_STEP))
     }
 
     /// Postpones a request until the running job has finished. Rejects the request if the queue of
