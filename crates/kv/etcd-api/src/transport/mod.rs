@@ -89,10 +89,12 @@ pub struct RoutedCall {
 }
 
 impl RoutedCall {
-    /// Returns `true` for a call of the `raft` command, which is served even at the connection limit.
+    /// Returns `true` for a call that is served even at the connection limit: one of the `raft` command, or
+    /// one about users, with which an operator can lock out the cause.
     #[must_use]
     pub fn is_for_operators(&self) -> bool {
-        self.method.is_some_and(|method| method.row().service == Service::Admin)
+        self.method
+            .is_some_and(|method| matches!(method.row().service, Service::Admin | Service::Auth))
     }
 
     /// Returns `true` for an `Authenticate` call, whose success proves the client's identity.
