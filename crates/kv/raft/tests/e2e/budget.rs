@@ -247,6 +247,7 @@ fn at_the_connection_memory_limit_only_operators_can_still_connect() {
         clients.push(client);
     }
     check_diagnosis(&cluster, port, &["too many connections", "from 127.0.0.1", "--client-memory"]);
+    Http2::open(port, WIDE).ask("Auth/UserList", &[]);
     add_watcher();
     application.ask("KV/Put", &put("b", 1_000_000));
     clients[0].ask("KV/Put", &put("b", 1));
