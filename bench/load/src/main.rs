@@ -170,16 +170,21 @@ fn run(options: &Options) -> Result<String> {
     let worked = || Result::Ok((processor_time(&options.processes)?, processor_time(&[0])?));
     let written_before = written_bytes(&options.processes)?;
     let (before, begun) = (worked()?, Instant::now());
-    let mut latencies = load.run(options.seconds)?;
+    let Measured { mut latencies, events_in_time, event_max } = load.run(options.seconds)?;
     let (after, seconds) = (worked()?, begun.elapsed().as_secs_f64());
     let written = written_bytes(&options.processes)? - written_before;
     latencies.sort_unstable();
     let count = (latencies.len() * watchers.max(1)) as f64;
     let latency = |percent: usize| latencies[latencies.len() * percent / 100].as_micros();
+    let mut events = String::new();
+    if watchers > 0 {
+        let (percent, delay) = (100.0 * events_in_time as f64 / count, event_max.as_micros());
+        events = format!(", \"delivered_percent\": {percent:.1}, \"event_max_us\": {delay}");
+    }
     Ok(format!(
         "{{\"operations\": {count}, \"seconds\": {seconds:.3}, \"per_second\": {:.1}, \
          \"p50_us\": {}, \"p99_us\": {}, \"server_us\": {:.2}, \"load_us\": {:.2}, \
-         \"disk_bytes\": {:.1}}}",
+         \"disk_bytes\": {:.1}{events}}}",
         count / seconds,
         latency(50),
         latency(99),
@@ -193,6 +198,15 @@ fn run(options: &Options) -> Result<String> {
 struct Caller {
     key: usize,
     begun: Instant,
+}
+
+struct Measured {
+    /// The latency of each request.
+    latencies: Vec<Duration>,
+    /// The number of events that had arrived when the last request was answered.
+    events_in_time: usize,
+    /// The longest time from sending the n-th put until the watchers had n events each, on average.
+    event_max: Duration,
 }
 
 struct Load<'a> {
@@ -238,13 +252,13 @@ impl<'a> Load<'a> {
     }
 
     /// Sends requests for the duration `time`, then waits for all responses and watch events.
-    /// Returns the latency of each request.
-    fn run(&mut self, time: Duration) -> Result<Vec<Duration>> {
+    fn run(&mut self, time: Duration) -> Result<Measured> {
         let Options { connections, calls, interval, .. } = *self.options;
         // This order spreads rate-limited requests over the connections round-robin.
         let mut idle: VecDeque<usize> =
             (0..self.callers.len()).map(|at| at % connections * calls + at / connections).collect();
         let (mut latencies, mut events) = (Vec::<Duration>::new(), 0);
+        let (mut sent, mut events_in_time, mut event_max) = (Vec::new(), None, Duration::ZERO);
         let mut due = Instant::now();
         let (mut now, end) = (due, due + time);
         loop {
@@ -254,11 +268,15 @@ impl<'a> Load<'a> {
             while due <= now.min(end) {
                 let Some(caller) = idle.pop_front() else { break };
                 self.start(caller, due);
+                sent.push(now);
                 due += interval.unwrap_or_default();
             }
             let is_answered = idle.len() == self.callers.len();
-            if due > end && is_answered && events >= latencies.len() * self.watchers {
-                break;
+            if due > end && is_answered {
+                events_in_time.get_or_insert(events);
+                if events >= latencies.len() * self.watchers {
+                    break;
+                }
             }
             let next = (due <= end && !idle.is_empty()).then_some(due);
             grpc::exchange_until(&mut self.connections, next)?;
@@ -269,12 +287,18 @@ impl<'a> Load<'a> {
                     idle.push_back(caller);
                 }
             }
-            events += self.events()?;
+            let arrived = self.events()?;
+            if arrived > 0
+                && let Some(oldest) = sent.get(events / self.watchers)
+            {
+                event_max = event_max.max(now - *oldest);
+            }
+            events += arrived;
         }
         if events > latencies.len() * self.watchers {
             return Err("there were more events than puts: does another load run?".into());
         }
-        Ok(latencies)
+        Ok(Measured { latencies, events_in_time: events_in_time.unwrap_or(events), event_max })
     }
 
     fn start(&mut self, caller: usize, now: Instant) {

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"slices"
 	"strings"
@@ -25,6 +26,7 @@ type options struct {
 	callers, keys, valueSize, watchers int
 	compactions, leases                int
 	rate, light, seconds               float64
+	lightPuts                          bool
 }
 
 func main() {
@@ -41,7 +43,13 @@ func main() {
 	flag.IntVar(&o.leases, "leases", 0, "for exhaust-*: number of leases that the keys are attached to")
 	flag.StringVar(&o.volume, "volume", "", "for exhaust-*: a directory on the server's volume")
 	flag.Float64Var(&o.rate, "rate", 0, "requests/s to send (default: as fast as the cluster responds)")
-	flag.Float64Var(&o.light, "light", 0, "requests/s of an additional probe client that reads one key")
+	flag.Float64Var(&o.light, "light", 0, "requests/s of an additional probe client that uses one key")
+	flag.Func("light-work", "what the probe client sends: get (the default) or put", func(work string) error {
+		if o.lightPuts = work == "put"; !o.lightPuts && work != "get" {
+			return errors.New("must be get or put")
+		}
+		return nil
+	})
 	flag.Float64Var(&o.seconds, "seconds", 3, "duration of the measurement")
 	flag.Parse()
 	measure, isScenario := scenarios[o.work]
@@ -87,19 +95,23 @@ func run(o options) (figures, error) {
 		w.watch(client)
 	}
 	lightCallers := slices.Repeat([]call{func(ctx context.Context) error {
-		_, err := clients[1].Get(ctx, "light")
+		op := clientv3.OpGet("light")
+		if o.lightPuts {
+			op = clientv3.OpPut("light", "value")
+		}
+		_, err := clients[1].Do(ctx, op)
 		return err
 	}}, int(o.light))
 
 	var failed failures
+	var delivery figures
 	phase := func(duration time.Duration) (busy, light tally) {
 		var group sync.WaitGroup
 		group.Go(func() { light = offer(lightCallers, o.light, duration, &failed) })
 		busy = offer(w.callers, o.rate, duration, &failed)
 		group.Wait()
-		// Wait for all events, or a server could appear to use less CPU by letting its watchers
-		// fall behind.
-		failed.add(w.awaitEvents())
+		delivery, err = w.events.finish()
+		failed.add(err)
 		return busy, light
 	}
 	phase(warmUp)
@@ -111,10 +123,14 @@ func run(o options) (figures, error) {
 		group.Wait()
 		return busy
 	})
-	if err == nil && len(light.latencies) > 0 {
-		found["light_p99_us"] = light.percentile(99)
+	if err != nil {
+		return nil, err
 	}
-	return found, err
+	if len(light.latencies) > 0 {
+		found["light_p99_us"], found["light_max_us"] = light.percentile(99), light.percentile(100)
+	}
+	maps.Copy(found, delivery)
+	return found, nil
 }
 
 // measureCalls returns the throughput, the latencies and the servers' costs of the calls that `send` makes.

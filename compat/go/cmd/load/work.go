@@ -34,15 +34,14 @@ func valueOf(key, size int) string {
 
 // work is a workload. Its keys are numbered from 0.
 type work struct {
-	client         *clientv3.Client
-	prefix         string
-	valueSize      int
-	callers        []call
-	leases         []clientv3.LeaseID // for renew: the lease of each key
-	revisions      []int64            // the last known revision of each key
-	filled         int64              // the revision at which all keys exist
-	watchers       int64
-	writes, events atomic.Int64
+	client    *clientv3.Client
+	prefix    string
+	valueSize int
+	callers   []call
+	leases    []clientv3.LeaseID // for renew: the lease of each key
+	revisions []int64            // the last known revision of each key
+	filled    int64              // the revision at which all keys exist
+	events    events
 }
 
 func newWork(client *clientv3.Client, o options) (w *work, err error) {
@@ -139,9 +138,10 @@ func commit(client *clientv3.Client, ops ...clientv3.Op) (int64, error) {
 }
 
 func (w *work) put(ctx context.Context, key int) error {
-	_, err := w.client.Put(ctx, w.name(key), valueOf(key, w.valueSize))
+	sent := time.Now()
+	response, err := w.client.Put(ctx, w.name(key), valueOf(key, w.valueSize))
 	if err == nil {
-		w.writes.Add(1)
+		w.events.written(response.Header.Revision, sent)
 	}
 	return err
 }
@@ -164,6 +164,7 @@ func (w *work) mix(ctx context.Context, key int) error {
 	}
 	unchanged := clientv3.Compare(clientv3.ModRevision(w.name(key)), "=", w.revisions[key])
 	put := clientv3.OpPut(w.name(key), valueOf(key, w.valueSize))
+	sent := time.Now()
 	response, err := w.client.Txn(ctx).If(unchanged).Then(put).Else(clientv3.OpGet(w.name(key))).Commit()
 	if err != nil {
 		return err
@@ -177,25 +178,10 @@ func (w *work) mix(ctx context.Context, key int) error {
 		return errors.New("a compare-and-swap found a conflict")
 	}
 	w.revisions[key] = response.Header.Revision
-	w.writes.Add(1)
+	w.events.written(response.Header.Revision, sent)
 	return nil
 }
 
 func (w *work) watch(client *clientv3.Client) {
-	w.watchers++
-	responses := client.Watch(client.Ctx(), w.prefix, clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithRev(w.filled+1))
-	go func() {
-		for response := range responses {
-			w.events.Add(int64(len(response.Events)))
-		}
-	}()
-}
-
-func (w *work) awaitEvents() error {
-	for begun := time.Now(); w.events.Load() < w.watchers*w.writes.Load(); time.Sleep(time.Millisecond) {
-		if time.Since(begun) > timeout {
-			return errors.New("the watchers did not get all events")
-		}
-	}
-	return nil
+	w.events.receive(client.Watch(client.Ctx(), w.prefix, clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithRev(w.filled+1)))
 }
