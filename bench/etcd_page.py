@@ -5,7 +5,7 @@ import statistics
 from typing import NamedTuple
 
 import machine
-from etcd_rows import ROWS
+from etcd_rows import ROWS, Row
 from tables import number, table, times_better
 
 PAGE = machine.ROOT / "docs" / "etcd" / "speed.md"
@@ -27,8 +27,13 @@ FIGURES = {
     "p999_us": Figure("p99.9 latency, ms", 1000),
     "max_us": Figure("maximum latency, ms", 1000),
     "light_p99_us": Figure("probe p99 latency, ms", 1000),
+    "light_max_us": Figure("maximum latency of a small put, ms", 1000),
+    "event_max_us": Figure("maximum delay of an event, ms", 1000),
+    "delivered_percent": Figure("% of the events delivered during the run", 1),
     "pause_us": Figure("ms until the next write", 1000),
     "restart_us": Figure("s from a restart to the first read", 1e6),
+    "api_restart_us": Figure("s to restart the API server", 1e6),
+    "peak_mib": Figure("peak memory of a member, MiB", 1, "count"),
     "server_us": Figure("CPU time per request, µs", 1, "CPU time"),
     "total_us": Figure("CPU time, ms", 1000, "CPU time"),
     "disk_bytes": Figure("kB written per request", 1000, "count"),
@@ -37,16 +42,17 @@ FIGURES = {
     "used_percent": Figure("% of the volume used at the first refusal", 1, "count"),
     "accepted": Figure("keys accepted", 1, "count"),
 }
+# A system that has delivered fewer of its events when the writes end has postponed work, so the run has no ratio.
+DELIVERED_PERCENT_MIN = 95
 # Watch workloads count delivered events instead of requests.
 WATCH_LABELS = {"per_second": "events/s", "server_us": "CPU time per event, µs", "disk_bytes": "kB written per event"}
 # The results that the README shows if they were measured, by row and metric. Some have a shorter title there.
 README_ROWS = {
+    ("kubernetes", "p99_us"): None,
+    ("kubernetes", "server_us"): None,
+    ("kubernetes", "peak_mib"): None,
+    ("bulk", "light_max_us"): None,
     ("go-put", "per_second"): "puts from 256 clients (requests/s)",
-    ("go-list", "per_second"): "lists (requests/s)",
-    ("go-mix", "per_second"): "Kubernetes-like mix (requests/s)",
-    ("steady-idle", "server_us"): "CPU time per request at 500 requests/s (µs)",
-    ("resume", "total_us"): None,
-    ("first-minute", "total_bytes"): None,
     ("directory", "directory_bytes"): None,
 }
 
@@ -89,6 +95,15 @@ class Line:
             self.ratio, self.verdict = 0, f"failed (errors: {ours:,})"
         elif theirs:
             self.ratio, self.verdict = None, f"no ratio (errors in the other system: {theirs:,})"
+        elif key == "delivered_percent":
+            self.ratio, self.verdict = None, "–"
+        elif key != "event_max_us" and (delivered := least_delivered(runs)) < DELIVERED_PERCENT_MIN:
+            self.ratio, self.verdict = None, f"no ratio (only {delivered:.0f}% of the events in time)"
+
+
+def least_delivered(runs):
+    """Returns the share of the events that arrived during a run, in percent, for the system that delivered fewer."""
+    return min((value for value in medians(runs, "delivered_percent") if value is not None), default=100)
 
 
 def main_lines(results, client):
@@ -113,10 +128,12 @@ def sections(results):
         return [Line(name, result, key) for name, result in results.items() if is_shown(ROWS[name])]
 
     return {
+        "A real API server": main_lines(results, "kubernetes"),
         "etcd's Go client": main_lines(results, "go"),
-        "Latency of the probe client": lines("light_p99_us", lambda row: "light" in row.flags),
+        "Latency of the probe client": lines("light_p99_us", lambda row: "light" in row.flags and row.group != "bulk"),
         "The store on disk": main_lines(results, "store"),
         "Lightweight load generator": main_lines(results, "lean"),
+        "Delay of events": lines("event_max_us", Row.has_watchers),
         "Latency at equal load": equal_lines(results),
         "Bytes written": lines("disk_bytes", lambda row: row.writes()),
     }
@@ -227,23 +244,32 @@ of workloads starts with fresh data. Values are random bytes, which do not compr
 
 All results are medians over the runs. "Times better" is the ratio between the two systems, and a value above 1 means
 that Raftwright did better. If any request to Raftwright fails in any run, the row is marked as failed. If a
-request to etcd fails, the row has no ratio. CPU time and bytes written are totals over all members.
+request to etcd fails, the row has no ratio. Neither has a row in which a system delivered less than 95% of the watch
+events during the run, because it has postponed work. CPU time and bytes written are totals over all members.
 
 The column "kind" says how much a result depends on the machine. A *time* varies with the speed of the disk and with any
 other load, *CPU time* varies much less, and a *count* of bytes or keys hardly at all. Workloads that report only counts
 run on both systems at the same time."""
+
+KUBERNETES = """A real kube-apiserver uses the three members, with mutual TLS on all ports and the other settings of
+kubeadm. The cluster has 5,000 nodes and 30,000 pods. The load renews the lease of each node every 10 s, watches
+these leases, and updates 50 pods per second. Each run includes one of Kubernetes' compactions. Latency is that of the
+requests to the API server, which shares the cores. CPU time is that of the members alone."""
+
+EVENTS = """This is the longest time from sending a write until a watcher received its event, in the workloads above.
+The faster system also has more events to deliver."""
 
 GO_CLIENT = """These workloads use etcd's Go client with all three endpoints. 256 concurrent callers share 2,048 keys
 with 1 KiB values. The list workload has 64 callers, and each list returns 500 of 512 keys.
 
 - The **probe client** is a second client in the same process, which sends 50 gets/s during the workload.
 - The **Kubernetes-like mix** consists of equal numbers of gets and compare-and-swaps, with 3 watchers. Values are
-  10 KiB, or 4 KiB in the workloads at 500 requests/s.
+  10 KiB, or 4 KiB in the workloads with a fixed rate.
 - **Lease renewals** renew 256 leases with `KeepAliveOnce`, which opens a stream for each renewal.
-- **5 ms fsync** delays each `fsync` and `fdatasync` by 5 ms.
+- The **bulk load** has 64 callers. Its probe client sends 10 small puts/s.
+- **5 ms fsync** delays each `fsync` and `fdatasync` by 5 ms, and **30 ms fsync** by 30 ms.
 - **20 ms RTT** adds a round-trip time of 20 ms between members, using a relay that runs on the same cores. Client
-  connections are not delayed.
-- **All cores busy** adds one process per core that runs an endless loop."""
+  connections are not delayed."""
 
 STORE = """Each of these workloads starts a new cluster and uses etcd's Go client. The titles give the sizes that were
 used. Where reads matter, Raftwright's [cache](#runs) is at most a quarter of the data. Objects have 4 KiB.
@@ -299,10 +325,12 @@ latency of the puts, not of the events."""
 
 # The text above the table of each section.
 INTRODUCTIONS = {
+    "A real API server": KUBERNETES,
     "etcd's Go client": GO_CLIENT,
     "Latency of the probe client": PROBE_CLIENT,
     "The store on disk": STORE,
     "Lightweight load generator": LOAD_GENERATOR,
+    "Delay of events": EVENTS,
     "Latency at equal load": EQUAL_LOAD,
     "Bytes written": BYTES,
 }

@@ -10,6 +10,7 @@ LIGHT = {"light": 50}
 MIX = {**LIGHT, "value-size": 10 << 10, "watchers": 3}
 OBJECTS = {"value-size": 4 << 10}
 STEADY = {**OBJECTS, "watchers": 3, "rate": 500}
+BULK = {"value-size": 100_000, "callers": 64, "keys": 512, "light": 10, "light-work": "put"}
 WORKS = {
     "get": "linearizable gets",
     "list": "lists of 500 keys",
@@ -25,22 +26,26 @@ class Row:
     title: str
     # Rows in the same group share a cluster, because starting one takes as long as running a workload.
     group: str
-    # The load generator: "go" (etcd's Go client), "lean" (bench/load), or "store" (etcd_store.py).
+    # The load generator: "go" (etcd's Go client), "lean" (bench/load), "store" (etcd_store.py), or "kubernetes".
     client: str
     work: str
     flags: dict = field(default_factory=dict)
     seconds: float = 3
     # The metrics to report, as keys of `FIGURES` in etcd_page.py.
     figures: tuple = ("per_second",)
-    has_busy_cores: bool = False
     members: int = SIZE
     # The size of each member's own volume in bytes, or 0 to use the machine's disk.
     volume: int = 0
     # Whether Raftwright's cache is limited to a quarter of the values, so that most reads miss it.
     exceeds_cache: bool = False
+    # A memory limit for Raftwright's members in bytes, beside an etcd without a limit. 0 gives both the usual limit.
+    small_memory: int = 0
 
     def writes(self):
         return self.work in ("put", "cas", "watch", "mix", "many-keys", "renew")
+
+    def has_watchers(self):
+        return self.work in ("watch", "kubelets") or (self.work in ("mix", "first-minute") and "watchers" in self.flags)
 
     def sized(self, scale, memory, cache):
         """Returns the flags and the cluster's setup. Only the rows of the store are scaled."""
@@ -50,11 +55,13 @@ class Row:
         if self.exceeds_cache and not cache:
             # Never exceed the default, which is a fifth of the memory.
             cache = min(flags["keys"] * flags["value-size"] // 4, memory // 5 or 1 << 30)
-        return flags, Setup(self.members, memory, cache, round(self.volume * scale))
+        return flags, Setup(self.members, self.small_memory or memory, cache, round(self.volume * scale))
 
     def needs_equal_load(self):
         """Returns whether latency needs separate runs at a fixed rate, because the faster system gets more requests."""
-        return self.client in ("go", "lean") and self.work != "kill" and "rate" not in self.flags
+        return (
+            self.client in ("go", "lean") and self.work != "kill" and self.group != "bulk" and "rate" not in self.flags
+        )
 
 
 def go_rows():
@@ -64,14 +71,22 @@ def go_rows():
     for group, how in (("go", ""), ("syncs", ", 5 ms fsync"), ("far", ", 20 ms RTT")):
         yield f"{group}-put-light", Row(f"puts with a probe client{how}", group, "go", "put", LIGHT)
         yield f"{group}-mix", Row(f"Kubernetes-like mix with a probe client{how}", group, "go", "mix", MIX)
-    title = "Kubernetes-like mix at 500 requests/s"
-    # At a low rate, a run must span more than one flush. Otherwise, the bytes written depend mostly on whether the
-    # keys that were put before the run are flushed during it.
-    yield "steady-idle", Row(title, "steady", "go", "mix", STEADY, 12, ("server_us",))
-    yield (
-        "steady-busy",
-        Row(f"{title}, all cores busy", "steady", "go", "mix", STEADY, 12, ("p50_us",), has_busy_cores=True),
-    )
+    for rate in (500, 2000, 5000):
+        title, flags = f"Kubernetes-like mix at {rate:,} requests/s", {**STEADY, "rate": rate}
+        # At a low rate, a run must span more than one flush. Otherwise, the bytes written depend mostly on whether the
+        # keys that were put before the run are flushed during it.
+        yield f"steady-{rate}", Row(title, "steady", "go", "mix", flags, 12 if rate == 500 else 6, ("server_us",))
+    title = "a bulk load of 100 KB values, 30 ms fsync"
+    yield "bulk", Row(title, "bulk", "go", "put", BULK, 6, ("per_second", "light_max_us"))
+
+
+def kubernetes_rows():
+    # Kubernetes compacts every five minutes, so a run of this length has one compaction.
+    title, flags, seconds = "Kubernetes with 5,000 nodes", {"nodes": 5000, "pods": 30_000}, 300
+    figures = ("server_us", "p50_us", "p99_us", "p999_us", "api_restart_us", "peak_mib")
+    yield "kubernetes", Row(title, "kubernetes", "kubernetes", "kubelets", flags, seconds, figures)
+    title, name = f"{title}, 256 MiB per member against an unlimited etcd", "kubernetes-small"
+    yield name, Row(title, name, "kubernetes", "kubelets", flags, seconds, ("p99_us",), small_memory=256 << 20)
 
 
 def store_rows():
@@ -120,7 +135,7 @@ def lean_rows():
 
 
 # Rows run in this order. Reads come first, because writes leave background work that would disturb later rows.
-ROWS = dict([*go_rows(), *lean_rows(), *store_rows()])
+ROWS = dict([*kubernetes_rows(), *go_rows(), *lean_rows(), *store_rows()])
 # With 256 of these lists in flight, the responses would exceed 1 GiB.
 ROWS["list-10k"].flags = {**LARGE, "calls": 3}
 # A shorter run could finish before the log has to allocate more space.

@@ -162,6 +162,11 @@ def _seconds(task):
     return (int(fields[11]) + int(fields[12])) / TICKS
 
 
+def worked(processes):
+    """Returns the total CPU time of these processes, in seconds."""
+    return sum(_seconds(Path(f"/proc/{process.pid}")) for process in processes)
+
+
 def written(processes):
     """Returns the total number of bytes that these processes have written to disk."""
     counters = [Path(f"/proc/{process.pid}/io").read_text() for process in processes]
@@ -185,16 +190,6 @@ def memory(process):
         return int(re.search(rf"^{name}:\s+(\d+) kB", status, re.M).group(1)) / 1024
 
     return {"rss_mib": mib("VmRSS"), "anonymous_mib": mib("RssAnon"), "peak_mib": mib("VmHWM")}
-
-
-@contextlib.contextmanager
-def busy_cores():
-    """Runs a busy loop for each core while the `with` block executes."""
-    loops = [start(["sh", "-c", "while :; do :; done"], os.devnull) for _ in os.sched_getaffinity(0)]
-    try:
-        yield
-    finally:
-        stop(loops)
 
 
 def description():

@@ -61,6 +61,8 @@ class Api(Cluster):
         self.tls = tls
         self.addresses = [f"127.0.0.1:{port}" for port in self.ports[self.size : 2 * self.size]]
         self.spare_addresses = [f"127.0.0.1:{port}" for port in self.ports[2 * self.size :]]
+        # Where the members serve the JSON gateway.
+        self.http_addresses = self.spare_addresses if tls else self.addresses
 
     def generate(self, work, at, flags):
         """Runs the load generator against one member."""
@@ -81,10 +83,13 @@ class Api(Cluster):
                 raise machine.Failed(f"a server ran out of memory; {failed}") from failed
             raise
 
-    def ask(self, at, path, request):
-        """Sends a request to the JSON gateway of a member without TLS."""
-        url = f"http://{self.addresses[at]}/v3/{path}"
-        with urllib.request.urlopen(url, json.dumps(request).encode(), 60) as answer:
+    def ask(self, at, path, request, seconds=60):
+        """Sends a request to the JSON gateway of a member."""
+        url, context = f"{'https' if self.tls else 'http'}://{self.http_addresses[at]}/v3/{path}", None
+        if self.tls:
+            context = ssl.create_default_context(cafile=self.tls["cacert"])
+            context.load_cert_chain(self.tls["cert"], self.tls["key"])
+        with urllib.request.urlopen(url, json.dumps(request).encode(), seconds, context=context) as answer:
             return json.load(answer)
 
     def write_mark(self):
@@ -181,15 +186,16 @@ class Etcd(Api):
 
     name = "the cluster"
     quota = 4 << 30
+    peer_scheme = "http"
 
     def advertised(self):
         return self.endpoints
 
     def command(self, at):
         program = [self.programs.etcd] if self.programs.etcd else [self.programs.raft, "etcd"]
-        peers = [f"http://{address}" for address in self.advertised()]
+        peers = [f"{self.peer_scheme}://{address}" for address in self.advertised()]
         client = f"{'https' if self.tls else 'http'}://{self.addresses[at]}"
-        command = [
+        return [
             *program,
             "--name",
             f"n{at}",
@@ -204,37 +210,32 @@ class Etcd(Api):
             "--advertise-client-urls",
             client,
             "--listen-peer-urls",
-            f"http://{self.endpoints[at]}",
+            f"{self.peer_scheme}://{self.endpoints[at]}",
             "--initial-advertise-peer-urls",
             peers[at],
             "--initial-cluster",
             ",".join(f"n{n}={url}" for n, url in enumerate(peers)),
+            *(self.tls_flags(at) if self.tls else []),
         ]
-        if self.tls:
-            command += [
-                "--cert-file",
-                self.tls["cert"],
-                "--key-file",
-                self.tls["key"],
-                "--client-cert-auth",
-                "--trusted-ca-file",
-                self.tls["cacert"],
-                # Otherwise etcd serves gRPC with TLS through Go's slower HTTP server.
-                "--listen-client-http-urls",
-                f"https://{self.spare_addresses[at]}",
-            ]
-        return command
+
+    def tls_flags(self, at):
+        return [
+            "--cert-file",
+            self.tls["cert"],
+            "--key-file",
+            self.tls["key"],
+            "--client-cert-auth",
+            "--trusted-ca-file",
+            self.tls["cacert"],
+            # Otherwise etcd serves gRPC with TLS through Go's slower HTTP server.
+            "--listen-client-http-urls",
+            f"https://{self.http_addresses[at]}",
+        ]
 
     def leader(self):
-        urls, context = [f"http://{address}" for address in self.addresses], None
-        if self.tls:
-            urls = [f"https://{address}" for address in self.spare_addresses]
-            context = ssl.create_default_context(cafile=self.tls["cacert"])
-            context.load_cert_chain(self.tls["cert"], self.tls["key"])
-        for at, url in enumerate(urls):
+        for at in range(self.size):
             try:
-                with urllib.request.urlopen(f"{url}/v3/maintenance/status", b"{}", 10, context=context) as answer:
-                    status = json.load(answer)
+                status = self.ask(at, "maintenance/status", {}, 10)
             except OSError:
                 continue
             if "leader" in status and status["leader"] == status["header"].get("member_id"):
@@ -245,8 +246,14 @@ class Etcd(Api):
 class SlowSyncs(Etcd):
     """A cluster whose fsync and fdatasync calls are delayed by 5 ms. Neither system bypasses them with O_DSYNC."""
 
+    delay = "5ms"
+
     def command(self, at):
-        return [self.programs.slow, "syncs", "5ms", *super().command(at)]
+        return [self.programs.slow, "syncs", self.delay, *super().command(at)]
+
+
+class SlowerSyncs(SlowSyncs):
+    delay = "30ms"
 
 
 class FarApart(Etcd):
