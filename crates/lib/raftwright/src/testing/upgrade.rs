@@ -39,7 +39,8 @@ const RELEASES: [&str; 3] = ["the two releases", "old:", "new:"];
 /// Returns the first entry at which the releases differ or one of them fails, with the likely cause.
 ///
 /// # Panics
-/// Panics if the releases have different names, or if `New` has a lower version.
+/// Panics if the releases have different names, if `New` has a lower version, or if its
+/// [`OLDEST_VERSION`](State::OLDEST_VERSION) excludes `Old`.
 pub fn check_upgrade<Old: State, New: State>(
     mut command: impl FnMut(&mut Random) -> <Old as State>::Command,
 ) -> Result<(), CheckError> {
@@ -75,6 +76,10 @@ fn run_rounds<Old: StateMachine, New: StateMachine>(
 ) -> Result<(), CheckError> {
     assert_eq!(Old::NAME, New::NAME, "all releases must have the same NAME");
     assert!(Old::VERSION <= New::VERSION, "the new release must not have a lower VERSION");
+    assert!(
+        New::OLDEST_VERSION <= Old::VERSION,
+        "the new release must apply the old one's entries"
+    );
     let seed = choose_seed();
     let mut random = Random::new(seed);
     for _ in 0..rounds {

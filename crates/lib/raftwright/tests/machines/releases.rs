@@ -24,6 +24,8 @@ const CARELESS_LIMIT: u8 = 1;
 const CARELESS_RECEIPT: u8 = 2;
 /// Makes both changes only for entries of the new version.
 const CAREFUL: u8 = 3;
+/// Has deleted the code for version 0, and says so.
+const TIDY: u8 = 4;
 
 /// Pays money out of a fund.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -40,6 +42,7 @@ struct Receipt {
 impl<const RELEASE: u8> State for Ledger<RELEASE> {
     const NAME: &str = "ledger";
     const VERSION: u32 = if RELEASE == FIRST { 0 } else { 1 };
+    const OLDEST_VERSION: u32 = if RELEASE == TIDY { 1 } else { 0 };
     type Codec = Json;
     type Command = (String, u64);
     type Response = Result<Receipt, String>;
@@ -50,7 +53,7 @@ impl<const RELEASE: u8> State for Ledger<RELEASE> {
     }
 
     fn apply(&mut self, entry: Entry<(String, u64)>) -> Result<Receipt, String> {
-        let is_new = RELEASE == CAREFUL && entry.version >= 1;
+        let is_new = RELEASE == TIDY || (RELEASE == CAREFUL && entry.version >= 1);
         let (to, amount) = entry.command;
         if amount > 1000 && (is_new || RELEASE == CARELESS_LIMIT) {
             return Err("above the limit".into());
@@ -175,6 +178,37 @@ fn a_replay_under_another_version_is_logged() {
         let warning = "commands version 1, but they were written under version 0";
         assert_eq!(log.contains(warning), is_replay, "{log}");
     }
+}
+
+#[test]
+fn a_release_stops_at_an_entry_whose_code_it_has_deleted() {
+    let site = Arc::new(Site::new());
+    let alone = |site: &Site| site.builder(0).cluster([site.0[0].address().clone()]);
+    let theirs = Arc::clone(&site);
+    let mut old = Cluster::start_with(1, move |_, _| alone(&theirs).start::<Ledger<FIRST>>());
+    old.node(0).write(("bob".into(), 2000)).wait().expect("written").expect("paid");
+    old.crash(0);
+
+    let failure = match alone(&site).start::<Ledger<TIDY>>() {
+        Ok(node) => block_on(node.ended()).expect_err("a failure"),
+        Err(failure) => failure,
+    };
+    assert!(failure.what.contains("applies only version 1 and later"), "{failure}");
+
+    // Follow the advice.
+    let previous = alone(&site).start::<Ledger<CAREFUL>>().expect("a node").with_timeout(TIMEOUT);
+    assert_eq!(finish_upgrade(&previous), 1);
+    block_on(previous.shutdown()).expect("a clean stop");
+    let new = alone(&site).start::<Ledger<TIDY>>().expect("a node").with_timeout(TIMEOUT);
+    assert_eq!(paid_to_bob(&new), Some(2000));
+}
+
+#[test]
+fn a_release_without_old_code_can_start_a_new_cluster() {
+    let site = Site::new();
+    let nodes = [0, 1, 2].map(|member| site.start::<TIDY>(member));
+    nodes[0].write(("bob".into(), 1)).wait().expect("written").expect("paid");
+    nodes.iter().for_each(|node| assert_eq!(paid_to_bob(node), Some(1)));
 }
 
 /// A release of [`Ledger`] whose new field lacks `#[serde(default)]`.

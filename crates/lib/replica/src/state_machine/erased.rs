@@ -31,6 +31,9 @@ pub trait MachineType: Send + Sync {
     /// Returns the newest commands version that the state machine knows.
     fn version(&self) -> u32;
 
+    /// Returns the oldest commands version whose entries the state machine can apply.
+    fn oldest_version(&self) -> u32;
+
     /// Returns how the state is stored on disk.
     fn persistence(&self) -> Persistence;
 

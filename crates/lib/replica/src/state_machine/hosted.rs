@@ -228,6 +228,10 @@ impl<M: StateMachine> MachineType for Common<M> {
         M::VERSION
     }
 
+    fn oldest_version(&self) -> u32 {
+        M::OLDEST_VERSION
+    }
+
     fn persistence(&self) -> Persistence {
         match self.backend {
             Backend::Snapshot(_) => Persistence::Snapshot,

@@ -86,6 +86,9 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// The commands version of this release. See [`State::VERSION`].
     const VERSION: u32 = 0;
 
+    /// The oldest commands version that this release still applies. See [`State::OLDEST_VERSION`].
+    const OLDEST_VERSION: u32 = 0;
+
     /// The optional traits that this state machine implements: [`Admission`] and [`Queries`]. Such a
     /// trait has no effect unless it is also enabled here.
     const EXTENSIONS: Extensions<Self> = Extensions::NONE;

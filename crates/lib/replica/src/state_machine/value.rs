@@ -69,6 +69,11 @@ pub trait State: Clone + Default + PartialEq + Send + Sync + 'static {
     /// A release that raises the version must not also downgrade this library.
     const VERSION: u32 = 0;
 
+    /// The oldest commands version whose entries this release still applies correctly. Raise it when you
+    /// delete the code for older ones. A member that meets an older entry then stops with
+    /// its data unchanged, instead of computing a different state.
+    const OLDEST_VERSION: u32 = 0;
+
     /// The optional traits that this state implements: [`Admission`](super::Admission) and
     /// [`Queries`](super::Queries). Such a trait has no effect unless it is also enabled here.
     const EXTENSIONS: Extensions<Self> = Extensions::NONE;
@@ -130,6 +135,7 @@ pub trait State: Clone + Default + PartialEq + Send + Sync + 'static {
 impl<S: State> StateMachine for S {
     const NAME: &'static str = <S as State>::NAME;
     const VERSION: u32 = <S as State>::VERSION;
+    const OLDEST_VERSION: u32 = <S as State>::OLDEST_VERSION;
     const EXTENSIONS: Extensions<Self> = <S as State>::EXTENSIONS;
     type Codec = <S as State>::Codec;
     type Command = <S as State>::Command;

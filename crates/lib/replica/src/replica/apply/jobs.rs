@@ -218,6 +218,17 @@ impl Halt {
         ))
     }
 
+    /// Creates the halt for an entry of a commands version whose code the application has deleted.
+    pub(crate) fn for_old_entry(at: LogId, version: u32, oldest: u32) -> Self {
+        let what = format!(
+            "entry {} has commands version {version}, but this release applies only version {oldest} \
+             and later; run the previous release until the upgrade is finished and this member has \
+             caught up, or replace this member",
+            at.index
+        );
+        Self::StateMachine(what, None)
+    }
+
     /// Creates the halt for an error that the state machine returned while applying an entry.
     pub(crate) fn for_error(at: LogId, error: io::Error) -> Self {
         let LogId { index, term } = at;

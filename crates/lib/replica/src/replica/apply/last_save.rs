@@ -95,8 +95,8 @@ impl Replica {
         if first <= last && written != running && self.persistence() != Persistence::Files {
             self.ready.warning = Some(format!(
                 "replaying entries {first} to {last} with a release of commands version {running}, \
-                 but they were written under version {written}; if `apply` has changed without a \
-                 check of `entry.version`, this member's state is now wrong"
+                 but they were written under version {written}; that is safe only if every change of \
+                 `apply` checks `entry.version`"
             ));
         }
     }

@@ -503,6 +503,11 @@ impl Machine {
         let at = LogId { term: entry.term, index: entry.index };
         let payload = Payload::decode(entry.kind, &entry.payload);
         let payload = payload.map_err(|what| Halt::for_unknown_entry(at, &what))?;
+        // A cluster's first entry sets its version, so that entry itself still has version 0.
+        let (version, oldest) = (self.commands_version(), self.machine_type.oldest_version());
+        if version < oldest && !matches!(payload, Payload::Format(_)) {
+            return Err(Halt::for_old_entry(at, version, oldest));
+        }
         self.note_entry_for_backup(at, &payload);
         let answer = match payload {
             Payload::Noop => None,
