@@ -29,6 +29,10 @@ use super::layers::NEWEST;
 /// this many keys takes about 20 ms.
 const SCANNED_KEYS_MAX: u64 = 500_000;
 
+/// Maximum size of the keys and values that a transaction's range conditions may load, not counting the
+/// range with the most keys. Few keys can be that large, so [`SCANNED_KEYS_MAX`] does not cover them.
+const COMPARED_BYTES_MAX: u64 = 256 << 20;
+
 /// Limit on the number of additional keys that a transaction could scan in the worst case.
 ///
 /// Earlier commands may still be waiting to be applied. In the worst case, they put as many keys as
@@ -98,6 +102,20 @@ const fn is_scan(range: &Range) -> bool {
     range.revision != 0 || !matches!(range.keys, Keys::One(_))
 }
 
+/// Appends the range conditions of `txn` and of all its nested transactions, with their inner tests.
+fn collect_range_compares<'a>(txn: &'a Txn, found: &mut Vec<(Keys, &'a Test)>) {
+    for compare in &txn.compares {
+        if let Test::Range { test, .. } = &compare.test {
+            found.push((compare.keys(), test));
+        }
+    }
+    for op in txn.success.iter().chain(&txn.failure) {
+        if let TxnOp::Txn(nested) = op {
+            collect_range_compares(nested, found);
+        }
+    }
+}
+
 impl MvccMap {
     /// Returns the cost of a transaction in units of work, based on the keys that it scans and the
     /// size of its response.
@@ -108,13 +126,14 @@ impl MvccMap {
             .unwrap_or(u32::MAX)
     }
 
-    /// Adds to `bytes` the size of the records that the reads in both branches would return right
-    /// now. Range reads stop counting at about [`READ_BYTES_MAX`].
+    /// Adds to `bytes` the size of the records that the operations in both branches would return or
+    /// write again right now. Range reads stop counting at about [`READ_BYTES_MAX`].
     fn add_read_bytes(&self, txn: &Txn, bytes: &mut u64) {
         for op in txn.success.iter().chain(&txn.failure) {
             let before = *bytes;
             match op {
-                TxnOp::Get(Range { keys: Keys::One(key), .. }) => {
+                TxnOp::Get(Range { keys: Keys::One(key), .. })
+                | TxnOp::Update { key, value: None, .. } => {
                     *bytes += match self.layers.get(key, NEWEST, ReadMode::Fast) {
                         Ok(Some(version)) => version.size(),
                         Ok(None) => 0,
@@ -126,9 +145,7 @@ impl MvccMap {
                     let limit = if *limit == 0 { u64::MAX } else { *limit };
                     if self.add_range_bytes(keys, limit, bytes).is_err() {
                         let records = self.layers.estimate_count(keys).min(limit);
-                        // The sizes are not in memory, so assume the store's average.
-                        let average = (self.bytes / self.key_count().max(1)).max(RECORD_BYTES_MIN);
-                        *bytes += records.saturating_mul(average).min(READ_BYTES_MAX);
+                        *bytes += self.assumed_bytes(records).min(READ_BYTES_MAX);
                     }
                 }
                 TxnOp::Txn(txn) => self.add_read_bytes(txn, bytes),
@@ -138,6 +155,11 @@ impl MvccMap {
                 *bytes = SMALL_READS_BYTES_MAX.clamp(before, *bytes);
             }
         }
+    }
+
+    /// Returns the size to assume for records whose sizes are not in memory, from the store's average.
+    fn assumed_bytes(&self, records: u64) -> u64 {
+        records.saturating_mul((self.bytes / self.key_count().max(1)).max(RECORD_BYTES_MIN))
     }
 
     /// Adds to `bytes` the size of the first `limit` records in a range. Fails if that would
@@ -177,7 +199,49 @@ impl MvccMap {
                 "the transaction scans {count} ranges, and pending writes could make them too large"
             )));
         }
+        self.check_compared_bytes(txn)
+    }
+
+    /// Checks that a transaction's range conditions stay within [`COMPARED_BYTES_MAX`].
+    fn check_compared_bytes(&self, txn: &Txn) -> Result<(), NotAdmitted> {
+        let mut compares = Vec::new();
+        collect_range_compares(txn, &mut compares);
+        compares.sort_by_cached_key(|(keys, _)| self.layers.estimate_count(keys));
+        compares.pop();
+
+        let mut left = COMPARED_BYTES_MAX;
+        for (keys, test) in compares {
+            let bytes = self
+                .compared_bytes(&keys, test, left)
+                .unwrap_or_else(|_| self.assumed_bytes(self.layers.estimate_count(&keys)));
+            let Some(rest) = left.checked_sub(bytes) else {
+                return Err(NotAdmitted::Invalid(format!(
+                    "the transaction is too large: its compares load over {} MiB in addition to their \
+                     largest range; use fewer or smaller ranges",
+                    COMPARED_BYTES_MAX >> 20
+                )));
+            };
+            left = rest;
+        }
         Ok(())
+    }
+
+    /// Returns the bytes that `test` loads from a range, but stops counting above `bytes_max`. Fails if
+    /// that would require reading the disk.
+    fn compared_bytes(&self, keys: &Keys, test: &Test, bytes_max: u64) -> std::io::Result<u64> {
+        let mut bytes = 0;
+        let mut scan = self.layers.scan(keys, NEWEST, ReadMode::Fast)?;
+        while bytes <= bytes_max
+            && let Some(step) = scan.next()
+        {
+            let size = match step? {
+                Some(version) if test.needs_value() => version.size(),
+                Some(version) => version.key().len() as u64,
+                None => 0,
+            };
+            bytes += size.max(RECORD_BYTES_MIN);
+        }
+        Ok(bytes)
     }
 
     /// Returns the scans of a transaction's conditions plus those of its more expensive branch.

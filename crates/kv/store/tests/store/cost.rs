@@ -71,3 +71,22 @@ fn only_large_scans_cost_more_than_their_bytes() {
     let costly = encoded(compares(50, Test::Exists(true)));
     assert!(Store::may_be_costly(&costly) && store.cost(&costly) > 900);
 }
+
+#[test]
+fn few_large_records_count_by_their_bytes() {
+    let is_rejected =
+        |store: &Store, txn| matches!(store.admits(&encoded(txn), 0), Err(NotAdmitted::Invalid(_)));
+    let differs = |count| compares(count, Test::Value(CompareOp::NotEqual, "x".into()));
+    let exist = |count| compares(count, Test::Exists(true));
+    let (mut large_values, mut large_keys) = (Store::default(), Store::default());
+    for key in 0..10 {
+        apply(&mut large_values, Txn::put(format!("data/{key}"), vec![0; 1 << 20]));
+        apply(&mut large_keys, Txn::put(format!("data/{key}{}", "k".repeat(1 << 20)), ""));
+    }
+    assert!(!is_rejected(&large_values, differs(20)) && is_rejected(&large_values, differs(30)));
+    assert!(!is_rejected(&large_values, exist(30)) && is_rejected(&large_keys, exist(30)));
+    assert!(is_rejected(&large_keys, ops(6, TxnOp::Txn(Box::new(exist(5))))));
+
+    let keeps_value = TxnOp::Update { key: "data/0".into(), value: None, lease: None };
+    assert!(large_values.cost(&encoded(ops(1, keeps_value))) > 0);
+}
