@@ -259,17 +259,40 @@ impl Chunks {
 
 impl Lines {
     /// Converts the next message. Each line becomes one HTTP chunk, because some clients parse every
-    /// chunk as one object. Only a watch response that comes in pieces takes several chunks.
+    /// chunk as one object. A watch response that comes in pieces takes several chunks only if the
+    /// spare memory cannot hold it.
     async fn next(&mut self) -> Option<Result<BodyChunk, Status>> {
-        match self.messages.next().await? {
-            Ok(message) => Some(self.convert(message).await),
-            Err(status) => Some(Err(status)),
+        let mut json = Vec::new();
+        // This is no buffer, because the next piece may have to wait for buffers.
+        let mut held = self.etcd.caller.account.charge(0);
+        loop {
+            let message = match self.messages.next().await? {
+                Ok(message) => message,
+                Err(status) => return Some(Err(status)),
+            };
+            if let Err(status) = self.convert(message, &mut json).await {
+                return Some(Err(status));
+            }
+            // The vector may double for the next piece.
+            if self.unfinished.is_none()
+                || self.etcd.caller.budget().spare_bytes() < json.capacity()
+            {
+                break;
+            }
+            held.set(json.capacity());
         }
+        drop(held);
+        json.shrink_to_fit();
+        Some(Ok(charged(&self.etcd, json)))
     }
 
-    async fn convert(&mut self, mut message: LazyMessage) -> Result<BodyChunk, Status> {
+    /// Appends the JSON for a message, or for a piece of one.
+    async fn convert(
+        &mut self,
+        mut message: LazyMessage,
+        json: &mut Vec<u8>,
+    ) -> Result<(), Status> {
         let _guard = self.etcd.caller.account.charge_buffer(COPIES * message.len());
-        let mut json = Vec::new();
         let mut transcoder = self.unfinished.take().unwrap_or_else(|| {
             json.extend(b"{\"result\":");
             let later_len = message.piece.map_or(0, |piece| piece.later_len);
@@ -278,7 +301,7 @@ impl Lines {
         while message.len() > 0 {
             let before = json.len();
             transcoder.push(message.next_chunk());
-            while transcoder.step(&mut json)? {}
+            while transcoder.step(json)? {}
             self.etcd.caller.throttle(BYTE_WORK * (json.len() - before)).await;
         }
         if transcoder.is_finished() {
@@ -286,8 +309,7 @@ impl Lines {
         } else {
             self.unfinished = Some(transcoder);
         }
-        json.shrink_to_fit();
-        Ok(charged(&self.etcd, json))
+        Ok(())
     }
 
     /// Returns the line for an error that ends the stream. Within a line, an error can be reported

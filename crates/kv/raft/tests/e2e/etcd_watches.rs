@@ -18,19 +18,32 @@ fn open_stream(port: u16, requests: &str) -> BufReader<TcpStream> {
     stream
 }
 
-/// Returns the next response from a stream. An HTTP chunk must not contain parts of two responses,
-/// because some clients parse each chunk as one response.
+/// Returns the next response from a stream. It must be exactly one HTTP chunk, because some clients
+/// parse each chunk as one response.
 fn receive(stream: &mut BufReader<TcpStream>) -> Value {
-    let mut json = Vec::new();
-    while json.trim_ascii().is_empty() || !json.ends_with(b"\n") {
+    let mut chunk = Vec::new();
+    while chunk.trim_ascii().is_empty() {
         let mut length = String::new();
         stream.read_line(&mut length).expect("the length of a chunk");
         let length = usize::from_str_radix(length.trim(), 16).expect("a number");
-        let mut chunk = vec![0; length + "\r\n".len()];
+        chunk = vec![0; length + "\r\n".len()];
         stream.read_exact(&mut chunk).expect("a chunk");
-        json.extend(&chunk[..length]);
     }
-    serde_json::from_slice(&json).expect("one response")
+    serde_json::from_slice(&chunk).expect("one response")
+}
+
+#[test]
+fn a_large_revision_is_one_http_chunk() {
+    let test_dir = TestDir::new();
+    let (_raft, port) = start_raft(&test_dir);
+    for key in ["f1", "f2", "f3", "f4"] {
+        ask(port, "kv/put", &json!({ "key": key, "value": "v".repeat(1100 * 1024) }).to_string());
+    }
+    let mut stream =
+        open_stream(port, r#"{"create_request":{"key":"f","range_end":"g","prev_kv":true}}"#);
+    assert_eq!(receive(&mut stream)["result"]["created"], true);
+    ask(port, "kv/deleterange", r#"{"key":"f","range_end":"g"}"#);
+    assert_eq!(receive(&mut stream)["result"]["events"].as_array().map(Vec::len), Some(4));
 }
 
 #[test]
