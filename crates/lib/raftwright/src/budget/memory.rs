@@ -175,9 +175,10 @@ impl Budget {
     }
 
     /// Returns the number of bytes that new connections must leave to the clients that are
-    /// connected: half for further streams and watchers, and half for calls.
+    /// connected: half for further streams and watchers, and half for calls. The minimum fits a few
+    /// requests of etcd's largest size, and their events.
     fn reserved_bytes(&self) -> usize {
-        (self.bytes_max / 12).max(8 << 20).min(self.bytes_max / 4)
+        (self.bytes_max / 12).max(24 << 20).min(self.bytes_max / 4)
     }
 
     /// Returns the lasting memory from which new connections are refused, in bytes.
