@@ -143,7 +143,7 @@ pub(crate) fn read(file: &Path) -> Result<Secret, Problem> {
             // An error with a payload comes from our own parser. Without a payload, the file is not
             // valid UTF-8, so it may be an unrelated file that must not be deleted.
             ErrorKind::InvalidData if error.get_ref().is_some() => {
-                "delete the file; to create the secret for a new cluster: raft auth secret"
+                "correct or delete the file; to create the secret for a new cluster: raft auth secret"
             }
             _ => "it must be a text file that this user can read",
         })

@@ -59,8 +59,8 @@ impl Secret {
     /// used to authenticate, and all of them are accepted from others.
     ///
     /// # Errors
-    /// Fails if the text is empty, if a secret is shorter than 16 bytes, or if it has the reserved
-    /// form `user-<number>-<64 hex digits>`.
+    /// Fails if the text is empty, if a secret is shorter than 16 bytes, looks like a comment, or has the
+    /// reserved form `user-<number>-<64 hex digits>`.
     pub fn parse(text: &str) -> Result<Self, String> {
         let lines: Vec<&str> = text
             .trim_start_matches('\u{feff}')
@@ -70,6 +70,11 @@ impl Secret {
             .collect();
         if lines.is_empty() {
             return Err("the secret is empty".into());
+        }
+        if lines.iter().any(|line| line.starts_with('#') && line.contains(' ')) {
+            return Err(
+                "a line looks like a comment, but every line is accepted as a secret".into()
+            );
         }
         if lines.iter().any(|line| line.len() < SECRET_BYTES_MIN) {
             return Err(format!("a secret must have at least {SECRET_BYTES_MIN} characters"));
@@ -280,6 +285,7 @@ mod tests {
         let none = Secret::default();
         assert!(none.proven_by(&none.proof(&[1; 32]), &[1; 32]).is_none());
         assert!(Secret::parse(" \n").is_err() && Secret::parse("too short").is_err());
+        assert!(Secret::parse(&format!("# Managed by Ansible\n{}", Secret::create())).is_err());
         assert_eq!(format!("{:?}", Secret::parse(&Secret::create()).unwrap()), "Secret(…)");
     }
 }

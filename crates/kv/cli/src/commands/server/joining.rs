@@ -50,7 +50,14 @@ pub(super) fn load_secret(
         config.secret_file = Some(secret::file_to_create(named)?);
         return Ok(());
     }
-    config.secret = secret::load(named)?.secret;
+    let credentials = secret::load(named)?;
+    if credentials.certificate.is_some() && secret::is_named(named) {
+        return Err(Problem::usage(
+            "the secret file contains a certificate, not the cluster secret",
+        )
+        .hint("give the server the file that `raft auth secret` has created"));
+    }
+    config.secret = credentials.secret;
     if !config.secret.is_empty() {
         config.secret_file = secret::file_to_read(named);
     }
