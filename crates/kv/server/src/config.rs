@@ -75,6 +75,9 @@ pub struct Config {
     /// replaced, or if its data directory is empty and the running cluster does not expect it. By
     /// default, the server keeps running and waits for an operator.
     pub stops_when_removed: bool,
+    /// etcd's `--initial-cluster-token`. A new server does not exit because of members with another
+    /// token, but waits until they are replaced too.
+    pub cluster_token: Option<String>,
     /// How long a member waits without hearing from a leader before it starts an election
     /// (`--election-timeout`). The default is 1 s and the minimum is 50 ms.
     pub election_timeout: Duration,
@@ -255,6 +258,7 @@ impl Config {
             force_new_cluster: false,
             bump_revision: None,
             stops_when_removed: false,
+            cluster_token: None,
             ignored_members: Vec::new(),
             election_timeout: Duration::from_secs(1),
             http: vec![Address::local(CLIENT_PORT).into()],

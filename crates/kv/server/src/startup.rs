@@ -24,6 +24,7 @@ use raftwright::{Builder, FailureClass, Node, PeerCertificates, PeerTrust, Serve
 use raftwright_etcd_api::top::Collector;
 use raftwright_etcd_api::{ETCD_PEERS, MEMBER_CLIENT_URLS, MEMBER_NAME};
 use raftwright_import::etcd::{Activity, Import, ImportError};
+use raftwright_protocol::member_data::MEMBER_CLUSTER_TOKEN;
 use raftwright_store::{Limits, Storage, Store};
 use tracing::warn;
 
@@ -281,6 +282,10 @@ fn node_builder(config: &Config, loaded: &Loaded) -> Builder {
     // The data that this server publishes to the other members.
     if let Some(name) = &config.name {
         builder = builder.member_data(MEMBER_NAME, name);
+    }
+    if let Some(token) = &config.cluster_token {
+        let checksum = format!("{:08x}", crc32c::crc32c(token.as_bytes()));
+        builder = builder.member_data(MEMBER_CLUSTER_TOKEN, checksum);
     }
     if let Some(url) = config.client_url() {
         builder = builder.member_data(MEMBER_CLIENT_URLS, url);

@@ -13,6 +13,10 @@ use crate::MemberData;
 /// contains this key.
 pub const MEMBER_NAME: &str = "name";
 
+/// The metadata key for a checksum of etcd's `--initial-cluster-token`. A new server with another
+/// token is meant for another cluster, even if it has the address of a member.
+pub const MEMBER_CLUSTER_TOKEN: &str = "cluster_token";
+
 /// The metadata of several members, by node ID.
 pub type DataByMember = BTreeMap<NodeId, MemberData>;
 

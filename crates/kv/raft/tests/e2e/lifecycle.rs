@@ -195,6 +195,27 @@ fn a_server_joins_although_it_was_added_under_another_name() {
 }
 
 #[test]
+fn a_cluster_with_another_token_replaces_the_old_one_server_by_server() {
+    let servers = Servers::new();
+    let mut new = Vec::new();
+    for (at, old) in servers.start_cluster().into_iter().enumerate() {
+        old.kill();
+        servers.wipe(at);
+        if at == 1 {
+            // While a server with the old token gives up, the first one has time to do so too.
+            servers.run(at, "").exits(1).says(["has already been bootstrapped"]);
+            servers.wipe(at);
+        }
+        new.push(servers.spawn(at, 3, "--initial-cluster-token new"));
+        if at == 0 {
+            new[0].wait_err("already has a member");
+        }
+    }
+    new.iter().for_each(|server| _ = server.wait_err(READY));
+    assert!(!servers.has(0, "beer"));
+}
+
+#[test]
 fn a_server_exits_where_etcd_does_and_names_the_remedy() {
     let servers = Servers::new();
     let remedy = "etcdctl member add";

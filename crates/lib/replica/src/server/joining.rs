@@ -24,6 +24,7 @@ use raftwright_protocol::hello::{
     self, ExpectedIdentity, HandshakeState, Hello, HelloReason, HelloRejected, PeerIdentity,
     Protocols, Role,
 };
+use raftwright_protocol::member_data::MEMBER_CLUSTER_TOKEN;
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{
     Address, AddressClaim, Answer, InitObstacle, KnownMember, MemberProblem, MembershipState,
@@ -72,6 +73,8 @@ pub struct Joining {
     clusters: BTreeMap<u64, u128>,
     /// The positions in the list of the servers that could not be reached at the last attempt.
     unreachable: BTreeSet<u64>,
+    /// Whether a running member has another [cluster token](MEMBER_CLUSTER_TOKEN) than this server.
+    has_met_other_token: bool,
     /// The time before which the server does not exit, because it may be about to be admitted.
     patient_until: Time,
     pub(super) claims: Claims,
@@ -174,6 +177,7 @@ impl Joining {
             answers: Answers::default(),
             dismissal: None,
             unreachable: BTreeSet::new(),
+            has_met_other_token: false,
             patient_until: now + settings.listening_time(),
             claims: Claims::new(own.clone(), timeout),
             claims_due: now + settings.listening_time(),
@@ -372,6 +376,9 @@ impl Joining {
 
     /// Handles a connection to another initial member, or to a member of an existing cluster.
     fn handle_member_connection(&mut self, id: ConnectionId, party: &PeerIdentity) {
+        let own_token = self.settings.member_data.get(MEMBER_CLUSTER_TOKEN);
+        self.has_met_other_token |=
+            party.cluster.is_some() && party.data.get(MEMBER_CLUSTER_TOKEN) != own_token;
         let initial_member =
             InitialMember { address: party.address.clone(), incarnation: party.incarnation };
         self.update_bootstrap(|bootstrap, out| {
@@ -621,6 +628,10 @@ impl Joining {
     /// Returns why this new server cannot become a member, if etcd would exit in its place.
     fn describe_exclusion(&self) -> Option<String> {
         let bootstrap = self.bootstrap.as_ref()?;
+        // An operator replaces a cluster in place, one server after another.
+        if self.has_met_other_token && self.decision() == Decision::Bootstrap {
+            return None;
+        }
         if let Some(why) = bootstrap.describe_exclusion() {
             return Some(why);
         }

@@ -163,7 +163,8 @@ pub const OTHERS: &[Row] = &[
         "rotates the log files; the settings are maxsize (100 MiB), maxage (days), maxbackups, \
          localtime and compress"),
     row(Supported, "metrics=basic", "extensive adds the histogram grpc_server_handling_seconds"),
-    row(Ignored, "initial-cluster-token", "every new cluster gets its own ID automatically"),
+    row(Supported, "initial-cluster-token",
+        "lets a new cluster replace a running one server by server; its ID is new in any case"),
     row(Ignored, "heartbeat-interval",
         "the heartbeat interval is always one tenth of the election timeout"),
     row(Ignored, "pre-vote=true initial-election-tick-advance=true",

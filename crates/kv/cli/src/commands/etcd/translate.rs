@@ -50,6 +50,7 @@ pub(super) fn translate(
     let dir = settings.text("data-dir").map_or_else(|| format!("{name}.etcd"), Into::into);
     let Peers { own, cluster, ignored, bind, args, route } = peers(settings, &name, dir.as_ref())?;
     let quota = settings.parse("quota-backend-bytes", integer::<i64>)?.unwrap_or_default();
+    let token = settings.text("initial-cluster-token").map(str::to_owned);
     let variables = own_variables()?;
     let mut options = ServerOptions {
         name: Some(name),
@@ -120,6 +121,7 @@ pub(super) fn translate(
         force_new_cluster: settings.is_on("force-new-cluster"),
         logs_readiness: true,
         stops_when_removed: true,
+        cluster_token: token.filter(|token| token != "etcd-cluster"),
         ..config
     };
     Ok((process, Ok(config)))
