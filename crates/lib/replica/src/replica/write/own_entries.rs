@@ -56,7 +56,8 @@ impl Replica {
         if !self.own_entries.are_applied(machine) || !self.accepts_entries() {
             return;
         }
-        let command = match machine.leader_proposal(self.raft.term(), self.arrival_time()) {
+        let time = self.arrival_time().min(self.renewals.first_arrival().unwrap_or(u64::MAX));
+        let command = match machine.leader_proposal(self.raft.term(), time) {
             Ok(Some(command)) => command,
             Ok(None) => return,
             Err(error) => {

@@ -27,19 +27,36 @@ pub(crate) struct Renewals {
     /// For each lease that an entry of this leader revokes, an index at or after that entry. The
     /// lease is forgotten some time after that index is applied.
     revoked_at: BTreeMap<u64, Index>,
-    /// Writes, each with the index that must be applied before it is answered.
-    waiting: VecDeque<(Index, Origin, Bytes)>,
+    /// In the order of their arrival.
+    waiting: VecDeque<WaitingWrite>,
+}
+
+/// A write without a session whose response depends on entries that are not applied yet.
+#[derive(Debug)]
+struct WaitingWrite {
+    /// The index that must be applied first.
+    committed: Index,
+    /// The cluster time at which the write arrived.
+    arrival: u64,
+    origin: Origin,
+    command: Bytes,
 }
 
 impl Renewals {
     /// Returns the index that the first waiting write needs.
     pub(crate) fn awaited(&self) -> Option<Index> {
-        self.waiting.front().map(|(index, ..)| *index)
+        self.waiting.front().map(|write| write.committed)
+    }
+
+    /// Returns the cluster time at which the first waiting write arrived. It may renew a lease whose
+    /// grant was not applied then, so the leader must not propose a later expiry.
+    pub(crate) fn first_arrival(&self) -> Option<u64> {
+        self.waiting.front().map(|write| write.arrival)
     }
 
     /// Fails the waiting writes when this member loses leadership.
     pub(crate) fn fail_waiting(&mut self, ready: &mut Ready) {
-        for (_, origin, _) in self.waiting.drain(..) {
+        for WaitingWrite { origin, .. } in self.waiting.drain(..) {
             ready.reject(origin, Outcome::Unknown, Reason::LeaderLost);
         }
     }
@@ -76,10 +93,16 @@ impl Replica {
         command: Bytes,
         committed: Index,
     ) {
-        match self.ask_lease_table(origin, &command, self.arrival_time()) {
+        let arrival = self.arrival_time();
+        match self.ask_lease_table(origin, &command, arrival) {
             None => self.queue_command(origin, None, command),
             Some(_) if self.machine.applied() < committed => {
-                self.renewals.waiting.push_back((committed, origin, command));
+                self.renewals.waiting.push_back(WaitingWrite {
+                    committed,
+                    arrival,
+                    origin,
+                    command,
+                });
             }
             Some(LeaseResponse { response, .. }) => self.reply_from_memory(origin, response),
         }
@@ -88,8 +111,8 @@ impl Replica {
     /// Repeats those first attempts whose entries have been applied.
     pub(crate) fn continue_renewals(&mut self) {
         let Some(applied) = self.idle_machine().map(|it| it.applied()) else { return };
-        while let Some((committed, origin, command)) =
-            self.renewals.waiting.pop_front_if(|(committed, ..)| *committed <= applied)
+        while let Some(WaitingWrite { committed, origin, command, .. }) =
+            self.renewals.waiting.pop_front_if(|write| write.committed <= applied)
         {
             self.serve_without_session(origin, command, committed);
         }
