@@ -401,7 +401,9 @@ impl Cluster {
     /// Waits until every removed member has learned of its removal. This can take a while if the
     /// leader that removed the member crashed before notifying it.
     fn wait_for_removal_notices(&mut self) {
-        let give_up = self.world.time() + 12 * self.world.settings.t;
+        // The others disconnect it after 10 election timeouts. If it was still joining, it waits 3
+        // more before it dials them.
+        let give_up = self.world.time() + 15 * self.world.settings.t;
         if self.find_removed_member().is_some() {
             self.world.checkers.probe(Probe::RemovedUntold);
         }
