@@ -307,6 +307,12 @@ fn writing_txn(random: &mut Random, number: u64, newest: u64) -> TxnRequest {
     if random.below(6) == 0 {
         let (key, range_end) = bounds_of(Keys::prefix("yard/"));
         let all = Request::RequestRange(RangeRequest { key, range_end, ..Default::default() });
+        if random.below(3) == 0 {
+            // Only a deletion without an end may precede a put of the same key.
+            let (key, range_end) = bounds_of(Keys::From(random_key(random)));
+            let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
+            success.splice(..0, [Request::RequestDeleteRange(delete), all.clone()]);
+        }
         success.splice(..0, vec![all.clone(); 12]);
         success.push(all);
     }

@@ -88,7 +88,7 @@ pub(super) const ALL: &[Mutant] = &[
         name: "sort-repeats-a-pass",
         what: "a sort in several passes returns the last record of a pass again",
         escaped: "synthetic",
-        caught_by: "etcd responses",
+        caught_by: "state files",
         edits: &[Edit {
             file: "kv/handlers/src/read/sort.rs",
             find: "&& !self.is_less(after, &head, view, mode)?",

@@ -123,6 +123,11 @@ pub(super) const ALL: &[Mutant] = &[
                 replace: "        let kept = if MUTATED { self.pending.len() } else { 0 };
         for pending in self.pending.drain(kept..) {",
             },
+            Edit {
+                file: PROPOSALS,
+                find: "assert!(!self.batch.is_empty() || ",
+                replace: "assert!(MUTATED || !self.batch.is_empty() || ",
+            },
         ],
     },
     Mutant {

@@ -36,13 +36,17 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "old-session-table",
-        what: "a retried write is checked against an outdated session table",
+        what: "a write is checked against an empty session table while a job has the real one",
         escaped: "synthetic",
         caught_by: "sessions kept",
         edits: &[Edit {
             file: "lib/replica/src/replica/write/clients.rs",
             find: "        if needs_sessions && self.is_machine_busy() {",
-            replace: "        if !MUTATED && needs_sessions && self.is_machine_busy() {",
+            replace: "        if needs_sessions && self.is_machine_busy() {
+            if MUTATED && let Request::Write { position: Some(position), .. } = &request {
+                let reason = Reason::SessionExpired { session: position.session };
+                return self.ready.reject(origin, Outcome::NotApplied, reason);
+            }",
         }],
     },
     Mutant {
@@ -50,11 +54,18 @@ pub(super) const ALL: &[Mutant] = &[
         what: "a snapshot contains state from after its recorded index",
         escaped: "an application of this library",
         caught_by: "snapshot in place of log",
-        edits: &[Edit {
-            file: JOBS,
-            find: "            Some(_) => Vec::new(),",
-            replace: "            Some(_) if !MUTATED => Vec::new(),
+        edits: &[
+            Edit {
+                file: JOBS,
+                find: "            Some(_) => Vec::new(),",
+                replace: "            Some(_) if !MUTATED => Vec::new(),
             Some(_) => self.entries_to_apply(now),",
-        }],
+            },
+            Edit {
+                file: JOBS,
+                find: "assert!(entries.is_empty(), ",
+                replace: "assert!(MUTATED || entries.is_empty(), ",
+            },
+        ],
     },
 ];

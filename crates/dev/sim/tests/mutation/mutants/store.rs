@@ -236,7 +236,7 @@ pub(super) const ALL: &[Mutant] = &[
         name: "plan-forgets-changes",
         what: "a search of the index drops changes that its plan claims to cover",
         escaped: "synthetic",
-        caught_by: "watch reliable",
+        caught_by: "watch atomic",
         edits: &[Edit {
             file: "kv/store/src/lsm/changes.rs",
             find: "revs.end = first_dropped.rev;",
