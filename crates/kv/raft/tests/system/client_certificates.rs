@@ -4,7 +4,6 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
 use raftwright_testkit::e2e::health::wait_for_metric;
@@ -173,12 +172,10 @@ fn a_server_does_not_take_a_certificate_for_its_secret() {
     let test_dir = TestDir::new();
     ca(&test_dir);
     let [port] = free_ports();
-    let parts = ["bob.pem", "ca.pem", "bob.key"];
-    let login = parts.map(|name| fs::read(test_dir.join(name)).expect("issued")).concat();
-    fs::write(test_dir.join("login"), login).expect("written");
-    fs::set_permissions(test_dir.join("login"), fs::Permissions::from_mode(0o600)).expect("set");
-    let args = format!("server --listen :{port} --data-dir data --secret-file login");
-    run(&test_dir, raft(args.split(' '))).exits(2).says(["a certificate, not the cluster secret"]);
+    let mut server =
+        raft(["server", "--listen", &format!(":{port}"), "--secret-file", "bob.login"]);
+    server.current_dir(test_dir.path());
+    run(&test_dir, server).exits(2).says(["a certificate, not the cluster secret"]);
 }
 
 #[test]
