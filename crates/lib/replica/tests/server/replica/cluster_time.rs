@@ -193,6 +193,27 @@ fn a_renewal_waits_for_a_slow_command_only_if_its_lease_is_being_revoked() {
 }
 
 #[test]
+fn no_expiry_overtakes_a_renewal_that_waits_for_committed_entries() {
+    for (is_renewed, commands) in [(true, 2), (false, 3)] {
+        let mut leader = Leader::new();
+        for (sequence, command) in [(1, &b"grant"[..]), (2, b"a")] {
+            leader.fixture.ask(write(leader.session, sequence, command));
+            leader.fixture.persisted();
+        }
+        leader.fixture.is_slow = true;
+        leader.commit();
+        leader.commit();
+        if is_renewed {
+            leader.fixture.ask(renewal());
+        }
+        leader.wait(600);
+        leader.fixture.finish_job();
+        leader.wait(100);
+        assert_eq!(leader.times().len(), commands);
+    }
+}
+
+#[test]
 fn the_next_leader_does_not_confirm_a_response_from_memory() {
     let mut fixture = Fixture::leading();
     let (ask, client) = fixture.asked(renewal());

@@ -28,8 +28,11 @@ pub(crate) const N1: NodeId = NodeId(1);
 pub(crate) const N2: NodeId = NodeId(2);
 pub(crate) const N3: NodeId = NodeId(3);
 
+/// At this count, the leader proposes an expiry from 500 ms of cluster time on.
+const GRANTED: u64 = 1_000_000;
+
 /// A state machine that counts commands. It responds with the current count, and also prints it.
-/// The command `verbose` has a large response instead.
+/// The command `verbose` has a large response instead, and `grant` adds [`GRANTED`].
 #[derive(Default)]
 struct Counter(u64);
 
@@ -45,7 +48,7 @@ impl StateMachine for Counter {
         if entry.command == "panic" {
             panic!("no such command");
         }
-        self.0 += 1;
+        self.0 += if entry.command == "grant" { GRANTED } else { 1 };
         let text = Bytes::from(self.0.to_string());
         Ok(if entry.command == "verbose" { vec![0; 600_000].into() } else { text })
     }
@@ -67,6 +70,10 @@ impl StateMachine for Counter {
 impl Maintenance for Counter {
     fn output(&self, _: &Bytes) -> Option<Show> {
         Some(Show::Text(self.0.to_string().into()))
+    }
+
+    fn leader_proposal(&self, _: Term, time_ms: u64, _: u32) -> Option<Bytes> {
+        (self.0 == GRANTED && time_ms >= 500).then(|| "expire".into())
     }
 
     fn lease_table(&self) -> Option<Arc<dyn LeaseTable>> {
