@@ -74,6 +74,13 @@ pub async fn release_history(etcd: &impl Backend) {
     shared.sources.expire(Instant::now(), etcd.caller().budget().bytes_max() as u64 / 4);
 }
 
+/// Returns the pause after a batch that has `marked` this many watchers. A feed that is behind must not
+/// pause, or it would read only one batch per pause, and all watchers would fall behind with it.
+pub(super) fn pause_after(marked: usize, is_behind: bool) -> Option<Duration> {
+    let pause = PAUSE_PER_WATCHER.mul_f64(marked as f64).min(PAUSE_MAX);
+    (marked >= MANY_WATCHERS && !is_behind).then_some(pause)
+}
+
 /// Brings the feed up to date with the store, and then waits until the state has changed from
 /// `version`. Returns the new version of the state.
 async fn update_feed(etcd: &impl Backend, version: u64) -> Result<u64, ClientError> {
@@ -117,8 +124,8 @@ async fn update_feed(etcd: &impl Backend, version: u64) -> Result<u64, ClientErr
         };
         etcd.shared().feed_revision.send_replace(through);
 
-        if marked >= MANY_WATCHERS {
-            sleep(PAUSE_PER_WATCHER.mul_f64(marked as f64).min(PAUSE_MAX)).await;
+        if let Some(pause) = pause_after(marked, through < revision) {
+            sleep(pause).await;
         }
         if !has_watchers {
             // Following every change would wake this thread for nothing. A new watcher ends the pause.

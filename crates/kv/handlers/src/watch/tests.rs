@@ -686,3 +686,9 @@ async fn the_feed_reads_previous_records_only_for_the_affected_watchers() {
         [Keys::One("b".into()), Keys::prefix("pod")]
     );
 }
+
+#[test]
+fn the_feed_pauses_for_many_watchers_only_when_it_has_caught_up() {
+    assert!(feed_task::pause_after(3500, false).is_some());
+    assert_eq!(feed_task::pause_after(3500, true), None);
+}
