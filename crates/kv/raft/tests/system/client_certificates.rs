@@ -270,6 +270,34 @@ fn a_revoked_certificate_is_rejected_regardless_of_the_order_of_the_crls() {
 }
 
 #[test]
+fn a_revoked_intermediate_ca_is_rejected_although_it_is_listed_as_trusted() {
+    require(&["openssl", "curl"]);
+    let test_dir = TestDir::new();
+    let ca = ca(&test_dir);
+    let settings =
+        "[ca]\ndefault_ca=own\n[own]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\n";
+    let is_ca = "basicConstraints=CA:TRUE\n";
+    for (file, text) in [("ca.conf", settings), ("index", ""), ("number", "01\n"), ("is-ca", is_ca)]
+    {
+        fs::write(test_dir.join(file), text).expect("written");
+    }
+    ca.openssl("req -nodes -subj /CN=Branch -keyout sub.key -out sub.csr");
+    ca.openssl("x509 -req -in sub.csr -CA ca.pem -CAkey ca.key -extfile is-ca -out sub.pem");
+    ca.openssl("x509 -req -in bob.csr -CA sub.pem -CAkey sub.key -extfile extensions -out bob.pem");
+    let issuer = "ca -config ca.conf -cert ca.pem -keyfile ca.key";
+    ca.openssl(&format!("{issuer} -revoke sub.pem"));
+    ca.openssl(&format!("{issuer} -gencrl -crldays 9 -out revoked.pem"));
+    let both = ["ca.pem", "sub.pem"].map(|file| fs::read(test_dir.join(file)).expect("issued"));
+    fs::write(test_dir.join("ca.pem"), both.concat()).expect("written");
+
+    let server = Server::start(&test_dir, "--common-name-users");
+    assert!(server.call("bob", "maintenance/status", "{}").contains("version"));
+    let server = server.restart("--client-crl revoked.pem --common-name-users");
+    assert!(server.call("root", "maintenance/status", "{}").contains("version"));
+    assert_eq!(server.call("bob", "maintenance/status", "{}"), "");
+}
+
+#[test]
 fn a_common_name_is_a_user_only_with_common_name_users() {
     require(&["openssl", "curl"]);
     let test_dir = TestDir::new();

@@ -82,9 +82,22 @@ impl DirectCheck<'_> {
         self.revoked.check(name, parsed.tbs_certificate().serial_number().as_bytes(), issuer)
     }
 
+    /// Checks the limits of a trusted CA with `below` intermediate CAs under it, and that it is not
+    /// revoked. A file of trusted CAs often lists an intermediate CA beside its root.
+    pub(super) fn check_trusted(&self, ca: &CertificateDer<'_>, below: usize) -> Result<(), Error> {
+        check_ca(ca, below, self.purpose, self.now)?;
+        let name = issuer_of(ca).ok_or(CertificateError::BadEncoding)?;
+        // A root's serial number is not among those that it has issued, and may equal one of them.
+        if subject_of(ca) == Some(name) || self.revoked.parsed().is_empty() {
+            return Ok(());
+        }
+        let parsed = Certificate::from_der(ca).map_err(bad_encoding)?;
+        self.revoked.check(name, parsed.tbs_certificate().serial_number().as_bytes(), None)
+    }
+
     /// Checks that a trusted certificate is currently allowed to issue certificates.
     fn check_issuer(&self, issuer: &CertificateDer<'_>) -> Result<(), Error> {
-        check_ca(issuer, 0, self.purpose, self.now)?;
+        self.check_trusted(issuer, 0)?;
         let parsed = Certificate::from_der(issuer).map_err(bad_encoding)?;
         if !is_ca(issuer)? {
             return Err(rejection("its issuer may not sign certificates"));

@@ -94,7 +94,7 @@ impl DirectCheck<'_> {
         };
         let mut verdict = Err(CertificateError::UnknownIssuer.into());
         for trusted in self.trusted.iter().filter(is_anchor) {
-            verdict = verdict.or_else(|_| check_ca(trusted, below, self.purpose, self.now));
+            verdict = verdict.or_else(|_| self.check_trusted(trusted, below));
         }
         verdict
     }
