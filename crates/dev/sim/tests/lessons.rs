@@ -57,6 +57,15 @@ fn the_first_lessons_introduce_all_ideas_in_order() {
 }
 
 #[test]
+fn only_the_lesson_on_snapshots_compacts_the_log() {
+    for lesson in LESSONS {
+        let run = lesson.record().expect("a recording").main;
+        let is_compacted = run.states.iter().any(|(_, _, state)| state.compacted > 0);
+        assert_eq!(is_compacted, lesson.name == "snapshots", "{}", lesson.name);
+    }
+}
+
+#[test]
 fn the_split_vote_lesson_shows_its_rules() {
     use Rule::{Campaign, Majority, OneVote, SplitVote};
     assert_lesson("split-vote", 1, &[Campaign, OneVote, SplitVote, Campaign, Majority]);

@@ -86,6 +86,8 @@ fn calm_settings(lesson: &Lesson, plan: &Plan) -> RunSettings {
         few_sessions: false,
         text_bytes_max: None,
         snapshots: None,
+        // Each commit of a database counts as a snapshot, after which the log can be compacted.
+        commit_interval: None,
         machine_delay_max: 0,
         input_delay_max: 0,
         skew: 0,
@@ -112,7 +114,6 @@ fn calm_settings(lesson: &Lesson, plan: &Plan) -> RunSettings {
         chunk_bytes: 1 << 20,
         has_files: false,
         open_files_max: None,
-        commit_interval: None,
         ..settings
     }
 }
