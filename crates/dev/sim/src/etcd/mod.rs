@@ -295,6 +295,9 @@ impl Cluster {
             if !self.run_briefly() {
                 return;
             }
+            // Otherwise the handlers run only after an event, and an idle cluster has just a few per
+            // second. A handler that yields after each piece of a response would starve.
+            self.run_etcd_clients();
         }
 
         let Some(etcd) = &mut self.etcd else { return };
