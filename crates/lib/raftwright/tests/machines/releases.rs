@@ -81,6 +81,11 @@ impl Site {
             .election_timeout(Duration::from_millis(500))
     }
 
+    /// Returns the builder of a cluster with only the first member.
+    fn alone(&self) -> Builder {
+        self.builder(0).cluster([self.0[0].address().clone()])
+    }
+
     fn start<const RELEASE: u8>(&self, member: usize) -> Node<Ledger<RELEASE>> {
         self.builder(member).start().expect("a node").with_timeout(TIMEOUT)
     }
@@ -94,6 +99,16 @@ impl Site {
         block_on(old.shutdown()).expect("a clean stop");
         self.start(member)
     }
+}
+
+/// Returns a site whose only member has the first release's payment in its log, but in no snapshot.
+fn crashed_after_paying_bob() -> Arc<Site> {
+    let site = Arc::new(Site::new());
+    let theirs = Arc::clone(&site);
+    let mut old = Cluster::start_with(1, move |_, _| theirs.alone().start::<Ledger<FIRST>>());
+    old.node(0).write(("bob".into(), 2000)).wait().expect("written").expect("paid");
+    old.crash(0);
+    site
 }
 
 fn paid_to_bob<const RELEASE: u8>(node: &Node<Ledger<RELEASE>>) -> Option<u64> {
@@ -132,12 +147,12 @@ fn a_graceful_restart_replays_nothing_with_the_new_release() {
 #[test]
 fn a_new_member_does_not_replay_commands_whose_code_was_deleted() {
     let site = Site::new();
-    let alone = || site.builder(0).cluster([site.0[0].address().clone()]);
-    let old = alone().start::<Ledger<FIRST>>().expect("a node").with_timeout(TIMEOUT);
+    let old = site.alone().start::<Ledger<FIRST>>().expect("a node").with_timeout(TIMEOUT);
     old.write(("bob".into(), 2000)).wait().expect("written").expect("paid");
     block_on(old.shutdown()).expect("a clean stop");
 
-    let first = alone().start::<Ledger<CARELESS_LIMIT>>().expect("a node").with_timeout(TIMEOUT);
+    let first =
+        site.alone().start::<Ledger<CARELESS_LIMIT>>().expect("a node").with_timeout(TIMEOUT);
     let joiner = site.builder(1).cluster([site.0[0].address().clone()]);
     let second = joiner.start::<Ledger<CARELESS_LIMIT>>().expect("a node").with_timeout(TIMEOUT);
     first.add_member(site.0[1].address()).wait().expect("added");
@@ -160,16 +175,11 @@ fn an_old_leader_gets_no_command_that_it_would_misread() {
 
 #[test]
 fn a_replay_under_another_version_is_logged() {
-    let site = Arc::new(Site::new());
-    let alone = |site: &Site| site.builder(0).cluster([site.0[0].address().clone()]);
-    let theirs = Arc::clone(&site);
-    let mut old = Cluster::start_with(1, move |_, _| alone(&theirs).start::<Ledger<FIRST>>());
-    old.node(0).write(("bob".into(), 2000)).wait().expect("written").expect("paid");
-    old.crash(0);
+    let site = crashed_after_paying_bob();
 
     // The second start follows a graceful stop.
     for is_replay in [true, false] {
-        let (new, log) = with_messages(|| alone(&site).start::<Ledger<CAREFUL>>());
+        let (new, log) = with_messages(|| site.alone().start::<Ledger<CAREFUL>>());
         let new = new.expect("a node").with_timeout(TIMEOUT);
         assert_eq!(paid_to_bob(&new), Some(2000));
         new.write(("ann".into(), 1)).wait().expect("written").expect("paid");
@@ -182,24 +192,19 @@ fn a_replay_under_another_version_is_logged() {
 
 #[test]
 fn a_release_stops_at_an_entry_whose_code_it_has_deleted() {
-    let site = Arc::new(Site::new());
-    let alone = |site: &Site| site.builder(0).cluster([site.0[0].address().clone()]);
-    let theirs = Arc::clone(&site);
-    let mut old = Cluster::start_with(1, move |_, _| alone(&theirs).start::<Ledger<FIRST>>());
-    old.node(0).write(("bob".into(), 2000)).wait().expect("written").expect("paid");
-    old.crash(0);
+    let site = crashed_after_paying_bob();
 
-    let failure = match alone(&site).start::<Ledger<TIDY>>() {
+    let failure = match site.alone().start::<Ledger<TIDY>>() {
         Ok(node) => block_on(node.ended()).expect_err("a failure"),
         Err(failure) => failure,
     };
     assert!(failure.what.contains("applies only version 1 and later"), "{failure}");
 
     // Follow the advice.
-    let previous = alone(&site).start::<Ledger<CAREFUL>>().expect("a node").with_timeout(TIMEOUT);
+    let previous = site.alone().start::<Ledger<CAREFUL>>().expect("a node").with_timeout(TIMEOUT);
     assert_eq!(finish_upgrade(&previous), 1);
     block_on(previous.shutdown()).expect("a clean stop");
-    let new = alone(&site).start::<Ledger<TIDY>>().expect("a node").with_timeout(TIMEOUT);
+    let new = site.alone().start::<Ledger<TIDY>>().expect("a node").with_timeout(TIMEOUT);
     assert_eq!(paid_to_bob(&new), Some(2000));
 }
 
