@@ -263,7 +263,7 @@ impl Lines {
     /// spare memory cannot hold it.
     async fn next(&mut self) -> Option<Result<BodyChunk, Status>> {
         let mut json = Vec::new();
-        // This is no buffer, because the next piece may have to wait for buffers.
+        // Not charged as a buffer, or the next piece could wait for memory that this line holds.
         let mut held = self.etcd.caller.account.charge(0);
         loop {
             let message = match self.messages.next().await? {

@@ -9,7 +9,7 @@ use crate::caller::SHARED_VALUE_BYTES;
 use crate::read::lazy_message::records_of;
 use crate::watch::feed::{EVENT_BYTES, piece_bytes, watcher_bytes};
 
-/// A batch takes at most one of this many equal parts of the spare memory.
+/// A batch takes at most the spare memory divided by this number.
 const SHARES_OF_SPARE: usize = 32;
 
 impl<B: Backend> WatchStream<B> {
@@ -33,8 +33,8 @@ impl<B: Backend> WatchStream<B> {
     /// Returns the target size of a batch. Without spare memory, batches are so small that they never
     /// wait, and that a frozen client holds little.
     ///
-    /// Otherwise, they are as large as one read of the store. A busy client gets to only so many
-    /// responses per second, whatever their size, so it would never catch up with small ones.
+    /// Otherwise, they are as large as one read of the store. A busy client handles a limited number
+    /// of responses per second, whatever their size, so it would never catch up with small ones.
     pub(super) fn batch_bytes(&self) -> usize {
         let budget = self.etcd.caller().budget();
         let spare = budget.spare_bytes() / self.options.copies;

@@ -135,8 +135,8 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     }
     /// Makes the file's contents durable, with the metadata needed to read them (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
-    /// Tells that another part of a large file has been written, which the disk may now sync. One large
-    /// sync at the end would delay the syncs of the log. This promises no durability.
+    /// May sync the part of a large file that was written so far, but promises no durability. Call it
+    /// after each part, because one large sync at the end would delay the syncs of the log.
     fn write_back(&self) -> io::Result<()> {
         self.sync_data()
     }

@@ -33,9 +33,8 @@ use tokio::net::TcpStream;
 
 use crate::net::foreign_peers::{ForeignPeers, reject_http};
 use crate::net::transport::{NewConnection, Transport};
-use crate::security::certificates::PEER_PROTOCOL;
 use crate::security::certificates::{
-    ClientCertificate, PROTOCOL, ServerCertificates, user_of_certificate,
+    ClientCertificate, PEER_PROTOCOL, PROTOCOL, ServerCertificates, user_of_certificate,
 };
 use crate::security::local_secret;
 use crate::security::local_users::{LocalAccess, LocalUsers, is_local};

@@ -27,8 +27,7 @@ use tokio::time::timeout;
 use webpki::EndEntityCert;
 
 use crate::net::transport::{HANDSHAKE_MAX, NewConnection};
-use crate::security::certificates::PEER_PROTOCOL;
-use crate::security::certificates::{CertificateFiles, ServerCertificates};
+use crate::security::certificates::{CertificateFiles, PEER_PROTOCOL, ServerCertificates};
 use crate::security::handshake::SecuredSocket;
 use crate::security::policy::{denied, new_connection};
 use crate::security::tls::{self, TlsKey};

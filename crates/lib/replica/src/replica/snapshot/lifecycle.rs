@@ -45,7 +45,7 @@ use crate::state_machine::Persistence;
 
 /// Delay before retrying a failed snapshot, in milliseconds.
 const RETRY_MS: u64 = 10_000;
-/// The same with a database, in commit intervals.
+/// Delay before retrying a failed snapshot of a database, in commit intervals.
 const RETRY_INTERVALS: u64 = 3;
 
 /// The next snapshot is due when the log has grown by this multiple of the last snapshot's size.
