@@ -174,7 +174,7 @@ fn a_server_does_not_take_a_certificate_for_its_secret() {
     let [port] = free_ports();
     let mut server =
         raft(["server", "--listen", &format!(":{port}"), "--secret-file", "bob.login"]);
-    server.current_dir(test_dir.path());
+    server.args(["--data-dir", "data"]).current_dir(test_dir.path());
     run(&test_dir, server).exits(2).says(["a certificate, not the cluster secret"]);
 }
 
@@ -291,6 +291,7 @@ fn a_revoked_intermediate_ca_is_rejected_although_it_is_listed_as_trusted() {
     fs::write(test_dir.join("ca.pem"), both.concat()).expect("written");
 
     let server = Server::start(&test_dir, "--common-name-users");
+    server.raft("auth set-admin bob --no-password");
     assert!(server.call("bob", "maintenance/status", "{}").contains("version"));
     let server = server.restart("--client-crl revoked.pem --common-name-users");
     assert!(server.call("root", "maintenance/status", "{}").contains("version"));
