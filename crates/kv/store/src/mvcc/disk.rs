@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use raftwright_replica::{FileNeeds, FileStats, FileWork, NotAdmitted};
+use raftwright_replica::{FileNeeds, FileStats, FileWork, NotAdmitted, StateFiles};
 
 use super::MvccMap;
 use super::cost::txn_in;
@@ -105,10 +105,14 @@ impl MvccMap {
         }
 
         let needs = self.file_needs();
-        if excess_history > 0 || needs.wants_checkpoint || needs.work.is_some() {
+        let is_checkpointing = needs.wants_checkpoint || flusher.has_unfinished_checkpoint();
+        if excess_history > 0 || is_checkpointing || needs.work.is_some() {
             let why = "the disk is nearly full, and space is being reclaimed";
             return Err(NotAdmitted::Undecided(why.into()));
         }
+        // The rejection is final, so it must not rest on an estimate.
+        let measured = |dir: StateFiles| dir.measure_free_space().as_limit();
+        let room = flusher.tree.dir().map_or(room, |dir| measured(dir).saturating_sub(work_bytes));
         // A small deletion is always admitted, because nothing else may be able to free space.
         let room = room.max(small_bytes);
         if needed <= room {

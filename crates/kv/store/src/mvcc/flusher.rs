@@ -53,6 +53,8 @@ pub(super) struct Flusher {
     backpressure: u64,
     /// Bytes of background work that the applying thread owes because of the backpressure.
     owed_bytes: u64,
+    /// Each unfinished checkpoint holds a clone.
+    checkpoints: Arc<()>,
 }
 
 /// A queued flush of one memtable.
@@ -76,6 +78,8 @@ struct Flush {
 pub(crate) struct CheckpointFiles {
     pub(super) sequence: u64,
     flushes: Vec<Arc<Flush>>,
+    /// The server drops a checkpoint after it has deleted the files that are no longer listed.
+    _unfinished: Arc<()>,
 }
 
 impl Flusher {
@@ -91,6 +95,7 @@ impl Flusher {
             checkpoint_gc_watermark: gc_watermark,
             backpressure: 0,
             owed_bytes: 0,
+            checkpoints: Arc::default(),
         }
     }
 
@@ -116,6 +121,11 @@ impl Flusher {
 
     pub(super) const fn is_flushing(&self) -> bool {
         !self.queued.is_empty()
+    }
+
+    /// Returns `true` if a checkpoint is being written, which may be about to delete files.
+    pub(super) fn has_unfinished_checkpoint(&self) -> bool {
+        Arc::strong_count(&self.checkpoints) > 1
     }
 
     /// Returns the memory used by the changes that have not been written to a file yet, in bytes.
@@ -251,7 +261,11 @@ impl MvccMap {
         flusher.tree.release_replaced_files();
         flusher.bytes_since_checkpoint = 0;
         flusher.checkpoint_gc_watermark = self.released_through;
-        Some(CheckpointFiles { sequence: flusher.sequence, flushes: flusher.queued.clone() })
+        Some(CheckpointFiles {
+            sequence: flusher.sequence,
+            flushes: flusher.queued.clone(),
+            _unfinished: Arc::clone(&flusher.checkpoints),
+        })
     }
 
     /// Helps with the background work if that is behind, and flushes the oldest memtable on the

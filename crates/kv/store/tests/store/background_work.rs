@@ -424,6 +424,28 @@ fn small_keys_fill_most_of_the_volume_and_can_be_deleted_at_once() {
 }
 
 #[test]
+fn an_outdated_estimate_of_the_free_space_rejects_no_deletion() {
+    let mut volume = OnVolume(new_member(1, OPTIONS));
+    let mut first = 0;
+    while volume.add(&put_jobs(first..first + 100, 100)) {
+        first += 100;
+    }
+    // Background work has written files and deleted them again since the last measurement.
+    volume.0.snapshots.state_files().set_free_space(Space::Bytes(0));
+    volume.0.store.reclaim();
+    volume.0.settle();
+    volume.delete(Keys::ALL).unwrap();
+}
+
+#[test]
+fn a_deletion_that_does_not_fit_waits_for_an_unfinished_checkpoint() {
+    let (mut volume, chance) = (OnVolume(new_member(1, OPTIONS)), &mut Chance::new(1, 0));
+    while volume.add(&put_random_keys(chance)) {}
+    volume.0.capture();
+    assert!(matches!(volume.delete(Keys::ALL), Err(NotAdmitted::Undecided(_))));
+}
+
+#[test]
 fn a_deletion_whose_tombstones_do_not_fit_succeeds_in_parts() {
     let (mut volume, chance) = (OnVolume(new_member(1, OPTIONS)), &mut Chance::new(1, 0));
     while volume.add(&put_random_keys(chance)) {}

@@ -194,6 +194,13 @@ impl StateFiles {
         *locked(&self.store.free_space)
     }
 
+    /// Measures the free disk space. [`Self::free_space`] can be far lower, because it does not
+    /// count the files that were deleted since the server's last measurement.
+    #[must_use]
+    pub fn measure_free_space(&self) -> Space {
+        self.store.disk.free_space().unwrap_or_else(|_| self.free_space())
+    }
+
     /// Stores a measurement of the free disk space for [`Self::free_space`].
     pub fn set_free_space(&self, free: Space) {
         *locked(&self.store.free_space) = free;
