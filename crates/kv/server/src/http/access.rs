@@ -117,22 +117,17 @@ impl AccessPolicy {
         )
     }
 
-    /// Returns the client's identity, or an error if the policy currently rejects all requests on
-    /// this connection.
-    pub(crate) async fn identify(
-        &self,
-        proof: &Proof,
-        etcd: Option<&Etcd>,
-    ) -> Result<Client, Status> {
-        let client = self.client(proof)?;
-        if matches!(self, Self::Password { .. }) {
-            check_logins_required(etcd).await?;
+    /// Fails if the policy currently rejects all requests, because it relies on passwords and
+    /// authentication is disabled.
+    pub(crate) async fn check_open(&self, etcd: Option<&Etcd>) -> Result<(), Status> {
+        match self {
+            Self::Password { .. } => check_logins_required(etcd).await,
+            _ => Ok(()),
         }
-        Ok(client)
     }
 
-    /// Like [`Self::identify`], but does not check whether authentication is enabled. Fails only if
-    /// the policy requires TLS and the connection does not use it.
+    /// Returns the identity of a connection's client. Fails only if the policy requires TLS and the
+    /// connection does not use it.
     pub(crate) fn client(&self, proof: &Proof) -> Result<Client, Status> {
         if self.needs_tls() && proof.tls.is_none() {
             let text = match self {

@@ -28,7 +28,7 @@ use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use raftwright::internal::budget::{Charge, ConnectionPermit};
-use raftwright_etcd_api::{Api, Client, Etcd, Phase, is_websocket};
+use raftwright_etcd_api::{Api, Client, Etcd, Phase, Status, is_websocket};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Mutex, SetOnce};
@@ -66,6 +66,9 @@ pub(crate) struct Connection {
     pub(crate) permit: ConnectionPermit,
     pub(crate) peer: IpAddr,
     pub(crate) proof: Proof,
+    /// What the endpoint's policy makes of `proof`. Neither changes, so this is decided once. Whether
+    /// the client's user exists is still checked for each request.
+    pub(crate) client: Result<Client, Status>,
     /// `None` if the address does not serve etcd's API.
     pub(crate) api: Option<Api>,
     /// Set when no further request on this connection can succeed. The connection should then be
@@ -109,9 +112,9 @@ pub(crate) async fn serve(
 
     // Upgrade the permit now if the connection itself identifies a user. gRPC clients often leave a
     // connection idle for a long time, and an unauthenticated connection can be displaced.
-    if let Some(etcd) = etcd
-        && let Ok(client) = endpoint.policy.client(&proof)
-        && etcd.user_of(&client).is_ok()
+    let client = endpoint.policy.client(&proof);
+    if let (Some(etcd), Ok(client)) = (etcd, &client)
+        && etcd.user_of(client).is_ok()
     {
         // If the connection limit has been reached, the first call reports that.
         let _authenticated = permit.authenticate();
@@ -122,6 +125,7 @@ pub(crate) async fn serve(
         permit,
         peer,
         proof,
+        client,
         api,
         is_unwanted: false.into(),
         has_sent_goaway: SetOnce::new(),

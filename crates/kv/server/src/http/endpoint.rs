@@ -75,17 +75,21 @@ impl Endpoint {
         mut head: Parts,
         body: Body,
     ) -> Response {
-        add_host(connection, &mut head);
+        let protocol = Protocol::of(&head);
+        // Browsers cannot make gRPC calls.
+        if protocol != Protocol::Grpc {
+            add_host(connection, &mut head);
+        }
         // As in etcd, this succeeds for any path and without credentials. Browsers send it as their
         // CORS preflight request, and HAProxy as its default health check.
         if head.method == Method::OPTIONS
             && (self.etcd.is_some() || head.uri.path() == "*")
-            && self.policy.client(&connection.proof).is_ok()
+            && connection.client.is_ok()
             && self.filter.check_host(&head, connection.proof.tls.is_some()).is_ok()
         {
-            return finish(connection, &head, Response::default());
+            return finish(connection, &head, protocol, Response::default());
         }
-        let response = match self.admit(connection, &head).await {
+        let response = match self.admit(connection, &head, protocol).await {
             Ok(Admitted::Call(api, call)) => {
                 let is_login = call.is_login();
                 let response = api.answer(call, &head, body).await;
@@ -100,7 +104,7 @@ impl Endpoint {
             }
             Err(status) => Box::pin(self.reject(connection, &head, body, status)).await,
         };
-        finish(connection, &head, response)
+        finish(connection, &head, protocol, response)
     }
 
     /// Checks the handshake of a WebSocket, and returns its response. As in etcd, the user is checked
@@ -108,7 +112,7 @@ impl Endpoint {
     pub(crate) fn answer_handshake(&self, connection: &Connection, head: &Parts) -> Response {
         let accept = || {
             self.check_source(connection, head, Protocol::Json)?;
-            self.policy.client(&connection.proof)?;
+            connection.client.as_ref().map_err(Status::clone)?;
             accept_websocket(head)
         };
         match accept() {
@@ -147,7 +151,7 @@ impl Endpoint {
         if let Some(api) = &connection.api {
             api.count_rejection(head, &status);
         }
-        finish(connection, head, error_response(head, status))
+        finish(connection, head, Protocol::of(head), error_response(head, status))
     }
 
     /// Runs the access checks and determines the user that the request runs as. Every request that
@@ -156,16 +160,17 @@ impl Endpoint {
         &self,
         connection: &'a Connection,
         head: &Parts,
+        protocol: Protocol,
     ) -> Result<Admitted<'a>, Status> {
-        let protocol = Protocol::of(head);
         let etcd = self.etcd.as_deref();
         let is_health = protocol == Protocol::Other && is_health_path(head.uri.path());
         self.check_source(connection, head, protocol)?;
-        let client = self.policy.identify(&connection.proof, etcd).await?;
+        let client = connection.client.as_ref().map_err(Status::clone)?;
+        self.policy.check_open(etcd).await?;
 
         match (&connection.api, protocol) {
             (Some(api), Protocol::Grpc | Protocol::Json) => {
-                let call = api.find_call(head, &client).await?;
+                let call = api.find_call(head, client).await?;
                 if call.is_authenticated
                     && let Err(limit) = connection.permit.authenticate()
                     && !call.is_for_operators()
@@ -183,17 +188,17 @@ impl Endpoint {
                     "this address does not serve etcd's API; connect to a server's --http address";
                 Err(Status::rejection(Code::Unimplemented, text))
             }
-            _ if is_health => Ok(Admitted::Other(UserId::ANONYMOUS, client)),
+            _ if is_health => Ok(Admitted::Other(UserId::ANONYMOUS, client.clone())),
             (api, _) => {
                 let user =
-                    Box::pin(find_page_user(etcd.zip(api.as_ref()), &self.policy, &client, head))
+                    Box::pin(find_page_user(etcd.zip(api.as_ref()), &self.policy, client, head))
                         .await?;
                 if etcd.is_some() && user != UserId::ANONYMOUS {
                     // If the connection limit has been reached, serve the request anyway, within
                     // the limits for an unauthenticated connection.
                     let _authenticated = connection.permit.authenticate();
                 }
-                Ok(Admitted::Other(user, client))
+                Ok(Admitted::Other(user, client.clone()))
             }
         }
     }
@@ -208,7 +213,7 @@ impl Endpoint {
         status: Status,
     ) -> Response {
         let may_log_in = self.etcd.as_deref().is_some_and(Etcd::requires_logins);
-        let lacks_tls = self.policy.client(&connection.proof).is_err();
+        let lacks_tls = connection.client.is_err();
         let is_shut_out =
             matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) && !may_log_in;
         if lacks_tls || is_shut_out && self.own_host.is_none() {
@@ -255,14 +260,18 @@ impl Endpoint {
 fn add_host(connection: &Connection, head: &mut Parts) {
     if let Some(name) = &connection.proof.server_name
         && head.version == Version::HTTP_2
-        && Protocol::of(head) != Protocol::Grpc
     {
         head.headers.entry(header::HOST).or_insert_with(|| name.clone());
     }
 }
 
 /// Logs the reason if the response is a rejection, and adds the security headers for browsers.
-fn finish(connection: &Connection, head: &Parts, mut response: Response) -> Response {
+fn finish(
+    connection: &Connection,
+    head: &Parts,
+    protocol: Protocol,
+    mut response: Response,
+) -> Response {
     if let Some(reason) = response.extensions().get().and_then(Status::reason) {
         connection
             .endpoint
@@ -270,7 +279,7 @@ fn finish(connection: &Connection, head: &Parts, mut response: Response) -> Resp
             .log(format_args!("{:.100} from {}", head.uri.path(), connection.peer), reason);
     }
     // Browsers cannot make gRPC calls.
-    if Protocol::of(head) != Protocol::Grpc {
+    if protocol != Protocol::Grpc {
         let headers = response.headers_mut();
         add_security_headers(headers);
         if let Some(origin) = connection.endpoint.filter.allowed_origin(head) {
