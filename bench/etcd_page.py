@@ -31,7 +31,6 @@ FIGURES = {
     "event_max_us": Figure("maximum delay of an event, ms", 1000),
     "delivered_percent": Figure("% of the events delivered during the run", 1),
     "pause_us": Figure("ms until the next write", 1000),
-    "restart_us": Figure("s from a restart to the first read", 1e6),
     "api_restart_us": Figure("s to restart the API server", 1e6),
     "peak_mib": Figure("peak memory of a member, MiB", 1, "count"),
     "server_us": Figure("CPU time per request, µs", 1, "CPU time"),
@@ -39,8 +38,6 @@ FIGURES = {
     "disk_bytes": Figure("kB written per request", 1000, "count"),
     "total_bytes": Figure("MB written", 1e6, "count"),
     "directory_bytes": Figure("MB on disk", 1e6, "count"),
-    "used_percent": Figure("% of the volume used at the first refusal", 1, "count"),
-    "accepted": Figure("keys accepted", 1, "count"),
 }
 # A system that has delivered fewer of its events when the writes end has postponed work, so the run has no ratio.
 DELIVERED_PERCENT_MIN = 95
@@ -66,10 +63,8 @@ def medians(runs, key):
 def title_of(name, result):
     """Returns the title of a row, with the sizes and the duration that were really used."""
     keys, value_size = (result["flags"].get(flag, 0) for flag in ("keys", "value-size"))
-    megabytes, volume = number(keys * value_size / 1e6), number(result["setup"]["volume"] / 1e6)
-    return ROWS[name].title.format(
-        keys=f"{keys:,}", megabytes=megabytes, volume=volume, seconds=f"{result['seconds']:g}"
-    )
+    megabytes = number(keys * value_size / 1e6)
+    return ROWS[name].title.format(keys=f"{keys:,}", megabytes=megabytes, seconds=f"{result['seconds']:g}")
 
 
 class Line:
@@ -82,12 +77,6 @@ class Line:
         self.kind, values = FIGURES[key].kind, medians(runs, key)
         self.cells = [number(value) for value in values]
         self.ratio = times_better(key, *values) if all(values) else None
-        if key == "used_percent":
-            # etcd exits when its disk is full, so a higher percentage does not mean that it does better.
-            self.ratio = None
-            for at, accepted in enumerate(medians(runs, "accepted")):
-                if accepted and values[at] is None:
-                    self.cells[at] = "no refusal"
         self.verdict = "–" if self.ratio is None else f"{self.ratio:.2f}"
         # A median would hide the errors of a single run.
         ours, theirs = (sum(run.get("errors", 0) for run in its_runs) for its_runs in runs.values())
@@ -168,17 +157,13 @@ def errors(results):
 
 def progress(found):
     parts = [f"{what} {number(found[key] / divisor)}" for key, (what, divisor, _) in FIGURES.items() if key in found]
-    return "; ".join(parts + [f"{key} {found[key]}" for key in ("refusal", "errors", "first_error") if key in found])
+    return "; ".join(parts + [f"{key} {found[key]}" for key in ("errors", "first_error") if key in found])
 
 
 def conditions(result):
     """Describes the number of runs, their duration, and the resources of the members."""
     pairs, setup = max(map(len, result["runs"].values())), result["setup"]
-    parts = [
-        f"{pairs} × {result['seconds']:g} s"
-        if result["seconds"]
-        else f"{pairs} × up to {result['flags']['keys']:,} keys"
-    ]
+    parts = [f"{pairs} × {result['seconds']:g} s"]
     parts.append("one member" if setup["members"] == 1 else f"{setup['members']} members")
     parts.append(f"{number(setup['memory'] / 1e9)} GB of memory" if setup["memory"] else "no memory limit")
     return ", ".join(parts + ([f"a cache of {number(setup['cache'] / 1e6)} MB"] if setup["cache"] else []))
@@ -278,15 +263,7 @@ used. Where reads matter, Raftwright's [cache](#runs) is at most a quarter of th
 - The **drained queue** has ten keys left, and its history is compacted. The store also has 512 bytes of other values
   for each key that the queue had.
 - The **directory** is that of one member, including its log.
-- The **new cluster** runs the Kubernetes-like mix. The result includes all bytes since the servers started.
-- On a small **volume**, one client puts keys of 48 bytes with values of 16 bytes until a request fails, and never
-  compacts. In a queue, it deletes each batch of 2,000 keys again. etcd exits when its disk is full, whereas Raftwright
-  keeps a reserve and refuses the write, so only the numbers of accepted keys are compared.
-- The **Kubernetes-like mix** sends 500 requests/s: equal numbers of gets and compare-and-swaps of random keys, with 3
-  watchers. The history is compacted after five minutes, as Kubernetes does. etcd's compaction visits every stored
-  version, and delays requests by seconds meanwhile. Latency counts from the time at which a request was scheduled.
-- The **small keys** have about 40 bytes and values of 32 bytes. They are loaded in key order, and updated at random.
-  The member is then killed and restarted, with its files still in the page cache."""
+- The **new cluster** runs the Kubernetes-like mix. The result includes all bytes since the servers started."""
 
 BYTES = """These are the bytes that all members wrote to disk during the workloads above, according to `write_bytes` in
 `/proc`. A short run can miss work that a server postpones, or include such work from the previous workload. Longer runs

@@ -22,7 +22,7 @@ WORKS = {
 
 @dataclass
 class Row:
-    # May refer to the sizes that were used: {keys}, {megabytes}, {volume} and {seconds}.
+    # May refer to the sizes that were used: {keys}, {megabytes} and {seconds}.
     title: str
     # Rows in the same group share a cluster, because starting one takes as long as running a workload.
     group: str
@@ -34,15 +34,13 @@ class Row:
     # The metrics to report, as keys of `FIGURES` in etcd_page.py.
     figures: tuple = ("per_second",)
     members: int = SIZE
-    # The size of each member's own volume in bytes, or 0 to use the machine's disk.
-    volume: int = 0
     # Whether Raftwright's cache is limited to a quarter of the values, so that most reads miss it.
     exceeds_cache: bool = False
     # A memory limit for Raftwright's members in bytes, beside an etcd without a limit. 0 gives both the usual limit.
     small_memory: int = 0
 
     def writes(self):
-        return self.work in ("put", "cas", "watch", "mix", "many-keys", "renew")
+        return self.work in ("put", "cas", "watch", "mix", "renew")
 
     def has_watchers(self):
         return self.work in ("watch", "kubelets") or (self.work in ("mix", "first-minute") and "watchers" in self.flags)
@@ -55,7 +53,7 @@ class Row:
         if self.exceeds_cache and not cache:
             # Never exceed the default, which is a fifth of the memory.
             cache = min(flags["keys"] * flags["value-size"] // 4, memory // 5 or 1 << 30)
-        return flags, Setup(self.members, self.small_memory or memory, cache, round(self.volume * scale))
+        return flags, Setup(self.members, self.small_memory or memory, cache)
 
     def needs_equal_load(self):
         """Returns whether latency needs separate runs at a fixed rate, because the faster system gets more requests."""
@@ -104,18 +102,6 @@ def store_rows():
     yield row("directory", title, "directory", {**OBJECTS, "keys": 10_500}, 5, ("directory_bytes",))
     title = "first {seconds} s of a new cluster at 500 requests/s"
     yield row("first-minute", title, "first-minute", STEADY, 60, ("total_bytes",), SIZE)
-    for kind, what, keys in (("queue", "a queue", 3_000_000), ("keys", "small keys", 10_000_000)):
-        for suffix, how, leases in (("", "", 0), ("-leases", " with leases", 100)):
-            title = f"{what}{how} on a volume of {{volume}} MB"
-            flags, figures = {"keys": keys, "value-size": 16, "leases": leases}, ("used_percent", "accepted")
-            yield row(f"full-{kind}{suffix}", title, f"exhaust-{kind}", flags, 0, figures, volume=256_000_000)
-    title = "{seconds} s of the Kubernetes-like mix over {megabytes} MB"
-    # Kubernetes compacts every five minutes. More compactions would exaggerate etcd's stalls during each one.
-    flags, figures = {**STEADY, "keys": 244_141, "compactions": 1}, ("p99_us", "p999_us", "max_us", "server_us")
-    yield row("long-mix", title, "mix", flags, 600, figures, SIZE, exceeds_cache=True)
-    title = "{keys} small keys, after {seconds} s of 2,000 updates/s"
-    flags = {"keys": 20_000_000, "value-size": 32, "rate": 2000, "compactions": 2}
-    yield row("many-keys", title, "many-keys", flags, 30, ("restart_us", "p99_us"))
 
 
 def lean_rows():

@@ -16,14 +16,7 @@ def directory(cluster, flags):
     return {"directory_bytes": machine.disk_bytes(cluster.home / "0")}
 
 
-def many_keys(cluster, flags):
-    found = cluster.call_all("put", flags)
-    return {**found, "restart_us": cluster.kill_and_restart(0) * 1e6}
-
-
 def measure(cluster, work, flags):
     """Runs one of the functions above, or else a workload of the Go client."""
-    if cluster.setup.volume:
-        flags = {**flags, "volume": cluster.home / "0"}
-    own = {"first-minute": first_minute, "directory": directory, "many-keys": many_keys}.get(work)
+    own = {"first-minute": first_minute, "directory": directory}.get(work)
     return own(cluster, flags) if own else cluster.call_all(work, flags)

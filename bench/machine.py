@@ -24,7 +24,6 @@ TICKS = os.sysconf("SC_CLK_TCK")
 _running = []
 _directories = []
 _cgroups = []
-_volumes = []
 _ports = itertools.cycle(range(24000, 32000))
 
 
@@ -85,24 +84,10 @@ def directory():
 
 
 def remove(path):
-    """Deletes a directory that `directory` created, and the volumes in it."""
-    for mounted in [each for each in _volumes if each.is_relative_to(path)]:
-        run(["umount", mounted])
-        _volumes.remove(mounted)
+    """Deletes a directory that `directory` created."""
     shutil.rmtree(path, ignore_errors=True)
     if path in _directories:
         _directories.remove(path)
-
-
-def volume(path, size):
-    """Mounts a new ext4 file system of `size` bytes at a path within a temporary directory. Requires root."""
-    image = path.with_suffix(".image")
-    run(["truncate", "--size", size, image])
-    run(["mkfs.ext4", "-q", "-m0", image])
-    path.mkdir()
-    run(["mount", "-o", "loop", image, path])
-    _volumes.append(path)
-    (path / "lost+found").rmdir()
 
 
 def cgroup(limit):

@@ -16,5 +16,5 @@ def number(value):
 
 def times_better(key, ours, theirs):
     """Returns how many times better our result is. Uses the rounded values, so that readers can reproduce the ratio."""
-    above, below = (ours, theirs) if key in ("per_second", "accepted") else (theirs, ours)
+    above, below = (ours, theirs) if key == "per_second" else (theirs, ours)
     return rounded(above) / rounded(below)

@@ -16,7 +16,6 @@ class Setup:
     memory: int = 0
     # The size of Raftwright's cache. etcd has no such setting, because it uses the page cache.
     cache: int = 0
-    volume: int = 0
 
 
 class Cluster:
@@ -42,8 +41,6 @@ class Cluster:
         os.sync()
         try:
             for at in range(self.size):
-                if self.setup.volume:
-                    machine.volume(self.home / str(at), self.setup.volume)
                 self.servers.append(self.start(at, self.command(at)))
             machine.wait(lambda: self.leader() is not None, 30, f"a leader of {self.name}")
         except BaseException:

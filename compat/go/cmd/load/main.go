@@ -22,9 +22,8 @@ import (
 const warmUp = 200 * time.Millisecond
 
 type options struct {
-	endpoints, processes, work, volume string
+	endpoints, processes, work         string
 	callers, keys, valueSize, watchers int
-	compactions, leases                int
 	rate, light, seconds               float64
 	lightPuts                          bool
 }
@@ -34,14 +33,11 @@ func main() {
 	flag.StringVar(&o.endpoints, "endpoints", "127.0.0.1:2379", "comma-separated addresses of the members")
 	flag.StringVar(&o.processes, "processes", "", "comma-separated process IDs of the servers, to report their CPU time and disk writes")
 	flag.StringVar(&o.work, "work", "put", "workload: put, list, mix (equal numbers of gets and compare-and-swaps), renew (leases), "+
-		"or one of the scenarios in store.go: fill, resume, first-job, exhaust-queue, exhaust-keys")
+		"or one of the scenarios in store.go: fill, resume, first-job")
 	flag.IntVar(&o.callers, "callers", 256, "number of goroutines that share the client")
 	flag.IntVar(&o.keys, "keys", 2048, "number of keys")
 	flag.IntVar(&o.valueSize, "value-size", 1024, "size of each value in bytes")
 	flag.IntVar(&o.watchers, "watchers", 0, "number of additional clients that watch all keys")
-	flag.IntVar(&o.compactions, "compactions", 0, "number of history compactions during the measurement")
-	flag.IntVar(&o.leases, "leases", 0, "for exhaust-*: number of leases that the keys are attached to")
-	flag.StringVar(&o.volume, "volume", "", "for exhaust-*: a directory on the server's volume")
 	flag.Float64Var(&o.rate, "rate", 0, "requests/s to send (default: as fast as the cluster responds)")
 	flag.Float64Var(&o.light, "light", 0, "requests/s of an additional probe client that uses one key")
 	flag.Func("light-work", "what the probe client sends: get (the default) or put", func(work string) error {
@@ -117,10 +113,7 @@ func run(o options) (figures, error) {
 	phase(warmUp)
 	var light tally
 	found, err := measureCalls(o, &failed, func() (busy tally) {
-		var group sync.WaitGroup
-		group.Go(func() { failed.add(compactRegularly(clients[1], o.compactions, o.duration())) })
 		busy, light = phase(o.duration())
-		group.Wait()
 		return busy
 	})
 	if err != nil {
@@ -157,23 +150,4 @@ func measureCalls(o options, failed *failures, send func() tally) (figures, erro
 		found["errors"], found["first_error"] = failed.count, failed.first
 	}
 	return found, nil
-}
-
-// compactRegularly compacts the history `count` times within the duration. Like Kubernetes, it
-// compacts up to the revision that was current one interval earlier.
-func compactRegularly(client *clientv3.Client, count int, duration time.Duration) error {
-	interval := duration / time.Duration(count+1)
-	ctx, cancel := context.WithTimeout(context.Background(), duration+timeout)
-	defer cancel()
-	for range count {
-		response, err := client.Put(ctx, "compaction", "")
-		if err != nil {
-			return err
-		}
-		time.Sleep(interval)
-		if _, err := client.Compact(ctx, response.Header.Revision); err != nil {
-			return err
-		}
-	}
-	return nil
 }

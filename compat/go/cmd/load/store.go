@@ -6,20 +6,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"golang.org/x/sys/unix"
 	"google.golang.org/grpc/metadata"
 )
 
 var scenarios = map[string]func(options) (figures, error){
-	"fill":          withClient(fill),
-	"resume":        withClient(resume),
-	"first-job":     withClient(firstJob),
-	"exhaust-queue": withClient(exhaust),
-	"exhaust-keys":  withClient(exhaust),
+	"fill":      withClient(fill),
+	"resume":    withClient(resume),
+	"first-job": withClient(firstJob),
 }
 
 // scenarioTimeout limits the steps that take long, such as the compaction of a large history.
@@ -111,39 +107,4 @@ func firstJob(ctx context.Context, client *clientv3.Client, o options) (figures,
 	}
 	var failed failures
 	return measureCalls(o, &failed, func() tally { return offer([]call{read}, 0, o.duration(), &failed) })
-}
-
-// exhaust puts small keys until the first refusal, or until it has put o.keys keys. As a queue, it
-// deletes each batch again. It never compacts the history.
-func exhaust(ctx context.Context, client *clientv3.Client, o options) (figures, error) {
-	const batch = 2000
-	leases := []clientv3.LeaseID{clientv3.NoLease}
-	if o.leases > 0 {
-		leases = nil
-	}
-	for range o.leases {
-		lease, err := client.Grant(ctx, 3600)
-		if err != nil {
-			return nil, err
-		}
-		leases = append(leases, lease.ID)
-	}
-	for accepted := 0; accepted < o.keys; accepted += batch {
-		prefix, puts := fmt.Sprintf("/jobs/%09d/", accepted), make([]clientv3.Op, batch)
-		for at := range puts {
-			key := fmt.Sprintf("%s%016x%016x", prefix, rand.Uint64(), rand.Uint64())
-			puts[at] = clientv3.OpPut(key, valueOf(accepted+at, o.valueSize), clientv3.WithLease(leases[at%len(leases)]))
-		}
-		_, refusal := commit(client, puts...)
-		if refusal == nil && o.work == "exhaust-queue" {
-			_, refusal = commit(client, clientv3.OpDelete(prefix, clientv3.WithPrefix()))
-		}
-		if refusal != nil {
-			var volume unix.Statfs_t
-			err := unix.Statfs(o.volume, &volume)
-			used := float64(volume.Blocks - volume.Bfree)
-			return figures{"accepted": accepted, "used_percent": 100 * used / (used + float64(volume.Bavail)), "refusal": refusal.Error()}, err
-		}
-	}
-	return figures{"accepted": o.keys}, nil
 }
