@@ -10,6 +10,7 @@ LIGHT = {"light": 50}
 MIX = {**LIGHT, "value-size": 10 << 10, "watchers": 3}
 OBJECTS = {"value-size": 4 << 10}
 STEADY = {**OBJECTS, "watchers": 3, "rate": 500}
+RARE = {"callers": 8, "keys": 8, "rate": 200}
 BULK = {"value-size": 100_000, "callers": 64, "keys": 512, "light": 10, "light-work": "put"}
 WORKS = {
     "get": "linearizable gets",
@@ -65,6 +66,8 @@ class Row:
 def go_rows():
     yield "go-list", Row("lists with a probe client", "go", "go", "list", {**LIGHT, "callers": 64, "keys": 512})
     yield "go-renew", Row("lease renewals", "go", "go", "renew", {"keys": 256}, 2, ("per_second", "server_us"))
+    for work, title in (("new-watcher", "new watchers"), ("status", "`Status` calls")):
+        yield f"go-{work}", Row(f"{title} at 200 requests/s", "go", "go", work, RARE, 3, ("server_us",))
     yield "go-put", Row("puts", "go", "go", "put")
     for group, how in (("go", ""), ("syncs", ", 5 ms fsync"), ("far", ", 20 ms RTT")):
         yield f"{group}-put-light", Row(f"puts with a probe client{how}", group, "go", "put", LIGHT)

@@ -32,7 +32,7 @@ func main() {
 	var o options
 	flag.StringVar(&o.endpoints, "endpoints", "127.0.0.1:2379", "comma-separated addresses of the members")
 	flag.StringVar(&o.processes, "processes", "", "comma-separated process IDs of the servers, to report their CPU time and disk writes")
-	flag.StringVar(&o.work, "work", "put", "workload: put, list, mix (equal numbers of gets and compare-and-swaps), renew (leases), "+
+	flag.StringVar(&o.work, "work", "put", "workload: put, list, mix (equal numbers of gets and compare-and-swaps), renew (leases), new-watcher, status, "+
 		"or one of the scenarios in store.go: fill, resume, first-job")
 	flag.IntVar(&o.callers, "callers", 256, "number of goroutines that share the client")
 	flag.IntVar(&o.keys, "keys", 2048, "number of keys")

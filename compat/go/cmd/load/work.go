@@ -1,4 +1,4 @@
-// This file implements the workloads: put, list, mix and renew.
+// This file implements the workloads: put, list, mix, renew, new-watcher and status.
 
 package main
 
@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -48,7 +49,9 @@ func newWork(client *clientv3.Client, o options) (w *work, err error) {
 	// The prefix includes the key count and value size, so that workloads with different settings
 	// can share a cluster.
 	w = &work{client: client, prefix: fmt.Sprintf("/registry/pods/go-%dx%d/", o.keys, o.valueSize), valueSize: o.valueSize}
-	do := map[string]func(context.Context, int) error{"put": w.put, "list": w.list, "mix": w.mix, "renew": w.renew}[o.work]
+	do := map[string]func(context.Context, int) error{
+		"put": w.put, "list": w.list, "mix": w.mix, "renew": w.renew, "new-watcher": w.newWatcher, "status": w.status,
+	}[o.work]
 	if do == nil || o.callers < 1 || o.keys < o.callers || o.valueSize < 1 {
 		return nil, errors.New("a load needs a known work, a value, callers, and a key for each caller; see --help")
 	}
@@ -86,6 +89,22 @@ func (w *work) grantLeases(count int) error {
 
 func (w *work) renew(ctx context.Context, key int) error {
 	_, err := w.client.KeepAliveOnce(ctx, w.leases[key])
+	return err
+}
+
+// newWatcher creates a watcher and cancels it, as Patroni does in each of its cycles.
+func (w *work) newWatcher(ctx context.Context, key int) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	if response := <-w.client.Watch(ctx, w.name(key), clientv3.WithCreatedNotify()); !response.Created {
+		return fmt.Errorf("a watcher was not created: %v", response.Err())
+	}
+	return nil
+}
+
+// status asks a member for its status, as Kubernetes does to learn the size of the database.
+func (w *work) status(ctx context.Context, _ int) error {
+	_, err := etcdserverpb.NewMaintenanceClient(w.client.ActiveConnection()).Status(ctx, &etcdserverpb.StatusRequest{})
 	return err
 }
 
