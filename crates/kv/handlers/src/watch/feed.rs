@@ -122,15 +122,17 @@ impl Marks {
     }
 
     /// Notes that a watcher has unread changes after the revision `after`, and wakes its stream. If
-    /// the watcher is already marked, the lower revision is kept.
-    pub(crate) fn mark(&self, watch_id: i64, after: u64) {
+    /// the watcher is already marked, the lower revision is kept, and the result is `false`.
+    pub(crate) fn mark(&self, watch_id: i64, after: u64) -> bool {
         let mut unread = locked(&self.unread);
         if unread.parked.contains_key(&watch_id) {
-            return;
+            return false;
         }
+        let is_new = !unread.marked.contains_key(&watch_id);
         unread.marked.entry(watch_id).and_modify(|mark| *mark = after.min(*mark)).or_insert(after);
         drop(unread);
         self.changes.notify_one();
+        is_new
     }
 
     /// Notes that a watcher has unread changes after the revision `after`, but cannot read them
@@ -311,9 +313,9 @@ impl Feed {
         let mut marked = self.ranges.len() / RANGES_PER_WATCHER;
         self.visit_affected(&changes, |_, watchers, after| {
             for (watcher, marks) in watchers {
-                marks.mark(watcher.watch_id, after);
+                // A watcher whose client does not read stays marked, and causes no work.
+                marked += usize::from(marks.mark(watcher.watch_id, after));
             }
-            marked += watchers.len();
         });
         self.recent.push(changes, through);
         marked

@@ -687,6 +687,25 @@ async fn the_feed_reads_previous_records_only_for_the_affected_watchers() {
     );
 }
 
+#[tokio::test]
+async fn a_watcher_that_does_not_read_counts_only_once_for_the_pause() {
+    let (_dir, etcd) = start().await;
+    let selection = WatchFilter::of(Keys::ALL);
+    let mut feed = feed::Feed::new(1 << 20);
+    let marks = Arc::new(feed::Marks::new(Arc::default()));
+    for watch_id in 0..100 {
+        feed.add(&selection, feed::WatcherId { stream: 0, watch_id }, &marks);
+    }
+    let mut client = Client::new(&etcd);
+    client.create(pods(0)).await;
+    for expected in [100, 0] {
+        let revision = put_all(&etcd, ["pod".to_owned()].into_iter()).await.cast_unsigned();
+        etcd.shared().wait_for_feed(revision).await;
+        let read = etcd.shared().feed().read(&selection, revision - 1, EVENT_BYTES);
+        assert_eq!(feed.push(read.expect("the feed has them").0, revision), expected);
+    }
+}
+
 #[test]
 fn the_feed_pauses_for_many_watchers_only_when_it_has_caught_up() {
     assert!(feed_task::pause_after(3500, false).is_some());
