@@ -77,13 +77,14 @@ impl Batches {
     }
 }
 
-/// Returns a response that has no unread records as a stream of chunks.
+/// Returns a stream's response, which has no unread records, as chunks. Its length does not throttle it,
+/// because events must leave as fast as the writes arrive.
 pub fn chunks(
     etcd: Arc<impl Backend>,
     message: LazyMessage,
 ) -> impl Stream<Item = io::Result<BodyChunk>> {
     let charge = etcd.caller().charge_response(&message);
-    send(etcd, message, charge, None)
+    send(etcd, message, charge, None, false)
 }
 
 /// Like [`chunks`], but the response may have unread records. It then waits for the memory of its
@@ -94,7 +95,8 @@ pub async fn read_chunks(
 ) -> Result<impl Stream<Item = io::Result<BodyChunk>>, Status> {
     if message.unread_len() == 0 {
         let charge = etcd.caller().charge_response(&message);
-        return Ok(send(etcd, message, charge, None));
+        let is_long = message.len() > CHUNKS_IN_FLIGHT * message.chunk_bytes_max();
+        return Ok(send(etcd, message, charge, None, is_long));
     }
     let waiting = etcd.caller().charge(memory_bytes(&message));
 
@@ -115,19 +117,19 @@ pub async fn read_chunks(
         drop(charge);
         charge = etcd.caller().charge_response(&message);
     }
-    Ok(send(etcd, message, charge, Some(batches)))
+    Ok(send(etcd, message, charge, Some(batches), true))
 }
 
-/// Returns a response as a stream of chunks. The stream is throttled if the response is long or
+/// Returns a response as a stream of chunks. The stream is throttled if the response `is_long` or
 /// answers a read.
 fn send(
     etcd: Arc<impl Backend>,
     message: LazyMessage,
     charge: Charge,
     batches: Option<Batches>,
+    is_long: bool,
 ) -> impl Stream<Item = io::Result<BodyChunk>> {
     let chunk_bytes = message.chunk_bytes_max().min(message.len());
-    let is_long = message.len() > CHUNKS_IN_FLIGHT * message.chunk_bytes_max() || batches.is_some();
     let chunks = stream::unfold(Some((etcd, message, charge)), move |state| async move {
         let (etcd, mut message, charge) = state?;
         if message.is_read || is_long {

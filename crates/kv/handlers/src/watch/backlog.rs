@@ -168,7 +168,9 @@ impl<B: Backend> Backlog<B> {
             self.reader = batch.rest.clone();
             self.plan_charge.set(self.reader.plan_bytes());
             charge.set(self.copies * batch.changes.iter().map(KeyChange::bytes).sum::<usize>());
-            etcd.caller().throttle(batch.visited * REVISION_WORK + charge.bytes()).await;
+            // The bytes count when they are sent. Counting them here too would make a watcher that is
+            // behind slower than one that is not.
+            etcd.caller().throttle(batch.visited * REVISION_WORK).await;
             if batch.needed_bytes == 0 {
                 return Ok((batch, charge));
             }

@@ -66,6 +66,9 @@ fn new_runtime() -> io::Result<Runtime> {
     // New connections and the node's responses come from other threads. By default, a busy runtime
     // takes one of them for every 31 tasks of its own, so a response could wait for many seconds.
     builder.global_queue_interval(2);
+    // A stream that has yielded, or waits for its client, continues only after a poll for I/O. By default,
+    // the writers would get 61 rounds until then, and watchers would fall behind.
+    builder.event_interval(8);
     builder.enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()
 }
 

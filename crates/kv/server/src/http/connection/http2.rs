@@ -36,7 +36,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 
-use super::socket::Socket;
+use super::socket::{ROUND_BYTES, Socket};
 use super::stream::Stream;
 use super::{Connection, Endpoint, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX};
 
@@ -72,6 +72,10 @@ const CONNECTION_WINDOW: u32 = 1 << 30;
 
 /// How many bytes of a response `h2` may buffer. The next chunk is added only when there is room.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
+
+/// A round keeps refilling that buffer until it has produced this many bytes. With the previous values,
+/// a watcher receives twice what the writers send in their rounds, and needs more to catch up.
+const ROUND_OUTPUT_BYTES: usize = 8 * ROUND_BYTES;
 
 /// How many streams a client may reset before they have been accepted. The limit is higher than
 /// what one round can read, so that it never triggers.
@@ -200,7 +204,9 @@ where
 
     /// Runs one round. Returns `Ready` when the connection has been closed.
     fn poll_round(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let (mut has_run, mut streams) = (false, self.calls.len());
+        let mut streams = self.calls.len();
+        // The output of this round when the calls were last polled without a new request.
+        let mut produced_before = None;
         loop {
             // This also writes the calls' pending frames to the socket.
             match self.h2.poll_accept(context) {
@@ -210,8 +216,12 @@ where
                     self.accept(request, respond);
                 }
                 Poll::Ready(_) => return Poll::Ready(()),
-                Poll::Pending if has_run => break,
-                Poll::Pending => has_run = true,
+                Poll::Pending => {
+                    let produced = self.socket.produced();
+                    if !has_more_to_send(produced_before.replace(produced), produced) {
+                        break;
+                    }
+                }
             }
             // Poll the calls after each accepted request, because the first call may authenticate
             // the connection, which lets the following ones use more memory.
@@ -245,6 +255,13 @@ where
             }
         }
     }
+}
+
+/// Returns `true` if a round should poll its calls: if it has not done so yet, or if they have filled a
+/// good part of a send buffer since `before`, and so are probably in the middle of a long response.
+fn has_more_to_send(before: Option<usize>, produced: usize) -> bool {
+    let Some(before) = before else { return true };
+    produced - before >= SEND_BUFFER_BYTES / 2 && produced < ROUND_OUTPUT_BYTES
 }
 
 /// Handles one call. If the client resets the stream, all work for the call is dropped.
@@ -417,4 +434,24 @@ async fn wait_for_capacity(stream: &mut SendStream<BodyChunk>) -> Result<(), h2:
         poll_fn(|context| stream.poll_capacity(context)).await.ok_or(Reason::CANCEL)??;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the output of a round in which each poll of the calls produces `bytes`.
+    fn output_of_round(bytes: usize) -> usize {
+        let (mut before, mut produced) = (None, 0);
+        while has_more_to_send(before.replace(produced), produced) {
+            produced += bytes;
+        }
+        produced
+    }
+
+    #[test]
+    fn a_round_sends_more_events_than_the_writers_can_cause_in_theirs() {
+        assert_eq!(output_of_round(SEND_BUFFER_BYTES), 8 * ROUND_BYTES);
+        assert_eq!(output_of_round(1024), 1024, "short responses need only one poll");
+    }
 }

@@ -28,7 +28,7 @@ use super::stream::Stream;
 
 /// A round stops reading once it has read this many bytes. The busy connections of a thread share this
 /// amount, down to the minimum, so that none waits for a full round of each of the others.
-const ROUND_BYTES: usize = 128 * 1024;
+pub(super) const ROUND_BYTES: usize = 128 * 1024;
 const ROUND_BYTES_MIN: usize = 512;
 
 /// The limit while requests are likely to be rejected. A full round could hold 9,000 tiny requests, which
@@ -58,6 +58,8 @@ struct State {
     names: NameCorrection,
     /// How many bytes this round has read.
     read: usize,
+    /// How many bytes of output this round has produced.
+    produced: usize,
     /// Set while the connection is busy.
     turn: Option<MaybeDone<BoxFuture<'static, Result<OwnedSemaphorePermit, AcquireError>>>>,
     /// Set if this round has left input unread.
@@ -82,6 +84,7 @@ impl Socket {
             stream,
             names: NameCorrection::new(),
             read: 0,
+            produced: 0,
             turn: None,
             is_held_back: false,
             output: Vec::new(),
@@ -95,9 +98,15 @@ impl Socket {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns how many bytes of output the current round has produced.
+    pub(super) fn produced(&self) -> usize {
+        self.state().produced
+    }
+
     /// Writes the output of the current round and starts the next round.
     pub(super) fn end_round(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.state();
+        state.produced = 0;
         let was_held_back = std::mem::take(&mut state.is_held_back) || state.is_blocked;
         let has_read_much = std::mem::take(&mut state.read) > SHORT_ROUND_BYTES;
         // A turn ends with its round, and a client that does not read loses its place in the queue.
@@ -201,6 +210,7 @@ impl AsyncWrite for Socket {
         }
         let count = bytes.len().min(state.output.capacity() - state.output.len());
         state.output.extend_from_slice(&bytes[..count]);
+        state.produced += count;
         Poll::Ready(Ok(count))
     }
 
