@@ -32,7 +32,7 @@ FIGURES = {
     "delivered_percent": Figure("% of the events delivered during the run", 1),
     "pause_us": Figure("ms until the next write", 1000),
     "api_restart_us": Figure("s to restart the API server", 1e6),
-    "peak_mib": Figure("peak memory of a member, MiB", 1, "count"),
+    "anonymous_mib": Figure("memory of a member without the page cache, MiB", 1, "count"),
     "server_us": Figure("CPU time per request, µs", 1, "CPU time"),
     "total_us": Figure("CPU time, ms", 1000, "CPU time"),
     "disk_bytes": Figure("kB written per request", 1000, "count"),
@@ -47,7 +47,7 @@ WATCH_LABELS = {"per_second": "events/s", "server_us": "CPU time per event, µs"
 README_ROWS = {
     ("kubernetes", "p99_us"): None,
     ("kubernetes", "server_us"): None,
-    ("kubernetes", "peak_mib"): None,
+    ("kubernetes", "anonymous_mib"): None,
     ("bulk", "light_max_us"): None,
     ("go-put", "per_second"): "puts from 256 clients (requests/s)",
     ("directory", "directory_bytes"): None,
@@ -86,13 +86,15 @@ class Line:
             self.ratio, self.verdict = None, f"no ratio (errors in the other system: {theirs:,})"
         elif key == "delivered_percent":
             self.ratio, self.verdict = None, "–"
-        elif key != "event_max_us" and (delivered := least_delivered(runs)) < DELIVERED_PERCENT_MIN:
-            self.ratio, self.verdict = None, f"no ratio (only {delivered:.0f}% of the events in time)"
+        elif key != "event_max_us" and (late := late_systems(runs)):
+            self.ratio, self.verdict = None, f"no ratio (events in time: {late})"
 
 
-def least_delivered(runs):
-    """Returns the share of the events that arrived during a run, in percent, for the system that delivered fewer."""
-    return min((value for value in medians(runs, "delivered_percent") if value is not None), default=100)
+def late_systems(runs):
+    """Lists the systems that delivered too few of their events during a run, each with its share."""
+    shares = zip(runs, medians(runs, "delivered_percent"), strict=True)
+    late = [(name, share) for name, share in shares if share is not None and share < DELIVERED_PERCENT_MIN]
+    return ", ".join(f"{name} {share:.0f}%" for name, share in late)
 
 
 def main_lines(results, client):
@@ -224,8 +226,8 @@ RUNS = """"3 × 4 s" means three runs of 4 s per system. The workloads are liste
 given, Raftwright's cache has its default size, a fifth of that memory."""
 
 METHOD = """`raft etcd` and `etcd` get the same flags, which set only the addresses, a quota of 4 GiB and
-10,000 operations per transaction. They also get the same memory limit. The two systems run alternately, and each group
-of workloads starts with fresh data. Values are random bytes, which do not compress.
+10,000 operations per transaction. They also get the same memory limit, unless a title says otherwise. The two systems run
+alternately, and each group of workloads starts with fresh data. Values are random bytes, which do not compress.
 
 All results are medians over the runs. "Times better" is the ratio between the two systems, and a value above 1 means
 that Raftwright did better. If any request to Raftwright fails in any run, the row is marked as failed. If a
@@ -239,7 +241,8 @@ run on both systems at the same time."""
 KUBERNETES = """A real kube-apiserver uses the three members, with mutual TLS on all ports and the other settings of
 kubeadm. The cluster has 5,000 nodes and 30,000 pods. The load renews the lease of each node every 10 s, watches
 these leases, and updates 50 pods per second. Each run includes one of Kubernetes' compactions. Latency is that of the
-requests to the API server, which shares the cores. CPU time is that of the members alone."""
+requests to the API server, which shares the cores. CPU time is that of the members alone. Memory is measured
+at the end, without the page cache, which holds the files of both systems."""
 
 EVENTS = """This is the longest time from sending a write until a watcher received its event, in the workloads above.
 The faster system also has more events to deliver."""
@@ -267,7 +270,7 @@ used. Where reads matter, Raftwright's [cache](#runs) is at most a quarter of th
 
 BYTES = """These are the bytes that all members wrote to disk during the workloads above, according to `write_bytes` in
 `/proc`. A short run can miss work that a server postpones, or include such work from the previous workload. Longer runs
-are therefore more accurate."""
+are therefore more accurate. No history is compacted in them, after which Raftwright rewrites more than etcd."""
 
 PROBE_CLIENT = """This table shows how much a heavy workload slows down another client: the probe client, which sends
 only 50 gets/s. A short run has few such requests, so the p99 is determined by a handful of them."""

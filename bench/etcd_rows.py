@@ -65,7 +65,10 @@ class Row:
 
 def go_rows():
     yield "go-list", Row("lists with a probe client", "go", "go", "list", {**LIGHT, "callers": 64, "keys": 512})
-    yield "go-renew", Row("lease renewals", "go", "go", "renew", {"keys": 256}, 2, ("per_second", "server_us"))
+    yield (
+        "go-renew",
+        Row("lease renewals from 256 callers", "go", "go", "renew", {"keys": 256}, 2, ("per_second", "server_us")),
+    )
     for work, title in (("new-watcher", "new watchers"), ("status", "`Status` calls")):
         yield f"go-{work}", Row(f"{title} at 200 requests/s", "go", "go", work, RARE, 3, ("server_us",))
     yield "go-put", Row("puts", "go", "go", "put")
@@ -84,7 +87,7 @@ def go_rows():
 def kubernetes_rows():
     # Kubernetes compacts every five minutes, so a run of this length has one compaction.
     title, flags, seconds = "Kubernetes with 5,000 nodes", {"nodes": 5000, "pods": 30_000}, 300
-    figures = ("server_us", "p50_us", "p99_us", "p999_us", "api_restart_us", "peak_mib")
+    figures = ("server_us", "p50_us", "p99_us", "p999_us", "api_restart_us", "anonymous_mib")
     yield "kubernetes", Row(title, "kubernetes", "kubernetes", "kubelets", flags, seconds, figures)
     title, name = f"{title}, 256 MiB per member against an unlimited etcd", "kubernetes-small"
     yield name, Row(title, name, "kubernetes", "kubelets", flags, seconds, ("p99_us",), small_memory=256 << 20)
@@ -102,7 +105,7 @@ def store_rows():
     title, flags = "first key of a drained queue of {keys} keys", {"keys": 600_000, "value-size": 512}
     yield row("first-job", title, "first-job", flags, 2, ("p50_us", "server_us"), exceeds_cache=True)
     title = "directory with {megabytes} MB of objects"
-    yield row("directory", title, "directory", {**OBJECTS, "keys": 10_500}, 5, ("directory_bytes",))
+    yield row("directory", title, "directory", {**OBJECTS, "keys": 52_500}, 5, ("directory_bytes",))
     title = "first {seconds} s of a new cluster at 500 requests/s"
     yield row("first-minute", title, "first-minute", STEADY, 60, ("total_bytes",), SIZE)
 
@@ -129,6 +132,9 @@ ROWS = dict([*kubernetes_rows(), *go_rows(), *lean_rows(), *store_rows()])
 ROWS["list-10k"].flags = {**LARGE, "calls": 3}
 # A shorter run could finish before the log has to allocate more space.
 ROWS["put-10k"].seconds = 3
+# A run of 1 s would not show whether the delay of the events keeps growing.
+for name in ("watch", "watch-tls", "watch-10k", "watch-follower"):
+    ROWS[name].seconds = 4
 # Like the steady rows, this one has a low rate and must span more than one flush.
 ROWS["lone-put"].seconds = 8
 # In a run of 1 s at a fixed rate, a single stall of 10 ms would determine the p99 latency.

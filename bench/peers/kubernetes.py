@@ -131,7 +131,7 @@ class Kubeadm(etcd.Etcd):
             **found,
             "server_us": (machine.worked(self.servers) - before) * 1e6 / found["requests"],
             "api_restart_us": restart_s * 1e6,
-            "peak_mib": max(machine.memory(server)["peak_mib"] for server in self.servers),
+            "anonymous_mib": max(machine.memory(server)["anonymous_mib"] for server in self.servers),
         }
 
     def is_readable(self, revision):
