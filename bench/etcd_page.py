@@ -226,8 +226,8 @@ RUNS = """"3 × 4 s" means three runs of 4 s per system. The workloads are liste
 given, Raftwright's cache has its default size, a fifth of that memory."""
 
 METHOD = """`raft etcd` and `etcd` get the same flags, which set only the addresses, a quota of 4 GiB and
-10,000 operations per transaction. They also get the same memory limit, unless a title says otherwise. The two systems run
-alternately, and each group of workloads starts with fresh data. Values are random bytes, which do not compress.
+10,000 operations per transaction. They also get the same memory limit, unless a title says otherwise. The two systems
+run alternately, and each group of workloads starts with fresh data. Values are random bytes, which do not compress.
 
 All results are medians over the runs. "Times better" is the ratio between the two systems, and a value above 1 means
 that Raftwright did better. If any request to Raftwright fails in any run, the row is marked as failed. If a
