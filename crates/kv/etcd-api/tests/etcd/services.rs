@@ -576,6 +576,15 @@ async fn a_request_that_arrives_after_its_jwt_has_expired_is_rejected() {
 }
 
 #[tokio::test]
+async fn a_stopping_server_issues_no_token() {
+    let server = start_with_jwt().await;
+    server.log_in("root").await;
+    server.etcd.close();
+    let login = server.call("auth/authenticate", json!({ "name": "root", "password": "pw" })).await;
+    assert_eq!(login["error"], "etcdserver: server stopped");
+}
+
+#[tokio::test]
 async fn a_grpc_watch_stream_without_a_valid_token_opens_and_reveals_nothing() {
     let server = start_with_jwt().await;
     let head = Request::post("/etcdserverpb.Watch/Watch")

@@ -30,6 +30,7 @@ use crate::messages::{
 };
 use crate::method::Method;
 use crate::password;
+use crate::services::health::Phase;
 use crate::services::{Etcd, decode, encode};
 
 /// The command that carries out a request, or the error with which the request is rejected. There is
@@ -94,6 +95,11 @@ async fn authenticate(etcd: &Etcd, request: AuthPasswordRequest) -> Result<LazyM
             None => etcd.issue_own_token(users.whole_view(), &name).await?,
             jwt => jwt,
         };
+        // A stopping server has just ended its streams. The Go client logs in before it reopens them,
+        // and must do so at the server that it then uses, which may be restored from a backup.
+        if etcd.phase() == Phase::Stopping {
+            return Err(Status::stopped());
+        }
         return Ok(encode(&AuthenticateResponse { header, token: token.ok_or_else(wrong)? }));
     }
 }
