@@ -20,7 +20,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::{ChangeOutcome, Index, LogId, Membership, RequestId, Snapshot, Term};
 use raftwright_log::{Entry, ListedFile, SnapshotReader, StateFiles};
-use raftwright_protocol::format::{FormatChange, describe};
+use raftwright_protocol::format::{FormatChange, describe, has_format_4};
 use raftwright_protocol::member_data::decode_member_data;
 use raftwright_protocol::payload::{CommandKey, EntryTime, Payload};
 use raftwright_protocol::session::SessionPosition;
@@ -285,7 +285,7 @@ impl Machine {
             position,
             state_machine: self.name(),
             state,
-            last_command: self.last_command,
+            last_command: self.last_command.max(self.format_4_at),
             sessions: self.sessions.clone(),
             last_change: self.last_change,
             final_membership: self.final_membership.clone(),
@@ -627,6 +627,9 @@ impl Machine {
         if version > self.newest_format {
             let what = format!("a change to {} by raft {program}", describe(version));
             return Err(Halt::for_unknown_entry(at, &what));
+        }
+        if !has_format_4(self.format) && has_format_4(version) {
+            self.summary.format_4_at = at.index;
         }
         self.summary.format = self.format.max(version);
         Ok(Answer::UpgradeFinished { format: self.format })

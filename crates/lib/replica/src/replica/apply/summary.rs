@@ -42,6 +42,9 @@ pub struct Summary {
     pub(crate) applied: Index,
     /// Index of the last command that the state machine has applied.
     pub(crate) last_command: Index,
+    /// Index of the upgrade to format version 4, if this member has applied it since it started. Older
+    /// snapshots lack `last_command`, so members may disagree on it before that index.
+    pub(crate) format_4_at: Index,
     /// Index of the last entry that the backup must contain, because it may have changed the state
     /// machine or the users. Zero while the cluster has no backup.
     pub(crate) changed_at: Index,
@@ -170,6 +173,7 @@ impl Summary {
             files: None,
             applied: Index(0),
             last_command: Index(0),
+            format_4_at: Index(0),
             changed_at: Index(0),
             shown,
             final_membership: (Index(0), Arc::clone(&initial_members)),

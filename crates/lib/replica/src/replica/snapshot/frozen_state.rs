@@ -93,7 +93,8 @@ pub(crate) struct ReplicaStateBody {
     pub(crate) changed_at: u64,
     #[prost(uint64, optional, tag = "26")]
     pub(crate) bump: Option<u64>,
-    /// Index of the last applied command. Absent before format version 4.
+    /// Index of the last applied command, or of the upgrade to format version 4 if that is later. Absent
+    /// before that version.
     #[prost(uint64, optional, tag = "27")]
     pub(crate) last_command: Option<u64>,
 }
