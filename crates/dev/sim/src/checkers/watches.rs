@@ -266,7 +266,7 @@ impl Checkers {
     /// Checks the error that has ended a watch stream. Clients resume only after `Unavailable`.
     pub(crate) fn check_watch_end(&mut self, status: &Status) {
         if is_unreadable(status) {
-            self.check_unreadable(&"a watch");
+            self.check_unreadable(&format_args!("a watch ({status:?})"));
         } else if status.code != Code::Unavailable {
             self.fail("watch resumable", format!("a watch stream ended with {status:?}"));
         }

@@ -3,6 +3,7 @@
 use std::mem;
 
 use raftwright_store::KeyChange;
+use raftwright_store::watcher::compacted_revision;
 
 use super::access::DENIED;
 use super::{LargeRevision, RESPONSE_WORK, REVISION_WORK, SLICE_WORK, WatchStream, Watcher};
@@ -182,6 +183,12 @@ impl<B: Backend> WatchStream<B> {
         }
         let later_len = unsent_len.checked_sub(events_len(&events, &[]));
         let Some(later_len) = later_len.filter(|_| !events.is_empty()) else {
+            // A compaction at this revision removes the previous values that its length includes.
+            if self.etcd.read_own(compacted_revision).await? >= revision {
+                return abort(
+                    "lost their previous values to a compaction while they were being sent",
+                );
+            }
             return abort("do not match their lengths in the index");
         };
 
