@@ -15,6 +15,7 @@ use raftwright_replica::{Persistence, Show};
 
 use super::database::is_disk_fault;
 use super::{Incoming, Process};
+use crate::disk::SimulatedDisk;
 use crate::host::observed_store::StoreObserver;
 use crate::probes::Probe;
 use crate::world::World;
@@ -26,6 +27,7 @@ pub(super) struct ReplicaObserver<'a> {
     index: usize,
     address: &'a str,
     store_observer: &'a StoreObserver,
+    sim_disk: &'a SimulatedDisk,
 }
 
 impl ReplicaHooks for ReplicaObserver<'_> {
@@ -34,7 +36,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
     }
 
     fn stepped(&mut self, replica: &Replica, ready: &Ready) {
-        let Self { world, index, address, store_observer } = self;
+        let Self { world, index, address, store_observer, sim_disk } = self;
         let (index, raft) = (*index, replica.raft());
         let now = world.now();
         world.checkers.measure_service(index, now, replica, ready);
@@ -77,7 +79,10 @@ impl ReplicaHooks for ReplicaObserver<'_> {
             }
         }
         world.checkers.check_verification(index, replica, ready, store_observer);
-        world.checkers.check_file_corruption(index, replica, ready);
+        // After a crash point, all reads fail until the process is removed at the end of this turn.
+        if !sim_disk.has_stopped() {
+            world.checkers.check_file_corruption(index, replica, ready);
+        }
         match &ready.halt {
             // An older binary is expected to halt at a format upgrade. See `Process::start_again`.
             Some(Halt::UnknownFormat(_)) if world.settings.mixed_versions => {}
@@ -120,7 +125,8 @@ impl Process {
         let now = world.now();
         let (index, address, store_observer) =
             (self.index, self.address.as_str(), &self.resources.store_observer);
-        let mut observer = ReplicaObserver { world, index, address, store_observer };
+        let sim_disk = &self.sim_disk;
+        let mut observer = ReplicaObserver { world, index, address, store_observer, sim_disk };
         let was_handing_over = self.is_handing_over();
         call(&mut self.server, now, &mut observer);
         if !was_handing_over && self.is_handing_over() && self.is_disk_nearly_full(world) {
