@@ -692,9 +692,9 @@ async fn a_watcher_that_does_not_read_counts_only_once_for_the_pause() {
     let (_dir, etcd) = start().await;
     let selection = WatchFilter::of(Keys::ALL);
     let mut feed = feed::Feed::new(1 << 20);
-    let marks = Arc::new(feed::Marks::new(Arc::default()));
+    let marks = Arc::new(Marks::new(Arc::default()));
     for watch_id in 0..100 {
-        feed.add(&selection, feed::WatcherId { stream: 0, watch_id }, &marks);
+        feed.add(&selection, WatcherId { stream: 0, watch_id }, &marks);
     }
     let mut client = Client::new(&etcd);
     client.create(pods(0)).await;
