@@ -168,8 +168,8 @@ impl<B: Backend> Backlog<B> {
             self.reader = batch.rest.clone();
             self.plan_charge.set(self.reader.plan_bytes());
             charge.set(self.copies * batch.changes.iter().map(KeyChange::bytes).sum::<usize>());
-            // The bytes count when they are sent. Counting them here too would make a watcher that is
-            // behind slower than one that is not.
+            // As for events from the feed, their size does not count. Otherwise, a watcher that is behind
+            // could not catch up with the writers.
             etcd.caller().throttle(batch.visited * REVISION_WORK).await;
             if batch.needed_bytes == 0 {
                 return Ok((batch, charge));

@@ -119,7 +119,7 @@ impl AccessPolicy {
 
     /// Fails if the policy currently rejects all requests, because it relies on passwords and
     /// authentication is disabled.
-    pub(crate) async fn check_open(&self, etcd: Option<&Etcd>) -> Result<(), Status> {
+    pub(crate) async fn check_passwords_enabled(&self, etcd: Option<&Etcd>) -> Result<(), Status> {
         match self {
             Self::Password { .. } => check_logins_required(etcd).await,
             _ => Ok(()),

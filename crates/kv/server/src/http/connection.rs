@@ -66,8 +66,8 @@ pub(crate) struct Connection {
     pub(crate) permit: ConnectionPermit,
     pub(crate) peer: IpAddr,
     pub(crate) proof: Proof,
-    /// What the endpoint's policy makes of `proof`. Neither changes, so this is decided once. Whether
-    /// the client's user exists is still checked for each request.
+    /// The client's identity, which follows from `proof` and the endpoint's policy. An error means that
+    /// the connection lacks required TLS. Whether the client's user exists is checked for each request.
     pub(crate) client: Result<Client, Status>,
     /// `None` if the address does not serve etcd's API.
     pub(crate) api: Option<Api>,

@@ -166,7 +166,7 @@ impl Endpoint {
         let is_health = protocol == Protocol::Other && is_health_path(head.uri.path());
         self.check_source(connection, head, protocol)?;
         let client = connection.client.as_ref().map_err(Status::clone)?;
-        self.policy.check_open(etcd).await?;
+        self.policy.check_passwords_enabled(etcd).await?;
 
         match (&connection.api, protocol) {
             (Some(api), Protocol::Grpc | Protocol::Json) => {

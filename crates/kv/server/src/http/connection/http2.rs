@@ -4,7 +4,7 @@
 //! response would be expensive. The connection therefore works in rounds:
 //!
 //! 1. Read the requests that have arrived, up to about 128 KiB.
-//! 2. Poll each call until it finishes or has to wait.
+//! 2. Poll each call until it finishes or has to wait. A long response may produce up to 1 MiB.
 //! 3. Write all the output in one batch.
 //!
 //! For example, if 100 puts arrive together, one round starts all 100 calls. When their entries
@@ -73,8 +73,8 @@ const CONNECTION_WINDOW: u32 = 1 << 30;
 /// How many bytes of a response `h2` may buffer. The next chunk is added only when there is room.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 
-/// A round keeps refilling that buffer until it has produced this many bytes. With the previous values,
-/// a watcher receives twice what the writers send in their rounds, and needs more to catch up.
+/// A round keeps refilling that buffer until it has produced this many bytes. A watcher with `prev_kv`
+/// receives twice as many bytes as the writers send, and even more while it catches up.
 const ROUND_OUTPUT_BYTES: usize = 8 * ROUND_BYTES;
 
 /// How many streams a client may reset before they have been accepted. The limit is higher than
