@@ -411,13 +411,18 @@ fn a_queue_never_fills_its_volume() {
     assert!(volume.0.store.oldest_revision() > 1);
 }
 
-#[test]
-fn small_keys_fill_most_of_the_volume_and_can_be_deleted_at_once() {
+fn full_of_small_keys() -> OnVolume {
     let mut volume = OnVolume(new_member(1, OPTIONS));
     let mut first = 0;
     while volume.add(&put_jobs(first..first + 100, 100)) {
         first += 100;
     }
+    volume
+}
+
+#[test]
+fn small_keys_fill_most_of_the_volume_and_can_be_deleted_at_once() {
+    let mut volume = full_of_small_keys();
     assert!(volume.free() < OnVolume::BYTES / 4, "{} bytes are free", volume.free());
     volume.delete(Keys::ALL).unwrap();
     assert!(volume.add(&put_jobs(0..100, 100)));
@@ -425,11 +430,7 @@ fn small_keys_fill_most_of_the_volume_and_can_be_deleted_at_once() {
 
 #[test]
 fn an_outdated_estimate_of_the_free_space_rejects_no_deletion() {
-    let mut volume = OnVolume(new_member(1, OPTIONS));
-    let mut first = 0;
-    while volume.add(&put_jobs(first..first + 100, 100)) {
-        first += 100;
-    }
+    let mut volume = full_of_small_keys();
     // Background work has written files and deleted them again since the last measurement.
     volume.0.snapshots.state_files().set_free_space(Space::Bytes(0));
     volume.0.store.reclaim();
