@@ -270,7 +270,7 @@ used. Where reads matter, Raftwright's [cache](#runs) is at most a quarter of th
 
 BYTES = """These are the bytes that all members wrote to disk during the workloads above, according to `write_bytes` in
 `/proc`. A short run can miss work that a server postpones, or include such work from the previous workload. Longer runs
-are therefore more accurate. No history is compacted in them, after which Raftwright rewrites more than etcd."""
+are therefore more accurate. These workloads never compact, which would cost Raftwright more writes than etcd."""
 
 PROBE_CLIENT = """This table shows how much a heavy workload slows down another client: the probe client, which sends
 only 50 gets/s. A short run has few such requests, so the p99 is determined by a handful of them."""
