@@ -28,13 +28,16 @@ pub struct LogScrub {
     /// The segment's sequence number and the offset of the next block. The pass stays at a faulty
     /// block, so each step reports the fault until the block leaves the log.
     next: (u64, u64),
+    /// The last block of this pass, which was the newest when the pass began. Without this limit, a
+    /// pass would never end while the log grows faster than it is read.
+    end: (u64, u64),
 }
 
 impl LogScrub {
     /// Creates a scrub that begins at the start of the log.
     #[must_use]
     pub const fn new(reader: LogReader) -> Self {
-        Self { reader, next: (0, 0) }
+        Self { reader, next: (0, 0), end: (0, 0) }
     }
 
     /// Verifies the segment headers, the newest entries, and about `bytes` more bytes of the log.
@@ -47,9 +50,14 @@ impl LogScrub {
         }
         let segments = self.reader.shared.catalog().segments_with_last_blocks();
         let mut results = Vec::from_iter(segments.iter().map(|(it, _)| self.check_header(it)));
+        let newest = segments.iter().rev().find_map(|(it, last)| Some((it, (*last)?)));
+        if self.next == (0, 0) {
+            self.end = newest.map_or((0, 0), |(segment, offset)| (segment.segment_seq, offset));
+        }
+        // A faulty block may be newer than the pass.
+        self.end = self.end.max(self.next);
         let passed = self.continue_pass(&segments, bytes);
 
-        let newest = segments.iter().rev().find_map(|(it, last)| Some((it, (*last)?)));
         if let Some((segment, offset)) = newest
             && !matches!(passed, Err(LogFault::Overwritten(_)))
             && let Err(fault) = self.check_block(segment, offset)
@@ -70,7 +78,10 @@ impl LogScrub {
     ) -> Result<(), LogFault> {
         for (segment, last) in segments {
             self.next = self.next.max((segment.segment_seq, DATA_OFFSET));
-            while self.next.0 == segment.segment_seq && Some(self.next.1) <= *last {
+            while self.next.0 == segment.segment_seq
+                && Some(self.next.1) <= *last
+                && self.next <= self.end
+            {
                 if bytes == 0 {
                     return Ok(());
                 }

@@ -63,3 +63,17 @@ fn a_corrupt_block_is_reported_until_it_is_compacted() {
         }
     }
 }
+
+#[test]
+fn old_blocks_are_read_again_although_the_log_grows_faster_than_the_scrub() {
+    let (dir, mut log, mut scrub) = filled();
+    for _ in 0..5 {
+        assert_eq!(scrub.step(1), Ok(()));
+    }
+    overwrite(&dir, "00.seg", 6 * PAGE + 1000, b"garbage");
+    let fault = (0..30).find_map(|step| {
+        append(&mut log, 21 + 2 * step..=22 + 2 * step);
+        scrub.step(1).err()
+    });
+    assert!(matches!(fault, Some(LogFault::Corrupt(_))), "{fault:?}");
+}
