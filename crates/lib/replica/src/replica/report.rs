@@ -130,10 +130,8 @@ impl Replica {
         let free = self.space.own_free;
         let has_space =
             self.space.has_space_for_entries(bytes) && !self.awaits_file_space(received);
-        if bytes > 0 {
-            self.space.dropped_bytes = if has_space { 0 } else { bytes };
-        }
         if !has_space {
+            self.space.dropped_bytes = bytes;
             self.record_rejected_item(now, RejectedItem::Entries { from, bytes, free });
         }
         has_space

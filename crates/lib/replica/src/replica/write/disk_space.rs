@@ -34,7 +34,8 @@ pub(crate) struct DiskSpace {
     /// Sizes of the log writes that were submitted but are not durable yet. The disk still reports
     /// their space as free.
     unwritten: VecDeque<(WriteId, u64)>,
-    /// Size of the leader's latest entries if they were dropped, and 0 if they were accepted.
+    /// Size of the entries that were dropped last. That later entries fit says nothing, because the
+    /// log cannot use them before the dropped ones.
     pub(crate) dropped_bytes: u64,
 }
 

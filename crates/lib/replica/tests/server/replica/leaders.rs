@@ -96,6 +96,8 @@ fn a_follower_cannot_apply_while_its_disk_is_full() {
     assert!(!can_apply(&fixture, &put) && can_apply(&fixture, &Request::Members));
     fixture.follow(LogId::default(), &[(Kind::COMMAND, &vec![0; 100_000])], 1);
     assert!(!can_apply(&fixture, &Request::Members), "it has dropped an entry");
+    fixture.follow(LogId::new(1, 2), &[(Kind::COMMAND, b"small")], 1);
+    assert!(!can_apply(&fixture, &Request::Members), "it still lacks that entry");
     // The leader admits deletions with this much space, so a follower must forward them.
     let limits = fixture.replica.limits();
     let free = limits.entry_room_min + limits.reserved_log_bytes;
