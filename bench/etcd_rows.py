@@ -85,8 +85,8 @@ def go_rows():
 
 
 def kubernetes_rows():
-    # Kubernetes compacts every five minutes, so a run of this length has one compaction.
-    title, flags, seconds = "Kubernetes with 5,000 nodes", {"nodes": 5000, "pods": 30_000}, 300
+    # Kubernetes' interval between compactions is scaled to the run, so that each run has one compaction.
+    title, flags, seconds = "Kubernetes with 5,000 nodes", {"nodes": 5000, "pods": 30_000}, 120
     figures = ("server_us", "p50_us", "p99_us", "p999_us", "api_restart_us", "anonymous_mib")
     yield "kubernetes", Row(title, "kubernetes", "kubernetes", "kubelets", flags, seconds, figures)
     title, name = f"{title}, 256 MiB per member against an unlimited etcd", "kubernetes-small"
