@@ -193,8 +193,8 @@ def readme_table(results):
     rated = [line for line in all_lines(results) if line.ratio is not None]
     if rated:
         worst = min(rated, key=lambda line: line.ratio)
+        lines = [*(line for line in lines if line.title != worst.title), worst]
         worst.title = f"**worst result**: {worst.title}"
-        lines.append(worst)
     return comparison(results, lines or all_lines(results), has_kinds=False)
 
 
