@@ -109,6 +109,8 @@ impl ShownMark {
         let copy = encode(cluster, Index(0));
         file.write_at(&[&copy], 0)?;
         file.write_at(&[&copy], COPY_DISTANCE)?;
+        // Otherwise a power cut could leave the name without the contents, which looks like corruption.
+        file.sync_all()?;
         disk.rename(SHOWN_TEMPORARY_NAME, SHOWN_NAME)?;
         Ok(file)
     }
