@@ -49,7 +49,7 @@ impl Server {
         let node = node.expect("the node starts");
         let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
         let etcd = runtime.block_on(async {
-            let collector = Collector::start(&node).expect("a thread");
+            let collector = Collector::start(&node, &ApiOptions::default()).expect("a thread");
             let options = ApiOptions { bcrypt_cost: 4, ..options };
             let etcd = Etcd::start(node.clone(), collector, options, |_| {
                 Err(ErrorKind::Unsupported.into())

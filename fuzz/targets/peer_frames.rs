@@ -194,7 +194,7 @@ fn payload(input: &[u8]) -> Verdict {
 }
 
 fn encode_command(command: Payload, has_user: bool) -> Vec<u8> {
-    let Payload::Command { position, time, user, key, bytes } = command else {
+    let Payload::Command { position, time, user, address, key, bytes } = command else {
         return Vec::new();
     };
     let times = [time.cluster_ms, time.date_ms];
@@ -203,6 +203,12 @@ fn encode_command(command: Payload, has_user: bool) -> Vec<u8> {
         .chain(times);
     let mut encoded: Vec<u8> = head.flat_map(u64::to_le_bytes).collect();
     encoded.extend(has_user.then(|| user.0.to_le_bytes()).into_iter().flatten());
+    if let Some(address) = address {
+        raftwright_protocol::address::with_ip_bytes(address, |bytes| {
+            encoded.push(bytes.len() as u8 + 128 * u8::from(key.is_some()));
+            encoded.extend(bytes);
+        });
+    }
     if let Some(key) = key {
         encoded.extend(key.encode());
     }

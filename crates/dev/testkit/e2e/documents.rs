@@ -194,7 +194,8 @@ impl Terminals {
         let is_status = shown.starts_with("raft status");
         // Compare only the column headers, because the ports and therefore the column widths
         // differ.
-        if is_status || shown == "raft member list" || shown.ends_with(" --dry-run") {
+        let is_table = shown == "raft member list" || shown.starts_with("raft history");
+        if is_status || is_table || shown.ends_with(" --dry-run") {
             // `raft status` exits with code 3 if it reports a slow disk, which depends on the
             // machine.
             let well = ended.code == Some(0) || (is_status && ended.code == Some(3));

@@ -3,7 +3,7 @@
 //!
 //! The module tree mirrors the command tree. For example, `backup/restore.rs` contains the
 //! arguments and the `run` function of `raft backup restore`. The exceptions are `put`, `get`,
-//! `del` and `watch`, which share the `kv` module.
+//! `del`, `watch`, `history` and `revert`, which share the `kv` module.
 
 mod auth;
 mod backup;
@@ -39,6 +39,15 @@ pub(crate) enum Command<More: MoreCommands> {
     Del(kv::DelArgs),
     /// Watch a key, or all keys with a prefix, and print each change until Ctrl-C
     Watch(kv::WatchArgs),
+    /// Show when a key, or all keys with a prefix, changed, and who changed them; exits with code 3 if
+    /// there is no change
+    History(kv::HistoryArgs),
+    /// Put a key, or all keys with a prefix, back to an earlier revision or time
+    ///
+    /// First shows what would change, and asks for confirmation. Then writes ordinary transactions
+    /// while the cluster serves. A key that someone else has changed in the meantime is skipped, and
+    /// so is a key whose lease no longer exists. Exits with code 3 if a key was skipped.
+    Revert(kv::RevertArgs),
     #[command(flatten)]
     More(More),
     /// Show the state and health of each member; exits with code 3 if there is a problem
@@ -86,6 +95,8 @@ impl<More: MoreCommands> Command<More> {
             Self::Get(args) => args.run(context),
             Self::Del(args) => args.run(context),
             Self::Watch(args) => args.run(context),
+            Self::History(args) => args.run(context),
+            Self::Revert(args) => args.run(context),
             Self::More(args) => args.run(context),
             Self::Status(args) => args.run(context),
             Self::Why(client) => why::run(client, context),

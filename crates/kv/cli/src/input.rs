@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, IsTerminal, Read, Write};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::output::Printer;
 
 /// The maximum size of a message or value in bytes. The cluster enforces the same limit.
 const BYTES_MAX: u64 = 16 << 20;
@@ -92,6 +93,24 @@ pub(crate) fn ask_for_password() -> Result<String, Problem> {
         Problem::usage(format!("cannot prompt for the password: {error}"))
             .hint("pass the password in --password or ETCDCTL_PASSWORD")
     })
+}
+
+/// Returns `true` if there is a person at a terminal whom [`confirm`] can ask.
+pub(crate) fn can_confirm(output: &Printer) -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal() && !output.format.is_json()
+}
+
+/// Asks `question` on the terminal, and fails unless the answer is `yes`.
+pub(crate) fn confirm(question: &str) -> Result<(), Problem> {
+    let cannot = |error| Problem::new(Exit::Io, format!("cannot ask for confirmation: {error}"));
+    let mut answer = String::new();
+    write!(io::stderr(), "{question} Type yes: ").map_err(cannot)?;
+    io::stdin().read_line(&mut answer).map_err(cannot)?;
+    if answer.trim() == "yes" {
+        return Ok(());
+    }
+    Err(Problem::new(Exit::Rejected, "not confirmed; nothing was changed")
+        .hint("type yes to continue"))
 }
 
 #[cfg(test)]

@@ -8,12 +8,14 @@
 //! - `transport/` implements the two protocols and routes each request to its method.
 //! - `services/` has one module for each gRPC service. The handlers for keys, leases and watches
 //!   are in [`raftwright_handlers`], so that the simulator can run them.
+//! - `audit/` writes the audit log.
 //! - `database/` reads and writes etcd's database files.
 //! - [`client`] makes gRPC calls to other servers.
 //! - [`top`] measures client load and data sizes for `raft top`.
 //!
 //! [`Node`]: raftwright::Node
 
+mod audit;
 mod call_counts;
 pub mod client;
 mod convert;
@@ -24,6 +26,7 @@ mod options;
 mod password;
 mod rejection_log;
 mod services;
+mod slow_calls;
 mod store_problem;
 pub mod top;
 mod transport;
@@ -33,6 +36,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use raftwright::internal::ForeignPeers;
 
+pub use audit::AuditLog;
 pub use call_counts::CallCounts;
 pub use database::directory::{Directory, DirectoryError, wal_files};
 pub use database::import::{Database, FileHash, Imported, is_database};
@@ -50,6 +54,7 @@ pub use services::health::{Phase, READY_CHECKS, ROLLOUT_CHECK};
 pub use services::maintenance::ETCD_VERSION;
 pub use services::request_limits::RequestLimits;
 pub use services::{Counts, Etcd};
+pub use slow_calls::SlowLimits;
 pub use store_problem::store_problem;
 pub use transport::importing::response_during_import;
 pub use transport::request_body::request_window;

@@ -134,6 +134,7 @@ methods! {
     Check                 Health       Unary   Everybody       []
     HealthWatch("Watch")  Health       Stream  Everybody       []
     KeyList               Console      Unary   Users           ["console/keys"]
+    KeyHistory            Console      Unary   Users           ["console/history"]
     LeaseList             Console      Unary   Users           ["console/leases"]
     Connect               Admin        Unary   Administrators  []
     Send                  Admin        Unary   Administrators  []

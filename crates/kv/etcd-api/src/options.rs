@@ -4,10 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::audit::AuditLog;
 use crate::password::BCRYPT_COST;
 use crate::services::auth::jwt::JwtKeys;
 use crate::services::auth::tokens::TOKEN_TTL;
 use crate::services::request_limits::RequestLimits;
+use crate::slow_calls::SlowLimits;
 
 /// Default interval between progress notifications, for idle watchers that have requested them.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
@@ -31,6 +33,10 @@ pub struct ApiOptions {
     /// Whether the metrics include the histogram `grpc_server_handling_seconds`. The default is
     /// `true`.
     pub exports_call_durations: bool,
+    /// Which calls are logged as slow.
+    pub slow_limits: SlowLimits,
+    /// The audit log for all ports of the server (`--audit-log`). There is none by default.
+    pub audit_log: Option<Arc<AuditLog>>,
 }
 
 impl Default for ApiOptions {
@@ -42,6 +48,8 @@ impl Default for ApiOptions {
             jwt: None,
             bcrypt_cost: BCRYPT_COST,
             exports_call_durations: true,
+            slow_limits: SlowLimits::DEFAULT,
+            audit_log: None,
         }
     }
 }

@@ -47,6 +47,15 @@ impl RejectionLog {
             tracing::warn!(target: "raft", "{line} ({skipped} earlier refusals were not logged)");
         }
     }
+
+    /// Logs how many rejections were suppressed, if no later line has said so within the period.
+    pub(crate) fn report_dropped(&self) {
+        let mut limit = crate::locked(&self.0);
+        if limit.skipped > 0 && limit.period_began.is_some_and(|began| began.elapsed() >= PERIOD) {
+            let skipped = mem::take(&mut limit.skipped);
+            tracing::warn!(target: "raft", "{skipped} more refusals were not logged in the last 10 s");
+        }
+    }
 }
 
 /// Truncates `text` and replaces control characters, so that a client cannot forge log lines.

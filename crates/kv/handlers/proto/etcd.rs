@@ -1161,6 +1161,35 @@ pub struct KeyRow {
     #[prost(uint64, tag = "5")]
     pub lease: u64,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyHistoryRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// Up to 128 revisions at which the key was put.
+    #[prost(uint64, repeated, tag = "2")]
+    pub revisions: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyHistoryResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The requested revisions and the key's most recent deletions, newest first.
+    #[prost(message, repeated, tag = "2")]
+    pub rows: ::prost::alloc::vec::Vec<ChangeRow>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeRow {
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    #[prost(bool, tag = "2")]
+    pub is_deletion: bool,
+    /// Milliseconds since the Unix epoch, or 0 if the time is not known.
+    #[prost(uint64, tag = "3")]
+    pub date_ms: u64,
+    /// The user and the address, or the cause. Empty unless the caller is an administrator.
+    #[prost(string, tag = "4")]
+    pub who: ::prost::alloc::string::String,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseListRequest {
     /// The lowest lease ID to list.

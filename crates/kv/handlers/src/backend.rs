@@ -93,8 +93,8 @@ pub enum Observation<'a> {
     Range,
     /// This many leases were renewed.
     LeasesRenewed(usize),
-    /// A request of `bytes` asks for a watcher that starts at `key`.
-    WatchRequested { key: &'a [u8], bytes: usize },
+    /// A request of `bytes` asks for a watcher of `key`, with etcd's `range_end` as `end`.
+    WatchRequested { key: &'a [u8], end: &'a [u8], bytes: usize },
     /// A watcher was refused, for a reason that says what to do.
     WatchRefused(&'a str),
     /// A response of `bytes` with this many `events` is ready. `key` is that of the first event.

@@ -3,6 +3,7 @@
 
 mod backup;
 pub(crate) mod dry_run;
+mod findings;
 pub(crate) mod force_new_cluster;
 mod ignored_members;
 pub(crate) mod listeners;
@@ -92,7 +93,7 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
     force_new_cluster::record(&config.data_dir, config.force_new_cluster)?;
 
     // Start the collector for `raft top` before HTTP, which reports every call to it.
-    let collector = Collector::start(&node).map_err(Error::Thread)?;
+    let collector = Collector::start(&node, &config.api).map_err(Error::Thread)?;
     running.collector = Some(Arc::clone(&collector));
     let own = OwnServer { node: &node, config: &config, collector: &collector };
     let http = if listeners.is_empty() {
@@ -104,7 +105,7 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
 
     // Start the supervisor last, because it reports to systemd and to the log that the server is
     // ready.
-    let supervisor = Supervisor { config, node, storage, http, stop };
+    let supervisor = Supervisor { config, node, collector, storage, http, stop };
     running.threads.push(supervisor.start().map_err(Error::Thread)?);
     Ok(running)
 }

@@ -40,6 +40,7 @@
 
 mod admission;
 mod alarms;
+mod authors;
 mod command;
 mod lsm;
 mod message_files;
@@ -55,6 +56,7 @@ pub mod too_old;
 mod watch;
 
 use std::io::{self, Read};
+use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -68,6 +70,7 @@ use raftwright_replica::{
 
 use admission::{adds_data, clears_rejected_bytes};
 use alarms::Alarms;
+use authors::Authors;
 use command::answer::encode_txn;
 use command::{OVERLAPPING_TXN_FORMAT, parse_single_put, unchecked_txn};
 use message_files::MessageFiles;
@@ -75,7 +78,10 @@ use mvcc::MvccMap;
 use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
 
-pub use command::answer::{ANSWER_BYTES_MAX, Done, FORMAT, Found, Query, StoreAnswer};
+pub use authors::{Attribution, Author, Cause};
+pub use command::answer::{
+    ANSWER_BYTES_MAX, ATTRIBUTIONS_MAX, Done, FORMAT, Found, Query, StoreAnswer,
+};
 pub use command::compare::{Compare, CompareOp, Test};
 pub use command::outline::{outline, verb_and_key};
 pub use command::rejection::StoreRejection;
@@ -114,7 +120,7 @@ pub const MESSAGE_BYTES: u64 = 4;
 ///
 /// The leader checks each command against its own [`Limits`] before appending it to the Raft log
 /// (`admission.rs`). Once the command is committed, every member applies it. The fields from
-/// `messages` to `fences` are replicated state and are saved in snapshots.
+/// `messages` to `authors` are replicated state and are saved in snapshots.
 #[derive(Debug, Default)]
 pub struct Store {
     limits: Limits,
@@ -131,6 +137,10 @@ pub struct Store {
     alarms: Alarms,
     /// `CORRUPT` alarms, which this project calls fences. While any is set, no key can change.
     fences: Alarms,
+    /// When each recent revision was created, and by whom.
+    authors: Authors,
+    /// The change of the last command, until [`Maintenance::note_sender`] names its author.
+    unattributed: Option<Unattributed>,
     /// Log index of the last applied command.
     index: Index,
     /// Whether leases have expired by a command since the last history compaction.
@@ -142,6 +152,15 @@ pub struct Store {
     awaited_bytes: AtomicU64,
     /// The cluster times of a sample of revisions, which are used to compact the history by age.
     revision_times: RevisionTimes,
+}
+
+/// Revisions that a client's command has just created.
+#[derive(Debug)]
+struct Unattributed {
+    /// The store's revision before the command.
+    before: u64,
+    date_ms: u64,
+    cause: Cause,
 }
 
 /// Size limits of a store.
@@ -344,8 +363,34 @@ impl Store {
             Query::Range(range) => return self.map.range(range),
             Query::Events { keys, after, skip } => return self.map.events(keys, after, skip),
             Query::Count => StoreAnswer::Count(self.messages.count()),
+            Query::Attributions { revisions, with_authors } => {
+                let find = self.find_attributions(revisions, with_authors);
+                return Answering::Slow(Box::new(|| StoreAnswer::Attributions(find())));
+            }
         };
         Answering::Done(answer)
+    }
+
+    /// Returns a function that answers a [`Query::Attributions`]. It needs up to 20 µs for each
+    /// revision, and no lock.
+    pub fn find_attributions(
+        &self,
+        revisions: Vec<u64>,
+        with_authors: bool,
+    ) -> impl FnOnce() -> Vec<Option<Attribution>> + Send + use<> {
+        self.authors.find(revisions, with_authors)
+    }
+
+    /// Notes that `entry` has created the revisions after `before`, if there are any.
+    fn attribute<C>(&mut self, entry: &Entry<C>, before: u64, cause: Cause) {
+        // Version 0.6.0 knows no authors, and the states of all members must be equal.
+        if before < self.map.revision && entry.version >= 1 {
+            let date_ms = entry.date_ms;
+            self.unattributed = Some(Unattributed { before, date_ms, cause });
+            if cause == Cause::LeaseExpired {
+                self.note_sender("", None);
+            }
+        }
     }
 
     /// Returns `true` if a fence is set. Clients then cannot change keys, leases or the history, and
@@ -383,6 +428,7 @@ impl Store {
             files: None,
             alarms: self.alarms.clone(),
             fences: self.fences.clone(),
+            authors: self.authors.clone(),
             timed_leases: self.leases().timed(),
         }
     }
@@ -415,6 +461,8 @@ impl StateMachine for Store {
     /// any I/O error from the store's files.
     fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
         self.index = entry.id.index;
+        self.unattributed = None;
+        let before = self.map.revision;
 
         // Fast path: most commands are a single put, which is parsed without copying.
         if let Some((key, value)) = parse_single_put(&entry.command)
@@ -422,6 +470,7 @@ impl StateMachine for Store {
         {
             *self.rejected_bytes.get_mut() = 0;
             let revision = self.map.apply_put(key, value)?;
+            self.attribute(&entry, before, Cause::Write);
             self.record_time(entry.time_ms);
             return Ok(encode_txn(revision, true, &[Done::Put]));
         }
@@ -437,6 +486,11 @@ impl StateMachine for Store {
         if command.is_ok() && entry.command.first() == Some(&TIMER_FORMAT) {
             self.map.leases.write().take_over(term, now);
         }
+        let cause = match command {
+            Ok(Command::ExpireLeases(_)) => Cause::LeaseExpired,
+            Ok(Command::RevokeLease(_)) => Cause::LeaseRevoked,
+            _ => Cause::Write,
+        };
         let answer = match command {
             Ok(Command::Message(text)) => return Ok(self.append_message(&text)),
             Ok(Command::Txn(txn))
@@ -481,6 +535,7 @@ impl StateMachine for Store {
             }
             Err(rejection) => StoreAnswer::Rejected(rejection),
         };
+        self.attribute(&entry, before, cause);
         self.record_time(entry.time_ms);
         Ok(answer.encode())
     }
@@ -498,7 +553,9 @@ impl StateMachine for Store {
     /// Removes the expired leases and deletes their keys.
     fn wake(&mut self, entry: Entry<()>) -> io::Result<()> {
         let ended = self.leases().ended(entry.time_ms);
+        let before = self.map.revision;
         self.map.end_leases(ended)?;
+        self.attribute(&entry, before, Cause::LeaseExpired);
         self.record_time(entry.time_ms);
         Ok(())
     }
@@ -655,6 +712,13 @@ impl Queries for Store {
 impl Maintenance for Store {
     fn revision(&self) -> u64 {
         self.map.revision
+    }
+
+    fn note_sender(&mut self, user: &str, address: Option<IpAddr>) {
+        if let Some(Unattributed { before, date_ms, cause }) = self.unattributed.take() {
+            self.authors.record((before, self.map.revision), date_ms, (cause, user, address));
+        }
+        self.authors.forget_old(self.map.oldest);
     }
 
     /// Returns the line that the messages `count` and `print` produce.

@@ -115,6 +115,9 @@ pub(crate) fn permits_query(permissions: &Permissions, query: &Query) -> bool {
         Query::Range(range) => range.keys.scope(),
         Query::Events { keys, .. } => keys.scope(),
         Query::Count => Scope::Log,
+        // Administrators are not checked here. Any user can find out when revisions are created by
+        // polling, so the dates are no secret.
+        Query::Attributions { with_authors, .. } => return !with_authors,
     };
     permissions.allow(Access::Read, &scope)
 }

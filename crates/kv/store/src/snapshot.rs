@@ -15,8 +15,9 @@
 //! ...      NOSPACE alarms (see alarms.rs)
 //! ...      fences, which are CORRUPT alarms
 //! piece    reserved, and empty (see too_old.rs)
-//! u64      number of leases that the leader times (see mvcc/leases.rs)
-//! u64s     if there are any: the term of that leader, and their IDs
+//! u64      number of leases that the leader times (see mvcc/leases.rs), plus 2^63 if there are authors
+//! u64s     if there are any such leases: the term of that leader, and their IDs
+//! ...      if there are authors: their blocks (see authors.rs)
 //! ```
 
 use std::io::{self, BufReader, Read, Write};
@@ -26,6 +27,7 @@ use bytes::Bytes;
 use raftwright_replica::{ListedFile, Snapshot, StateFiles, Term};
 
 use crate::alarms::Alarms;
+use crate::authors::Authors;
 use crate::lsm::Storage;
 use crate::message_files::{MessageFiles, has_messages};
 use crate::messages::Messages;
@@ -37,6 +39,9 @@ use crate::{Store, too_old};
 const FORMAT: u8 = 4;
 /// First byte of a checkpoint.
 pub(crate) const CHECKPOINT_FORMAT: u8 = 6;
+
+/// The bit that announces the authors. Version 0.6.0 can read a snapshot without it.
+const HAS_AUTHORS: u64 = 1 << 63;
 
 /// Buffer size in bytes for reading a snapshot.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -52,6 +57,7 @@ pub(crate) struct StoreSnapshot {
     pub(crate) files: Option<CheckpointFiles>,
     pub(crate) alarms: Alarms,
     pub(crate) fences: Alarms,
+    pub(crate) authors: Authors,
     pub(crate) timed_leases: (Term, Vec<u64>),
 }
 
@@ -99,11 +105,13 @@ impl StoreSnapshot {
         self.fences.write(to)?;
         write_piece(to, &[])?;
         let (term, ids) = &self.timed_leases;
-        to.write_all(&(ids.len() as u64).to_le_bytes())?;
+        let flag = if self.authors.is_empty() { 0 } else { HAS_AUTHORS };
+        to.write_all(&(ids.len() as u64 | flag).to_le_bytes())?;
         if !ids.is_empty() {
             to.write_all(&term.0.to_le_bytes())?;
         }
-        ids.iter().try_for_each(|id| to.write_all(&id.to_le_bytes()))
+        ids.iter().try_for_each(|id| to.write_all(&id.to_le_bytes()))?;
+        if self.authors.is_empty() { Ok(()) } else { self.authors.write(to) }
     }
 }
 
@@ -158,7 +166,8 @@ pub(crate) fn read_after_messages(
     let alarms = Alarms::read(from)?;
     let fences = Alarms::read(from)?;
     too_old::reject_if(!from.piece()?.is_empty())?;
-    let timed_count = from.u64()?;
+    let count_and_flag = from.u64()?;
+    let timed_count = count_and_flag & !HAS_AUTHORS;
     if timed_count > 0 {
         map.leases.write().take_over(Term(from.u64()?), 0);
     }
@@ -167,6 +176,8 @@ pub(crate) fn read_after_messages(
             return Err(corruption_error("a timer has no lease of its own"));
         }
     }
+    let has_authors = count_and_flag & HAS_AUTHORS != 0;
+    let authors = if has_authors { Authors::read(from, map.revision)? } else { Authors::default() };
     from.end()?;
-    Ok(Store { map, alarms, fences, storage: Arc::clone(storage), ..Store::default() })
+    Ok(Store { map, alarms, fences, authors, storage: Arc::clone(storage), ..Store::default() })
 }

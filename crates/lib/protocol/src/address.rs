@@ -417,3 +417,21 @@ fn is_host(host: &str) -> bool {
         && host.split('.').all(|label| !label.is_empty() && !label.starts_with('-'))
         && host.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'))
 }
+
+/// Calls `write` with the 4 or 16 bytes of an IP address, in network order.
+pub fn with_ip_bytes<T>(address: IpAddr, write: impl FnOnce(&[u8]) -> T) -> T {
+    match address {
+        IpAddr::V4(address) => write(&address.octets()),
+        IpAddr::V6(address) => write(&address.octets()),
+    }
+}
+
+/// Decodes what [`with_ip_bytes`] has produced. Returns `None` for any other length.
+#[must_use]
+pub fn ip_from_bytes(bytes: &[u8]) -> Option<IpAddr> {
+    if let Ok(octets) = <[u8; 4]>::try_from(bytes) {
+        return Some(octets.into());
+    }
+    let Ok(octets) = <[u8; 16]>::try_from(bytes) else { return None };
+    Some(octets.into())
+}

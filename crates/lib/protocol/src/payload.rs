@@ -10,7 +10,9 @@
 //! cluster time in ms      u64
 //! wall-clock time in ms   u64
 //! user                    u128       omitted for Kind::COMMAND, whose user is root
-//! idempotency key         36 bytes   only for Kind::KEYED_COMMAND and Kind::REJECTED_COMMAND
+//! layout                  u8         only for Kind::ADDRESSED_COMMAND: 4 or 16, plus 128 if a key follows
+//! client's IP address     4 or 16    only for Kind::ADDRESSED_COMMAND
+//! idempotency key         36 bytes   for Kind::KEYED_COMMAND and Kind::REJECTED_COMMAND, or by layout
 //! command                 the remaining bytes
 //! ```
 //!
@@ -36,10 +38,13 @@
 //! cluster time (u64), followed by a [`BackupChange`] as protobuf. A verification result and
 //! [member metadata](crate::member_data) are JSON.
 
+use std::net::IpAddr;
+
 use bytes::{Buf, Bytes};
 use raftwright_core::Membership;
 use raftwright_log::Kind;
 
+use crate::address::ip_from_bytes;
 use crate::backup::BackupChange;
 use crate::format::FormatChange;
 use crate::member_data::{DataByMember, decode_member_data};
@@ -52,11 +57,12 @@ use crate::{ClientId, IdempotencyKey, Reason, RequestName};
 /// Size of the header of a command, in bytes.
 pub const COMMAND_HEADER_BYTES: usize = 40;
 
-/// Size of the header of a command that includes a user, in bytes.
-pub const USER_COMMAND_HEADER_BYTES: usize = 56;
+/// Size of the header of a command that includes a user, an IPv6 address and an idempotency key, in
+/// bytes.
+pub const COMMAND_HEADER_BYTES_MAX: usize = COMMAND_HEADER_BYTES + 16 + 17 + CommandKey::BYTES;
 
-/// Size of the header of a command that includes an idempotency key, in bytes.
-pub const KEYED_COMMAND_HEADER_BYTES: usize = USER_COMMAND_HEADER_BYTES + CommandKey::BYTES;
+/// The bit in the layout byte of a `Kind::ADDRESSED_COMMAND` that announces an idempotency key.
+pub const LAYOUT_HAS_KEY: u8 = 0x80;
 
 /// The idempotency key in a log entry, encoded as `key hash [16] | retention in ms u32 | command
 /// hash [16]`.
@@ -129,6 +135,9 @@ pub enum Payload {
         time: EntryTime,
         /// The user who sent the command.
         user: UserId,
+        /// The client's IP address. `None` before format version 4, and for a command from inside a
+        /// member's process.
+        address: Option<IpAddr>,
         /// The idempotency key, if the caller provided one.
         key: Option<CommandKey>,
         /// The command, as the client sent it.
@@ -210,7 +219,7 @@ impl Payload {
                 Ok(membership) => Ok(Self::Membership(Box::new(membership))),
                 Err(error) => Err(format!("a configuration that cannot be decoded ({error})")),
             },
-            Kind::COMMAND | Kind::USER_COMMAND | Kind::KEYED_COMMAND => {
+            Kind::COMMAND | Kind::USER_COMMAND | Kind::KEYED_COMMAND | Kind::ADDRESSED_COMMAND => {
                 decode_command(kind, payload)
                     .ok_or_else(|| "a command with an incomplete or invalid header".into())
             }
@@ -247,6 +256,7 @@ pub fn time_of(kind: Kind, mut payload: &[u8]) -> Option<EntryTime> {
         Kind::COMMAND
         | Kind::USER_COMMAND
         | Kind::KEYED_COMMAND
+        | Kind::ADDRESSED_COMMAND
         | Kind::REJECTED_COMMAND
         | Kind::ADMIN => {
             let [_, _, _, cluster_ms, date_ms] = take_numbers(&mut payload)?;
@@ -267,10 +277,14 @@ fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
         Kind::COMMAND => UserId::ROOT,
         _ => UserId(rest.try_get_u128_le().ok()?),
     };
-    let key = match kind {
-        Kind::KEYED_COMMAND | Kind::REJECTED_COMMAND => Some(CommandKey::take(&mut rest)?),
-        _ => None,
-    };
+    let mut has_key = matches!(kind, Kind::KEYED_COMMAND | Kind::REJECTED_COMMAND);
+    let mut address = None;
+    if kind == Kind::ADDRESSED_COMMAND {
+        let layout = rest.try_get_u8().ok()?;
+        has_key = layout & LAYOUT_HAS_KEY != 0;
+        address = Some(ip_from_bytes(rest.split_off(..usize::from(layout & !LAYOUT_HAS_KEY))?)?);
+    }
+    let key = if has_key { Some(CommandKey::take(&mut rest)?) } else { None };
     let bytes = payload.slice(payload.len() - rest.len()..);
     Some(match kind {
         Kind::ADMIN => {
@@ -281,7 +295,7 @@ fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
             let (key, reason) = (key?, serde_json::from_slice(&bytes).ok()?);
             Payload::RejectedCommand { position: position?, time, user, key, reason }
         }
-        _ => Payload::Command { position, time, user, key, bytes },
+        _ => Payload::Command { position, time, user, address, key, bytes },
     })
 }
 

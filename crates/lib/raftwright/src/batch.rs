@@ -175,6 +175,7 @@ mod tests {
             client: LocalClient::Requests(2),
             user: UserId::ROOT,
             timeout: 5000,
+            address: None,
             wants_token: true,
             applies_locally: false,
             sharers: 0,

@@ -91,6 +91,7 @@ pub(crate) enum ReactorEvent {
 
 /// A request from the application that embeds this node.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each call an allocation")]
 pub(crate) enum NodeRequest {
     /// Run a client operation, such as a write or a read.
     Submit(Submission),

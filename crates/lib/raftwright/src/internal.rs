@@ -4,13 +4,16 @@
 //! **This module is not part of the API,** and may change in any release.
 
 use std::io::{self, Read};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftwright_log::RealDisk;
 use raftwright_protocol::client_core::{ClientError, Op};
+use raftwright_protocol::health::Finding;
 use raftwright_protocol::users::{AdminCommand, UsersView};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{
@@ -43,8 +46,9 @@ pub use crate::clients::tunnel::{Tunnel, TunnelConnection, TunnelFuture};
 use crate::event::NodeRequest;
 pub use crate::faults::Faults;
 pub use crate::health::BoundedRequests;
+pub use crate::incidents::LineLimit;
 pub use crate::metrics::MetricsPage;
-pub use crate::monitor::{KEY_BYTES, Monitor, RecordedCall};
+pub use crate::monitor::{AuditEnd, KEY_BYTES, Monitor, RecordedCall};
 pub use crate::net::dial::DialError;
 pub use crate::net::foreign_peers::ForeignPeers;
 pub use crate::net::rendezvous::{Rendezvous, Responder};
@@ -124,6 +128,12 @@ impl<M: StateMachine> Node<M> {
     #[must_use]
     pub fn as_user(&self, user: UserId) -> Self {
         self.with(|admin| admin.user = user)
+    }
+
+    /// Returns a handle whose writes are attributed to a remote client at `address`.
+    #[must_use]
+    pub fn for_address(&self, address: IpAddr) -> Self {
+        self.with(|admin| admin.address = Some(address.to_canonical()))
     }
 
     /// Returns the user that this handle acts as.
@@ -291,6 +301,24 @@ impl<M: StateMachine> Node<M> {
     /// fit into one size-limited report.
     pub fn set_gauge(&self, name: &'static str, value: u64) {
         self.shared.observed.set_gauge(name, value);
+    }
+
+    /// Logs each finding when it begins and when it ends, and remembers it for `raft why`. Call this
+    /// once per second with all current findings.
+    pub fn follow_findings(&self, findings: Vec<Finding>) {
+        self.shared.observed.follow_findings(findings);
+    }
+
+    /// Returns the longest write to the log and the longest job of the state machine since `start`.
+    /// Those below 5 ms count as zero.
+    #[must_use]
+    pub fn delays_since(&self, start: Instant) -> (Duration, Duration) {
+        self.shared.observed.delays_since(start)
+    }
+
+    /// Sets or clears the problem of the audit log, which then appears in this node's status.
+    pub fn set_audit_error(&self, error: Option<String>) {
+        *crate::threads::lock(&self.shared.observed.audit_error) = error;
     }
 
     /// Installs a monitor. The node reports all later requests from remote clients to the monitor,

@@ -42,6 +42,7 @@ mod faults;
 mod feed;
 mod handle;
 mod health;
+mod incidents;
 #[doc(hidden)]
 pub mod internal;
 mod join;

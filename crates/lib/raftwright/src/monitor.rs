@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use bytes::Bytes;
-use raftwright_protocol::UserId;
+use raftwright_protocol::{Answer, Request, UserId};
 use serde_json::Value;
 
 /// Maximum number of bytes of a key that a [`RecordedCall`] stores.
@@ -28,6 +28,12 @@ pub trait Monitor: Debug + Send + Sync {
     /// Records one client's requests that have just completed, or whose connection has closed.
     fn record(&self, user: UserId, address: IpAddr, calls: &[RecordedCall]);
 
+    /// Returns the function to call at the end of `request`, if it belongs in an audit log.
+    fn begin_audit(&self, request: &Request) -> Option<AuditEnd>;
+
+    /// Records that a connection was denied. `text` has the address and the reason.
+    fn audit_denial(&self, text: &str);
+
     /// Records that `requests` requests from busy clients were delayed by fair scheduling.
     fn record_delays(&self, requests: u64);
 
@@ -38,6 +44,10 @@ pub trait Monitor: Debug + Send + Sync {
     /// report is limited to 450 KiB of JSON.
     fn report(&self, seconds: u32, done: Box<dyn FnOnce(Value) + Send>);
 }
+
+/// Receives the user and the address of an audited request, and its answer. There is no answer if
+/// the connection has closed first.
+pub type AuditEnd = Box<dyn FnOnce(UserId, IpAddr, Option<&Answer>) + Send>;
 
 /// The measurements for one client request. A `RecordedCall` does not keep the request's buffers alive.
 #[derive(Clone, Debug)]

@@ -12,13 +12,16 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use raftwright_core::{NodeId, Term};
 use raftwright_log::Space;
+use raftwright_protocol::diagnosis::PastFinding;
 use raftwright_protocol::fill;
+use raftwright_protocol::health::Finding;
 use raftwright_protocol::report::RecentEvent;
 use raftwright_protocol::report::host::{Host, Resource};
 use raftwright_protocol::stats::{Counters, Durations, Stats};
 use raftwright_replica::notice::Notice;
 use tokio::sync::watch;
 
+use crate::incidents::{Delays, Incidents, LineLimit};
 use crate::notice;
 use crate::threads::lock;
 
@@ -38,6 +41,9 @@ const PERCENTILE_MIN: u64 = 100;
 
 /// Upper limit of recorded latencies: an hour, in microseconds.
 const LATENCY_MAX_US: u64 = 3_600_000_000;
+
+/// As in etcd, a sync of the log that takes longer than this is logged.
+const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// Counters and events of a node, shared by its threads.
 #[derive(Debug)]
@@ -59,7 +65,16 @@ pub(crate) struct Observed {
     pub(crate) syncs: Latencies,
     pub(crate) requests: Latencies,
     sync_durations: Durations<AtomicU64>,
-    pub(crate) apply_durations: Durations<AtomicU64>,
+    apply_durations: Durations<AtomicU64>,
+    sync_delays: Delays,
+    apply_delays: Delays,
+    slow_sync_lines: LineLimit,
+    /// Limits the lines about changes of users, roles and members. The limit is high, so that a
+    /// script that creates many users does not hide the one change that matters.
+    pub(crate) admin_lines: LineLimit,
+    incidents: Mutex<Incidents>,
+    /// See [`Stats::audit_error`].
+    pub(crate) audit_error: Mutex<Option<String>>,
     /// When the current WAL write began, in microseconds since the node started. Zero if no write
     /// is in progress.
     log_write_since_us: AtomicU64,
@@ -165,6 +180,12 @@ impl Observed {
             requests: Latencies::new(),
             sync_durations: Durations::default(),
             apply_durations: Durations::default(),
+            sync_delays: Delays::default(),
+            apply_delays: Delays::default(),
+            slow_sync_lines: LineLimit::new("slow writes to the log", 3),
+            admin_lines: LineLimit::new("changes of users, roles or members", 1000),
+            incidents: Mutex::default(),
+            audit_error: Mutex::default(),
             log_write_since_us: AtomicU64::new(0),
             state_version: watch::Sender::new(0),
             applied: watch::Sender::new(0),
@@ -206,6 +227,52 @@ impl Observed {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.sync_durations.record(took);
         self.syncs.record([micros]);
+        self.sync_delays.record(took);
+        if took > SLOW_SYNC && self.slow_sync_lines.admit() {
+            let ms = took.as_millis();
+            let text = format!("slow disk: a write to the log took {ms} ms, including its fsync");
+            notice::emit(&Notice::Warning(text));
+        }
+    }
+
+    /// Records the duration of a job in which the state machine has applied entries.
+    pub(crate) fn record_apply(&self, took: Duration) {
+        self.apply_durations.record(took);
+        self.apply_delays.record(took);
+    }
+
+    /// Returns the longest write to the log, which may still be in progress, and the longest job of
+    /// the state machine since `start`.
+    pub(crate) fn delays_since(&self, start: Instant) -> (Duration, Duration) {
+        let writing = Duration::from_millis(self.log_write_ms());
+        (self.sync_delays.longest_since(start).max(writing), self.apply_delays.longest_since(start))
+    }
+
+    /// Returns for how long the current write to the log has been in progress, or 0.
+    fn log_write_ms(&self) -> u64 {
+        match self.log_write_since_us.load(Ordering::Relaxed) {
+            0 => 0,
+            since => self.now_us().saturating_sub(since) / 1000,
+        }
+    }
+
+    /// Logs the findings that have begun or ended, and adds them to the recent events.
+    pub(crate) fn follow_findings(&self, findings: Vec<Finding>) {
+        let lines = lock(&self.incidents).update(Instant::now(), findings);
+        for line in lines {
+            self.record_event("problem", line.to_string(), None);
+            notice::emit(&line);
+        }
+    }
+
+    /// Logs how many lines the rate limits have dropped.
+    pub(crate) fn report_dropped_lines(&self) {
+        self.slow_sync_lines.report_dropped();
+        self.admin_lines.report_dropped();
+    }
+
+    pub(crate) fn past_findings(&self) -> Vec<PastFinding> {
+        lock(&self.incidents).past(Instant::now())
     }
 
     /// Adds an event to the node's recent events, and drops the oldest one if there are too many.
@@ -289,10 +356,6 @@ impl Observed {
         let syncs = self.syncs.recent();
         let has_enough_syncs = syncs.len() >= PERCENTILE_MIN;
         let requests = self.requests.recent();
-        let log_write_ms = match read(&self.log_write_since_us) {
-            0 => 0,
-            since => self.now_us().saturating_sub(since) / 1000,
-        };
         fill!(Stats {
             uptime_ms: self.now_us() / 1000,
             run_id: self.run_id,
@@ -310,7 +373,8 @@ impl Observed {
             disk_used: read(&self.disk_used),
             disk_free: Space::from_limit(read(&self.disk_free)).known(),
             disk_size: Space::from_limit(read(&self.disk_size)).known(),
-            log_write_ms,
+            log_write_ms: self.log_write_ms(),
+            audit_error: lock(&self.audit_error).clone(),
             host: self.host(),
             data_dir: self.dir.display().to_string(),
             gauges: lock(&self.gauges).clone()

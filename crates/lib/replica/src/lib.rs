@@ -26,6 +26,8 @@ pub use raftwright_log::{
     ListedFile, Space, Span, StateFile, StateFileWriter, StateFiles, Writing, disk_budget, is_full,
     lacks_descriptors,
 };
+#[doc(hidden)]
+pub use raftwright_protocol::address::{ip_from_bytes, with_ip_bytes};
 pub use raftwright_protocol::report::files::FileStats;
 pub use raftwright_protocol::stats::Usage;
 pub use raftwright_protocol::users::{Access, Permission, Permissions, Scope, end_of_prefix};

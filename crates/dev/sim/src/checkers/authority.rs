@@ -93,6 +93,8 @@ impl AuthorityChecker {
             Query::Range(range) => rights.allow_keys(Access::Read, &range.keys),
             Query::Events { keys, .. } => rights.allow_keys(Access::Read, keys),
             Query::Count => rights.allow_log(Access::Read),
+            // The user with limited rights is never an administrator.
+            Query::Attributions { with_authors, .. } => !with_authors,
         };
         if !is_allowed {
             return Err(format!("the user read {query:?} at entry {applied} without permission"));

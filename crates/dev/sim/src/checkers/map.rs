@@ -382,7 +382,7 @@ impl MapModel {
         let (oldest, newest) = (self.oldest_revision(applied), self.revision_at(applied));
         let compacted = StoreAnswer::Rejected(StoreRejection::Compacted { oldest });
         Some(match query {
-            Query::Count => return None,
+            Query::Count | Query::Attributions { .. } => return None,
             Query::Events { skip: 1.., .. } => return None,
             Query::Range(range) => match range.revision {
                 revision if revision > newest => {

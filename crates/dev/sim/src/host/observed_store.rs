@@ -14,6 +14,7 @@
 
 use std::cell::RefCell;
 use std::io::{self, Read, Write};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -26,8 +27,8 @@ use raftwright_replica::{
     StateFiles, StateMachine, StateView, StoredCheckpoint,
 };
 use raftwright_store::{
-    COMPACT_FORMAT, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Retention, Storage, Store,
-    StoreAnswer, StoreRejection, TIMER_FORMAT,
+    Attribution, COMPACT_FORMAT, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Retention,
+    Storage, Store, StoreAnswer, StoreRejection, TIMER_FORMAT,
 };
 
 use super::database::Database;
@@ -47,6 +48,8 @@ pub(crate) struct AppliedCommand {
     pub time_ms: u64,
     /// Checksum of the cluster times at which the alarm fired before this command.
     pub wakes: u32,
+    /// What the store knew about its newest revision after the command.
+    pub attribution: Option<Attribution>,
 }
 
 /// The command version in which the simulated application added leases and history compaction. The
@@ -213,7 +216,8 @@ impl ObservedState {
     }
 
     fn record(&mut self, at: LogId, command: Bytes, response: Bytes, time_ms: u64) {
-        let seen = AppliedCommand { at, command, response, time_ms, wakes: self.wakes };
+        let seen =
+            AppliedCommand { at, command, response, time_ms, wakes: self.wakes, attribution: None };
         Arc::make_mut(&mut self.trail).push(CommandSummary::of(&seen));
         self.activity.seen.push(seen);
     }
@@ -553,6 +557,16 @@ impl Queries for ObservedStore {
 impl Maintenance for ObservedStore {
     fn revision(&self) -> u64 {
         lock(&self.state).store.revision()
+    }
+
+    fn note_sender(&mut self, user: &str, address: Option<IpAddr>) {
+        let state = &mut *lock(&self.state);
+        state.store.note_sender(user, address);
+        // Ask the store, so that the checkers compare what `raft history` would show.
+        let attribution =
+            state.store.find_attributions(vec![state.store.revision()], true)().remove(0);
+        let seen = state.activity.seen.last_mut().expect("a command has just been applied");
+        seen.attribution = attribution;
     }
 
     fn output(&self, command: &Bytes) -> Option<Show> {

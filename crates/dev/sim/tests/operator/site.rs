@@ -26,7 +26,8 @@ const TICK_MS: u64 = 20;
 const DELAY_MAX_MS: u64 = 60;
 /// The time after which a connection to a silent machine breaks.
 const SILENCE_MS: u64 = 2 * T;
-const CREDENTIAL: Credential = Credential { key: None, user: UserId::ROOT, lacks_secret: false };
+const CREDENTIAL: Credential =
+    Credential { key: None, user: UserId::ROOT, lacks_secret: false, address: None };
 
 /// A machine. Its address is only a setting: [`Site::names`] decides who answers there.
 pub(super) struct Host {

@@ -6,6 +6,7 @@
 
 pub mod api;
 pub(crate) mod args;
+mod audit_log;
 mod config;
 pub(crate) mod errors;
 mod joining;
@@ -30,6 +31,7 @@ use crate::host::signals;
 use crate::output::Printer;
 use crate::route::Route;
 use args::ServerArgs;
+use audit_log::AuditSettings;
 use errors::service_problem;
 use log::{Log, LogFormat, LogOutput};
 use notices::Notices;
@@ -41,6 +43,7 @@ pub const PRINT_BYTES_ON_TERMINAL: u64 = 4096;
 /// The settings that apply to the server's process, as opposed to the server's own [`Config`].
 pub(crate) struct ServerProcess {
     log: Log,
+    audit: AuditSettings,
     /// Prints the state machine's output, such as that of the `print` message. If this is `None`,
     /// that output goes to the log.
     output: Option<Printer>,
@@ -65,6 +68,7 @@ impl ServerProcess {
         let is_json = args.options.log_format == Some(LogFormat::Json) && !args.is_classic;
         Self {
             log: Log::new(args, route, context.output),
+            audit: AuditSettings::of(&args.options),
             output: (!is_json || context.output.format.is_json()).then_some(context.output),
             until_stdin_closes: args.until_stdin_closes,
         }
@@ -139,7 +143,14 @@ impl ServerProcess {
                 }
             })),
         };
-        let result = Service::start_with(config.clone(), hooks).and_then(Service::wait);
+        let audit_log = self.audit.start()?;
+        let mut audited = config.clone();
+        audited.api.audit_log.clone_from(&audit_log);
+        let result = Service::start_with(audited, hooks).and_then(Service::wait);
+        if audit_log.is_some_and(|log| !log.close(notices::FLUSH_TIMEOUT)) {
+            notices
+                .note("warning: the last lines of the audit log are lost, because its disk hangs");
+        }
         result.map_err(|error| service_problem(error, config, &self.log.route))
     }
 }

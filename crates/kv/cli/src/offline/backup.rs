@@ -39,10 +39,10 @@ pub(crate) struct PointArgs {
     /// For a continuous backup: use the state at this time, such as 2027-01-31T14:05:00Z,
     /// '2027-01-31 15:05' or '10m ago' [default: the newest state]
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "to_revision")]
-    to_time: Option<u64>,
+    pub(crate) to_time: Option<u64>,
     /// For a continuous backup: use the state after the log entry with this index
     #[arg(long, value_name = "INDEX", conflicts_with_all = ["to_time", "to_revision"])]
-    to_index: Option<u64>,
+    pub(crate) to_index: Option<u64>,
     /// ID of the backup to use; `raft backup ls` lists the IDs [default: the only current backup]
     #[arg(long, value_name = "ID")]
     pub(crate) backup_id: Option<String>,

@@ -10,9 +10,11 @@ use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Consistency, UserId};
 use raftwright_store::Store;
 
+use crate::audit::Event;
 use crate::messages::ResponseHeader;
 use crate::method::Method;
 use crate::services::Etcd;
+use crate::slow_calls::note_cluster_answer;
 use crate::top::Load;
 
 /// This bit is set in the reported cluster ID so that the ID always has 16 hexadecimal digits.
@@ -52,6 +54,7 @@ impl Backend for Etcd {
     async fn write(&self, command: Bytes) -> Result<Bytes, ClientError> {
         let counted = self.counters.begin_write();
         let response = self.writer().write(command).await;
+        note_cluster_answer();
         let is_unavailable =
             |error: &ClientError| Status::from(error.clone()).code == Code::Unavailable;
         counted.end(response.as_ref().is_err_and(is_unavailable));
@@ -71,6 +74,10 @@ impl Backend for Etcd {
         consistency: Consistency,
         read: impl FnOnce(&Store) -> T,
     ) -> Result<T, ClientError> {
+        let read = |store: &Store| {
+            note_cluster_answer();
+            read(store)
+        };
         self.node.read_inline_for_any_user(consistency, read).await
     }
 
@@ -95,7 +102,11 @@ impl Backend for Etcd {
             Observation::LeasesRenewed(count) => {
                 self.leases_renewed.fetch_add(count as u64, Ordering::Relaxed);
             }
-            Observation::WatchRequested { key, bytes } => {
+            Observation::WatchRequested { key, end, bytes } => {
+                if let Some(log) = self.options.audit_log.as_ref().filter(|log| log.includes(true))
+                {
+                    log.add(&self.client.user, &self.client.address, Event::of_watcher(key, end));
+                }
                 let load = Load { calls: 1, received_bytes: bytes as u64, ..Load::default() };
                 self.record_messages("WatchCreate", key, load);
             }

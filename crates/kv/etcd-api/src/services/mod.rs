@@ -24,6 +24,7 @@ pub(crate) mod lock;
 pub(crate) mod maintenance;
 pub(crate) mod request_limits;
 
+use std::cell::Cell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -57,6 +58,7 @@ use crate::services::health::Phase;
 use crate::services::lock::without_code;
 use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
 use crate::services::request_limits::OPERATION_BYTES;
+use crate::slow_calls::CLUSTER_ANSWERED;
 use crate::top::{ClientName, Collector, Recorder, Recording};
 
 /// How often the gauges in the node's status are updated.
@@ -134,7 +136,7 @@ pub struct Shared {
     /// Call statistics for this server.
     call_counts: CallCounts,
     /// Builds the reports of `raft top`.
-    collector: Arc<Collector>,
+    pub(crate) collector: Arc<Collector>,
 }
 
 /// Current values of the metrics about the store and its watchers.
@@ -152,6 +154,8 @@ pub struct Counts {
     pub slow_watchers: usize,
     /// Number of watch streams on this server.
     pub watch_streams: usize,
+    /// Number of lines that the audit log has lost.
+    pub audit_lines_lost: u64,
     /// The newest revision.
     pub revision: u64,
     /// The revision of the last compaction, or 0.
@@ -229,7 +233,8 @@ impl Etcd {
 
     /// Returns a handle for a new connection whose client has not authenticated yet.
     pub(crate) fn for_connection(&self, account: Arc<Account>, address: IpAddr) -> Self {
-        let (node, caller) = (self.node.for_new_client(), Arc::new(Caller::new(account, address)));
+        let node = self.node.for_new_client().for_address(address);
+        let caller = Arc::new(Caller::new(account, address));
         Self { node, caller, ..self.clone() }.as_user(UserId::ANONYMOUS)
     }
 
@@ -274,6 +279,7 @@ impl Etcd {
             watchers: self.handlers.watchers(),
             slow_watchers: self.handlers.slow_watchers(),
             watch_streams: self.handlers.watch_streams(),
+            audit_lines_lost: self.options.audit_log.as_ref().map_or(0, |log| log.lost_lines()),
             auth_revision: self.node.users().revision().0,
             ..of_store
         })
@@ -333,7 +339,14 @@ impl Etcd {
         recording.set_request(method, &request);
         // The request may have arrived long after its headers.
         let etcd = self.authenticate(method).await?;
-        let response = etcd.dispatch(method, request).await?;
+        let timed = async {
+            let response = etcd.dispatch(method, request).await;
+            // A call that fails may have waited again after its last answer.
+            recording.details.cluster_answered =
+                CLUSTER_ANSWERED.with(Cell::get).filter(|_| response.is_ok());
+            response
+        };
+        let response = CLUSTER_ANSWERED.scope(Cell::new(None), timed).await?;
         // A member that was behind may have applied a change of the password during the read.
         if method.row().service == Service::Kv && response.is_read {
             etcd.authorize(etcd.login, method)?;

@@ -204,16 +204,31 @@ fn first_key_of_txn(mut txn: &[u8], depth: usize) -> Option<&[u8]> {
     }
 }
 
-/// Returns the contents of the first length-delimited field with the number `wanted`.
-fn find_field(mut message: &[u8], wanted: u32) -> Option<&[u8]> {
+/// Returns the contents of the length-delimited field with the number `wanted`. If the field is
+/// repeated, the last one counts, as it does when the message is decoded.
+pub(crate) fn find_field(mut message: &[u8], wanted: u32) -> Option<&[u8]> {
     // Stop at a malformed field. The request is rejected when it is decoded.
-    let mut fields = std::iter::from_fn(|| next_message(&mut message).ok()?);
-    fields.find(|(number, _)| *number == wanted).map(|(_, bytes)| bytes)
+    let fields = std::iter::from_fn(|| next_message(&mut message).ok()?);
+    fields.filter(|(number, _)| *number == wanted).last().map(|(_, bytes)| bytes)
+}
+
+/// Like [`find_field`], for an integer or a flag. A missing field is 0.
+pub(crate) fn find_number(mut message: &[u8], wanted: u32) -> u64 {
+    let mut found = 0;
+    while let Ok((number, kind)) = decode_key(&mut message) {
+        if (number, kind) == (wanted, WireType::Varint) {
+            let Ok(value) = decode_varint(&mut message) else { break };
+            found = value;
+        } else if skip_field(kind, number, &mut message, DecodeContext::default()).is_err() {
+            break;
+        }
+    }
+    found
 }
 
 /// Advances `message` past its next length-delimited field, and returns that field's number and
 /// contents. Skips fields of other wire types.
-fn next_message<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, Status> {
+pub(crate) fn next_message<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, Status> {
     while !message.is_empty() {
         let (number, kind) = decode_key(message).map_err(Status::malformed)?;
         if kind == WireType::LengthDelimited {

@@ -16,17 +16,20 @@ use std::time::{Duration, Instant};
 use std::{io, iter};
 
 use bytes::Bytes;
-use raftwright::internal::{Monitor, RecordedCall, spawn_thread};
+use raftwright::internal::{AuditEnd, LineLimit, Monitor, RecordedCall, spawn_thread};
 use raftwright::{Consistency, Node, block_on};
 use raftwright_handlers::client_name::ClientName;
-use raftwright_protocol::UserId;
+use raftwright_protocol::{Request, UserId};
 use raftwright_store::{MESSAGE_FORMAT, Query, SizeOf, Store, verb_and_key};
 use serde_json::Value;
 
 use super::recorder::{Recorder, SECONDS_MAX};
 use super::report::{Load, Report, Size, Sizes};
 use super::{Lag, Prefix, Ranking, Watched};
+use crate::audit::{AuditLog, Event};
+use crate::options::ApiOptions;
 use crate::services::Shared;
+use crate::slow_calls::{CallDetails, SlowCalls};
 use crate::{date_ms, locked};
 
 /// Maximum number of queued report requests. Further requests get no response.
@@ -54,7 +57,7 @@ type Done = Box<dyn FnOnce(Value) + Send>;
 type ReportRequest = (u32, Done);
 
 /// Collects statistics on all client calls to a server, in every protocol, and builds the reports
-/// for `raft top`.
+/// for `raft top`. It also passes the calls on the members' port to the logs.
 #[derive(derive_more::Debug)]
 pub struct Collector {
     node: Node<Store>,
@@ -67,6 +70,9 @@ pub struct Collector {
     own_recorder: Arc<Recorder>,
     /// Caches the name of the most recent native client.
     last_client: Mutex<Option<(UserId, IpAddr, Arc<ClientName>)>>,
+    pub(crate) slow_calls: Arc<SlowCalls>,
+    pub(crate) failed_logins: LineLimit,
+    audit_log: Option<Arc<AuditLog>>,
     /// The state of etcd's API, if the server serves it. Reports read the watchers from it.
     pub(crate) etcd: OnceLock<Weak<Shared>>,
     /// The request queue and the handle of the thread that builds reports. `None` after
@@ -79,7 +85,7 @@ impl Collector {
     ///
     /// # Errors
     /// Fails if the operating system cannot start another thread.
-    pub fn start(node: &Node<Store>) -> io::Result<Arc<Self>> {
+    pub fn start(node: &Node<Store>, options: &ApiOptions) -> io::Result<Arc<Self>> {
         let started = Instant::now();
         let epoch = started.checked_sub(Duration::from_millis(date_ms() % 1000)).unwrap_or(started);
         let own_recorder = Arc::new(Recorder::new(epoch));
@@ -91,6 +97,9 @@ impl Collector {
             recorders: Mutex::new(vec![Arc::clone(&own_recorder)]),
             own_recorder,
             last_client: Mutex::default(),
+            slow_calls: Arc::new(SlowCalls::new(node.clone(), options.slow_limits)),
+            failed_logins: LineLimit::new("failed logins", 20),
+            audit_log: options.audit_log.clone(),
             etcd: OnceLock::new(),
             reporter: Mutex::default(),
         });
@@ -108,6 +117,15 @@ impl Collector {
             drop(requests);
             // If the thread panicked, it has already reported the panic.
             let _ended = thread.join();
+        }
+    }
+
+    /// Logs how many lines the rate limits have dropped. Call this about once per second.
+    pub fn report_dropped_lines(&self) {
+        self.slow_calls.lines.report_dropped();
+        self.failed_logins.report_dropped();
+        if let Some(etcd) = self.etcd.get().and_then(Weak::upgrade) {
+            etcd.rejections.report_dropped();
         }
     }
 
@@ -239,6 +257,34 @@ impl Monitor for Collector {
             (user, address, ClientName::new(self.node.users().name(user), address, b"raft").into())
         });
         self.own_recorder.record(client, calls, Load { calls: 1, ..Load::default() });
+        let (details, now) = (CallDetails::default(), Instant::now());
+        for call in calls {
+            self.slow_calls.check(client, call, &details, now);
+        }
+    }
+
+    fn begin_audit(&self, request: &Request) -> Option<AuditEnd> {
+        let log = self.audit_log.as_ref()?;
+        let mut event = Event::default();
+        if !log.includes(event.describe_native(request)) {
+            return None;
+        }
+        // Keep the users as they are now, because the request may remove its own sender.
+        let (log, users) = (Arc::clone(log), self.node.users());
+        Some(Box::new(move |user, address, answer| {
+            if let Some(answer) = answer {
+                event.describe_answer(answer);
+            }
+            log.add(users.name(user), &address.to_canonical().to_string(), event);
+        }))
+    }
+
+    fn audit_denial(&self, text: &str) {
+        if let Some(log) = &self.audit_log {
+            let mut event = Event::new("Raft/Connect".into());
+            event.set_result(text);
+            log.add("", "", event);
+        }
     }
 
     fn record_delays(&self, requests: u64) {

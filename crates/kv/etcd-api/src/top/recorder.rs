@@ -6,16 +6,18 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
-use raftwright::internal::RecordedCall;
+use raftwright::internal::{KEY_BYTES, RecordedCall};
 use raftwright_handlers::client_name::{ClientName, printable};
 use raftwright_handlers::read::lazy_message::LazyMessage;
 use raftwright_handlers::status::Status;
 
 use super::ranking::Amount;
 use super::report::{CallName, Calls, Load, SlowCall};
+use crate::audit::Event;
 use crate::method::Method;
 use crate::services::Etcd;
-use crate::services::request_limits::first_key;
+use crate::services::request_limits::{find_field, first_key};
+use crate::slow_calls::{CallDetails, SlowCalls};
 use crate::{date_ms, locked};
 
 /// How many seconds of call statistics are retained.
@@ -25,6 +27,9 @@ pub const SECONDS_MAX: u32 = 60;
 /// per thread and second. Load above this limit is recorded, because any client can claim to be the
 /// console.
 const CONSOLE_WEIGHT_MAX: u64 = 256 * 1024;
+
+/// A response of at least this many bytes counts as in progress until it has been sent.
+const LARGE_RESPONSE_BYTES: usize = 1 << 20;
 
 /// The call statistics of one thread, bucketed by the second in which each call finished.
 #[derive(Debug)]
@@ -58,14 +63,35 @@ struct Run {
     load: Load,
 }
 
-/// A call to etcd's API that is in progress. It is recorded when this guard is dropped, so calls
-/// that the client cancels are recorded too.
+/// A call to etcd's API that is in progress. When this guard is dropped, the call is recorded, checked
+/// for slowness and audited, so that also happens to calls that the client cancels.
 pub(crate) struct Recording<'a> {
     etcd: &'a Etcd,
     call: RecordedCall,
     count: Load,
     ended: Option<Instant>,
     is_of_console: bool,
+    pub(crate) details: CallDetails,
+    /// `false` if the call is slow by design, or if a [`Sending`] has taken over the check.
+    may_be_slow: bool,
+    /// The call's method and its line for the audit log, if it gets one.
+    audit: Option<Box<(Method, Event)>>,
+    /// The name for the audit log, if it is not that of the connection's client.
+    pub(crate) audit_user: Option<String>,
+}
+
+/// A large response that is being sent. Its call is checked for slowness when this is dropped.
+pub(crate) struct Sending {
+    slow_calls: Arc<SlowCalls>,
+    client: Arc<ClientName>,
+    call: RecordedCall,
+    details: CallDetails,
+}
+
+impl Drop for Sending {
+    fn drop(&mut self) {
+        self.slow_calls.check(&self.client, &self.call, &self.details, Instant::now());
+    }
 }
 
 impl Seconds {
@@ -176,7 +202,12 @@ impl Etcd {
     /// Starts recording a call.
     pub(crate) fn begin_recording(&self, method: Method) -> Recording<'_> {
         let began = (!method.waits()).then(Instant::now);
-        self.recording_of(RecordedCall::new(method.row().name, began))
+        let mut recording = self.recording_of(RecordedCall::new(method.row().name, began));
+        recording.may_be_slow = !method.is_slow_by_design() && !method.is_stream();
+        if self.options.audit_log.as_ref().is_some_and(|log| log.includes(method.only_reads())) {
+            recording.audit = Some(Box::new((method, Event::new(method.to_string()))));
+        }
+        recording
     }
 
     /// Starts recording a request that does not correspond to a gRPC method, such as `/version`.
@@ -186,7 +217,17 @@ impl Etcd {
 
     fn recording_of(&self, call: RecordedCall) -> Recording<'_> {
         let count = Load { calls: 1, ..Load::default() };
-        Recording { etcd: self, call, count, ended: None, is_of_console: false }
+        Recording {
+            etcd: self,
+            call,
+            count,
+            ended: None,
+            is_of_console: false,
+            details: CallDetails::default(),
+            may_be_slow: false,
+            audit: None,
+            audit_user: None,
+        }
     }
 
     /// Records a response on a stream without counting a request.
@@ -225,22 +266,68 @@ impl Recording<'_> {
     pub(crate) fn set_request(&mut self, method: Method, request: &[u8]) {
         self.call.received = request.len();
         self.call.set_key(first_key(method, request).unwrap_or_default());
+        self.details.received = Some(Instant::now());
+        if matches!(method, Method::Range | Method::RangeStream | Method::DeleteRange)
+            && let Some(end) = find_field(request, 2)
+        {
+            self.details.range_end = end[..end.len().min(KEY_BYTES)].into();
+        }
+
+        let (Some(log), Some(audit)) = (&self.etcd.options.audit_log, &mut self.audit) else {
+            return;
+        };
+        if !log.includes(audit.1.describe_request(method, request)) {
+            self.audit = None;
+        } else if method == Method::Authenticate {
+            self.audit_user = Some(self.etcd.name_in_login(request));
+        }
     }
 
     pub(crate) fn set_response(&mut self, response: &LazyMessage) {
         self.call.sent = response.len();
+        if let Some((method, event)) = self.audit.as_deref_mut() {
+            event.describe_response(*method, response.head());
+        }
+    }
+
+    /// Notes that the response has begun. For a large one, returns a guard that its body must keep.
+    pub(crate) fn begin_sending(&mut self) -> Option<Sending> {
+        if let Some((method, event)) = self.audit.as_deref_mut()
+            && method.is_stream()
+        {
+            event.set_result("ok");
+        }
+        if self.call.sent < LARGE_RESPONSE_BYTES || !std::mem::take(&mut self.may_be_slow) {
+            return None;
+        }
+        Some(Sending {
+            slow_calls: Arc::clone(&self.etcd.collector.slow_calls),
+            client: Arc::clone(&self.etcd.client),
+            call: self.call.clone(),
+            details: CallDetails { responded: Some(self.end()), ..self.details.clone() },
+        })
     }
 
     pub(crate) fn set_error(&mut self, status: &Status) {
         self.call.sent = 0;
         self.count.failed = 1;
         self.count.rejected = status.is_too_many_requests().into();
+        self.details.error = Some(status.text.clone());
+        if let Some((_, event)) = self.audit.as_deref_mut() {
+            event.set_result(&status.text);
+        }
     }
 }
 
 impl Drop for Recording<'_> {
     fn drop(&mut self) {
-        let ended = self.end();
+        let (ended, client) = (self.end(), &self.etcd.client);
+        if self.may_be_slow {
+            self.etcd.collector.slow_calls.check(client, &self.call, &self.details, ended);
+        }
+        if let (Some(log), Some(audit)) = (&self.etcd.options.audit_log, self.audit.take()) {
+            log.add(self.audit_user.as_ref().unwrap_or(&client.user), &client.address, audit.1);
+        }
         if self.is_of_console && self.etcd.recorder.omits_console_read(ended, &self.call) {
             return;
         }

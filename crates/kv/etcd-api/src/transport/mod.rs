@@ -31,6 +31,7 @@ use raftwright_handlers::read::lazy_message::BodyChunk;
 use raftwright_handlers::status::{Code, Status};
 use raftwright_protocol::UserId;
 
+use crate::audit::Event;
 use crate::locked;
 use crate::method::{Method, Service};
 use crate::services::Etcd;
@@ -257,8 +258,9 @@ impl Api {
     }
 
     /// Records a call that was rejected before it reached [`Self::answer`], in the metrics and for
-    /// `raft top`. The call is attributed to the user of the connection's last call.
-    pub fn count_rejection(&self, head: &Parts, status: &Status) {
+    /// `raft top`, which attribute it to the user of the connection's last call. The audit log names
+    /// the user whom the call's own credentials identify.
+    pub fn count_rejection(&self, head: &Parts, client: Option<&Client>, status: &Status) {
         let etcd = self.service(UserId::ANONYMOUS, None, head);
         let path = head.uri.path();
         let method = match (Protocol::of(head), grpc::call_of(path)) {
@@ -269,7 +271,24 @@ impl Api {
             _ => json::call_of(path),
         };
         if let Some(method) = method {
-            etcd.begin_recording(method).set_error(status);
+            let mut recording = etcd.begin_recording(method);
+            recording.set_error(status);
+            if etcd.options.audit_log.is_some() {
+                recording.audit_user = Some(etcd.name_for_audit(&head.headers, client));
+            }
+        }
+    }
+
+    /// Adds a request that is not for etcd's API, such as `POST /v1/log`, to the audit log.
+    pub fn audit_other(&self, head: &Parts, client: Option<&Client>, result: StatusCode) {
+        let etcd = self.any_service();
+        let Some(log) = &etcd.options.audit_log else { return };
+        if head.uri.path().starts_with("/v1/") && log.includes(head.method.is_safe()) {
+            let mut event =
+                Event::new(format!("{:.10} {:.100}", head.method.as_str(), head.uri.path()));
+            event.set_result(&if result.is_success() { "ok".into() } else { result.to_string() });
+            let address = self.peer.to_canonical().to_string();
+            log.add(&etcd.name_for_audit(&head.headers, client), &address, event);
         }
     }
 
@@ -285,7 +304,10 @@ impl Api {
             None => etcd.begin_recording_other("(unknown)"),
         };
         if call.protocol != Protocol::Grpc
-            && matches!(call.method, Some(Method::Range | Method::KeyList | Method::LeaseList))
+            && matches!(
+                call.method,
+                Some(Method::Range | Method::KeyList | Method::KeyHistory | Method::LeaseList)
+            )
             && head.headers.contains_key("raft-console")
         {
             recording.set_console();
@@ -307,6 +329,16 @@ impl Api {
                 Box::pin(json::answer(Arc::clone(&etcd), call.method, head, body, recording)).await
             }
         };
+        let answered = answered.map(|response| match recording.begin_sending() {
+            Some(sending) => response.map(|body| {
+                let keep = move |frame| {
+                    let _held_until_body_is_dropped = &sending;
+                    frame
+                };
+                body.map_frame(keep).boxed_unsync()
+            }),
+            None => response,
+        });
         answered.unwrap_or_else(|mut status| {
             recording.set_error(&status);
             // etcd's Go client gives up a watch if the login for its new stream fails.

@@ -58,7 +58,7 @@ impl Server {
         let builder = builder.budget(Budget::new(BUDGET, 1024));
         let node =
             builder.start_with(move || Store::default().with_storage(&storage)).expect("a node");
-        let collector = Collector::start(&node).expect("a thread");
+        let collector = Collector::start(&node, &ApiOptions::default()).expect("a thread");
         let connect = |_| Err(ErrorKind::Unsupported.into());
         let etcd = Etcd::start(node.clone(), collector, ApiOptions::default(), connect);
         while !etcd.wait_for_users().await {}

@@ -62,7 +62,8 @@ impl Server {
         let address = Address::local(port.expect("a port").port());
         let builder = raftwright::node(dir.path()).listen(address.clone()).cluster([address]);
         let node = builder.start_with(Store::default).expect("it starts");
-        let collector = raftwright_etcd_api::top::Collector::start(&node).expect("a thread");
+        let collector = raftwright_etcd_api::top::Collector::start(&node, &ApiOptions::default())
+            .expect("a thread");
         let etcd =
             Etcd::start(node.clone(), collector, options, |_| Err(ErrorKind::Unsupported.into()));
         while !etcd.wait_for_users().await {}

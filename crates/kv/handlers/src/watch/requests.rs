@@ -58,8 +58,8 @@ impl<B: Backend> WatchStream<B> {
         mut request: WatchCreateRequest,
     ) -> Result<(), Status> {
         if self.has_user {
-            let (key, bytes) = (&request.key, request.encoded_len());
-            self.etcd.record(Observation::WatchRequested { key, bytes });
+            let (key, end, bytes) = (&request.key, &request.range_end, request.encoded_len());
+            self.etcd.record(Observation::WatchRequested { key, end, bytes });
         }
         // A request can repeat a filter a million times, and is kept while this function waits.
         let filters: BTreeSet<FilterType> = request.filters().collect();

@@ -8,6 +8,7 @@
 #![allow(clippy::print_stderr, reason = "the output of a test is shown if it fails")]
 
 mod advice;
+mod audit;
 mod backup;
 mod backup_settings;
 mod backup_target;
@@ -40,6 +41,7 @@ mod first_start;
 mod force_new_cluster;
 mod grpc;
 mod health;
+mod history;
 mod http;
 mod input;
 mod lifecycle;

@@ -8,8 +8,8 @@
 //!   guides, these blocks may also contain other lines.
 //!
 //! Ports are replaced with free ones. Timestamps, indexes and terms are not compared. For
-//! `raft status` and `raft member list`, only the column headers are compared, because the leader
-//! and the measurements vary.
+//! `raft status`, `raft member list` and `raft history`, only the column headers are compared, because
+//! the leader, the measurements and the user vary.
 
 use raftwright_testkit::e2e::documents::{follow, follow_in_order, follow_without};
 
@@ -35,6 +35,11 @@ fn the_commands_of_the_tutorial_work_as_shown() {
 #[test]
 fn the_commands_of_the_page_on_top_work() {
     assert!(follow("docs/operate/top.md") >= 4);
+}
+
+#[test]
+fn the_commands_of_the_page_on_history_work_as_shown() {
+    assert!(follow("docs/operate/history.md") >= 7);
 }
 
 #[test]

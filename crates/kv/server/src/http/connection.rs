@@ -334,6 +334,14 @@ async fn serve_http1(
 }
 
 impl Connection {
+    /// Returns the identity of the client, unless the address rejects all of its requests.
+    pub(crate) const fn client(&self) -> Option<&Client> {
+        match &self.client {
+            Ok(client) => Some(client),
+            Err(_) => None,
+        }
+    }
+
     /// Closes the connection once the responses in progress have been sent.
     pub(crate) fn close_soon(&self) {
         self.is_unwanted.store(true, Ordering::Relaxed);

@@ -104,6 +104,11 @@ impl Endpoint {
             }
             Err(status) => Box::pin(self.reject(connection, &head, body, status)).await,
         };
+        if protocol == Protocol::Other
+            && let Some(api) = &connection.api
+        {
+            api.audit_other(&head, connection.client(), response.status());
+        }
         finish(connection, &head, protocol, response)
     }
 
@@ -149,7 +154,7 @@ impl Endpoint {
         status: Status,
     ) -> Response {
         if let Some(api) = &connection.api {
-            api.count_rejection(head, &status);
+            api.count_rejection(head, connection.client(), &status);
         }
         finish(connection, head, Protocol::of(head), error_response(head, status))
     }
@@ -220,7 +225,7 @@ impl Endpoint {
             connection.close_soon();
         }
         if let Some(api) = &connection.api {
-            api.count_rejection(head, &status);
+            api.count_rejection(head, connection.client(), &status);
         }
         reject(head, body, status).await
     }

@@ -114,6 +114,11 @@ pub(crate) fn render_counts(counts: Counts) -> String {
     ] {
         page.counter(name, help, value);
     }
+    page.counter(
+        "audit_lines_lost_total",
+        "Lines missing from the audit log.",
+        counts.audit_lines_lost,
+    );
     page.gauge("keys", "Keys in the key-value store.", counts.keys);
     page.gauge("leases", "Active leases.", counts.leases);
     page.gauge("watchers", "Active etcd watchers on this server.", counts.watchers);

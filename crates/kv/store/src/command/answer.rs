@@ -3,6 +3,7 @@
 
 use bytes::{BufMut, Bytes};
 
+use crate::authors::{Attribution, Author};
 use crate::command::RENEWED_MAX;
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::rejection::StoreRejection;
@@ -15,6 +16,9 @@ pub const FORMAT: u8 = 1;
 /// Maximum total size in bytes of the records in the response to a transaction. A single record that
 /// exceeds this limit is still returned.
 pub const ANSWER_BYTES_MAX: u64 = 16 * 1024 * 1024;
+
+/// Maximum number of revisions in a [`Query::Attributions`].
+pub const ATTRIBUTIONS_MAX: usize = 256;
 
 /// Encoded size in bytes of the response to a transaction, excluding the results of its operations.
 /// The result of a put is one byte.
@@ -37,6 +41,13 @@ pub enum Query {
     },
     /// Reads the number of messages in the message log.
     Count,
+    /// Reads when some revisions were created, and optionally by whom.
+    Attributions {
+        /// Up to [`ATTRIBUTIONS_MAX`] revisions.
+        revisions: Vec<u64>,
+        /// Whether to include the authors, which only administrators may ask for.
+        with_authors: bool,
+    },
 }
 
 /// The store's response to a command or a query.
@@ -91,6 +102,9 @@ pub enum StoreAnswer {
     /// another [`Query::Events`] to read the next part. The final part arrives as an
     /// [`StoreAnswer::Events`].
     SomeEvents(Vec<Record>),
+    /// Response to [`Query::Attributions`], with one item for each revision. An item is `None` if the
+    /// revision is too old, or is from before an import or the upgrade from version 0.6.0.
+    Attributions(Vec<Option<Attribution>>),
 }
 
 /// Result of one operation in a transaction.
@@ -139,6 +153,11 @@ impl Query {
                 bytes.put_u64_le(*skip);
             }
             Self::Count => bytes.put_u8(2),
+            Self::Attributions { revisions, with_authors } => {
+                bytes.put_u8(3);
+                put_list(&mut bytes, revisions, |revision, to| to.put_u64_le(*revision));
+                bytes.put_u8(u8::from(*with_authors));
+            }
         }
         bytes.into()
     }
@@ -157,6 +176,10 @@ impl Query {
                 skip: reader.u64()?,
             },
             2 => Self::Count,
+            3 => Self::Attributions {
+                revisions: reader.list(ATTRIBUTIONS_MAX, Reader::u64)?,
+                with_authors: reader.flag()?,
+            },
             _ => return Err(StoreRejection::Malformed),
         };
         reader.end()?;
@@ -206,6 +229,10 @@ impl StoreAnswer {
                 to.put_u8(7);
                 put_list(to, events, put_record);
             }
+            Self::Attributions(all) => {
+                to.put_u8(8);
+                put_list(to, all, |it, to| put_attribution(it.as_ref(), to));
+            }
         }
         bytes.into()
     }
@@ -237,6 +264,9 @@ impl StoreAnswer {
                 ttls_ms: from.reserved_list(RENEWED_MAX, Reader::u64)?,
             },
             7 => Self::SomeEvents(from.reserved_list(usize::MAX, take_record)?),
+            8 => {
+                Self::Attributions(from.list(ATTRIBUTIONS_MAX, |it| it.optional(take_attribution))?)
+            }
             _ => return Err(StoreRejection::Malformed),
         };
         reader.end()?;
@@ -313,4 +343,27 @@ fn put_record(record: &Record, to: &mut Vec<u8>) {
 /// Decodes a record from a response.
 fn take_record(from: &mut Reader) -> Result<Record, StoreRejection> {
     Record::from_bytes(&from.piece()?).ok_or(StoreRejection::Malformed)
+}
+
+/// Appends a flag that says whether there is an attribution, then its date, and its author as a byte
+/// string that is empty if there is none.
+fn put_attribution(attribution: Option<&Attribution>, to: &mut Vec<u8>) {
+    to.put_u8(u8::from(attribution.is_some()));
+    let Some(Attribution { date_ms, author }) = attribution else { return };
+    let mut encoded = Vec::new();
+    if let Some(author) = author {
+        author.encode(&mut encoded);
+    }
+    to.put_u64_le(*date_ms);
+    put_piece(to, &encoded);
+}
+
+fn take_attribution(from: &mut Reader) -> Result<Attribution, StoreRejection> {
+    let (date_ms, encoded) = (from.u64()?, from.piece()?);
+    let mut rest = &encoded[..];
+    let author = Author::decode(&mut rest);
+    if !rest.is_empty() || author.is_none() != encoded.is_empty() {
+        return Err(StoreRejection::Malformed);
+    }
+    Ok(Attribution { date_ms, author })
 }

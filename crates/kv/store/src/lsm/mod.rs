@@ -66,7 +66,7 @@ mod storage;
 mod tree;
 mod value_log;
 mod value_log_gc;
-mod varint;
+pub(crate) mod varint;
 
 pub(crate) use changes::{Location, Plan, Search, Steps};
 pub(crate) use file_set::FileSet;

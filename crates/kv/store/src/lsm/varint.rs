@@ -1,7 +1,7 @@
 //! Variable-length integers, as in Protocol Buffers: seven bits per byte, lowest bits first. The
 //! high bit of a byte is set if another byte follows.
 
-pub(super) fn put_varint(to: &mut Vec<u8>, mut number: u64) {
+pub(crate) fn put_varint(to: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         to.push(number as u8 | 0x80);
         number >>= 7;
@@ -10,7 +10,7 @@ pub(super) fn put_varint(to: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Removes a number from the start of `from`. Returns `None` if it is truncated or too long.
-pub(super) fn take_varint(from: &mut &[u8]) -> Option<u64> {
+pub(crate) fn take_varint(from: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     let mut shift = 0;
     while shift < 64 {
@@ -26,11 +26,11 @@ pub(super) fn take_varint(from: &mut &[u8]) -> Option<u64> {
 }
 
 /// Appends a signed number in zigzag encoding, which keeps small negative numbers short.
-pub(super) fn put_signed(to: &mut Vec<u8>, number: i64) {
+pub(crate) fn put_signed(to: &mut Vec<u8>, number: i64) {
     put_varint(to, ((number << 1) ^ (number >> 63)).cast_unsigned());
 }
 
-pub(super) fn take_signed(from: &mut &[u8]) -> Option<i64> {
+pub(crate) fn take_signed(from: &mut &[u8]) -> Option<i64> {
     let zigzag = take_varint(from)?;
     Some((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
 }

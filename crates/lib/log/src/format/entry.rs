@@ -57,6 +57,8 @@ impl Kind {
     pub const KEYED_COMMAND: Self = Self(13);
     /// Idempotency key of a command that the leader rejected, with the reason.
     pub const REJECTED_COMMAND: Self = Self(14);
+    /// Command with the IP address of its client. It needs format version 4.
+    pub const ADDRESSED_COMMAND: Self = Self(15);
 }
 
 /// One entry of the log, with its payload.

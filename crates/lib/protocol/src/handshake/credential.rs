@@ -9,6 +9,8 @@
 //! Directories that were restored from a snapshot or created without TLS have no key. Their
 //! incarnations are plain numbers, whose ownership cannot be proved.
 
+use std::net::IpAddr;
+
 use crate::users::UserId;
 
 /// The first four bytes of every incarnation that is derived from a key.
@@ -32,13 +34,15 @@ pub struct Credential {
     /// Set if members must prove the cluster secret, and the remote end has not. It may still be a
     /// client, such as a local user.
     pub lacks_secret: bool,
+    /// The IP address of the remote end. It grants nothing, and only says who made a change.
+    pub address: Option<IpAddr>,
 }
 
 impl Credential {
     /// Returns the credential of a server that has proved that it holds the key for `incarnation`.
     #[must_use]
     pub const fn of_key(incarnation: u128) -> Self {
-        Self { key: Some(incarnation), user: UserId::ROOT, lacks_secret: false }
+        Self { key: Some(incarnation), user: UserId::ROOT, lacks_secret: false, address: None }
     }
 
     /// Returns `true` if the remote end may act as a server.

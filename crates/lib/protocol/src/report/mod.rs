@@ -20,7 +20,7 @@ use raftwright_core::{Index, NodeId, Term};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use self::diagnosis::{ChangeView, PastRejection, PeerView};
+use self::diagnosis::{ChangeView, PastFinding, PastRejection, PeerView};
 use self::status::NodeStatus;
 
 /// Maximum length of [`TailEntry::text`], in bytes.
@@ -66,6 +66,9 @@ pub struct ServerReport {
     #[serde(deserialize_with = "json::known_items")]
     #[serde(rename = "refused")]
     pub rejected: Vec<PastRejection>,
+    /// Diagnosis: the most recent findings that have ended, oldest first. A restart forgets them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub past: Vec<PastFinding>,
     /// Diagnosis: the replication progress of the other members. Empty unless this server is the
     /// leader.
     pub peers: Vec<PeerView>,
@@ -75,6 +78,9 @@ pub struct ServerReport {
     pub change: Option<ChangeView>,
     /// Diagnosis: the age of the server's oldest unfinished disk write, in milliseconds.
     pub write_out_ms: Option<u64>,
+    /// Copied from [`Sections::diagnosis`].
+    #[serde(skip)]
+    pub has_diagnosis: bool,
     /// Copied from [`Sections::top_seconds`].
     #[serde(skip)]
     pub top_seconds: u32,
@@ -89,8 +95,8 @@ impl ServerReport {
     /// sections.
     #[must_use]
     pub fn of(status: NodeStatus, sections: Sections) -> Self {
-        let Sections { events_after, top_seconds, .. } = sections;
-        Self { status, events_after, top_seconds, ..Self::default() }
+        let Sections { events_after, top_seconds, diagnosis: has_diagnosis, .. } = sections;
+        Self { status, events_after, has_diagnosis, top_seconds, ..Self::default() }
     }
 }
 

@@ -190,6 +190,8 @@ pub enum ProblemKind {
     ClientMemory,
     /// The server has closed client connections to release their memory.
     ClientsEvicted,
+    /// The audit log has recently lost lines, or its disk hangs.
+    AuditLog,
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,
@@ -281,6 +283,9 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     }
     if let Some(error) = &stats.snapshot_error {
         add(ProblemKind::SnapshotFailed, "snapshot failed", error);
+    }
+    if let Some(error) = &stats.audit_error {
+        add(ProblemKind::AuditLog, "audit log incomplete", error);
     }
     problems.extend(stats.backup.iter().flat_map(BackupStatus::problems));
     problems.extend(find_certificate_problems(stats));

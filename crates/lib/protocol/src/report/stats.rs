@@ -186,6 +186,9 @@ pub struct Stats {
     /// Why the certificate files will not work for new connections or after a restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_error: Option<String>,
+    /// Why the audit log has recently lost lines, or is not being written.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub audit_error: Option<String>,
     /// Status of the continuous backup, or `None` if neither the cluster nor this server has a
     /// backup target.
     pub backup: Option<BackupStatus>,

@@ -9,6 +9,7 @@ use super::frame::{EncodedFrame, Kind, REPORT_BYTES_MAX, RawFrame};
 use super::pb::{self};
 use super::{Frame, WireError, backup, client, message, peer, rejected, snapshot};
 use crate::address::Address;
+use crate::address::with_ip_bytes;
 
 /// Maximum length of an address in bytes.
 pub const ADDRESS_BYTES_MAX: usize = 1024;
@@ -247,10 +248,11 @@ impl Frame {
             Self::Request { id, request } => {
                 client::encode_request(kind, pb::Request { id: *id, ..Default::default() }, request)
             }
-            &Self::Forward { id, client, owner, user, ref request } => {
+            &Self::Forward { id, client, owner, user, address, ref request } => {
                 let owner = owner.is_known().then(|| encode_u128(owner.0));
                 let user = (!user.is_root()).then(|| encode_u128(user.0));
-                let body = pb::Request { id, ask: None, client, owner, user };
+                let address = address.map(|it| with_ip_bytes(it, Bytes::copy_from_slice));
+                let body = pb::Request { id, ask: None, client, owner, user, address };
                 client::encode_request(kind, body, request)
             }
             Self::Reply { id, reply } | Self::ForwardReply { id, reply } => {

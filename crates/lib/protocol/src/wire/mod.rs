@@ -144,6 +144,8 @@ pub enum Frame {
         owner: ClientId,
         /// The user that the follower has authenticated.
         user: UserId,
+        /// The IP address of the follower's client, if it has one.
+        address: Option<std::net::IpAddr>,
         /// The request.
         request: Request,
     },

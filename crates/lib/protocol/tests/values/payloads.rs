@@ -21,7 +21,7 @@ fn every_kind_of_payload_is_decoded() {
     let position = SessionPosition { session: 3, sequence: 1, lowest_unacknowledged: 1 };
     let command_of = |user, time| {
         let bytes = bytes.clone();
-        Payload::Command { position: Some(position), time, user, key: None, bytes }
+        Payload::Command { position: Some(position), time, user, address: None, key: None, bytes }
     };
     let timed = [[3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat(), b"beer".to_vec()];
     let time = EntryTime { cluster_ms: 70, date_ms: 80 };
@@ -75,6 +75,25 @@ fn commands_with_an_idempotency_key() {
         let Ok(Payload::Command { key, .. }) = decoded else { panic!("{decoded:?}") };
         assert_eq!(key, Some(expected));
     }
+}
+
+#[test]
+fn commands_with_an_address_and_with_or_without_a_key() {
+    let key = IdempotencyKey::new("order-17", Duration::from_secs(60)).expect("a valid key");
+    let key = CommandKey { key, command_hash: [7; 16], table_bytes_max: 64 << 20 };
+    let header = [&[3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat()[..], &[0; 16]].concat();
+    let (four, six) = ([10, 0, 0, 5], [9; 16]);
+    for (rest, expected) in [
+        ([&[4], &four[..]].concat(), (Some(four.into()), None)),
+        ([&[128 + 16], &six[..], &key.encode()].concat(), (Some(six.into()), Some(key))),
+    ] {
+        let decoded = decode(Kind::ADDRESSED_COMMAND, &[&header[..], &rest, b"beer"].concat());
+        let Ok(Payload::Command { address, key, bytes, .. }) = decoded else {
+            panic!("{decoded:?}")
+        };
+        assert_eq!(((address, key), bytes), (expected, "beer".into()));
+    }
+    assert!(decode(Kind::ADDRESSED_COMMAND, &[&header[..], &[5; 9]].concat()).is_err());
 }
 
 #[test]

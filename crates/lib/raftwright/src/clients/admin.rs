@@ -4,6 +4,7 @@
 //! `Admin` also holds the per-handle settings, such as the timeout and the user, and submits every
 //! operation of a handle.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,6 +50,8 @@ pub struct Admin {
     pub(crate) batches: Option<mpsc::UnboundedSender<BatchedCall>>,
     pub(crate) timeout: Duration,
     pub(crate) user: UserId,
+    /// See [`Operation::address`].
+    pub(crate) address: Option<IpAddr>,
     /// The client ID under which the node schedules this handle's operations.
     pub(crate) client: LocalClient,
     /// Whether an error with an unknown outcome should carry a token for [`Self::result`].
@@ -272,6 +275,7 @@ impl Admin {
             batches: None,
             timeout: DEFAULT_TIMEOUT,
             user: UserId::ROOT,
+            address: None,
             client: PROGRAM,
             wants_token: true,
             applies_locally: false,
@@ -312,7 +316,7 @@ impl Admin {
                     | Op::KeyedWrite(..)
                     | Op::Send(Request::Read { .. } | Request::Barrier(_) | Request::Write { .. })
             );
-        let Self { client, user, wants_token, applies_locally, relayed_for, .. } = *self;
+        let Self { client, user, address, wants_token, applies_locally, relayed_for, .. } = *self;
         let timeout = timeout_ms(self.timeout);
         let (done, result) = oneshot::channel();
         let operation = Operation {
@@ -320,6 +324,7 @@ impl Admin {
             op,
             client,
             user,
+            address,
             timeout,
             wants_token,
             applies_locally,

@@ -12,7 +12,7 @@ use raftwright_protocol::wire::{EncodedFrame, Frame};
 use raftwright_protocol::{Request, UserId};
 use raftwright_replica::server::ConnectionId;
 
-use crate::monitor::{Monitor, RecordedCall};
+use crate::monitor::{AuditEnd, Monitor, RecordedCall};
 
 /// Capacity, in calls, that a connection's buffers keep after a burst of requests.
 const RETAINED_CAPACITY: usize = 256;
@@ -25,7 +25,7 @@ pub(crate) struct CallTracker {
     answered: Vec<ConnectionId>,
 }
 
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
 struct ConnectionCalls {
     address: IpAddr,
     /// `None` until the server has accepted the remote end as a client.
@@ -35,12 +35,15 @@ struct ConnectionCalls {
     open: VecDeque<(u64, RecordedCall)>,
     /// Completed calls that have not been reported to the monitor yet.
     answered: Vec<RecordedCall>,
+    /// The requests in progress that belong in the audit log, with their IDs.
+    #[debug(skip)]
+    audited: VecDeque<(u64, AuditEnd)>,
 }
 
 impl CallTracker {
     pub(crate) fn add_connection(&mut self, id: ConnectionId, address: IpAddr) {
-        let calls =
-            ConnectionCalls { address, user: None, open: VecDeque::new(), answered: Vec::new() };
+        let (open, audited) = (VecDeque::new(), VecDeque::new());
+        let calls = ConnectionCalls { address, user: None, open, answered: Vec::new(), audited };
         self.connections.insert(id, calls);
     }
 
@@ -56,6 +59,7 @@ impl CallTracker {
         let mut now = None;
         for frame in frames {
             let Frame::Request { id, request } = frame else { continue };
+            connection.audited.extend(monitor.begin_audit(request).map(|end| (*id, end)));
             let (bytes, is_query, waits) = match request {
                 Request::Write { command, .. } => (command, false, false),
                 Request::Read { query, wait, .. } => (query, true, wait.is_some()),
@@ -67,7 +71,7 @@ impl CallTracker {
             monitor.describe(&mut call, bytes, is_query);
             connection.open.push_back((*id, call));
         }
-        now.is_some() && connection.user.is_none()
+        (now.is_some() || !connection.audited.is_empty()) && connection.user.is_none()
     }
 
     /// Sets the user of a connection. If there is no user, the server ignores the connection's
@@ -77,6 +81,7 @@ impl CallTracker {
         connection.user = user;
         if user.is_none() {
             connection.open.clear();
+            connection.audited.clear();
         }
     }
 
@@ -85,6 +90,7 @@ impl CallTracker {
     pub(crate) fn answer(&mut self, id: ConnectionId, frame: &EncodedFrame) -> Option<()> {
         let request = frame.reply_id()?;
         let connection = self.connections.get_mut(&id)?;
+        connection.end_audit(request, frame);
         let position = connection.open.iter().position(|(open, _)| *open == request)?;
         let (_, mut call) = connection.open.remove(position)?;
         call.sent = frame.byte_count();
@@ -108,6 +114,11 @@ impl CallTracker {
     /// load.
     pub(crate) fn remove_connection(&mut self, monitor: Option<&dyn Monitor>, id: ConnectionId) {
         let Some(mut connection) = self.connections.remove(&id) else { return };
+        if let Some(user) = connection.user {
+            for (_, end) in connection.audited.drain(..) {
+                end(user, connection.address, None);
+            }
+        }
         if let Some(monitor) = monitor {
             connection.answered.extend(connection.open.drain(..).map(|(_, call)| call));
             connection.record(monitor);
@@ -116,6 +127,18 @@ impl CallTracker {
 }
 
 impl ConnectionCalls {
+    /// Completes the audit of the request with this ID, if it has one. `frame` is its reply.
+    fn end_audit(&mut self, request: u64, frame: &EncodedFrame) {
+        let position = self.audited.iter().position(|(id, _)| *id == request);
+        let Some((_, end)) = position.and_then(|at| self.audited.remove(at)) else { return };
+        let bytes: Vec<u8> = Vec::from_iter(frame.slices().map(|it| &it[..])).concat();
+        if let (Some(user), Some(Frame::Reply { reply, .. })) =
+            (self.user, Frame::from_bytes(&bytes))
+        {
+            end(user, self.address, Some(&reply.answer));
+        }
+    }
+
     fn record(&mut self, monitor: &dyn Monitor) {
         if let Some(user) = self.user
             && !self.answered.is_empty()

@@ -188,6 +188,9 @@ impl NodeContext {
     /// Logs that one end of a connection denied access to the other. Each distinct message is
     /// logged once.
     pub(crate) fn log_denial(&mut self, text: String) {
+        if let Some(monitor) = &self.monitor {
+            monitor.audit_denial(&text);
+        }
         if self.reported.insert_denial(&text) {
             self.report_peer_problem(&Notice::Warning(text));
         }

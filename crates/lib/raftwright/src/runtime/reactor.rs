@@ -24,8 +24,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use raftwright_core::Time;
+use raftwright_core::{Index, Time};
 use raftwright_log::{DataDir, SnapshotInfo, Space, SpareMaker};
+use raftwright_protocol::credential::Credential;
 use raftwright_protocol::report::host::slow_ms;
 use raftwright_protocol::stats::complete_status;
 use raftwright_protocol::status::RESCUE_FILE;
@@ -66,6 +67,9 @@ const READ_ROUNDS_MAX: u32 = 32;
 
 /// This many events at once mean that more connections may be waiting to be read.
 const MANY_EVENTS: usize = 8;
+
+/// A log line about an administrative change is cut off after this many bytes.
+const LINE_BYTES_MAX: usize = 2048;
 
 /// Interval at which a member checks its files and its resource limits.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -109,6 +113,8 @@ pub(crate) struct Reactor<'a> {
     job_began_at: Time,
     /// When the last check of the host was started.
     host_checked: Instant,
+    /// The audit records up to this index need no log line, because they are not new to this member.
+    audit_logged: Index,
     /// A fatal error. Once it is set, the remaining actions are dropped and the run stops.
     failure: Option<Failure>,
 }
@@ -123,7 +129,10 @@ impl<'a> Reactor<'a> {
         wal_wake: Arc<Notify>,
     ) -> Self {
         let prober = Prober::new(context.now(), context.settings.election_timeout);
+        let audit_logged =
+            server.member().map_or(Index(0), |member| member.replica().raft().last_log_id().index);
         Self {
+            audit_logged,
             context,
             dir,
             output,
@@ -249,6 +258,7 @@ impl<'a> Reactor<'a> {
         self.with_member(|member| member.replica_mut().set_hanging_read(is_hanging));
         if self.host_checked.elapsed() >= HOST_CHECK_INTERVAL {
             self.host_checked = Instant::now();
+            self.context.observed.report_dropped_lines();
             self.with_workers(|workers| workers.host.submit(()));
             self.with_member(|member| member.replica_mut().check_snapshot(now));
         }
@@ -299,7 +309,7 @@ impl<'a> Reactor<'a> {
             let applied = member.replica().applied_index();
             member.finish_job(self.context.now(), result, &mut NoHooks);
             if member.replica().applied_index() > applied {
-                self.context.observed.apply_durations.record(self.job_began.elapsed());
+                self.context.observed.record_apply(self.job_began.elapsed());
             }
         }
     }
@@ -309,7 +319,23 @@ impl<'a> Reactor<'a> {
     fn flush(&mut self) {
         self.write_sockets();
         self.execute_actions();
+        self.log_audit_records();
         self.notify_program();
+    }
+
+    /// Logs the changes of users, roles and members that were applied since the last call.
+    fn log_audit_records(&mut self) {
+        let Some(summary) = self.server.member().map(|it| it.replica().summary()) else { return };
+        for record in summary.users().audit_records_after(self.audit_logged) {
+            self.audit_logged = record.at;
+            // A snapshot may bring thousands of old records.
+            if record.at > summary.restored_index() && self.context.observed.admin_lines.admit() {
+                let (user, command, at) = (&record.user, &record.command, record.at);
+                let mut text = format!("administrative change by {user} at index {at}: {command}");
+                text.truncate(text.floor_char_boundary(LINE_BYTES_MAX));
+                notice::emit(&Notice::Fact(text));
+            }
+        }
     }
 
     /// Writes to the sockets, and reports each socket's progress to the server.
@@ -391,6 +417,7 @@ impl<'a> Reactor<'a> {
         // The remote end sees the connection close, and dials again.
         if let Ok((id, credential)) = self.sockets.add(self.context, connection, Some(permit)) {
             self.calls.add_connection(id, peer.ip());
+            let credential = Credential { address: Some(peer.ip().to_canonical()), ..credential };
             self.server.handle_inbound_connection(now, id, credential);
         }
     }
@@ -800,6 +827,9 @@ impl<'a> Reactor<'a> {
         let Answer::Report(report) = &mut reply.answer else { return reply };
         if let Some(after) = report.events_after {
             report.events = observed.events_after(after);
+        }
+        if report.has_diagnosis {
+            report.past = observed.past_findings();
         }
 
         // A server that awaits a repair has no open log, and reports its corruption itself.

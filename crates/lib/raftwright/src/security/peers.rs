@@ -270,5 +270,5 @@ async fn receive_key(socket: &mut SecuredSocket<'_>, label: &[u8]) -> io::Result
     let signature = socket.receive_part().await?;
     let hash = tls::verify(&public_key, &socket.tls.unique_value(label)?, &signature);
     let hash = hash.ok_or_else(|| denied("its signature does not match its public key"))?;
-    Ok(Credential { key: Some(incarnation_of_key(&hash)), user: UserId::PEER, lacks_secret: false })
+    Ok(Credential { user: UserId::PEER, ..Credential::of_key(incarnation_of_key(&hash)) })
 }

@@ -176,7 +176,7 @@ impl Security {
     pub(super) fn without_secret(&self, key: Option<u128>) -> Credential {
         let user =
             if matches!(self.peers, PeerTrust::Secret) { UserId::ROOT } else { UserId::PEER };
-        Credential { key, user, lacks_secret: self.members_need_secret() }
+        Credential { key, user, lacks_secret: self.members_need_secret(), address: None }
     }
 
     /// Returns `true` if this server accepts the local secret from processes of its own OS user. It

@@ -4,6 +4,7 @@
 //! disk writes and replies for the driver to carry out. An [`Origin`] identifies the sender of a
 //! request, so that the reply can be routed back.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -57,6 +58,8 @@ pub struct Origin {
     pub owner: ClientId,
     /// The user, as authenticated by the member that the client connected to.
     pub user: UserId,
+    /// The IP address from which the client connected to that member.
+    pub address: Option<IpAddr>,
 }
 
 impl Origin {
@@ -71,6 +74,7 @@ impl Origin {
         since_us: 0,
         owner: ClientId(0),
         user: UserId::ROOT,
+        address: None,
     };
 
     /// Returns `true` if this is an [`URGENT`] request.
@@ -219,6 +223,8 @@ pub struct Forward {
     pub owner: ClientId,
     /// User that this member has authenticated.
     pub user: UserId,
+    /// The client's IP address.
+    pub address: Option<IpAddr>,
     /// The request.
     pub request: Request,
 }
@@ -244,6 +250,14 @@ impl Ready {
     /// Queues a request that this member makes for itself, rather than for a client.
     pub(super) fn ask_peer(&mut self, to: NodeId, number: u64, request: Request) {
         let (owner, user) = (ClientId::default(), UserId::ROOT);
-        self.forwards.push(Forward { to, number, client: URGENT, owner, user, request });
+        self.forwards.push(Forward {
+            to,
+            number,
+            client: URGENT,
+            owner,
+            user,
+            address: None,
+            request,
+        });
     }
 }

@@ -12,9 +12,7 @@ use raftwright_log::{Entry, Kind};
 use raftwright_protocol::diagnosis::{
     Asked, ChangeView, PastRejection, PeerView, RejectedItem, StateAtRejection,
 };
-use raftwright_protocol::payload::{
-    COMMAND_HEADER_BYTES, KEYED_COMMAND_HEADER_BYTES, Payload, USER_COMMAND_HEADER_BYTES,
-};
+use raftwright_protocol::payload::Payload;
 use raftwright_protocol::report::{TAIL_TEXT_BYTES, TailEntry, TailKind};
 use raftwright_protocol::stats::Stats;
 use raftwright_protocol::{
@@ -250,9 +248,9 @@ fn tail_entry(entry: &Entry) -> TailEntry {
     let (kind, text) = match entry.kind {
         Kind::NOOP => (TailKind::Noop, Bytes::new()),
         Kind::MEMBERSHIP => (TailKind::Membership, describe(entry).into()),
-        Kind::COMMAND => (TailKind::Command, command_text(entry, COMMAND_HEADER_BYTES)),
-        Kind::USER_COMMAND => (TailKind::Command, command_text(entry, USER_COMMAND_HEADER_BYTES)),
-        Kind::KEYED_COMMAND => (TailKind::Command, command_text(entry, KEYED_COMMAND_HEADER_BYTES)),
+        Kind::COMMAND | Kind::USER_COMMAND | Kind::KEYED_COMMAND | Kind::ADDRESSED_COMMAND => {
+            (TailKind::Command, command_text(entry))
+        }
         Kind::ADMIN => (TailKind::Admin, describe(entry).into()),
         Kind::TIME => (TailKind::Time, Bytes::new()),
         Kind::FORMAT => (TailKind::Format, Bytes::new()),
@@ -287,6 +285,9 @@ fn describe(entry: &Entry) -> String {
 }
 
 /// Returns the client's command from an entry, without the header.
-fn command_text(entry: &Entry, header_bytes: usize) -> Bytes {
-    entry.payload.slice(header_bytes.min(entry.payload.len())..)
+fn command_text(entry: &Entry) -> Bytes {
+    match Payload::decode(entry.kind, &entry.payload) {
+        Ok(Payload::Command { bytes, .. }) => bytes,
+        Ok(_) | Err(_) => Bytes::new(),
+    }
 }

@@ -21,6 +21,7 @@
 
 use std::collections::BTreeMap;
 use std::mem;
+use std::net::IpAddr;
 
 use raftwright_core::{Index, Random, Time};
 use raftwright_protocol::client_core::{
@@ -114,6 +115,8 @@ pub struct Operation {
     pub client: LocalClient,
     /// User whose permissions apply.
     pub user: UserId,
+    /// The IP address of the remote client on whose behalf the process acts, if any.
+    pub address: Option<IpAddr>,
     /// Timeout in milliseconds.
     pub timeout: u64,
     /// `true` if the client may later look up the result of a write whose outcome is unknown. If
@@ -195,12 +198,12 @@ impl<T> LocalClients<T> {
     pub fn submit(&mut self, now: Time, operation: Operation, token: T) {
         let Operation { id, op, client, user, timeout, wants_token, sharers, relayed_for, .. } =
             operation;
-        let client = client.number();
+        let (client, address) = (client.number(), operation.address);
         if let Some(owner) = relayed_for
             && let Op::Send(request) = op
         {
             let number = Route::Relayed(id).encode();
-            let origin = Origin { request: number, client, user, owner, ..self.origin() };
+            let origin = Origin { request: number, client, user, address, owner, ..self.origin() };
             self.relayed.insert(id, (token, origin));
             return self.requests.push((origin, Some(request)));
         }
@@ -212,7 +215,7 @@ impl<T> LocalClients<T> {
         } else {
             READ_LANE
         };
-        let origin = Origin { client, user, sharers, ..self.origin() };
+        let origin = Origin { client, user, address, sharers, ..self.origin() };
         let applies_locally = operation.applies_locally;
         self.open.insert(id, Open { token, lane, applies_locally, origin });
         self.in_lane(now, lane, |core, out| core.submit_within(now, timeout, id, op, out));
@@ -467,6 +470,7 @@ mod tests {
                     LocalClient::Requests(client)
                 },
                 user,
+                address: None,
                 timeout: 5000,
                 wants_token,
                 applies_locally: true,
@@ -550,6 +554,7 @@ mod tests {
             client: LocalClient::Requests(2),
             user: UserId::ANONYMOUS,
             timeout: 1,
+            address: None,
             wants_token: false,
             applies_locally: false,
             sharers: 0,

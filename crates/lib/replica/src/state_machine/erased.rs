@@ -176,6 +176,8 @@ pub trait DynStateMachine: Send {
 pub struct ApplyContext<'a> {
     /// The user who has sent the command.
     pub user: UserId,
+    /// The IP address of that user's client, if the entry has it.
+    pub address: Option<std::net::IpAddr>,
     /// The users' permissions, which may have changed since the leader admitted the command.
     pub users: &'a Users,
     /// Index of the command that was applied before this one, or 0.

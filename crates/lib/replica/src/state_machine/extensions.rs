@@ -5,6 +5,7 @@
 //! [`StateMachine::EXTENSIONS`].
 
 use std::io::{self, Read};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -198,6 +199,12 @@ pub trait Maintenance: StateMachine {
         0
     }
 
+    /// Tells the state machine who has sent the command that it has just applied: the name of the
+    /// user, and the IP address of the client. Both are the same on all members.
+    fn note_sender(&mut self, user: &str, address: Option<IpAddr>) {
+        let _ = (user, address);
+    }
+
     /// Returns the line to print for the encoded command that has just been applied, if any.
     fn output(&self, command: &Bytes) -> Option<Show> {
         let _ = command;
@@ -267,6 +274,7 @@ pub struct Extensions<M: StateMachine> {
     pub(super) version: fn(&M, Index) -> u64,
     pub(super) has_changes: fn(&M, &Bytes, u64) -> bool,
     pub(super) revision: fn(&M) -> u64,
+    pub(super) note_sender: fn(&mut M, &str, Option<IpAddr>),
     pub(super) output: fn(&M, &Bytes) -> Option<Show>,
     pub(super) leader_proposal: fn(&M, Term, u64, u32) -> Option<M::Command>,
     pub(super) lease_table: fn(&M) -> Option<Arc<dyn LeaseTable>>,
@@ -308,6 +316,7 @@ impl<M: StateMachine> Extensions<M> {
         version: |_, applied| applied.0,
         has_changes: |_, _, _| true,
         revision: |_| 0,
+        note_sender: |_, _, _| {},
         output: |_, _| None,
         leader_proposal: |_, _, _, _| None,
         lease_table: |_| None,
@@ -407,6 +416,7 @@ impl<M: StateMachine> Extensions<M> {
     {
         Self {
             revision: M::revision,
+            note_sender: M::note_sender,
             output: M::output,
             leader_proposal: M::leader_proposal,
             lease_table: M::lease_table,

@@ -2,7 +2,6 @@
 //! loss.
 
 use std::cell::RefCell;
-use std::io::{self, BufRead, IsTerminal, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -18,6 +17,7 @@ use crate::client::EndpointArgs;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::input::{can_confirm, confirm};
 use crate::offline::open::with_data_dirs;
 use crate::offline::revisions::RevisionArgs;
 use crate::offline::storage::offline_store;
@@ -137,7 +137,7 @@ fn confirm_recovery(args: &RecoverArgs, output: &Printer) -> Result<(), Problem>
     if args.yes {
         return Ok(());
     }
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() || output.format.is_json() {
+    if !can_confirm(output) {
         let revisions = match args.revisions.to_revision {
             Some(revision) => format!(" --to-revision {revision}"),
             None if args.revisions.keep_revisions => " --keep-revisions".into(),
@@ -153,13 +153,5 @@ fn confirm_recovery(args: &RecoverArgs, output: &Printer) -> Result<(), Problem>
             .hint(format!("to confirm on the command line: {command}{revisions}{bump} --yes")));
     }
 
-    let cannot = |error| Problem::new(Exit::Io, format!("cannot ask for confirmation: {error}"));
-    let mut answer = String::new();
-    write!(io::stderr(), "Start a new cluster from this member? Type yes: ").map_err(cannot)?;
-    io::stdin().lock().read_line(&mut answer).map_err(cannot)?;
-    if answer.trim() == "yes" {
-        return Ok(());
-    }
-    Err(Problem::new(Exit::Rejected, "not confirmed; nothing was changed")
-        .hint("type yes to continue"))
+    confirm("Start a new cluster from this member?")
 }

@@ -6,10 +6,12 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftwright_etcd_api::{ApiOptions, BCRYPT_COST, BCRYPT_COSTS, JwtKeys, RequestLimits};
+use raftwright_etcd_api::{
+    ApiOptions, BCRYPT_COST, BCRYPT_COSTS, JwtKeys, RequestLimits, SlowLimits,
+};
 use raftwright_server::http::RequestFilter;
 
-use super::go_syntax::{duration, integer};
+use super::go_syntax::{duration, integer, yaml_duration};
 use super::settings::{Settings, invalid, owned};
 use crate::errors::Problem;
 
@@ -24,7 +26,13 @@ pub(super) fn api_options(settings: &mut Settings) -> Result<ApiOptions, Problem
     // Cap the TTL at `u32::MAX` seconds (136 years), so that adding it to a timestamp cannot
     // overflow.
     let token_ttl = seconds.map(|seconds| Duration::from_secs(seconds.min(u32::MAX.into())));
+    let call = settings.parse("warning-unary-request-duration", yaml_duration)?.flatten();
+    let work = settings.parse("warning-apply-duration", yaml_duration)?.flatten();
     Ok(ApiOptions {
+        slow_limits: SlowLimits {
+            call: call.unwrap_or(default.slow_limits.call),
+            work: work.unwrap_or(default.slow_limits.work),
+        },
         limits: limits(settings)?,
         token_ttl: token_ttl.unwrap_or(default.token_ttl),
         jwt: jwt_keys(settings).map_err(|why| invalid("auth-token", why))?.map(Arc::new),

@@ -37,6 +37,15 @@ pub(super) fn integer<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
     }
 }
 
+/// Parses a duration. A number without a unit is in nanoseconds, as in etcd's YAML file. Returns
+/// `None` unless it is positive, which selects the default.
+pub(super) fn yaml_duration(text: &str) -> Result<Option<Duration>, String> {
+    match integer::<i64>(text) {
+        Ok(nanoseconds) => duration(&format!("{nanoseconds}ns")),
+        Err(_) => duration(text),
+    }
+}
+
 /// Parses a duration such as `90s`, `1.5m` or `1m30s`. Returns `None` unless it is positive.
 pub(super) fn duration(text: &str) -> Result<Option<Duration>, String> {
     let invalid = || format!("'{text}' is not a duration such as 5s, 300ms or 1h30m");

@@ -162,6 +162,13 @@ pub const OTHERS: &[Row] = &[
     row(Supported, "enable-log-rotation=false log-rotation-config-json={}",
         "rotates the log files; the settings are maxsize (100 MiB), maxage (days), maxbackups, \
          localtime and compress"),
+    row(Supported, "warning-unary-request-duration",
+        "a request that takes longer is logged; the default is 300ms"),
+    row(Supported, "warning-apply-duration",
+        "a request is also logged if applying it, or reading and sending its response, takes \
+         longer; the default is 100ms"),
+    row(Supported, "audit-log audit-reads=false audit-rotation",
+        "an audit log, as with raft server. etcd itself has no such flags"),
     row(Supported, "metrics=basic", "extensive adds the histogram grpc_server_handling_seconds"),
     row(Supported, "initial-cluster-token",
         "lets a new cluster replace a running one server by server; its ID is new in any case"),
@@ -203,8 +210,6 @@ pub const OTHERS: &[Row] = &[
          experimental-set-member-localaddr=false",
         "socket options are not configurable"),
     row(Ignored, "logger", "there is only one logger"),
-    row(Ignored, "warning-apply-duration warning-unary-request-duration",
-        "slow requests are reported in the metrics, not in the log"),
     row(Ignored, "enable-pprof=false enable-distributed-tracing=false distributed-tracing-address \
          distributed-tracing-instance-id distributed-tracing-sampling-rate \
          distributed-tracing-service-name",

@@ -14,7 +14,7 @@ use raftwright_server::{ApiOptions, Config};
 use raftwright_store::Retention;
 
 use super::api::{api_options, request_filter};
-use super::go_syntax::{duration, integer};
+use super::go_syntax::{duration, integer, yaml_duration};
 use super::peers::{Peers, peers};
 use super::settings::{Settings, invalid, owned, reject_any};
 use super::urls::listen_url;
@@ -71,6 +71,11 @@ pub(super) fn translate(
             .parse("corrupt-check-time", interval)?
             .flatten()
             .or(variables.verify_interval),
+        audit_log: settings.text("audit-log").map(PathBuf::from).or(variables.audit_log),
+        audit_reads: settings.is_on("audit-reads") || variables.audit_reads,
+        audit_rotation: settings
+            .parse("audit-rotation", Rotation::parse)?
+            .or(variables.audit_rotation),
         peers: args,
         log_level: settings.parse("log-level", log_level)?.or(variables.log_level),
         log_format: settings.parse("log-format", log_format)?.or(variables.log_format),
@@ -139,14 +144,9 @@ fn own_variables() -> Result<ServerOptions, Problem> {
     Ok(variables)
 }
 
-/// Parses a duration. A number without a unit is in nanoseconds, as in etcd's YAML file. Returns
-/// `None` unless it is positive, which selects the default.
+/// Parses the interval of some periodic work.
 fn interval(text: &str) -> Result<Option<Duration>, String> {
-    let interval = match integer::<i64>(text) {
-        Ok(nanoseconds) => duration(&format!("{nanoseconds}ns"))?,
-        Err(_) => duration(text)?,
-    };
-    Ok(interval.map(|interval| interval.max(INTERVAL_MIN)))
+    Ok(yaml_duration(text)?.map(|interval| interval.max(INTERVAL_MIN)))
 }
 
 /// Reads `--election-timeout`, and logs a warning if it has to be changed.

@@ -12,6 +12,8 @@ const SUMMARIES: &[(&str, &str)] = &[
     ("get", "read keys"),
     ("del", "delete keys"),
     ("watch", "watch keys for changes"),
+    ("history", "show who changed a key"),
+    ("revert", "undo changes to keys"),
     ("dev", "run a local test cluster"),
     ("learn", "learn Raft in a browser"),
     ("sim", "simulate random faults"),
@@ -47,7 +49,7 @@ pub(crate) fn with_overview(program: Command) -> Command {
     summaries.retain(|(name, _)| program.find_subcommand(name).is_some());
     let (left, right) = summaries.split_at(summaries.len().div_ceil(2));
     for (row, (name, summary)) in left.iter().enumerate() {
-        text += &format!("  {literal}{name:<8}{literal:#}{summary:<28}");
+        text += &format!("  {literal}{name:<9}{literal:#}{summary:<27}");
         if let Some((name, summary)) = right.get(row) {
             text += &format!("{literal}{name:<9}{literal:#}{summary}");
         }

@@ -384,7 +384,7 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
     put("void", entry.void.into());
     put("size", payload.len().into());
     match Payload::decode(entry.entry.kind, payload) {
-        Ok(Payload::Command { position, time, user, key, bytes }) => {
+        Ok(Payload::Command { position, time, user, address, key, bytes }) => {
             let position = shown_position(position);
             put_header(position, time, &mut put);
             if let Some(key) = key {
@@ -395,6 +395,9 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
                 UserId::ROOT => {}
                 UserId::ANONYMOUS => put("user", "anonymous".into()),
                 user => put("user", user.to_string().into()),
+            }
+            if let Some(address) = address {
+                put("address", address.to_string().into());
             }
             match store_command(&bytes, is_store) {
                 Some(Command::Message(text)) => {

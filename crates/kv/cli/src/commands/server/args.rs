@@ -14,6 +14,7 @@ use raftwright_store::Retention;
 
 use super::peers::PeerArgs;
 use crate::commands::server::log::{LogFormat, LogLevel};
+use crate::commands::server::log_file::Rotation;
 use crate::errors::Problem;
 use crate::host::environment::without_empty_variables;
 use crate::host::select::{FlagNames, MODERN};
@@ -142,6 +143,17 @@ pub(crate) struct ServerOptions {
     /// Format of the log messages on standard error [default: text, or json with -o json]
     #[arg(long, env = "RAFT_LOG_FORMAT", value_name = "FORMAT")]
     pub(crate) log_format: Option<LogFormat>,
+    /// Write one line of JSON to this file for each write, login and administrative call that this
+    /// server receives. It has keys, but no values or passwords
+    #[arg(long, env = "RAFT_AUDIT_LOG", value_name = "FILE")]
+    pub(crate) audit_log: Option<PathBuf>,
+    /// Also write a line to --audit-log for each read
+    #[arg(long, env = "RAFT_AUDIT_READS", value_parser = parse_boolean_variable)]
+    pub(crate) audit_reads: bool,
+    /// When to rotate --audit-log, in the syntax of etcd's --log-rotation-config-json [default:
+    /// {"maxsize":100,"maxbackups":10}]
+    #[arg(long, env = "RAFT_AUDIT_ROTATION", value_name = "JSON", value_parser = Rotation::parse)]
+    pub(crate) audit_rotation: Option<Rotation>,
     /// Continuously back up every change, within seconds, to a directory or to s3://BUCKET/PREFIX.
     /// Use the same value on all members. S3 is configured with the AWS_* variables. To end the
     /// backup, use `off` on all members

@@ -47,6 +47,10 @@ pub(super) struct LogFile {
 }
 
 impl Rotation {
+    /// The default for the audit log, which bounds it to about 1 GiB.
+    pub(crate) const OF_AUDIT_LOG: Self =
+        Self { maxsize: 100, maxage: 0, maxbackups: 10, localtime: false, compress: false };
+
     /// Parses the settings. As in Go, their names are case-insensitive.
     pub(crate) fn parse(json: &str) -> Result<Self, String> {
         let parse = || {
@@ -98,7 +102,8 @@ impl LogFile {
     }
 
     /// Appends a line. If the rotation fails, the line is still written, and the error is returned.
-    pub(super) fn write(&mut self, line: &str, now: Timestamp) -> io::Result<()> {
+    pub(super) fn write(&mut self, line: impl AsRef<[u8]>, now: Timestamp) -> io::Result<()> {
+        let line = line.as_ref();
         let mut rotated = Ok(());
         if let Some(rotation) = self.rotation {
             // Ask for the size each time, because another program may have truncated the file.
@@ -107,7 +112,17 @@ impl LogFile {
                 rotated = self.rotate(rotation, now);
             }
         }
-        self.file.write_all(line.as_bytes()).and(rotated)
+        self.file.write_all(line).and(rotated)
+    }
+
+    /// Opens the path again if another program has renamed or removed the file.
+    pub(super) fn reopen_if_moved(&mut self) -> io::Result<()> {
+        let open = self.file.metadata()?;
+        let is_same = |it: fs::Metadata| (it.dev(), it.ino()) == (open.dev(), open.ino());
+        if !fs::metadata(&self.path).is_ok_and(is_same) {
+            self.file = append_to(&self.path, open.mode() & 0o777)?;
+        }
+        Ok(())
     }
 
     /// Returns what precedes and what follows the time in the name of an old file.
@@ -184,7 +199,7 @@ mod tests {
         let mut file = LogFile::open(&dir.join("etcd.log"), Some(rotation)).unwrap();
         for day in 1..=5 {
             let now = format!("2027-01-0{day}T14:05:00Z").parse().unwrap();
-            file.write(&day.to_string().repeat(600 << 10), now).unwrap();
+            file.write(day.to_string().repeat(600 << 10), now).unwrap();
         }
         let names = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name());
         let mut names: Vec<_> = names.map(|name| name.into_string().unwrap()).collect();

@@ -17,6 +17,7 @@ use raftwright_protocol::diagnosis::{
 };
 use raftwright_protocol::health::{Absence, Diagnosis, Finding};
 use raftwright_protocol::{NodeId, NodeStatus, ProblemKind, Reason, ServerReport, ServerRole};
+use raftwright_replica::notice::escaped;
 use serde::Serialize;
 
 use super::{load, wording};
@@ -31,6 +32,9 @@ const REJECTED_CHANGE_MS: u64 = 60_000;
 
 /// Maximum number of past rejections to show when nothing is wrong.
 const EARLIER_MAX: usize = 5;
+
+/// Maximum number of problems to show that have ended.
+const PAST_MAX: usize = 12;
 
 /// One paragraph of `raft why`: a finding or a note, with the evidence for it.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -54,6 +58,8 @@ pub(super) enum Subject {
     Member,
     Change,
     Requests,
+    /// Problems that have ended.
+    Past,
 }
 
 /// A report by one server that supports a statement.
@@ -114,6 +120,7 @@ pub(super) fn explain_findings(
         statements.push(cluster.state_no_problem(if notes.is_empty() { EARLIER_MAX } else { 0 }));
     }
     statements.extend(notes);
+    statements.extend(cluster.note_past_problems());
     statements.extend(report.describe_backup().map(|says| Statement::note(Subject::Member, says)));
     statements
 }
@@ -268,6 +275,23 @@ impl<'a> ClusterAnswers<'a> {
         let mut evidence = self.rejections(|_, _| true);
         evidence.truncate(earlier);
         Statement::note(Subject::Nothing, says).with_evidence(evidence)
+    }
+
+    /// Lists the problems that the members have had since they started, newest first.
+    fn note_past_problems(&self) -> Option<Statement> {
+        let mut evidence = Vec::new();
+        for ServerReport { status, past, .. } in self.answers() {
+            evidence.extend(past.iter().map(|it| Evidence {
+                who: status.address.clone(),
+                ago: Some(it.ended_ms),
+                times: 1,
+                says: format!("for {} s: {}", it.lasted_ms / 1000, escaped(&it.text)),
+            }));
+        }
+        evidence.sort_by_key(|it| it.ago);
+        evidence.truncate(PAST_MAX);
+        let says = "earlier problems that have ended".into();
+        (!evidence.is_empty()).then(|| Statement::note(Subject::Past, says).with_evidence(evidence))
     }
 
     /// Mentions requests that were rejected as backpressure.

@@ -280,6 +280,14 @@ impl Etcd {
         user.is_ok_and(|user| self.check_administrator(user).is_ok())
     }
 
+    /// Returns the name of the user whom the credentials of a request identify, or a placeholder.
+    pub(crate) fn name_for_audit(&self, headers: &HeaderMap, client: Option<&Client>) -> String {
+        match client.map(|client| self.identify(&Credentials::new(headers, client))) {
+            Some(Ok(user)) => self.node.users().name(user).into(),
+            Some(Err(_)) | None => "(not logged in)".into(),
+        }
+    }
+
     /// Returns a user's name, or `None` if the user is anonymous or unknown.
     #[must_use]
     pub fn name_of(&self, id: UserId) -> Option<String> {

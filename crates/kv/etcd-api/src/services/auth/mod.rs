@@ -31,6 +31,7 @@ use crate::messages::{
 use crate::method::Method;
 use crate::password;
 use crate::services::health::Phase;
+use crate::services::request_limits::find_field;
 use crate::services::{Etcd, decode, encode};
 
 /// The command that carries out a request, or the error with which the request is rejected. There is
@@ -43,13 +44,32 @@ pub(super) async fn call(
     request: Bytes,
 ) -> Result<LazyMessage, Status> {
     match method {
-        Method::Authenticate => authenticate(etcd, decode(request)?).await,
+        Method::Authenticate => {
+            let response = authenticate(etcd, decode(request.clone())?).await;
+            if response.as_ref().is_err_and(|status| status.text == wrong_password("").text)
+                && etcd.collector.failed_logins.admit()
+            {
+                let (name, address) = (etcd.name_in_login(&request), &etcd.client.address);
+                tracing::warn!(target: "raft", "failed login of {name} from {address}");
+            }
+            response
+        }
         Method::AuthStatus
         | Method::UserList
         | Method::UserGet
         | Method::RoleList
         | Method::RoleGet => read_users(etcd, method, request).await,
         _ => change_users(etcd, method, request).await,
+    }
+}
+
+impl Etcd {
+    /// Returns the name in an encoded `Authenticate` request, for the logs. An unknown name is withheld,
+    /// because it could be a password that was typed into the wrong field.
+    pub(crate) fn name_in_login(&self, request: &[u8]) -> String {
+        let name = String::from_utf8_lossy(find_field(request, 1).unwrap_or_default());
+        let exists = self.node.users().whole_view().users.contains_key(&*name);
+        if exists { name.into() } else { "(unknown user)".into() }
     }
 }
 

@@ -287,7 +287,7 @@ mod tests {
         let address = Address::local(port.unwrap().port());
         let builder = raftwright::node(dir.path()).listen(address.clone()).cluster([address]);
         let node = builder.start_with(Store::default).unwrap();
-        let collector = crate::top::Collector::start(&node).unwrap();
+        let collector = crate::top::Collector::start(&node, &crate::ApiOptions::default()).unwrap();
         let connect = |_| Err(std::io::ErrorKind::Unsupported.into());
         (dir, Etcd::start(node, collector, crate::ApiOptions::default(), connect))
     }

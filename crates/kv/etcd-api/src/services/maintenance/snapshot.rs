@@ -73,6 +73,8 @@ pub(crate) async fn snapshot(
     let users = etcd.node.users();
     let header = etcd.header(map.revision()).await?;
     let cluster = etcd.cluster_id().await?;
+    let (revision, client) = (map.revision(), etcd.client.describe());
+    tracing::info!(target: "raft", "sending a snapshot of all data at revision {revision} to {client}");
     if is_local {
         tracing::warn!(
             target: "raft",

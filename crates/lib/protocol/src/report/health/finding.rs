@@ -215,6 +215,7 @@ pub(super) const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::ManyConnections | Kind::ConnectionLimit => {
             "let clients share connections, or restart the server with a higher limit"
         }
+        Kind::AuditLog => "free space on the volume of --audit-log, or use a faster one",
         Kind::ClientMemory | Kind::ClientsEvicted => {
             "check that the client reads its responses, and look at its requests with raft top; if \
              the load is intended, give the server more memory or raise --client-memory"

@@ -15,6 +15,7 @@
 //! ```
 
 use std::io::{self, Read};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -511,10 +512,11 @@ impl Machine {
         self.note_entry_for_backup(at, &payload);
         let answer = match payload {
             Payload::Noop => None,
-            Payload::Command { position, time, user, key, bytes } => {
+            Payload::Command { position, time, user, address, key, bytes } => {
                 self.advance_time(time.cluster_ms);
                 let entry = self.entry(at, time, bytes);
-                let mut apply = |machine: &mut Self| machine.apply_command(&entry, user, output);
+                let mut apply =
+                    |machine: &mut Self| machine.apply_command(&entry, user, address, output);
                 Some(match position {
                     Some(position) => {
                         self.apply_once(at, position, key.map(|key| (user, key)), apply)?
@@ -584,13 +586,14 @@ impl Machine {
         &mut self,
         entry: &state_machine::Entry,
         user: UserId,
+        address: Option<IpAddr>,
         output: &mut Output,
     ) -> Result<Result<Bytes, Reason>, Halt> {
         let at = entry.id;
         let revision = self.backup.id().map(|_| self.revision());
         let (users, previous) = (&self.summary.users, self.last_command);
-        let response = match self.apply.apply(entry, ApplyContext { user, users, previous, output })
-        {
+        let context = ApplyContext { user, address, users, previous, output };
+        let response = match self.apply.apply(entry, context) {
             Ok(response) => response,
             Err(NotApplied::Denied(reason)) => return Ok(Err(reason)),
             Err(NotApplied::Unknown(error)) => {

@@ -308,6 +308,12 @@ impl Summary {
         self.blocked_by.is_some()
     }
 
+    /// Returns the index of the snapshot that the state was last restored from, or 0.
+    #[must_use]
+    pub fn restored_index(&self) -> Index {
+        self.base.as_ref().map_or(Index(0), |base| base.at.index)
+    }
+
     /// Returns the users and roles.
     #[must_use]
     pub fn users(&self) -> &Users {

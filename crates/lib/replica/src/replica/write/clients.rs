@@ -440,12 +440,20 @@ impl Replica {
         command: Bytes,
     ) {
         let header = self.command_header(position);
-        let (kind, header) = if origin.user.is_root() {
-            (Kind::COMMAND, header)
-        } else {
-            (Kind::USER_COMMAND, header.with_user(origin.user))
+        let (kind, header) = match self.address_to_log(origin) {
+            Some(address) => (
+                Kind::ADDRESSED_COMMAND,
+                header.with_user(origin.user).with_address(address, false),
+            ),
+            None if origin.user.is_root() => (Kind::COMMAND, header),
+            None => (Kind::USER_COMMAND, header.with_user(origin.user)),
         };
         self.queue_request(QueuedRequest { origin, kind, header, command });
+    }
+
+    /// Returns the client's address, unless a member may be unable to read an entry that has it.
+    pub(crate) fn address_to_log(&self, origin: Origin) -> Option<std::net::IpAddr> {
+        origin.address.filter(|_| has_format_4(self.machine.format()))
     }
 
     /// Queues an administrative command for the log, like [`Self::queue_command`].

@@ -44,13 +44,18 @@ impl Replica {
         let command_hash = xxh3_128(&command).to_be_bytes();
         let key =
             CommandKey { key, command_hash, table_bytes_max: self.limits.key_table_bytes_max };
-        let header = self.command_header(Some(position)).with_user(origin.user).with_key(key);
-        let mut queued = QueuedRequest { origin, kind: Kind::KEYED_COMMAND, header, command };
+        let start = self.command_header(Some(position)).with_user(origin.user);
+        let (kind, header) = match self.address_to_log(origin) {
+            Some(address) => (Kind::ADDRESSED_COMMAND, start.with_address(address, true)),
+            None => (Kind::KEYED_COMMAND, start),
+        };
+        let mut queued = QueuedRequest { origin, kind, header: header.with_key(key), command };
         let mut admitted = self.admit_request(&queued);
         // The write may be a duplicate, so send the rejection through the log. See the module
         // documentation.
         if let Err(reason @ (Reason::Full { .. } | Reason::Invalid(_))) = &admitted {
             queued.kind = Kind::REJECTED_COMMAND;
+            queued.header = start.with_key(key);
             queued.command =
                 serde_json::to_vec(reason).expect("a reason serializes to JSON").into();
             admitted = self.admit_request(&queued);

@@ -5,12 +5,14 @@
 //! applied, or fails with an unknown outcome if this member loses leadership first.
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::ops::Deref;
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term};
 use raftwright_log::{Kind, encoded_len};
-use raftwright_protocol::payload::{CommandKey, KEYED_COMMAND_HEADER_BYTES};
+use raftwright_protocol::address::with_ip_bytes;
+use raftwright_protocol::payload::{COMMAND_HEADER_BYTES_MAX, CommandKey, LAYOUT_HAS_KEY};
 use raftwright_protocol::{Answer, Outcome, Reason, RequestName, UserId};
 
 use crate::replica::log::ReplicaLog;
@@ -70,7 +72,7 @@ struct PendingProposal {
 /// allocation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EntryHeader {
-    bytes: [u8; KEYED_COMMAND_HEADER_BYTES],
+    bytes: [u8; COMMAND_HEADER_BYTES_MAX],
     length: usize,
 }
 
@@ -214,7 +216,10 @@ impl QueuedRequest {
 
     /// Returns `true` if the request contains a command for the state machine.
     pub(crate) const fn has_command(&self) -> bool {
-        matches!(self.kind, Kind::COMMAND | Kind::USER_COMMAND | Kind::KEYED_COMMAND)
+        matches!(
+            self.kind,
+            Kind::COMMAND | Kind::USER_COMMAND | Kind::KEYED_COMMAND | Kind::ADDRESSED_COMMAND
+        )
     }
 
     /// Returns the session and the sequence number of a command, with which its header begins.
@@ -237,9 +242,9 @@ impl QueuedRequest {
 
 impl EntryHeader {
     /// Encodes an entry header as an optional first byte followed by little-endian numbers. The
-    /// total must not exceed [`KEYED_COMMAND_HEADER_BYTES`].
+    /// total must not exceed [`COMMAND_HEADER_BYTES_MAX`].
     pub(crate) fn new(first: Option<u8>, numbers: &[u64]) -> Self {
-        let mut header = Self { bytes: [0; KEYED_COMMAND_HEADER_BYTES], length: 0 };
+        let mut header = Self { bytes: [0; COMMAND_HEADER_BYTES_MAX], length: 0 };
         if let Some(first) = first {
             header.put(&[first]);
         }
@@ -255,8 +260,16 @@ impl EntryHeader {
         self
     }
 
-    /// Appends the idempotency key to the header of a command. Must be called after
-    /// [`Self::with_user`].
+    /// Appends the client's address after the user. `has_key` says whether a key will follow.
+    pub(crate) fn with_address(mut self, address: IpAddr, has_key: bool) -> Self {
+        with_ip_bytes(address, |bytes| {
+            self.put(&[bytes.len() as u8 | if has_key { LAYOUT_HAS_KEY } else { 0 }]);
+            self.put(bytes);
+        });
+        self
+    }
+
+    /// Appends the idempotency key, which is the last part of the header of a command.
     pub(crate) fn with_key(mut self, key: CommandKey) -> Self {
         self.put(&key.encode());
         self

@@ -103,7 +103,8 @@ impl Member {
         match (hello.role, hello.from.id) {
             (Role::Client, _) => {
                 let owner = ClientId::of_secret(hello.from.incarnation);
-                self.send_welcome(id, ConnectionKind::Client(owner, credential.user), welcome);
+                let kind = ConnectionKind::Client(owner, credential.user, credential.address);
+                self.send_welcome(id, kind, welcome);
             }
             (Role::Peer | Role::Snapshot, Some(peer)) if !self.is_verified(&hello.from) => {
                 let question = self.question_about(peer, &hello.from);

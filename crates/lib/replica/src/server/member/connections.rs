@@ -8,6 +8,7 @@
 //! **Invariant:** the fair queue counts only the work of open connections.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 
 use raftwright_core::{Direction, Input, NodeId, Time};
 use raftwright_protocol::credential::Credential;
@@ -44,8 +45,8 @@ pub(super) struct Connections {
 pub(super) enum ConnectionKind {
     /// Unknown: no hello has been accepted yet.
     UnknownPeer(Credential),
-    /// A client, with the ID that is derived from its secret, and its authenticated user.
-    Client(ClientId, UserId),
+    /// A client, with the ID that is derived from its secret, its user and its IP address.
+    Client(ClientId, UserId, Option<IpAddr>),
     /// A member that dialed this member.
     Inbound(NodeId),
     /// A member that this member dialed.
@@ -93,7 +94,7 @@ impl Connections {
             fair_queue: FairQueue::new(limits),
             unread_max: limits.unread_bytes_max,
         };
-        let local = ConnectionKind::Client(ClientId::default(), UserId::default());
+        let local = ConnectionKind::Client(ClientId::default(), UserId::default(), None);
         connections.add(ConnectionId(LOCAL), local);
         connections
     }

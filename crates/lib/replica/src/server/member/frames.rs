@@ -33,7 +33,7 @@ impl Member {
     /// Returns the authenticated user of a client connection, or `None` for any other connection.
     #[must_use]
     pub fn user_at(&self, id: ConnectionId) -> Option<UserId> {
-        let ConnectionKind::Client(_, user) = self.connections.kind(id)? else { return None };
+        let ConnectionKind::Client(_, user, _) = self.connections.kind(id)? else { return None };
         Some(user)
     }
 
@@ -96,10 +96,10 @@ impl Member {
                 self.handle_hello(now, id, credential, &hello);
             }
             (
-                ConnectionKind::Client(owner, user),
+                ConnectionKind::Client(owner, user, address),
                 Frame::Request { id: request, request: body },
             ) => {
-                let origin = Origin { request, owner, user, ..arrival };
+                let origin = Origin { request, owner, user, address, ..arrival };
                 match limit_request_of_peer(origin, body) {
                     Ok((origin, body)) => self.handle_request(origin, body),
                     Err(reply) => self.push(id, &Frame::Reply { id: request, reply: *reply }),
@@ -107,9 +107,10 @@ impl Member {
             }
             (
                 ConnectionKind::Inbound(_) | ConnectionKind::Outbound(_),
-                Frame::Forward { id: request, client, owner, user, request: body },
+                Frame::Forward { id: request, client, owner, user, address, request: body },
             ) => {
-                let origin = Origin { request, forwarded: true, client, owner, user, ..arrival };
+                let origin =
+                    Origin { request, forwarded: true, client, owner, user, address, ..arrival };
                 self.handle_request(origin, body);
             }
             (

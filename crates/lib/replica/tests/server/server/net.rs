@@ -47,7 +47,8 @@ impl StateMachine for Echo {
 }
 
 /// The credential of a server whose data directory has no key.
-pub const NO_KEY: Credential = Credential { key: None, user: UserId::ROOT, lacks_secret: false };
+pub const NO_KEY: Credential =
+    Credential { key: None, user: UserId::ROOT, lacks_secret: false, address: None };
 
 /// The election timeout, in milliseconds.
 pub const T: u64 = 1000;

@@ -289,7 +289,7 @@ fn connect_follower(leader: &mut Leader, id: u64) -> ConnectionId {
 
 fn forward(client: u64) -> impl Fn(u64) -> Frame {
     let (owner, user) = (ClientId::default(), UserId::ROOT);
-    move |id| Frame::Forward { id, client, owner, user, request: write() }
+    move |id| Frame::Forward { id, client, owner, user, address: None, request: write() }
 }
 
 #[test]
@@ -474,6 +474,7 @@ impl Inside {
             client: raftwright_replica::server::LocalClient::Requests(client),
             user,
             timeout: 60_000,
+            address: None,
             wants_token: true,
             applies_locally: false,
             sharers: 0,

@@ -9,7 +9,7 @@ const SHOWN_MAX = 120;
 
 const KINDS = {
   role: "leadership", vote: "vote", membership: "members", snapshot: "snapshot", link: "connection",
-  notice: "notice", watch: "health", log: "log repair",
+  notice: "notice", watch: "health", log: "log repair", problem: "problem",
 };
 
 let shownLast = null;

@@ -66,6 +66,7 @@ class ShownKey {
     Object.assign(this, { key, versions: [], wanted: VERSIONS_STEP, chosen: null, format: null, values: new Map() });
     byId("view-keys").classList.toggle("has-key", Boolean(key));
     setText(byId("key-name"), keyText(key));
+    byId("authors").replaceChildren();
     this.showOnly(key ? "" : "Choose a key to see its value and its history.");
   }
 
@@ -88,18 +89,38 @@ class ShownKey {
     if (!this.key) return;
     try {
       const newest = await this.read(0, true);
-      if (!newest && !this.versions.length) return this.showOnly("There is no such key.");
+      if (!newest && !this.versions.length) {
+        this.showOnly("There is no such key.");
+        return await this.showAuthors(true);
+      }
       await this.readVersions(newest ?? this.versions[0]);
       const place = Math.max(0, this.versions.findIndex((record) => record.mod_revision === this.chosen));
       await this.readValues(this.versions.slice(place, place + 2));
       this.show(place, !newest);
+      await this.showAuthors(!newest);
     } catch (failure) {
       // The user may read other keys, so this error does not require a new login.
       if (![400, 403, 429].includes(failure.status)) throw failure;
       this.versions = [];
       this.values.clear();
+      this.authorsOf = null;
+      byId("authors").replaceChildren();
       this.showOnly(failure.status === 403 ? "You do not have permission to read this key." : failure.message);
     }
+  }
+
+  /** Lists when the loaded versions were written and when the key was deleted. Only administrators see by whom. */
+  async showAuthors(isDeleted) {
+    const revisions = this.versions.map((one) => one.mod_revision);
+    const state = [revisions, isDeleted].join();
+    if (state === this.authorsOf) return;
+    const { rows = [] } = await ask("/v3/console/history", { key: btoa(this.key), revisions });
+    if (this !== shown) return;
+    this.authorsOf = state;
+    byId("authors").replaceChildren(...rows.map(({ revision, is_deletion, date_ms, who = "" }) => {
+      const time = make("time", "", date_ms ? new Date(Number(date_ms)).toLocaleString([], { hour12: false }) : "");
+      return make("li", "", make("b", "", `${is_deletion ? "deleted" : "put"} at revision ${revision}`), time, who);
+    }));
   }
 
   async readVersions(newest) {

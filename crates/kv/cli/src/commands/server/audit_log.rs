@@ -1,0 +1,57 @@
+//! Connects the server's audit log to its file.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use raftwright_etcd_api::AuditLog;
+
+use super::args::ServerOptions;
+use super::log_file::{LogFile, Rotation};
+use crate::errors::Problem;
+use crate::exit::Exit;
+
+/// The `--audit-*` options.
+pub(super) struct AuditSettings {
+    path: Option<PathBuf>,
+    includes_reads: bool,
+    rotation: Option<Rotation>,
+}
+
+impl AuditSettings {
+    pub(super) fn of(options: &ServerOptions) -> Self {
+        Self {
+            path: options.audit_log.clone(),
+            includes_reads: options.audit_reads,
+            rotation: options.audit_rotation,
+        }
+    }
+
+    /// Opens the file and starts the thread that writes it, if an audit log is wanted.
+    pub(super) fn start(&self) -> Result<Option<Arc<AuditLog>>, Problem> {
+        let Some(path) = &self.path else {
+            if self.includes_reads || self.rotation.is_some() {
+                let what = "--audit-reads and --audit-rotation have no effect without an audit log";
+                return Err(Problem::usage(what).hint("add --audit-log FILE"));
+            }
+            return Ok(None);
+        };
+        let rotation = self.rotation.unwrap_or(Rotation::OF_AUDIT_LOG);
+        let mut file = LogFile::open(path, Some(rotation)).map_err(|error| {
+            let what = format!("cannot open the audit log {}: {error}", path.display());
+            Problem::new(Exit::Io, what).hint("check the path in --audit-log")
+        })?;
+
+        let mut has_failed = false;
+        let write = move |lines: &[u8]| {
+            file.reopen_if_moved()?;
+            // A failed write may have left half a line, which must not swallow the next one.
+            let start: &[u8] = if has_failed { b"\n" } else { b"" };
+            let written = file.write([start, lines].concat(), Timestamp::now());
+            has_failed = written.is_err();
+            written
+        };
+        let log = AuditLog::start(self.includes_reads, write);
+        log.map(Some).map_err(|error| Problem::of_thread(&error))
+    }
+}

@@ -1,0 +1,189 @@
+//! Describes the calls of etcd's API for the audit log. It reads single fields of the encoded messages,
+//! so it works for a request that is rejected, and copies no value.
+
+use raftwright_protocol::wire::Frame;
+use raftwright_store::NESTING_MAX;
+
+use super::{Event, text_of};
+use crate::method::{Method, Service};
+use crate::services::request_limits::{find_field, find_number, next_message};
+
+/// Returns a field that is a string, bytes or a message. As in protobuf, a missing field is empty.
+fn field(message: &[u8], number: u32) -> &[u8] {
+    find_field(message, number).unwrap_or_default()
+}
+
+impl Method {
+    /// Returns `true` if no call of this method changes anything or needs an administrator's attention.
+    pub(crate) const fn only_reads(self) -> bool {
+        matches!(
+            self,
+            Self::Range
+                | Self::RangeStream
+                | Self::Watch
+                | Self::LeaseKeepAlive
+                | Self::LeaseTimeToLive
+                | Self::LeaseLeases
+                | Self::MemberList
+                | Self::Status
+                | Self::AuthStatus
+                | Self::Leader
+                | Self::Observe
+                | Self::Connect
+                | Self::MemberStatus
+        ) || matches!(self.row().service, Service::Health | Service::Console)
+    }
+}
+
+impl Event {
+    /// Describes the creation of a watcher.
+    pub(crate) fn of_watcher(key: &[u8], end: &[u8]) -> Self {
+        let mut event = Self::new("Watch/Create".into());
+        event.add_key("watch", key, end, false);
+        event.set_result("requested");
+        event
+    }
+
+    /// Adds what the encoded `request` names. Returns `true` if the call only reads.
+    pub(crate) fn describe_request(&mut self, method: Method, request: &[u8]) -> bool {
+        let (first, second) = (field(request, 1), field(request, 2));
+        match method {
+            Method::Range | Method::RangeStream => self.add_key("get", first, second, false),
+            Method::DeleteRange => self.add_key("delete", first, second, false),
+            Method::Put => self.add_key("put", first, b"", false),
+            Method::Txn => return self.describe_txn(request, 0, false),
+            Method::Lock | Method::Campaign => self.add_key("put", first, b"", false),
+            Method::Unlock => self.add_key("delete", first, b"", false),
+            Method::Proclaim => self.add_key("put", field(first, 2), b"", false),
+            Method::Resign => self.add_key("delete", field(first, 2), b"", false),
+            Method::Leader | Method::KeyList | Method::KeyHistory => {
+                self.add_key("get", first, b"", false);
+            }
+            Method::Compact => self.target = format!("revision {}", find_number(request, 1)),
+            Method::LeaseRevoke
+            | Method::LeaseTimeToLive
+            | Method::MemberRemove
+            | Method::MemberUpdate
+            | Method::MemberPromote
+            | Method::MoveLeader => self.target = format!("{:x}", find_number(request, 1)),
+            Method::Alarm => {
+                let action = find_number(request, 1);
+                let verb = ["list", "set", "clear"].get(action as usize).unwrap_or(&"?");
+                self.target = format!("{verb} alarm {}", find_number(request, 3));
+                return action == 0;
+            }
+            Method::UserGrantRole | Method::UserRevokeRole => {
+                self.target = format!("user {}, role {}", text_of(first), text_of(second));
+            }
+            Method::RoleGrantPermission => {
+                self.target = text_of(first);
+                self.add_key("grant", field(second, 2), field(second, 3), false);
+            }
+            Method::RoleRevokePermission => {
+                self.target = text_of(first);
+                self.add_key("revoke", second, field(request, 3), false);
+            }
+            Method::MemberAdd
+            | Method::UserAdd
+            | Method::UserGet
+            | Method::UserDelete
+            | Method::UserChangePassword
+            | Method::RoleAdd
+            | Method::RoleGet
+            | Method::RoleDelete => self.target = text_of(first),
+            Method::Send => {
+                if let Some(Frame::Request { request, .. }) = Frame::from_bytes(field(request, 2)) {
+                    return self.describe_native(&request);
+                }
+            }
+            _ => {}
+        }
+        method.only_reads()
+    }
+
+    /// Adds the keys of an encoded transaction. Returns `true` if no branch writes.
+    fn describe_txn(&mut self, mut txn: &[u8], depth: usize, is_else: bool) -> bool {
+        let mut is_read = true;
+        // A malformed request is rejected when it is decoded.
+        while let Ok(Some((list, mut item))) = next_message(&mut txn) {
+            if list == 1 {
+                self.add_key("compare", field(item, 3), field(item, 64), is_else);
+            }
+            let is_else = is_else || list == 3;
+            while matches!(list, 2 | 3)
+                && let Ok(Some((kind, request))) = next_message(&mut item)
+            {
+                let (key, end) = (field(request, 1), field(request, 2));
+                match kind {
+                    1 => self.add_key("get", key, end, is_else),
+                    2 => self.add_key("put", key, b"", is_else),
+                    3 => self.add_key("delete", key, end, is_else),
+                    4 if depth < NESTING_MAX => {
+                        is_read &= self.describe_txn(request, depth + 1, is_else)
+                    }
+                    _ => {}
+                }
+                is_read &= !matches!(kind, 2 | 3);
+            }
+        }
+        is_read
+    }
+
+    /// Adds the result from the [head](raftwright_handlers::LazyMessage::head) of a response.
+    pub(crate) fn describe_response(&mut self, method: Method, head: &[u8]) {
+        self.set_result("ok");
+        match method {
+            Method::Send => {
+                if let Some(Frame::Reply { reply, .. }) = Frame::from_bytes(field(head, 1)) {
+                    self.describe_answer(&reply.answer);
+                }
+                return;
+            }
+            Method::RangeStream | Method::LeaseList | Method::Connect | Method::MemberStatus => {
+                return;
+            }
+            Method::Txn => self.succeeded = Some(find_number(head, 2) != 0),
+            Method::LeaseGrant => self.target = format!("{:x}", find_number(head, 2)),
+            _ => {}
+        }
+        self.revision = Some(find_number(field(head, 1), 3)).filter(|revision| *revision > 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+    use serde_json::json;
+
+    use super::*;
+    use crate::messages::request_op::Request;
+    use crate::messages::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+
+    #[test]
+    fn a_transaction_lists_the_keys_of_all_branches_but_no_value() {
+        let op = |request| vec![RequestOp { request: Some(request) }];
+        let put = PutRequest { key: "a".into(), value: "secret".into(), ..Default::default() };
+        let delete =
+            DeleteRangeRequest { key: "b".into(), range_end: "c".into(), ..Default::default() };
+        let inner =
+            TxnRequest { success: op(Request::RequestDeleteRange(delete)), ..Default::default() };
+        let (success, failure) = (op(Request::RequestPut(put)), op(Request::RequestTxn(inner)));
+        let txn = TxnRequest { success, failure, ..Default::default() };
+        let mut event = Event::default();
+        assert!(!event.describe_request(Method::Txn, &txn.encode_to_vec()));
+        let keys = json!([
+            { "op": "put", "key": "a" },
+            { "op": "delete", "key": "b", "end": "c", "else": true },
+        ]);
+        assert_eq!(json!(event.keys), keys);
+    }
+
+    #[test]
+    fn a_repeated_field_cannot_disguise_the_key() {
+        let put = |key: &'static str| PutRequest { key: key.into(), ..Default::default() };
+        let request = [put("harmless").encode_to_vec(), put("real").encode_to_vec()].concat();
+        let mut event = Event::default();
+        event.describe_request(Method::Put, &request);
+        assert_eq!(event.keys[0].key.as_bytes(), PutRequest::decode(&*request).unwrap().key);
+    }
+}
