@@ -8,9 +8,20 @@ use super::{Event, text_of};
 use crate::method::{Method, Service};
 use crate::services::request_limits::{find_field, find_number, next_message};
 
-/// Returns a field that is a string, bytes or a message. As in protobuf, a missing field is empty.
+/// Returns the last value of a field. As in protobuf, a missing field is empty.
 fn field(message: &[u8], number: u32) -> &[u8] {
     find_field(message, number).unwrap_or_default()
+}
+
+/// Returns a field that is a message. As in protobuf, its repetitions are merged.
+fn merged_field(mut message: &[u8], number: u32) -> Vec<u8> {
+    let mut merged = Vec::new();
+    while let Ok(Some((found, part))) = next_message(&mut message) {
+        if found == number {
+            merged.extend_from_slice(part);
+        }
+    }
+    merged
 }
 
 impl Method {
@@ -29,7 +40,6 @@ impl Method {
                 | Self::AuthStatus
                 | Self::Leader
                 | Self::Observe
-                | Self::Connect
                 | Self::MemberStatus
         ) || matches!(self.row().service, Service::Health | Service::Console)
     }
@@ -54,8 +64,12 @@ impl Event {
             Method::Txn => return self.describe_txn(request, 0, false),
             Method::Lock | Method::Campaign => self.add_key("put", first, b"", false),
             Method::Unlock => self.add_key("delete", first, b"", false),
-            Method::Proclaim => self.add_key("put", field(first, 2), b"", false),
-            Method::Resign => self.add_key("delete", field(first, 2), b"", false),
+            Method::Proclaim => {
+                self.add_key("put", field(&merged_field(request, 1), 2), b"", false)
+            }
+            Method::Resign => {
+                self.add_key("delete", field(&merged_field(request, 1), 2), b"", false)
+            }
             Method::Leader | Method::KeyList | Method::KeyHistory => {
                 self.add_key("get", first, b"", false);
             }
@@ -77,7 +91,8 @@ impl Event {
             }
             Method::RoleGrantPermission => {
                 self.target = text_of(first);
-                self.add_key("grant", field(second, 2), field(second, 3), false);
+                let permission = merged_field(request, 2);
+                self.add_key("grant", field(&permission, 2), field(&permission, 3), false);
             }
             Method::RoleRevokePermission => {
                 self.target = text_of(first);
@@ -185,5 +200,10 @@ mod tests {
         let mut event = Event::default();
         event.describe_request(Method::Put, &request);
         assert_eq!(event.keys[0].key.as_bytes(), PutRequest::decode(&*request).unwrap().key);
+
+        // The permission is split into one part with the key `/`, and one with the type.
+        let mut event = Event::default();
+        event.describe_request(Method::RoleGrantPermission, b"\x12\x03\x12\x01/\x12\x02\x08\x02");
+        assert_eq!(event.keys[0].key, "/");
     }
 }

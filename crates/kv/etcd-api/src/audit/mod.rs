@@ -34,8 +34,13 @@ const COLLECT_TIME: Duration = Duration::from_millis(20);
 /// A key or a name is cut off after this many bytes.
 const KEY_BYTES_MAX: usize = 1024;
 
-/// A line lists at most this many keys, and counts the others.
-const KEYS_MAX: usize = 1024;
+/// A line lists about this many bytes of keys, and counts the others. Keys that are only read have
+/// their own limit, so that they cannot hide a write.
+const WRITTEN_BYTES_MAX: usize = 32 << 10;
+const READ_BYTES_MAX: usize = 4 << 10;
+
+/// About the size of a key's entry in a line, without the key.
+const KEY_OVERHEAD: usize = 24;
 
 /// A loss is reported as a problem for this long.
 const LOSS_WINDOW: Duration = Duration::from_secs(60);
@@ -75,7 +80,10 @@ pub(crate) struct Event {
     target: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     keys: Vec<KeyUse>,
-    /// Number of keys beyond [`KEYS_MAX`].
+    /// The sizes of the entries in `keys` that write, and of those that read.
+    #[serde(skip)]
+    key_bytes: (usize, usize),
+    /// Number of keys that did not fit.
     #[serde(skip_serializing_if = "Option::is_none")]
     more_keys: Option<u64>,
     /// `ok`, `unknown` if the client has not waited for the response, or the error.
@@ -140,8 +148,14 @@ impl Event {
     }
 
     fn add_key(&mut self, op: &'static str, key: &[u8], end: &[u8], is_else: bool) {
-        if self.keys.len() < KEYS_MAX {
-            self.keys.push(KeyUse { op, key: text_of(key), end: text_of(end), is_else });
+        let (bytes, bytes_max) = match op {
+            "get" | "compare" => (&mut self.key_bytes.1, READ_BYTES_MAX),
+            _ => (&mut self.key_bytes.0, WRITTEN_BYTES_MAX),
+        };
+        if *bytes < bytes_max {
+            let (key, end) = (text_of(key), text_of(end));
+            *bytes += KEY_OVERHEAD + key.len() + end.len();
+            self.keys.push(KeyUse { op, key, end, is_else });
         } else {
             *self.more_keys.get_or_insert(0) += 1;
         }
@@ -273,6 +287,16 @@ mod tests {
         assert_eq!([text_of(b"a\n"), text_of(br"a\x0a")], [r"a\x0a", r"a\\x0a"]);
         assert_eq!(text_of("ä\u{2028}".as_bytes()), r"ä\xe2\x80\xa8");
         assert!(text_of(&[b'k'; 2000]).ends_with(r"k\..."));
+    }
+
+    #[test]
+    fn a_line_is_bounded_and_reads_do_not_displace_writes() {
+        let mut event = Event::default();
+        for op in ["compare", "delete"] {
+            (0..1000).for_each(|_| event.add_key(op, &[1; 1024], &[1; 1024], false));
+        }
+        let line = serde_json::to_string(&event).unwrap();
+        assert!(line.len() < 64 << 10 && line.contains("delete") && line.contains("more_keys"));
     }
 
     #[test]

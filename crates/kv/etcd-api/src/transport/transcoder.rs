@@ -89,7 +89,16 @@ pub(super) fn from_json(
         DynamicMessage::deserialize_with_options(kind, value, &options).map_err(|_| error)
     });
     let message = message.map_err(|error| {
-        Status::rejection(Code::InvalidArgument, format_args!("{error}; correct the JSON"))
+        // serde quotes what it has found. That may be a password, and this text reaches the logs.
+        let text = error.to_string();
+        let text = match text.rsplit_once(", expected ") {
+            Some((_, wanted)) => format!("expected {wanted}"),
+            None if error.is_data() => {
+                format!("invalid value at line {} column {}", error.line(), error.column())
+            }
+            None => text,
+        };
+        Status::rejection(Code::InvalidArgument, format_args!("{text}; correct the JSON"))
     })?;
     limits.check_message(message.encoded_len())?;
     Ok(message.encode_to_vec().into())

@@ -54,11 +54,21 @@ fn audit_lines(options: &[&str]) -> Vec<Value> {
     }
     ask(port, &alice, "kv/range", r#"{"key":"b/a"}"#);
     ask(port, "", "auth/authenticate", r#"{"name":"alice","password":"top-secret"}"#);
+    for mistake in [r#"{"name":"root","password":98765432}"#, r#""root:98765432""#] {
+        assert!(ask(port, "", "auth/authenticate", mistake)["error"].is_string());
+    }
+    let url = format!("http://127.0.0.1:{port}");
+    run(
+        &cluster.test_dir,
+        raft(["del", "b/a", "--endpoints", &url, "--user", "alice:pw", "--timeout", "60s"]),
+    )
+    .exits(6);
     let put = raft(["put", "native", "top-secret", "--endpoints", &cluster.list]);
     run(&cluster.test_dir, put).exits(0);
-    cluster.servers[0].terminate();
+    let log = cluster.servers[0].terminate().err.join("\n");
 
     let text = fs::read_to_string(path).expect("an audit log");
+    assert!(!text.contains("98765432") && !log.contains("98765432"), "{text}{log}");
     assert!(
         !text.contains("top-secret") && !text.contains("\"pw\"") && !text.contains("$2"),
         "{text}"
@@ -81,7 +91,9 @@ fn the_audit_log_has_each_write_and_login_on_both_ports_but_no_secret() {
         r#"["KV/Put","forbidden","etcdserver: permission denied",null]"#,
         r#"["Auth/Authenticate",null,"etcdserver: authentication failed, invalid user ID or password",null]"#,
     ];
-    assert_eq!(of_alice, expected, "{lines:#?}");
+    assert_eq!(of_alice[..expected.len()], expected, "{lines:#?}");
+    let is_refusal = |line: &String| line.contains("Admin/Connect") && !line.contains("\"ok\"");
+    assert!(of_alice.iter().any(is_refusal), "{lines:#?}");
     assert!(
         lines.iter().any(|line| summary(line) == r#"["Raft/Txn","native","ok",4]"#),
         "{lines:#?}"

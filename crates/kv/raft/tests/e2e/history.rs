@@ -200,6 +200,7 @@ fn a_revert_restores_a_revision_or_a_time_and_can_be_undone() {
     site.run(&revert).exits(2).says(["create 1, update 1, delete 1", "not atomic", "--yes"]);
     site.run(&format!("{revert} --dry-run")).exits(0);
     site.run("revert b/ --prefix --yes").exits(2).says(["--to-revision"]);
+    site.run("revert b/ --prefix --yes --to-time 2001-01-01T00:00:00Z").exits(3);
     assert_eq!(site.contents(), after);
 
     assert_eq!(site.json(&format!("{revert} --yes"), 0)["revision"], bad + 1);
@@ -278,8 +279,45 @@ fn a_revert_reads_a_backup_if_the_history_is_compacted() {
         assert_eq!(site.contents(), contents);
     }
 
+    let hint = site.run("history b/ --prefix --from target").exits(0).err;
+    assert!(hint.contains("--from TARGET --to-revision"), "{hint}");
+    assert_eq!(
+        site.history(&format!("--from target --to-revision {}", good + 1), &["change"]).len(),
+        600
+    );
+
+    // A backup of another cluster would delete the wrong keys.
+    let other = Site::start(1);
+    other.put("b/own", "1");
+    let path = site.cluster.test_dir.join("saved");
+    other
+        .run(&format!("revert b/ --prefix --from {}", path.display()))
+        .exits(2)
+        .says(["ANOTHER CLUSTER"]);
+    assert!(
+        !site.run("revert b/ --prefix --from target --dry-run").exits(0).err.contains("ANOTHER")
+    );
+
     let mut junk = fs::File::create(site.cluster.test_dir.join("junk")).expect("created");
     junk.write_all(b"not a snapshot").expect("written");
     assert_ne!(site.run("revert b/ --prefix --from junk --yes").code, Some(0));
     assert_eq!(site.contents(), contents);
+}
+
+#[test]
+fn a_revert_refuses_a_backup_that_ends_before_the_time() {
+    let mut site = Site::start(1);
+    site.put("b/a", "1");
+    site.back_up();
+    site.cluster.kill_all();
+    fs::rename(site.cluster.test_dir.join("target"), site.cluster.test_dir.join("old"))
+        .expect("moved");
+    site.cluster.start_all();
+    site.cluster.wait_until_all_know_a_leader();
+    site.put("b/b", "1");
+    let time = site.history("-n 1", &["time"]).remove(0);
+    site.run(&format!("revert b/ --prefix --from old --to-time {time} --yes"))
+        .exits(3)
+        .says(["ends too early"]);
+    assert_eq!(site.contents(), "b/a 1 b/b 1");
 }

@@ -57,6 +57,15 @@ fn clients_log_in_with_certificates_of_their_company() {
     }
     ask(Some(&bob), &["put", "x", "1"]).exits(0);
     ask(Some(&bob), &["get", "x"]).exits(6).says(["user cert:bob.example has no permission"]);
+    ask(Some(&bob), &["history", "x"]).exits(6).shows_nothing();
+    let line = format!(
+        "--endpoints https://{http} --command-timeout 60s role grant-permission writer readwrite x"
+    );
+    with_certificate("etcdctl", "admin", &Vec::from_iter(line.split(' ')));
+    let history = ask(Some(&bob), &["history", "x"]).exits(0).says(["only administrators"]).out;
+    assert!(history.contains("create") && !history.contains("bob"), "{history}");
+    let history = ask(None, &["history", "x"]).exits(0).out;
+    assert!(history.contains("cert:bob.example at 10.99.0.2"), "{history}");
     let nobody = ca.issue("nobody", "email:bob.example", 9);
     ask(Some(&nobody), &["put", "x", "1"]).exits(6).says(["the certificate names no user"]);
 

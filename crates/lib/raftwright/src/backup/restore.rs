@@ -41,6 +41,8 @@ use crate::{
 pub struct Restore {
     /// The cluster that [`Self::create`] will create.
     pub new: NewCluster,
+    /// The ID of the cluster that wrote the backup or the snapshot file, or 0 if it is not known.
+    pub old_cluster: u128,
     /// Details of what was restored from a [continuous backup](Source::backup). `None` for other
     /// sources.
     #[cfg(feature = "backup")]
@@ -254,7 +256,8 @@ impl Builder {
                 initial_members = initial_members.replacing(&others);
             }
             let new = NewCluster::from_members(&initial_members, origin.at, dir);
-            Ok(Restore { secret_file, unused_dir, ..Restore::new(new, initial_members, machine) })
+            let restore = Restore::new(new, initial_members, machine);
+            Ok(Restore { old_cluster: origin.cluster, secret_file, unused_dir, ..restore })
         })
     }
 }
@@ -267,6 +270,7 @@ impl Restore {
     ) -> Self {
         Self {
             new,
+            old_cluster: 0,
             #[cfg(feature = "backup")]
             report: None,
             survivor: None,

@@ -23,6 +23,17 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "authors-not-restored",
+        what: "a store forgets the authors of its revisions when it is restored from a snapshot",
+        escaped: "synthetic",
+        caught_by: "state machine safety",
+        edits: &[Edit {
+            file: "kv/store/src/authors.rs",
+            find: "        Ok(authors)",
+            replace: "        Ok(if MUTATED { Self::default() } else { authors })",
+        }],
+    },
+    Mutant {
         name: "read-below-its-index",
         what: "a linearizable read is served before its read index is applied",
         escaped: "similar to etcd 741",

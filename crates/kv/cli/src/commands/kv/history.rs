@@ -96,8 +96,8 @@ impl HistoryArgs {
         let is_cut_off = self.limit == Some(changes.len() as u64);
         let compacted = (bounds.oldest > 1 && !is_cut_off).then(|| {
             format!(
-                "the changes up to revision {} are compacted; a backup may have them: --from TARGET \
-                 --to-time TIME",
+                "the changes up to revision {0} are compacted; a backup may have them: --from TARGET \
+                 --to-revision {0}",
                 bounds.oldest
             )
         });

@@ -175,12 +175,23 @@ impl RevertArgs {
         let past = backup.as_ref().unwrap_or(&cluster);
         let revision = self.past.revision_in(past, &keys)?;
 
+        // A restored or imported cluster has another ID than its source, so this is no error.
+        let origin_warning = match backup.as_ref().map(Source::cluster_id).transpose()? {
+            Some(None) => Some("warning: the source does not say which cluster it is from".into()),
+            Some(Some(id)) if cluster.cluster_id()? != Some(id) => Some(format!(
+                "warning: the source is from ANOTHER CLUSTER, {id:032x}. That is right only if this \
+                 cluster was restored from it"
+            )),
+            _ => None,
+        };
+
         let client = config.store_client(output)?;
         let mut writer = Writer { config, client, leases: BTreeMap::new(), revision: 0 };
         let shown_left = if self.dry_run || output.format.is_json() { u64::MAX } else { SHOWN_MAX };
         let mut summary =
             Summary { output, counts: BTreeMap::new(), shown_left, objects: Vec::new() };
         let plan = self.make_plan((past, revision), &cluster, &mut writer, &mut summary)?;
+        output.write_notes(origin_warning);
         let total = summary.changes();
         if total == 0 || self.dry_run {
             let text = match total {

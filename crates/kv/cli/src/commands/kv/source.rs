@@ -59,7 +59,8 @@ pub(super) struct PastArgs {
 pub(super) enum Source {
     Cluster(Box<ClientConfig>, Client),
     Restored(Box<Restore>),
-    Imported(Box<Store>),
+    /// An etcd snapshot, and the ID of the cluster that has exported it, or 0.
+    Imported(Box<Store>, u128),
 }
 
 /// The revisions of which a [`Source`] has the history.
@@ -110,6 +111,14 @@ impl PastArgs {
             let target = self.point.access.open(location, output)?;
             let selection = self.point.select(target, self.to_revision, output)?;
             let (restore, report) = selection.read(&builder, "", output)?;
+            // The state at that time is unknown, and a revert would delete what the backup lacks.
+            if report.is_newest && self.point.to_time.is_some_and(|ms| ms > report.point.date_ms) {
+                let what =
+                    format!("the backup ends too early, at {}", describe_point(&report.point));
+                return Err(
+                    Problem::new(Exit::NotFound, what).hint("to use that state, omit --to-time")
+                );
+            }
             output.write_note(&format!("reading the backup at {}", describe_point(&report.point)));
             return Ok(Source::Restored(Box::new(restore)));
         }
@@ -120,7 +129,7 @@ impl PastArgs {
             Some(file) => {
                 let imported =
                     read_etcd_file(file, path, true, u64::MAX, temporary_files()?, output)?;
-                Source::Imported(Box::new(imported.store))
+                Source::Imported(Box::new(imported.store), imported.cluster)
             }
             None => {
                 let restore = builder.restore_with(RestoreSource::file(path), offline_store)?;
@@ -158,6 +167,16 @@ impl Source {
         Ok(Self::Cluster(Box::new(config.clone()), config.store_client(output)?))
     }
 
+    /// Returns the ID of the cluster whose data this is, or `None` if the source does not name it.
+    pub(super) fn cluster_id(&self) -> Result<Option<u128>, Problem> {
+        let id = match self {
+            Self::Cluster(config, client) => config.wait(client.status(), READ)?.cluster,
+            Self::Restored(restore) => Some(restore.old_cluster),
+            Self::Imported(_, id) => Some(*id),
+        };
+        Ok(id.filter(|id| *id != 0))
+    }
+
     /// Runs a query. A rejection by the store is an answer too.
     pub(super) fn try_ask(&self, query: &Query) -> Result<StoreAnswer, Problem> {
         let response = match self {
@@ -165,7 +184,7 @@ impl Source {
                 config.wait(client.read(query.encode(), Consistency::Linearizable), READ)?.response
             }
             Self::Restored(restore) => restore.query(&query.encode()),
-            Self::Imported(store) => return Ok(store.ask(query)),
+            Self::Imported(store, _) => return Ok(store.ask(query)),
         };
         StoreAnswer::decode(&response)
             .map_err(|error| unexpected_answer_problem(&error.to_string()))
@@ -235,9 +254,8 @@ impl Source {
             let middle = found.midpoint(later);
             if date_of(middle)? <= Some(date_ms) { found = middle } else { later = middle }
         }
-        // Revision 1 is the empty store, unless the changes after it have no dates either.
-        let is_empty_store = found == 1 && date_of(2)?.is_some();
-        if is_empty_store || date_of(found)?.is_some_and(|date| date <= date_ms) {
+        // A time before the first change is more likely a mistake than a wish to delete everything.
+        if date_of(found)?.is_some_and(|date| date <= date_ms) {
             return Ok(found);
         }
         let what = format!(

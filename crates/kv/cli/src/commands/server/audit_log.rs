@@ -37,7 +37,9 @@ impl AuditSettings {
             return Ok(None);
         };
         let rotation = self.rotation.unwrap_or(Rotation::OF_AUDIT_LOG);
-        let mut file = LogFile::open(path, Some(rotation)).map_err(|error| {
+        // Rotate the file that a link points to. The link may be `/dev/stdout`, which must stay.
+        let resolved = path.canonicalize().unwrap_or_else(|_| path.clone());
+        let mut file = LogFile::open(&resolved, Some(rotation)).map_err(|error| {
             let what = format!("cannot open the audit log {}: {error}", path.display());
             Problem::new(Exit::Io, what).hint("check the path in --audit-log")
         })?;
