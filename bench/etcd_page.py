@@ -73,7 +73,8 @@ class Line:
     def __init__(self, name, result, key, phase="runs"):
         runs, label = result[phase], WATCH_LABELS.get(key) if ROWS[name].work == "watch" else None
         rate = f", at {result['rate']:,} requests/s" if phase == "equal" else ""
-        self.title = f"{title_of(name, result)}{rate} ({label or FIGURES[key].label})"
+        once = "; one run" if all(len(its_runs) == 1 for its_runs in runs.values()) else ""
+        self.title = f"{title_of(name, result)}{rate} ({label or FIGURES[key].label}{once})"
         self.kind, values = FIGURES[key].kind, medians(runs, key)
         self.cells = [number(value) for value in values]
         self.ratio = times_better(key, *values) if all(values) else None
@@ -106,11 +107,12 @@ def main_lines(results, client):
     ]
 
 
-def equal_lines(results):
+def equal_lines(results, key, is_shown=lambda _: True):
     return [
-        Line(name, result, "p99_us", "runs" if "rate" in ROWS[name].flags else "equal")
+        Line(name, result, key, "runs" if "rate" in ROWS[name].flags else "equal")
         for name, result in results.items()
-        if result["rate"] and ROWS[name].client != "store"
+        # A single caller cannot keep to a schedule, so it would measure its own backlog.
+        if result["rate"] and ROWS[name].client != "store" and not name.startswith("lone-") and is_shown(ROWS[name])
     ]
 
 
@@ -125,8 +127,9 @@ def sections(results):
         "The store on disk": main_lines(results, "store"),
         "Lightweight load generator": main_lines(results, "lean"),
         "Delay of events": lines("event_max_us", Row.has_watchers),
-        "Latency at equal load": equal_lines(results),
-        "Bytes written": lines("disk_bytes", lambda row: row.writes()),
+        "Latency at equal load": equal_lines(results, "p99_us"),
+        "CPU time at equal load": equal_lines(results, "server_us", lambda row: "rate" not in row.flags),
+        "Bytes written": equal_lines(results, "disk_bytes", Row.writes),
     }
 
 
@@ -235,14 +238,17 @@ request to etcd fails, the row has no ratio. Neither has a row in which a system
 events during the run, because it has postponed work. CPU time and bytes written are totals over all members.
 
 The column "kind" says how much a result depends on the machine. A *time* varies with the speed of the disk and with any
-other load, *CPU time* varies much less, and a *count* of bytes or keys hardly at all. Workloads that report only counts
-run on both systems at the same time."""
+other load, *CPU time* varies less but depends on the request rate, and a *count* of bytes or keys varies least.
+Workloads that report only counts run on both systems at the same time. A result of *one run* can be off by a factor of four."""
 
 KUBERNETES = """A real kube-apiserver uses the three members, with mutual TLS on all ports and the other settings of
 kubeadm. The cluster has 5,000 nodes and 30,000 pods. The load renews the lease of each node every 10 s, watches
 these leases, and updates 50 pods per second. Each run includes one of Kubernetes' compactions. Latency is that of the
 requests to the API server, which shares the cores. CPU time is that of the members alone. Memory is measured
-at the end, without the page cache, which holds the files of both systems."""
+at the end, without the page cache, which holds the files of both systems.
+
+**The API server saturates this machine, so the latencies are high and vary widely.** The two workloads ran at different
+times, and cannot be compared with each other."""
 
 EVENTS = """This is the longest time from sending a write until a watcher received its event, in the workloads above.
 The faster system also has more events to deliver."""
@@ -268,7 +274,7 @@ used. Where reads matter, Raftwright's [cache](#runs) is at most a quarter of th
 - The **directory** is that of one member, including its log.
 - The **new cluster** runs the Kubernetes-like mix. The result includes all bytes since the servers started."""
 
-BYTES = """These are the bytes that all members wrote to disk during the workloads above, according to `write_bytes` in
+BYTES = """These are the bytes that all members wrote to disk at equal load, according to `write_bytes` in
 `/proc`. A short run can miss work that a server postpones, or include such work from the previous workload. Longer runs
 are therefore more accurate. These workloads never compact, which would cost Raftwright more writes than etcd."""
 
@@ -304,6 +310,9 @@ Latency is measured from the time at which a request was scheduled to be sent. F
 latency of the puts, not of the events."""
 
 # The text above the table of each section.
+EQUAL_CPU = """At full load, the faster system also forms larger batches, which makes each request cheaper. At the same
+request rate, the difference in CPU time is much smaller."""
+
 INTRODUCTIONS = {
     "A real API server": KUBERNETES,
     "etcd's Go client": GO_CLIENT,
@@ -312,5 +321,6 @@ INTRODUCTIONS = {
     "Lightweight load generator": LOAD_GENERATOR,
     "Delay of events": EVENTS,
     "Latency at equal load": EQUAL_LOAD,
+    "CPU time at equal load": EQUAL_CPU,
     "Bytes written": BYTES,
 }
