@@ -216,10 +216,15 @@ impl Authors {
         };
         let wanted: Vec<_> = revisions.into_iter().map(block_of).collect();
         move || {
-            let find = |(revision, encoded): (u64, Bytes)| {
-                Block::decode(&encoded)?.find(revision, with_authors)
-            };
-            wanted.into_iter().map(find).collect()
+            let mut found = Vec::new();
+            // Neighbors are usually in the same block, which is then decoded only once.
+            for group in wanted.chunk_by(|one, next| one.1.as_ptr() == next.1.as_ptr()) {
+                let block = Block::decode(&group[0].1);
+                found.extend(
+                    group.iter().map(|(revision, _)| block.as_ref()?.find(*revision, with_authors)),
+                );
+            }
+            found
         }
     }
 

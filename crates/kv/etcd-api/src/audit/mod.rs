@@ -34,10 +34,9 @@ const COLLECT_TIME: Duration = Duration::from_millis(20);
 /// A key or a name is cut off after this many bytes.
 const KEY_BYTES_MAX: usize = 1024;
 
-/// A line lists about this many bytes of keys, and counts the others. Keys that are only read have
-/// their own limit, so that they cannot hide a write.
-const WRITTEN_BYTES_MAX: usize = 32 << 10;
-const READ_BYTES_MAX: usize = 4 << 10;
+/// A line lists about this many bytes of keys, and counts the others. The limit applies separately to
+/// the reads, and to the writes of each branch, so that what changes nothing cannot hide a write.
+const KEYS_BYTES_MAX: usize = 16 << 10;
 
 /// About the size of a key's entry in a line, without the key.
 const KEY_OVERHEAD: usize = 24;
@@ -80,9 +79,9 @@ pub(crate) struct Event {
     target: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     keys: Vec<KeyUse>,
-    /// The sizes of the entries in `keys` that write, and of those that read.
+    /// The sizes of the entries in `keys`: the writes of the two branches, and the reads.
     #[serde(skip)]
-    key_bytes: (usize, usize),
+    key_bytes: [usize; 3],
     /// Number of keys that did not fit.
     #[serde(skip_serializing_if = "Option::is_none")]
     more_keys: Option<u64>,
@@ -148,11 +147,9 @@ impl Event {
     }
 
     fn add_key(&mut self, op: &'static str, key: &[u8], end: &[u8], is_else: bool) {
-        let (bytes, bytes_max) = match op {
-            "get" | "compare" => (&mut self.key_bytes.1, READ_BYTES_MAX),
-            _ => (&mut self.key_bytes.0, WRITTEN_BYTES_MAX),
-        };
-        if *bytes < bytes_max {
+        let group = if matches!(op, "get" | "compare") { 2 } else { usize::from(is_else) };
+        let bytes = &mut self.key_bytes[group];
+        if *bytes < KEYS_BYTES_MAX {
             let (key, end) = (text_of(key), text_of(end));
             *bytes += KEY_OVERHEAD + key.len() + end.len();
             self.keys.push(KeyUse { op, key, end, is_else });
@@ -292,8 +289,8 @@ mod tests {
     #[test]
     fn a_line_is_bounded_and_reads_do_not_displace_writes() {
         let mut event = Event::default();
-        for op in ["compare", "delete"] {
-            (0..1000).for_each(|_| event.add_key(op, &[1; 1024], &[1; 1024], false));
+        for (op, is_else) in [("compare", false), ("put", true), ("delete", false)] {
+            (0..1000).for_each(|_| event.add_key(op, &[1; 1024], &[1; 1024], is_else));
         }
         let line = serde_json::to_string(&event).unwrap();
         assert!(line.len() < 64 << 10 && line.contains("delete") && line.contains("more_keys"));

@@ -152,6 +152,7 @@ async fn key_history(
     let deletions = deletions.map_err(StoreRejection::from)?;
     revisions.extend(&deletions);
     revisions.sort_unstable_by(|one, other| other.cmp(one));
+    revisions.dedup();
 
     let is_administrator = check_access()?;
     let prepare = |store: &Store| store.find_attributions(revisions.clone(), is_administrator);

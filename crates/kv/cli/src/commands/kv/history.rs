@@ -264,7 +264,7 @@ fn attributions_of(
     };
     if found.contains(&None) && !output.format.is_json() {
         output.write_note(
-            "a change has no time or author if it is from before an import or raft member \
+            "a change has no time or author if it is from before an import, a salvage or raft member \
              finish-upgrade, or much older than the history",
         );
     }

@@ -283,6 +283,12 @@ impl RevertArgs {
                  interrupted, it can be repeated",
             );
         }
+        if total > BATCH_KEYS as u64 && self.past.from.is_none() {
+            output.write_note(
+                "it can be repeated only until that revision is compacted, which its own writes can \
+                 cause near the quota. To be safe, run raft backup export FILE, and add --from FILE",
+            );
+        }
         if self.yes {
             return Ok(());
         }

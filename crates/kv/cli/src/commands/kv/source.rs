@@ -23,6 +23,7 @@ use crate::offline::backup::{PointArgs, as_backup_target, describe_point};
 use crate::offline::etcd_file::{open_etcd_file, read_etcd_file};
 use crate::offline::storage::{offline_store, temporary_files};
 use crate::output::Printer;
+use crate::output::progress_line::ProgressLine;
 use crate::output::text::format_date;
 
 /// The arguments that select keys.
@@ -243,20 +244,24 @@ impl Source {
         Ok(all)
     }
 
-    /// Finds the last revision that was created at or before a time.
+    /// Finds the last revision whose date is at or before a time.
+    ///
+    /// The dates are out of order if a leader has had a wrong clock. A bisection could then stop far too
+    /// early, so this goes back from the newest revision. It passes only changes with a later date.
     fn revision_at(&self, date_ms: u64, Bounds { oldest, newest }: Bounds) -> Result<u64, Problem> {
-        let date_of = |revision| -> Result<Option<u64>, Problem> {
-            Ok(self.attributions(&[revision], false)?.remove(0).map(|it| it.date_ms))
-        };
-        // Revisions without a date are older than all others.
-        let (mut found, mut later) = (oldest, newest + 1);
-        while later - found > 1 {
-            let middle = found.midpoint(later);
-            if date_of(middle)? <= Some(date_ms) { found = middle } else { later = middle }
-        }
-        // A time before the first change is more likely a mistake than a wish to delete everything.
-        if date_of(found)?.is_some_and(|date| date <= date_ms) {
-            return Ok(found);
+        let mut meter = ProgressLine::new("searching");
+        'search: for last in (oldest..=newest).rev().step_by(ATTRIBUTIONS_MAX) {
+            let revisions = Vec::from_iter((oldest..=last).rev().take(ATTRIBUTIONS_MAX));
+            for (revision, found) in revisions.iter().zip(self.attributions(&revisions, false)?) {
+                match found {
+                    Some(found) if found.date_ms <= date_ms => return Ok(*revision),
+                    Some(_) => {}
+                    // A time before the first change is more likely a mistake than a wish to delete
+                    // everything.
+                    None => break 'search,
+                }
+            }
+            meter.show_count(newest - last, newest - oldest + 1, "the history");
         }
         let what = format!(
             "the history has no revision that is known to be from {} or earlier",
@@ -284,5 +289,30 @@ impl Records<'_> {
             self.page = found.records.into_iter();
         }
         Ok(self.page.next())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright::{Entry, LogId, StateMachine};
+    use raftwright_replica::Maintenance;
+    use raftwright_store::Command;
+
+    use super::*;
+
+    #[test]
+    fn a_leader_whose_clock_was_ahead_does_not_make_a_revert_go_too_far_back() {
+        let mut store = Store::default();
+        let dates = [10, 11].into_iter().chain([9000; 600]).chain([20, 30]);
+        for (index, date_ms) in (1..).zip(dates) {
+            let mut entry = Entry::new(LogId::new(1, index), Command::put("a", "b").encode());
+            (entry.date_ms, entry.version) = (date_ms, 1);
+            store.apply(entry).unwrap();
+            store.note_sender("alice", None);
+        }
+        let source = Source::Imported(Box::new(store), 0);
+        let at =
+            |ms| source.revision_at(ms, Bounds { oldest: 1, newest: 605 }).map_err(|it| it.exit);
+        assert_eq!([30, 25, 15, 9].map(at), [Ok(605), Ok(604), Ok(3), Err(Exit::NotFound)]);
     }
 }
