@@ -36,6 +36,13 @@ jobs:
             docker save "$image" | gzip >"raft-${GITHUB_REF_NAME#v}-$processor-image.tar.gz"
           done
           sha256sum -- *-image.tar.gz >>SHA256SUMS
+      - name: List the dependencies in an SBOM
+        run: |
+          cargo install --locked cargo-cyclonedx@0.5.7
+          cargo cyclonedx --format json --target all --no-default-features --manifest-path crates/kv/raft/Cargo.toml
+          cd "target/dist/${GITHUB_REF_NAME#v}"
+          cp "$GITHUB_WORKSPACE/crates/kv/raft/raft.cdx.json" "raft-${GITHUB_REF_NAME#v}.cdx.json"
+          sha256sum -- *.cdx.json >>SHA256SUMS
       - uses: actions/upload-artifact@v4
         with:
           name: release
@@ -47,10 +54,15 @@ jobs:
     runs-on: ubuntu-latest
     permissions:
       contents: write
+      id-token: write
+      attestations: write
     steps:
       - uses: actions/download-artifact@v4
         with:
           name: release
+      - uses: actions/attest-build-provenance@v2
+        with:
+          subject-path: "*/*"
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./*/*
         env:
           GH_TOKEN: ${{ github.token }}
