@@ -2,8 +2,8 @@
 
 const SVG = "http://www.w3.org/2000/svg";
 
-/** Hues for terms. Consecutive terms differ clearly, and none uses the red of errors. */
-const HUES = [258, 165, 305, 80, 215, 345, 125];
+/** Hues for terms. Consecutive terms differ clearly, and none uses the red of errors or the brown of warnings. */
+const HUES = [258, 165, 305, 215, 345, 135];
 
 /** Returns the element with this ID. */
 export function byId(id) {

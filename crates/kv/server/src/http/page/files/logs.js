@@ -80,7 +80,7 @@ export class Logs {
     const status = member.status;
     const silent = member.error === "down" ? "down" : member.error && "no answer";
     row.line.dataset.address = member.address;
-    setText(row.marks, silent || (status ? `${status.last_index} entries` : "connecting"));
+    setText(row.marks, silent || (status ? `${status.last_index} ${status.last_index === 1 ? "entry" : "entries"}` : "connecting"));
     keyed(row.line, row.cells, indexes, () => make("td", "", make("div", "entry"), make("div", "flag", make("span"))));
     const entries = new Map(member.tail.map((entry) => [entry[0], entry]));
     const arrived = row.last === null ? 0 : (status?.last_index ?? 0) - row.last;

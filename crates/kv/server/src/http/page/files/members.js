@@ -118,7 +118,7 @@ export function showSummary(state) {
     parts.push(make("b", "", "no leader"), ` in term ${state.term}`);
   }
   const count = state.findings.length;
-  if (answering.length && count) parts.push(" · ", make("b", "", count === 1 ? "1 problem" : `${count} problems`));
+  if (answering.length && count) parts.push(" · ", make("b", "problem-count", count === 1 ? "1 problem" : `${count} problems`));
   parts.push(` · ${answering.length} of ${members.length} members respond · commit `);
   parts.push(make("b", "", String(state.commit)));
   const summary = byId("summary");
