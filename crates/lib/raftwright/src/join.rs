@@ -57,6 +57,10 @@ pub(crate) fn prepare_secret(
         if is_new && is_alone && !exists {
             create_unused_secret(file).map_err(|error| file_failure("create", file, error))?;
             notice::emit(&Notice::Fact(format!("created a secret in {}", file.display())));
+        } else if matches!(file.try_exists(), Ok(false)) {
+            let why = "the file does not exist, and only a new single-member cluster creates one. Copy \
+                       it from another member, or create one secret and copy it to all members";
+            return Err(file_failure("use the secret in", file, why));
         }
         read_into(secret, file)?;
     }
@@ -247,5 +251,19 @@ pub(crate) async fn ask_to_be_added(
         _ = changes.next() => {}
         () = ask => {}
         () = driver => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_for_a_missing_secret_says_how_to_get_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let security =
+            Security { secret_file: Some(dir.path().join("secret")), ..Security::default() };
+        let failure = prepare_secret(&security, None, true, false, &|| false).unwrap_err();
+        assert!(failure.what.contains("copy it to all members"), "{failure}");
     }
 }
