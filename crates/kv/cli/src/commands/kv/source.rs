@@ -296,7 +296,7 @@ impl Records<'_> {
 mod tests {
     use raftwright::{Entry, LogId, StateMachine};
     use raftwright_replica::Maintenance;
-    use raftwright_store::Command;
+    use raftwright_store::{Command, Txn};
 
     use super::*;
 
@@ -305,7 +305,8 @@ mod tests {
         let mut store = Store::default();
         let dates = [10, 11].into_iter().chain([9000; 600]).chain([20, 30]);
         for (index, date_ms) in (1..).zip(dates) {
-            let mut entry = Entry::new(LogId::new(1, index), Command::put("a", "b").encode());
+            let mut entry =
+                Entry::new(LogId::new(1, index), Command::Txn(Txn::put("a", "b")).encode());
             (entry.date_ms, entry.version) = (date_ms, 1);
             store.apply(entry).unwrap();
             store.note_sender("alice", None);
