@@ -30,7 +30,7 @@ pub(crate) fn ignored_variables(root: &Command) -> Vec<String> {
                 "to use etcd's variables and flags, run raft etcd".into()
             }
             Some(near) if levenshtein(near, name) <= 2 => format!("did you mean {near}?"),
-            _ => "raft server -h lists the variables".into(),
+            _ => "raft server --help lists the variables".into(),
         };
         format!("warning: {name} is ignored: {hint}")
     };

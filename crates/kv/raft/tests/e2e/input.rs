@@ -104,6 +104,18 @@ fn the_short_help_fits_one_screen_and_describes_each_command() {
 }
 
 #[test]
+fn the_short_help_of_the_server_fits_one_screen_and_names_real_options() {
+    let test_dir = TestDir::new();
+    let [short, long] =
+        ["server -h", "server --help"].map(|line| typed(&test_dir, line).exits(0).out);
+    assert!(short.lines().count() < 24 && short.lines().all(|line| line.len() <= 80), "{short}");
+    for line in short.lines().filter(|line| line.starts_with("  --")) {
+        let option = line.trim().split("  ").next().expect("an option");
+        assert!(long.contains(option), "{option}");
+    }
+}
+
+#[test]
 fn the_help_command_prints_the_same_as_the_help_flags() {
     let test_dir = TestDir::new();
     for (command, flag) in [

@@ -75,7 +75,7 @@ fn variables_that_a_server_ignores_are_named() {
     let lines = process.seen().err;
     let warnings = [
         "ETCD_NAME is ignored: to use etcd's variables and flags, run raft etcd",
-        "RAFT_COLOUR is ignored: raft server -h lists the variables",
+        "RAFT_COLOUR is ignored: raft server --help lists the variables",
         "RAFT_HTPP is ignored: did you mean RAFT_HTTP?",
     ];
     let ignored: Vec<_> = lines.iter().filter(|line| line.contains(" is ignored: ")).collect();

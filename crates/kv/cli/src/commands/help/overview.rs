@@ -37,7 +37,29 @@ const CLASSIC: &str = "
 
 See raft help COMMAND for details, raft --help for classic flags and exit codes.";
 
-/// Replaces the top-level help with the overview. The help of the subcommands is unchanged.
+const SERVER: &str = "\
+Run a server
+
+Usage: raft server [OPTIONS]
+
+Common options:
+  --listen <ADDRESS>      Address of this server [default: :9990]
+  --cluster <ADDRESSES>   Addresses of all initial members, including this one
+  --join <TOKEN>          Join the cluster that issued this join token
+  --data-dir <DIR>        Data directory [default: ~/.goraft/HOSTNAME_PORT]
+  --http <ADDRESSES>      Serve etcd's API and the web console here
+  --health <ADDRESS>      Serve only health checks and metrics here
+  --backup <TARGET>       Back up to a directory or to s3://BUCKET/PREFIX
+  --secret-file <FILE>    The cluster secret, which all machines share
+
+Examples:
+  raft server --http :2379
+  raft server --listen a:9990 --cluster a:9990,b:9990,c:9990
+
+See raft server --help for all options and their environment variables.
+To use etcd's flags instead, run raft etcd.";
+
+/// Replaces the top-level help and that of `raft server` with their overviews.
 pub(crate) fn with_overview(program: Command) -> Command {
     let header = program.get_styles().get_header();
     let literal = program.get_styles().get_literal();
@@ -56,5 +78,5 @@ pub(crate) fn with_overview(program: Command) -> Command {
         text += "\n";
     }
     text += &format!("\n{header}Classic syntax:{header:#}{CLASSIC}");
-    program.override_help(text)
+    program.override_help(text).mut_subcommand("server", |server| server.override_help(SERVER))
 }
