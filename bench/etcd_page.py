@@ -239,7 +239,8 @@ events during the run, because it has postponed work. CPU time and bytes written
 
 The column "kind" says how much a result depends on the machine. A *time* varies with the speed of the disk and with any
 other load, *CPU time* varies less but depends on the request rate, and a *count* of bytes or keys varies least.
-Workloads that report only counts run on both systems at the same time. A result of *one run* can be off by a factor of four."""
+Workloads that report only counts run on both systems at the same time.
+A result of *one run* can be off by a factor of four."""
 
 KUBERNETES = """A real kube-apiserver uses the three members, with mutual TLS on all ports and the other settings of
 kubeadm. The cluster has 5,000 nodes and 30,000 pods. The load renews the lease of each node every 10 s, watches
