@@ -1,6 +1,8 @@
 //! Describes the calls of etcd's API for the audit log. It reads single fields of the encoded messages,
 //! so it works for a request that is rejected, and copies no value.
 
+use std::borrow::Cow;
+
 use raftwright_protocol::wire::Frame;
 use raftwright_store::NESTING_MAX;
 
@@ -22,6 +24,20 @@ fn merged_field(mut message: &[u8], number: u32) -> Vec<u8> {
         }
     }
     merged
+}
+
+/// Returns the field number and the contents of a `RequestOp`'s variant. As in protobuf, a variant
+/// replaces another one, and is merged with itself.
+fn operation_of(mut message: &[u8]) -> (u32, Cow<'_, [u8]>) {
+    let (mut kind, mut request) = (0, Cow::<[u8]>::default());
+    while let Ok(Some((number, part))) = next_message(&mut message) {
+        if number == kind {
+            request.to_mut().extend_from_slice(part);
+        } else if (1..=4).contains(&number) {
+            (kind, request) = (number, part.into());
+        }
+    }
+    (kind, request)
 }
 
 impl Method {
@@ -120,26 +136,26 @@ impl Event {
     fn describe_txn(&mut self, mut txn: &[u8], depth: usize, is_else: bool) -> bool {
         let mut is_read = true;
         // A malformed request is rejected when it is decoded.
-        while let Ok(Some((list, mut item))) = next_message(&mut txn) {
+        while let Ok(Some((list, item))) = next_message(&mut txn) {
             if list == 1 {
                 self.add_key("compare", field(item, 3), field(item, 64), is_else);
             }
             let is_else = is_else || list == 3;
-            while matches!(list, 2 | 3)
-                && let Ok(Some((kind, request))) = next_message(&mut item)
-            {
-                let (key, end) = (field(request, 1), field(request, 2));
-                match kind {
-                    1 => self.add_key("get", key, end, is_else),
-                    2 => self.add_key("put", key, b"", is_else),
-                    3 => self.add_key("delete", key, end, is_else),
-                    4 if depth < NESTING_MAX => {
-                        is_read &= self.describe_txn(request, depth + 1, is_else)
-                    }
-                    _ => {}
-                }
-                is_read &= !matches!(kind, 2 | 3);
+            if !matches!(list, 2 | 3) {
+                continue;
             }
+            let (kind, request) = operation_of(item);
+            let (key, end) = (field(&request, 1), field(&request, 2));
+            match kind {
+                1 => self.add_key("get", key, end, is_else),
+                2 => self.add_key("put", key, b"", is_else),
+                3 => self.add_key("delete", key, end, is_else),
+                4 if depth < NESTING_MAX => {
+                    is_read &= self.describe_txn(&request, depth + 1, is_else)
+                }
+                _ => {}
+            }
+            is_read &= !matches!(kind, 2 | 3);
         }
         is_read
     }
@@ -191,6 +207,23 @@ mod tests {
             { "op": "delete", "key": "b", "end": "c", "else": true },
         ]);
         assert_eq!(json!(event.keys), keys);
+    }
+
+    #[test]
+    fn an_operation_with_several_variants_is_logged_as_it_is_run() {
+        let encode = |request| RequestOp { request: Some(request) }.encode_to_vec();
+        let delete = |key: &'static str, end: &'static str| {
+            let request =
+                DeleteRangeRequest { key: key.into(), range_end: end.into(), ..Default::default() };
+            Request::RequestDeleteRange(request)
+        };
+        let put = Request::RequestPut(PutRequest { key: "forged".into(), ..Default::default() });
+        let op = [delete("x", ""), put, delete("a", ""), delete("", "z")].map(encode).concat();
+        assert_eq!(RequestOp::decode(&*op).unwrap().request, Some(delete("a", "z")));
+
+        let mut event = Event::default();
+        event.describe_request(Method::Txn, &[&[0x12, op.len() as u8], &op[..]].concat());
+        assert_eq!(json!(event.keys), json!([{ "op": "delete", "key": "a", "end": "z" }]));
     }
 
     #[test]

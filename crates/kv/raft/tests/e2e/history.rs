@@ -309,6 +309,7 @@ fn a_revert_refuses_a_backup_that_ends_before_the_time() {
     let mut site = Site::start(1);
     site.put("b/a", "1");
     site.back_up();
+    site.save();
     site.cluster.kill_all();
     fs::rename(site.cluster.test_dir.join("target"), site.cluster.test_dir.join("old"))
         .expect("moved");
@@ -316,8 +317,10 @@ fn a_revert_refuses_a_backup_that_ends_before_the_time() {
     site.cluster.wait_until_all_know_a_leader();
     site.put("b/b", "1");
     let time = site.history("-n 1", &["time"]).remove(0);
-    site.run(&format!("revert b/ --prefix --from old --to-time {time} --yes"))
-        .exits(3)
-        .says(["ends too early"]);
+    for source in ["old", "saved"] {
+        site.run(&format!("revert b/ --prefix --from {source} --to-time {time} --yes"))
+            .exits(3)
+            .says(["ends too early"]);
+    }
     assert_eq!(site.contents(), "b/a 1 b/b 1");
 }

@@ -286,7 +286,8 @@ impl RevertArgs {
         if total > BATCH_KEYS as u64 && self.past.from.is_none() {
             output.write_note(
                 "it can be repeated only until that revision is compacted, which its own writes can \
-                 cause near the quota. To be safe, run raft backup export FILE, and add --from FILE",
+                 cause near the quota. To be safe, run raft backup export FILE, and use --from FILE \
+                 with --to-revision",
             );
         }
         if self.yes {

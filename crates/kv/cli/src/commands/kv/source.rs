@@ -112,13 +112,8 @@ impl PastArgs {
             let target = self.point.access.open(location, output)?;
             let selection = self.point.select(target, self.to_revision, output)?;
             let (restore, report) = selection.read(&builder, "", output)?;
-            // The state at that time is unknown, and a revert would delete what the backup lacks.
             if report.is_newest && self.point.to_time.is_some_and(|ms| ms > report.point.date_ms) {
-                let what =
-                    format!("the backup ends too early, at {}", describe_point(&report.point));
-                return Err(
-                    Problem::new(Exit::NotFound, what).hint("to use that state, omit --to-time")
-                );
+                return Err(too_early_problem(&describe_point(&report.point)));
             }
             output.write_note(&format!("reading the backup at {}", describe_point(&report.point)));
             return Ok(Source::Restored(Box::new(restore)));
@@ -146,7 +141,14 @@ impl PastArgs {
         let is_replayed = self.from.as_deref().and_then(as_backup_target).is_some();
         let revision = match (self.to_revision, self.point.to_time) {
             (Some(revision), _) => revision,
-            (None, Some(date_ms)) if !is_replayed => source.revision_at(date_ms, bounds)?,
+            (None, Some(date_ms)) if !is_replayed => {
+                let revision = source.revision_at(date_ms, bounds)?;
+                // Only a later change shows that a file was saved after that time.
+                if self.from.is_some() && revision == bounds.newest {
+                    return Err(too_early_problem(&format!("revision {revision}")));
+                }
+                revision
+            }
             (None, _) => bounds.newest,
         };
         // The store knows best which revisions can be read.
@@ -157,6 +159,12 @@ impl PastArgs {
         }))?;
         Ok(revision)
     }
+}
+
+/// The state at the requested time is unknown, and a revert would delete what the backup lacks.
+fn too_early_problem(end: &str) -> Problem {
+    Problem::new(Exit::NotFound, format!("the backup ends too early, at {end}"))
+        .hint("to use that state, omit --to-time")
 }
 
 fn needs_backup_hint(problem: Problem) -> Problem {
