@@ -279,6 +279,7 @@ fn a_revert_reads_a_backup_if_the_history_is_compacted() {
         assert_eq!(site.contents(), contents);
     }
 
+    site.back_up();
     let hint = site.run("history b/ --prefix --from target").exits(0).err;
     assert!(hint.contains("--from TARGET --to-revision"), "{hint}");
     assert_eq!(
