@@ -39,7 +39,7 @@ jobs:
       - name: List the dependencies in an SBOM
         run: |
           cargo install --locked cargo-cyclonedx@0.5.7
-          cargo cyclonedx --format json --target all --no-default-features --manifest-path crates/kv/raft/Cargo.toml
+          cargo cyclonedx --format json --target all --manifest-path crates/kv/raft/Cargo.toml
           cd "target/dist/${GITHUB_REF_NAME#v}"
           cp "$GITHUB_WORKSPACE/crates/kv/raft/raft.cdx.json" "raft-${GITHUB_REF_NAME#v}.cdx.json"
           sha256sum -- *.cdx.json >>SHA256SUMS
