@@ -67,7 +67,9 @@ impl<B: Backend> WatchStream<B> {
 
     /// Returns `true` if a new stream may get past this authentication error.
     fn should_resume(&self, error: &Status) -> bool {
-        self.options.logs_in_again || error.code == Code::Unavailable
+        self.options.logs_in_again
+            || error.code == Code::Unavailable
+            || error.is_too_many_requests()
     }
 
     /// Ends the stream with `Unavailable`, after which clients resume their watchers on a new one.

@@ -49,7 +49,7 @@ use crate::backend::{Backend, Observation};
 use crate::client_name::ClientName;
 use crate::messages::{WatchRequest, WatchResponse};
 use crate::read::lazy_message::{LazyMessage, Piece};
-use crate::status::Status;
+use crate::status::{Code, Status};
 use crate::watch::backlog::Backlog;
 use crate::watch::feed::{Marks, WatcherId};
 
@@ -94,7 +94,14 @@ where
     R: Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
 {
     let stream = WatchStream::new(Arc::clone(etcd), requests, options);
-    stream::try_unfold(stream, async |mut stream| Ok(Some((stream.next().await?, stream))))
+    stream::try_unfold(stream, async |mut stream| match stream.next().await {
+        Ok(responses) => Ok(Some((responses, stream))),
+        // The cause passes, but clients resume their watchers only after `Unavailable`.
+        Err(status) if status.is_too_many_requests() => {
+            Err(Status { code: Code::Unavailable, ..status })
+        }
+        Err(status) => Err(status),
+    })
 }
 
 struct Watcher<B: Backend> {
