@@ -94,7 +94,7 @@ pub(super) const ALL: &[Mutant] = &[
                 file: PROPOSALS,
                 find: "            let bytes = queued.encoded_bytes() as u64;",
                 replace: "            let bytes = queued.encoded_bytes() as u64;
-            if MUTATED && queued.kind == Kind::COMMAND {
+            if MUTATED && matches!(queued.kind, Kind::COMMAND | Kind::ADDRESSED_COMMAND) {
                 let at = LogId { term: first.term, index };
                 ready.reply(queued.origin, Answer::Written { at, response: Bytes::new() });
             }",

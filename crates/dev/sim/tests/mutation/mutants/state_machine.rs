@@ -13,7 +13,7 @@ pub(super) const ALL: &[Mutant] = &[
         edits: &[Edit {
             file: JOBS,
             find: "        self.jobs.last_number += 1;",
-            replace: "        let is_command = |entry: &&Entry| entry.kind == raftwright_log::Kind::COMMAND;
+            replace: "        let is_command = |entry: &&Entry| matches!(entry.kind, raftwright_log::Kind::COMMAND | raftwright_log::Kind::ADDRESSED_COMMAND);
         for entry in entries.iter().filter(is_command).filter(|_| MUTATED) {
             let at = LogId { term: entry.term, index: entry.index };
             let answer = Answer::Written { at, response: bytes::Bytes::new() };
@@ -26,11 +26,25 @@ pub(super) const ALL: &[Mutant] = &[
         name: "authors-not-restored",
         what: "a store forgets the authors of its revisions when it is restored from a snapshot",
         escaped: "synthetic",
-        caught_by: "state machine safety",
+        caught_by: "snapshots agree",
         edits: &[Edit {
             file: "kv/store/src/authors.rs",
             find: "        Ok(authors)",
             replace: "        Ok(if MUTATED { Self::default() } else { authors })",
+        }],
+    },
+    Mutant {
+        name: "date-from-own-clock",
+        what: "each member dates a revision by its own clock instead of the entry's",
+        escaped: "synthetic",
+        caught_by: "state machine safety",
+        edits: &[Edit {
+            file: "kv/store/src/lib.rs",
+            find: "            self.unattributed = Some(Unattributed { before, date_ms, cause });",
+            replace: "            static CLOCK: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
+            let tick = || CLOCK.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            let date_ms = if MUTATED { tick() } else { date_ms };
+            self.unattributed = Some(Unattributed { before, date_ms, cause });",
         }],
     },
     Mutant {
