@@ -114,8 +114,11 @@ impl Event {
                 self.target = text_of(first);
                 self.add_key("revoke", second, field(request, 3), false);
             }
-            Method::MemberAdd
-            | Method::UserAdd
+            // Leave out everything up to an `@`, because a URL may have a password there.
+            Method::MemberAdd => {
+                self.target = text_of(first.rsplit(|byte| *byte == b'@').next().unwrap_or(first));
+            }
+            Method::UserAdd
             | Method::UserGet
             | Method::UserDelete
             | Method::UserChangePassword
@@ -207,6 +210,16 @@ mod tests {
             { "op": "delete", "key": "b", "end": "c", "else": true },
         ]);
         assert_eq!(json!(event.keys), keys);
+    }
+
+    #[test]
+    fn a_password_in_a_peer_url_is_left_out() {
+        for (url, target) in [("http://a:1", "http://a:1"), ("http://me:secret@a:1", "a:1")] {
+            let request = [&[10, url.len() as u8], url.as_bytes()].concat();
+            let mut event = Event::default();
+            event.describe_request(Method::MemberAdd, &request);
+            assert_eq!(event.target, target);
+        }
     }
 
     #[test]

@@ -45,6 +45,7 @@ fn audit_lines(options: &[&str]) -> Vec<Value> {
     let (port, path) = (cluster.add_http_addresses()[0], cluster.test_dir.join("audit.log"));
     cluster.servers[0].add_arguments(&["--audit-log", path.to_str().expect("text")]);
     cluster.servers[0].add_arguments(options);
+    fs::write(&path, "{\"half a line").expect("the remains of a crash are written");
     cluster.start_all();
     cluster.leader();
     require_logins(port);
@@ -73,7 +74,8 @@ fn audit_lines(options: &[&str]) -> Vec<Value> {
         !text.contains("top-secret") && !text.contains("\"pw\"") && !text.contains("$2"),
         "{text}"
     );
-    text.lines().map(|line| serde_json::from_str(line).expect(line)).collect()
+    assert_eq!(text.lines().next(), Some("{\"half a line"));
+    text.lines().skip(1).map(|line| serde_json::from_str(line).expect(line)).collect()
 }
 
 #[test]

@@ -1,6 +1,9 @@
 //! Connects the server's audit log to its file.
 
-use std::path::PathBuf;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -44,16 +47,24 @@ impl AuditSettings {
             Problem::new(Exit::Io, what).hint("check the path in --audit-log")
         })?;
 
-        let mut has_failed = false;
+        let mut has_half_line = ends_within_line(&resolved).unwrap_or(false);
         let write = move |lines: &[u8]| {
             file.reopen_if_moved()?;
-            // A failed write may have left half a line, which must not swallow the next one.
-            let start: &[u8] = if has_failed { b"\n" } else { b"" };
+            // A crash or a failed write may have left half a line, which must not swallow the next one.
+            let start: &[u8] = if has_half_line { b"\n" } else { b"" };
             let written = file.write([start, lines].concat(), Timestamp::now());
-            has_failed = written.is_err();
+            has_half_line = written.is_err();
             written
         };
         let log = AuditLog::start(self.includes_reads, write);
         log.map(Some).map_err(|error| Problem::of_thread(&error))
     }
+}
+
+/// Returns `true` if the file has a last byte, and it is not a newline.
+fn ends_within_line(path: &Path) -> io::Result<bool> {
+    let Some(last) = fs::metadata(path)?.len().checked_sub(1) else { return Ok(false) };
+    let mut byte = [0];
+    File::open(path)?.read_exact_at(&mut byte, last)?;
+    Ok(byte != *b"\n")
 }
