@@ -161,7 +161,7 @@ fn exit_with_problem(problem: Problem, log: Log) -> Result<(), Problem> {
     let (reported, wait) = mpsc::channel::<()>();
     let error = problem.clone();
     let report = move || {
-        log.write_problem(&error);
+        log.write_problem(error);
         drop(reported);
     };
     if thread::Builder::new().name("last-error".into()).spawn(report).is_err() {

@@ -16,7 +16,8 @@ impl<B: Backend> WatchStream<B> {
     /// Charges a new watcher of `keys` to the connection. Returns `false` if there is no room for it.
     pub(super) fn charge_watcher(&mut self, keys: &Keys) -> bool {
         if let Err(error) = self.etcd.caller().account.check_lasting_room(watcher_bytes(keys)) {
-            let why = format!("{error}; raise --client-memory, or watch fewer keys");
+            let why =
+                format!("{error}; raise --client-memory (RAFT_CLIENT_MEMORY), or watch fewer keys");
             self.etcd.record(Observation::WatchRefused(&why));
             return false;
         }

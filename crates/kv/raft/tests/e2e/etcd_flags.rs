@@ -1,6 +1,8 @@
 //! Tests of etcd's command line.
 
 use std::fs::{self, Permissions};
+use std::io::Write;
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Instant;
 
@@ -143,6 +145,22 @@ fn the_settings_of_common_manifests_work() {
     let log = server.kill().err;
     let about_wal: Vec<_> = log.iter().filter(|line| line.contains("--wal-dir")).collect();
     assert!(about_wal.len() == 1 && about_wal[0].contains(r#""warn""#), "{about_wal:?}");
+}
+
+#[test]
+fn the_log_names_only_settings_that_work_with_etcds_flags() {
+    let (test_dir, [peer, client]) = (TestDir::new(), free_ports());
+    let mut failing = command(&test_dir, &urls(peer, client));
+    failing.env("RAFT_ROOT_PASSWORD_FILE", "missing");
+    let ended = run(&test_dir, failing).exits(2).says(["cannot use RAFT_ROOT_PASSWORD_FILE"]);
+    assert!(!ended.err.contains("--root-password-file"), "{ended:?}");
+
+    let command = command(&test_dir, &urls(peer, client));
+    let server = Process::spawn(command, "etcd", &test_dir.record("etcd"));
+    server.wait_err(READY);
+    let mut socket = TcpStream::connect(("127.0.0.1", client)).expect("the server listens");
+    socket.write_all(&[0x16, 3, 1, 0, 0]).expect("the start of a TLS handshake is sent");
+    server.wait_err("start it with --cert-file and --key-file");
 }
 
 #[test]
@@ -303,6 +321,8 @@ fn a_flag_that_cannot_take_effect_is_an_error() {
         ("grpc-proxy start", "etcd's own binary"),
         ("gateway start", "etcd's own binary"),
         ("--listen", "unknown flag"),
+        ("--client-ca=ca.pem", "set --trusted-ca-file instead"),
+        ("--client-memory=1GiB", "set RAFT_CLIENT_MEMORY instead"),
         ("--name", "requires a value"),
         ("--pre-vote false", "'false' is not a flag"),
         ("--client-cert-auth=maybe", "true or false"),

@@ -189,8 +189,8 @@ impl Endpoint {
                 Ok(Admitted::Call(api, call))
             }
             (None, Protocol::Grpc) => {
-                let text =
-                    "this address does not serve etcd's API; connect to a server's --http address";
+                let text = "this address does not serve etcd's API; connect to a server's --http \
+                            address (--listen-client-urls)";
                 Err(Status::rejection(Code::Unimplemented, text))
             }
             _ if is_health => Ok(Admitted::Other(UserId::ANONYMOUS, client.clone())),

@@ -127,7 +127,7 @@ fn without_network(settings: &Settings, name: &str) -> Result<Peers, Problem> {
         ignored: Vec::new(),
         bind: None,
         args: PeerArgs { cluster_state: Some(StateFlag::New), ..PeerArgs::default() },
-        route: Route::default(),
+        route: Route::of_etcd_flags("http"),
     })
 }
 

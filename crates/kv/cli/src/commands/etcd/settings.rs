@@ -16,6 +16,7 @@
 use std::collections::BTreeMap;
 use std::{fs, mem};
 
+use super::own_flags;
 use super::table::{self, Treatment};
 use super::yaml::Yaml;
 use crate::errors::Problem;
@@ -137,7 +138,13 @@ impl Settings {
 
     /// Stores the value of a flag. Boolean values are normalized to `true` or `false`.
     fn set(&mut self, name: &str, value: &str) -> Result<(), Problem> {
-        let unknown = || invalid(name, "unknown flag (not in etcd 3.5 to 3.7)");
+        let unknown = || {
+            let problem = invalid(name, "unknown flag (not in etcd 3.5 to 3.7)");
+            match own_flags::replacement(name) {
+                Some(other) => problem.hint(format!("with etcd's flags, set {other} instead")),
+                None => problem,
+            }
+        };
         let (name, values, _) = table::find(name).ok_or_else(unknown)?;
         let value = match &*value.to_ascii_lowercase() {
             _ if !is_boolean(values) => value,
