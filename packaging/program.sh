@@ -18,13 +18,19 @@ fail() {
     exit 1
 }
 
-# build_static PROCESSOR: builds the static binary for x86_64 or aarch64, and prints its path.
+# build_static PROCESSOR [OPTION...]: builds the static binary for x86_64 or aarch64, and prints its path. The options
+# are passed to Cargo.
 build_static() {
     local target=$1-unknown-linux-musl
     # Cargo would rebuild the C libraries, and all crates above them, whenever a commit changes the date.
     env -u SOURCE_DATE_EPOCH CARGO_TARGET_DIR="$TARGET" \
-        "$ROOT/packaging/cross" "$target" build --release -p raft >&2 || exit
+        "$ROOT/packaging/cross" "$target" build --release -p raft "${@:2}" >&2 || exit
     echo "$TARGET/$target/release/raft"
+}
+
+# build_for_image PROCESSOR: like build_static, but without the simulator and the subcommands dev, sim and learn.
+build_for_image() {
+    build_static "$1" --no-default-features
 }
 
 # existing BINARY: prints the absolute path of the binary, or fails if it is not an executable file.

@@ -32,7 +32,7 @@ jobs:
         run: |
           cd "target/dist/${GITHUB_REF_NAME#v}"
           for processor in x86_64 aarch64; do
-            image=$("$GITHUB_WORKSPACE/packaging/build-image" "../../$processor-unknown-linux-musl/release/raft")
+            image=$(PROCESSOR=$processor "$GITHUB_WORKSPACE/packaging/build-image")
             docker save "$image" | gzip >"raft-${GITHUB_REF_NAME#v}-$processor-image.tar.gz"
           done
           sha256sum -- *-image.tar.gz >>SHA256SUMS

@@ -16,14 +16,16 @@ FOLDER = WORK / "static"
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 NATIVE = platform.machine()
 (FOREIGN,) = ARCHITECTURES.keys() - {NATIVE}
+IN_IMAGE = TARGET / f"{NATIVE}-unknown-linux-musl/release/raft"
 
 
 def install():
     install_debian("qemu-user", "dpkg-dev", "binutils", "python3-venv")
     shutil.rmtree(FOLDER, ignore_errors=True)
-    subprocess.run(
-        [ROOT / "packaging/build-release", FOLDER], check=True, env=os.environ | {"CARGO_TARGET_DIR": str(TARGET)}
-    )
+    variables = os.environ | {"CARGO_TARGET_DIR": str(TARGET)}
+    subprocess.run([ROOT / "packaging/build-release", FOLDER], check=True, env=variables)
+    script = f"source packaging/program.sh && build_for_image {NATIVE}"
+    subprocess.run(["bash", "-c", script], check=True, cwd=ROOT, env=variables)
 
 
 def unpack(processor):
@@ -90,4 +92,7 @@ if __name__ == "__main__":
     isolate(install, needs_raft=False)
     native, foreign = unpack(NATIVE), unpack(FOREIGN)
     walk_through("foreign", [foreign] * 5)
-    walk_through("mixed", [native, foreign, native, foreign, native])
+    walk_through("mixed", [native, foreign, [IN_IMAGE], foreign, native])
+    assert b"raftwright_sim" in native[0].read_bytes()
+    assert b"raftwright_sim" not in IN_IMAGE.read_bytes(), "the image would contain the simulator"
+    print("ok: the image's binary has no simulator")
