@@ -5,7 +5,12 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
 	"slices"
+	"strings"
+	"time"
 
 	"raft/compat/internal/cluster"
 )
@@ -18,6 +23,8 @@ const exitRefused = 11
 type upgrade struct {
 	*cluster.Cluster
 	previous, current string
+	// backup is the directory of the continuous backup.
+	backup string
 	// oldFormat is the format version with which the previous binary created the cluster.
 	oldFormat int
 }
@@ -40,8 +47,16 @@ func checkUpgrade(s settings, options cluster.Options, previous string) error {
 // checkUpgradeWith creates a cluster with the previous binary. Under load, it upgrades the members
 // one by one, rolls them back, upgrades them again, and finishes the upgrade.
 func checkUpgradeWith(s settings, options cluster.Options, previous string) error {
-	u := upgrade{previous: previous, current: options.Program}
+	u := upgrade{previous: previous, current: options.Program, backup: filepath.Join(options.Dir, "backup")}
+	if err := os.RemoveAll(u.backup); err != nil {
+		return err
+	}
 	options.Program, options.Access = previous, cluster.Password
+	if options.IsNative {
+		options.Flags = append(options.Flags, "--backup", u.backup)
+	} else {
+		options.Variables = append(options.Variables, "RAFT_BACKUP="+u.backup)
+	}
 	return cluster.With(options, func(c *cluster.Cluster) error {
 		u.Cluster = c
 		_, known, err := u.formats(previous)
@@ -52,7 +67,7 @@ func checkUpgradeWith(s settings, options cluster.Options, previous string) erro
 		if err := underLoad(s, c, u.thereAndBack); err != nil {
 			return err
 		}
-		if err := u.checkNoWayBack(); err != nil {
+		if err := errors.Join(u.checkBackup(u.current), u.checkNoWayBack()); err != nil {
 			return err
 		}
 		hash, err := c.CommonHash(0)
@@ -69,11 +84,53 @@ func (u upgrade) thereAndBack(load *load) error {
 		if err := u.replaceAll(load, program); err != nil {
 			return err
 		}
+		// Until the upgrade is finished, each release must be able to restore what the other has uploaded.
+		if err := errors.Join(u.checkBackup(u.previous), u.checkBackup(u.current), u.checkAuthor(false)); err != nil {
+			return err
+		}
 	}
 	if err := u.Run(u.current, "member", "finish-upgrade"); err != nil {
 		return err
 	}
-	return restartAll(u.Cluster, load)
+	return errors.Join(restartAll(u.Cluster, load), u.checkAuthor(true))
+}
+
+// checkBackup writes a key, waits until the continuous backup has it, and has the given binary restore
+// the backup and compare it with what the cluster has verified.
+func (u upgrade) checkBackup(program string) error {
+	key, value := prefix+"backup", fmt.Sprint(time.Now().UnixNano())
+	if err := u.Run(u.current, "put", key, value); err != nil {
+		return err
+	}
+	err := u.WaitFor("the backup to have the last write", func(context.Context) error {
+		output, err := exec.Command(u.current, "history", key, "--diff", "--from", u.backup).CombinedOutput()
+		if err != nil || !strings.Contains(string(output), value) {
+			return errors.Join(err, fmt.Errorf("its history is: %s", output))
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	return u.Run(program, "backup", "verify", u.backup)
+}
+
+// checkAuthor checks that `raft history` shows the author of a new change if the upgrade is finished,
+// and otherwise says that it waits for that.
+func (u upgrade) checkAuthor(isFinished bool) error {
+	key := prefix + "author"
+	if err := u.Run(u.current, "put", key, "a client"); err != nil {
+		return err
+	}
+	output, err := u.CombinedOutput(u.current, "history", key, "--limit", "1")
+	expected := "finish-upgrade"
+	if isFinished {
+		expected = " at 198.18."
+	}
+	if err != nil || !strings.Contains(string(output), expected) {
+		return errors.Join(err, fmt.Errorf("the history lacks %q: %s", expected, output))
+	}
+	return nil
 }
 
 // replaceAll restarts all members with the given binary. The leader is restarted second, so that

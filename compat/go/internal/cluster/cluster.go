@@ -296,6 +296,11 @@ func (c *Cluster) Output(command ...string) ([]byte, error) {
 	return exec.Command(command[0], c.withAccess(command[1:])...).Output()
 }
 
+// CombinedOutput is like Output, but includes the command's standard error.
+func (c *Cluster) CombinedOutput(command ...string) ([]byte, error) {
+	return exec.Command(command[0], c.withAccess(command[1:])...).CombinedOutput()
+}
+
 // OutputVia is like Output, but connects to a member's client URL. The cluster must use passwords.
 func (c *Cluster) OutputVia(m *Member, arguments ...string) ([]byte, error) {
 	access := c.rootAccess(m.URL())
