@@ -43,6 +43,7 @@ FIGURES = {
 DELIVERED_PERCENT_MIN = 95
 # Watch workloads count delivered events instead of requests.
 WATCH_LABELS = {"per_second": "events/s", "server_us": "CPU time per event, µs", "disk_bytes": "kB written per event"}
+CLIENTS = {"go": "the Go client", "lean": "the load generator", "kubernetes": "the API server"}
 # The results that the README shows if they were measured, by row and metric. Some have a shorter title there.
 README_ROWS = {
     ("kubernetes", "p99_us"): None,
@@ -74,7 +75,8 @@ class Line:
         runs, label = result[phase], WATCH_LABELS.get(key) if ROWS[name].work == "watch" else None
         rate = f", at {result['rate']:,} requests/s" if phase == "equal" else ""
         once = "; one run" if all(len(its_runs) == 1 for its_runs in runs.values()) else ""
-        self.title = f"{title_of(name, result)}{rate} ({label or FIGURES[key].label}{once})"
+        self.name, self.key, self.metric, self.once = name, key, label or FIGURES[key].label, once
+        self.title = f"{title_of(name, result)}{rate} ({self.metric}{once})"
         self.kind, values = FIGURES[key].kind, medians(runs, key)
         self.cells = [number(value) for value in values]
         self.ratio = times_better(key, *values) if all(values) else None
@@ -98,12 +100,18 @@ def late_systems(runs):
     return ", ".join(f"{name} {share:.0f}%" for name, share in late)
 
 
+def figures_of(row):
+    """Returns the metrics that are reported for a workload at its own load."""
+    probe = ("light_p99_us",) if "light" in row.flags and row.group != "bulk" else ()
+    return row.figures + probe + (("event_max_us",) if row.has_watchers() else ())
+
+
 def main_lines(results, client):
     return [
         Line(name, result, key)
         for name, result in results.items()
         if ROWS[name].client == client
-        for key in ROWS[name].figures
+        for key in figures_of(ROWS[name])
     ]
 
 
@@ -117,19 +125,16 @@ def equal_lines(results, key, is_shown=lambda _: True):
 
 
 def sections(results):
-    def lines(key, is_shown):
-        return [Line(name, result, key) for name, result in results.items() if is_shown(ROWS[name])]
-
     return {
         "A real API server": main_lines(results, "kubernetes"),
         "etcd's Go client": main_lines(results, "go"),
-        "Latency of the probe client": lines("light_p99_us", lambda row: "light" in row.flags and row.group != "bulk"),
         "The store on disk": main_lines(results, "store"),
         "Lightweight load generator": main_lines(results, "lean"),
-        "Delay of events": lines("event_max_us", Row.has_watchers),
-        "Latency at equal load": equal_lines(results, "p99_us"),
-        "CPU time at equal load": equal_lines(results, "server_us", lambda row: "rate" not in row.flags),
-        "Bytes written": equal_lines(results, "disk_bytes", Row.writes),
+        "At equal load": [
+            *equal_lines(results, "p99_us"),
+            *equal_lines(results, "server_us", lambda row: "rate" not in row.flags),
+            *equal_lines(results, "disk_bytes", Row.writes),
+        ],
     }
 
 
@@ -143,6 +148,59 @@ def comparison(results, lines, has_kinds=True):
     if has_kinds:
         head, rows = [*head, "kind"], [[*row, line.kind] for row, line in zip(rows, lines, strict=True)]
     return table(head, rows)
+
+
+def cell(line):
+    """Formats both values and their ratio as one table cell, which is bold if Raftwright did worse."""
+    if line is None:
+        return ""
+    text = " / ".join(line.cells) + ("" if line.verdict == "–" else f" ({line.verdict})")
+    return f"**{text}**" if line.ratio is not None and line.ratio < 1 else text
+
+
+def by_workload(lines):
+    """Groups the lines by the name of their workload, and then by their metric."""
+    groups = {}
+    for line in lines:
+        groups.setdefault(line.name, {})[line.metric] = line
+    return groups
+
+
+def workload_title(results, metrics):
+    line = next(iter(metrics.values()))
+    return title_of(line.name, results[line.name]) + (" (one run)" if line.once else "")
+
+
+def tables_by_metrics(results, lines):
+    """Returns one table for each set of metrics, with a row per workload and a column per metric."""
+    groups = {}
+    for metrics in by_workload(lines).values():
+        groups.setdefault(tuple(metrics), []).append([workload_title(results, metrics), *map(cell, metrics.values())])
+    return "\n\n".join(table(["workload", *labels], rows) for labels, rows in groups.items())
+
+
+def table_by_workloads(results, lines):
+    """Returns a table with a row per metric and a column per workload, for a few workloads with many metrics."""
+    workloads = by_workload(lines).values()
+    labels = dict.fromkeys(line.metric for line in lines)
+    rows = [[label, *(cell(metrics.get(label)) for metrics in workloads)] for label in labels]
+    return table(["metric", *(workload_title(results, metrics) for metrics in workloads)], rows)
+
+
+def table_of_lines(_, lines):
+    """Returns a table with a row per result, for workloads that have no metric in common."""
+    return table(["workload", "result"], [[line.title, cell(line)] for line in lines])
+
+
+def equal_load_tables(results, lines):
+    """Returns a table for each client. A row has the request rate of a workload, and all its results at that rate."""
+    keys, clients = ("p99_us", "server_us", "disk_bytes"), {}
+    for name, metrics in by_workload(lines).items():
+        cells = {line.key: cell(line) for line in metrics.values()}
+        row = [workload_title(results, metrics), f"{results[name]['rate']:,}", *(cells.get(key, "") for key in keys)]
+        clients.setdefault(CLIENTS[ROWS[name].client], []).append(row)
+    labels = ["requests/s", *(FIGURES[key].label for key in keys)]
+    return "\n\n".join(table([f"workload of {client}", *labels], rows) for client, rows in clients.items())
 
 
 def summary(results):
@@ -202,10 +260,16 @@ def readme_table(results):
 
 
 def write(results):
-    texts = {"Method": METHOD}
+    _, theirs = next(iter(results.values()))["runs"]
+    texts = {"Method": METHOD.format(etcd=theirs)}
+    layouts = {
+        "A real API server": table_by_workloads,
+        "The store on disk": table_of_lines,
+        "At equal load": equal_load_tables,
+    }
     for title, lines in sections(results).items():
         if lines:
-            texts[title] = f"{INTRODUCTIONS[title]}\n\n{comparison(results, lines)}"
+            texts[title] = f"{INTRODUCTIONS[title]}\n\n{layouts.get(title, tables_by_metrics)(results, lines)}"
     texts |= {"Errors": "\n".join(errors(results)), "Runs": f"{RUNS}\n\n{circumstances(results)}"}
     PAGE.write_text("\n\n".join([HEAD, *(f"## {title}\n\n{text}" for title, text in texts.items() if text)]) + "\n")
     text = README.read_text()
@@ -217,8 +281,8 @@ def write(results):
 
 HEAD = """# Performance compared with etcd
 
-This page compares the throughput, latency and CPU usage of Raftwright (`raft` in the tables) and etcd. Both systems run
-with fsync enabled. Their members and the clients share the cores and the disk of [one machine](#runs).
+This page compares the throughput, latency and CPU usage of Raftwright and etcd. Both systems run with fsync enabled.
+Their members and the clients share the cores and the disk of [one machine](#runs).
 The page is generated by `bench/etcd`, which [you can run yourself](../../bench/README.md)."""
 
 ABOUT = """Measured on {date}: {cores} cores ({processor}), {gib} GiB, {filesystem}, {system}.
@@ -232,15 +296,20 @@ METHOD = """`raft etcd` and `etcd` get the same flags, which set only the addres
 10,000 operations per transaction. They also get the same memory limit, unless a title says otherwise. The two systems
 run alternately, and each group of workloads starts with fresh data. Values are random bytes, which do not compress.
 
-All results are medians over the runs. "Times better" is the ratio between the two systems, and a value above 1 means
-that Raftwright did better. If any request to Raftwright fails in any run, the row is marked as failed. If a
-request to etcd fails, the row has no ratio. Neither has a row in which a system delivered less than 95% of the watch
-events during the run, because it has postponed work. CPU time and bytes written are totals over all members.
+Each result has the form *Raftwright / {etcd} (times better)*. For example, a latency of "2 / 6 (3.00)" means that
+Raftwright did three times better. **Results in which Raftwright did worse are bold.** All values are medians over the
+runs, and a result of *one run* can be off by a factor of four. CPU time (user and kernel) and bytes written are totals
+over all members.
 
-The column "kind" says how much a result depends on the machine. A *time* varies with the speed of the disk and with any
-other load, *CPU time* varies less but depends on the request rate, and a *count* of bytes or keys varies least.
-Workloads that report only counts run on both systems at the same time.
-A result of *one run* can be off by a factor of four."""
+If any request to Raftwright fails in any run, the result is marked as failed. If a request to etcd fails, the result
+has no ratio. The same applies if a system delivered less than 95% of the watch events during the run, because it has
+postponed work.
+
+The *delay of an event* is the time from sending a write until a watcher receives its event. The faster system also has
+more events to deliver.
+
+Throughput and latency vary with the speed of the disk and with any other load. CPU time varies less but depends on the
+request rate, and sizes vary least. Workloads that report only sizes run on both systems at the same time."""
 
 KUBERNETES = """A real kube-apiserver uses the three members, with mutual TLS on all ports and the other settings of
 kubeadm. The cluster has 5,000 nodes and 30,000 pods. The load renews the lease of each node every 10 s, watches
@@ -251,13 +320,11 @@ at the end, without the page cache, which holds the files of both systems.
 **The API server saturates this machine, so the latencies are high and vary widely.** The two workloads ran at different
 times, and cannot be compared with each other."""
 
-EVENTS = """This is the longest time from sending a write until a watcher received its event, in the workloads above.
-The faster system also has more events to deliver."""
-
 GO_CLIENT = """These workloads use etcd's Go client with all three endpoints. 256 concurrent callers share 2,048 keys
 with 1 KiB values. The list workload has 64 callers, and each list returns 500 of 512 keys.
 
-- The **probe client** is a second client in the same process, which sends 50 gets/s during the workload.
+- The **probe client** is a second client in the same process, which sends 50 gets/s. Its latency shows how much the
+  workload slows down other clients. A short run has few such requests, so a handful of them determine the p99.
 - The **Kubernetes-like mix** consists of equal numbers of gets and compare-and-swaps, with 3 watchers. Values are
   10 KiB, or 4 KiB in the workloads with a fixed rate.
 - **Lease renewals** renew 256 leases with `KeepAliveOnce`, which opens a stream for each renewal.
@@ -275,20 +342,10 @@ used. Where reads matter, Raftwright's [cache](#runs) is at most a quarter of th
 - The **directory** is that of one member, including its log.
 - The **new cluster** runs the Kubernetes-like mix. The result includes all bytes since the servers started."""
 
-BYTES = """These are the bytes that all members wrote to disk at equal load, according to `write_bytes` in
-`/proc`. A short run can miss work that a server postpones, or include such work from the previous workload. Longer runs
-are therefore more accurate. These workloads never compact, which would cost Raftwright more writes than etcd."""
-
-PROBE_CLIENT = """This table shows how much a heavy workload slows down another client: the probe client, which sends
-only 50 gets/s. A short run has few such requests, so the p99 is determined by a handful of them."""
-
 LOAD_GENERATOR = """These workloads use a load generator that leaves most of the CPU to the servers. It opens 8
 connections to the leader, keeps 32 requests in flight on each, and checks every response. It sends the same headers as
 grpc-go, but sets no deadline. The store contains 10,000 keys under `/registry/pods/` with 1 KiB values, or 2,000 keys
 with 10 KiB values.
-
-CPU time includes user and kernel time of all server threads. It is sampled before and after the workload, when no
-request is in flight.
 
 - A **compare-and-swap** is the transaction that Kubernetes uses for updates: put the key if its modification revision
   is the expected one, and otherwise get it. All comparisons succeed.
@@ -307,21 +364,19 @@ EQUAL_LOAD = """In most workloads above, the faster system handles more requests
 Here both systems receive the same request rate: 70% of the slower system's throughput, unless the workload already has
 a fixed rate. The Go client sends requests at random times, and the load generator sends them at even intervals.
 
-Latency is measured from the time at which a request was scheduled to be sent. For puts with watchers, it is the
-latency of the puts, not of the events."""
+- **Latency** is measured from the time at which a request was scheduled to be sent. For puts with watchers, it is the
+  latency of the puts, whereas CPU time and bytes written are per delivered event.
+- **CPU time** differs much less than at full load, where the faster system also forms larger batches. For workloads
+  with a fixed rate, it is listed [above](#etcds-go-client).
+- **Bytes written** are taken from `write_bytes` in `/proc`. A short run can miss work that a server postpones, or
+  include such work from the previous workload. These workloads never compact, which would cost Raftwright more writes
+  than etcd."""
 
-# The text above the table of each section.
-EQUAL_CPU = """At full load, the faster system also forms larger batches, which makes each request cheaper. At the same
-request rate, the difference in CPU time is much smaller."""
-
+# The text above the tables of each section.
 INTRODUCTIONS = {
     "A real API server": KUBERNETES,
     "etcd's Go client": GO_CLIENT,
-    "Latency of the probe client": PROBE_CLIENT,
     "The store on disk": STORE,
     "Lightweight load generator": LOAD_GENERATOR,
-    "Delay of events": EVENTS,
-    "Latency at equal load": EQUAL_LOAD,
-    "CPU time at equal load": EQUAL_CPU,
-    "Bytes written": BYTES,
+    "At equal load": EQUAL_LOAD,
 }
