@@ -9,7 +9,7 @@
 name: raft
 
 x-member: &member
-  image: raft:0.6.0
+  image: raft:0.7.0
   restart: unless-stopped
   user: "65532:65532"
   read_only: true
