@@ -96,7 +96,7 @@ func (u upgrade) thereAndBack(load *load) error {
 }
 
 // checkBackup writes a key, waits until the continuous backup has it, and has the given binary restore
-// the backup and compare it with what the cluster has verified.
+// the backup and compare it with the hash that the leader has recorded.
 func (u upgrade) checkBackup(program string) error {
 	key, value := prefix+"backup", fmt.Sprint(time.Now().UnixNano())
 	if err := u.Run(u.current, "put", key, value); err != nil {
@@ -112,7 +112,10 @@ func (u upgrade) checkBackup(program string) error {
 	if err != nil {
 		return err
 	}
-	return u.Run(program, "backup", "verify", u.backup)
+	if output, err := exec.Command(program, "backup", "verify", u.backup).CombinedOutput(); err != nil {
+		return fmt.Errorf("%s cannot restore the backup: %w: %s", program, err, output)
+	}
+	return nil
 }
 
 // checkAuthor checks that `raft history` shows the author of a new change if the upgrade is finished,
