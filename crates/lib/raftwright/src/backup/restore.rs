@@ -181,7 +181,7 @@ impl Builder {
         let machine =
             self.offline_machine(Hosted::new(M::default).with_state(state), Membership::default());
         let origin = Origin { cluster, at: LogId::new(1, 1), mark, bump: self.bump };
-        Ok(finish(machine.with_users(users), origin)?)
+        Ok(finish(machine.with_users(users).upgraded(), origin)?)
     }
 
     /// Reads and validates a snapshot file. Also returns the reader, from which the caller can copy
@@ -241,7 +241,7 @@ impl Builder {
         let all: Vec<_> = all.iter().map(Address::to_string).collect();
         let replaces = self.replaces.clone();
         Ok(move |machine: Machine, origin: Origin| {
-            // A new cluster starts with the newest format. Members that different releases have restored
+            // Different releases may restore the same source to different format versions. Their members
             // would apply commands differently, so they must not get the same cluster ID.
             let token = format!("{token}/{}", machine.newest_format());
             let mut initial_members =

@@ -144,6 +144,13 @@ impl Machine {
         self
     }
 
+    /// Switches to the newest format version, for a state whose own version is not known.
+    #[must_use]
+    pub const fn upgraded(mut self) -> Self {
+        self.summary.format = self.summary.newest_format;
+        self
+    }
+
     /// Replaces the table of client sessions. All replicas must use the same table.
     #[must_use]
     pub fn with_sessions(mut self, sessions: Sessions) -> Self {
@@ -316,7 +323,8 @@ impl Machine {
     ///
     /// The old membership history is dropped, and `initial_members` becomes the configuration at
     /// index 0. Sessions are kept, so a client that retries a request gets the same response as
-    /// before. `bump` comes from [`Self::bump_of_new_cluster`].
+    /// before. So is the format version, so a recovery during an upgrade leaves the way back open.
+    /// `bump` comes from [`Self::bump_of_new_cluster`].
     ///
     /// # Errors
     /// Returns an error if the state machine cannot be copied.
@@ -335,8 +343,6 @@ impl Machine {
         Ok(FrozenState {
             last_change: None,
             final_membership: (Index(0), membership),
-            // No member of the new cluster runs an older version.
-            format: self.newest_format,
             digest: 0,
             pending_bump: (bump > 0).then_some(bump),
             backup: Arc::new(self.backup.for_new_cluster()),
