@@ -236,19 +236,22 @@ fn check_dialler(
     if !from.state_machine.is_empty() && from.state_machine != own.state_machine {
         return Err(HelloReason::OtherStateMachine);
     }
+    // A member of a replaced cluster must stop, even if its binary is too old for this cluster.
+    let has_key = credential.allows(from.incarnation);
+    if let (Role::Peer, Some(by), Some(old)) = (role, own.cluster, from.cluster)
+        && has_key
+        && own.lineage.replaced.contains(&old)
+    {
+        return Err(HelloReason::Replaced { by });
+    }
     // Members must support the cluster's current format version. Clients and bootstrapping servers
     // may be older.
     let ours = known.formats.versions_for_role(role);
     let theirs = hello.protocol;
     let protocol = ours.newest_common(theirs).ok_or(HelloReason::Unsupported { ours, theirs })?;
 
-    if role != Role::Client && !credential.allows(from.incarnation) {
+    if role != Role::Client && !has_key {
         return Err(HelloReason::NoKey);
-    }
-    if let (Role::Peer, Some(by), Some(old)) = (role, own.cluster, from.cluster)
-        && own.lineage.replaced.contains(&old)
-    {
-        return Err(HelloReason::Replaced { by });
     }
     if role != Role::Client && from.incarnation == own.incarnation {
         // Both ends have the same data directory. If the startup is also the same, the server has

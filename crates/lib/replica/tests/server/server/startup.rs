@@ -66,7 +66,7 @@ fn a_directory_with_a_member_decides_regardless_of_the_settings() {
 }
 
 /// Lets a member of `cluster` dial a member with `lineage`. Returns the reason for the rejection.
-fn meet(lineage: Lineage, cluster: u128, theirs: Lineage) -> HelloReason {
+fn meet(lineage: Lineage, cluster: u128, theirs: Lineage, protocol: Protocols) -> HelloReason {
     let me = MemberIdentity { lineage, ..identity(&[A, B]) };
     let mut server = member(&settings(A, &[]), me, Time(0));
     let from = PeerIdentity {
@@ -85,7 +85,7 @@ fn meet(lineage: Lineage, cluster: u128, theirs: Lineage) -> HelloReason {
         address: A.into(),
         start: None,
     };
-    let hello = Hello { protocol: Protocols::OURS, role: Role::Peer, from, to };
+    let hello = Hello { protocol, role: Role::Peer, from, to };
     server.handle_inbound_connection(Time(0), GUEST, NO_KEY);
     server.handle_frames(Time(0), GUEST, vec![Frame::Hello(hello)], 0);
     step(&mut server, Time(0));
@@ -115,7 +115,10 @@ fn only_a_member_of_a_replaced_cluster_is_told_to_stop() {
         (6, lineage(&[77], &[77]), false),
         (6, lineage(&[], &[]), false),
     ] {
-        let reason = meet(lineage(&[5, 4], &[5]), cluster, theirs.clone());
-        assert_eq!(reason == HelloReason::Replaced { by: 77 }, stops, "{cluster} {theirs:?}");
+        // The member's binary may be too old for the new cluster.
+        for protocol in [Protocols::OURS, Protocols { min: 1, max: 2 }] {
+            let reason = meet(lineage(&[5, 4], &[5]), cluster, theirs.clone(), protocol);
+            assert_eq!(reason == HelloReason::Replaced { by: 77 }, stops, "{cluster} {theirs:?}");
+        }
     }
 }
