@@ -336,7 +336,7 @@ impl Builder {
         let (mut dir, key) = self.lock_data_dir(&address, M::NAME, machine_type.persistence())?;
         database::attach(&mut dir, &machine)?;
         let listen_address = ListenAddress::open(&address, self.bind.clone())?;
-        self.report_settings(&address, dir.identity());
+        self.report_settings(&address, dir.identity(), M::VERSION);
 
         let settings = self.server_settings::<M>(&address);
         let budget = self.budget.clone().unwrap_or_else(|| Budget::of_process(None));
@@ -464,8 +464,11 @@ impl Builder {
         }
     }
 
-    /// Logs the data directory, and any settings that are insecure or have no effect.
-    fn report_settings(&self, address: &Address, identity: &NodeState) {
+    /// Logs the versions, the data directory, and any settings that are insecure or have no effect.
+    fn report_settings(&self, address: &Address, identity: &NodeState, commands_version: u32) {
+        let library = env!("CARGO_PKG_VERSION");
+        let versions = format!("raftwright {library} with commands version {commands_version}");
+        notice::emit(&Notice::Fact(versions));
         notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
         // The mode only selects a warning, and the directory has already been opened.
         if self.dir.metadata().is_ok_and(|dir| dir.permissions().mode() & 0o1002 == 0o002) {

@@ -136,6 +136,7 @@ impl Member {
             }
             // Close the connection, so that the server tries again until it is admitted.
             (Role::InitialMember, _) if self.verify_invitation(now, &hello.from) => {
+                self.report_if_too_old(now, hello);
                 self.send_welcome(id, ConnectionKind::Closing, welcome);
             }
             (Role::InitialMember, _) => {
@@ -148,6 +149,19 @@ impl Member {
             (Role::Admission | Role::Peer | Role::Snapshot, _) => {
                 self.send_welcome(id, ConnectionKind::OneShot, welcome)
             }
+        }
+    }
+
+    /// Says why an invited server will wait in vain, if its binary is too old for this cluster. Its hello
+    /// is still welcomed, because it must learn that the cluster exists.
+    fn report_if_too_old(&mut self, now: Time, hello: &Hello) {
+        let (ours, theirs) = (self.dials.formats, hello.protocol);
+        if ours.newest_common(theirs).is_none() {
+            let reason = HelloReason::Unsupported { ours, theirs };
+            let (rejecter, rejected) = (self.dials.own.clone(), hello.from.clone());
+            let rejected = Box::new(HelloRejected { reason, rejecter, rejected });
+            self.note_rejected_connection(now, &rejected);
+            self.actions.push(Action::LogRejection(rejected));
         }
     }
 
