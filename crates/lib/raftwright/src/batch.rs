@@ -26,6 +26,9 @@ const BATCH_MAX: usize = 4096;
 /// Maximum number of additional reads that can share the barrier of another read.
 const SHARERS_MAX: usize = 31;
 
+/// The description of an operation that has failed because its node is gone.
+pub(crate) const STOPPED: &str = "the node has stopped";
+
 type Outcome = Result<Success, ClientError>;
 
 /// A client operation and the channel for its result.
@@ -34,6 +37,15 @@ pub(crate) struct Submission {
     /// The operation. The driver of a remote client uses only its `id` and `op` fields.
     pub(crate) operation: Operation,
     pub(crate) done: oneshot::Sender<Outcome>,
+}
+
+impl Submission {
+    /// Tells the caller that the node has stopped before it saw the operation.
+    pub(crate) fn fail_unsent(self) {
+        let error = ClientError::new(raftwright_protocol::Outcome::NotSent, None, STOPPED);
+        // The caller may have stopped waiting.
+        let _sent = self.done.send(Err(error));
+    }
 }
 
 /// One element of a batch: a new operation, or the cancellation of an earlier one.

@@ -479,9 +479,7 @@ impl SharedHandle {
         let request = ReactorEvent::NodeRequest(NodeRequest::Submit(submission));
         let Err(unsent) = self.events.send(request) else { return };
         if let ReactorEvent::NodeRequest(NodeRequest::Submit(rejected)) = unsent.0 {
-            let error = ClientError::new(Outcome::NotSent, None, "the node has stopped");
-            // The requester may have stopped waiting.
-            let _sent = rejected.done.send(Err(error));
+            rejected.fail_unsent();
         }
     }
 

@@ -325,6 +325,18 @@ impl ClientCore {
         self.send_pending_operations(now, out);
     }
 
+    /// Fails all operations, because their driver stops. They get the outcomes and the request tokens
+    /// that a timeout would give them, and the description `what`.
+    pub fn fail_all(&mut self, what: &str, out: &mut Vec<Output>) {
+        let mut ids = Vec::from_iter(self.ops.keys().copied());
+        ids.sort_unstable();
+        for id in ids {
+            let Some(op) = self.ops.get(&id) else { continue };
+            let outcome = op.timeout_error(&self.contacts).outcome;
+            self.finish_operation(id, Err(ClientError::new(outcome, None, what)), out);
+        }
+    }
+
     /// Records the cluster ID of the server that accepted the client's hello. Call this before
     /// [`Self::connected`].
     ///

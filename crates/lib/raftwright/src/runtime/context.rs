@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 
 #[cfg(feature = "backup")]
 use crate::backup::continuous::first_start::FirstStartSettings;
-use crate::batch::Caller;
+use crate::batch::{Caller, STOPPED, deliver};
 use crate::budget::Budget;
 use crate::changes::{Leadership, Membership, Watched};
 use crate::event::{NodeRequest, ReactorEvent};
@@ -71,6 +71,20 @@ pub(crate) struct NodeContext {
     last_connection: u64,
     /// Warnings that have already been logged and should not be repeated.
     reported: Reported,
+}
+
+/// However the node ends, its callers learn which writes were not sent, and get tokens for the others.
+impl Drop for NodeContext {
+    fn drop(&mut self) {
+        self.clients.handle_stop(self.now(), STOPPED);
+        deliver(self.clients.take_results());
+        self.outside_events.close();
+        while let Ok(event) = self.outside_events.try_recv() {
+            if let ReactorEvent::NodeRequest(NodeRequest::Submit(submission)) = event {
+                submission.fail_unsent();
+            }
+        }
+    }
 }
 
 impl NodeContext {

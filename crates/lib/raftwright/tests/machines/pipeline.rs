@@ -31,3 +31,22 @@ fn no_write_is_applied_after_a_failed_one() {
     let list = cluster.node(0).read(Consistency::Linearizable, |list| list.0.clone());
     assert_eq!(list.wait(), Ok(vec![1.0, 5.0]));
 }
+
+#[test]
+fn a_write_that_a_stop_interrupts_is_unsent_or_has_a_token() {
+    let mut cluster = Cluster::<List>::start();
+    let leader = cluster.leader();
+    let node = cluster.node(leader).clone();
+    let mut pipeline = node.pipeline();
+    assert_eq!(pipeline.write(1.0).wait(), Ok(1));
+    cluster.partition(leader);
+    let writes: Vec<_> = (2..=3000).map(|number| pipeline.write(f64::from(number))).collect();
+    cluster.crash(leader);
+
+    let mut unsent = 0;
+    for error in writes.into_iter().filter_map(|write| write.wait().err()) {
+        assert_eq!(error.outcome == Outcome::Unknown, error.request.is_some(), "{error}");
+        unsent += usize::from(error.outcome == Outcome::NotSent);
+    }
+    assert!(unsent > 0, "the window has only 1,024 writes");
+}

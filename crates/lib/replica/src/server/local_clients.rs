@@ -282,6 +282,11 @@ impl<T> LocalClients<T> {
         self.in_busy_lanes(now, |core, out| core.disconnected(now, out));
     }
 
+    /// Fails the open operations with the description `what`, because the node stops for good.
+    pub fn handle_stop(&mut self, now: Time, what: &str) {
+        self.in_busy_lanes(now, |core, out| core.fail_all(what, out));
+    }
+
     /// Retries rejected requests immediately, because a new leader was elected. Leases start
     /// counting down again under the new leader, so a lease renewal must not wait for its backoff.
     pub fn handle_new_leader(&mut self, now: Time) {
