@@ -19,6 +19,7 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("client-crl", "client-crl-file"),
     ("client-url", "advertise-client-urls"),
     ("cluster", "initial-cluster"),
+    ("cluster-state", "initial-cluster-state"),
     ("common-name-users", "client-cert-auth"),
     ("health", "listen-metrics-urls"),
     ("history", "auto-compaction-retention"),

@@ -276,8 +276,8 @@ impl Source {
             format_date(date_ms)
         );
         Err(Problem::new(Exit::NotFound, what).hint(
-            "use --to-revision, or read from a backup of that time: --from TARGET. Changes have no \
-             times if they are from before an import or raft member finish-upgrade",
+            "use --to-revision, or read from a backup of that time: --from TARGET. The history has \
+             no times from before a compaction, an import, a restore or raft member finish-upgrade",
         ))
     }
 }

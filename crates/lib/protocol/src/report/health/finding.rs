@@ -218,7 +218,8 @@ pub(super) const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::AuditLog => "free space on the volume of --audit-log, or use a faster one",
         Kind::ClientMemory | Kind::ClientsEvicted => {
             "check that the client reads its responses, and look at its requests with raft top; if \
-             the load is intended, give the server more memory or raise --client-memory"
+             the load is intended, give the server more memory or raise --client-memory \
+             (RAFT_CLIENT_MEMORY)"
         }
         Kind::Certificate | Kind::CertificateExpired => {
             "overwrite the certificate file with a new certificate"
@@ -232,8 +233,8 @@ pub(super) const fn advice_for(kind: ProblemKind) -> &'static str {
              restarting all voters with the new settings"
         }
         Kind::BackupTakeover => {
-            "give the member the cluster's --backup and --backup-key, and check its credentials. A \
-             directory must be a volume that all members share"
+            "give the member the cluster's --backup and --backup-key (RAFT_BACKUP, RAFT_BACKUP_KEY), \
+             and check its credentials. A directory must be a volume that all members share"
         }
         Kind::BackupRejected => "restart all voters, one at a time, with the same backup settings",
         Kind::BackupUnverified => {

@@ -282,8 +282,9 @@ impl Diagnosis {
 }
 
 fn waiting_for_backup(why: &str) -> Finding {
-    let text = "if the target has a backup, restore it or set --if-backup-exists; if the target \
-                cannot be read, the servers continue by themselves once it can";
+    let text = "if the target has a backup, restore it or set --if-backup-exists \
+                (RAFT_IF_BACKUP_EXISTS); if the target cannot be read, the servers continue by \
+                themselves once it can";
     Finding::new(ProblemKind::NoCluster, "waiting for the backup", why)
         .with_remedy(Remedy::Advice { text })
 }
