@@ -167,10 +167,9 @@ func (u upgrade) checkUnfinished() error {
 		return err
 	}
 	if slices.Min(known) < slices.Max(known) {
-		// Finishing the upgrade now must have no effect. Its result is not checked, because a
-		// leader with the previous binary finds nothing to do, whereas a leader with the current
-		// one rejects the request.
-		fmt.Println("finishing too early gives the error:", u.Run(u.current, "member", "finish-upgrade"))
+		if u.Run(u.current, "member", "finish-upgrade") == nil {
+			return errors.New("finish-upgrade has reported a success while a member runs the previous release")
+		}
 	}
 	for _, program := range []string{u.previous, u.current} {
 		// The key has the load's prefix, because the load's watch must see every revision.

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftwright_protocol::format::commands_version;
 use raftwright_protocol::{Consistency, NodeStatus, Outcome};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -68,6 +69,14 @@ impl<M: StateMachine> Node<M> {
         let status = self.checked_status().await?;
         if let Some(obstacle) = status.obstacle() {
             return Err(Unhealthy::NotReady(obstacle));
+        }
+        // The next entry would stop this node, so a rollout must not go on to the other members.
+        let (agreed, oldest) = (commands_version(status.format), M::OLDEST_VERSION);
+        if agreed < oldest {
+            return Err(Unhealthy::NotReady(format!(
+                "the cluster uses commands version {agreed}, but this release applies only version \
+                 {oldest} and later; run the previous release, and finish its upgrade first"
+            )));
         }
         if status.leader.is_none() {
             return Err(Unhealthy::NotReady("this server knows no leader".into()));

@@ -58,8 +58,8 @@ fn a_member_can_go_back_until_the_upgrade_is_finished() {
     cluster.servers[0].terminate();
     let next = start_next_version(&cluster.servers[0]);
     append(&cluster.test_dir, "with two versions", port);
-    // The upgrade must not finish. A leader on the old version sees nothing to finish, and a leader
-    // on the next version rejects the request.
+    // The upgrade must not finish. A leader on the old version sees nothing to finish until it has
+    // connected to the upgraded member, so the result is not checked.
     ask(&cluster.test_dir, "member finish-upgrade");
     assert_eq!(block_on(next.commands_version()).expect("a version"), COMMANDS_VERSION);
     block_on(next.shutdown()).expect("a clean stop");

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftwright::backup::Source;
 use raftwright::testing::{Cause, Cluster, FreePort, Random, check, check_upgrade};
 use raftwright::{
     Builder, Consistency, Entry, IdempotencyKey, Json, Node, SnapshotLimits, State, Verdict,
@@ -286,6 +287,52 @@ fn a_fix_takes_effect_on_all_members_when_the_upgrade_is_finished() {
     assert_eq!(finish_upgrade(&new[0]), 1);
     assert_eq!(new[1].write(("bob".into(), 2000)).wait(), Ok(Err("above the limit".into())));
     new.iter().for_each(|node| assert_eq!(paid_to_bob(node), Some(6000)));
+}
+
+#[test]
+fn a_member_that_has_diverged_during_an_upgrade_stops_serving_when_it_is_finished() {
+    let site = Site::new();
+    let old = [0, 1, 2].map(|member| site.start::<FIRST>(member));
+    block_on(old[0].ready()).expect("ready");
+    let careless = site.upgrade::<CARELESS_LIMIT>(0, &old[0]);
+    let _paid_or_not = old[1].write(("bob".into(), 2000)).wait().expect("written");
+    let paid = (paid_to_bob(&careless), paid_to_bob(&old[1]), paid_to_bob(&old[2]));
+    assert_eq!(paid, (None, Some(2000), Some(2000)));
+
+    let others = [1, 2].map(|member| site.upgrade::<CARELESS_LIMIT>(member, &old[member]));
+    finish_upgrade(&others[0]);
+    let began = std::time::Instant::now();
+    while careless.status().wait().expect("a status").diverged_at.is_none() {
+        assert!(began.elapsed() < TIMEOUT, "nobody has compared the states");
+    }
+}
+
+#[test]
+fn a_release_without_the_code_of_the_agreed_version_is_not_ready() {
+    let site = Site::new();
+    let old = [0, 1, 2].map(|member| site.start::<FIRST>(member));
+    old.iter().for_each(|node| assert_eq!(paid_to_bob(node), None));
+    let new = site.upgrade::<TIDY>(0, &old[0]);
+    // It may already have met an entry, and stopped.
+    let began = std::time::Instant::now();
+    loop {
+        let why = block_on(new.readiness()).expect_err("never ready").to_string();
+        if why.contains("applies only version 1 and later") || new.has_ended() {
+            break;
+        }
+        assert!(began.elapsed() < TIMEOUT, "{why}");
+    }
+}
+
+#[test]
+fn a_recovery_with_the_new_release_leaves_the_way_back_open() {
+    let site = crashed_after_paying_bob();
+    let recovery = site.alone().restore::<Ledger<CAREFUL>>(Source::survivor());
+    let recovery = recovery.expect("a readable member");
+    let old_id = format!("{:032x}", recovery.survivor.as_ref().expect("a survivor").old_id);
+    recovery.confirm(&old_id).expect("confirmed").create().expect("a new cluster");
+    let old = site.alone().start::<Ledger<FIRST>>().expect("a node").with_timeout(TIMEOUT);
+    assert_eq!(paid_to_bob(&old), Some(2000));
 }
 
 #[test]

@@ -351,6 +351,16 @@ impl Replica {
     pub(crate) fn finish_upgrade(&mut self, origin: Origin) -> Result<(), Reason> {
         let newest = self.machine.newest_format;
         if self.machine.format() >= newest {
+            // The operator means the newer version, so a success would mislead.
+            let mut members = self.membership().members.iter();
+            let is_newer = |id| {
+                self.peers.is_linked(id) && self.peers.understands(id, newest.saturating_add(1))
+            };
+            if let Some((_, Member { address, .. })) = members.find(|(id, _)| is_newer(**id)) {
+                let why =
+                    format!("the leader runs an older version than {address}; upgrade it first");
+                return Err(Reason::Invalid(why));
+            }
             self.ready.reply(origin, Answer::UpgradeFinished { format: newest });
             return Ok(());
         }
@@ -361,6 +371,7 @@ impl Replica {
         self.audit(origin, format!("finish the upgrade to {}", describe(newest)));
         let change = FormatChange::to(newest).encode();
         self.queue_request(QueuedRequest::without_header(origin, Kind::FORMAT, change));
+        self.verify_after_upgrade();
         Ok(())
     }
 }

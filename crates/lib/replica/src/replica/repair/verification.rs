@@ -54,6 +54,8 @@ pub(crate) struct Verifier {
     last: Time,
     /// Clients that wait for the next comparison.
     requesters: Vec<Origin>,
+    /// `true` if this leader has proposed the end of an upgrade, and has not applied it yet.
+    awaits_upgrade: bool,
     /// The comparison that this leader is running.
     round: Option<Round>,
     /// Pending request for this member's hash at an index. No later entry is applied until the
@@ -278,6 +280,9 @@ impl Verifier {
             }
             return !round.is_proposed && round.answers.values().all(Option::is_some);
         }
+        let is_upgraded = cx.machine.format() >= cx.machine.newest_format;
+        let is_due = is_due
+            || is_upgraded && std::mem::take(&mut self.awaits_upgrade) && cx.raft.is_leader();
         if !self.requesters.is_empty() || is_due && cx.raft.membership().members.len() > 1 {
             self.begin_round(cx);
         } else if is_due {
@@ -394,6 +399,14 @@ impl Replica {
     pub fn handle_state_hashed(&mut self, now: Time, hash: Result<u64, String>) {
         self.begin_call(now);
         self.verifier.finish_hash(hash, context!(self, now));
+    }
+
+    /// Arranges a comparison for when the upgrade that this leader proposes has been applied. While two
+    /// releases ran, a change of `apply` without its condition may have made the states differ.
+    ///
+    /// Only a state in memory is known to have a hash that is equal for equal states.
+    pub(crate) fn verify_after_upgrade(&mut self) {
+        self.verifier.awaits_upgrade = self.persistence() == Persistence::Snapshot;
     }
 
     /// Starts or finishes a comparison if that is due, and advances the resyncs.

@@ -84,6 +84,16 @@ fn an_upgrade_ends_when_every_member_understands_the_new_format() {
 }
 
 #[test]
+fn a_leader_with_an_older_version_does_not_report_a_finished_upgrade() {
+    let mut fixture = new_program();
+    fixture.lead();
+    fixture.replica.set_peer_format(N2, newest_format(2));
+    let origin = fixture.ask(Request::FinishUpgrade);
+    let why = "the leader runs an older version than :9992; upgrade it first";
+    assert_eq!(fixture.rejection(origin).reason, Reason::Invalid(why.into()));
+}
+
+#[test]
 fn a_new_command_is_rejected_until_the_upgrade_is_finished() {
     let mut fixture = old_cluster();
     fixture.understands(NEW);
