@@ -134,6 +134,7 @@ impl ClientCore {
             | Reason::NotReady
             | Reason::ShuttingDown
             | Reason::FilesLost
+            | Reason::Diverged { .. }
             | Reason::Removed { .. } => true,
             // If a server repeatedly reports no leader, it may be partitioned from the other
             // members.
