@@ -143,6 +143,11 @@ impl ReplicaLog {
         None
     }
 
+    /// Returns `true` if `number` is the pending disk read for the state machine.
+    pub(super) fn is_read_for_machine(&self, number: u64) -> bool {
+        self.for_machine == Some(number)
+    }
+
     /// Returns `true` while entries for the state machine are being read from disk.
     pub(super) const fn is_reading_ahead(&self) -> bool {
         self.for_machine.is_some()

@@ -497,6 +497,15 @@ impl Replica {
         }
     }
 
+    /// Fails the attempt whose new state needs a corrupt block of the log. The old state then goes on.
+    pub(crate) fn give_up_replay(&mut self, now: Time) {
+        if self.file_repair.is_replaying() {
+            self.file_repair.cancel_attempt(&mut self.ready);
+            self.file_repair.error = Some("the log after the checkpoint is corrupt too".into());
+            self.file_repair.fail_attempt(context!(self, now));
+        }
+    }
+
     /// Replaces the state with the new one, which has applied at least the same entries.
     fn switch_to_new_state(&mut self, now: Time) {
         let mut machine = self.file_repair.take_new_state();
