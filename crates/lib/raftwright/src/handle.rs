@@ -332,7 +332,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Returns the [commands version](crate::State::VERSION) that the cluster has agreed
-    /// on.
+    /// on, as far as this node has applied the log.
     ///
     /// Every member understands the commands of this version, and a node with a lower version
     /// cannot join.

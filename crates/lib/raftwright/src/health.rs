@@ -70,14 +70,6 @@ impl<M: StateMachine> Node<M> {
         if let Some(obstacle) = status.obstacle() {
             return Err(Unhealthy::NotReady(obstacle));
         }
-        // The next entry would stop this node, so a rollout must not go on to the other members.
-        let (agreed, oldest) = (commands_version(status.format), M::OLDEST_VERSION);
-        if agreed < oldest {
-            return Err(Unhealthy::NotReady(format!(
-                "the cluster uses commands version {agreed}, but this release applies only version \
-                 {oldest} and later; run the previous release, and finish its upgrade first"
-            )));
-        }
         if status.leader.is_none() {
             return Err(Unhealthy::NotReady("this server knows no leader".into()));
         }
@@ -86,7 +78,21 @@ impl<M: StateMachine> Node<M> {
         let read = self.check(&self.shared.checks.read_requests, READ_TIMEOUT, barrier).await;
         read.map_err(|why| {
             Unhealthy::NotReady(format!("this server has not caught up with a leader: {why}"))
-        })
+        })?;
+
+        // The next entry would stop this node, so a rollout must not go on to the other members. Only a
+        // node that has caught up knows the agreed version.
+        let oldest = M::OLDEST_VERSION;
+        if commands_version(status.format) < oldest {
+            let agreed = commands_version(self.checked_status().await?.format);
+            if agreed < oldest {
+                return Err(Unhealthy::NotReady(format!(
+                    "the cluster uses commands version {agreed}, but this release applies only \
+                     version {oldest} and later; run the previous release, and finish its upgrade first"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns this node's metrics in the Prometheus text format. Serve them with the content type

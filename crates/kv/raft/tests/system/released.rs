@@ -145,5 +145,9 @@ fn restore(release: &Path, source: &str) {
     restore.arg(format!(":{}", ports[0])).arg("--data-dir").arg(&dir);
     restore.arg("--backup-key").arg(key).arg(release.join(source));
     run(&test_dir, restore).exits(0);
-    Started::new(&test_dir, ports, &dir).has_everything();
+    let started = Started::new(&test_dir, ports, &dir);
+    started.has_everything();
+    // A restore must not end the way back to the previous release.
+    let is_unfinished = started.run("status").out.contains("An upgrade is not finished");
+    assert_eq!(is_unfinished, release.ends_with("0.6.0"));
 }

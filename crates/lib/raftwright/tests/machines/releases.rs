@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright::backup::Source;
+use raftwright::client::{ClientOptions, TypedClient};
 use raftwright::testing::{Cause, Cluster, FreePort, Random, check, check_upgrade};
 use raftwright::{
     Builder, Consistency, Entry, IdempotencyKey, Json, Node, SnapshotLimits, State, Verdict,
@@ -305,6 +306,13 @@ fn a_member_that_has_diverged_during_an_upgrade_stops_serving_when_it_is_finishe
     while careless.status().wait().expect("a status").diverged_at.is_none() {
         assert!(began.elapsed() < TIMEOUT, "nobody has compared the states");
     }
+
+    // A client goes on to the next member.
+    let endpoints = site.0.iter().map(|port| port.address().clone());
+    let mut options = ClientOptions::default();
+    options.timeout = TIMEOUT;
+    let client = TypedClient::<Ledger<CAREFUL>>::new(endpoints, options).expect("a client");
+    client.write(("ann".into(), 1)).wait().expect("written").expect("paid");
 }
 
 #[test]
@@ -325,14 +333,28 @@ fn a_release_without_the_code_of_the_agreed_version_is_not_ready() {
 }
 
 #[test]
-fn a_recovery_with_the_new_release_leaves_the_way_back_open() {
+fn a_recovery_with_the_new_release_finishes_the_upgrade() {
     let site = crashed_after_paying_bob();
     let recovery = site.alone().restore::<Ledger<CAREFUL>>(Source::survivor());
     let recovery = recovery.expect("a readable member");
     let old_id = format!("{:032x}", recovery.survivor.as_ref().expect("a survivor").old_id);
     recovery.confirm(&old_id).expect("confirmed").create().expect("a new cluster");
-    let old = site.alone().start::<Ledger<FIRST>>().expect("a node").with_timeout(TIMEOUT);
-    assert_eq!(paid_to_bob(&old), Some(2000));
+    let new = site.alone().start::<Ledger<TIDY>>().expect("a node").with_timeout(TIMEOUT);
+    assert_eq!(paid_to_bob(&new), Some(2000));
+}
+
+#[test]
+fn a_finished_upgrade_is_followed_by_a_snapshot() {
+    let site = crashed_after_paying_bob();
+    let mut limits = SnapshotLimits::default();
+    limits.interval_ms = u64::MAX;
+    let node = site.alone().snapshots(limits).start::<Ledger<CAREFUL>>().expect("a node");
+    let node = node.with_timeout(TIMEOUT);
+    finish_upgrade(&node);
+    let began = std::time::Instant::now();
+    while node.status().wait().expect("a status").snapshots.newest.index.0 == 0 {
+        assert!(began.elapsed() < TIMEOUT, "no snapshot");
+    }
 }
 
 #[test]

@@ -323,8 +323,11 @@ impl Machine {
     ///
     /// The old membership history is dropped, and `initial_members` becomes the configuration at
     /// index 0. Sessions are kept, so a client that retries a request gets the same response as
-    /// before. So is the format version, so a recovery during an upgrade leaves the way back open.
-    /// `bump` comes from [`Self::bump_of_new_cluster`].
+    /// before. `bump` comes from [`Self::bump_of_new_cluster`].
+    ///
+    /// The built-in store keeps its format version, so a recovery during an upgrade leaves the way back
+    /// open. An application gets the version of this release, because an older one would bump other
+    /// counters, and this one may lack the code for an older version.
     ///
     /// # Errors
     /// Returns an error if the state machine cannot be copied.
@@ -334,6 +337,7 @@ impl Machine {
         initial_members: Membership,
         bump: u64,
     ) -> io::Result<FrozenState> {
+        let is_store = self.persistence() == Persistence::Files;
         let membership = Arc::new(initial_members);
         // The new cluster may lack later changes that have invalidated some of the tokens.
         let mut users = Arc::clone(&self.users);
@@ -343,6 +347,7 @@ impl Machine {
         Ok(FrozenState {
             last_change: None,
             final_membership: (Index(0), membership),
+            format: if is_store { self.format() } else { self.newest_format },
             digest: 0,
             pending_bump: (bump > 0).then_some(bump),
             backup: Arc::new(self.backup.for_new_cluster()),
@@ -639,6 +644,9 @@ impl Machine {
         }
         if !has_format_4(self.format) && has_format_4(version) {
             self.summary.format_4_at = at.index;
+        }
+        if version > self.format && at.index > Index(1) {
+            self.summary.upgraded_at = at.index;
         }
         self.summary.format = self.format.max(version);
         Ok(Answer::UpgradeFinished { format: self.format })

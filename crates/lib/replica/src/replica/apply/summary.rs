@@ -45,6 +45,8 @@ pub struct Summary {
     /// Index of the upgrade to format version 4, if this member has applied it since it started. Older
     /// snapshots lack `last_command`, so members may disagree on it before that index.
     pub(crate) format_4_at: Index,
+    /// Index of the last upgrade, if this member has applied one since it started.
+    pub(crate) upgraded_at: Index,
     /// Index of the last entry that the backup must contain, because it may have changed the state
     /// machine or the users. Zero while the cluster has no backup.
     pub(crate) changed_at: Index,
@@ -174,6 +176,7 @@ impl Summary {
             applied: Index(0),
             last_command: Index(0),
             format_4_at: Index(0),
+            upgraded_at: Index(0),
             changed_at: Index(0),
             shown,
             final_membership: (Index(0), Arc::clone(&initial_members)),

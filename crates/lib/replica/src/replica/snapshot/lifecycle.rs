@@ -285,7 +285,9 @@ impl ReplicaSnapshots {
         let interval =
             limits.interval_ms.saturating_mul(1 + self.size / SNAPSHOT_BYTES_PER_INTERVAL);
         // Otherwise a member that crashes more often than that would never take a snapshot.
-        if machine.time.saturating_sub(self.taken_at_cluster_ms) >= interval {
+        let is_overdue = machine.time.saturating_sub(self.taken_at_cluster_ms) >= interval;
+        // The next release may lack the code for the entries before an upgrade.
+        if is_overdue || machine.upgraded_at > self.newest.index {
             return Some(self.taken_at);
         }
         Some(Time(self.taken_at.0.checked_add(interval)?))
@@ -728,9 +730,14 @@ impl Replica {
     /// Entries that are applied are only read for a peer, and a snapshot serves that peer just as
     /// well. The leader must not stop here, because the peer may be the member that the quorum lacks.
     /// The core repeats the read at each heartbeat, until a snapshot covers the corrupt block.
+    ///
+    /// The exception is the repair of a file, which replays them. It needs a newer snapshot too.
     pub fn bypass_corrupt_entries(&mut self, now: Time, read: LogRead) -> bool {
         if read.first > self.machine.applied() {
             return false;
+        }
+        if self.log.is_read_for_machine(read.request) {
+            self.give_up_replay(now);
         }
         self.handle_log_read(now, read.request, None);
         let newest = self.snapshots.newest;
