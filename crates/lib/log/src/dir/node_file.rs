@@ -70,6 +70,9 @@ pub struct Lineage {
     /// ID of the cluster in whose favor version 0.6.0 has taken this member out of service for good.
     /// Later versions only preserve and obey this mark.
     pub superseded_by: Option<u128>,
+    /// The date that version 0.6.0 has recorded when this cluster began to serve. Later versions only
+    /// preserve it, because after a rollback a cluster without it would yield to its predecessor.
+    pub in_service_since: Option<u64>,
 }
 
 impl Lineage {
@@ -185,6 +188,9 @@ impl NodeFile {
                 // Version 0.6.0 rejects an unknown line, but ignores the sign of a number.
                 let sign = if identity.lineage.replaced.contains(cluster) { "+" } else { "" };
                 line("predecessor", format!("{sign}{cluster:032x}"));
+            }
+            if let Some(date) = identity.lineage.in_service_since {
+                line("in-service-since", date.to_string());
             }
             if let Some(cluster) = identity.lineage.superseded_by {
                 line("superseded-by", format!("{cluster:032x}"));
@@ -302,8 +308,10 @@ impl<'a> NodeFileLines<'a> {
         while let Some(value) = self.optional_value("predecessor") {
             lineage.add(hex(value)?, value.starts_with('+'));
         }
-        // Only version 0.6.0 writes and uses this date.
-        self.optional_value("in-service-since");
+        if let Some(date) = self.optional_value("in-service-since") {
+            let invalid = |_| NodeFileError::Corrupt(format!("invalid date {date:?}"));
+            lineage.in_service_since = Some(date.parse().map_err(invalid)?);
+        }
         lineage.superseded_by = self.optional_value("superseded-by").map(hex).transpose()?;
         Ok(lineage)
     }
@@ -361,6 +369,7 @@ mod tests {
                 predecessors: vec![7, 5],
                 replaced: vec![7],
                 superseded_by: Some(8),
+                in_service_since: Some(9),
             },
         }
     }
@@ -379,7 +388,8 @@ mod tests {
     fn the_lineage_of_the_previous_version_is_read_and_replaces_nothing() {
         let text = named(NodeState::Member(identity()), 3).encode().unwrap();
         let (body, _) = text.split_once("checksum ").unwrap();
-        let body = body.replace('+', "").replace("superseded", "in-service-since 9\nsuperseded");
+        assert!(body.contains("in-service-since 9\nsuperseded-by"), "{body}");
+        let body = body.replace('+', "");
         let old = format!("{body}checksum {:08x}\n", crc32c::crc32c(body.as_bytes()));
         let mut expected = identity();
         expected.lineage.replaced.clear();

@@ -144,7 +144,7 @@ pub struct PeerIdentity {
     pub address: String,
     /// Index of the configuration that `address` is from. Zero if it is not from a log entry.
     pub recorded_at: Index,
-    /// The predecessors of the server's cluster. [`Lineage::superseded_by`] is not transmitted.
+    /// The predecessors of the server's cluster. The marks of version 0.6.0 are not transmitted.
     pub lineage: Lineage,
     /// Whether the member is connected to a quorum of its cluster.
     pub has_quorum: bool,

@@ -156,7 +156,7 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
     let corrupt = PeerIdentity { id: None, former_id: Some(NodeId(2)), ..party(2) };
     let named = Hello { from, ..hello.clone() };
     let lineage =
-        Lineage { predecessors: vec![0xc0, 0xbf], replaced: vec![0xc0], superseded_by: None };
+        Lineage { predecessors: vec![0xc0, 0xbf], replaced: vec![0xc0], ..Lineage::default() };
     let from = PeerIdentity {
         recorded_at: Index(4),
         lineage: lineage.clone(),

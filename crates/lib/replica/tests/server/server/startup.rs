@@ -103,7 +103,7 @@ fn only_a_member_of_a_replaced_cluster_is_told_to_stop() {
     let lineage = |predecessors: &[u128], replaced: &[u128]| Lineage {
         predecessors: predecessors.into(),
         replaced: replaced.into(),
-        superseded_by: None,
+        ..Lineage::default()
     };
     for (cluster, theirs, stops) in [
         (5, lineage(&[4], &[]), true),
