@@ -17,6 +17,7 @@ mod verify;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use raftwright::backup::Restore;
 use raftwright::backup::{BackupKey, BackupSummary, NewCluster, Standing};
 use raftwright::{FailureClass, raise_open_files_limit};
 use raftwright_log::is_data_dir;
@@ -176,4 +177,14 @@ fn with_new_cluster(new: &NewCluster, mut object: Value) -> Value {
     object["index"] = new.at.index.0.into();
     object["term"] = new.at.term.0.into();
     object
+}
+
+/// Says that there will be no way back to the previous release, if that is so.
+fn note_upgrade(restore: &Restore, output: &Printer) {
+    if restore.finishes_upgrade() {
+        output.write_note(
+            "this also finishes the upgrade, so the previous release cannot run the new cluster; to \
+             keep that way back, use the previous release for this command",
+        );
+    }
 }

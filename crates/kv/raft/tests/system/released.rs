@@ -144,10 +144,7 @@ fn restore(release: &Path, source: &str) {
     let mut restore = raft(["backup", "restore", "--keep-revisions", "--listen"]);
     restore.arg(format!(":{}", ports[0])).arg("--data-dir").arg(&dir);
     restore.arg("--backup-key").arg(key).arg(release.join(source));
-    run(&test_dir, restore).exits(0);
-    let started = Started::new(&test_dir, ports, &dir);
-    started.has_everything();
-    // A restore must not end the way back to the previous release.
-    let is_unfinished = started.run("status").out.contains("An upgrade is not finished");
-    assert_eq!(is_unfinished, release.ends_with("0.6.0"));
+    let notes = run(&test_dir, restore).exits(0).err;
+    assert_eq!(notes.contains("finishes the upgrade"), release.ends_with("0.6.0"), "{notes}");
+    Started::new(&test_dir, ports, &dir).has_everything();
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::{fs, process};
 
 use bytes::Bytes;
-use raftwright_core::{LogId, Membership};
+use raftwright_core::{Index, LogId, Membership};
 use raftwright_log::{
     DataDir, Disk, InspectError, LockHolder, NodeState, RealDisk, SnapshotReader, Snapshots,
     layout, member_dir, snapshots_of,
@@ -181,7 +181,7 @@ impl Builder {
         let machine =
             self.offline_machine(Hosted::new(M::default).with_state(state), Membership::default());
         let origin = Origin { cluster, at: LogId::new(1, 1), mark, bump: self.bump };
-        Ok(finish(machine.with_users(users).upgraded(), origin)?)
+        Ok(finish(machine.with_users(users), origin)?)
     }
 
     /// Reads and validates a snapshot file. Also returns the reader, from which the caller can copy
@@ -241,7 +241,7 @@ impl Builder {
         let all: Vec<_> = all.iter().map(Address::to_string).collect();
         let replaces = self.replaces.clone();
         Ok(move |machine: Machine, origin: Origin| {
-            // Different releases may restore the same source to different format versions. Their members
+            // A new cluster starts with the newest format. Members that different releases have restored
             // would apply commands differently, so they must not get the same cluster ID.
             let token = format!("{token}/{}", machine.newest_format());
             let mut initial_members =
@@ -285,6 +285,15 @@ impl Restore {
             #[cfg(feature = "backup")]
             downloads: None,
         }
+    }
+
+    /// Returns `true` if the source has an older version than this release. The new cluster gets the
+    /// version of this release, as after [`finish_upgrade`](crate::Admin::finish_upgrade), so the previous
+    /// release cannot run it.
+    #[must_use]
+    pub fn finishes_upgrade(&self) -> bool {
+        // An imported state has applied no entries, and has no version.
+        self.machine.applied() > Index(0) && self.machine.format() < self.machine.newest_format()
     }
 
     /// Runs an encoded [query](crate::state_machine::Queries::query) against the restored state.

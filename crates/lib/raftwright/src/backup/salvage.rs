@@ -100,8 +100,7 @@ impl Builder {
 
         let bump = machine.bump_of_new_cluster(self.bump);
         let origin = Origin { cluster: old.cluster, at, mark: old.incarnation, bump };
-        // The entry that finished an upgrade may be among the missing ones.
-        let mut restore = finish(machine.upgraded(), origin)?;
+        let mut restore = finish(machine, origin)?;
         restore.salvaged = Some(Salvaged { old_id: old.cluster, missing_entries, warnings });
         Ok(restore)
     }

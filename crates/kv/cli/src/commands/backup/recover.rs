@@ -73,6 +73,7 @@ impl RecoverArgs {
             })?;
         }
         output.write_notes(describe_recovery(&recovery, &survivor));
+        super::note_upgrade(&recovery, output);
         let Survivor { old_id, other_voters: others, committed, has_diverged, .. } = survivor;
         confirm_recovery(&self, output)?;
 

@@ -174,6 +174,7 @@ fn create(
     // A `--force-new-cluster` that an earlier recovery has left in the server's settings would split
     // this member off from the others.
     restore.uses_up_force_flag = restore.new.members.len() > 1;
+    super::note_upgrade(&restore, output);
     let new = restore.create()?;
     let object = json!({
         "members": new.members,

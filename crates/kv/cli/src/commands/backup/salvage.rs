@@ -178,6 +178,7 @@ fn finish(
     if !losses.is_empty() && findings.source.0 != "backup" {
         restore.note_data_loss();
     }
+    super::note_upgrade(&restore, output);
     let new = restore.create()?;
     let object = json!({
         (findings.source.0): findings.source.1,

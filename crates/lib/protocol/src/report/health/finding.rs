@@ -265,12 +265,12 @@ const fn advice_for_membership(kind: ProblemKind) -> &'static str {
             "no server can tell which cluster has the correct data, and each may have writes that \
              the other lacks. Compare them with raft why, stop all servers of one, and keep their \
              data directories. If you are restoring one member after another, go on, with the same \
-             snapshot, member list and token for all"
+             snapshot, member list, token and release for all"
         }
         Kind::OtherCluster => {
             "make sure that clients reach only the intended cluster. Then stop the other cluster's \
              servers, or remove its member at that address. Restored members form one cluster only \
-             with the same snapshot, member list and token"
+             with the same snapshot, member list, token and release"
         }
         Kind::Replaced => {
             "point clients and --endpoints at the new cluster, and keep this data directory until \

@@ -144,13 +144,6 @@ impl Machine {
         self
     }
 
-    /// Switches to the newest format version, for a state whose own version is not known.
-    #[must_use]
-    pub const fn upgraded(mut self) -> Self {
-        self.summary.format = self.summary.newest_format;
-        self
-    }
-
     /// Replaces the table of client sessions. All replicas must use the same table.
     #[must_use]
     pub fn with_sessions(mut self, sessions: Sessions) -> Self {
@@ -325,10 +318,6 @@ impl Machine {
     /// index 0. Sessions are kept, so a client that retries a request gets the same response as
     /// before. `bump` comes from [`Self::bump_of_new_cluster`].
     ///
-    /// The built-in store keeps its format version, so a recovery during an upgrade leaves the way back
-    /// open. An application gets the version of this release, because an older one would bump other
-    /// counters, and this one may lack the code for an older version.
-    ///
     /// # Errors
     /// Returns an error if the state machine cannot be copied.
     pub fn freeze_for_new_cluster(
@@ -337,7 +326,6 @@ impl Machine {
         initial_members: Membership,
         bump: u64,
     ) -> io::Result<FrozenState> {
-        let is_store = self.persistence() == Persistence::Files;
         let membership = Arc::new(initial_members);
         // The new cluster may lack later changes that have invalidated some of the tokens.
         let mut users = Arc::clone(&self.users);
@@ -347,7 +335,9 @@ impl Machine {
         Ok(FrozenState {
             last_change: None,
             final_membership: (Index(0), membership),
-            format: if is_store { self.format() } else { self.newest_format },
+            // An older release must not run the new cluster. It could bump other counters, and version
+            // 0.6.0 would let the cluster yield to the one that it has replaced.
+            format: self.newest_format,
             digest: 0,
             pending_bump: (bump > 0).then_some(bump),
             backup: Arc::new(self.backup.for_new_cluster()),
