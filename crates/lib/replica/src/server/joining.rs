@@ -69,7 +69,7 @@ pub struct Joining {
     /// have no node IDs yet.
     dials: Dials,
     /// The cluster ID of each dialed server that is already a member, keyed by position in the
-    /// list.
+    /// list. An entry outlasts the server's silence, which must not open the way to another cluster.
     clusters: BTreeMap<u64, u128>,
     /// The positions in the list of the servers that could not be reached at the last attempt.
     unreachable: BTreeSet<u64>,
@@ -263,17 +263,14 @@ impl Joining {
             }
             // Failed dials are retried automatically.
             Some(DialOutcome::Rejected { number, rejected }) => {
-                self.note_unreachable(number);
+                self.unreachable.insert(number);
                 self.actions.push(Action::LogRejection(rejected));
             }
-            Some(DialOutcome::Failed { number, .. }) => self.note_unreachable(number),
+            Some(DialOutcome::Failed { number, .. }) => {
+                self.unreachable.insert(number);
+            }
             _ => {}
         }
-    }
-
-    fn note_unreachable(&mut self, position: u64) {
-        self.clusters.remove(&position);
-        self.unreachable.insert(position);
     }
 
     /// Handles frames from a connection.
