@@ -20,6 +20,12 @@ impl Cluster {
         if random.below(4) > 0 || self.world.settings.byzantine.is_some() {
             return;
         }
+        // A sync from the time of the faults can take three election timeouts, and is a good reason to
+        // hand over.
+        let (now, t) = (self.world.time(), self.world.settings.t);
+        if self.current_leader().is_some_and(|host| self.world.log_write_start(host).is_some()) {
+            self.run_until(now + 4 * t);
+        }
         let (Some(members), Some(before)) = (self.intact_members(), self.leader_and_term()) else {
             return;
         };
