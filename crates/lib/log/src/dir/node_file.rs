@@ -70,8 +70,8 @@ pub struct Lineage {
     /// ID of the cluster in whose favor version 0.6.0 has taken this member out of service for good.
     /// Later versions only preserve and obey this mark.
     pub superseded_by: Option<u128>,
-    /// The date that version 0.6.0 has recorded when this cluster began to serve. Later versions only
-    /// preserve it, because after a rollback a cluster without it would yield to its predecessor.
+    /// The date that version 0.6.0 has recorded when this cluster began to serve. Later versions do not
+    /// use it, but after a rollback a member without one would yield to its cluster's predecessor.
     pub in_service_since: Option<u64>,
 }
 
@@ -147,6 +147,9 @@ pub(crate) enum NodeFileError {
 
 const TITLE: &str = "raft data directory";
 const FORMAT: u64 = DISK_FORMAT as u64;
+/// The format of the file if the cluster replaces another. Version 0.6.0 cannot run such a cluster, but
+/// would rewrite the file before it noticed, and could let the cluster yield to the one it replaces.
+const FORMAT_WITH_REPLACEMENT: u64 = 4;
 
 /// Maximum length of a state machine's name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
@@ -161,12 +164,14 @@ pub fn is_state_machine_name(text: &str) -> bool {
 impl NodeFile {
     /// Encodes the file. Returns an error if an address or the state machine's name is invalid.
     pub(crate) fn encode(&self) -> io::Result<String> {
-        let mut text = format!("{TITLE}\nformat {FORMAT}\n");
         let (name, identity, removed_at) = match &self.state {
             NodeState::New { .. } => ("new", None, None),
             NodeState::Member(identity) => ("member", Some(identity), None),
             NodeState::Removed(identity, at) => ("removed", Some(identity), Some(*at)),
         };
+        let replaces = identity.is_some_and(|it| !it.lineage.replaced.is_empty());
+        let format = if replaces { FORMAT_WITH_REPLACEMENT } else { FORMAT };
+        let mut text = format!("{TITLE}\nformat {format}\n");
         let mut line = |key: &str, value: String| text += &format!("{key} {value}\n");
         if let Some(state_machine) = &self.state_machine {
             line("state-machine", check_state_machine_name(state_machine)?);
@@ -185,7 +190,6 @@ impl NodeFile {
                 line("founder", format!("{:032x} {address}", initial_member.incarnation));
             }
             for cluster in &identity.lineage.predecessors {
-                // Version 0.6.0 rejects an unknown line, but ignores the sign of a number.
                 let sign = if identity.lineage.replaced.contains(cluster) { "+" } else { "" };
                 line("predecessor", format!("{sign}{cluster:032x}"));
             }
@@ -219,7 +223,7 @@ impl NodeFile {
             return Err(corrupt("the first line is not the expected title"));
         }
         let format: u64 = lines.number("format")?;
-        if format != FORMAT {
+        if format != FORMAT && format != FORMAT_WITH_REPLACEMENT {
             return Err(NodeFileError::UnknownFormat(format.to_string()));
         }
 
@@ -389,7 +393,8 @@ mod tests {
         let text = named(NodeState::Member(identity()), 3).encode().unwrap();
         let (body, _) = text.split_once("checksum ").unwrap();
         assert!(body.contains("in-service-since 9\nsuperseded-by"), "{body}");
-        let body = body.replace('+', "");
+        assert!(body.contains("\nformat 4\n"), "version 0.6.0 must refuse a replacement: {body}");
+        let body = body.replace('+', "").replace("format 4", "format 3");
         let old = format!("{body}checksum {:08x}\n", crc32c::crc32c(body.as_bytes()));
         let mut expected = identity();
         expected.lineage.replaced.clear();
