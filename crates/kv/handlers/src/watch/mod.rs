@@ -96,7 +96,7 @@ where
     let stream = WatchStream::new(Arc::clone(etcd), requests, options);
     stream::try_unfold(stream, async |mut stream| match stream.next().await {
         Ok(responses) => Ok(Some((responses, stream))),
-        // The cause passes, but clients resume their watchers only after `Unavailable`.
+        // The error is temporary, but clients resume their watchers only after `Unavailable`.
         Err(status) if status.is_too_many_requests() => {
             Err(Status { code: Code::Unavailable, ..status })
         }

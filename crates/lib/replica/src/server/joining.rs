@@ -69,7 +69,7 @@ pub struct Joining {
     /// have no node IDs yet.
     dials: Dials,
     /// The cluster ID of each dialed server that is already a member, keyed by position in the
-    /// list. An entry outlasts the server's silence, which must not open the way to another cluster.
+    /// list. An entry is kept while that server is unreachable, or another cluster could add this one.
     clusters: BTreeMap<u64, u128>,
     /// The positions in the list of the servers that could not be reached at the last attempt.
     unreachable: BTreeSet<u64>,
@@ -685,8 +685,8 @@ impl Joining {
         let is_new_id = self.own.former_id < Some(admit.id);
         if admit.incarnation == self.own.incarnation && is_new_id && !is_stale {
             self.reject_waiting_init(Reason::CannotInit(InitObstacle::Joining));
-            // A cluster that adds a member is in service. Version 0.6.0 needs a date for that, and one in
-            // the year 2100 makes no other cluster yield.
+            // After a rollback, version 0.6.0 needs a date to know that a restored cluster has served.
+            // It prefers the cluster with the earlier date, so use 2100, which stops no other cluster.
             const LATE_DATE_MS: u64 = 4_102_444_800_000;
             let has_predecessors = !admit.lineage.predecessors.is_empty();
             admit.lineage.in_service_since = has_predecessors.then_some(LATE_DATE_MS);

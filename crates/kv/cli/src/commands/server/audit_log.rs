@@ -47,6 +47,7 @@ impl AuditSettings {
             Problem::new(Exit::Io, what).hint("check the path in --audit-log")
         })?;
 
+        // The server may be allowed to append to the file, but not to read it.
         let mut has_half_line = ends_within_line(&resolved).unwrap_or(false);
         let write = move |lines: &[u8]| {
             file.reopen_if_moved()?;

@@ -270,7 +270,7 @@ impl Verifier {
     /// Starts a comparison if one is due. Returns `true` if all members have responded to the
     /// current one or timed out, and the result has yet to be proposed.
     fn advance(&mut self, cx: &mut Context<'_>) -> bool {
-        let is_due = self.next_deadline(cx.raft).is_some_and(|deadline| deadline <= cx.now);
+        let mut is_due = self.next_deadline(cx.raft).is_some_and(|deadline| deadline <= cx.now);
         if let Some(round) = &mut self.round {
             if is_due {
                 round.deadline = None;
@@ -280,9 +280,10 @@ impl Verifier {
             }
             return !round.is_proposed && round.answers.values().all(Option::is_some);
         }
-        let is_upgraded = cx.machine.format() >= cx.machine.newest_format;
-        let is_due = is_due
-            || is_upgraded && std::mem::take(&mut self.awaits_upgrade) && cx.raft.is_leader();
+        if self.awaits_upgrade && cx.machine.format() >= cx.machine.newest_format {
+            self.awaits_upgrade = false;
+            is_due |= cx.raft.is_leader();
+        }
         if !self.requesters.is_empty() || is_due && cx.raft.membership().members.len() > 1 {
             self.begin_round(cx);
         } else if is_due {
@@ -404,7 +405,7 @@ impl Replica {
     /// Arranges a comparison for when the upgrade that this leader proposes has been applied. While two
     /// releases ran, a change of `apply` without its condition may have made the states differ.
     ///
-    /// Only a state in memory is known to have a hash that is equal for equal states.
+    /// A database is left out, because nothing checks that equal databases have equal hashes.
     pub(crate) fn verify_after_upgrade(&mut self) {
         self.verifier.awaits_upgrade = self.persistence() == Persistence::Snapshot;
     }

@@ -731,7 +731,8 @@ impl Replica {
     /// well. The leader must not stop here, because the peer may be the member that the quorum lacks.
     /// The core repeats the read at each heartbeat, until a snapshot covers the corrupt block.
     ///
-    /// The exception is the repair of a file, which replays them. It needs a newer snapshot too.
+    /// The repair of a file also reads applied entries. That attempt fails, and a later one starts from a
+    /// newer snapshot.
     pub fn bypass_corrupt_entries(&mut self, now: Time, read: LogRead) -> bool {
         if read.first > self.machine.applied() {
             return false;

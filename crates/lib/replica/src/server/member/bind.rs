@@ -152,8 +152,8 @@ impl Member {
         }
     }
 
-    /// Says why an invited server will wait in vain, if its binary is too old for this cluster. Its hello
-    /// is still welcomed, because it must learn that the cluster exists.
+    /// Logs a warning if an added server cannot join, because its binary is too old for this cluster. The
+    /// connection is still accepted, so that the server learns that the cluster exists.
     fn report_if_too_old(&mut self, now: Time, hello: &Hello) {
         let (ours, theirs) = (self.dials.formats, hello.protocol);
         if ours.newest_common(theirs).is_none() {
