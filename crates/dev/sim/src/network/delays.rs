@@ -35,6 +35,14 @@ impl Delays {
     }
 }
 
+/// Returns the highest fixed latency that a link can have, in milliseconds.
+pub(crate) const fn link_latency_max(reach: Reach) -> u64 {
+    match reach {
+        Reach::Local => 0,
+        Reach::Wide => LATENCY_MAX,
+    }
+}
+
 /// Returns the fixed latency between two participants in milliseconds. It is the same in both
 /// directions, and zero on a local network.
 pub(super) fn link_latency(seed: u64, reach: Reach, from: Participant, to: Participant) -> u64 {

@@ -38,7 +38,7 @@ use delays::link_latency;
 use link_faults::MessageFate;
 use wire::NetworkWire;
 
-pub(crate) use delays::Delays;
+pub(crate) use delays::{Delays, link_latency_max};
 pub(crate) use link_faults::{LinkFault, LinkFaults, MessageFaults};
 
 /// The ID of a simulated connection. IDs are never reused.

@@ -31,7 +31,7 @@ use crate::client::VirtualClient;
 use crate::client::workload::{KEYS, read_of_key};
 use crate::cluster::Cluster;
 use crate::host::{NEWEST_FORMAT, new_address};
-use crate::network::{Delays, Participant};
+use crate::network::{Delays, Participant, link_latency_max};
 use crate::plan::Reach;
 use crate::probes::Probe;
 use crate::schedule::Schedule;
@@ -158,7 +158,8 @@ impl Cluster {
     /// Small replication windows and slow event loops remain in effect after the faults end. A
     /// leader can send only one window of entries per round trip, so no fixed time limit is enough
     /// for every backlog. In each round trip, the leader and the follower each add half of
-    /// `input_delay_max` on average, and each message adds half of the usual network delay.
+    /// `input_delay_max` on average, and each message adds half of the usual network delay and
+    /// the latency of its link.
     fn catch_up_delay(&self) -> u64 {
         let settings = &self.world.settings;
         let committed = self.world.checkers.committed_count() as u64;
@@ -166,7 +167,8 @@ impl Cluster {
             let backlog = committed.saturating_sub(raft.last_log_id().index.0);
             backlog / settings.core_config(raft.id()).inflight_appends_max as u64
         });
-        round_trips.max().unwrap_or(0) * (settings.input_delay_max + Delays::WITHOUT_FAULTS.usual)
+        let network = Delays::WITHOUT_FAULTS.usual + 2 * link_latency_max(settings.reach);
+        round_trips.max().unwrap_or(0) * (settings.input_delay_max + network)
     }
 
     /// Runs the cluster until its members agree, as defined by [`Self::find_agreeing_members`].
