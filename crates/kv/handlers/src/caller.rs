@@ -9,6 +9,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use raftwright::internal::budget::{Account, Budget, Charge};
 use tokio::sync::{Mutex, Semaphore};
@@ -49,7 +50,9 @@ pub struct Caller {
     /// Counts the memory that the connection holds.
     pub account: Arc<Account>,
     /// The work since the connection last yielded.
-    work: Mutex<usize>,
+    work: AtomicUsize,
+    /// Held while a throttled call yields, so that the other calls of the connection also wait.
+    turn: Mutex<()>,
     pub(crate) disk_reads: Arc<Semaphore>,
 }
 
@@ -57,17 +60,18 @@ impl Caller {
     /// Creates the limits of a new connection from `address`.
     pub fn new(account: Arc<Account>, address: IpAddr) -> Self {
         let disk_reads = Arc::new(Semaphore::new(DISK_READS_MAX));
-        Self { address, account, work: Mutex::default(), disk_reads }
+        Self { address, account, work: 0.into(), turn: Mutex::default(), disk_reads }
     }
 
     /// Adds work equivalent to copying `bytes` bytes, and yields if the connection has used up its
     /// time slice.
+    ///
+    /// Unlike [`Self::throttle`], this never holds up another call. Use it for the requests of a stream,
+    /// which are not polled while the stream's responses are sent.
     pub async fn add_work(&self, bytes: usize) {
-        // Hold the lock while yielding, so that the other calls on this connection also wait.
-        let mut spent = self.work.lock().await;
-        *spent = spent.saturating_add(bytes);
-        while *spent >= WORK_PER_YIELD {
-            *spent -= WORK_PER_YIELD;
+        self.work.fetch_add(bytes, Relaxed);
+        let take_slice = |work: usize| work.checked_sub(WORK_PER_YIELD);
+        while self.work.fetch_update(Relaxed, Relaxed, take_slice).is_ok() {
             yield_now().await;
         }
     }
@@ -76,9 +80,15 @@ impl Caller {
     ///
     /// The thread's other calls run during this wait. Split long work into slices, and call this
     /// method for each slice.
+    ///
+    /// The future holds a place in the connection's queue, so poll it until it completes, or drop it.
     pub async fn throttle(&self, bytes: usize) {
         if bytes >= METERED_BYTES_MIN {
-            Box::pin(self.add_work(bytes)).await;
+            let in_turn = async {
+                let _turn = self.turn.lock().await;
+                self.add_work(bytes).await;
+            };
+            Box::pin(in_turn).await;
         }
     }
 

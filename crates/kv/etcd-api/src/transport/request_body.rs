@@ -191,19 +191,27 @@ impl BodyReader {
 
     /// Reads and decompresses the message of a gRPC call that has a single request.
     pub(super) async fn only_message(&mut self) -> Result<Bytes, Status> {
-        self.message(request_window(self.etcd.caller.budget()))
-            .await?
-            .ok_or_else(Status::incomplete)
+        let window = request_window(self.etcd.caller.budget());
+        let (message, plain_length) = self.message(window).await?.ok_or_else(Status::incomplete)?;
+        let Some(plain_length) = plain_length else { return Ok(message) };
+        self.etcd.caller.throttle(GZIP_WORK * plain_length).await;
+        decompress(&message, plain_length)
     }
 
     /// Reads and decompresses the next message of a gRPC stream. Returns `None` at its end.
     pub(super) async fn next_in_stream(&mut self) -> Result<Option<Bytes>, Status> {
         self.charge.set(0);
         // The stream has been admitted already, so its messages never wait.
-        self.message(usize::MAX).await
+        let Some((message, plain_length)) = self.message(usize::MAX).await? else {
+            return Ok(None);
+        };
+        let Some(plain_length) = plain_length else { return Ok(Some(message)) };
+        self.etcd.caller.add_work(GZIP_WORK * plain_length).await;
+        decompress(&message, plain_length).map(Some)
     }
 
-    async fn message(&mut self, window: usize) -> Result<Option<Bytes>, Status> {
+    /// Reads the next message. If it is compressed, also returns its decompressed length.
+    async fn message(&mut self, window: usize) -> Result<Option<(Bytes, Option<usize>)>, Status> {
         let mut head = self.take(HEAD_BYTES, window).await?;
         if head.len() < HEAD_BYTES {
             return Ok(None);
@@ -215,14 +223,13 @@ impl BodyReader {
             return Err(Status::incomplete());
         }
         if !is_compressed {
-            return Ok(Some(message));
+            return Ok(Some((message, None)));
         }
         // Check and charge the decompressed size before anything is decompressed.
         let plain_length = gzip_length(&message)?;
         self.etcd.options.limits.check_message(plain_length)?;
         self.charge.raise_to(length + plain_length)?;
-        self.etcd.caller.throttle(GZIP_WORK * plain_length).await;
-        decompress(&message, plain_length).map(Some)
+        Ok(Some((message, Some(plain_length))))
     }
 
     /// Reads the whole body of a JSON request. `length` is its declared length, if it has one.

@@ -1,7 +1,7 @@
 //! In-process tests of each etcd service. They run a node, and call the API of one connection
 //! directly, without a socket.
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +11,8 @@ use axum::http::Request;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Buf;
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use http_body_util::BodyExt;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use prost::Message;
@@ -25,6 +27,7 @@ use raftwright_store::Store;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 struct Server {
     node: Node<Store>,
@@ -158,6 +161,50 @@ impl Server {
 fn all_keys(mut options: Value) -> Value {
     (options["key"], options["range_end"]) = (bytes("k").into(), bytes("l").into());
     options
+}
+
+/// A stream stops reading its requests while it sends an event. If that happens in the middle of a
+/// request that takes much CPU time, the other calls of the connection must not wait for that request.
+#[tokio::test]
+async fn a_watch_that_pauses_within_a_request_blocks_no_other_call() {
+    let server = Server::start().await;
+    server.call("kv/put", json!({ "key": bytes("a") })).await;
+    let large = json!({ "key": bytes("b"), "value": bytes(&"v".repeat(100_000)) });
+
+    let (mut as_json, mut as_gzip) = (Vec::new(), Vec::new());
+    let long_key = "k".repeat(500_000);
+    for key in ["a"].into_iter().chain([&long_key[..]; 10]) {
+        let request = json!({ "create_request": { "key": bytes(key), "start_revision": 1 } });
+        as_json.extend(request.to_string().into_bytes());
+
+        let create = WatchCreateRequest {
+            key: Vec::from(key).into(),
+            start_revision: 1,
+            ..Default::default()
+        };
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(&request.encode_to_vec()).expect("compressed");
+        let message = encoder.finish().expect("compressed");
+        as_gzip.push(1);
+        as_gzip.extend((message.len() as u32).to_be_bytes());
+        as_gzip.extend(message);
+    }
+
+    for (path, content_type, requests) in [
+        ("/v3/watch", "application/json", as_json),
+        ("/etcdserverpb.Watch/Watch", "application/grpc", as_gzip),
+    ] {
+        let head = Request::post(path).header("content-type", content_type);
+        let (head, body) = head.body(Body::from(requests)).expect("valid").into_parts();
+        let call = server.api.find_call(&head, &Client::Trusted).await.expect("a known method");
+        let mut responses = server.api.answer(call, &head, body).await.into_body();
+        for _ in 0..10 {
+            assert!(responses.frame().await.expect("more").expect("no error").is_data());
+            let put = timeout(Duration::from_secs(30), server.call("kv/put", large.clone())).await;
+            assert_eq!(put.expect("the put does not hang")["error"], Value::Null, "{path}");
+        }
+    }
 }
 
 #[tokio::test]
