@@ -93,6 +93,7 @@ if __name__ == "__main__":
     native, foreign = unpack(NATIVE), unpack(FOREIGN)
     walk_through("foreign", [foreign] * 5)
     walk_through("mixed", [native, foreign, [IN_IMAGE], foreign, native])
-    assert b"raftwright_sim" in native[0].read_bytes()
-    assert b"raftwright_sim" not in IN_IMAGE.read_bytes(), "the image would contain the simulator"
+    # The binaries have no symbols, but their panic messages name source files.
+    assert b"crates/dev/sim/" in native[0].read_bytes()
+    assert b"crates/dev/sim/" not in IN_IMAGE.read_bytes(), "the image would contain the simulator"
     print("ok: the image's binary has no simulator")
