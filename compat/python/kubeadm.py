@@ -117,6 +117,8 @@ class Check:
         start, since = time.monotonic(), len(self.writer.ledger) - 1
         yield
         self.cluster.on_all_nodes(self.await_api_server)
+        # A kubelet that has not synchronized with the API server yet ignores the removal of a manifest.
+        self.cluster.kubectl("wait", "--for=condition=Ready", "nodes", "--all", "--timeout=10m")
         self.writer.await_writes(self.nodes)
         self.check_ledger()
         members = self.etcdctl(self.first, "member", "list")["members"]
