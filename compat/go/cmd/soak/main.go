@@ -89,6 +89,9 @@ func run() error {
 			return fmt.Errorf("cannot set the limits of the servers: %w", err)
 		}
 		options.Variables = append(options.Variables, fmt.Sprint("RAFT_QUOTA=", 4*s.data))
+	} else {
+		// The default cache would take more than half an hour to fill, and its size would hide a leak.
+		options.Variables = append(options.Variables, "RAFT_CACHE=8MiB")
 	}
 	fmt.Printf("samples.csv and soak.svg in %s are renewed after each fault\n", s.results)
 	if err := cluster.With(options, s.check); err != nil {

@@ -77,10 +77,20 @@ func (m *Member) Memory() (float64, error) {
 	return m.memory("VmRSS")
 }
 
-// Descriptors returns the number of open files and sockets of the running server.
+// Descriptors returns the number of open files and sockets of the running server. It leaves out one
+// descriptor for each file of the store that still exists, because LSM compaction decides their number.
 func (m *Member) Descriptors() (float64, error) {
 	open, err := os.ReadDir(m.procPath("fd"))
-	return float64(len(open)), err
+	storeFiles := map[string]bool{}
+	for _, entry := range open {
+		// An error means that the server has just closed the descriptor. The path of a deleted file
+		// ends in " (deleted)".
+		path, _ := os.Readlink(m.procPath("fd") + "/" + entry.Name())
+		if strings.HasSuffix(path, ".data") {
+			storeFiles[path] = true
+		}
+	}
+	return float64(len(open) - len(storeFiles)), err
 }
 
 // DataDir returns the path of the data directory.
