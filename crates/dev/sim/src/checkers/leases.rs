@@ -24,6 +24,8 @@
 //! anyway, `lease lasts` also checks whether a lease with any other TTL could have expired early,
 //! or would if another member were elected now. For the same reason, it checks that a renewal is not
 //! acknowledged by a leader whose successor had applied a command before the renewal was sent.
+//! Likewise, `renewal in time` checks whether a lease with any other fixed expiry time could have
+//! expired while its renewal was queued.
 
 use std::collections::BTreeMap;
 
@@ -67,8 +69,8 @@ pub(super) struct LeaseChecker {
     open_renewals: Vec<(Term, Origin, Vec<u64>)>,
     /// The leases that were revoked, each with the time on the fastest clock.
     revoked: BTreeMap<u64, u64>,
-    /// The expired leases, and when they expired.
-    expired: BTreeMap<u64, (Lease, Moment)>,
+    /// The expired leases, each with the time and the index of the first command that lacked it.
+    expired: BTreeMap<u64, (Lease, Moment, Index)>,
     /// The largest lag of the cluster time behind the fastest clock at any lease command, in
     /// milliseconds.
     lag: u64,
@@ -95,6 +97,8 @@ struct Arrival {
     first_applied: Index,
     /// Time on the fastest clock when the last copy arrived.
     last: u64,
+    /// An upper bound of the cluster time at that moment.
+    last_cluster_time: u64,
 }
 
 /// A lease, and the timing of its grant or last renewal.
@@ -231,8 +235,10 @@ impl Checkers {
         let first_served = checker.service.certain(raft.term());
         let first_applied = replica.applied_index();
         let last = checker.fastest_clock(self.observer.now);
-        let arrival = checker.arrivals.entry((raft.term(), message_text(command)));
-        arrival.or_insert(Arrival { first_served, first_applied, last }).last = last;
+        let last_cluster_time = last.saturating_sub(checker.lag);
+        let first = Arrival { first_served, first_applied, last, last_cluster_time };
+        let arrival = checker.arrivals.entry((raft.term(), message_text(command))).or_insert(first);
+        (arrival.last, arrival.last_cluster_time) = (last, last_cluster_time);
         if let Ok(Command::RenewLeases(ids)) = Command::decode(command) {
             checker.open_renewals.push((raft.term(), *origin, ids));
             checker.service.renewal_arrived(host, *origin);
@@ -293,7 +299,15 @@ impl Checkers {
             self.fail("lease lasts", what);
         }
         let is_logged = self.applied.check_acknowledged_command(command, at, response).is_ok();
-        for (id, _) in ids.into_iter().zip(ttls_ms).filter(|(_, ttl)| *ttl > 0) {
+        // A logged renewal has no arrival anymore, because it was checked when it was applied.
+        let arrival = self.leases.arrivals.get(&(at.term, message_text(command))).copied();
+        for (id, ttl_ms) in ids.into_iter().zip(ttls_ms) {
+            if ttl_ms == 0 {
+                if let Some(arrival) = arrival {
+                    self.check_renewal_was_late(id, at, arrival);
+                }
+                continue;
+            }
             self.probe_if(!is_logged, Probe::RenewedInMemory);
             if self.authority.commands.contains(command) {
                 let checked = self.authority.check_renewal(at.index, id, &self.applied.map);
@@ -301,7 +315,7 @@ impl Checkers {
             }
             if let Some(lease) = self.leases.leases.get_mut(&id) {
                 lease.renew(sent);
-            } else if let Some((lease, _)) = self.leases.expired.get_mut(&id) {
+            } else if let Some((lease, ..)) = self.leases.expired.get_mut(&id) {
                 lease.renew(sent);
                 self.check_lease_lasted(id);
             } else if self.leases.revoked.get(&id).is_some_and(|at| *at < sent.fastest) {
@@ -320,10 +334,13 @@ impl Checkers {
             self.leases.revoked.insert(id, self.leases.fastest_clock(self.observer.now));
             self.probe(Probe::LeaseRevoked);
         }
-        self.check_expired_leases();
+        self.check_expired_leases(seen.at.index);
         self.check_time_does_not_catch_up(seen, sent);
         let arrival = self.leases.arrivals.remove(&(seen.at.term, seen.command.clone()));
         let applied = (seen.at.term, self.leases.service.certain(seen.at.term));
+        if let (Some(Command::RenewLeases(ids)), Some(arrival)) = (&command, arrival) {
+            self.check_renewal_is_backdated(ids, seen, arrival);
+        }
         for (id, lease) in &mut self.leases.leases {
             let is_timed = self.applied.map.timed.contains_key(id);
             if is_timed != lease.is_timed {
@@ -350,7 +367,7 @@ impl Checkers {
                         lease.renew(sent);
                         lease.restart(applied);
                     } else if let Some(arrival) = arrival {
-                        self.check_renewal_was_late(id, seen, arrival);
+                        self.check_renewal_was_late(id, seen.at, arrival);
                     }
                 }
             }
@@ -374,19 +391,19 @@ impl Checkers {
         }
     }
 
-    /// Checks that the leases that expired before this command lasted for their full TTL.
-    fn check_expired_leases(&mut self) {
+    /// Checks that the leases that expired before the command at `index` lasted for their full TTL.
+    fn check_expired_leases(&mut self, index: Index) {
         let now = self.leases.moment(self.observer.now);
         let ended = self.leases.leases.extract_if(.., |id, _| !self.applied.map.has_lease(*id));
         for (id, lease) in ended.collect::<Vec<_>>() {
             self.probe(Probe::LeaseExpired);
-            self.leases.expired.insert(id, (lease, now));
+            self.leases.expired.insert(id, (lease, now, index));
             self.check_lease_lasted(id);
         }
     }
 
     fn check_lease_lasted(&mut self, id: u64) {
-        let (Lease { ttl, sent, .. }, end) = self.leases.expired[&id];
+        let (Lease { ttl, sent, .. }, end, _) = self.leases.expired[&id];
         let lasted = end.fastest.saturating_sub(sent.fastest);
         let served = end.served.saturating_sub(sent.served);
         let what = format!("lease {id} with a TTL of {ttl} ms expired after {lasted} ms");
@@ -397,9 +414,28 @@ impl Checkers {
         }
     }
 
+    /// Checks that the renewal of a lease with a fixed expiry time is applied at the cluster time of
+    /// its arrival. Such a lease expires without an entry of its own, so nothing else protects it.
+    fn check_renewal_is_backdated(&mut self, ids: &[u64], seen: &AppliedCommand, arrival: Arrival) {
+        let is_fixed = |id| self.leases.leases.get(id).is_some_and(|lease| !lease.is_timed);
+        let late = seen.time_ms.saturating_sub(arrival.last_cluster_time);
+        if late > ROUNDING && ids.iter().any(is_fixed) {
+            let what = format!(
+                "the renewal at {} could have missed a lease that had {late} ms left when it \
+                 reached the leader",
+                seen.at
+            );
+            self.fail("renewal in time", what);
+        }
+    }
+
     /// Checks that a renewal that did not find its lease really reached the leader too late.
-    fn check_renewal_was_late(&mut self, id: u64, seen: &AppliedCommand, arrival: Arrival) {
-        let Some((lease, end)) = self.leases.expired.get(&id) else { return };
+    fn check_renewal_was_late(&mut self, id: u64, at: LogId, arrival: Arrival) {
+        let Some((lease, end, missing_from)) = self.leases.expired.get(&id) else { return };
+        // A response from memory may be older than the expiry, and even than the grant.
+        if at.index < *missing_from {
+            return;
+        }
         // The renewal has taken effect in memory, but has then waited for a whole TTL.
         if lease.is_timed && end.fastest + ROUNDING >= arrival.last + lease.ttl {
             return;
@@ -407,9 +443,8 @@ impl Checkers {
         let left = (lease.sent.fastest + lease.ttl).saturating_sub(arrival.last);
         if left > ROUNDING {
             let what = format!(
-                "the renewal at {} reached the leader {left} ms before lease {id} was due to \
-                 expire, but did not find the lease",
-                seen.at
+                "the renewal at {at} reached the leader {left} ms before lease {id} was due to \
+                 expire, but did not find the lease"
             );
             self.fail("renewal in time", what);
         }
