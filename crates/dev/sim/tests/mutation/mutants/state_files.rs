@@ -71,7 +71,7 @@ pub(super) const ALL: &[Mutant] = &[
         name: "state-file-not-synced",
         what: "an SSTable or value-log file is published without an fsync",
         escaped: "synthetic",
-        caught_by: "state files",
+        caught_by: "snapshots agree",
         edits: &[
             Edit {
                 file: "lib/log/src/snapshot/streamed.rs",
