@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use raftwright_testkit::e2e::health::{Watched, wait_for_metric};
+use raftwright_testkit::e2e::health::Watched;
 use raftwright_testkit::e2e::logins::{ask, log_in, post};
 use raftwright_testkit::e2e::{Cluster, raft, run};
 
@@ -116,6 +116,8 @@ fn the_audit_log_has_reads_on_request() {
 #[cfg(target_os = "linux")]
 #[test]
 fn a_full_audit_disk_is_a_finding_but_stops_no_write() {
+    use raftwright_testkit::e2e::health::wait_for_metric;
+
     let watched = Watched::start(1, &["--audit-log", "/dev/full"]);
     assert_eq!(ask(watched.http, "", "kv/put", r#"{"key":"a"}"#)["header"]["revision"], "2");
     wait_for_metric(watched.http, "raft_audit_lines_lost_total", |lines| lines > 0);
