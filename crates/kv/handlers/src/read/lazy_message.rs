@@ -576,8 +576,11 @@ impl Buf for BodyChunk {
 
     fn advance(&mut self, mut count: usize) {
         self.remaining -= count;
-        if let Some(charge) = &self.charge {
+        if let Some(charge) = &mut self.charge {
             charge.count_transferred(count);
+            if count > 0 && self.remaining > 0 {
+                charge.note_partly_read();
+            }
         }
         while let Some(value) = self.values.front_mut() {
             let of_gap = count.min(value.gap);

@@ -174,6 +174,30 @@ fn frozen_clients_are_evicted_for_a_client_that_reads() {
 }
 
 #[test]
+fn a_client_that_leaks_streams_is_evicted_although_it_reads_others() {
+    let (_cluster, port) = start();
+    let range = fill_small(port, 600);
+    let (mut leaking, mut other) = (Http2::open(port, 10_000), Http2::open(port, WIDE));
+    other.ask("KV/Put", &put("small", 4000));
+    while metric(port, MEMORY) < BUDGET * 3 / 4 {
+        let stream = leaking.begin("Watch/Watch");
+        let key = format!("job/{stream}");
+        leaking.send(stream, &field(1, field(1, &key)), false);
+        while leaking.wait_for(DATA).stream != stream {}
+        other.ask("KV/Put", &put(&key, 60_000));
+    }
+    other.call("KV/Range", &range);
+    other.flush();
+    wait_until("the leaking client is evicted", || {
+        (0..5).for_each(|_| _ = leaking.call("KV/Range", &field(1, "small")));
+        synchronise(&mut leaking);
+        metric(port, EVICTIONS) > 0
+    });
+    assert!(other.finish(1)[0].len() > 600_000);
+    wait_until_all_is_released(port);
+}
+
+#[test]
 fn a_client_with_many_unread_lists_does_not_delay_a_large_call() {
     let (_cluster, port) = start();
     let (range, mut slow) = (fill_small(port, 600), Http2::open(port, 0));

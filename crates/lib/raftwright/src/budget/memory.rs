@@ -73,6 +73,9 @@ pub struct Account {
     progress_ms: AtomicU64,
     /// Bytes transferred since the last progress.
     transferred: AtomicUsize,
+    /// How many [partly read](Charge::note_partly_read) charges last moved at each time, by
+    /// [`Budget::now_ms`].
+    partly_read: Mutex<BTreeMap<u64, usize>>,
     /// A connection has one place in the server's queue, so that connections take turns.
     turn: tokio::sync::Mutex<()>,
 }
@@ -98,6 +101,8 @@ pub struct Charge {
     bytes: usize,
     kind: Kind,
     awaits_client: bool,
+    /// This charge's key in [`Account::partly_read`].
+    partly_read_ms: Option<u64>,
     shared: Vec<SharedValue>,
 }
 
@@ -244,6 +249,7 @@ impl Account {
             transfers: 0.into(),
             progress_ms: budget.now_ms().into(),
             transferred: 0.into(),
+            partly_read: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
         })
     }
@@ -444,6 +450,15 @@ impl Account {
         now_ms.saturating_sub(self.progress_ms.load(Relaxed))
     }
 
+    /// Returns the longest time for which the client has left a partly read response alone, in
+    /// milliseconds.
+    pub(super) fn paused_ms(&self, now_ms: u64) -> u64 {
+        match lock(&self.partly_read).first_key_value() {
+            Some((&ms, _)) => now_ms.saturating_sub(ms),
+            None => 0,
+        }
+    }
+
     fn note_progress(&self) {
         self.transferred.store(0, Relaxed);
         self.progress_ms.store(self.budget.now_ms(), Relaxed);
@@ -452,8 +467,14 @@ impl Account {
 
 impl Charge {
     fn new(account: &Arc<Account>, bytes: usize, kind: Kind) -> Self {
-        let account = Arc::clone(account);
-        let mut charge = Self { account, bytes: 0, kind, awaits_client: false, shared: Vec::new() };
+        let mut charge = Self {
+            account: Arc::clone(account),
+            bytes: 0,
+            kind,
+            awaits_client: false,
+            partly_read_ms: None,
+            shared: Vec::new(),
+        };
         charge.set(bytes);
         charge
     }
@@ -524,11 +545,12 @@ impl Charge {
         if std::mem::replace(&mut self.awaits_client, awaits_client) == awaits_client {
             return;
         }
-        let transfers = &self.account.transfers;
         if !awaits_client {
-            transfers.fetch_sub(1, Relaxed);
+            self.account.transfers.fetch_sub(1, Relaxed);
+            self.set_partly_read(None);
             return;
         }
+        let transfers = &self.account.transfers;
         // Start the clock first, so that an eviction on another thread never sees an old time.
         if transfers.load(Relaxed) == 0 {
             self.account.note_progress();
@@ -540,6 +562,37 @@ impl Charge {
     pub fn count_transferred(&self, bytes: usize) {
         if self.account.transferred.fetch_add(bytes, Relaxed) + bytes >= PROGRESS_BYTES {
             self.account.note_progress();
+        }
+    }
+
+    /// Records that the client has just read a part of this memory, and that the rest
+    /// [waits for it](Self::await_client). If the client leaves it there for 30 s, its connection
+    /// counts as stalled, whatever its other streams do.
+    ///
+    /// Memory of which nothing has been read has no such clock, because it may be queued behind an
+    /// earlier part of the same response.
+    pub fn note_partly_read(&mut self) {
+        if self.awaits_client {
+            self.set_partly_read(Some(self.account.budget.now_ms()));
+        }
+    }
+
+    fn set_partly_read(&mut self, ms: Option<u64>) {
+        let before = std::mem::replace(&mut self.partly_read_ms, ms);
+        if before == ms {
+            return;
+        }
+        let mut times = lock(&self.account.partly_read);
+        if let Some(ms) = ms {
+            *times.entry(ms).or_default() += 1;
+        }
+        if let Some(before) = before
+            && let Entry::Occupied(mut count) = times.entry(before)
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
         }
     }
 }

@@ -24,6 +24,10 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A client has stalled if it makes no progress for this many milliseconds.
 const STALLED_MS: u64 = 3000;
 
+/// A client has also stalled if one of its responses does not move for this many milliseconds. This
+/// is longer, because the streams of a slow connection take turns.
+pub(super) const PAUSED_MS_MAX: u64 = 30_000;
+
 /// A shorter wait is not reported, and a report is not renewed more often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -89,7 +93,10 @@ impl Budget {
         let now = self.now_ms();
         let (closing, mut open): (Vec<_>, Vec<_>) =
             self.accounts().into_iter().partition(|account| account.is_evicted());
-        let has_stalled = |it: &Account| it.awaits_client() && it.idle_ms(now) >= STALLED_MS;
+        let has_stalled = |it: &Account| {
+            it.awaits_client() && it.idle_ms(now) >= STALLED_MS
+                || it.paused_ms(now) >= PAUSED_MS_MAX
+        };
         match kind {
             Victims::Stalled => open.retain(|it| has_stalled(it)),
             Victims::Unauthenticated => open.retain(|it| !it.is_authenticated()),

@@ -8,12 +8,13 @@ use raftwright_protocol::report::host::Host;
 
 use super::*;
 use crate::budget::ConnectionPermit;
+use crate::budget::pressure::PAUSED_MS_MAX;
 
 const MIB: usize = 1 << 20;
 
 fn old_budget() -> Arc<Budget> {
     let mut budget = Budget::new(16 * MIB, 1024);
-    Arc::get_mut(&mut budget).unwrap().created -= Duration::from_secs(10);
+    Arc::get_mut(&mut budget).unwrap().created -= Duration::from_secs(60);
     budget
 }
 
@@ -68,6 +69,34 @@ async fn a_waiting_call_evicts_only_the_clients_that_have_stalled() {
         describe(&budget).evictions.unwrap().to_string(),
         "alice held 1 MiB on 2 connections, and all clients held 11 of 16 MiB (--client-memory)"
     );
+}
+
+/// Connects a client that keeps reading, but has left a response of `bytes` partly read for `ms`.
+async fn paused(budget: &Arc<Budget>, bytes: usize, ms: u64) -> (ConnectionPermit, Charge) {
+    let (permit, mut charge) = unread(budget, bytes, 0).await;
+    charge.set_partly_read(Some(budget.now_ms() - ms));
+    (permit, charge)
+}
+
+#[tokio::test]
+async fn a_client_that_leaves_one_response_unread_has_stalled_although_it_reads_others() {
+    let budget = old_budget();
+    let leaking = paused(&budget, MIB / 2, PAUSED_MS_MAX).await;
+    let mut other_stream = leaking.0.account().charge_buffer(1);
+    other_stream.await_client(true);
+    other_stream.note_partly_read();
+    let slow = paused(&budget, 4 * MIB, PAUSED_MS_MAX / 2).await;
+    let mut resumed = paused(&budget, 4 * MIB, PAUSED_MS_MAX).await;
+    resumed.1.note_partly_read();
+    let mut finished = paused(&budget, MIB, PAUSED_MS_MAX).await;
+    finished.1.await_client(false);
+
+    let account = budget.account();
+    drop(account.admit(MIB).await);
+    assert_eq!(budget.evictions(), 0, "nobody needs the memory");
+    resumed.1.grow(2 * MIB);
+    assert!(account.admit(MIB).now_or_never().is_none());
+    assert_eq!([&leaking, &slow, &resumed, &finished].map(is_evicted), [true, false, false, false]);
 }
 
 #[tokio::test]
