@@ -63,6 +63,7 @@ impl Host {
 
     /// Completes the state machine's pending job immediately.
     pub(crate) fn complete_machine_job(&mut self, world: &mut World) {
+        world.set_current_actor(self.participant());
         if let Some(process) = &mut self.process {
             process.complete_machine_job(world);
         }

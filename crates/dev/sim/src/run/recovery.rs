@@ -62,7 +62,6 @@ impl Cluster {
         for index in 0..self.hosts.len() {
             self.hosts[index].paused_until = Time(0);
             self.hosts[index].sim_disk.end_temporary_faults();
-            self.world.set_current_actor(Participant::Host(index));
             self.hosts[index].complete_machine_job(&mut self.world);
             if self.world.disk_hangs_for_good(index) {
                 self.stop_server(index, true);
