@@ -45,6 +45,10 @@ jobs:
           cache-dependency-path: compat/go/go.sum
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
+      - name: Install Python, because Debian's is too old
+        run: |
+          micromamba create -qy -p /opt/python -c conda-forge "python=$(cat .python-version)"
+          echo /opt/python/bin >>"$GITHUB_PATH"
       # Caches only downloaded and compiled dependencies. The action deletes the tools and test data under target/
       # before it saves, so every run installs its tools again and starts without old data.
       - uses: Swatinem/rust-cache@v2

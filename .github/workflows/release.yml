@@ -38,7 +38,7 @@ jobs:
           sha256sum -- *-image.tar.gz >>SHA256SUMS
       - name: List the dependencies in an SBOM
         run: |
-          cargo install --locked cargo-cyclonedx@0.5.7
+          cargo install --locked cargo-cyclonedx@0.5.10
           cargo cyclonedx --format json --target all --manifest-path crates/kv/raft/Cargo.toml
           cd "target/dist/${GITHUB_REF_NAME#v}"
           cp "$GITHUB_WORKSPACE/crates/kv/raft/raft.cdx.json" "raft-${GITHUB_REF_NAME#v}.cdx.json"

@@ -173,7 +173,7 @@ class Raft(Api):
             found = machine.run_json(
                 [self.programs.raft, "member", "list", "-o", "json", "--endpoints", ",".join(self.endpoints)]
             )
-        except (machine.Failed, ValueError):
+        except machine.Failed, ValueError:
             return None
         for row in found.get("members", []):
             if found.get("leader") and row["id"] == found["leader"]:

@@ -77,7 +77,7 @@ class Client:
             self.connection.request("POST", "/v3/" + path, json.dumps(request), headers)
             response = self.connection.getresponse()
             body = response.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             self.connection.close()
             return None
         if response.status == 200:

@@ -5,7 +5,7 @@ Every test that passes with etcd must also pass with Raftwright. The Python and 
 For Go and Node, a scripted session (compat/go/cmd/session and sessions/session.js) must print the same results with
 both servers.
 
-Needs Debian, Python 3.11, Go and cargo. Installs everything else.
+Needs Debian, Python 3.15, Go and cargo. Installs everything else.
 """
 
 import json
@@ -47,10 +47,10 @@ class Python:
 
     def __init__(self, package, needs, tests, **variables):
         self.name, self.package, self.tests, self.variables = package.split("==")[0], package, tests, variables
-        self.needs = ["pytest==8.4.2", "pytest-timeout==2.4.0", *needs.split()]
+        self.needs = ["pytest==9.2.0", "pytest-timeout==2.4.0", *needs.split()]
 
     def install(self):
-        install_debian("etcd-client", "procps", "python3-venv")
+        install_debian("etcd-client", "procps")
         install_once("clients/venv", sys.version, lambda folder: run(sys.executable, "-m", "venv", folder))
         install_once(f"clients/{self.name}", " ".join([self.package, *self.needs]), self.download)
 
@@ -187,13 +187,13 @@ SUITES = [
     (
         Python(
             "aetcd==1.0.0",
-            "pytest-asyncio==1.3.0 pytest-mock==3.15.1",
+            "pytest-asyncio==1.5.0 pytest-mock==3.17.0",
             "tests/integration --with-cluster",
             TEST_ETCD_HTTP_URL=URL,
         ),
         61,
     ),
-    (Python("etcd3gw==2.7.0", "oslotest==5.0.1", "etcd3gw/tests"), 39),
+    (Python("etcd3gw==2.8.0", "oslotest==6.2.0", "etcd3gw/tests"), 39),
     (
         Python(
             "etcd-sdk-python==0.0.7",
@@ -205,8 +205,8 @@ SUITES = [
     ),
     (
         Python(
-            "tooz==9.1.0",
-            "etcd3gw==2.7.0 testtools==2.7.2 fixtures==4.2.6 sysv-ipc==1.2.0 pymemcache==4.0.0 redis==6.4.0",
+            "tooz==9.2.0",
+            "etcd3gw==2.8.0 testtools==2.7.2 fixtures==4.2.6 sysv-ipc==1.2.0 pymemcache==4.0.0 redis==6.4.0",
             "tooz/tests/test_coordination.py tooz/tests/test_partitioner.py",
             TOOZ_TEST_URL=f"etcd3+{URL}",
         ),

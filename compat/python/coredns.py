@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs CoreDNS on a three-member Raftwright cluster, and queries it with dig.
 
-The Corefile is taken from docs/etcd/clients.md. Needs Debian, Python 3.11 and micromamba. Installs everything else.
+The Corefile is taken from docs/etcd/clients.md. Needs Debian, Python 3.15 and micromamba. Installs everything else.
 """
 
 import json

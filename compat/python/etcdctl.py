@@ -3,7 +3,7 @@
 
 The output and exit code must be the same, except for IDs, addresses, times and sizes. The commands are listed in
 sessions/etcdctl.txt. Afterwards, the check kills the holder of a lock and the leader of an election, and runs
-make-mirror from an etcd that is receiving writes. Needs Debian, Python 3.11 and Go.
+make-mirror from an etcd that is receiving writes. Needs Debian, Python 3.15 and Go.
 """
 
 import base64

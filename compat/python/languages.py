@@ -6,7 +6,7 @@ survives an event with etcd must also survive it with Raftwright. Both clusters 
 Raftwright replaces etcd on the same data directories, and the control restarts etcd. Everything runs twice: with
 built-in tokens and with JWTs.
 
-Needs Debian, Python 3.11, Go, cargo, and a kernel that supports `ss --kill`. Installs everything else.
+Needs Debian, Python 3.15, Go, cargo, and a kernel that supports `ss --kill`. Installs everything else.
 """
 
 # Each language has a program in compat/languages, whose arguments are the client URLs. It reads commands of the form
@@ -75,7 +75,7 @@ COUNTER = "app/counter"
 def install():
     packages = {"javac": "default-jdk-headless", "mvn": "maven", "npm": "npm"}
     missing = [package for command, package in packages.items() if not shutil.which(command)]
-    install_debian("python3-venv", "protobuf-compiler", "libprotobuf-dev", *missing)
+    install_debian("protobuf-compiler", "libprotobuf-dev", *missing)
 
     def install_java(folder):
         run("mvn", "--batch-mode", "-f", pom, "dependency:copy-dependencies", f"-DoutputDirectory={folder}")
@@ -135,7 +135,7 @@ class Servers(Cluster):
             try:
                 self.token = token = self.token or self.log_in(member)
                 return self.post(member, path, request, token)
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 self.token = None
         return None
 
@@ -429,7 +429,7 @@ def report(tokens, etcd, raft):
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     print()
     for row in rows:
-        print("   ".join(map(str.ljust, row, widths)).rstrip())
+        print("   ".join(map(str.ljust, row, widths, strict=True)).rstrip())
     return unexpected
 
 

@@ -43,7 +43,7 @@ class Client:
             self.connection.request("POST", "/v3/" + path, json.dumps(request), headers)
             response = self.connection.getresponse()
             body = response.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             self.connection.close()
             self.token = None
             return None
@@ -398,7 +398,7 @@ def play(seed):
     swap = Swap(seed)
     try:
         swap.run()
-    except (AssertionError, OSError, subprocess.TimeoutExpired):
+    except AssertionError, OSError, subprocess.TimeoutExpired:
         failure = f"{traceback.format_exc()}logs and data: {swap.home}"
         print(f"FAILED round {seed:3}: {', '.join(swap.story)}\n{failure}", flush=True)
         return False

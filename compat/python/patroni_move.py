@@ -1,4 +1,4 @@
-#!/usr/bin/python3
+#!/usr/bin/env python3
 """Moves from etcd to Raftwright and back while Patroni manages two PostgreSQL servers, which must not be affected.
 
 Each round imports etcd's data directories. A snapshot then moves the data back to a new etcd cluster for the next
@@ -18,14 +18,14 @@ from harness.servers import RAFT, TIMEOUT, WORK, Cluster, Parser, install_debian
 PREFIX, PASSWORD = "/service/demo/", "pw"
 
 # Debian's Patroni cannot authenticate to etcd 3.7, so install a newer one. Debian's package still provides its
-# dependencies.
-PATRONI = "patroni==4.1.5"
+# dependencies, so it runs with Debian's Python.
+PATRONI = "patroni==4.1.6"
 
 
 def install_patroni():
     install()
     install_debian("python3-pip")
-    pip = [sys.executable, "-m", "pip", "install", "--no-deps", PATRONI]
+    pip = ["/usr/bin/python3", "-m", "pip", "install", "--no-deps", PATRONI]
     install_once("patroni", PATRONI, lambda folder: run(*pip, "--target", folder))
 
 

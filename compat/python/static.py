@@ -20,7 +20,7 @@ IN_IMAGE = TARGET / f"{NATIVE}-unknown-linux-musl/release/raft"
 
 
 def install():
-    install_debian("qemu-user", "dpkg-dev", "binutils", "python3-venv")
+    install_debian("qemu-user", "dpkg-dev", "binutils")
     shutil.rmtree(FOLDER, ignore_errors=True)
     variables = os.environ | {"CARGO_TARGET_DIR": str(TARGET)}
     subprocess.run([ROOT / "packaging/build-release", FOLDER], check=True, env=variables)

@@ -229,7 +229,7 @@ def cluster(name, options, install=lambda: None, control_planes=1, version=VERSI
             elif RAFT.stat().st_mtime > running.archive.stat().st_mtime:
                 running.load_image()
             yield running
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             print(f"the logs of the nodes and their pods are in {folder}/node*/log", file=sys.stderr)
             if options.keep:
                 traceback.print_exc()
