@@ -1,7 +1,7 @@
 // The path omits the folder name "go", so that raft/compat/suites may import internal/.
 module raft/compat
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	go.etcd.io/etcd/etcdctl/v3

@@ -1,6 +1,6 @@
 module raft/compat/suites
 
-go 1.26.0
+go 1.27.0
 
 replace raft/compat => ../go
 

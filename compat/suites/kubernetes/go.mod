@@ -1,6 +1,6 @@
 module raft/compat/suites/kubernetes
 
-go 1.26.0
+go 1.27.0
 
 // The storage tests embed an etcd server. This replacement module starts an external binary instead.
 replace go.etcd.io/etcd/server/v3 => ./external
