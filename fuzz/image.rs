@@ -101,7 +101,8 @@ pub fn seal_node(bytes: &mut Vec<u8>) {
 
 fn seal_segment(seal: u8, segment: &mut [u8]) {
     if seal & SEAL_HEADERS != 0 {
-        for (place, page) in segment.chunks_exact_mut(PAGE).take(2).enumerate() {
+        let (pages, _) = segment.as_chunks_mut::<PAGE>();
+        for (place, page) in pages.iter_mut().take(2).enumerate() {
             if page.starts_with(b"RAFTSLOT") {
                 seal_header(page, 12, (place * PAGE) as u64);
             }

@@ -43,7 +43,7 @@ pub(crate) fn backup_key_file(value: Option<&Path>) -> Option<&Path> {
 /// offset (`2027-01-31T14:05:00Z`), a local time (`2027-01-31 15:05`) or an age (`10m ago`).
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     // A time that is out of range is reported like any other invalid time.
-    let local = || text.parse::<DateTime>().ok()?.to_zoned(TimeZone::system()).ok();
+    let local = || text.parse::<DateTime>().ok()?.to_zoned_datetime(TimeZone::system()).ok();
     let time = match text.strip_suffix(" ago") {
         // The same applies to an age that is out of range.
         Some(age) => Timestamp::now().checked_sub(duration(age)?).ok(),

@@ -71,7 +71,7 @@ impl Caller {
     pub async fn add_work(&self, bytes: usize) {
         self.work.fetch_add(bytes, Relaxed);
         let take_slice = |work: usize| work.checked_sub(WORK_PER_YIELD);
-        while self.work.fetch_update(Relaxed, Relaxed, take_slice).is_ok() {
+        while self.work.try_update(Relaxed, Relaxed, take_slice).is_ok() {
             yield_now().await;
         }
     }

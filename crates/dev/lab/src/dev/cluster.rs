@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use raftwright_cli::client::ClientConfig;
 use raftwright_cli::errors::{Problem, READ};
 use raftwright_cli::exit::Exit;
@@ -190,7 +190,7 @@ impl DevCluster {
 
     /// Shows an event of the local cluster with the time of day.
     fn show_with_time(&self, what: &str) {
-        self.output.write_note(&format!("{}  {what}", Zoned::now().strftime("%H:%M:%S")));
+        self.output.write_note(&format!("{}  {what}", ZonedDateTime::now().strftime("%H:%M:%S")));
     }
 
     fn handle_server_exit(&mut self, ended: &ServerExit) -> Result<(), Problem> {

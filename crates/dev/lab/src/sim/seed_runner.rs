@@ -143,7 +143,7 @@ impl SeedRunner {
             // would wrap around to 0.
             let after = |seed: u64| to.is_none_or(|to| seed < to).then(|| seed.wrapping_add(1));
             while !should_stop.load(Ordering::Relaxed)
-                && let Ok(seed) = next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, after)
+                && let Ok(seed) = next.try_update(Ordering::Relaxed, Ordering::Relaxed, after)
             {
                 let plan = Plan { seed, ..plan.clone() };
                 if sender.send((seed, run_plan(&plan, false))).is_err() {

@@ -45,7 +45,8 @@ fn help_shows_every_variable() {
 fn the_manual_has_a_page_for_every_subcommand_and_keeps_the_lines_of_examples() {
     let dir = tempfile::tempdir().expect("a directory");
     let cli = crate::parse(&[Path::new("help"), Path::new("--man"), dir.path()]).expect("parsed");
-    cli.run(Default::default()).expect("written");
+    let code = cli.run(Default::default()).expect("written");
+    assert_eq!(code, std::process::ExitCode::SUCCESS);
     let page = |name: &str| fs::read_to_string(dir.path().join(format!("{name}.1"))).expect(name);
     for name in Cli::command()
         .get_subcommands()

@@ -254,7 +254,7 @@ impl Bucket {
             }
             _ => {}
         }
-        self.tamper(&name, Some(object).filter(|_| fault != "object deleted"), false);
+        self.tamper(&name, (fault != "object deleted").then_some(object), false);
         Some(fault)
     }
 

@@ -120,7 +120,7 @@ pub(crate) fn format_date(ms: u64) -> String {
 }
 
 /// Formats a time as Go's `log` package does: `2024/02/23 18:42:30`.
-pub(crate) fn format_timestamp(time: &jiff::Zoned) -> String {
+pub(crate) fn format_timestamp(time: &jiff::ZonedDateTime) -> String {
     time.strftime("%Y/%m/%d %H:%M:%S").to_string()
 }
 

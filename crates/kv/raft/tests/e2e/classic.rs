@@ -1,6 +1,6 @@
 //! Tests of the classic command line, following the example session of the original program.
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use jiff::tz::{TimeZone, offset};
 
 use raftwright_testkit::e2e::{
@@ -87,8 +87,9 @@ fn timestamps_use_the_local_time_zone() {
     let record = cluster.test_dir.record("server");
     let process = raftwright_testkit::e2e::Process::spawn(command, "the server", &record);
     let east = TimeZone::fixed(offset(13));
-    let now =
-        || Zoned::now().with_time_zone(east.clone()).strftime("%Y/%m/%d %H:%M:%S").to_string();
+    let now = || {
+        ZonedDateTime::now().with_time_zone(east.clone()).strftime("%Y/%m/%d %H:%M:%S").to_string()
+    };
     let before = now();
     append(&cluster.test_dir, "count", server.port);
     let line = process.wait("a line", |seen| seen.out.first().cloned());

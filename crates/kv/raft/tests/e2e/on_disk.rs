@@ -456,8 +456,8 @@ fn members_that_all_have_a_corrupt_value_start_and_repair_each_other() {
         assert_eq!(ask_range(*port, json!({ "count_only": true }))["count"], "300");
         at_member(&cluster, member, "backup snapshot").exits(0);
     }
-    for member in 0..3 {
-        cluster.servers[member].kill();
+    for server in &mut cluster.servers {
+        server.kill();
     }
     for member in 0..3 {
         corrupt_value(&cluster, member, &format!("<a{member}>"));

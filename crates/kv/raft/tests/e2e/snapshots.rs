@@ -61,8 +61,8 @@ fn servers_restart_from_their_snapshots() {
     }
     load.wait_for_more(50);
     agree(&cluster, &load.finish());
-    for server in 0..3 {
-        let names = cluster.servers[server].dir().join("member/snap");
+    for server in &cluster.servers {
+        let names = server.dir().join("member/snap");
         let names = std::fs::read_dir(names).expect("snapshots").count();
         assert!(names >= 3, "two snapshots are kept, beside the file `db`");
     }

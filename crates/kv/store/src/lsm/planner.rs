@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::FileSet;
 use super::compaction::CompactionPlan;
 use super::file_set::FileSizes;
-use super::index::{BOTTOM, LEVELS};
+use super::index::BOTTOM;
 use super::index_file::IndexFile;
 use super::sorted_run::SortedRun;
 use super::value_log::ValueLogFile;
@@ -175,9 +175,9 @@ impl Planner<'_> {
         let flushed = index.flushed.iter().flat_map(|run| &run.files);
         let droppable = flushed.map(|file| file.droppable_entries(through)).sum();
         let mut best = (droppable, index.entries(), None);
-        for level in 0..LEVELS {
+        for (level, run) in index.levels.iter().enumerate() {
             let next = self.next_level(level);
-            for file in &index.levels[level].files {
+            for file in &run.files {
                 let droppable = file.droppable_entries(through);
                 let overlap = if level == next { &[][..] } else { self.overlap(file, next) };
                 let entries = file.entries() + overlap.iter().map(|it| it.entries()).sum::<u64>();

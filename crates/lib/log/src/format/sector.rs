@@ -52,7 +52,8 @@ impl Sector {
 
 /// Classifies all sectors that were read at `offset`.
 pub(crate) fn classify_sectors(pages: &[u8], offset: u64, salt: u64) -> Vec<Sector> {
-    let sectors = pages.chunks_exact(SECTOR_BYTES).zip((offset..).step_by(SECTOR_BYTES));
+    let (sectors, _) = pages.as_chunks::<SECTOR_BYTES>();
+    let sectors = sectors.iter().zip((offset..).step_by(SECTOR_BYTES));
     sectors.map(|(sector, offset)| Sector::of(sector, offset, salt)).collect()
 }
 
@@ -77,7 +78,8 @@ pub(crate) fn append_between_trailers(sectors: &mut Vec<u8>, mut bytes: &[u8]) {
 /// `salt`.
 pub(crate) fn write_trailers(sectors: &mut [u8], offset: u64, salt: u64) {
     let offsets = (offset..).step_by(SECTOR_BYTES);
-    for (sector, offset) in sectors.chunks_exact_mut(SECTOR_BYTES).zip(offsets) {
+    let (sectors, _) = sectors.as_chunks_mut::<SECTOR_BYTES>();
+    for (sector, offset) in sectors.iter_mut().zip(offsets) {
         le::put_u32(sector, SECTOR_DATA_BYTES, tag(salt));
         let crc = checksum(sector, offset);
         le::put_u32(sector, CRC_AT, crc);

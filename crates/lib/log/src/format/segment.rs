@@ -264,7 +264,8 @@ impl SegmentHeader {
 /// Encodes the table of the peers' last known boots.
 pub(crate) fn encode_peers(peers: &[PeerBoot]) -> Vec<u8> {
     let mut table = vec![0; peers.len() * PEER_BYTES];
-    for (row, peer) in table.chunks_exact_mut(PEER_BYTES).zip(peers) {
+    let (rows, _) = table.as_chunks_mut::<PEER_BYTES>();
+    for (row, peer) in rows.iter_mut().zip(peers) {
         le::put_u64(row, 0, peer.id.0);
         le::put_u128(row, 8, peer.incarnation);
         le::put_u64(row, 24, peer.epoch);
@@ -275,13 +276,14 @@ pub(crate) fn encode_peers(peers: &[PeerBoot]) -> Vec<u8> {
 
 /// Decodes the table of the peers' last known boots. An incomplete row at the end is ignored.
 pub(crate) fn decode_peers(table: &[u8]) -> Vec<PeerBoot> {
-    let row = |row: &[u8]| PeerBoot {
+    let row = |row: &[u8; PEER_BYTES]| PeerBoot {
         id: NodeId(le::u64_at(row, 0)),
         incarnation: le::u128_at(row, 8),
         epoch: le::u64_at(row, 24),
         nonce: le::u64_at(row, 32),
     };
-    table.chunks_exact(PEER_BYTES).map(row).collect()
+    let (rows, _) = table.as_chunks();
+    rows.iter().map(row).collect()
 }
 
 /// Computes the checksum of a header page. It skips the checksum field and includes the page's

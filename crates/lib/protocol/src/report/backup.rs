@@ -102,7 +102,7 @@ impl BackupStatus {
     /// Returns why the leader is not writing the backup, if this server is that leader.
     #[must_use]
     pub fn failure(&self) -> Option<&str> {
-        let takeover_error = Some(&self.takeover_error).filter(|_| self.is_leader);
+        let takeover_error = self.is_leader.then_some(&self.takeover_error);
         let mut errors = [Some(&self.error), takeover_error].into_iter().flatten();
         errors.find(|error| !error.is_empty()).map(String::as_str)
     }

@@ -149,7 +149,7 @@ fn a_handle_may_be_shared_by_threads() {
     const fn is_shared<T: Send + Sync + Clone>() {}
     const fn is_sent<T: Send>(_: &T) {}
     is_shared::<Node<Leases>>();
-    let _: fn(Node<Leases>) =
+    let _compiles: fn(Node<Leases>) =
         |node| is_sent(&async move { node.read(Consistency::Local, |_| ()).await });
 }
 

@@ -32,7 +32,8 @@ impl AuditArgs {
         for AuditRecord { at, date_ms, user, command, .. } in &view.audit_records {
             let date =
                 i64::try_from(*date_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-            let local = date.map(|date| format_timestamp(&date.to_zoned(TimeZone::system())));
+            let local =
+                date.map(|date| format_timestamp(&date.to_zoned_datetime(TimeZone::system())));
             let what = command.to_string();
             let index = at.0.to_string();
             table.add_row(vec![local.unwrap_or("-".into()), index, user.clone(), what.clone()]);

@@ -329,7 +329,7 @@ fn client_tls(settings: &mut Settings, options: &mut ServerOptions) -> Result<()
 /// that contains both.
 fn self_signed(years: u8) -> io::Result<PathBuf> {
     let create = || {
-        let today = jiff::Zoned::now().date();
+        let today = jiff::ZonedDateTime::now().date();
         let mut params = rcgen::CertificateParams::new(["localhost".to_owned()])?;
         let year = i32::from(today.year()) + i32::from(years);
         let month = today.month().unsigned_abs();

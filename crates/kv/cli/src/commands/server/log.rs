@@ -121,7 +121,7 @@ impl Log {
     /// Formats the timestamp of a text line.
     fn timestamp(&self, line: &LogLine) -> String {
         if self.has_classic_time {
-            format_timestamp(&line.ts.to_zoned(TimeZone::system()))
+            format_timestamp(&line.ts.to_zoned_datetime(TimeZone::system()))
         } else {
             format!("{:.3}", line.ts)
         }

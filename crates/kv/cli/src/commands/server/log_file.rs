@@ -68,7 +68,8 @@ impl Rotation {
     }
 
     fn time(self, now: Timestamp) -> DateTime {
-        now.to_zoned(if self.localtime { TimeZone::system() } else { TimeZone::UTC }).datetime()
+        now.to_zoned_datetime(if self.localtime { TimeZone::system() } else { TimeZone::UTC })
+            .datetime()
     }
 }
 

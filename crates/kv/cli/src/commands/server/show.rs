@@ -7,7 +7,7 @@ use std::io::{self, BufWriter, Write};
 
 use base64::prelude::BASE64_STANDARD;
 use base64::write::EncoderWriter;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use raftwright::internal::Line;
 use raftwright_replica::Show;
 
@@ -20,7 +20,7 @@ const PIECE_BYTES: usize = 64 * 1024;
 
 /// Prints one output line with a timestamp, and flushes standard output.
 pub(super) fn show_line(line: &Line, output: &Printer) -> io::Result<()> {
-    let now = Zoned::now();
+    let now = ZonedDateTime::now();
     let mut to = BufWriter::with_capacity(PIECE_BYTES, io::stdout().lock());
     if output.format.is_json() {
         write_json(line, now.timestamp(), &mut to)?;
