@@ -41,7 +41,9 @@ pub fn in_project(path: &str) -> PathBuf {
 /// Returns the directory of the binaries that were built with this test, such as `target/debug`.
 pub fn profile_dir() -> PathBuf {
     let test = env::current_exe().expect("the path of this test");
-    test.ancestors().nth(2).expect("a test is in `deps`").to_owned()
+    // How deep a test lies below this directory depends on the version of cargo.
+    let dir = test.ancestors().find(|dir| dir.join(".cargo-lock").exists());
+    dir.expect("a test that cargo has built").to_owned()
 }
 
 /// Returns cargo's target directory.

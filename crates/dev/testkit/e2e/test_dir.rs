@@ -21,16 +21,17 @@ pub struct TestDir {
 }
 
 impl TestDir {
-    /// Waits for a permit, and creates the directory.
+    /// Creates the directory, and waits for a permit.
     #[expect(clippy::new_without_default, reason = "it may wait for minutes")]
     pub fn new() -> Self {
         raftwright::raise_open_files_limit();
+        // This comes first, because a panic must not leak the permit.
+        let tmp = crate::target_dir().join("tmp");
+        let dir = tempfile::Builder::new().prefix("e2e-").tempdir_in(tmp).expect("a folder");
         let running = CLUSTERS.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = CLUSTER_ENDED.wait_while(running, |running| *running >= CLUSTERS_MAX);
         *waited.unwrap_or_else(PoisonError::into_inner) += 1;
-        let dir =
-            tempfile::Builder::new().prefix("e2e-").tempdir_in(crate::target_dir().join("tmp"));
-        Self { dir: dir.expect("a folder"), records: AtomicU64::new(0) }
+        Self { dir, records: AtomicU64::new(0) }
     }
 
     pub fn path(&self) -> &Path {
