@@ -594,8 +594,9 @@ def write_image(path, name, *programs):
         for program in programs:
             files.add(program, f"usr/local/bin/{program.name}")
         # ldd fails for static programs. It also omits the dynamic loader that Kubernetes' programs need, so ask for the
-        # libraries of the shell too.
-        linked = subprocess.run(["ldd", "/bin/sh", *programs], capture_output=True, text=True, check=False).stdout
+        # libraries of the shell too. The image has no ld.so.cache, so prefer the loader's default directory.
+        ldd = ["env", f"LD_LIBRARY_PATH=/lib/{os.uname().machine}-linux-gnu", "ldd", "/bin/sh"]
+        linked = subprocess.run([*ldd, *programs], capture_output=True, text=True, check=False).stdout
         for library in sorted(set(re.findall(r"(/\S+) \(0x", linked))):
             files.add(library)
     settings = {
