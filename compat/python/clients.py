@@ -64,7 +64,9 @@ class Python:
             # One suite hardcodes the path of etcdctl. Also limit Hypothesis to 10 examples, because each example starts
             # etcdctl, and the default of 100 takes too long.
             text = re.sub(r"'/\S+/etcdctl'", "'etcdctl'", file.read_text())
-            file.write_text(text.replace("deadline=None", "deadline=None, max_examples=10, derandomize=True"))
+            # The suites share a fixture between examples, which current releases of Hypothesis reject by default.
+            options = "max_examples=10, derandomize=True, suppress_health_check=['function_scoped_fixture']"
+            file.write_text(text.replace("deadline=None", f"deadline=None, {options}"))
 
     def test(self, cluster, log):
         folder, report = HOME / self.name, log.with_suffix(".xml")
@@ -178,7 +180,7 @@ SUITES = [
     (
         Python(
             "etcd3==0.12.0",
-            "protobuf==3.20.3 tenacity==6.1.0 hypothesis==5.49.0 mock==5.2.0",
+            "protobuf==3.20.3 tenacity==6.1.0 hypothesis==6.179.0 mock==5.2.0",
             "tests",
             PYTHON_ETCD_HTTP_URL=URL,
         ),
@@ -197,7 +199,7 @@ SUITES = [
     (
         Python(
             "etcd-sdk-python==0.0.7",
-            "protobuf==5.29.5 tenacity==9.1.2 hypothesis==6.140.2 mock==5.2.0",
+            "protobuf==5.29.5 tenacity==9.3.0 hypothesis==6.179.0 mock==5.2.0",
             "tests",
             ETCDCTL_ENDPOINTS=URL,
         ),
@@ -206,7 +208,7 @@ SUITES = [
     (
         Python(
             "tooz==9.2.0",
-            "etcd3gw==2.8.0 testtools==2.7.2 fixtures==4.2.6 sysv-ipc==1.2.0 pymemcache==4.0.0 redis==6.4.0",
+            "etcd3gw==2.8.0 testtools==2.9.2 fixtures==4.3.2 sysv-ipc==1.2.0 pymemcache==4.0.0 redis==8.2.1",
             "tooz/tests/test_coordination.py tooz/tests/test_partitioner.py",
             TOOZ_TEST_URL=f"etcd3+{URL}",
         ),
