@@ -1,4 +1,4 @@
-#!/usr/bin/env python3
+#!/usr/bin/python3
 """Triggers Patroni failovers between two PostgreSQL servers, and checks that there are never two primaries.
 
 Clients continuously try to write to both servers, and the periods in which the two servers accept writes must never

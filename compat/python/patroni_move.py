@@ -1,4 +1,4 @@
-#!/usr/bin/env python3
+#!/usr/bin/python3
 """Moves from etcd to Raftwright and back while Patroni manages two PostgreSQL servers, which must not be affected.
 
 Each round imports etcd's data directories. A snapshot then moves the data back to a new etcd cluster for the next
@@ -25,7 +25,7 @@ PATRONI = "patroni==4.1.6"
 def install_patroni():
     install()
     install_debian("python3-pip")
-    pip = ["/usr/bin/python3", "-m", "pip", "install", "--no-deps", PATRONI]
+    pip = [sys.executable, "-m", "pip", "install", "--no-deps", PATRONI]
     install_once("patroni", PATRONI, lambda folder: run(*pip, "--target", folder))
 
 
