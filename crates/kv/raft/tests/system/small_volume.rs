@@ -112,7 +112,8 @@ impl Volumes {
     fn add_until_rejected(&self, expected: Range<u64>) {
         let batches = (0..=expected.end / BATCH_BYTES).take_while(|batch| self.put(*batch)).count();
         let bytes = batches as u64 * BATCH_BYTES;
-        assert!(expected.contains(&bytes), "refused after {} MiB", bytes / MIB);
+        assert!(bytes < expected.end, "still not refused after {} MiB", bytes / MIB);
+        assert!(bytes >= expected.start, "refused after {} MiB", bytes / MIB);
     }
 
     fn delete_and_compact(&self) {
@@ -251,7 +252,10 @@ fn a_volume_full_of_small_keys_has_room_to_delete_them() {
 #[test]
 fn the_log_frees_its_spare_segments_when_another_file_fills_the_volume() {
     let mut volumes = Volumes::start(1, 512, 8192);
-    assert!((0..100 * MIB / BATCH_BYTES).all(|batch| volumes.put(batch)));
+    // The later writes must not overwrite these keys. If the log frees its space in time, there is
+    // room for any number of updates, and only new keys are rejected.
+    let batches = 100 * MIB / BATCH_BYTES;
+    assert!((batches..2 * batches).all(|batch| volumes.put(batch)));
     volumes.cluster.images[0].fill();
     volumes.add_until_rejected(0..64 * MIB);
     volumes.restart();
