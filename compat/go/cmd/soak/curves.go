@@ -25,24 +25,26 @@ const judgedMin = time.Hour
 type resource struct {
 	name, unit   string
 	slack, share float64
-	measure      func(*cluster.Member) (float64, error)
+	// refills is true if a restart resets the usage, which then takes minutes to reach its old level.
+	refills bool
+	measure func(*cluster.Member) (float64, error)
 }
 
 // The WAL is measured separately from the other files, because it grows in large steps that would
 // hide a leak of other files.
 var resources = [...]resource{
-	{"memory", "MiB", 8, 0.1, func(m *cluster.Member) (float64, error) {
+	{"memory", "MiB", 8, 0.1, true, func(m *cluster.Member) (float64, error) {
 		bytes, err := m.Memory()
 		return bytes / mebibyte, err
 	}},
 	// WAL segments are 64 MiB each, and are reused. Every restart starts a new segment, so a few
 	// restarts between two snapshots can raise the peak. If reuse were broken, the WAL would grow
 	// by one segment every six minutes.
-	{"log", "MiB", 3 * 64, 0, func(m *cluster.Member) (float64, error) { return diskUse(m, true) }},
+	{"log", "MiB", 3 * 64, 0, false, func(m *cluster.Member) (float64, error) { return diskUse(m, true) }},
 	// The store's size varies, because it holds between five and ten minutes of history.
-	{"store", "MiB", 8, 0.5, func(m *cluster.Member) (float64, error) { return diskUse(m, false) }},
+	{"store", "MiB", 8, 0.5, false, func(m *cluster.Member) (float64, error) { return diskUse(m, false) }},
 	// Each WAL segment uses two file descriptors.
-	{"descriptors", "open", 10, 0, (*cluster.Member).Descriptors},
+	{"descriptors", "open", 10, 0, false, (*cluster.Member).Descriptors},
 }
 
 // sample holds each member's usage of each resource at one point in time.
@@ -106,7 +108,13 @@ func judge(out io.Writer, samples []sample, duration time.Duration) (err error) 
 	for kind, r := range resources {
 		for member := range cluster.Size {
 			before, after := median(early, kind, member), median(late, kind, member)
-			limit := before*(1+r.share) + r.slack
+			level := before
+			if r.refills {
+				// The median of a member that restarts depends on when its restarts happened. It may
+				// rise to the level of the first member, which never restarts.
+				level = max(before, median(early, kind, 0))
+			}
+			limit := level*(1+r.share) + r.slack
 			name := fmt.Sprintf("%s of n%d", r.name, member+1)
 			fmt.Fprintf(out, "%-22s %8.1f %8.1f %8.1f %s\n", name, before, after, limit, r.unit)
 			if after > limit {

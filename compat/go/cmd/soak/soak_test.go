@@ -74,6 +74,22 @@ func TestOnlyLastingGrowthIsALeak(t *testing.T) {
 	}
 }
 
+func TestARestartedMemberMayRefillButNotGrowFurther(t *testing.T) {
+	for added, isLeak := range map[float64]bool{0: false, 30: true} {
+		samples := healthy(memory, func(float64) float64 { return 0 })
+		for i, s := range samples {
+			if s.at < 80*time.Minute {
+				samples[i].values[memory][1] /= 2
+			} else {
+				samples[i].values[memory][1] += added
+			}
+		}
+		if err := judge(io.Discard, samples, 2*time.Hour); (err != nil) != isLeak {
+			t.Errorf("%.0f MiB above the first member: the verdict is %v", added, err)
+		}
+	}
+}
+
 func TestMissingSamplesAreNotFlat(t *testing.T) {
 	if judge(io.Discard, healthy(memory, math.Sin), 4*time.Hour) == nil {
 		t.Error("the second half has no samples, and passes")
