@@ -128,7 +128,9 @@ pub async fn lease_time(
     };
     etcd.users().check(etcd.user(), may_read).map_err(Status::permission_denied)?;
     match remaining?.1[..] {
-        [left_ms] if left_ms > 0 && response.granted_ttl > 0 => response.ttl = seconds(left_ms),
+        // Part of the current millisecond has passed. etcd's clock is finer, so it never reports
+        // the full TTL.
+        [left_ms] if left_ms > 0 && response.granted_ttl > 0 => response.ttl = seconds(left_ms - 1),
         _ => response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() },
     }
     response.header = etcd.header(revision).await?;

@@ -25,9 +25,11 @@ fn renewals_are_not_logged_and_a_new_leader_restarts_the_ttl() {
     let left = |port| number(&ask(port, "lease/timetolive", lease)["TTL"]);
     let index =
         || number(&ask(ports[0], "maintenance/status", "{}")["raftIndex"]).expect("an index");
-    // The lease must have had its full TTL at `since`, or later.
+    // The lease must have had its full TTL at `since`, or later. As in etcd, some of it has always
+    // passed by the time that a client asks.
     let expect_restart = |port, since: Instant| {
-        assert!(left(port) >= Some(599 - since.elapsed().as_secs()));
+        let left = left(port).expect("a TTL");
+        assert!((599 - since.elapsed().as_secs()..600).contains(&left), "{left} s are left");
     };
 
     ask(ports[0], "lease/grant", lease);
