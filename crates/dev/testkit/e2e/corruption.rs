@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::log::format::{blocks, u64_at};
+use crate::log::format::{SECTOR, SECTOR_DATA, blocks, stored_at, u64_at};
 
 /// A WAL block that contains a given string. It is the first match in the newest segment that has a
 /// match.
@@ -30,8 +30,10 @@ impl Block {
             let ranges =
                 Vec::from_iter(blocks(&segment).iter().map(|it| it.offset..it.offset + it.length));
             let used = ranges.last()?.end;
-            let text_at =
-                segment[..used].windows(text.len()).position(|it| it == text.as_bytes())?;
+            // The string may be split by a sector trailer.
+            let sectors = segment[..used].chunks(SECTOR).map(|sector| &sector[..SECTOR_DATA]);
+            let data = Vec::from_iter(sectors).concat();
+            let text_at = stored_at(data.windows(text.len()).position(|it| it == text.as_bytes())?);
             let bytes = ranges.into_iter().find(|range| range.contains(&text_at))?;
             Some(Self { file, bytes, text_at, used })
         });
