@@ -5,6 +5,9 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use raftwright::client::{Client, ClientOptions};
+
+use super::leases::wait_until;
 use super::process::{Process, Seen, Signal};
 use super::{ELECTION_TIMEOUT, TestDir, raft, unstamped};
 
@@ -78,6 +81,16 @@ impl Server {
     /// Returns the running process.
     pub fn process(&self) -> &Process {
         self.process.as_ref().expect("a running server")
+    }
+
+    /// Waits until each entry that the server has applied is also on its own disk. A server applies
+    /// an entry as soon as any majority has stored it.
+    pub fn wait_until_durable(&self) {
+        let address = self.address().parse().expect("an address");
+        let client = Client::new(vec![address], ClientOptions::default()).expect("a client");
+        let status = || client.status().wait().expect("a status");
+        let applied = status().applied_index;
+        wait_until("the applied entries are durable", || status().durable_index >= applied);
     }
 
     /// Kills the server and waits for it to exit.

@@ -43,11 +43,12 @@ impl Three {
         three
     }
 
-    /// Writes a key, and waits until each running member has applied it.
+    /// Writes a key, and waits until each running member has applied it and has it on disk.
     fn put(&self, key: &str) {
         self.ask(self.cluster.leader(), &format!("put {key} {}", "x".repeat(2000))).exits(0);
         for member in (0..3).filter(|member| self.cluster.servers[*member].is_running()) {
             assert!(self.has(member, key));
+            self.cluster.servers[member].wait_until_durable();
         }
     }
 

@@ -153,12 +153,13 @@ impl Lab {
     }
 
     /// Writes a key that the victim's files have not contained before, and returns it once the victim
-    /// has applied it.
+    /// has applied it and has it on disk.
     pub(super) fn put_marker(&mut self) -> String {
         self.markers += 1;
         let marker = format!("marker-{}", self.markers);
         self.ask_victim(&format!("put {marker} {}", "x".repeat(2000)));
         self.ask_victim(&format!("get {marker}"));
+        self.victim().wait_until_durable();
         marker
     }
 
