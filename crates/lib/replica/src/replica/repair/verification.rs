@@ -284,11 +284,12 @@ impl Verifier {
             self.awaits_upgrade = false;
             is_due |= cx.raft.is_leader();
         }
-        if !self.requesters.is_empty() || is_due && cx.raft.membership().members.len() > 1 {
+        // A single member would hash its whole state with nothing to compare it to. But only a new
+        // result ends the report of a difference from a member that has since been removed.
+        let is_useful = cx.raft.membership().members.len() > 1 || self.differs_at.is_some();
+        if !self.requesters.is_empty() || is_due && is_useful {
             self.begin_round(cx);
         } else if is_due {
-            // Skip the comparison. A single member would hash its whole state with nothing to
-            // compare it to.
             self.last = cx.now;
         }
         false

@@ -295,6 +295,17 @@ fn a_single_member_does_not_verify_periodically() {
 }
 
 #[test]
+fn the_alarm_of_the_last_member_ends_after_the_other_one_is_removed() {
+    let mut cluster = Cluster::start(&[7, 8], Some(30 * T));
+    assert_eq!(cluster.verify(":1"), [Differs; 2]);
+    let change = MemberChange::Remove(MemberName::Id(NodeId(2)));
+    let answer = cluster.ask(":1", Request::Change { request: RequestId(1), change });
+    assert!(matches!(answer, Answer::Changed(_)), "{answer:?}");
+    cluster.net.run(30 * T);
+    assert_eq!(cluster.status(":1").state_differs_at, None);
+}
+
+#[test]
 fn only_equal_versions_are_compared_and_learners_do_not_count_toward_a_majority() {
     // Each member has a command version and a state hash. The first three members are the voters.
     let verdicts = |members: &[(u32, &str)]| {
