@@ -34,6 +34,15 @@ struct Server {
     _dir: TempDir,
 }
 
+/// The node and its collector refer to each other, so dropping the handles would not stop the node.
+impl Drop for Server {
+    fn drop(&mut self) {
+        if let Err(failure) = raftwright::block_on(self.node.shutdown()) {
+            assert!(std::thread::panicking(), "{failure}");
+        }
+    }
+}
+
 fn key(number: usize) -> Bytes {
     format!("k{number:05}").into()
 }
@@ -50,6 +59,7 @@ impl Server {
     /// Starts a server with 1.3 MB of keys. They are written out of order, some of them twice. Some
     /// values are equal, and some differ only near their end.
     async fn start() -> Self {
+        raftwright::raise_open_files_limit();
         let dir = tempfile::tempdir().expect("a directory");
         let port = TcpListener::bind(("127.0.0.1", 0)).and_then(|socket| socket.local_addr());
         let address = Address::local(port.expect("a port").port());
@@ -61,7 +71,9 @@ impl Server {
         let collector = Collector::start(&node, &ApiOptions::default()).expect("a thread");
         let connect = |_| Err(ErrorKind::Unsupported.into());
         let etcd = Etcd::start(node.clone(), collector, ApiOptions::default(), connect);
-        while !etcd.wait_for_users().await {}
+        while !etcd.wait_for_users().await {
+            assert!(!node.has_ended(), "{:?}", node.ended().await);
+        }
         let api = Api::new(&etcd.for_this_thread(), node.budget().account(), [127, 0, 0, 1].into());
 
         let server = Self { node, api, _dir: dir };

@@ -37,6 +37,15 @@ struct Server {
     _dir: TempDir,
 }
 
+/// The node and its collector refer to each other, so dropping the handles would not stop the node.
+impl Drop for Server {
+    fn drop(&mut self) {
+        if let Err(failure) = raftwright::block_on(self.node.shutdown()) {
+            assert!(std::thread::panicking(), "{failure}");
+        }
+    }
+}
+
 fn bytes(text: &str) -> String {
     BASE64_STANDARD.encode(text)
 }
@@ -60,6 +69,7 @@ impl Server {
     }
 
     async fn start_with(options: ApiOptions) -> Self {
+        raftwright::raise_open_files_limit();
         let dir = tempfile::tempdir().expect("a directory");
         let port = TcpListener::bind(("127.0.0.1", 0)).and_then(|socket| socket.local_addr());
         let address = Address::local(port.expect("a port").port());
@@ -69,7 +79,9 @@ impl Server {
             .expect("a thread");
         let etcd =
             Etcd::start(node.clone(), collector, options, |_| Err(ErrorKind::Unsupported.into()));
-        while !etcd.wait_for_users().await {}
+        while !etcd.wait_for_users().await {
+            assert!(!node.has_ended(), "{:?}", node.ended().await);
+        }
         let api = Api::new(&etcd.for_this_thread(), node.budget().account(), [127, 0, 0, 1].into());
         Self { node, etcd, api, token: String::new(), _dir: dir }
     }
