@@ -37,6 +37,7 @@ struct Alone {
 impl Alone {
     fn begin() -> Self {
         static TURN: Mutex<()> = Mutex::new(());
+        raftwright::raise_open_files_limit();
         Self { _turn: TURN.lock().unwrap_or_else(PoisonError::into_inner) }
     }
 

@@ -230,6 +230,7 @@ async fn start_on_files() -> (TempDir, Arc<Etcd>) {
 }
 
 async fn start_with(options: StorageOptions) -> (TempDir, Arc<Etcd>) {
+    raftwright::raise_open_files_limit();
     let storage = Storage::new(options);
     let dir = tempfile::tempdir().expect("a directory");
     let port = TcpListener::bind(("127.0.0.1", 0)).and_then(|socket| socket.local_addr());

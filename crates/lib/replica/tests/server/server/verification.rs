@@ -19,6 +19,7 @@ use raftwright_replica::replica::{Limits, Machine, Origin};
 use raftwright_replica::server::LOCAL;
 use raftwright_replica::storage::recovery::apply_whole_log;
 use raftwright_replica::{Codec, Entry, Hosted, Raw, Snapshot, StateMachine, StateView};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tempfile::TempDir;
 
 use super::identity;
@@ -139,6 +140,10 @@ impl Cluster {
 }
 
 pub(super) fn open(directory: &TempDir, me: MemberIdentity) -> DataDir {
+    // Many tests at once need more than the 256 descriptors that macOS allows by default.
+    let limit = getrlimit(Resource::Nofile);
+    let current = limit.current.max(Some(limit.maximum.unwrap_or(u64::MAX).min(10_240)));
+    setrlimit(Resource::Nofile, Rlimit { current, ..limit }).expect("a limit that is allowed");
     let disk = Arc::new(RealDisk::open(directory.path()).expect("a disk"));
     let holder = LockHolder { pid: 1, address: me.address.clone() };
     let new = NewIdentity { incarnation: me.incarnation, private_key: None, state_machine: None };
