@@ -185,12 +185,13 @@ impl Cluster {
                 give_up = self.world.time() + time_limit;
             }
             if self.world.time() >= give_up {
-                if self.dead.is_empty() || self.has_running_majority() {
+                let has_quorum = self.has_running_majority() && !self.waits_after_torn_sector();
+                if self.dead.is_empty() || has_quorum {
                     let what = format!("the cluster did not recover after the faults: {why}");
                     self.world.checkers.fail("liveness", what);
                 } else {
-                    // A membership change that was in progress has made the stopped servers
-                    // necessary for a quorum.
+                    // A membership change that was in progress, or a torn sector, has made the
+                    // stopped servers necessary for a quorum.
                     self.restart_stopped_minority();
                     give_up = self.world.time() + time_limit;
                 }
@@ -204,6 +205,15 @@ impl Cluster {
             self.world.checkers.fail("simulator", what.into());
         }
         give_up
+    }
+
+    /// Returns `true` if a member withholds its vote because a half-written sector looks like the
+    /// corruption of an acknowledged write. `guarantees.md` lets it wait for a stopped member.
+    fn waits_after_torn_sector(&self) -> bool {
+        self.running_members().any(|(host, member)| {
+            member.replica().raft().last_lost_id().is_some()
+                && self.hosts[host].sim_disk.has_half_written_sector()
+        })
     }
 
     /// Checks that the cluster has converged: it has a leader, no membership change is in progress,
