@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use raftwright::client::{Client, ClientOptions};
+use raftwright_protocol::fill;
 
 use super::leases::wait_until;
 use super::process::{Process, Seen, Signal};
-use super::{ELECTION_TIMEOUT, TestDir, raft, unstamped};
+use super::{ELECTION_TIMEOUT, TIMEOUT, TestDir, raft, unstamped};
 
 /// A server. Dropping this value kills the process, but keeps the data directory.
 pub struct Server {
@@ -87,7 +88,8 @@ impl Server {
     /// an entry as soon as any majority has stored it.
     pub fn wait_until_durable(&self) {
         let address = self.address().parse().expect("an address");
-        let client = Client::new(vec![address], ClientOptions::default()).expect("a client");
+        let options = fill!(ClientOptions { timeout: TIMEOUT });
+        let client = Client::new(vec![address], options).expect("a client");
         let status = || client.status().wait().expect("a status");
         let applied = status().applied_index;
         wait_until("the applied entries are durable", || status().durable_index >= applied);
@@ -148,7 +150,7 @@ fn shown(seen: &Seen) -> impl Iterator<Item = String> {
 /// Starts a server that is expected to fail, and waits for it to exit.
 pub fn rejected(test_dir: &TestDir, server: &mut Server) -> super::Ended {
     let command = format!("{:?}", server.command());
-    let seen = server.start(test_dir).ends_within(super::TIMEOUT);
+    let seen = server.start(test_dir).ends_within(TIMEOUT);
     let seen = seen
         .unwrap_or_else(|| panic!("the server still runs; {}", server.process().seen().story()));
     server.ended(seen.clone());
