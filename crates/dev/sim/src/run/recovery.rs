@@ -18,7 +18,7 @@
 
 use std::collections::BTreeSet;
 
-use raftwright_core::{Index, NodeId, Term, Time};
+use raftwright_core::{Index, NodeId, Raft, Term, Time};
 use raftwright_protocol::client_core::{ClientError, Op};
 use raftwright_protocol::member_data::MEMBER_NAME;
 use raftwright_protocol::{Answer, MemberChange, MemberName, Reason};
@@ -207,13 +207,19 @@ impl Cluster {
         give_up
     }
 
-    /// Returns `true` if a member withholds its vote because a half-written sector looks like the
-    /// corruption of an acknowledged write. `guarantees.md` lets it wait for a stopped member.
+    /// Returns `true` if no running member can win an election, because its voters may have lost
+    /// entries in a half-written sector. `guarantees.md` lets the cluster wait in this case.
     fn waits_after_torn_sector(&self) -> bool {
-        self.running_members().any(|(host, member)| {
-            member.replica().raft().last_lost_id().is_some()
-                && self.hosts[host].sim_disk.has_half_written_sector()
-        })
+        let members = || self.running_members().map(|(host, it)| (host, it.replica().raft()));
+        let can_win = |candidate: &Raft| {
+            let refuses = |host: usize, voter: &Raft| {
+                self.hosts[host].sim_disk.has_half_written_sector()
+                    && voter.last_lost_id().is_some_and(|lost| candidate.last_log_id() < lost)
+            };
+            let votes = |id| members().any(|(host, it)| it.id() == id && !refuses(host, it));
+            is_quorum(candidate.membership(), votes)
+        };
+        !members().any(|(_, candidate)| can_win(candidate))
     }
 
     /// Checks that the cluster has converged: it has a leader, no membership change is in progress,
