@@ -1,7 +1,10 @@
 //! Tests of `raft` commands that connect through client URLs. The servers use etcd's flags and have
 //! no cluster secret.
 
-use std::time::Instant;
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use raftwright_testkit::e2e::as_etcd::{self, READY};
 use raftwright_testkit::e2e::{
@@ -195,6 +198,26 @@ fn a_password_is_enough_to_diagnose_a_quorum_loss() {
         let read = members.ask("get app/a --consistency local --user root:pw --timeout 2s");
         read.exits(4).shows_nothing();
     }
+}
+
+#[test]
+fn a_long_timeout_lets_a_diagnosis_wait_for_a_slow_connection() {
+    let members = Members::start();
+    let proxy = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let (slow, target) = (proxy.local_addr().expect("an address").port(), members.clients[0]);
+    thread::spawn(move || {
+        for client in proxy.incoming().flatten() {
+            // This is longer than the default timeout for connecting.
+            thread::sleep(Duration::from_secs(2));
+            let Ok(server) = TcpStream::connect(("127.0.0.1", target)) else { return };
+            let [client, server] = [client, server].map(Arc::new);
+            for (from, to) in [(Arc::clone(&client), Arc::clone(&server)), (server, client)] {
+                thread::spawn(move || io::copy(&mut &*from, &mut &*to));
+            }
+        }
+    });
+    let status = members.ask(&format!("status --endpoints {} --timeout 30s", url(slow)));
+    assert!(status.out.contains(&members.address(0)), "{status:?}");
 }
 
 /// Waits until `raft status` has a finding of this kind at the endpoint, and returns its report.

@@ -13,6 +13,7 @@ const SLEEPERS: &[(&str, &str)] = &[
     ("crates/lib/raftwright/examples/lock.rs", "it renews its lease at intervals"),
     ("crates/lib/raftwright/examples/worker.rs", "it pauses after an error"),
     ("crates/lib/log/examples/floor.rs", "it measures for a given time"),
+    ("crates/kv/raft/tests/e2e/client_urls.rs", "its proxy imitates a slow connection"),
     ("crates/kv/raft/tests/system/faults/lab.rs", "its proxy imitates a slow link"),
     ("crates/kv/raft/tests/system/faults/surfaces.rs", "it measures scheduling delays"),
     (

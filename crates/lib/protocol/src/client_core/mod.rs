@@ -231,6 +231,12 @@ impl ClientCore {
         self.fails_fast = true;
     }
 
+    /// Sets the timeout of the first connection attempt, in milliseconds. The default is a third of
+    /// the operation timeout, but at most 1.5 s.
+    pub const fn set_connect_timeout(&mut self, timeout: u64) {
+        self.link.connect_timeout = timeout;
+    }
+
     /// Returns the number of unfinished operations.
     #[must_use]
     pub fn pending(&self) -> usize {

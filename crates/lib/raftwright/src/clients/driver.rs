@@ -93,6 +93,11 @@ impl Driver {
         });
         if options.fail_fast {
             core.fail_fast();
+            // Connecting through a tunnel includes a login, which can take seconds. There is no
+            // second attempt with a longer timeout, so a long operation timeout has to extend this one.
+            if options.tunnel.is_some() {
+                core.set_connect_timeout(timeout / 3);
+            }
         }
         let (dial_sender, dial_results) = mpsc::unbounded_channel();
         let (event_sender, events) = mpsc::unbounded_channel();
