@@ -82,6 +82,8 @@ pub(crate) fn obsolete_repair(membership: &Membership, change: &Change) -> Optio
     let (Change::Remove(old) | Change::Replace { old, .. }) = change else { return None };
     let learner = membership.readmitted_as(*old)?;
     let is_obsolete = match (change, membership.members.get(&learner)) {
+        // Only a voter can be replaced, and a request that will be rejected must have no effect.
+        (Change::Replace { .. }, _) if !membership.is_voter(*old) => false,
         (Change::Replace { new, .. }, Some(member)) => member.incarnation != new.incarnation,
         _ => true,
     };
