@@ -188,12 +188,6 @@ impl AdminTunnel {
         &self.0.urls
     }
 
-    /// Returns `true` if the tunnel logs in with a password even at a member without a quorum.
-    #[must_use]
-    pub fn logs_in_without_quorum(&self) -> bool {
-        self.0.is_for_diagnosis && self.0.login.is_some()
-    }
-
     /// Returns the known client URLs of an endpoint, in the order in which to try them. The
     /// endpoint can be a member address or the address of one of [`Self::urls`].
     #[must_use]

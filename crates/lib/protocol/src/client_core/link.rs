@@ -29,9 +29,7 @@ pub(super) struct ServerLink {
     failures: u32,
     /// How long a server may send nothing while a reply is outstanding, in milliseconds. After this
     /// time, the client closes the connection.
-    time_limit: u64,
-    /// Timeout of the first connection attempt, in milliseconds.
-    pub(super) connect_timeout: u64,
+    pub(super) time_limit: u64,
     /// Number of pings sent so far, which is also the nonce of the latest ping.
     pings: u64,
 }
@@ -71,7 +69,6 @@ impl ServerLink {
             state: State::Down { dial_from: Time(0) },
             failures: 0,
             time_limit: silence_limit(timeout),
-            connect_timeout: silence_limit(timeout),
             pings: 0,
         }
     }
@@ -142,7 +139,7 @@ impl ServerLink {
     /// The timeout doubles with each failed round. If thousands of clients connect at once, their
     /// handshakes are slow, and giving up early would only add more handshakes.
     fn dial_timeout(&self) -> u64 {
-        self.connect_timeout << self.failed_rounds().min(DIAL_DOUBLINGS_MAX)
+        self.time_limit << self.failed_rounds().min(DIAL_DOUBLINGS_MAX)
     }
 
     /// Makes the client switch to the next server once all outstanding replies have arrived.

@@ -231,10 +231,10 @@ impl ClientCore {
         self.fails_fast = true;
     }
 
-    /// Sets the timeout of the first connection attempt, in milliseconds. The default is a third of
-    /// the operation timeout, but at most 1.5 s.
-    pub const fn set_connect_timeout(&mut self, timeout: u64) {
-        self.link.connect_timeout = timeout;
+    /// Sets how long to wait for a connection, or for any message from a server, in milliseconds.
+    /// The default is a third of the operation timeout, but at most 1.5 s.
+    pub const fn set_silence_limit(&mut self, limit: u64) {
+        self.link.time_limit = limit;
     }
 
     /// Returns the number of unfinished operations.

@@ -96,7 +96,7 @@ impl Driver {
             // Connecting through a tunnel includes a login, which can take seconds. There is no
             // second attempt with a longer timeout, so a long operation timeout has to extend this one.
             if options.tunnel.is_some() {
-                core.set_connect_timeout(timeout / 3);
+                core.set_silence_limit(timeout / 2);
             }
         }
         let (dial_sender, dial_results) = mpsc::unbounded_channel();

@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftwright::client::{Client, ClientOptions};
-use raftwright_etcd_api::client::AdminTunnel;
 pub use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{Address, NodeStatus, Sections, ServerReport, ServerRole, fill, health};
 
@@ -22,9 +21,9 @@ use crate::values::address;
 /// for long, but allows for the five round trips that a request takes.
 const TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Default timeout at a client URL. A server that has had no leader since its startup delays each
-/// connection there by a second, and connecting may take only a third of the timeout.
-const URL_TIMEOUT: Duration = Duration::from_millis(4500);
+/// Default timeout at a client URL. Connecting may take half of it. That includes about six round
+/// trips, a password hash, and the second for which a server without a leader waits for one.
+const URL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Maximum number of rounds, including the first.
 const ROUNDS_MAX: usize = 4;
@@ -164,27 +163,6 @@ fn known_addresses(status: &NodeStatus) -> impl Iterator<Item = &String> {
 
 /// Queries all `targets` in parallel. The results are in the same order as `targets`.
 pub(in crate::commands) fn ask_servers(
-    config: &ClientConfig,
-    targets: &[Address],
-    sections: Sections,
-) -> Result<Vec<SurveyedServer>, Problem> {
-    let mut seen = ask_once(config, targets, sections)?;
-    // A member without a quorum waits a second for one, which leaves little time to hash a password.
-    // It finishes the hash anyway and remembers the result, so a second login is faster.
-    if config.route.tunnel().is_some_and(AdminTunnel::logs_in_without_quorum) {
-        let is_silent = |server: &&mut SurveyedServer| {
-            server.answer.as_ref().is_err_and(|error| error.absence == health::Absence::Silent)
-        };
-        let silent: Vec<_> = seen.iter_mut().filter(is_silent).collect();
-        let addresses: Vec<_> = silent.iter().map(|server| server.address.clone()).collect();
-        for (server, again) in silent.into_iter().zip(ask_once(config, &addresses, sections)?) {
-            *server = again;
-        }
-    }
-    Ok(seen)
-}
-
-fn ask_once(
     config: &ClientConfig,
     targets: &[Address],
     sections: Sections,
