@@ -17,7 +17,7 @@ mod view;
 mod wording;
 
 use raftwright_etcd_api::top::Report;
-use raftwright_protocol::Sections;
+use raftwright_protocol::{NodeStatus, Sections};
 use serde_json::json;
 
 use super::status::report::StatusReport;
@@ -38,7 +38,10 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
 
     // The load statistics are a separate request, so that collecting them cannot delay the
     // diagnosis request. Wait for the prefix sizes only if the store is running out of space.
-    let answering = surveyed.iter().filter(|seen| seen.answer.is_ok());
+    // At a client URL, a member without a leader rejects the request until the timeout.
+    let may_answer =
+        |status: &NodeStatus| status.leader.is_some() || !config.route.uses_client_urls();
+    let answering = surveyed.iter().filter(|seen| seen.status().is_some_and(may_answer));
     let answering: Vec<_> = answering.map(|seen| seen.address.clone()).collect();
     let ask = || ask_servers(&config, &answering, top::sections(top::SECONDS));
     let mut reports = surveyed.iter().filter_map(|seen| seen.answer.as_ref().ok());

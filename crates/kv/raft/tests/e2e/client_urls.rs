@@ -179,8 +179,9 @@ fn a_password_is_enough_to_diagnose_a_quorum_loss() {
             members.running[0] = members.spawn(0);
         }
         let deadline = Instant::now() + TIMEOUT;
+        // The timeout exceeds that of the test, so the command must not wait for it.
         while !members
-            .ask("why --user root:pw --timeout 6s")
+            .ask("why --user root:pw --timeout 10m")
             .out
             .contains("2 of 3 voters are needed")
         {
@@ -201,13 +202,13 @@ fn a_password_is_enough_to_diagnose_a_quorum_loss() {
 }
 
 #[test]
-fn a_long_timeout_lets_a_diagnosis_wait_for_a_slow_connection() {
+fn a_diagnosis_waits_for_a_slow_connection() {
     let members = Members::start();
     let proxy = TcpListener::bind("127.0.0.1:0").expect("a port");
     let (slow, target) = (proxy.local_addr().expect("an address").port(), members.clients[0]);
     thread::spawn(move || {
         for client in proxy.incoming().flatten() {
-            // This is longer than the default timeout for connecting.
+            // This is longer than other clients wait for their first connection.
             thread::sleep(Duration::from_secs(2));
             let Ok(server) = TcpStream::connect(("127.0.0.1", target)) else { return };
             let [client, server] = [client, server].map(Arc::new);
