@@ -41,8 +41,9 @@ fn find_problem(result: &Verification, endpoints: &str, route: &Route) -> Option
         (what, resync_command(&first.address, endpoints, route))
     } else if with(Verdict::Differs).next().is_some() {
         let names = names(Verdict::Differs);
-        let hint = "all members keep serving; find out which state is correct, and replace the \
-             members that have a different state";
+        let hint = "all members keep serving; find out which state is correct, make its member \
+             the leader with raft member move-leader, and only then replace the others, because \
+             a new member copies the leader's state";
         (format!("the states differ, and no state is held by a majority: {names}"), hint.into())
     } else if let Some(silent) = with(Verdict::NoAnswer).next() {
         let why = silent.error.as_deref().unwrap_or_default();
