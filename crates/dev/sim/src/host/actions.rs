@@ -198,6 +198,11 @@ impl Process {
             }
             Action::BeginAgainAs(me) => self.begin_again_as(world, me),
             Action::RecordDivergence(at) => self.record_divergence(world, at),
+            Action::RecordStateDifference(at) => {
+                if let Err(error) = self.resources.dir.record_state_difference(at) {
+                    world.trace(format_args!("cannot record a state difference: {error}"));
+                }
+            }
             Action::Store(state) => self.write_identity(world, state),
             Action::Show { index, lines } => self.show_lines(world, index, &lines),
             Action::Report { origin, reply } => {

@@ -17,7 +17,7 @@ use raftwright_core::Index;
 
 use crate::dir::node_file::{NodeFile, NodeFileError, NodeState, can_be_address};
 use crate::dir::shown::{SHOWN_NAME, SHOWN_TEMPORARY_NAME, Shown, ShownMark};
-use crate::disk::{Disk, DiskFile, read_file, write_file};
+use crate::disk::{Disk, DiskFile, read_file, remove_file_if_exists, write_file};
 use crate::error::{OpenError, OtherStateMachine, corruption_error, io_error, is_full};
 use crate::format::segment::{WAL_DIR, segment_number};
 use crate::nonces::NonceGenerator;
@@ -32,6 +32,8 @@ const KEY_NAME: &str = "KEY";
 const NODE_TEMPORARY_NAME: &str = "NODE.tmp";
 /// Marker file for a diverged log. While it exists, the member does not serve or change its log.
 const DIVERGED_NAME: &str = "DIVERGED";
+/// Marker file for a state hash that differed from another member's in the last comparison.
+const DIFFERS_NAME: &str = "DIFFERS";
 const LOCK_NAME: &str = "LOCK";
 /// Size of `LOCK` in bytes. The size is fixed so that a shorter text completely overwrites a longer
 /// one.
@@ -205,7 +207,21 @@ impl DataDir {
     /// Returns the index that [`Self::record_divergence`] has stored, or `None` if no divergence is
     /// recorded. Returns index 0 if the file exists but does not contain a number.
     pub fn diverged_at(&self) -> io::Result<Option<Index>> {
-        let text = match read_file(&*self.disk, DIVERGED_NAME, NODE_BYTES_MAX) {
+        self.read_marker(DIVERGED_NAME)
+    }
+
+    /// Durably records the index at which this member's state hash differs from another member's.
+    /// `None` removes the record. The log loses the result of the comparison when it is compacted.
+    pub fn record_state_difference(&self, at: Option<Index>) -> io::Result<()> {
+        match at {
+            Some(at) => write_file(&*self.disk, DIFFERS_NAME, format!("{at}\n").as_bytes())?,
+            None => remove_file_if_exists(&*self.disk, DIFFERS_NAME)?,
+        }
+        self.disk.sync_dir(".")
+    }
+
+    fn read_marker(&self, name: &str) -> io::Result<Option<Index>> {
+        let text = match read_file(&*self.disk, name, NODE_BYTES_MAX) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read?,
         };
@@ -253,8 +269,11 @@ impl DataDir {
         corrupt::reject_interrupted_repair(&*self.disk, identity.id)?;
         let diverged_at =
             self.diverged_at().map_err(io_error(&*self.disk, DIVERGED_NAME, "read"))?;
+        let state_differs_at =
+            self.read_marker(DIFFERS_NAME).map_err(io_error(&*self.disk, DIFFERS_NAME, "read"))?;
         let mut log = open_log(Arc::clone(&self.disk), owner, options, snapshots)?;
         log.recovered.diverged_at = diverged_at;
+        log.recovered.state_differs_at = state_differs_at;
 
         // Update `NODE` last, so that its epoch is never ahead of the epoch in the segments.
         let epoch = log.recovered.boot.epoch;

@@ -108,6 +108,8 @@ pub struct RecoveredLog {
     /// The index at which this log diverged from the leader's, if it did. See
     /// [`crate::DataDir::record_divergence`].
     pub diverged_at: Option<Index>,
+    /// The index that [`crate::DataDir::record_state_difference`] has stored, if any.
+    pub state_differs_at: Option<Index>,
     /// `true` if the disk was too full to record the new boot epoch in `NODE`.
     pub is_start_uncounted: bool,
     /// One-line messages for the operator about problems that recovery has worked around.

@@ -722,6 +722,16 @@ impl<'a> Reactor<'a> {
             Action::Store(state) => self.store_identity(|dir| dir.set_identity(state)),
             Action::BeginAgainAs(me) => self.store_identity(|dir| dir.begin_again_as(me)),
             Action::RecordDivergence(at) => self.store_identity(|dir| dir.record_divergence(at)),
+            Action::RecordStateDifference(at) => {
+                if !self.has_lost_files()
+                    && let Err(error) = self.dir.record_state_difference(at)
+                {
+                    notice::emit(&Notice::Warning(format!(
+                        "cannot store the result of comparing the state hashes: {error}; after \
+                         the next restart, run raft verify"
+                    )));
+                }
+            }
             Action::Show { index, lines } => {
                 if let Some(output) = self.output {
                     output.show(index, lines);

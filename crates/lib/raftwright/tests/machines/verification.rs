@@ -133,6 +133,39 @@ fn a_wrong_state_on_disk_is_resynced() {
     });
 }
 
+#[test]
+fn a_difference_without_a_majority_is_reported_across_restarts_until_it_ends() {
+    let starts = AtomicUsize::new(0);
+    let mut cluster = Cluster::start_with(2, move |builder, _| {
+        let error = u64::from(starts.fetch_add(1, Ordering::Relaxed) == 1);
+        builder.start_with(move || Sum { sum: 0, error, file: PathBuf::new() })
+    });
+    let differs = |node: &Node<Sum>| node.status().wait().expect("a status").state_differs_at;
+    cluster.node(0).write(7).wait().expect("written");
+    let index = cluster.node(0).verify().wait().expect("a result").index;
+    for at in 0..2 {
+        wait_until(|| differs(cluster.node(at)).is_some());
+    }
+    for at in 0..2 {
+        // After the snapshot, a restart does not apply the result again.
+        cluster.node(at).snapshot().wait().expect("a snapshot");
+    }
+    for at in 0..2 {
+        cluster.restart(at);
+        assert_eq!(differs(cluster.node(at)), Some(index));
+    }
+
+    let other = cluster.address(1).clone();
+    wait_until(|| {
+        let _may_be_repeated = cluster.node(0).remove_member(&other).wait();
+        cluster.node(0).status().wait().expect("a status").members.len() == 1
+    });
+    wait_until(|| cluster.node(0).verify().wait().is_ok());
+    cluster.node(0).snapshot().wait().expect("a snapshot");
+    cluster.restart(0);
+    assert_eq!(differs(cluster.node(0)), None);
+}
+
 /// Every instance iterates over its map in a different order.
 #[derive(Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 struct Counts(HashMap<u64, f64>);

@@ -403,6 +403,16 @@ impl Replica {
         self.verifier.finish_hash(hash, context!(self, now));
     }
 
+    /// Returns the index at which this member's state is known to differ from another member's.
+    pub(crate) const fn state_differs_at(&self) -> Option<Index> {
+        self.verifier.differs_at
+    }
+
+    /// Continues to report a difference that was found before the restart.
+    pub(crate) fn restore_state_difference(&mut self, at: Option<Index>) {
+        self.verifier.differs_at = self.verifier.differs_at.or(at);
+    }
+
     /// Arranges a comparison for when the upgrade that this leader proposes has been applied. While two
     /// releases ran, a change of `apply` without its condition may have made the states differ.
     ///

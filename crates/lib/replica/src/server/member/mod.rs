@@ -97,6 +97,8 @@ pub struct Member {
     connections: Connections,
     /// Index of the last [`Action::NoteCommit`].
     noted_commit: Index,
+    /// The index of the last [`Action::RecordStateDifference`], including those before the restart.
+    recorded_difference: Option<Index>,
     /// Free disk space and spare log segments.
     space: DiskMonitor,
     /// Snapshots that are being sent or received.
@@ -205,6 +207,7 @@ impl Member {
         let connections = Connections::new(limits.clients);
         let mut replica = Replica::new(config, recovered, machine, limits, random.next_u64(), now);
         replica.set_local_backup(settings.backup.clone());
+        replica.restore_state_difference(log.state_differs_at);
         let mut member = Self {
             verified: peers.clone(),
             peers,
@@ -230,6 +233,7 @@ impl Member {
             actions: Vec::new(),
             counts: Counters::default(),
             noted_commit: Index(0),
+            recorded_difference: log.state_differs_at,
             write_arrivals_us: Vec::new(),
             step_due: None,
             stop_by: None,

@@ -61,6 +61,11 @@ impl Member {
         if let Some(installed) = installed.take() {
             self.report_installed_snapshot(installed);
         }
+        // This precedes any snapshot or compaction that would remove the result from the log.
+        if self.recorded_difference != self.replica.state_differs_at() {
+            self.recorded_difference = self.replica.state_differs_at();
+            self.actions.push(Action::RecordStateDifference(self.recorded_difference));
+        }
 
         for message in messages.drain(..) {
             if !self.must_withhold(&message.message) {
