@@ -172,6 +172,11 @@ impl Replica {
         self.ready.halt = Some(why);
     }
 
+    /// Keeps the application from reading the state directly, until another state is published.
+    pub(crate) fn hide_state(&self) {
+        self.machine.machine_type.hide();
+    }
+
     /// Takes this member out of service, because its log or its state has diverged.
     pub(super) fn stop_serving(&mut self, divergence: Divergence) {
         let (at, condition) = match divergence {
@@ -180,8 +185,7 @@ impl Replica {
         };
         self.verifier.set_differs_at(matches!(condition, Condition::WrongState(_)).then_some(at));
         self.condition.worsen(condition);
-        // Also hide the state from the application's direct reads.
-        self.machine.machine_type.hide();
+        self.hide_state();
         self.fail_all_requests(&Reason::Diverged { at });
         self.ready.divergence = Some(divergence);
     }

@@ -256,9 +256,13 @@ impl<T> LocalClients<T> {
     /// [`Self::take_results`].
     pub fn release_applied(&mut self, now: Time, server: &Server) {
         let Some(member) = server.member() else { return };
-        // A member that has left will never apply them, but no later request can miss them either.
-        let applied =
-            if member.has_left() { Index(u64::MAX) } else { member.replica().applied_index() };
+        let mut applied = member.replica().applied_index();
+        // A member that has left will never apply them. No later request may miss them, so its state
+        // must not be read any more.
+        if member.has_left() && self.held.values().any(|(at, _)| *at > applied) {
+            member.replica().hide_state();
+            applied = Index(u64::MAX);
+        }
         if mem::replace(&mut self.applied, applied) < applied {
             let due: Vec<_> = self.held.extract_if(.., |_, (at, _)| *at <= applied).collect();
             for (request, (_, reply)) in due {

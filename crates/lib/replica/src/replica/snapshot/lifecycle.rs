@@ -836,9 +836,12 @@ impl Replica {
         let skipped = at.index.0.saturating_sub(self.machine.applied().0);
         self.file_repair.end_by_snapshot(&machine, &mut self.ready);
         // A database still contains the old state at this point. `fill_database` publishes the new
-        // state to the application later.
+        // state to the application later. Until then, the old state must not be read, because the
+        // snapshot's entries already count as applied.
         if machine.unloaded.is_none() {
             machine.make_current();
+        } else {
+            self.hide_state();
         }
         self.snapshots.size = machine.base_bytes;
         self.snapshots.taken_at_cluster_ms = machine.time;
