@@ -269,11 +269,14 @@ impl DataDir {
         corrupt::reject_interrupted_repair(&*self.disk, identity.id)?;
         let diverged_at =
             self.diverged_at().map_err(io_error(&*self.disk, DIVERGED_NAME, "read"))?;
-        let state_differs_at =
-            self.read_marker(DIFFERS_NAME).map_err(io_error(&*self.disk, DIFFERS_NAME, "read"))?;
         let mut log = open_log(Arc::clone(&self.disk), owner, options, snapshots)?;
         log.recovered.diverged_at = diverged_at;
-        log.recovered.state_differs_at = state_differs_at;
+        log.recovered.state_differs_at = self.read_marker(DIFFERS_NAME).unwrap_or_else(|error| {
+            log.recovered
+                .notes
+                .push(format!("cannot read {DIFFERS_NAME}: {error}; run raft verify"));
+            Some(Index(0))
+        });
 
         // Update `NODE` last, so that its epoch is never ahead of the epoch in the segments.
         let epoch = log.recovered.boot.epoch;
