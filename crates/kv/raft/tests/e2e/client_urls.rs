@@ -202,6 +202,15 @@ fn a_password_is_enough_to_diagnose_a_quorum_loss() {
 }
 
 #[test]
+fn a_diagnosis_logs_in_at_a_member_that_is_just_losing_its_quorum() {
+    let mut members = Members::start();
+    logins::require_logins(members.clients[0], "app/");
+    members.running.drain(1..).for_each(|process| drop(process.kill()));
+    let status = members.ask("status --user root:pw");
+    assert!(status.out.contains(&members.address(0)), "{status:?}");
+}
+
+#[test]
 fn a_diagnosis_waits_for_a_slow_connection() {
     let members = Members::start();
     let proxy = TcpListener::bind("127.0.0.1:0").expect("a port");

@@ -94,9 +94,9 @@ impl Driver {
         if options.fail_fast {
             core.fail_fast();
             // Connecting through a tunnel includes a login, which can take seconds. There is no
-            // second attempt with a longer timeout, so a long operation timeout has to extend this one.
+            // second attempt, so this one may use all the time.
             if options.tunnel.is_some() {
-                core.set_silence_limit(timeout / 2);
+                core.set_silence_limit(timeout);
             }
         }
         let (dial_sender, dial_results) = mpsc::unbounded_channel();

@@ -27,8 +27,9 @@ pub(super) fn run(dry_run: bool, client: ClientArgs, context: &Context) -> Resul
     let losses = report.diagnosis.blocking_losses();
     if report.diagnosis.leader.is_some() || losses.is_empty() {
         let what = "not applied: the cluster has a leader, or is blocked by something other than \
-                    lost entries";
-        return Err(Problem::new(Exit::Rejected, what).hint("for a diagnosis, run raft why"));
+                    lost entries, as far as the members that respond can tell";
+        let hint = "include every running member in --endpoints; for a diagnosis, run raft why";
+        return Err(Problem::new(Exit::Rejected, what).hint(hint));
     }
 
     if !dry_run {

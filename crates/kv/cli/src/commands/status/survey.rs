@@ -21,9 +21,9 @@ use crate::values::address;
 /// for long, but allows for the five round trips that a request takes.
 const TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Default timeout at a client URL. Connecting may take half of it. That includes about six round
-/// trips, a password hash, and the second for which a server without a leader waits for one.
-const URL_TIMEOUT: Duration = Duration::from_secs(8);
+/// Default timeout at a client URL. It has to cover about seven round trips, a password hash, and
+/// the time for which a server without a leader waits for one.
+const URL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of rounds, including the first.
 const ROUNDS_MAX: usize = 4;
