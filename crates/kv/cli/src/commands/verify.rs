@@ -42,8 +42,8 @@ fn find_problem(result: &Verification, endpoints: &str, route: &Route) -> Option
     } else if with(Verdict::Differs).next().is_some() {
         let names = names(Verdict::Differs);
         let hint = "all members keep serving; find out which state is correct, make its member \
-             the leader with raft member move-leader, and only then replace the others, because \
-             a new member copies the leader's state";
+             the leader with raft member move-leader, and only then start or replace others, because \
+             they may copy the leader's state";
         (format!("the states differ, and no state is held by a majority: {names}"), hint.into())
     } else if let Some(silent) = with(Verdict::NoAnswer).next() {
         let why = silent.error.as_deref().unwrap_or_default();
