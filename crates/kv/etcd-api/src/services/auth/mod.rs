@@ -85,6 +85,21 @@ async fn authenticate(etcd: &Etcd, request: AuthPasswordRequest) -> Result<LazyM
     if let Some(response) = etcd.log_in_without_quorum(&request).await? {
         return Ok(encode(&response));
     }
+    // If the quorum has only just been lost, this member still believes in its leader. A diagnosis
+    // must not wait for that leader once the member knows better.
+    let after_quorum_loss = async {
+        let mut is_serving = etcd.is_serving.subscribe();
+        is_serving.wait_for(|it| !*it).await.ok()?;
+        etcd.log_in_without_quorum(&request).await.transpose()
+    };
+    tokio::select! {
+        response = log_in(etcd, request.clone()) => response,
+        Some(response) = after_quorum_loss, if etcd.credentials.is_diagnosis => Ok(encode(&response?)),
+    }
+}
+
+/// Authenticates against the latest users, which needs a quorum.
+async fn log_in(etcd: &Etcd, request: AuthPasswordRequest) -> Result<LazyMessage, Status> {
     let AuthPasswordRequest { name, password, .. } = request;
     let wrong = || {
         wrong_password(

@@ -26,15 +26,6 @@ impl Etcd {
         AuthPasswordRequest { name, password, .. }: &AuthPasswordRequest,
     ) -> Result<Option<AuthenticateResponse>, Status> {
         let is_diagnosis = self.credentials.is_diagnosis;
-        if is_diagnosis {
-            // If the quorum has only just been lost, this member still believes in its leader, and
-            // a normal login would wait for that leader until it times out.
-            let mut is_serving = self.is_serving.subscribe();
-            tokio::select! {
-                _ = is_serving.wait_for(|it| !*it) => {}
-                _ = self.has_latest_users() => {}
-            }
-        }
         if self.is_serving() {
             return Ok(None);
         }
