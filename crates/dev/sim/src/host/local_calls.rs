@@ -242,6 +242,9 @@ impl Process {
             machine.users().check(user, permits).map_err(ClientError::rejected)?;
             answer.applied = machine.applied();
             let observer = &self.resources.store_observer;
+            if !observer.is_readable() {
+                return Err(ClientError::new(Outcome::NotApplied, None, "the state is hidden"));
+            }
             observer.read_store(|state| answer.response = state.store.query(query));
         }
         Ok(success)
