@@ -35,6 +35,7 @@ use raftwright_protocol::{SnapshotTransfer, fill};
 
 use super::{Action, ConnectionKind, Member};
 use crate::notice::Notice;
+use crate::replica::Replica;
 use crate::server::ConnectionId;
 use crate::server::dials::DialPurpose;
 use crate::storage::snapshots::{CHUNK_BYTES, SnapshotDone, SnapshotJob};
@@ -479,12 +480,7 @@ impl Member {
         term: Term,
         info: SnapshotInfo,
     ) {
-        let raft = self.replica.raft();
-        if term < raft.term() {
-            let answer = SnapshotAnswer::StaleTerm { term: raft.term() };
-            return self.push(connection, &Frame::SnapshotAnswer(answer));
-        } else if info.id.index <= raft.commit_index() && !self.replica.can_repair_from(info.id) {
-            let answer = SnapshotAnswer::NotNewer { commit_index: raft.commit_index() };
+        if let Some(answer) = rejection(&self.replica, term, info) {
             return self.push(connection, &Frame::SnapshotAnswer(answer));
         }
 
@@ -584,6 +580,12 @@ impl Member {
             }
             Ok(None) if incoming.finishing => {}
             Ok(None) => {
+                // Check again, because a finished snapshot stays on disk even if it is not installed,
+                // and a later startup may restore it.
+                if let Some(answer) = rejection(&self.replica, incoming.term, incoming.info) {
+                    self.actions.push(Action::Snapshot(SnapshotJob::Abandon));
+                    return self.answer_snapshot(answer);
+                }
                 incoming.stored = incoming.info.bytes;
                 incoming.finishing = true;
                 incoming.work = Some(work);
@@ -643,5 +645,17 @@ impl Member {
     /// Returns the record for a period of snapshot processing that begins at `now`.
     fn snapshot_work_since(&self, now: Time) -> SnapshotWork {
         SnapshotWork { since: now, ping_at: now + self.settings.election_timeout / 2 }
+    }
+}
+
+/// Returns why this member would not install a snapshot from the leader of `term`, if it would not.
+fn rejection(replica: &Replica, term: Term, info: SnapshotInfo) -> Option<SnapshotAnswer> {
+    let raft = replica.raft();
+    if term < raft.term() {
+        Some(SnapshotAnswer::StaleTerm { term: raft.term() })
+    } else if info.id.index <= raft.commit_index() && !replica.can_repair_from(info.id) {
+        Some(SnapshotAnswer::NotNewer { commit_index: raft.commit_index() })
+    } else {
+        None
     }
 }
