@@ -85,14 +85,14 @@ func (u upgrade) thereAndBack(load *load) error {
 			return err
 		}
 		// Until the upgrade is finished, each release must be able to restore what the other has uploaded.
-		if err := errors.Join(u.checkBackup(u.previous), u.checkBackup(u.current), u.checkAuthor(false)); err != nil {
+		if err := errors.Join(u.checkBackup(u.previous), u.checkBackup(u.current), u.checkAuthor()); err != nil {
 			return err
 		}
 	}
 	if err := u.Run(u.current, "member", "finish-upgrade"); err != nil {
 		return err
 	}
-	return errors.Join(restartAll(u.Cluster, load), u.checkAuthor(true))
+	return errors.Join(restartAll(u.Cluster, load), u.checkAuthor())
 }
 
 // checkBackup writes a key, waits until the continuous backup has it, and has the given binary restore
@@ -118,18 +118,14 @@ func (u upgrade) checkBackup(program string) error {
 	return nil
 }
 
-// checkAuthor checks that `raft history` shows the author of a new change if the upgrade is finished,
-// and otherwise says that it waits for that.
-func (u upgrade) checkAuthor(isFinished bool) error {
+// checkAuthor checks that `raft history` shows the author of a new change.
+func (u upgrade) checkAuthor() error {
 	key := prefix + "author"
 	if err := u.Run(u.current, "put", key, "a client"); err != nil {
 		return err
 	}
 	output, err := u.CombinedOutput(u.current, "history", key, "--limit", "1")
-	expected := "finish-upgrade"
-	if isFinished {
-		expected = " at 198.18."
-	}
+	const expected = " at 198.18."
 	if err != nil || !strings.Contains(string(output), expected) {
 		return errors.Join(err, fmt.Errorf("the history lacks %q: %s", expected, output))
 	}
