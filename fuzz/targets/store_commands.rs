@@ -38,15 +38,12 @@ fn command(input: &[u8]) -> Verdict {
     let bytes = Bytes::copy_from_slice(input);
     let cap = Cap { base: 4096, each: 40 };
     let command = within(cap, input.len(), || Command::decode(&bytes));
-    // Applying any input must produce a response, unless the input has a newer or retired format. A
+    // Applying any input must produce a response, unless the input has a newer format. A
     // rejected input must change nothing.
     let mut store = old();
     let (before, said) = (store.version(Index(0)), store.messages().count());
     let response = try_apply(&mut store, &bytes);
-    if let Err(rejection) = command
-        && (matches!(rejection, StoreRejection::UnknownFormat { .. })
-            || raftwright_store::too_old::check_command(input).is_err())
-    {
+    if let Err(rejection @ StoreRejection::UnknownFormat { .. }) = command {
         assert!(response.is_err());
         assert_eq!((store.version(Index(0)), store.messages().count()), (before, said));
         return Err(rejection.to_string());

@@ -215,7 +215,7 @@ fn exercise(member: &mut Member, chance: &mut Chance) -> io::Result<()> {
         };
         apply_at(&mut member.store, position, &command.encode())?;
         member.store.reclaim();
-        member.store.leader_proposal(raftwright_replica::Term(1), 0, 1);
+        member.store.leader_proposal(raftwright_replica::Term(1), 0);
         if position % 8 == 0 {
             member.store.checkpoint()?.files(&member.snapshots.state_files())?;
         }

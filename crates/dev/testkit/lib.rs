@@ -26,11 +26,20 @@ pub fn seeds(count: u64) -> Range<u64> {
     first..first + count
 }
 
-/// Returns how many of its `count` iterations a slow randomized test should run. The default is a
-/// sixth. With `RAFT_TEST_FULL` or `RAFT_TEST_LONG`, it runs all of them, as CI does with an
-/// optimized build.
+/// Returns `true` if tests should try all their cases instead of a sample, as in `.ci/run --long`.
+pub fn is_full() -> bool {
+    is_long() || env::var_os("RAFT_TEST_FULL").is_some()
+}
+
+/// Returns how many of its `count` iterations a slow randomized test should run: a sixth, unless
+/// [`is_full`].
 pub fn sample(count: u64) -> u64 {
-    if is_long() || env::var_os("RAFT_TEST_FULL").is_some() { count } else { count.div_ceil(6) }
+    if is_full() { count } else { count.div_ceil(6) }
+}
+
+/// Returns every `step`th case, or all cases if [`is_full`].
+pub fn every<T>(step: usize, cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    cases.into_iter().step_by(if is_full() { 1 } else { step })
 }
 
 /// Resolves a path that is relative to the repository root.

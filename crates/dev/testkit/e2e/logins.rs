@@ -1,8 +1,10 @@
 //! Sends JSON requests to etcd's API with a user's auth token.
 
-use std::io::{BufReader, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
 use super::TIMEOUT;
@@ -54,4 +56,35 @@ pub fn require_logins(port: u16, prefix: &str) -> String {
         assert!(answer["error"].is_null(), "{path}: {answer}");
     }
     log_in(port, "root")
+}
+
+/// Downloads a snapshot as `etcdctl snapshot save` does. Returns the file and the revision from the
+/// response header.
+pub fn save(port: u16, token: &str) -> (Vec<u8>, Value) {
+    let lines = post(port, token, "maintenance/snapshot", "{}").lines();
+    let lines = lines.map(|line| line.expect("a line")).filter(|line| line.starts_with('{'));
+    let parts: Vec<Value> = lines.map(|line| serde_json::from_str(&line).expect("JSON")).collect();
+    let blob = |part: &Value| {
+        BASE64_STANDARD.decode(part["result"]["blob"].as_str().expect("a blob")).expect("base64")
+    };
+    (parts.iter().flat_map(blob).collect(), parts[0]["result"]["header"]["revision"].clone())
+}
+
+/// Creates the users root and alice, and enables authentication. alice may read and write the keys
+/// under `b/`.
+pub fn add_root_and_alice(port: u16) {
+    for (path, request) in [
+        ("auth/user/add", r#"{"name":"root","password":"pw"}"#),
+        ("auth/user/grant", r#"{"user":"root","role":"root"}"#),
+        ("auth/role/add", r#"{"name":"app"}"#),
+        (
+            "auth/role/grant",
+            r#"{"name":"app","perm":{"permType":"READWRITE","key":"b/","range_end":"b0"}}"#,
+        ),
+        ("auth/user/add", r#"{"name":"alice","password":"pw"}"#),
+        ("auth/user/grant", r#"{"user":"alice","role":"app"}"#),
+        ("auth/enable", "{}"),
+    ] {
+        assert_eq!(ask(port, "", path, request).get("error"), None, "{path}");
+    }
 }

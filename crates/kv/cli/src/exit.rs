@@ -99,7 +99,7 @@ impl Exit {
             OpenError::ForeignFiles { .. }
             | OpenError::OtherIdentity { .. }
             | OpenError::OtherStateMachine(_) => Self::Identity,
-            OpenError::UnknownFormat { .. } | OpenError::TooOld { .. } => Self::UnknownFormat,
+            OpenError::UnknownFormat { .. } | OpenError::OldMarker { .. } => Self::UnknownFormat,
             OpenError::NotMember { .. } => Self::NotFound,
         }
     }

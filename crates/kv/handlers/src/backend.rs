@@ -57,9 +57,6 @@ pub trait Backend: Sized + 'static {
     /// Sends a command about leases that is harmless to repeat. The leader may answer it from memory.
     async fn write_without_session(&self, command: Bytes) -> Result<Bytes, ClientError>;
 
-    /// Returns the version of the store's commands that the cluster has agreed on.
-    async fn commands_version(&self) -> Result<u32, ClientError>;
-
     /// Waits for the connection's turn and for a state with this `consistency`, and calls `read`, which
     /// must be quick. Fails for an unknown user, but checks no permission.
     async fn read<T>(

@@ -295,6 +295,13 @@ impl Plan {
         Self { winner: common, offers, keeps_revisions: false }
     }
 
+    /// Returns `false` for a plan that only a majority of the voters has agreed on, which version
+    /// 0.5.0 may have left on disk.
+    #[must_use]
+    pub fn has_every_voter(&self) -> bool {
+        self.offers.len() == self.winner.voters().count()
+    }
+
     /// Returns `true` if one of the plan's offers has changed, so that it can never complete.
     fn is_dead(&self, all: &Statuses<'_>) -> bool {
         self.offers.iter().any(|it| all.get(&it.member).is_some_and(|now| now.offer != *it))

@@ -81,6 +81,18 @@ fn files_are_moved_back_if_etcd_has_run_since_but_not_after_a_restore() {
     assert!(matches!(step_of(&own, &[restored]), Ok(Step::Wait(_))));
 }
 
+/// One of the plan's members may have served already, so the other must not start over.
+#[test]
+fn a_majority_that_has_moved_under_version_0_5_0_finishes_its_import() {
+    let mut plan = plan_of(step_after(|_| {}));
+    assert!(plan.has_every_voter());
+    plan.offers.pop();
+    assert!(!plan.has_every_voter());
+    let moved = |member| Status { stage: Stage::Moved(plan.clone()), ..offered(member, 7) };
+    assert!(matches!(step_of(&moved(0), &[offered(2, 7)]), Ok(Step::Wait(_))));
+    assert_eq!(step_of(&moved(0), &[moved(1), offered(2, 7)]), Ok(Step::Serve));
+}
+
 #[test]
 fn the_longer_log_of_a_member_from_before_a_restore_or_recovery_is_not_imported() {
     let step = step_of(&offered(0, 7), &[offered(1, 7), offered(2, 90)]);

@@ -33,7 +33,7 @@ pub enum Error {
     /// The data directory belongs to etcd, and importing it failed.
     #[error(transparent)]
     Import(ImportError),
-    /// The data directory has data from before the previous release.
+    /// The data directory belongs to a standby of version 0.5.0.
     #[error("cannot use {}: {source}", dir.display())]
     Unsupported {
         /// The data directory, which was not changed.

@@ -5,6 +5,7 @@ mod backup;
 pub(crate) mod dry_run;
 mod findings;
 pub(crate) mod force_new_cluster;
+mod former_standby;
 mod ignored_members;
 pub(crate) mod listeners;
 mod quota;
@@ -12,7 +13,6 @@ mod readiness;
 mod root_password;
 mod supervisor;
 mod systemd;
-mod too_old;
 
 use std::io;
 use std::path::Path;
@@ -115,7 +115,7 @@ fn check(config: &Config) -> Result<Loaded, Error> {
     config.validate()?;
     let loaded = load_files(config)?;
     node_builder(config, &loaded).validate().map_err(Error::Node)?;
-    too_old::check(&config.data_dir)?;
+    former_standby::check(&config.data_dir)?;
     Ok(loaded)
 }
 

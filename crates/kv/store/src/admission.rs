@@ -35,12 +35,12 @@ use bytes::Bytes;
 use raftwright_replica::{Admission, NotAdmitted, Usage};
 
 use crate::alarms::ALARMS_MAX;
-use crate::command::OVERLAPPING_TXN_FORMAT;
+use crate::command::{GRANT_FIXED_KIND, OVERLAPPING_TXN_FORMAT, RENEW_FIXED_KIND};
 use crate::mvcc::cost::{has_scan, txn_in};
 use crate::permissions::leases_of;
 use crate::{
     COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Store,
-    StoreRejection, TIMER_FORMAT, TXN_FORMAT, status, too_old,
+    StoreRejection, TIMER_FORMAT, TXN_FORMAT, status,
 };
 
 /// Upper bound on the size of the stored records, as a multiple of the encoded size of their
@@ -72,8 +72,10 @@ impl Area {
     fn of(command: &Bytes) -> Result<Self, NotAdmitted> {
         match command.first().copied() {
             Some(MESSAGE_FORMAT) => Ok(Self::MessageLog),
-            // In the log, this command would stop every member.
-            Some(LEASE_FORMAT) if too_old::is_retired(command) => {
+            // The previous release would stop at these commands.
+            Some(LEASE_FORMAT)
+                if matches!(command.get(1), Some(&(GRANT_FIXED_KIND | RENEW_FIXED_KIND))) =>
+            {
                 Err(invalid(StoreRejection::Malformed))
             }
             Some(

@@ -42,6 +42,7 @@ mod admission;
 mod alarms;
 mod authors;
 mod command;
+pub mod former_standby;
 mod lsm;
 mod message_files;
 mod messages;
@@ -52,7 +53,6 @@ mod retention;
 mod snapshot;
 mod snapshot_codec;
 mod status;
-pub mod too_old;
 mod watch;
 
 use std::io::{self, Read};
@@ -72,9 +72,9 @@ use admission::{adds_data, clears_rejected_bytes};
 use alarms::Alarms;
 use authors::Authors;
 use command::answer::encode_txn;
-use command::{OVERLAPPING_TXN_FORMAT, parse_single_put, unchecked_txn};
+use command::{OVERLAPPING_TXN_FORMAT, RENEW_FIXED_KIND, parse_single_put, unchecked_txn};
 use message_files::MessageFiles;
-use mvcc::MvccMap;
+use mvcc::{Expiry, MvccMap};
 use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
 
@@ -137,6 +137,8 @@ pub struct Store {
     alarms: Alarms,
     /// `CORRUPT` alarms, which this project calls fences. While any is set, no key can change.
     fences: Alarms,
+    /// See [`former_standby`]. Empty in most stores.
+    promotion_record: Bytes,
     /// When each recent revision was created, and by whom.
     authors: Authors,
     /// The change of the last command, until [`Maintenance::note_sender`] names its author.
@@ -383,7 +385,7 @@ impl Store {
 
     /// Notes that `entry` has created the revisions after `before`, if there are any.
     fn attribute<C>(&mut self, entry: &Entry<C>, before: u64, cause: Cause) {
-        // Version 0.6.0 knows no authors, and the states of all members must be equal.
+        // Entries of commands version 0 have no authors, and must replay to the recorded state hashes.
         if before < self.map.revision && entry.version >= 1 {
             let date_ms = entry.date_ms;
             self.unattributed = Some(Unattributed { before, date_ms, cause });
@@ -406,7 +408,9 @@ impl Store {
                 Ok(command)
             }
             // As in etcd, a fenced store still renews leases.
-            Command::RenewLeases(_) | Command::TimeToLive(_) => Ok(command),
+            Command::RenewLeases(_) | Command::RenewFixedLeases(_) | Command::TimeToLive(_) => {
+                Ok(command)
+            }
             _ if self.is_fenced() => Err(StoreRejection::Fenced),
             _ => Ok(command),
         }
@@ -428,6 +432,7 @@ impl Store {
             files: None,
             alarms: self.alarms.clone(),
             fences: self.fences.clone(),
+            promotion_record: self.promotion_record.clone(),
             authors: self.authors.clone(),
             timed_leases: self.leases().timed(),
         }
@@ -457,8 +462,8 @@ impl StateMachine for Store {
     /// Applies a command. The response is an encoded [`StoreAnswer`], unless the command is a message.
     ///
     /// # Errors
-    /// Returns [`io::ErrorKind::Unsupported`] if the command has an unknown or retired format, and
-    /// any I/O error from the store's files.
+    /// Returns [`io::ErrorKind::Unsupported`] if the command has an unknown format, and any I/O
+    /// error from the store's files.
     fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
         self.index = entry.id.index;
         self.unattributed = None;
@@ -475,7 +480,6 @@ impl StateMachine for Store {
             return Ok(encode_txn(revision, true, &[Done::Put]));
         }
 
-        too_old::check_command(&entry.command)?;
         let command =
             Command::decode(&entry.command).and_then(|command| self.check_writable(command));
         if *self.rejected_bytes.get_mut() > 0 && command.as_ref().is_ok_and(clears_rejected_bytes) {
@@ -499,8 +503,14 @@ impl StateMachine for Store {
                 StoreAnswer::Rejected(StoreRejection::DuplicateKey)
             }
             Ok(Command::Txn(txn)) => self.map.apply(&txn)?,
-            Ok(Command::GrantLease { id, ttl_ms }) => self.map.grant_lease(id, ttl_ms, now),
-            Ok(Command::RenewLeases(ids)) => self.map.renew_leases(&ids, now),
+            Ok(Command::GrantLease { id, ttl_ms }) => {
+                self.map.grant_lease(id, ttl_ms, now, Expiry::Timed)
+            }
+            Ok(Command::RenewLeases(ids)) => self.map.renew_leases(&ids, now, Expiry::Timed),
+            Ok(Command::GrantFixedLease { id, ttl_ms }) => {
+                self.map.grant_lease(id, ttl_ms, now, Expiry::Fixed)
+            }
+            Ok(Command::RenewFixedLeases(ids)) => self.map.renew_leases(&ids, now, Expiry::Fixed),
             Ok(Command::TimeToLive(ids)) => {
                 let ttls_ms = self.leases().remaining(&ids, term, now, false);
                 StoreAnswer::Renewed { revision: self.revision(), ttls_ms }
@@ -531,6 +541,7 @@ impl StateMachine for Store {
             // A newer version sent this command, and members that run that version may have applied
             // it. Skipping the command would make this member's state diverge.
             Err(rejection @ StoreRejection::UnknownFormat { .. }) => {
+                former_standby::check_command(&entry.command)?;
                 return Err(io::Error::new(io::ErrorKind::Unsupported, rejection.to_string()));
             }
             Err(rejection) => StoreAnswer::Rejected(rejection),
@@ -538,10 +549,6 @@ impl StateMachine for Store {
         self.attribute(&entry, before, cause);
         self.record_time(entry.time_ms);
         Ok(answer.encode())
-    }
-
-    fn needed_version(command: &Bytes) -> u32 {
-        u32::from(command.first() == Some(&COMPACT_FORMAT))
     }
 
     /// Returns the cluster time at which the next lease expires. Leases do not expire while the
@@ -633,17 +640,12 @@ impl FileStorage for Store {
     }
 }
 
-/// A retired command passes these checks, so that `apply` sees it in a log and fails. A denial would
-/// silently skip it. Admission rejects such a command for every user.
 impl Authorization for Store {
     fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
-        match Command::decode(command) {
-            Ok(command) => {
-                permissions::permits(permissions, &command)
-                    && permits_leases(self, permissions, &command)
-            }
-            Err(_) => too_old::is_retired(command),
-        }
+        Command::decode(command).is_ok_and(|command| {
+            permissions::permits(permissions, &command)
+                && permits_leases(self, permissions, &command)
+        })
     }
 
     fn permits_proposal(permissions: &Permissions, command: &Bytes) -> bool {
@@ -654,11 +656,9 @@ impl Authorization for Store {
         match decoded {
             // As in etcd, these need an administrator. `permits` is more lenient, because a log may
             // have such commands of other users.
-            Ok(Command::DiscardHistory(_) | Command::Compact(_) | Command::SetAlarm { .. }) => {
-                false
-            }
+            Ok(Command::DiscardHistory(_) | Command::Compact(_) | Command::SetAlarm { .. })
+            | Err(_) => false,
             Ok(decoded) => permissions::permits(permissions, &decoded),
-            Err(_) => too_old::is_retired(command),
         }
     }
 
@@ -738,13 +738,13 @@ impl Maintenance for Store {
     }
 
     /// Returns the expiry of leases or a history compaction. If both are due, they take turns.
-    fn leader_proposal(&self, term: Term, time_ms: u64, commands_version: u32) -> Option<Bytes> {
+    fn leader_proposal(&self, term: Term, time_ms: u64) -> Option<Bytes> {
         // A fenced store would reject both.
         if self.is_fenced() {
             return None;
         }
         let expiry = self.leases().due(term, time_ms).map(Command::ExpireLeases);
-        let compaction = self.due_compaction(time_ms, commands_version);
+        let compaction = self.due_compaction(time_ms);
         let next =
             if self.has_expired_leases { compaction.or(expiry) } else { expiry.or(compaction) };
         Some(next?.encode())
@@ -756,5 +756,9 @@ impl Maintenance for Store {
 
     fn reclaim(&mut self) -> bool {
         self.map.free_slice(self.storage.held_after.0.load(Ordering::Relaxed))
+    }
+
+    fn is_keep_alive(command: &Bytes) -> bool {
+        command.starts_with(&[LEASE_FORMAT, RENEW_FIXED_KIND])
     }
 }

@@ -32,7 +32,9 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
         Command::GrantLease { .. }
         | Command::RenewLeases(_)
         | Command::RevokeLease(_)
-        | Command::TimeToLive(_) => true,
+        | Command::TimeToLive(_)
+        | Command::GrantFixedLease { .. }
+        | Command::RenewFixedLeases(_) => true,
         // These commands can delete the history of any key, or block all puts.
         Command::DiscardHistory(_) | Command::Compact(_) | Command::SetAlarm { .. } => {
             permissions.allow(Access::Write, &Scope::all_keys())
@@ -48,7 +50,7 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
 #[must_use]
 pub fn permits_leases(store: &Store, permissions: &Permissions, command: &Command) -> bool {
     let ids = match command {
-        Command::RenewLeases(ids) => ids.iter().copied().collect(),
+        Command::RenewLeases(ids) | Command::RenewFixedLeases(ids) => ids.iter().copied().collect(),
         Command::RevokeLease(id) => BTreeSet::from([*id]),
         Command::Txn(txn) => leases_of(txn),
         _ => BTreeSet::new(),

@@ -120,7 +120,7 @@ impl Retention {
 
 impl Store {
     /// Returns the compaction that the retention policy wants at the cluster time `now`, if any.
-    pub(crate) fn due_compaction(&self, now: u64, commands_version: u32) -> Option<Command> {
+    pub(crate) fn due_compaction(&self, now: u64) -> Option<Command> {
         let map = &self.map;
         let kept =
             self.limits.history.oldest_revision_to_keep(map.revision, &self.revision_times, now);
@@ -135,13 +135,10 @@ impl Store {
                 through = through.min(map.revision.saturating_sub(2));
             }
             if through > map.base() && through >= kept {
-                // Both free the same bytes, but watchers keep the events of the compacted revision.
-                let command =
-                    if commands_version > 0 { Command::Compact } else { Command::DiscardHistory };
-                return Some(command(through));
+                return Some(Command::Compact(through));
             }
         }
-        (kept > map.oldest + 1).then(|| Command::compaction(kept, commands_version))
+        (kept > map.oldest + 1).then_some(Command::Compact(kept))
     }
 }
 

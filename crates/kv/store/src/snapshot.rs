@@ -14,7 +14,7 @@
 //! ...      the key-value store (see mvcc/)
 //! ...      NOSPACE alarms (see alarms.rs)
 //! ...      fences, which are CORRUPT alarms
-//! piece    reserved, and empty (see too_old.rs)
+//! piece    the promotion record, which is usually empty (see former_standby.rs)
 //! u64      number of leases that the leader times (see mvcc/leases.rs), plus 2^63 if there are authors
 //! u64s     if there are any such leases: the term of that leader, and their IDs
 //! ...      if there are authors: their blocks (see authors.rs)
@@ -33,14 +33,14 @@ use crate::message_files::{MessageFiles, has_messages};
 use crate::messages::Messages;
 use crate::mvcc::{CheckpointFiles, MapView, MvccMap};
 use crate::snapshot_codec::{SnapshotReader, corruption_error, write_piece};
-use crate::{Store, too_old};
+use crate::{Store, former_standby};
 
 /// First byte of a full snapshot.
 const FORMAT: u8 = 4;
 /// First byte of a checkpoint.
 pub(crate) const CHECKPOINT_FORMAT: u8 = 6;
 
-/// The bit that announces the authors. Version 0.6.0 can read a snapshot without it.
+/// The bit that announces the authors. Snapshots of commands version 0 lack it.
 const HAS_AUTHORS: u64 = 1 << 63;
 
 /// Buffer size in bytes for reading a snapshot.
@@ -57,6 +57,7 @@ pub(crate) struct StoreSnapshot {
     pub(crate) files: Option<CheckpointFiles>,
     pub(crate) alarms: Alarms,
     pub(crate) fences: Alarms,
+    pub(crate) promotion_record: Bytes,
     pub(crate) authors: Authors,
     pub(crate) timed_leases: (Term, Vec<u64>),
 }
@@ -103,7 +104,7 @@ impl StoreSnapshot {
         write_map(to)?;
         self.alarms.write(to)?;
         self.fences.write(to)?;
-        write_piece(to, &[])?;
+        write_piece(to, &self.promotion_record)?;
         let (term, ids) = &self.timed_leases;
         let flag = if self.authors.is_empty() { 0 } else { HAS_AUTHORS };
         to.write_all(&(ids.len() as u64 | flag).to_le_bytes())?;
@@ -158,14 +159,15 @@ pub(crate) fn read_after_messages(
     map_files: Vec<ListedFile>,
     storage: &Arc<Storage>,
 ) -> io::Result<Store> {
-    too_old::check_files(&map_files)?;
+    former_standby::check_files(&map_files)?;
     let map = match format {
         CHECKPOINT_FORMAT => MvccMap::read_checkpoint(from, map_files, storage)?,
         _ => MvccMap::read(from)?,
     };
     let alarms = Alarms::read(from)?;
     let fences = Alarms::read(from)?;
-    too_old::reject_if(!from.piece()?.is_empty())?;
+    let promotion_record = Bytes::copy_from_slice(from.piece()?);
+    former_standby::check_record(&promotion_record)?;
     let count_and_flag = from.u64()?;
     let timed_count = count_and_flag & !HAS_AUTHORS;
     if timed_count > 0 {
@@ -179,5 +181,13 @@ pub(crate) fn read_after_messages(
     let has_authors = count_and_flag & HAS_AUTHORS != 0;
     let authors = if has_authors { Authors::read(from, map.revision)? } else { Authors::default() };
     from.end()?;
-    Ok(Store { map, alarms, fences, authors, storage: Arc::clone(storage), ..Store::default() })
+    Ok(Store {
+        map,
+        alarms,
+        fences,
+        promotion_record,
+        authors,
+        storage: Arc::clone(storage),
+        ..Store::default()
+    })
 }

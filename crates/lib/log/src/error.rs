@@ -9,11 +9,6 @@ use thiserror::Error;
 
 use crate::disk::Disk;
 
-/// The error for data from before the previous release, which is the oldest that a release reads.
-pub const TOO_OLD: &str = "it has data from before version 0.6.0, which this version cannot read. \
-    To convert it, run version 0.6.0 on it (restore it first if it is a backup), save a snapshot \
-    with etcdctl snapshot save, and restore that with this version's raft backup restore";
-
 /// Reason why a data directory or its log cannot be opened.
 #[derive(Debug, Error)]
 pub enum OpenError {
@@ -87,11 +82,15 @@ pub enum OpenError {
         /// Version or feature of the format.
         version: String,
     },
-    /// The file is from before the previous release.
-    #[error("{}: {TOO_OLD}", file.display())]
-    TooOld {
-        /// The file that no supported release writes.
+    /// The directory has a marker file of version 0.5.0, about which an operator must decide.
+    #[error("{}: {what}; {remedy}", file.display())]
+    OldMarker {
+        /// The marker file.
         file: PathBuf,
+        /// What the file means.
+        what: &'static str,
+        /// What the operator can do.
+        remedy: &'static str,
     },
     /// The directory is new, or its member was removed, so there is no log to open.
     #[error("{}: cannot open the log, because this server is not a member of a cluster", dir.display())]

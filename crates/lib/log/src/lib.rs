@@ -61,8 +61,8 @@ pub use dir::{DataDir, LockHolder, NewIdentity};
 pub use disk::budget::{self as disk_budget, Space};
 pub use disk::{Disk, DiskFile, RealDisk, reserved_descriptors};
 pub use error::{
-    OpenError, OtherStateMachine, ReadError, SnapshotError, SpareSegmentError, TOO_OLD, WriteError,
-    is_full, lacks_descriptors,
+    OpenError, OtherStateMachine, ReadError, SnapshotError, SpareSegmentError, WriteError, is_full,
+    lacks_descriptors,
 };
 pub use format::entry::{
     ENTRY_HEADER_BYTES, ENTRY_PAYLOAD_BYTES_MAX, Entry, EntryError, Kind, decode_entries,
@@ -71,7 +71,7 @@ pub use format::entry::{
 pub use format::segment::{Boot, PEERS_MAX, PeerBoot};
 pub use inspect::{
     InspectError, InspectedBlock, InspectedEntry, InspectedSegment, Inspection, SegmentContents,
-    inspect, inspect_without_node, snapshots_of, snapshots_without_node,
+    first_entry, inspect, inspect_without_node, snapshots_of, snapshots_without_node,
 };
 pub use reader::{Chunk, LogReader};
 pub use recover::replay::TornTail;

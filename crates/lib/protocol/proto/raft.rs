@@ -231,8 +231,6 @@ pub struct Unsupported {
 pub struct Replaced {
     #[prost(bytes = "bytes", tag = "1")]
     pub by: ::prost::bytes::Bytes,
-    #[prost(bool, tag = "2")]
-    pub is_final: bool,
     #[prost(bool, tag = "3")]
     pub is_explicit: bool,
 }

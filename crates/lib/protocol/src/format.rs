@@ -12,8 +12,8 @@
 //! support the new version. Before that command, any member can be rolled back to the previous
 //! binary. After it, older binaries are rejected.
 
-/// The oldest format version that this library reads and writes. Versions 1 and 2 were never
-/// released.
+/// The oldest format version that this library reads. It never rises, because data opens in every
+/// later release. Versions 1 and 2 were never released.
 pub const FORMAT_OLDEST: u32 = 3;
 /// The newest format version that this library reads and writes.
 pub const FORMAT_NEWEST: u32 = 4;
@@ -39,7 +39,7 @@ pub const fn library_format(format: u32) -> u32 {
     format % COMMANDS_STEP
 }
 
-/// Returns `true` if all members know pipelined writes, and leave responses out of the state hash.
+/// Returns `true` if snapshots record the last command, and the state hash leaves out responses.
 #[must_use]
 pub const fn has_format_4(format: u32) -> bool {
     library_format(format) >= 4

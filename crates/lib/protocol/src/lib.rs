@@ -22,6 +22,7 @@ mod handshake;
 mod idempotency;
 pub mod member_data;
 pub mod payload;
+pub mod previous_release;
 pub mod report;
 pub mod request;
 pub mod session;

@@ -650,7 +650,7 @@ impl From<OpenError> for Failure {
             | OpenError::OtherIdentity { .. }
             | OpenError::NotMember { .. } => FailureClass::Identity,
             OpenError::OtherStateMachine(_) => FailureClass::OtherStateMachine,
-            OpenError::UnknownFormat { .. } | OpenError::TooOld { .. } => {
+            OpenError::UnknownFormat { .. } | OpenError::OldMarker { .. } => {
                 FailureClass::UnknownFormat
             }
         };

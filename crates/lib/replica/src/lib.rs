@@ -20,8 +20,6 @@ pub mod users;
 
 pub use bytes::Bytes;
 pub use raftwright_core::{Index, LogId, Term};
-#[doc(hidden)]
-pub use raftwright_log::TOO_OLD;
 pub use raftwright_log::{
     ListedFile, Space, Span, StateFile, StateFileWriter, StateFiles, Writing, disk_budget, is_full,
     lacks_descriptors,

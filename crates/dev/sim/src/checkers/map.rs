@@ -146,6 +146,9 @@ impl MapModel {
         }
         let expected = match Command::decode(&seen.command) {
             Ok(Command::Txn(txn)) => self.apply_transaction(at, &txn),
+            Ok(Command::GrantFixedLease { .. } | Command::RenewFixedLeases(_)) => {
+                return Err("a leader has admitted a lease command of version 0.5.0".into());
+            }
             Ok(Command::Message(_) | Command::SetFence { .. } | Command::TimeToLive(_)) => {
                 return Ok(());
             }

@@ -18,7 +18,6 @@ use raftwright_handlers::messages::ResponseHeader;
 use raftwright_handlers::watch::{release_history, run_feed};
 use raftwright_handlers::{Backend, Caller, Observation, REQUEST_TIMEOUT, Shared, Status};
 use raftwright_protocol::client_core::{ClientError, Op, OpId};
-use raftwright_protocol::format::commands_version;
 use raftwright_protocol::{Answer, Consistency, Request, UserId};
 use raftwright_replica::StateView;
 use raftwright_replica::server::LocalClient;
@@ -288,13 +287,6 @@ impl Backend for Connection {
     async fn write_without_session(&self, command: Bytes) -> Result<Bytes, ClientError> {
         let op = Op::Send(Request::without_session(command));
         self.submit_write(LocalClient::Renewals(self.number), op).await
-    }
-
-    async fn commands_version(&self) -> Result<u32, ClientError> {
-        match self.submit(LocalClient::Urgent, Op::Send(Request::STATUS), REQUEST_TIMEOUT).await? {
-            Answer::Report(report) => Ok(commands_version(report.status.format)),
-            other => panic!("a status request was answered with {other:?}"),
-        }
     }
 
     async fn read<T>(

@@ -34,7 +34,8 @@ use raftwright_log::{
     DataDir, LockHolder, LogReader, NewIdentity, OpenError, Space, SpareSegmentError,
 };
 use raftwright_protocol::credential::{Credential, has_key};
-use raftwright_protocol::format::{FORMAT_OLDEST, newest_format};
+use raftwright_protocol::format::newest_format;
+use raftwright_protocol::previous_release::FORMAT_PREVIOUS;
 use raftwright_protocol::{Address, Request};
 use raftwright_replica::StateMachine;
 use raftwright_replica::replica::{BackupNeeds, Chunk, LogRead, MachineJob, Origin};
@@ -277,7 +278,7 @@ impl Host {
         let may_be_older =
             world.settings.mixed_versions && !self.is_upgraded && !world.faults_ended;
         let is_older = may_be_older && world.random.below(2) == 0;
-        self.newest_format = if is_older { FORMAT_OLDEST } else { NEWEST_FORMAT };
+        self.newest_format = if is_older { FORMAT_PREVIOUS } else { NEWEST_FORMAT };
         world.trace(format_args!("{} starts", self.address));
 
         let holder = LockHolder { pid: self.starts as u32, address: self.address.clone() };

@@ -573,8 +573,8 @@ impl Maintenance for ObservedStore {
         lock(&self.state).store.output(command)
     }
 
-    fn leader_proposal(&self, term: Term, time_ms: u64, commands_version: u32) -> Option<Bytes> {
-        lock(&self.state).store.leader_proposal(term, time_ms, commands_version)
+    fn leader_proposal(&self, term: Term, time_ms: u64) -> Option<Bytes> {
+        lock(&self.state).store.leader_proposal(term, time_ms)
     }
 
     fn lease_table(&self) -> Option<Arc<dyn LeaseTable>> {

@@ -278,11 +278,17 @@ mod tests {
         assert!(repairs >= 2, "only {repairs} members have found their corrupt file");
     }
 
+    /// Returns every other case, or all cases with `RAFT_TEST_FULL`.
+    fn sample<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+        cases.into_iter().step_by(if std::env::var_os("RAFT_TEST_FULL").is_some() { 1 } else { 2 })
+    }
+
     #[test]
     fn files_that_all_running_members_lose_are_recreated() {
         use super::state_files::Loss;
         let losses = [(1, Loss::StateFiles), (2, Loss::Directory), (4, Loss::Ends)];
-        for ((seed, loss), is_idle) in losses.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let cases = [false, true].into_iter().flat_map(|is_idle| losses.map(|it| (it, is_idle)));
+        for ((seed, loss), is_idle) in sample(cases) {
             let mut cluster = cluster_with_checkpoints(seed);
             if is_idle {
                 // Without writes, no checkpoint replaces the files by chance.
@@ -301,7 +307,7 @@ mod tests {
 
     #[test]
     fn members_with_different_corruption_repair_each_other() {
-        for seed in [0, 8] {
+        for seed in sample([0, 8]) {
             let mut cluster = cluster_with_checkpoints(seed);
             // As in a whole run, this test follows the comparison of the members.
             cluster.finish_and_compare_members();
@@ -316,7 +322,7 @@ mod tests {
 
     #[test]
     fn only_a_small_window_makes_a_long_backlog_slow() {
-        for seed in 0..2 {
+        for seed in sample(0..2) {
             let usual = catch_up(seed, false);
             assert!(usual < 5 * T, "seed {seed}: {usual} ms");
             let small = catch_up(seed, true);

@@ -2,10 +2,10 @@
 //! `model`).
 //!
 //! The tests whose names begin with `large_` can take minutes and gigabytes of memory, so only
-//! `.ci/search` runs them. To run one search and print its number of states, use:
+//! `.ci/search` runs them. Those with `medium_` take up to a minute, and run in `.ci/run --long`. To run one search and print its number of states, use:
 //!
 //! ```text
-//! cargo test -p raftwright-sim --test explore reconnect -- --nocapture
+//! cargo test -p raftwright-sim --test explore slow_reads -- --nocapture
 //! ```
 
 #![allow(clippy::print_stdout, reason = "the tests print the number of states")]
@@ -76,7 +76,7 @@ fn large_commands() {
 
 /// One command, and as many campaigns as two terms allow.
 #[test]
-fn rivals() {
+fn medium_rivals() {
     close("rivals", &Bounds { campaigns: ANY, proposals: 1, ..TWO_TERMS }, 2_000_000);
 }
 
@@ -94,14 +94,14 @@ fn large_two_crashes() {
 
 /// Leaders may send heartbeats at any time.
 #[test]
-fn heartbeats() {
+fn medium_heartbeats() {
     close("heartbeats", &Bounds { heartbeats: true, ..TWO_TERMS }, 1_500_000);
 }
 
 /// One crash and one broken connection. If the connection belongs to the crashed process, this
 /// models a peer that notices the crash later than the others.
 #[test]
-fn reconnect() {
+fn medium_reconnect() {
     close("reconnect", &Bounds { reconnects: 1, crashes: 1, ..TWO_TERMS }, 3_000_000);
 }
 

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! 1. The first command tests all mutants. It takes about twenty minutes, so only `.ci/search` runs
-//!    it. `.ci/run` only checks that all mutants still apply and compile.
+//!    it. `.ci/run` only checks that all mutants still apply, and `--long` that they compile.
 //! 2. The second command tests only the mutants in a comma-separated list, and prints what other
 //!    checkers report.
 
@@ -125,6 +125,12 @@ fn missed_it(mutant: &Mutant, hunt: &Hunt) -> String {
 #[test]
 fn every_mutant_still_applies() {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("mutation-check");
+    copy::mutate_all(&all(), &target);
+}
+
+#[test]
+fn every_mutant_compiles() {
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("mutation-compile");
     copy::check(&copy::mutate_all(&all(), &target), &target);
 }
 

@@ -322,6 +322,7 @@ pub(super) fn hint_unreadable_dir(error: &OpenError) -> &'static str {
         }
         OpenError::OtherIdentity { .. } => "restore the original file",
         OpenError::OtherStateMachine(_) => OTHER_STATE_MACHINE_HINT,
-        OpenError::UnknownFormat { .. } | OpenError::TooOld { .. } => UNKNOWN_FORMAT_HINT,
+        OpenError::UnknownFormat { .. } => UNKNOWN_FORMAT_HINT,
+        OpenError::OldMarker { .. } => "nothing was changed",
     }
 }

@@ -65,10 +65,6 @@ impl Backend for Etcd {
         self.writer().write_without_session(command).await
     }
 
-    async fn commands_version(&self) -> Result<u32, ClientError> {
-        self.own.commands_version().await
-    }
-
     async fn read<T>(
         &self,
         consistency: Consistency,

@@ -104,7 +104,9 @@ fn an_import_into_files_has_the_same_state_and_quota_as_one_in_memory() {
     };
     for snapshot in SNAPSHOTS {
         for keeps_history in [false, true] {
-            for quota in (5000..40_000).step_by(5000).chain([u64::MAX]) {
+            for quota in
+                raftwright_testkit::every(3, (5000..40_000).step_by(5000)).chain([u64::MAX])
+            {
                 let [in_memory, in_files] = [false, true].map(|has_files| {
                     import(snapshot, keeps_history, quota, has_files).map_err(|error| error.kind())
                 });

@@ -156,7 +156,9 @@ async fn a_range_of_any_size_is_sorted_filtered_and_limited() {
     let options =
         [(0, 0, false), (3, 0, false), (2000, 0, true), (0, 20, false), (1200, 20, false)];
     for (at, target) in [Key, Version, Create, Mod, SortTarget::Value].into_iter().enumerate() {
-        for (order, options) in (at..).zip(options.into_iter().chain([(5, 20, false)])) {
+        // The sample starts at another option for each target.
+        let options = options.into_iter().chain([(5, 20, false)]).cycle().skip(at).take(6);
+        for (order, options) in raftwright_testkit::every(3, (0..).zip(options)) {
             let (limit, min_mod_revision, keys_only) = options;
             let order = [SortOrder::Descend, SortOrder::Ascend][order % 2];
             let request = RangeRequest {

@@ -556,7 +556,7 @@ fn many(count: usize, kind: &str) -> Value {
 
 #[tokio::test]
 async fn kv_has_the_chosen_limits() {
-    for (size, txn_ops) in [(1000, 2), (4 << 20, 10_000)] {
+    for (size, txn_ops) in [(1000, 2), (4 << 20, raftwright_testkit::sample(10_000) as usize)] {
         let limits = RequestLimits { bytes: size, txn_ops };
         let server = Server::start_with(ApiOptions { limits, ..ApiOptions::default() }).await;
         for kind in ["request_put", "request_range", "request_delete_range"] {

@@ -100,8 +100,7 @@ pub async fn compact(
         return Err(StoreRejection::Compacted { oldest: compacted }.into());
     }
 
-    let commands_version = etcd.commands_version().await?;
-    write(etcd, Command::compaction(revision, commands_version)).await?;
+    write(etcd, Command::Compact(revision)).await?;
     Ok(CompactionResponse { header: etcd.header(newest).await? })
 }
 

@@ -106,20 +106,6 @@ impl Files<'_> {
         layout::rename_durably(&member, self.0, NEW_MEMBER_DIR)
     }
 
-    /// Returns the file of an agreement that lacks a voter. No supported release writes one, and
-    /// resuming it could import without the voter that has the newest data.
-    pub(super) fn partial_agreement(self) -> io::Result<Option<PathBuf>> {
-        for place in [NEW_MEMBER_DIR, MEMBER_DIR] {
-            let file = self.0.join(place).join(AGREEMENT);
-            if let Some(Agreement { plan, .. }) = read_agreement(&file)?
-                && plan.offers.len() < plan.winner.voters().count()
-            {
-                return Ok(Some(file));
-            }
-        }
-        Ok(None)
-    }
-
     /// Switches from the stage *moved* to *done*. If the process is killed after [`Self::kept_dir`]
     /// was created, the next startup must call this again.
     pub(super) fn finish(self) -> io::Result<()> {
@@ -152,25 +138,13 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
-    use crate::import::Listed;
 
     #[test]
-    fn an_agreement_that_lacks_a_voter_is_recognized() {
-        for place in [NEW_MEMBER_DIR, MEMBER_DIR] {
-            let temp = tempfile::tempdir().unwrap();
-            let file = temp.path().join(place).join(AGREEMENT);
-            fs::create_dir(temp.path().join(place)).unwrap();
-            for (offers, is_partial) in [(3, false), (2, true)] {
-                let members = (0..3).map(|id| (id, Listed::default())).collect();
-                let own = Offer { members, ..Offer::default() };
-                let offers = vec![own.clone(); offers];
-                let plan = Plan { winner: own.clone(), offers, keeps_revisions: true };
-                let agreement = Agreement { own, plan, cluster: 1 };
-                fs::write(&file, serde_json::to_vec(&agreement).unwrap()).unwrap();
-                let found = Files(temp.path()).partial_agreement().unwrap();
-                assert_eq!(found, is_partial.then(|| file.clone()));
-            }
-        }
+    fn an_offer_that_version_0_5_0_has_saved_is_readable() {
+        let saved = r#"{"cluster":0,"member":0,"address":"","attempt":0,"consistent_index":0,
+            "last_term":0,"last_index":0,"content":0,"tail":0,"is_restored":false,
+            "has_corrupt_alarm":false,"members":{},"is_changing_members":true}"#;
+        assert_eq!(serde_json::from_str::<Offer>(saved).unwrap(), Offer::default());
     }
 
     #[test]

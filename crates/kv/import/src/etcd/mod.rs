@@ -184,8 +184,10 @@ impl Import<'_> {
         let database = File::open(path).map_err(|error| ImportError::of_file(path, error))?;
         let offer = self.offer_of(&directory, offer::hash_database(&database, path)?);
 
-        let is_reusable =
-            |it: &Agreement| it.own == Offer { attempt: it.own.attempt, ..offer.clone() };
+        let is_reusable = |it: &Agreement| {
+            it.plan.has_every_voter()
+                && it.own == Offer { attempt: it.own.attempt, ..offer.clone() }
+        };
         let (status, cluster) =
             match self.files().prepared().map_err(self.failed())?.filter(is_reusable) {
                 Some(Agreement { own, plan, cluster }) => {
@@ -212,9 +214,6 @@ impl Import<'_> {
 
     /// Rejects directories that may look empty, but in which the server must not create a cluster.
     fn check_layout(&self) -> Result<(), ImportError> {
-        if let Some(file) = self.files().partial_agreement().map_err(self.failed())? {
-            return Err(Failure::from(raftwright_log::OpenError::TooOld { file }).into());
-        }
         Ok(layout::reject_unknown_format(self.dir).map_err(Failure::from)?)
     }
 

@@ -5,16 +5,14 @@ use std::fs;
 use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::health::Watched;
-use raftwright_testkit::e2e::logins::{ask, log_in, post};
+use raftwright_testkit::e2e::logins::{add_root_and_alice, ask, log_in, post};
 use raftwright_testkit::e2e::{Cluster, raft, run};
-
-use crate::etcd_logins::require_logins;
 
 #[test]
 fn the_log_shows_failed_logins_changes_of_access_and_downloads() {
     let mut watched = Watched::start(1, &[]);
     let port = watched.http;
-    require_logins(port);
+    add_root_and_alice(port);
     let root = log_in(port, "root");
     for name in ["alice", "mistyped-password"] {
         let login = json!({ "name": name, "password": "wrong-guess" });
@@ -48,7 +46,7 @@ fn audit_lines(options: &[&str]) -> Vec<Value> {
     fs::write(&path, "{\"half a line").expect("the remains of a crash are written");
     cluster.start_all();
     cluster.leader();
-    require_logins(port);
+    add_root_and_alice(port);
     let alice = log_in(port, "alice");
     for key in ["b/a", "b/\"}\n{\"user\":\"root\"", "forbidden"] {
         ask(port, &alice, "kv/put", &json!({ "key": key, "value": "top-secret" }).to_string());

@@ -1,13 +1,10 @@
 //! Tests of `raft backup restore` and `raft backup inspect` with files in etcd's format.
 
 use std::fs;
-use std::io::BufRead;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
-use raftwright_testkit::e2e::logins::{ask, log_in, post};
+use raftwright_testkit::e2e::logins::{ask, log_in, save};
 use raftwright_testkit::e2e::{Cluster, Ended, TestDir, address_list, raft, run};
 use raftwright_testkit::in_project;
 
@@ -39,18 +36,6 @@ fn restore(members: usize, file: &[u8], options: &str) -> (Cluster, Vec<u16>) {
     cluster.start_all();
     cluster.leader();
     (cluster, http)
-}
-
-/// Downloads a snapshot as `etcdctl snapshot save` does. Returns the file and the revision from the
-/// response header.
-pub(crate) fn save(port: u16, token: &str) -> (Vec<u8>, Value) {
-    let lines = post(port, token, "maintenance/snapshot", "{}").lines();
-    let lines = lines.map(|line| line.expect("a line")).filter(|line| line.starts_with('{'));
-    let parts: Vec<Value> = lines.map(|line| serde_json::from_str(&line).expect("JSON")).collect();
-    let blob = |part: &Value| {
-        BASE64_STANDARD.decode(part["result"]["blob"].as_str().expect("a blob")).expect("base64")
-    };
-    (parts.iter().flat_map(blob).collect(), parts[0]["result"]["header"]["revision"].clone())
 }
 
 #[test]

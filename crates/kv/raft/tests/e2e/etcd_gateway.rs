@@ -8,11 +8,10 @@ use serde_json::{Value, json};
 use raftwright_testkit::e2e::etcd::{ask, start_raft};
 use raftwright_testkit::e2e::health::{metric, wait_for_metric};
 use raftwright_testkit::e2e::http2::{Http2, field};
-use raftwright_testkit::e2e::logins::{self, log_in};
+use raftwright_testkit::e2e::logins::{self, add_root_and_alice, log_in};
 use raftwright_testkit::e2e::{Cluster, TIMEOUT, TestDir, as_etcd, free_ports, http};
 
 use crate::etcd_flags::urls;
-use crate::etcd_logins::require_logins;
 
 /// Creates a watcher for the key `a`.
 const WATCH_A: &str = r#"{"create_request":{"key":"YQ=="}}"#;
@@ -218,7 +217,7 @@ fn an_unfinished_websocket_frame_counts_as_client_memory() {
 fn a_websocket_needs_a_token_and_the_right_origin() {
     let test_dir = TestDir::new();
     let (_server, port) = start_raft(&test_dir);
-    require_logins(port);
+    add_root_and_alice(port);
     let [root, alice] = ["root", "alice"].map(|name| log_in(port, name));
     logins::ask(port, &root, "kv/put", r#"{"key":"a"}"#);
     for (headers, is_allowed) in [

@@ -4,33 +4,14 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::start_raft;
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::logins::{ask, log_in};
+use raftwright_testkit::e2e::logins::{add_root_and_alice, ask, log_in};
 use raftwright_testkit::e2e::{Cluster, Signal, TestDir, raft, run, shell};
-
-/// Creates the users root and alice, and enables authentication. alice may read and write the keys
-/// under `b/`.
-pub(crate) fn require_logins(port: u16) {
-    for (path, request) in [
-        ("auth/user/add", r#"{"name":"root","password":"pw"}"#),
-        ("auth/user/grant", r#"{"user":"root","role":"root"}"#),
-        ("auth/role/add", r#"{"name":"app"}"#),
-        (
-            "auth/role/grant",
-            r#"{"name":"app","perm":{"permType":"READWRITE","key":"b/","range_end":"b0"}}"#,
-        ),
-        ("auth/user/add", r#"{"name":"alice","password":"pw"}"#),
-        ("auth/user/grant", r#"{"user":"alice","role":"app"}"#),
-        ("auth/enable", "{}"),
-    ] {
-        assert_eq!(ask(port, "", path, request).get("error"), None, "{path}");
-    }
-}
 
 #[test]
 fn a_user_cannot_list_renew_or_revoke_the_leases_of_other_users() {
     let test_dir = TestDir::new();
     let (_server, port) = start_raft(&test_dir);
-    require_logins(port);
+    add_root_and_alice(port);
     let [root, alice] = ["root", "alice"].map(|name| log_in(port, name));
     let is_denied = |path, request: &str| {
         let error = &ask(port, &alice, path, request)["error"];
@@ -54,7 +35,7 @@ fn tokens_from_a_member_stay_valid_only_if_issued_before_its_removal() {
     let ports = cluster.add_http_addresses();
     cluster.start_all();
     let (leaving, port) = (cluster.follower(), ports[cluster.leader()]);
-    require_logins(port);
+    add_root_and_alice(port);
     let read = |token: &str| ask(port, token, "kv/range", r#"{"key":"b/"}"#)["error"].clone();
     let old = log_in(ports[leaving], "root");
 

@@ -8,10 +8,8 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::backup::wait_for_index;
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::logins::{ask, log_in};
+use raftwright_testkit::e2e::logins::{add_root_and_alice, ask, log_in};
 use raftwright_testkit::e2e::{Cluster, Ended, append, raft, run};
-
-use crate::etcd_logins::require_logins;
 
 /// A cluster whose members serve etcd's API and back up to `target` in the test directory.
 struct Site {
@@ -98,7 +96,7 @@ const WHO: [&str; 5] = ["change", "key", "cause", "user", "address"];
 fn the_authors_are_replicated_and_survive_restarts_and_a_restore() {
     let mut site = Site::start(3);
     let (leader, follower) = (site.cluster.leader(), site.cluster.follower());
-    require_logins(site.http[leader]);
+    add_root_and_alice(site.http[leader]);
     let absent = 3 - leader - follower;
     site.cluster.servers[absent].kill();
     let port = site.http[follower];
@@ -166,7 +164,7 @@ fn only_an_administrator_learns_the_authors_in_the_console() {
     let revision = site.put("b/a", "1");
     site.delete_all();
     site.put("secret", "1");
-    require_logins(port);
+    add_root_and_alice(port);
     let history = |name, key| {
         let request = json!({ "key": key, "revisions": [revision] });
         ask(port, &log_in(port, name), "console/history", &request.to_string())

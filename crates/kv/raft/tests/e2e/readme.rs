@@ -53,8 +53,3 @@ fn the_commands_of_the_operations_guides_work_as_shown() {
     ]);
     assert!(entered >= 18, "the guides contain only {entered} commands");
 }
-
-#[test]
-fn the_command_that_opens_the_lessons_works_as_shown() {
-    assert!(follow("docs/learn/lessons.md") >= 1, "the page contains no command");
-}

@@ -13,11 +13,9 @@ use raftwright_store::{Command, Txn};
 use raftwright_testkit::e2e::etcd::{self, start_raft};
 use raftwright_testkit::e2e::http2::{Http2, field};
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::logins::{self, log_in};
+use raftwright_testkit::e2e::logins::{self, add_root_and_alice, log_in};
 use raftwright_testkit::e2e::{Cluster, Server, TIMEOUT, TestDir, free_ports, http, raft, run};
 use serde_json::{Value, json};
-
-use crate::etcd_logins::require_logins;
 
 fn top(test_dir: &TestDir, endpoints: &str, more: &[&str]) -> Value {
     let mut command =
@@ -193,7 +191,7 @@ fn hostile_keys_and_agents_neither_grow_the_report_nor_reach_the_terminal() {
 fn only_an_administrator_sees_the_load_and_it_names_the_users() {
     let test_dir = TestDir::new();
     let (server, port) = start_raft(&test_dir);
-    require_logins(port);
+    add_root_and_alice(port);
     let token = log_in(port, "alice");
     logins::ask(port, &token, "kv/put", r#"{"key":"b/a"}"#);
     logins::ask(port, &token, "kv/put", r#"{"key":"forbidden"}"#);

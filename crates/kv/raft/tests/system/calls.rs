@@ -1,6 +1,6 @@
 //! Injects faults into system calls, during startup and while clients write. Each call that
 //! modifies the disk either fails once, or the server is killed during it. Acknowledged data must
-//! survive.
+//! survive. Without `RAFT_TEST_FULL`, the fault hits only every third call.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -9,6 +9,7 @@ use raftwright_testkit::e2e::{
     Cluster, Load, Process, Seen, Server, TIMEOUT, TestDir, Tracer, address_list, agree, append,
     free_ports, require,
 };
+use raftwright_testkit::every;
 
 /// System calls that change the disk.
 const WRITES: &str = "pwritev,pwrite64";
@@ -88,7 +89,7 @@ fn sweep(calls: &str, fault: &str) -> Vec<Made> {
     require(&["strace"]);
     let mut cluster = Cluster::start(1);
     let load = Load::start(&cluster.running(), 2);
-    for number in 1..CALLS_MAX {
+    for number in every(3, 1..CALLS_MAX) {
         load.wait_for_more(2);
         cluster.servers[0].kill();
         let record = cluster.test_dir.record("strace");
@@ -125,7 +126,7 @@ fn first_starts(calls: &str) {
     require(&["strace"]);
     let test_dir = TestDir::new();
     let [port] = free_ports();
-    for number in 1..CALLS_MAX {
+    for number in every(3, 1..CALLS_MAX) {
         let dir = test_dir.join(format!("data-{number}"));
         let mut server = Server::with_dir(&address_list(&[port]), port, &dir);
         let fault = format!("{calls}:signal=KILL:when={number}");

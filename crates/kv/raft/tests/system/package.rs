@@ -10,7 +10,7 @@ use crate::install::follow_the_guide;
 use raftwright_testkit::e2e::{
     Process, Signal, TestDir, binary, clean, free_ports, require, require_root, run,
 };
-use raftwright_testkit::in_project;
+use raftwright_testkit::{in_project, is_full};
 
 /// Runs a command that must succeed, and returns its standard output.
 pub(crate) fn done(command: &mut Command) -> String {
@@ -20,14 +20,22 @@ pub(crate) fn done(command: &mut Command) -> String {
     out.trim_end().to_owned()
 }
 
+/// Returns a command for a script in `packaging/`. Compressing a test binary with xz takes minutes, so
+/// only a full run does that.
+fn packager(script: &str) -> Command {
+    let mut command = Command::new(in_project("packaging").join(script));
+    command.envs((!is_full()).then_some(("DPKG_DEB_COMPRESSOR_TYPE", "zstd")));
+    command
+}
+
 /// Builds the package of the binary under test in `folder`. Returns the package's path.
 fn build(folder: &Path) -> PathBuf {
-    done(Command::new(in_project("packaging/build-deb")).arg(binary()).arg(folder)).into()
+    done(packager("build-deb").arg(binary()).arg(folder)).into()
 }
 
 /// Builds the release files in a new directory, and checks the archive and the checksums.
 fn build_release(folder: &Path) {
-    done(Command::new(in_project("packaging/build-release")).arg(folder).arg(binary()));
+    done(packager("build-release").arg(folder).arg(binary()));
     let shell = |line| done(Command::new("sh").args(["-c", line]).current_dir(folder));
     assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 2);
     let version = shell("tar -xf raft-*.tar.gz && raft-*/raft --version");

@@ -26,3 +26,9 @@ fn the_commands_of_the_migration_guide_work_as_shown() {
     let entered = follow("docs/etcd/snapshots.md") + follow("docs/etcd/return.md");
     assert!(entered >= 19, "the guides contain only {entered} commands");
 }
+
+/// This needs no other program, but recording the lessons takes long in an unoptimized build.
+#[test]
+fn the_command_that_opens_the_lessons_works_as_shown() {
+    assert!(follow("docs/learn/lessons.md") >= 1, "the page contains no command");
+}

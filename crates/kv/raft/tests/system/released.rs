@@ -1,4 +1,4 @@
-//! Tests that this version can read the data directory and the backups of the previous release.
+//! Tests that this version can read the data directory and the backups of every release.
 //!
 //! At each release, the `record` script writes these files to a directory in `tests/released/`.
 //! The test also runs the script on the current version, to make sure that it keeps working.
@@ -16,19 +16,47 @@ use raftwright_testkit::e2e::{
 use raftwright_testkit::in_project;
 use raftwright_testkit::system::{require, search_path};
 
-/// Returns the directory of each release, and a directory that was just recorded with the current
-/// version.
-fn releases(test_dir: &TestDir) -> Vec<PathBuf> {
+/// Defines a module with a test for each kind of data of a release.
+macro_rules! release {
+    ($module:ident, $version:literal) => {
+        mod $module {
+            #[test]
+            fn data_directory() {
+                super::continue_in_data_directory(&super::released($version));
+            }
+
+            #[test]
+            fn saved_snapshot() {
+                super::restore(&super::released($version), "backup.snap");
+            }
+
+            #[test]
+            fn continuous_backup() {
+                super::restore(&super::released($version), "continuous");
+            }
+        }
+    };
+}
+
+release!(v0_5_0, "0.5.0");
+release!(v0_6_0, "0.6.0");
+release!(v0_7_0, "0.7.0");
+
+#[test]
+fn the_data_that_this_version_records_is_read() {
     require(&["curl"]);
-    let (released, own) = (in_project("crates/kv/raft/tests/released"), test_dir.join("own"));
-    let mut record = clean(released.join("record"));
+    let test_dir = TestDir::new();
+    let (mut record, own) = (clean(released("record")), test_dir.join("own"));
     record.arg(binary()).arg(&own).args(free_ports::<2>().map(|port| port.to_string()));
     record.env("PATH", search_path());
-    run(test_dir, record).exits(0);
+    run(&test_dir, record).exits(0);
+    continue_in_data_directory(&own);
+    restore(&own, "backup.snap");
+    restore(&own, "continuous");
+}
 
-    let entries = fs::read_dir(released).expect("a folder");
-    let paths = entries.map(|entry| entry.expect("an entry").path());
-    paths.filter(|path| path.is_dir()).chain([own]).collect()
+fn released(name: &str) -> PathBuf {
+    in_project("crates/kv/raft/tests/released").join(name)
 }
 
 /// Copies a data directory, and restores the file modes that git does not preserve.
@@ -83,6 +111,12 @@ impl<'a> Started<'a> {
         append(self.test_dir, "print", self.server.port);
         self.server.wait_shown("Logs [early message late message print]");
         assert_eq!(self.run("put beer cold").exits(0).out, "put at revision 12\n");
+        // A compaction does not wait for `finish-upgrade`.
+        let compacted =
+            ask(self.http, &log_in(self.http, "root"), "kv/compaction", r#"{"revision": 12}"#);
+        assert_eq!(compacted["header"]["revision"], "12", "{compacted}");
+        self.run("member finish-upgrade").exits(0);
+        self.run("verify").exits(0);
     }
 
     fn has_half(&self, name: &str, lease: u64, first_revision: u64) {
@@ -116,16 +150,6 @@ impl<'a> Started<'a> {
     }
 }
 
-#[test]
-fn the_data_of_each_release_is_read() {
-    let test_dir = TestDir::new();
-    for release in releases(&test_dir) {
-        continue_in_data_directory(&release);
-        restore(&release, "backup.snap");
-        restore(&release, "continuous");
-    }
-}
-
 fn continue_in_data_directory(release: &Path) {
     let test_dir = TestDir::new();
     let dir = test_dir.join("data");
@@ -145,6 +169,8 @@ fn restore(release: &Path, source: &str) {
     restore.arg(format!(":{}", ports[0])).arg("--data-dir").arg(&dir);
     restore.arg("--backup-key").arg(key).arg(release.join(source));
     let notes = run(&test_dir, restore).exits(0).err;
-    assert_eq!(notes.contains("finishes the upgrade"), release.ends_with("0.6.0"), "{notes}");
+    assert!(!notes.contains("mismatch"), "{notes}");
+    let has_format_3 = release.ends_with("0.5.0") || release.ends_with("0.6.0");
+    assert_eq!(notes.contains("finishes the upgrade"), has_format_3, "{notes}");
     Started::new(&test_dir, ports, &dir).has_everything();
 }

@@ -12,10 +12,10 @@ impl fmt::Display for Command {
         match self {
             Self::Message(text) => f.write_str(&String::from_utf8_lossy(text)),
             Self::Txn(txn) => txn.fmt(f),
-            Self::GrantLease { id, ttl_ms } => {
+            Self::GrantLease { id, ttl_ms } | Self::GrantFixedLease { id, ttl_ms } => {
                 write!(f, "grant lease {id:x} for {ttl_ms} ms")
             }
-            Self::RenewLeases(ids) => {
+            Self::RenewLeases(ids) | Self::RenewFixedLeases(ids) => {
                 write!(f, "renew leases {}", hex(ids))
             }
             Self::TimeToLive(ids) => write!(f, "read the TTL of leases {}", hex(ids)),

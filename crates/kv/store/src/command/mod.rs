@@ -35,7 +35,11 @@ pub const TIMER_FORMAT: u8 = 6;
 pub const COMPACT_FORMAT: u8 = 7;
 const COMPACT_KIND: u8 = 11;
 
-/// Version of the store's command set. Version 1 has added [`COMPACT_FORMAT`].
+/// Second bytes of [`Command::GrantFixedLease`] and [`Command::RenewFixedLeases`].
+pub(crate) const GRANT_FIXED_KIND: u8 = 0;
+pub(crate) const RENEW_FIXED_KIND: u8 = 1;
+
+/// Version of the store's command set. From version 1 on, the store records authors.
 ///
 /// A release that adds a command must increase this version, and return it for the new command from
 /// `StateMachine::needed_version`. The leader then rejects the new command until an operator has
@@ -73,12 +77,19 @@ pub enum Command {
     TimeToLive(Vec<u64>),
     /// The leader's decision that these leases have expired.
     ExpireLeases(Vec<u64>),
+    /// The grant in the logs of version 0.5.0, which fixes the expiry time. No leader admits it.
+    GrantFixedLease {
+        /// ID of the lease.
+        id: u64,
+        /// Time to live in milliseconds.
+        ttl_ms: u64,
+    },
+    /// The renewal in the logs of version 0.5.0. No leader admits it.
+    RenewFixedLeases(Vec<u64>),
     /// Revokes a lease immediately.
     RevokeLease(u64),
     /// Compacts the history at this revision, as etcd does. The revision can still be read, and its
     /// changes can still be watched, but the records that they replaced are dropped.
-    ///
-    /// Above revision 2, this needs commands version 1. See [`Self::compaction`].
     Compact(u64),
     /// Drops the history up to and including this revision, so that the next revision counts as
     /// the compacted one. Unlike [`Self::Compact`], this can free the tombstones of the newest
@@ -108,18 +119,6 @@ pub fn message(text: &[u8]) -> Bytes {
 }
 
 impl Command {
-    /// Returns the command that compacts at `revision` in a cluster with this commands version.
-    ///
-    /// In version 0, clients see the same history, but the records that `revision` has replaced
-    /// still take space.
-    #[must_use]
-    pub const fn compaction(revision: u64, commands_version: u32) -> Self {
-        if commands_version == 0 && revision > 2 {
-            return Self::DiscardHistory(revision - 1);
-        }
-        Self::Compact(revision)
-    }
-
     /// Encodes the command.
     #[must_use]
     pub fn encode(&self) -> Bytes {
@@ -127,6 +126,10 @@ impl Command {
             Self::Message(text) => message(text),
             // An invalid transaction is rejected when it is decoded.
             Self::Txn(txn) => encode_txn_command(txn, txn.check_keys().unwrap_or(TXN_FORMAT)),
+            Self::GrantFixedLease { id, ttl_ms } => {
+                encode_numbers(GRANT_FIXED_KIND, &[*id, *ttl_ms])
+            }
+            Self::RenewFixedLeases(ids) => encode_numbers(RENEW_FIXED_KIND, ids),
             Self::RevokeLease(id) => encode_numbers(2, &[*id]),
             Self::DiscardHistory(revision) => encode_numbers(3, &[*revision]),
             Self::Compact(revision @ ..=2) => encode_numbers(4, &[*revision]),
@@ -169,6 +172,8 @@ impl Command {
         reader.end()?;
         Ok(match (kind, &*numbers) {
             _ if format != format_of(kind) => return Err(StoreRejection::Malformed),
+            (GRANT_FIXED_KIND, &[id, ttl_ms]) if id > 0 => Self::GrantFixedLease { id, ttl_ms },
+            (RENEW_FIXED_KIND, _) => Self::RenewFixedLeases(numbers),
             (2, &[id]) => Self::RevokeLease(id),
             (3, &[revision]) => Self::DiscardHistory(revision),
             (4, &[revision @ 1..=2]) => Self::Compact(revision),

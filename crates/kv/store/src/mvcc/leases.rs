@@ -70,6 +70,15 @@ struct Timers {
 /// Memory overhead of each key in a lease's key set, in bytes.
 const KEY_OVERHEAD: u64 = 64;
 
+/// What a logged grant or renewal does to the expiry of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Expiry {
+    /// The leader times the lease from now on.
+    Timed,
+    /// The lease keeps a fixed expiry time, as in the logs of version 0.5.0.
+    Fixed,
+}
+
 /// A lease and its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {

@@ -118,6 +118,7 @@ use flusher::Flusher;
 pub use history::KeyChange;
 use history::{Replaced, history_bytes};
 use layers::Layers;
+pub(crate) use leases::Expiry;
 use leases::SharedLeases;
 pub use leases::{Lease, Leases};
 use record::NO_LEASE;
@@ -270,11 +271,19 @@ impl MvccMap {
     }
 
     /// Creates a lease that expires `ttl_ms` after the cluster time `now`.
-    pub(crate) fn grant_lease(&mut self, id: u64, ttl_ms: u64, now: u64) -> StoreAnswer {
+    pub(crate) fn grant_lease(
+        &mut self,
+        id: u64,
+        ttl_ms: u64,
+        now: u64,
+        expiry: Expiry,
+    ) -> StoreAnswer {
         let mut leases = self.leases.write();
         match leases.grant(id, ttl_ms, now.saturating_add(ttl_ms)) {
             Ok(()) => {
-                leases.start_timer(id);
+                if expiry == Expiry::Timed {
+                    leases.start_timer(id);
+                }
                 self.activity.leases_granted += 1;
                 StoreAnswer::Changed { revision: self.revision }
             }
@@ -284,11 +293,13 @@ impl MvccMap {
 
     /// Renews leases at the cluster time `now`. The response has the TTL of each lease, or 0 if the
     /// lease does not exist.
-    pub(crate) fn renew_leases(&mut self, ids: &[u64], now: u64) -> StoreAnswer {
+    pub(crate) fn renew_leases(&mut self, ids: &[u64], now: u64, expiry: Expiry) -> StoreAnswer {
         let mut leases = self.leases.write();
         let ttls_ms: Vec<u64> = ids.iter().map(|id| leases.renew(*id, now)).collect();
-        for id in ids {
-            leases.start_timer(*id);
+        if expiry == Expiry::Timed {
+            for id in ids {
+                leases.start_timer(*id);
+            }
         }
         StoreAnswer::Renewed { revision: self.revision, ttls_ms }
     }

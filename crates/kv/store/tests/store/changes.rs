@@ -8,10 +8,11 @@ use raftwright_store::watcher::{
 };
 use raftwright_store::{
     Command, KeyChange, Keys, Query, Range, ReadError, ReadMode, Record, StorageOptions, Store,
-    StoreAnswer, StoreRejection, Txn, TxnOp,
+    StoreAnswer, Txn, TxnOp,
 };
 
 use crate::support::chance::Chance;
+use crate::support::changes::changes_of;
 use crate::support::member::Member;
 
 /// No cache, so every page that is read counts as a miss.
@@ -274,27 +275,5 @@ fn a_block_serves_only_the_watchers_that_it_covers() {
         let selection = WatchFilter { has_previous, ..WatchFilter::of(keys) };
         let served = past.read(&selection, after, usize::MAX).map(|batch| events(batch.0));
         assert_eq!(served, is_served.then(|| expected(&history, &selection, after)));
-    }
-}
-
-/// Returns the first batch of whole revisions that change `keys` after the revision `after`, and the
-/// revision up to which it is complete.
-pub(crate) fn changes_of(
-    store: &Store,
-    keys: &Keys,
-    after: u64,
-) -> Result<(Vec<KeyChange>, u64), StoreRejection> {
-    let view = store.changes_view(after)?;
-    let selection = WatchFilter { has_previous: true, ..WatchFilter::of(keys.clone()) };
-    let mut reader = ChangeReader::new(&selection, after);
-    let mut changes = Vec::new();
-    loop {
-        let batch = reader.read(&view, ChangeLimits::of_bytes(usize::MAX), ReadMode::Blocking)?;
-        let is_whole = batch.is_whole();
-        changes.extend(batch.changes);
-        reader = batch.rest;
-        if is_whole && (!changes.is_empty() || reader.after() >= view.revision()) {
-            return Ok((changes, reader.after().max(after)));
-        }
     }
 }

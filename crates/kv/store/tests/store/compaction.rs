@@ -1,13 +1,13 @@
 //! Tests that a compaction keeps and frees what etcd's does, at and around the compacted revision.
 
-use raftwright_replica::{Maintenance, StateMachine, Term};
+use raftwright_replica::StateMachine;
 use raftwright_store::watcher::compacted_revision;
 use raftwright_store::{
     Command, Keys, Limits, MapImport, Query, Range, RecordMeta, Retention, Store, StoreAnswer, Txn,
     TxnOp,
 };
 
-use crate::changes::changes_of;
+use crate::support::changes::changes_of;
 use crate::support::member::{Member, TINY};
 use crate::support::{saved, try_apply};
 
@@ -92,18 +92,6 @@ fn an_import_keeps_the_events_of_the_compacted_revision() {
     let store = import.finish().expect("no error");
     assert_eq!((store.revision(), compacted_revision(&store)), (5, 5));
     assert_eq!(events(&store, &Keys::ALL), [("a".to_owned(), 2), ("b".to_owned(), 0)]);
-}
-
-#[test]
-fn before_the_upgrade_is_finished_the_leader_proposes_only_the_old_command() {
-    let mut store = Store::new(Limits { history: Retention::of_age(0), ..Limits::default() });
-    for _ in 0..3 {
-        try_apply(&mut store, &Command::from(Txn::put("a", "")).encode()).expect("no error");
-    }
-    for (version, expected) in [(0, Command::DiscardHistory(3)), (1, Command::Compact(4))] {
-        let proposal = store.leader_proposal(Term(1), 0, version).expect("a compaction");
-        assert_eq!((Store::needed_version(&proposal), proposal), (version, expected.encode()));
-    }
 }
 
 #[test]

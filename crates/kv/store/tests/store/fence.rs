@@ -24,12 +24,12 @@ fn a_fenced_store_rejects_all_changes() {
     for command in [put, delete, grant(6), Command::RevokeLease(5), Command::DiscardHistory(2)] {
         assert_eq!(run(store, &command), StoreAnswer::Rejected(StoreRejection::Fenced));
     }
-    assert_eq!((store.next_wake(), store.leader_proposal(Term(9), 99, 1)), (None, None));
+    assert_eq!((store.next_wake(), store.leader_proposal(Term(9), 99)), (None, None));
     assert!(store.admits(&message(b"beer"), 0).is_err());
     let renewed = run(store, &Command::RenewLeases(vec![5]));
     assert_eq!(renewed, StoreAnswer::Renewed { revision: 1, ttls_ms: vec![10] });
     run(store, &fence(2, false));
-    assert!(store.next_wake().is_some() && store.leader_proposal(Term(9), 99, 1).is_some());
+    assert!(store.next_wake().is_some() && store.leader_proposal(Term(9), 99).is_some());
 }
 
 #[test]

@@ -7,7 +7,7 @@ use raftwright_replica::{Admission, Entry, Maintenance, NotAdmitted, StateMachin
 use raftwright_store::watcher::{WatchFilter, compacted_revision};
 use raftwright_store::{Command, Keys, Limits, Query, Retention, Storage, Store, StoreAnswer, Txn};
 
-use crate::changes::changes_of;
+use crate::support::changes::changes_of;
 use crate::support::saved;
 
 const MINUTE: u64 = 60_000;
@@ -29,15 +29,11 @@ fn put(key: &'static str, bytes: usize) -> Bytes {
 
 /// Applies the compaction that a leader would propose at `time_ms`. Returns `true` if one was due.
 fn lead(store: &mut Store, time_ms: u64) -> bool {
-    let Some(compaction) = store.leader_proposal(raftwright_replica::Term(1), time_ms, 1) else {
+    let Some(compaction) = store.leader_proposal(raftwright_replica::Term(1), time_ms) else {
         return false;
     };
     apply(store, time_ms, compaction);
-    assert_eq!(
-        store.leader_proposal(raftwright_replica::Term(1), time_ms, 1),
-        None,
-        "one is enough"
-    );
+    assert_eq!(store.leader_proposal(raftwright_replica::Term(1), time_ms), None, "one is enough");
     true
 }
 

@@ -2,16 +2,14 @@
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_replica::{
-    Admission, Authorization, Entry, LeaseRequest, Maintenance, Permissions, StateMachine, Term,
-};
+use raftwright_replica::{Admission, Entry, LeaseRequest, Maintenance, StateMachine, Term};
 use raftwright_store::{
     Command, Compare, CompareOp, Done, Keys, LARGE_OPS_MAX, Limits, Only, Query, Range, Store,
     StoreAnswer, StoreRejection, Test, Txn, TxnOp,
 };
 
-use crate::changes::changes_of;
 use crate::support;
+use crate::support::changes::changes_of;
 
 /// Applies a command at the given cluster time.
 fn at(store: &mut Store, time_ms: u64, command: Command) -> StoreAnswer {
@@ -83,7 +81,7 @@ fn the_keys_of_a_lease_are_deleted_when_it_expires() {
 }
 
 fn proposal(store: &Store, term: u64, time_ms: u64) -> Option<Command> {
-    Some(Command::decode(&store.leader_proposal(Term(term), time_ms, 1)?).expect("a command"))
+    Some(Command::decode(&store.leader_proposal(Term(term), time_ms)?).expect("a command"))
 }
 
 /// Returns the remaining time of lease 7, if the leader answers from its memory.
@@ -267,17 +265,21 @@ fn leases_count_toward_the_quota() {
     assert!(admits(&store, grant(12)));
 }
 
-/// Another release has applied such a command, so skipping it would make the state diverge.
 #[test]
-fn a_retired_command_is_not_admitted_and_never_skipped() {
-    let grant = Command::GrantLease { id: 7, ttl_ms: 1000 }.encode();
-    for start in [[3, 0], [3, 1], [4, 0]] {
-        let (mut store, command) = (Store::default(), [&start, &grant[2..]].concat().into());
-        assert!(store.admits(&command, 0).is_err());
-        let user = Permissions::default();
-        assert!(store.permits(&user, &command));
-        let error = support::try_apply(&mut store, &command).expect_err("refused");
-        assert_eq!(error.kind(), std::io::ErrorKind::Unsupported);
-        assert!(error.to_string().contains("etcdctl snapshot save"), "{error}");
+fn the_lease_commands_of_version_0_5_0_are_applied_but_not_admitted() {
+    let mut store = Store::default();
+    let grant = Command::GrantFixedLease { id: 7, ttl_ms: 1000 };
+    let renewal = Command::RenewFixedLeases(vec![7, 8]);
+    for command in [&grant, &renewal] {
+        assert!(store.admits(&command.encode(), 0).is_err());
     }
+    assert_eq!(at(&mut store, 100, grant), StoreAnswer::Changed { revision: 1 });
+    assert_eq!(store.next_wake(), Some(1100));
+    at(&mut store, 200, ops(vec![update("a", Some("1"), Some(7))]));
+    let renewed = StoreAnswer::Renewed { revision: 2, ttls_ms: vec![1000, 0] };
+    assert_eq!(at(&mut store, 900, renewal), renewed);
+    wake(&mut store, 1899);
+    assert_eq!(contents(&store), [row("a", "1", 7)]);
+    wake(&mut store, 1900);
+    assert_eq!((contents(&store), store.next_wake()), (Vec::new(), None));
 }

@@ -64,7 +64,10 @@ fn random_command(chance: &mut Chance, store: &Store) -> Bytes {
     let command = match chance.below(32) {
         0 => Command::GrantLease { id, ttl_ms: (20 + chance.below(300)) * COMMAND_MS },
         1 if chance.below(3) == 0 => Command::RevokeLease(id),
-        1 => Command::compaction(revision - chance.below(revision.min(8)), revision as u32 % 2),
+        1 if revision.is_multiple_of(2) => {
+            Command::DiscardHistory(revision - 1 - chance.below(revision.min(8)))
+        }
+        1 => Command::Compact(revision - chance.below(revision.min(8))),
         2..5 => {
             let value = (chance.below(3) > 0).then(|| chance.value());
             let lease = (chance.below(3) > 0).then_some(id);

@@ -40,6 +40,8 @@ pub const NEW_MEMBER_DIR: &str = "member.new";
 const SWAPPING_DIR: &str = "member.swapping";
 /// Prefix of the names of [`Staging`] directories.
 const STAGING_PREFIX: &str = "member.making-";
+/// The staging directory of an import by version 0.5.0.
+const FORMER_STAGING_DIR: &str = "member.importing";
 /// The subdirectory of `member/` that keeps the old files after a recovery.
 pub const BEFORE_RECOVERY: &str = "before-recovery";
 
@@ -134,14 +136,28 @@ fn has_member_files(dir: &Path) -> bool {
 /// changing anything.
 ///
 /// # Errors
-/// Only [`OpenError::UnknownFormat`] and [`OpenError::TooOld`]. Other problems are reported when the
+/// Only [`OpenError::UnknownFormat`] and [`OpenError::OldMarker`]. Other problems are reported when the
 /// directory is opened.
 pub fn reject_unknown_format(dir: &Path) -> Result<(), OpenError> {
     // Ignoring these files would return a stopped member to service, or create an empty cluster.
-    for file in [member_dir(dir).join("FENCED"), dir.join("member.etcd/JOIN")] {
+    let markers = [
+        (
+            member_dir(dir).join("FENCED"),
+            "version 0.5.0 has stopped this member, because another cluster had a member at its address",
+            "if that cluster is obsolete or unrelated, remove the file",
+        ),
+        (
+            dir.join("member.etcd/JOIN"),
+            "version 0.5.0 has set etcd's files aside to join a cluster that had imported without \
+             this member, and later versions cannot resume that",
+            "move member.etcd out of the data directory, and start this server with \
+             --initial-cluster-state existing and an --initial-cluster that lists all members",
+        ),
+    ];
+    for (file, what, remedy) in markers {
         // If the directory cannot be examined, opening it reports why.
         if file.exists() {
-            return Err(OpenError::TooOld { file });
+            return Err(OpenError::OldMarker { file, what, remedy });
         }
     }
     // Check `member.new` too, because an interrupted import would resume with the files there.
@@ -275,7 +291,7 @@ pub fn discard_abandoned_files(dir: &Path) {
 
 fn try_discard_abandoned_files(dir: &Path) -> io::Result<()> {
     for name in RealDisk::open_read_only(dir)?.list(".")? {
-        if name.starts_with(STAGING_PREFIX) {
+        if name.starts_with(STAGING_PREFIX) || name == FORMER_STAGING_DIR {
             let lock = File::open(dir.join(&name))?;
             // Only the lock proves that the directory's process is gone.
             if lock.try_lock().is_ok() {
@@ -345,7 +361,7 @@ mod tests {
     fn unfinished_files_are_deleted_unless_their_process_is_alive() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path();
-        for name in ["member.making-7/NODE", "member.new/NODE"] {
+        for name in ["member.making-7/NODE", "member.importing/db", "member.new/NODE"] {
             create(dir, name, "");
         }
         settle(dir).unwrap();

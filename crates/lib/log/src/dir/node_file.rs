@@ -70,9 +70,6 @@ pub struct Lineage {
     /// ID of the cluster in whose favor version 0.6.0 has taken this member out of service for good.
     /// Later versions only preserve and obey this mark.
     pub superseded_by: Option<u128>,
-    /// The date that version 0.6.0 has recorded when this cluster began to serve. Later versions do not
-    /// use it, but after a rollback a member without one would yield to its cluster's predecessor.
-    pub in_service_since: Option<u64>,
 }
 
 impl Lineage {
@@ -193,9 +190,6 @@ impl NodeFile {
                 let sign = if identity.lineage.replaced.contains(cluster) { "+" } else { "" };
                 line("predecessor", format!("{sign}{cluster:032x}"));
             }
-            if let Some(date) = identity.lineage.in_service_since {
-                line("in-service-since", date.to_string());
-            }
             if let Some(cluster) = identity.lineage.superseded_by {
                 line("superseded-by", format!("{cluster:032x}"));
             }
@@ -312,10 +306,8 @@ impl<'a> NodeFileLines<'a> {
         while let Some(value) = self.optional_value("predecessor") {
             lineage.add(hex(value)?, value.starts_with('+'));
         }
-        if let Some(date) = self.optional_value("in-service-since") {
-            let invalid = |_| NodeFileError::Corrupt(format!("invalid date {date:?}"));
-            lineage.in_service_since = Some(date.parse().map_err(invalid)?);
-        }
+        // Versions 0.6.0 and 0.7.0 have written this line, which has no effect.
+        self.optional_value("in-service-since");
         lineage.superseded_by = self.optional_value("superseded-by").map(hex).transpose()?;
         Ok(lineage)
     }
@@ -373,7 +365,6 @@ mod tests {
                 predecessors: vec![7, 5],
                 replaced: vec![7],
                 superseded_by: Some(8),
-                in_service_since: Some(9),
             },
         }
     }
@@ -389,12 +380,12 @@ mod tests {
     }
 
     #[test]
-    fn the_lineage_of_the_previous_version_is_read_and_replaces_nothing() {
+    fn the_lineage_of_version_0_6_0_is_read_and_replaces_nothing() {
         let text = named(NodeState::Member(identity()), 3).encode().unwrap();
         let (body, _) = text.split_once("checksum ").unwrap();
-        assert!(body.contains("in-service-since 9\nsuperseded-by"), "{body}");
         assert!(body.contains("\nformat 4\n"), "version 0.6.0 must refuse a replacement: {body}");
         let body = body.replace('+', "").replace("format 4", "format 3");
+        let body = body.replace("superseded-by", "in-service-since 9\nsuperseded-by");
         let old = format!("{body}checksum {:08x}\n", crc32c::crc32c(body.as_bytes()));
         let mut expected = identity();
         expected.lineage.replaced.clear();

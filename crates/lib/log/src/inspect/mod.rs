@@ -187,6 +187,24 @@ pub fn inspect_without_node(
     inspect_with(disk, infer_identity, progress)
 }
 
+/// Returns the first entry in the oldest segment that has one, without reading the rest of the log.
+/// A later truncation may have removed that entry.
+pub fn first_entry(disk: &dyn Disk) -> Result<Option<Entry>, InspectError> {
+    let (MemberIdentity { cluster, incarnation, .. }, _, NodeFile { has_database, epoch, .. }) =
+        read_identity(disk)?;
+    let found = find_segments(disk, &LogOwner { cluster, incarnation, epoch, has_database })?;
+    for (file, header) in found.segment_headers() {
+        let (mut scan, mut offset) = (SegmentScan::new(disk, file, header), DATA_OFFSET);
+        while let Ok(Block { header, body, .. }) = scan.read_block_at(offset)? {
+            if header.flags.has(Flags::ENTRIES) {
+                return Ok(decode_entries(&body).unwrap_or_default().into_iter().next());
+            }
+            offset += header.bytes();
+        }
+    }
+    Ok(None)
+}
+
 /// A member's identity, the index at which it was removed (if it was), and its whole file `NODE`.
 type FoundIdentity = (MemberIdentity, Option<Index>, NodeFile);
 

@@ -84,7 +84,7 @@ fn acknowledged_data_survives_many_crashes_and_failed_syncs() {
         Err(_) if raftwright_testkit::is_long() => {
             raftwright_testkit::seeds(1000).map(|seed| seed + 1).collect()
         }
-        Err(_) => (1..=40).collect::<Vec<u64>>(),
+        Err(_) => (1..=raftwright_testkit::sample(40)).collect::<Vec<u64>>(),
     };
     for seed in seeds {
         println!(

@@ -42,7 +42,8 @@ use raftwright_core::{Index, Membership, NodeId};
 use raftwright_log::{Boot, Lineage, PeerBoot};
 
 use crate::credential::{Credential, LACKS_SECRET};
-use crate::format::{FORMAT_NEWEST, FORMAT_OLDEST, commands_version, library_format};
+use crate::format::{FORMAT_NEWEST, commands_version, library_format};
+use crate::previous_release::{self, FORMAT_PREVIOUS, oldest_written};
 use crate::status::MembershipState;
 
 pub use crate::rejected::{HelloReason, HelloRejected};
@@ -244,6 +245,7 @@ fn check_dialler(
     {
         return Err(HelloReason::Replaced { by });
     }
+    previous_release::check_peer(known, hello)?;
     // Members must support the cluster's current format version. Clients and bootstrapping servers
     // may be older.
     let ours = known.formats.versions_for_role(role);
@@ -346,15 +348,17 @@ pub fn contains_start(earlier: &[Boot], start: Boot) -> Option<bool> {
 
 impl Protocols {
     /// The format versions that this library supports.
-    pub const OURS: Self = Self { min: FORMAT_OLDEST, max: FORMAT_NEWEST };
+    pub const OURS: Self = Self { min: FORMAT_PREVIOUS, max: FORMAT_NEWEST };
 
-    /// Returns the protocol versions that are allowed for a connection with this role. `self` is
-    /// the range that is allowed for peers.
+    /// Returns the protocol versions that are allowed for a connection with this role. `self` reaches
+    /// from the cluster's version to the newest one that this server supports.
     #[must_use]
     pub const fn versions_for_role(self, role: Role) -> Self {
         match role {
-            Role::Client | Role::InitialMember => Self { min: FORMAT_OLDEST, ..self },
-            Role::Peer | Role::Admission | Role::Snapshot => self,
+            Role::Client | Role::InitialMember => Self { min: FORMAT_PREVIOUS, ..self },
+            Role::Peer | Role::Admission | Role::Snapshot => {
+                Self { min: oldest_written(self.min), ..self }
+            }
         }
     }
 

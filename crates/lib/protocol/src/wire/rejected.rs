@@ -25,11 +25,9 @@ impl From<&HelloRejected> for pb::Rejected {
                 HelloReasonBody::IncarnationMismatch(encode_u128(known))
             }
             HelloReason::NotAtAddress(found) => HelloReasonBody::NotAtAddress(found),
-            HelloReason::Replaced { by } => HelloReasonBody::Replaced(pb::Replaced {
-                by: encode_u128(by),
-                is_final: true,
-                is_explicit: true,
-            }),
+            HelloReason::Replaced { by } => {
+                HelloReasonBody::Replaced(pb::Replaced { by: encode_u128(by), is_explicit: true })
+            }
             HelloReason::New => HelloReasonBody::New(Empty {}),
             HelloReason::AcceptorRemoved { at } => HelloReasonBody::AcceptorRemoved(at.0),
             HelloReason::Invalid(what) => HelloReasonBody::Invalid(what),
@@ -65,7 +63,7 @@ pub(super) fn decode_rejected(fields: Fields, body: Bytes) -> Decoded<HelloRejec
             HelloReason::IncarnationMismatch { known: fields.decode_u128(&known)? }
         }
         HelloReasonBody::NotAtAddress(found) => HelloReason::NotAtAddress(found),
-        HelloReasonBody::Replaced(pb::Replaced { by, is_explicit: true, .. }) => {
+        HelloReasonBody::Replaced(pb::Replaced { by, is_explicit: true }) => {
             HelloReason::Replaced { by: fields.decode_u128(&by)? }
         }
         HelloReasonBody::Replaced(_) => HelloReason::WrongCluster,

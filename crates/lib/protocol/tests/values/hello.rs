@@ -139,7 +139,7 @@ fn the_newest_common_protocol_version_is_used() {
     assert_eq!(
         server().text(&unknown_peer),
         ":9992 (n2) rejected :9991 (n1): it supports protocol version 5 to 6, but :9992 (n2) \
-         supports 3 to 4"
+         supports 4"
     );
 }
 
@@ -166,6 +166,27 @@ fn an_upgraded_cluster_rejects_members_with_an_older_version() {
     // Clients and initial members may use an older version.
     assert_eq!(upgraded.judge(&hello(Role::Client)), Ok(()));
     assert_eq!(upgraded.judge(&hello(Role::InitialMember)), Ok(()));
+}
+
+#[test]
+fn an_older_release_is_a_peer_only_after_a_finished_upgrade_to_the_previous_one() {
+    let since = |min| Protocols { min, max: FORMAT_NEWEST };
+    let judge = |ours, role, protocol| {
+        Server { formats: since(ours), ..server() }
+            .judge(&Hello { protocol, ..hello(role, party(1)) })
+    };
+    for role in [Role::Peer, Role::Snapshot] {
+        for theirs in [Protocols { min: 3, max: 3 }, Protocols { min: 3, max: 4 }] {
+            let verdict = judge(3, role, theirs);
+            let Err(HelloReason::Invalid(why)) = verdict else { panic!("{verdict:?}") };
+            assert!(why.contains("finish-upgrade") && why.contains("restart all members"), "{why}");
+        }
+        assert_eq!(judge(3, role, since(3).versions_for_role(role)), Ok(()), "this release");
+        assert_eq!(judge(4, role, Protocols { min: 3, max: 4 }), Ok(()), "a member that lags");
+    }
+    for role in [Role::Client, Role::Admission] {
+        assert_eq!(judge(3, role, Protocols { min: 3, max: 4 }), Ok(()), "{role:?}");
+    }
 }
 
 #[test]

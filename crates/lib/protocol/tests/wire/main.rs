@@ -53,20 +53,17 @@ fn the_bytes_never_change() {
     assert_eq!(found.lines().count(), golden.lines().count());
 }
 
-/// `wire_previous.txt` has the golden lines of the previous release that this one no longer writes.
+/// `wire_previous.txt` has golden lines that this release no longer writes. Version 0.6.0 decides by
+/// itself that its cluster replaces another, and must not stop this one.
 #[test]
-fn the_frames_of_the_previous_release_are_read_but_replace_no_cluster() {
+fn only_a_replacement_that_an_operator_has_asked_for_is_obeyed() {
     for line in include_str!("../wire_previous.txt").lines() {
         let (name, text) = line.split_once(": ").expect("a name");
         let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).expect("hexadecimal digits");
         let bytes: Vec<u8> = (0..text.len()).step_by(2).map(byte).collect();
-        let lineage = match decode(&bytes) {
-            Ok(Some(Frame::Hello(hello))) => hello.from.lineage,
-            Ok(Some(Frame::Admit(admit))) => admit.lineage,
-            Ok(Some(Frame::Rejected(it))) if it.reason == HelloReason::WrongCluster => continue,
-            other => panic!("{name}: {other:?}"),
-        };
-        assert_eq!((lineage.predecessors, lineage.replaced), (vec![0xc0, 0xbf], vec![]), "{name}");
+        let Ok(Some(Frame::Rejected(rejected))) = decode(&bytes) else { panic!("{name}") };
+        let is_obeyed = matches!(rejected.reason, HelloReason::Replaced { .. });
+        assert_eq!(is_obeyed, name == "replaced by 0.7.0", "{name}");
     }
 }
 

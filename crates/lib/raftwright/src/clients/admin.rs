@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use raftwright_core::LogId;
 use raftwright_protocol::client_core::{ClientError, Op, OpId, Success};
-use raftwright_protocol::format::{commands_version, has_format_4};
+use raftwright_protocol::format::commands_version;
 use raftwright_protocol::verification::Verification;
 use raftwright_protocol::{
-    Address, Answer, Changed, ClientId, MemberChange, MemberName, NodeStatus, Reason, Request,
+    Address, Answer, Changed, ClientId, MemberChange, MemberName, NodeStatus, Request,
     RequestToken, UserId, WriteResult,
 };
 use raftwright_replica::server::{LocalClient, Operation};
@@ -264,15 +264,10 @@ impl Admin {
     /// Fails if a member is disconnected or still runs an older release. The error names that
     /// member.
     pub fn finish_upgrade(&self) -> Pending<u32> {
-        self.send(Request::FinishUpgrade, |success| match success.answer {
-            // A leader with version 0.6.0 finds nothing to do, and reports a success.
-            Answer::UpgradeFinished { format } if !has_format_4(format) => {
-                let why = "the leader runs an older version; upgrade it first";
-                Err(ClientError::rejected(Reason::Invalid(why.into())))
-            }
-            Answer::UpgradeFinished { format } => Ok(commands_version(format)),
-            _ => Err(super::pending::unexpected_answer()),
-        })
+        self.send(
+            Request::FinishUpgrade,
+            take!(Answer::UpgradeFinished { format } => commands_version(format)),
+        )
     }
 
     /// Creates a handle that passes its operations to `submit`.

@@ -117,7 +117,7 @@ impl DiskStateMachine for JobsOnDisk {
 
 impl Maintenance for Jobs {
     /// Proposes a command that cannot be encoded whenever the cost is negative.
-    fn leader_proposal(&self, _: raftwright::Term, _time_ms: u64, _: u32) -> Option<Command> {
+    fn leader_proposal(&self, _: raftwright::Term, _time_ms: u64) -> Option<Command> {
         (self.cost < 0.0).then_some(Command::Charge(f64::NAN))
     }
 }

@@ -1,17 +1,19 @@
 //! Tests application-defined state machines: their commands and reads on real nodes, and the
-//! `testing` module. Also covers a node's budget and metrics.
+//! `testing` module. Also covers a node's connections, members, budget and metrics.
 
 mod backup;
 mod budget;
 mod check;
 mod cluster;
 mod commands;
+mod connections;
 mod encoding;
 mod feed;
 mod idempotency;
 mod json;
 mod leases;
 mod limits;
+mod members;
 mod metrics;
 mod on_disk;
 mod pipeline;

@@ -121,7 +121,7 @@ pub use ready::{
 };
 pub use repair::digest::Divergence;
 pub(crate) use report::known_members;
-pub use snapshot::frozen_state::{FrozenState, decode_configuration};
+pub use snapshot::frozen_state::{FrozenState, decode_configuration, predates_format_4};
 pub(crate) use snapshot::frozen_state::{decode_state_machine_name, decode_superseded};
 pub use snapshot::lifecycle::{Compaction, SnapshotLimits};
 pub(crate) use start::hash_mismatch_at;

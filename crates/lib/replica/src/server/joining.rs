@@ -670,7 +670,7 @@ impl Joining {
     /// Handles a leader's message that this server is now a member. The message is ignored if it
     /// comes from the wrong cluster, is meant for another data directory, reuses an ID, or predates
     /// this server's removal.
-    fn handle_admission(&mut self, mut admit: Admit) {
+    fn handle_admission(&mut self, admit: Admit) {
         if !self.may_join(admit.cluster) {
             return self.actions.push(Action::WarnProtocolError(format!(
                 "refusing to join cluster {:032x}: this server or its configured peers belong to \
@@ -685,11 +685,6 @@ impl Joining {
         let is_new_id = self.own.former_id < Some(admit.id);
         if admit.incarnation == self.own.incarnation && is_new_id && !is_stale {
             self.reject_waiting_init(Reason::CannotInit(InitObstacle::Joining));
-            // After a rollback, version 0.6.0 needs a date to know that a restored cluster has served.
-            // It prefers the cluster with the earlier date, so use 2100, which stops no other cluster.
-            const LATE_DATE_MS: u64 = 4_102_444_800_000;
-            let has_predecessors = !admit.lineage.predecessors.is_empty();
-            admit.lineage.in_service_since = has_predecessors.then_some(LATE_DATE_MS);
             self.become_member(admit.cluster, admit.id, admit.initial_members, admit.lineage);
         }
     }

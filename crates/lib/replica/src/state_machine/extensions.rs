@@ -213,19 +213,14 @@ pub trait Maintenance: StateMachine {
 
     /// Returns a command that the leader should propose on its own initiative, such as a history
     /// compaction. `term` is the leader's term, and `time_ms` is the current
-    /// [cluster time](super::Entry::time_ms). The command must not need more than the cluster's
-    /// `commands_version`. Must be fast.
+    /// [cluster time](super::Entry::time_ms). A command that needs more than the cluster's
+    /// commands version is not proposed. Must be fast.
     ///
     /// Only the leader calls this method, so the decision may depend on the local settings of that
     /// member. If it returns a command, the next call happens after that command has been applied.
     /// Otherwise the leader calls it again in every step of its event loop.
-    fn leader_proposal(
-        &self,
-        term: Term,
-        time_ms: u64,
-        commands_version: u32,
-    ) -> Option<Self::Command> {
-        let _ = (term, time_ms, commands_version);
+    fn leader_proposal(&self, term: Term, time_ms: u64) -> Option<Self::Command> {
+        let _ = (term, time_ms);
         None
     }
 
@@ -244,8 +239,8 @@ pub trait Maintenance: StateMachine {
         false
     }
 
-    /// Returns `true` if an encoded command only postpones an expiry, as a lease renewal does. Such
-    /// commands alone cause no uploads to the continuous backup. Must be fast and deterministic.
+    /// Returns `true` for a lease renewal of version 0.5.0, which did not count as a change that the
+    /// backup needs. Its logs replay to the recorded state hashes only with this exception.
     fn is_keep_alive(command: &Bytes) -> bool {
         let _ = command;
         false
@@ -276,7 +271,7 @@ pub struct Extensions<M: StateMachine> {
     pub(super) revision: fn(&M) -> u64,
     pub(super) note_sender: fn(&mut M, &str, Option<IpAddr>),
     pub(super) output: fn(&M, &Bytes) -> Option<Show>,
-    pub(super) leader_proposal: fn(&M, Term, u64, u32) -> Option<M::Command>,
+    pub(super) leader_proposal: fn(&M, Term, u64) -> Option<M::Command>,
     pub(super) lease_table: fn(&M) -> Option<Arc<dyn LeaseTable>>,
     pub(super) reclaim: fn(&mut M) -> bool,
     pub(super) is_keep_alive: fn(&Bytes) -> bool,
@@ -318,7 +313,7 @@ impl<M: StateMachine> Extensions<M> {
         revision: |_| 0,
         note_sender: |_, _, _| {},
         output: |_, _| None,
-        leader_proposal: |_, _, _, _| None,
+        leader_proposal: |_, _, _| None,
         lease_table: |_| None,
         reclaim: |_| false,
         is_keep_alive: |_| false,

@@ -318,7 +318,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         version: u32,
     ) -> Result<Option<Bytes>, CodecError> {
         let Some(state) = self.state.try_read() else { return Ok(None) };
-        match (M::EXTENSIONS.leader_proposal)(&state, term, time_ms, version) {
+        match (M::EXTENSIONS.leader_proposal)(&state, term, time_ms) {
             Some(command) if M::needed_version(&command) <= version => {
                 // A command that cannot be decoded would stop every member. `admit` catches that
                 // for client commands, but this command bypasses `admit`, so check it here.

@@ -1,6 +1,6 @@
 //! Mutants in the continuous backup. A simulated run has only one cluster and its copies, so the
 //! rules for unrelated clusters that share a backup target are tested in
-//! `kv/raft/tests/e2e/backup.rs` instead.
+//! `kv/raft/tests/slow/backup.rs` instead.
 
 use super::{Edit, Mutant};
 

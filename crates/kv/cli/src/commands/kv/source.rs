@@ -242,10 +242,6 @@ impl Source {
         for part in revisions.chunks(ATTRIBUTIONS_MAX) {
             match self.try_ask(&Query::Attributions { revisions: part.to_vec(), with_authors })? {
                 StoreAnswer::Attributions(found) if found.len() == part.len() => all.extend(found),
-                // A server with version 0.6.0 does not know the query.
-                StoreAnswer::Rejected(StoreRejection::Malformed) => {
-                    all.extend(part.iter().map(|_| None))
-                }
                 _ => return Err(unexpected_answer_problem("not a list of authors")),
             }
         }

@@ -109,7 +109,7 @@ fn describe(status: &NodeStatus) -> String {
     let members = join_words(&Vec::from_iter(members.iter().map(String::as_str)));
     let state = if leader.is_some() { "" } else { ", no leader" };
     match status.revision {
-        // Version 0.6.0 does not report it.
+        // Only the built-in state machine has revisions.
         0 => format!("unknown revision{state}, members {members}"),
         revision => format!("revision {revision}{state}, members {members}"),
     }

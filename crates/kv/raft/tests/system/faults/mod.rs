@@ -6,7 +6,8 @@
 //! the victim and no other member, the other members must be ready, and all findings must clear
 //! after the repair. If the fault also hits a second member, every surface must report quorum loss.
 //!
-//! To cover another fault, add a row. To run only some rows, set `FAULT` to a part of their names.
+//! To cover another fault, add a row. Every fourth row runs by default, and all with `RAFT_TEST_FULL`.
+//! To choose rows, set `FAULT` to a part of their names.
 
 mod lab;
 mod surfaces;
@@ -16,6 +17,7 @@ use std::{env, thread};
 
 use raftwright_testkit::e2e::corruption::Block;
 use raftwright_testkit::e2e::{Load, Signal, require};
+use raftwright_testkit::every;
 
 use lab::{Lab, SECOND_VICTIM, VICTIM};
 
@@ -512,7 +514,8 @@ fn every_surface_names_the_faulty_member() {
         FAULTS.iter().any(|fault| fault.name.contains(&filter)),
         "FAULT={filter} matches no fault; unset it, or use part of a name in FAULTS"
     );
-    let rows = Mutex::new(FAULTS.iter().filter(|fault| fault.name.contains(&filter)));
+    let rows = FAULTS.iter().filter(|fault| fault.name.contains(&filter));
+    let rows = Mutex::new(every(if filter.is_empty() { 4 } else { 1 }, rows));
     let failed = Mutex::new(Vec::new());
     let next = || rows.lock().expect("no panic").next();
     let work = || {

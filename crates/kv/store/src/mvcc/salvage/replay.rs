@@ -136,7 +136,9 @@ impl Salvage {
             return false;
         }
         let uses_leases = match Command::decode(command) {
-            Ok(Command::RenewLeases(_) | Command::RevokeLease(_)) => true,
+            Ok(
+                Command::RenewLeases(_) | Command::RenewFixedLeases(_) | Command::RevokeLease(_),
+            ) => true,
             Ok(Command::Txn(txn)) => leases_of(&txn).iter().any(|id| *id != NO_LEASE),
             _ => false,
         };

@@ -3,6 +3,7 @@
 #![allow(dead_code, unreachable_pub, missing_docs)]
 
 pub mod chance;
+pub mod changes;
 pub mod member;
 pub mod reference_model;
 
@@ -35,7 +36,7 @@ pub fn try_apply(store: &mut Store, command: &Bytes) -> io::Result<Bytes> {
 /// Applies a command, and then the compaction that a leader would propose.
 pub fn apply(store: &mut Store, command: &Bytes) -> Bytes {
     let answer = try_apply(store, command).expect("no error");
-    if let Some(compaction) = store.leader_proposal(raftwright_replica::Term(1), 0, 1) {
+    if let Some(compaction) = store.leader_proposal(raftwright_replica::Term(1), 0) {
         try_apply(store, &compaction).expect("no error");
         store.reclaim();
     }

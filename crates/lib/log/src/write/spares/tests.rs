@@ -1,6 +1,7 @@
 //! Checks that a segment's header stays readable when its file is recycled repeatedly, under every
 //! sequence of failed fsyncs and power failures.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -16,7 +17,7 @@ const USES: u64 = 4;
 type HeaderPage = [u8; PAGE_BYTES];
 
 /// The two header pages, both in the page cache and on disk.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Copies {
     cache: [HeaderPage; 2],
     disk: [HeaderPage; 2],
@@ -27,7 +28,7 @@ struct Copies {
     fails: Option<(u32, Kept)>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kept {
     Nothing,
     Garbage,
@@ -99,8 +100,16 @@ impl DiskFile for FakeSegmentFile {
 }
 
 /// Recycles the file once with every possible fsync failure, and recurses on each result. Returns
-/// the number of states checked.
-fn use_again(disk: &RealDisk, before: Copies, so_far: u64) -> u64 {
+/// the number of sequences checked. `known` has that number for the states that were reached before.
+fn use_again(
+    disk: &RealDisk,
+    before: Copies,
+    so_far: u64,
+    known: &mut BTreeMap<(u64, Copies), u64>,
+) -> u64 {
+    if let Some(checked) = known.get(&(so_far, before)) {
+        return *checked;
+    }
     let fails = (0..3).flat_map(|syncs| {
         [Kept::Nothing, Kept::Garbage, Kept::All].map(|kept| Some((syncs, kept)))
     });
@@ -123,11 +132,12 @@ fn use_again(disk: &RealDisk, before: Copies, so_far: u64) -> u64 {
         let used = used.and_then(|()| write_header(&segment, &next, &mut WriteCounters::default()));
         assert_eq!(used.is_ok(), file.copies().fails.is_none_or(|(syncs, _)| syncs > 0));
         let killed = *file.copies();
-        checked += use_again(disk, killed, so_far + 1);
+        checked += use_again(disk, killed, so_far + 1, known);
         if used.is_err() {
-            checked += use_again(disk, Copies { cache: killed.disk, ..killed }, so_far + 1);
+            checked += use_again(disk, Copies { cache: killed.disk, ..killed }, so_far + 1, known);
         }
     }
+    known.insert((so_far, before), checked);
     checked
 }
 
@@ -137,5 +147,5 @@ fn one_header_copy_stays_valid_after_any_sequence_of_failures() {
     let disk = RealDisk::open(directory.path()).unwrap();
     let (zeros, dirty) = ([[0; PAGE_BYTES]; 2], [false; 2]);
     let new = Copies { cache: zeros, disk: zeros, dirty, fails: None };
-    assert!(use_again(&disk, new, 0) > 100_000);
+    assert!(use_again(&disk, new, 0, &mut BTreeMap::new()) > 100_000);
 }

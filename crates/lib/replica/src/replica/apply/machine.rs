@@ -31,6 +31,7 @@ use raftwright_protocol::{
     Answer, CANNOT_REPAIR_ADVICE, Reason, Rejection, RequestName, UserId, WriteResult,
 };
 
+use crate::replica::apply::bump::PendingBump;
 use crate::replica::apply::jobs::{AppliedEntry, Halt};
 use crate::replica::apply::summary::{FileSpace, Summary};
 use crate::replica::repair::digest;
@@ -309,7 +310,7 @@ impl Machine {
     /// applied it and served clients after the state was saved.
     #[must_use]
     pub fn bump_of_new_cluster(&self, wanted: u64) -> u64 {
-        wanted.saturating_add(self.pending_bump.unwrap_or(0))
+        wanted.saturating_add(self.pending_bump.map_or(0, |bump| bump.amount(0, 0)))
     }
 
     /// Copies the state as the first snapshot of a new cluster.
@@ -335,11 +336,10 @@ impl Machine {
         Ok(FrozenState {
             last_change: None,
             final_membership: (Index(0), membership),
-            // An older release must not run the new cluster. It could bump other counters, and version
-            // 0.6.0 would let the cluster yield to the one that it has replaced.
+            // An older release must not run the new cluster. It could bump other counters.
             format: self.newest_format,
             digest: 0,
-            pending_bump: (bump > 0).then_some(bump),
+            pending_bump: (bump > 0).then_some(PendingBump { fixed: Some(bump) }),
             backup: Arc::new(self.backup.for_new_cluster()),
             changed_at: Index(0),
             users,
@@ -421,7 +421,7 @@ impl Machine {
         self.summary.digest = own.digest;
         self.summary.time = own.time;
         self.summary.users = Arc::new(Users::new(users));
-        self.summary.pending_bump = own.bump;
+        self.summary.pending_bump = own.awaits_bump.then_some(PendingBump { fixed: own.bump });
         self.summary.backup = Arc::new(own.backup.unwrap_or_default());
         self.summary.hash_mismatch_at = Index(own.hash_mismatch_at);
         self.summary.member_data = Arc::new(member_data);
@@ -651,7 +651,8 @@ impl Machine {
 
     /// Applies an entry that contains only a timestamp, and wakes the state machine.
     fn apply_time(&mut self, at: LogId, time: EntryTime) -> Result<(), Halt> {
-        if let Some(amount) = self.summary.pending_bump.take() {
+        if let Some(bump) = self.summary.pending_bump.take() {
+            let amount = bump.amount(self.revision(), time.date_ms);
             self.apply.bump_counters(amount);
         }
         self.advance_time(time.cluster_ms);

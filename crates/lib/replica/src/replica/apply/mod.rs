@@ -1,5 +1,6 @@
 //! Applies committed entries to the state machine, and saves its state.
 
+pub(super) mod bump;
 pub(super) mod commit_record;
 pub(super) mod database_commits;
 pub(super) mod jobs;

@@ -20,6 +20,7 @@ use raftwright_protocol::wire::LogDigest;
 use raftwright_protocol::{Reason, UserId};
 
 use crate::replica::Machine;
+use crate::replica::apply::bump::PendingBump;
 use crate::replica::apply::commit_record::Database;
 use crate::sessions::Limits;
 use crate::state_machine::{LeaseTable, MachineType, Persistence};
@@ -72,7 +73,7 @@ pub struct Summary {
     /// Set if the state was restored from another cluster, whose clients may have seen later
     /// writes. Reads are rejected until the first leader's entry has bumped the revision. See
     /// [`crate::storage::recovery`].
-    pub(crate) pending_bump: Option<u64>,
+    pub(crate) pending_bump: Option<PendingBump>,
     /// The configuration, the writers and the verified point of the continuous backup.
     pub(crate) backup: Arc<BackupState>,
     /// Index of the last entry that reported a state hash mismatch between a member and the

@@ -15,6 +15,7 @@ use raftwright_protocol::member_data::{DataByMember, encode_member_data};
 use raftwright_protocol::wire::{decode_membership, encode_membership, encode_users};
 use xxhash_rust::xxh3::Xxh3Default;
 
+use crate::replica::apply::bump::PendingBump;
 use crate::sessions::{Sessions, SessionsBody};
 use crate::state_machine;
 use crate::users::Users;
@@ -41,7 +42,7 @@ pub struct FrozenState {
     pub(crate) time: u64,
     pub(crate) users: Arc<Users>,
     pub(crate) member_data: Arc<DataByMember>,
-    pub(crate) pending_bump: Option<u64>,
+    pub(crate) pending_bump: Option<PendingBump>,
     pub(crate) backup: Arc<BackupState>,
     pub(crate) changed_at: Index,
     pub(crate) hash_mismatch_at: Index,
@@ -77,9 +78,9 @@ pub(crate) struct ReplicaStateBody {
     pub(crate) users: Bytes,
     #[prost(string, tag = "12")]
     state_machine: String,
-    /// Whether `bump` is present. The previous release reads this field, and it is part of the hash.
+    /// Whether a [`PendingBump`] exists. Its amount is in `bump`.
     #[prost(bool, tag = "13")]
-    awaits_bump: bool,
+    pub(crate) awaits_bump: bool,
     #[prost(fixed64, optional, tag = "20")]
     supersedes: Option<u64>,
     #[prost(bytes = "bytes", tag = "21")]
@@ -131,7 +132,7 @@ impl FrozenState {
         let mut hasher = Xxh3Default::new();
         // `last_command` depends on the snapshots that this member has loaded before format version 4.
         let mut body = ReplicaStateBody { format: 0, last_command: None, ..self.body() };
-        // Until the upgrade is finished, the previous release may have to verify a backup by this hash.
+        // The hashes in the backups of format version 3 cover the responses.
         if let Some(sessions) = &mut body.sessions
             && has_format_4(self.format)
         {
@@ -162,7 +163,7 @@ impl FrozenState {
             users: encode_users(self.users.whole_view()),
             state_machine: self.state_machine.into(),
             awaits_bump: self.pending_bump.is_some(),
-            bump: self.pending_bump,
+            bump: self.pending_bump.and_then(|bump| bump.fixed),
             member_data: encode_member_data(&self.member_data).into(),
             supersedes: self.supersedes,
             backup: Some(BackupState::clone(&self.backup))
@@ -178,11 +179,20 @@ impl FrozenState {
 /// [`FrozenState::own`].
 ///
 /// # Errors
-/// Returns an error if `own` is corrupt or too old.
+/// Returns an error if `own` is corrupt.
 pub fn decode_configuration(own: &[u8]) -> io::Result<(Index, Membership)> {
     let own = decode_replica_state(own)?;
     let membership = decode_membership(&own.membership).map_err(invalid_data)?;
     Ok((Index(own.membership_index), membership))
+}
+
+/// Returns `true` if a snapshot's cluster has format version 3. `own` is the output of
+/// [`FrozenState::own`].
+///
+/// # Errors
+/// Returns an error if `own` is corrupt.
+pub fn predates_format_4(own: &[u8]) -> io::Result<bool> {
+    Ok(!has_format_4(decode_replica_state(own)?.format))
 }
 
 /// Returns the name of the state machine that wrote a snapshot.
@@ -198,11 +208,7 @@ pub(crate) fn decode_superseded(own: &[u8]) -> io::Result<Option<u64>> {
 
 /// Decodes the replica's own state from the first part of a snapshot.
 pub(crate) fn decode_replica_state(own: &[u8]) -> io::Result<ReplicaStateBody> {
-    let own = ReplicaStateBody::decode(own).map_err(invalid_data)?;
-    if own.awaits_bump && own.bump.is_none() {
-        return Err(io::Error::new(io::ErrorKind::Unsupported, raftwright_log::TOO_OLD));
-    }
-    Ok(own)
+    ReplicaStateBody::decode(own).map_err(invalid_data)
 }
 
 pub(crate) fn invalid_data(what: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use raftwright_core::{Input, NodeId, Room, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
-use raftwright_protocol::format::{COMMANDS_STEP, has_format_4};
+use raftwright_protocol::format::COMMANDS_STEP;
 use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::{
@@ -150,13 +150,6 @@ impl Replica {
         }
         if self.stopping.is_some() {
             return self.ready.reject(origin, Outcome::NotApplied, Reason::ShuttingDown);
-        }
-
-        // An older leader would ignore the order. The client sends the write again after its predecessor.
-        if matches!(request, Request::Write { follows: Some(_), .. })
-            && !has_format_4(self.machine.format())
-        {
-            return self.ready.reject(origin, Outcome::NotApplied, awaits_predecessor());
         }
 
         let Rules { is_local, needs_sessions, .. } = request.rules();
@@ -440,7 +433,7 @@ impl Replica {
         command: Bytes,
     ) {
         let header = self.command_header(position);
-        let (kind, header) = match self.address_to_log(origin) {
+        let (kind, header) = match origin.address {
             Some(address) => (
                 Kind::ADDRESSED_COMMAND,
                 header.with_user(origin.user).with_address(address, false),
@@ -449,11 +442,6 @@ impl Replica {
             None => (Kind::USER_COMMAND, header.with_user(origin.user)),
         };
         self.queue_request(QueuedRequest { origin, kind, header, command });
-    }
-
-    /// Returns the client's address, unless a member may be unable to read an entry that has it.
-    pub(crate) fn address_to_log(&self, origin: Origin) -> Option<std::net::IpAddr> {
-        origin.address.filter(|_| has_format_4(self.machine.format()))
     }
 
     /// Queues an administrative command for the log, like [`Self::queue_command`].

@@ -45,7 +45,7 @@ impl Replica {
         let key =
             CommandKey { key, command_hash, table_bytes_max: self.limits.key_table_bytes_max };
         let start = self.command_header(Some(position)).with_user(origin.user);
-        let (kind, header) = match self.address_to_log(origin) {
+        let (kind, header) = match origin.address {
             Some(address) => (Kind::ADDRESSED_COMMAND, start.with_address(address, true)),
             None => (Kind::KEYED_COMMAND, start),
         };

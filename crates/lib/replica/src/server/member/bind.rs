@@ -155,7 +155,7 @@ impl Member {
     /// Logs a warning if an added server cannot join, because its binary is too old for this cluster. The
     /// connection is still accepted, so that the server learns that the cluster exists.
     fn report_if_too_old(&mut self, now: Time, hello: &Hello) {
-        let (ours, theirs) = (self.dials.formats, hello.protocol);
+        let (ours, theirs) = (self.dials.formats.versions_for_role(Role::Peer), hello.protocol);
         if ours.newest_common(theirs).is_none() {
             let reason = HelloReason::Unsupported { ours, theirs };
             let (rejecter, rejected) = (self.dials.own.clone(), hello.from.clone());

@@ -72,7 +72,7 @@ impl Maintenance for Counter {
         Some(Show::Text(self.0.to_string().into()))
     }
 
-    fn leader_proposal(&self, _: Term, time_ms: u64, _: u32) -> Option<Bytes> {
+    fn leader_proposal(&self, _: Term, time_ms: u64) -> Option<Bytes> {
         (self.0 == GRANTED && time_ms >= 500).then(|| "expire".into())
     }
 
@@ -262,17 +262,21 @@ impl Fixture {
     }
 
     pub(crate) fn lead(&mut self) {
+        self.win_election(Term(1));
+        self.persisted();
+        self.matched(N2, 1);
+        assert_eq!(self.replica.applied_index(), Index(1));
+    }
+
+    pub(crate) fn win_election(&mut self, term: Term) {
         self.step([N2, N3].map(|peer| link(peer, true)).into());
         self.now = self.replica.next_deadline().expect("a deadline").0;
         self.step(vec![timer()]);
-        let grant = VoteResponse { term: Term(1), rejection: None };
+        let grant = VoteResponse { term, rejection: None };
         self.hear(N2, Message::PreVoteResponse(grant), Chunk::default());
         self.persisted();
         self.hear(N2, Message::RequestVoteResponse(grant), Chunk::default());
         assert!(self.replica.raft().is_leader());
-        self.persisted();
-        self.matched(N2, 1);
-        assert_eq!(self.replica.applied_index(), Index(1));
     }
 
     pub(crate) fn matched(&mut self, from: NodeId, index: u64) {

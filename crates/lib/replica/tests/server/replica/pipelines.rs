@@ -1,6 +1,5 @@
 //! Tests that the leader admits a pipelined write only behind its predecessor.
 
-use raftwright_protocol::format::FORMAT_OLDEST;
 use raftwright_protocol::{Answer, Reason, Rejection, Request, RequestName, RequestToken};
 
 use super::fixture::{Fixture, N2, write};
@@ -21,7 +20,6 @@ fn is_admitted(leader: &mut Fixture, session: u64, sequence: u64) -> bool {
 
 fn leader_with_session() -> (Fixture, u64) {
     let mut leader = Fixture::new();
-    leader.understands(FORMAT_OLDEST + 1);
     leader.lead();
     let session = leader.session();
     (leader, session)
@@ -56,14 +54,4 @@ fn a_write_is_not_admitted_behind_a_withdrawn_one() {
         leader.ask(write(session, 1, b"beer"));
         assert!(!is_admitted(&mut leader, session, 2));
     }
-}
-
-#[test]
-fn the_order_is_not_left_to_members_that_may_run_the_previous_release() {
-    let mut leader = Fixture::new();
-    leader.understands(FORMAT_OLDEST);
-    leader.lead();
-    let session = leader.session();
-    leader.ask(write(session, 1, b"beer"));
-    assert!(!is_admitted(&mut leader, session, 2));
 }

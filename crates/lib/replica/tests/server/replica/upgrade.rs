@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term};
 use raftwright_log::Kind;
-use raftwright_protocol::format::{FORMAT_OLDEST, FormatChange, newest_format};
+use raftwright_protocol::format::{COMMANDS_STEP, FormatChange, newest_format};
+use raftwright_protocol::previous_release::FORMAT_PREVIOUS;
 use raftwright_protocol::wire::LogDigest;
 use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Request, RequestName, RequestToken};
 use raftwright_replica::replica::{Limits, Origin};
@@ -17,12 +18,12 @@ fn new_program() -> Fixture {
     Fixture::of_program(1, Limits::default(), Index(0))
 }
 
-/// Returns the leader of a cluster that uses the oldest format.
+/// Returns the leader of a cluster that uses the format of the previous release.
 fn old_cluster() -> Fixture {
     let mut fixture = new_program();
-    fixture.understands(FORMAT_OLDEST);
+    fixture.understands(FORMAT_PREVIOUS);
     fixture.lead();
-    assert_eq!(fixture.replica.summary().format(), FORMAT_OLDEST);
+    assert_eq!(fixture.replica.summary().format(), FORMAT_PREVIOUS);
     fixture
 }
 
@@ -56,6 +57,20 @@ fn a_new_cluster_starts_with_the_newest_format() {
 }
 
 #[test]
+fn a_cluster_that_has_skipped_a_release_leaves_its_format_but_keeps_its_commands_version() {
+    for commands in [0, COMMANDS_STEP] {
+        let mut fixture = Fixture::of_program(2, Limits::default(), Index(0));
+        let first = FormatChange::to(commands + 3).encode();
+        fixture.follow(LogId::default(), &[(Kind::NOOP, &first)], 1);
+        fixture.persisted();
+        assert_eq!(fixture.replica.summary().format(), commands + 3);
+        fixture.win_election(Term(3));
+        fixture.commit_last();
+        assert_eq!(fixture.replica.summary().format(), commands + FORMAT_PREVIOUS);
+    }
+}
+
+#[test]
 fn an_upgrade_ends_when_every_member_understands_the_new_format() {
     let mut fixture = old_cluster();
     let origin = fixture.ask(Request::FinishUpgrade);
@@ -63,7 +78,7 @@ fn an_upgrade_ends_when_every_member_understands_the_new_format() {
         panic!("the refusal `invalid`")
     };
     assert!(
-        why.contains(":9992 supports at most format version 3 with commands version 0"),
+        why.contains(":9992 supports at most format version 4 with commands version 0"),
         "{why}"
     );
     fixture.replica.set_peer_format(N2, NEW);
@@ -114,7 +129,7 @@ fn finish_upgrade_is_not_forwarded_to_a_leader_with_an_older_version() {
     let mut fixture = new_program();
     fixture.step(vec![link(N2, true)]);
     fixture.follow(LogId::default(), &[(Kind::NOOP, b"")], 1);
-    fixture.understands(FORMAT_OLDEST);
+    fixture.understands(FORMAT_PREVIOUS);
     let origin = fixture.ask(Request::FinishUpgrade);
     let older = Reason::Invalid("the leader :9992 runs an older version; upgrade it first".into());
     assert_eq!(fixture.rejection(origin).reason, older);

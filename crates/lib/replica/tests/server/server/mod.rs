@@ -409,19 +409,6 @@ fn a_server_is_added_only_to_the_cluster_that_it_was_started_with() {
 }
 
 #[test]
-fn a_member_that_joins_a_recovered_cluster_records_that_it_is_in_service() {
-    let mut server = readmitted();
-    let Frame::Admit(mut admission) = admit(9) else { panic!("an admission") };
-    admission.lineage.add(5, false);
-    server.handle_frames(Time(1), GUEST, vec![Frame::Admit(admission)], 0);
-    let stored = take(&mut server).into_iter().find_map(|action| match action {
-        Action::Store(NodeState::Member(me)) => Some(me),
-        _ => None,
-    });
-    assert!(stored.expect("a member").lineage.in_service_since.is_some());
-}
-
-#[test]
 fn a_failed_segment_counts_as_a_full_disk_only_without_space() {
     let settings = settings(":1", &[]);
     let mut server = member(&settings, identity(&[":1"]), Time(0));

@@ -20,7 +20,7 @@ fn seeds(count: u64) -> std::ops::Range<u64> {
 }
 
 fn again(seed: u64, test: &str) -> String {
-    format!("RAFT_STORE_SEED={seed} cargo test -p raftwright-store --test store map::{test}")
+    format!("RAFT_STORE_SEED={seed} cargo test -p raftwright-store --test slow map::{test}")
 }
 
 fn outcome(answer: StoreAnswer) -> Outcome {

@@ -10,10 +10,9 @@ use raftwright_testkit::e2e::http2::{
     DATA, Frame, GOAWAY, HEADERS, Http2, PING, RST_STREAM, SETTINGS, WINDOW_UPDATE, field,
 };
 use raftwright_testkit::e2e::leases::wait_until;
+use raftwright_testkit::e2e::logins::add_root_and_alice;
 use raftwright_testkit::e2e::{Cluster, Signal, http, raft, run};
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
-
-use crate::etcd_logins::require_logins;
 
 const BUDGET: u64 = 16 << 20;
 const MEMORY: &str = "raft_client_memory_bytes";
@@ -281,7 +280,7 @@ fn at_the_connection_memory_limit_only_operators_can_still_connect() {
 #[test]
 fn idle_connections_need_not_be_displaced_for_a_new_client() {
     let (_cluster, port) = start();
-    require_logins(port);
+    add_root_and_alice(port);
     let mut idle: Vec<_> = (0..400).map(|_| Http2::open(port, WIDE)).collect();
     idle.iter_mut().for_each(Http2::flush);
     Http2::open(port, WIDE).ask("Auth/Authenticate", &[field(1, "alice"), field(2, "pw")].concat());
@@ -472,7 +471,7 @@ fn many_stalled_connections_leave_memory_for_small_requests() {
 #[test]
 fn an_unauthenticated_client_gets_only_spare_memory() {
     let (_cluster, port) = start();
-    require_logins(port);
+    add_root_and_alice(port);
     let mut anonymous = Http2::open(port, WIDE);
     synchronise(&mut anonymous);
     (0..150).for_each(|_| stall_upload(&mut anonymous, "Auth/Authenticate", 64_000));
@@ -489,7 +488,7 @@ fn an_unauthenticated_client_gets_only_spare_memory() {
 #[test]
 fn unfinished_logins_hold_little_of_a_large_budget() {
     let (_cluster, port) = start_with("4GiB");
-    require_logins(port);
+    add_root_and_alice(port);
     let mut anonymous = Http2::open(port, WIDE);
     synchronise(&mut anonymous);
     (0..20).for_each(|_| stall_upload(&mut anonymous, "Auth/Authenticate", 500_000));

@@ -1,7 +1,4 @@
 //! Tests how a node handles its connections, using real sockets.
-#![allow(missing_docs)]
-
-mod support;
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +10,7 @@ use raftwright_protocol::rejected::HelloReason;
 use raftwright_protocol::wire::{FitnessReport, Frame, PeerContent, PeerMessage};
 use raftwright_protocol::{MembershipState, Request};
 
-use support::{Place, Wire, welcome};
+use crate::support::{Place, Wire, welcome};
 
 #[test]
 fn of_two_processes_with_one_identity_only_the_one_at_the_address_is_accepted() {

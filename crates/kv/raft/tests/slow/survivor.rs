@@ -4,10 +4,8 @@ use std::fs;
 
 use serde_json::Value;
 
-use raftwright_testkit::e2e::logins::{ask, log_in, require_logins};
+use raftwright_testkit::e2e::logins::{ask, log_in, require_logins, save};
 use raftwright_testkit::e2e::{Cluster, Ended, raft, run};
-
-use crate::etcd_files::save;
 
 const WARNING: &str = "cannot reach a quorum; sending a snapshot of its local state at revision 2";
 

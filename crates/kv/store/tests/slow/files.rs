@@ -12,8 +12,8 @@ use raftwright_store::{
     TxnOp, message,
 };
 
-use crate::changes::changes_of;
 use crate::support::chance::Chance;
+use crate::support::changes::changes_of;
 use crate::support::member::{COMMAND_MS, Member, TINY, apply_at, empty_store};
 use crate::support::saved;
 
@@ -683,7 +683,7 @@ fn admission_on_the_leader_reads_no_files() {
         drop((
             store.admits(&command, 0),
             store.cost(&command),
-            store.leader_proposal(raftwright_replica::Term(1), u64::MAX, 1),
+            store.leader_proposal(raftwright_replica::Term(1), u64::MAX),
         ));
         let watch =
             Query::Events { keys: chance.some_keys(), after: store.oldest_revision(), skip: 0 };

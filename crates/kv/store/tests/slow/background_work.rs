@@ -356,9 +356,7 @@ impl OnVolume {
         loop {
             self.measure();
             let needs = self.0.store.file_needs();
-            if let Some(compaction) =
-                self.0.store.leader_proposal(raftwright_replica::Term(1), 0, 1)
-            {
+            if let Some(compaction) = self.0.store.leader_proposal(raftwright_replica::Term(1), 0) {
                 self.0.apply(&compaction);
             } else if needs.wants_checkpoint {
                 self.0.capture();

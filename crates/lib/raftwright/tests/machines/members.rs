@@ -1,9 +1,6 @@
 //! Tests the APIs with which an application manages its members: joining, the cluster secret file,
 //! membership changes, member data, health checks and metrics. The tests run without a tokio
 //! runtime unless they say otherwise.
-#![allow(missing_docs)]
-
-mod support;
 
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
@@ -11,6 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use crate::support::{Echo, TIMEOUT, on_each_message, with_messages};
 use raftwright::backup::BackupTarget;
 use raftwright::client::{Changed, Reason};
 use raftwright::internal::redeem_join_token;
@@ -18,7 +16,6 @@ use raftwright::{
     Address, Builder, Bytes, Changes, FailureClass, JoinToken, KnownMember, Membership,
     MembershipState, Node, Secret, Unhealthy, block_on, node,
 };
-use support::{Echo, TIMEOUT, on_each_message, with_messages};
 use tempfile::TempDir;
 
 /// Long enough that no member appears unresponsive on a loaded machine. This does not slow down the

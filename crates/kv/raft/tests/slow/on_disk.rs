@@ -14,9 +14,8 @@ use raftwright_testkit::e2e::etcd::{ask, open};
 use raftwright_testkit::e2e::health::{get, metric};
 use raftwright_testkit::e2e::http2::{Http2, RST_STREAM, field};
 use raftwright_testkit::e2e::leases::{start, wait_until};
+use raftwright_testkit::e2e::logins::save;
 use raftwright_testkit::e2e::{Cluster, Ended, raft, run, shell};
-
-use crate::etcd_files::save;
 
 pub(crate) type Pairs = Vec<(String, String)>;
 

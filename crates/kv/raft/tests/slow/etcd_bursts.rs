@@ -9,10 +9,10 @@ use raftwright_testkit::e2e::etcd::{ask, open, start_raft};
 use raftwright_testkit::e2e::health::{get, metric, wait_for_metric};
 use raftwright_testkit::e2e::http2::{Http2, RST_STREAM, field};
 use raftwright_testkit::e2e::leases::wait_until;
+use raftwright_testkit::e2e::logins::add_root_and_alice;
 use raftwright_testkit::e2e::{Cluster, TestDir};
 
 use crate::budget::synchronise;
-use crate::etcd_logins::require_logins;
 
 const ENTRIES: &str = "raft_last_index";
 
@@ -29,7 +29,7 @@ fn burst(port: u16, call: &str, requests: impl Iterator<Item = Vec<u8>>) {
 fn many_concurrent_logins_need_few_log_entries() {
     let test_dir = TestDir::new();
     let (_server, port) = start_raft(&test_dir);
-    require_logins(port);
+    add_root_and_alice(port);
     let before = metric(port, ENTRIES);
     let login = [field(1, "alice"), field(2, "pw")].concat();
     let mut clients: Vec<_> = (0..150).map(|_| Http2::open(port, 1 << 20)).collect();

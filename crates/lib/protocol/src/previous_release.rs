@@ -1,0 +1,55 @@
+//! Which older servers may share a running cluster with this release.
+//!
+//! Only the previous release may, and only after its own upgrade was finished. Data may be much
+//! older, so a cluster can also skip releases by restarting all members. Its first leader then moves
+//! it to [`FORMAT_PREVIOUS`].
+//!
+//! A hello starts its range of versions at the format of the sender's cluster, but this release never
+//! starts below [`FORMAT_PREVIOUS`]. A lower start therefore reveals an older release that knows of no
+//! finished upgrade.
+//!
+//! ```text
+//! our cluster's format  the peer's range  the peer                        result
+//! 3                     3 to 3            0.6.0                           rejected
+//! 3                     3 to 4            0.7.0, upgrade not finished     rejected
+//! 3                     4 and later       this release, or we are behind  accepted
+//! 4                     3 to 4            0.7.0, and it is behind         accepted
+//! ```
+
+use crate::format::library_format;
+use crate::hello::{HandshakeState, Hello, HelloReason, Role};
+use crate::status::MembershipState;
+
+/// The newest format version of the previous release's library, and the oldest one that this
+/// library writes.
+pub const FORMAT_PREVIOUS: u32 = 4;
+
+const UNFINISHED: &str = "the cluster has not finished its upgrade to 0.7.0, so a later release \
+    cannot run beside an older one; either run 0.7.0 on all members and then raft member \
+    finish-upgrade, or restart all members with the new release";
+
+/// Returns the oldest format version that this library writes in a cluster that has `format`. The
+/// commands version stays the same.
+#[must_use]
+pub const fn oldest_written(format: u32) -> u32 {
+    format.saturating_add(FORMAT_PREVIOUS.saturating_sub(library_format(format)))
+}
+
+/// Rejects a member with an older release if neither end knows of a finished upgrade to the previous
+/// release.
+pub(crate) fn check_peer(known: &HandshakeState<'_>, hello: &Hello) -> Result<(), HelloReason> {
+    let would_join = match hello.role {
+        Role::Peer | Role::Snapshot => true,
+        // A member is only asked for its identity, and a rejection would make it look like a clone.
+        Role::Admission => known.membership_state != MembershipState::Member,
+        Role::Client | Role::InitialMember => false,
+    };
+    let is_older = |format| library_format(format) < FORMAT_PREVIOUS;
+    let is_same_cluster = known.own.cluster.is_none_or(|own| hello.from.cluster == Some(own));
+    if would_join && is_same_cluster && is_older(known.formats.min) && is_older(hello.protocol.min)
+    {
+        // Older releases print the text of this reason.
+        return Err(HelloReason::Invalid(UNFINISHED.into()));
+    }
+    Ok(())
+}
