@@ -7,7 +7,7 @@ ARGS =
 
 help:
 	@echo 'make check    formatting, clippy, API documentation, links and script lints; no root, installs nothing'
-	@echo 'make test     the tests that need only Rust'
+	@echo 'make test     the quick tests, which need only Rust'
 	@echo 'make ci       everything that must pass before a merge; needs root, and installs what is missing'
 	@echo 'make compat   compares raft with a real etcd; CHECK=NAME runs another check from compat/run --help'
 	@echo 'make bench    benchmarks raft against etcd for about half an hour, and prints the results'

@@ -17,8 +17,8 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-go@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-go@v7
         with:
           go-version-file: compat/go/go.mod
           cache-dependency-path: compat/go/go.sum
@@ -43,7 +43,7 @@ jobs:
           cd "target/dist/${GITHUB_REF_NAME#v}"
           cp "$GITHUB_WORKSPACE/crates/kv/raft/raft.cdx.json" "raft-${GITHUB_REF_NAME#v}.cdx.json"
           sha256sum -- *.cdx.json >>SHA256SUMS
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: release
           path: target/dist/*/*
@@ -57,10 +57,10 @@ jobs:
       id-token: write
       attestations: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: release
-      - uses: actions/attest-build-provenance@v2
+      - uses: actions/attest-build-provenance@v4
         with:
           subject-path: "*/*"
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./*/*
