@@ -24,9 +24,10 @@ use crate::status::MembershipState;
 /// library writes.
 pub const FORMAT_PREVIOUS: u32 = 4;
 
-const UNFINISHED: &str = "the cluster has not finished its upgrade to 0.7.0, so a later release \
-    cannot run beside an older one; either run 0.7.0 on all members and then raft member \
-    finish-upgrade, or restart all members with the new release";
+const UNFINISHED: &str = "the cluster has not finished its upgrade to 0.7.0, so it cannot be upgraded \
+    member by member; stop all members, copy their data directories as the only way back, and \
+    restart all members with the new release. A cluster that has never run 0.5.0 can instead run \
+    0.7.0 on all members, and then raft member finish-upgrade";
 
 /// Returns the oldest format version that this library writes in a cluster that has `format`. The
 /// commands version stays the same.

@@ -58,7 +58,7 @@ pub(crate) fn resync_command(member: &str, contact: &str, route: &Route) -> Stri
 
 /// The hint for data in a format that this version cannot read.
 pub(crate) const UNKNOWN_FORMAT_HINT: &str =
-    "nothing was changed; use the version that wrote the data";
+    "nothing was changed; unless the error has a remedy, use the version that wrote the data";
 
 /// The hint for an offline command that finds the data of a different state machine.
 pub(crate) const OTHER_STATE_MACHINE_HINT: &str =
@@ -322,7 +322,6 @@ pub(super) fn hint_unreadable_dir(error: &OpenError) -> &'static str {
         }
         OpenError::OtherIdentity { .. } => "restore the original file",
         OpenError::OtherStateMachine(_) => OTHER_STATE_MACHINE_HINT,
-        OpenError::UnknownFormat { .. } => UNKNOWN_FORMAT_HINT,
-        OpenError::OldMarker { .. } => "nothing was changed",
+        OpenError::UnknownFormat { .. } | OpenError::OldMarker { .. } => UNKNOWN_FORMAT_HINT,
     }
 }

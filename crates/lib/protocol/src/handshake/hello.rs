@@ -42,7 +42,7 @@ use raftwright_core::{Index, Membership, NodeId};
 use raftwright_log::{Boot, Lineage, PeerBoot};
 
 use crate::credential::{Credential, LACKS_SECRET};
-use crate::format::{FORMAT_NEWEST, commands_version, library_format};
+use crate::format::{FORMAT_NEWEST, FORMAT_OLDEST, commands_version, library_format};
 use crate::previous_release::{self, FORMAT_PREVIOUS, oldest_written};
 use crate::status::MembershipState;
 
@@ -355,7 +355,9 @@ impl Protocols {
     #[must_use]
     pub const fn versions_for_role(self, role: Role) -> Self {
         match role {
-            Role::Client | Role::InitialMember => Self { min: FORMAT_PREVIOUS, ..self },
+            // `raft status` must see all members of a cluster that an operator has mixed by mistake.
+            Role::Client => Self { min: FORMAT_OLDEST, ..self },
+            Role::InitialMember => Self { min: FORMAT_PREVIOUS, ..self },
             Role::Peer | Role::Admission | Role::Snapshot => {
                 Self { min: oldest_written(self.min), ..self }
             }

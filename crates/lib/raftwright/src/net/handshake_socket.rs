@@ -52,7 +52,8 @@ impl HandshakeSocket {
     /// Sends the hello of the client `from`, which has dialed `address`.
     pub(crate) async fn send_hello(&mut self, from: PeerIdentity, address: &str) -> io::Result<()> {
         let to = ExpectedIdentity { address: address.to_owned(), ..ExpectedIdentity::default() };
-        let hello = Hello { protocol: Protocols::OURS, role: Role::Client, from, to };
+        let protocol = Protocols::OURS.versions_for_role(Role::Client);
+        let hello = Hello { protocol, role: Role::Client, from, to };
         self.send_frame(&Frame::Hello(hello)).await
     }
 

@@ -290,7 +290,8 @@ const fn advice_for_membership(kind: ProblemKind) -> &'static str {
              there, or change that address with raft member update"
         }
         Kind::ConnectionsRejected => {
-            "read the member's log, and check that its peers can dial it at its address"
+            "if the members run different releases, see \"Skip a release\" in the upgrade guide; \
+             otherwise read the member's log, and check that its peers can dial it at its address"
         }
         Kind::NoCluster | Kind::Removed | Kind::WrongServer => {
             "check the server's address and its data directory"
