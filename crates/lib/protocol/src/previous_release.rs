@@ -13,10 +13,11 @@
 //! 3                     3 to 3            0.6.0                           rejected
 //! 3                     3 to 4            0.7.0, upgrade not finished     rejected
 //! 3                     4 and later       this release, or we are behind  accepted
+//! 4                     3 to 3            0.6.0                           rejected
 //! 4                     3 to 4            0.7.0, and it is behind         accepted
 //! ```
 
-use crate::format::library_format;
+use crate::format::{FORMAT_OLDEST, library_format};
 use crate::hello::{HandshakeState, Hello, HelloReason, Role};
 use crate::status::MembershipState;
 
@@ -26,8 +27,10 @@ pub const FORMAT_PREVIOUS: u32 = 4;
 
 const UNFINISHED: &str = "the cluster has not finished its upgrade to 0.7.0, so it cannot be upgraded \
     member by member; stop all members, copy their data directories as the only way back, and \
-    restart all members with the new release. A cluster that has never run 0.5.0 can instead run \
-    0.7.0 on all members, and then raft member finish-upgrade";
+    restart all members with the new release. A cluster that has never run 0.5.0 can instead \
+    finish that upgrade without downtime: run raft member finish-upgrade while all members run 0.7.0";
+const TOO_OLD: &str = "it runs a release before 0.7.0, which cannot share this cluster; restart it \
+    with the new release";
 
 /// Returns the oldest format version that this library writes in a cluster that has `format`. The
 /// commands version stays the same.
@@ -36,21 +39,33 @@ pub const fn oldest_written(format: u32) -> u32 {
     format.saturating_add(FORMAT_PREVIOUS.saturating_sub(library_format(format)))
 }
 
-/// Rejects a member with an older release if neither end knows of a finished upgrade to the previous
-/// release.
+/// Rejects a member that is older than the previous release, and one with the previous release if
+/// neither end knows of a finished upgrade to it.
 pub(crate) fn check_peer(known: &HandshakeState<'_>, hello: &Hello) -> Result<(), HelloReason> {
     let would_join = match hello.role {
         Role::Peer | Role::Snapshot => true,
-        // A member is only asked for its identity, and a rejection would make it look like a clone.
-        Role::Admission => known.membership_state != MembershipState::Member,
+        // Otherwise the peer only verifies this server's address, and would take it for a clone.
+        Role::Admission => {
+            known.membership_state != MembershipState::Member && hello.to.id.is_none()
+        }
         Role::Client | Role::InitialMember => false,
     };
-    let is_older = |format| library_format(format) < FORMAT_PREVIOUS;
     let is_same_cluster = known.own.cluster.is_none_or(|own| hello.from.cluster == Some(own));
-    if would_join && is_same_cluster && is_older(known.formats.min) && is_older(hello.protocol.min)
-    {
-        // Older releases print the text of this reason.
-        return Err(HelloReason::Invalid(UNFINISHED.into()));
+    if !would_join || !is_same_cluster {
+        return Ok(());
     }
-    Ok(())
+    // Older releases print the text of `Invalid`.
+    if is_too_old(known.formats.min) && is_too_old(hello.protocol.min) {
+        Err(HelloReason::Invalid(UNFINISHED.into()))
+    } else if is_too_old(hello.protocol.max) {
+        Err(HelloReason::Invalid(TOO_OLD.into()))
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns `true` for the format version of a release before the previous one.
+#[must_use]
+pub fn is_too_old(format: u32) -> bool {
+    (FORMAT_OLDEST..FORMAT_PREVIOUS).contains(&library_format(format))
 }

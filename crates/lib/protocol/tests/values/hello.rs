@@ -183,6 +183,8 @@ fn an_older_release_is_a_peer_only_after_a_finished_upgrade_to_the_previous_one(
         }
         assert_eq!(judge(3, role, since(3).versions_for_role(role)), Ok(()), "this release");
         assert_eq!(judge(4, role, Protocols { min: 3, max: 4 }), Ok(()), "a member that lags");
+        let verdict = judge(4, role, Protocols { min: 3, max: 3 });
+        assert!(matches!(&verdict, Err(HelloReason::Invalid(why)) if why.contains("restart it")));
     }
     assert_eq!(judge(4, Role::Client, Protocols { min: 3, max: 3 }), Ok(()), "an old client");
     for role in [Role::Client, Role::Admission] {

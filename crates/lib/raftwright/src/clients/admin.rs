@@ -11,9 +11,10 @@ use std::time::Duration;
 use raftwright_core::LogId;
 use raftwright_protocol::client_core::{ClientError, Op, OpId, Success};
 use raftwright_protocol::format::commands_version;
+use raftwright_protocol::previous_release::is_too_old;
 use raftwright_protocol::verification::Verification;
 use raftwright_protocol::{
-    Address, Answer, Changed, ClientId, MemberChange, MemberName, NodeStatus, Request,
+    Address, Answer, Changed, ClientId, MemberChange, MemberName, NodeStatus, Reason, Request,
     RequestToken, UserId, WriteResult,
 };
 use raftwright_replica::server::{LocalClient, Operation};
@@ -264,10 +265,15 @@ impl Admin {
     /// Fails if a member is disconnected or still runs an older release. The error names that
     /// member.
     pub fn finish_upgrade(&self) -> Pending<u32> {
-        self.send(
-            Request::FinishUpgrade,
-            take!(Answer::UpgradeFinished { format } => commands_version(format)),
-        )
+        self.send(Request::FinishUpgrade, |success| match success.answer {
+            // Such a leader knows no newer format, and reports a success.
+            Answer::UpgradeFinished { format } if is_too_old(format) => {
+                let why = "the leader runs a release before 0.7.0; restart all members with the new release first";
+                Err(ClientError::rejected(Reason::Invalid(why.into())))
+            }
+            Answer::UpgradeFinished { format } => Ok(commands_version(format)),
+            _ => Err(super::pending::unexpected_answer()),
+        })
     }
 
     /// Creates a handle that passes its operations to `submit`.

@@ -7,7 +7,7 @@
 use raftwright_core::{EntryKind, EntryMeta, Index, LogId, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::format::FormatChange;
-use raftwright_protocol::previous_release::oldest_written;
+use raftwright_protocol::previous_release::{is_too_old, oldest_written};
 use raftwright_protocol::wire::encode_membership;
 
 use crate::replica::write::proposals::{EntryHeader, QueuedRequest};
@@ -103,7 +103,7 @@ impl Replica {
         let payload = if at.index == Index(1) {
             // The very first entry of a cluster records its initial format version.
             FormatChange::to(self.peers.first_format(self.machine.newest_format)).encode()
-        } else if format < oldest_written(format) {
+        } else if is_too_old(format) {
             // The cluster has skipped a release. An older binary must stop here, because it cannot
             // read the entries that follow.
             FormatChange::to(oldest_written(format)).encode()

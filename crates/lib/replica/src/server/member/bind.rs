@@ -61,6 +61,11 @@ impl Member {
     /// Returns the state that is needed to validate a hello or a welcome.
     pub(super) fn handshake_state(&self) -> HandshakeState<'_> {
         let (at, committed) = self.replica.summary().final_membership();
+        let mut formats = self.dials.formats;
+        if self.replica.raft().last_log_id().index == Index(0) {
+            // An empty log says nothing about the cluster's format.
+            formats = formats.versions_for_role(Role::Peer);
+        }
         HandshakeState {
             own: &self.dials.own,
             membership_state: MembershipState::Member,
@@ -68,7 +73,7 @@ impl Member {
             committed: Some((at, committed)),
             peers: &self.peers,
             starts: &self.starts,
-            formats: self.dials.formats,
+            formats,
         }
     }
 
