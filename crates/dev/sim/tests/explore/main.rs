@@ -2,7 +2,8 @@
 //! `model`).
 //!
 //! The tests whose names begin with `large_` can take minutes and gigabytes of memory, so only
-//! `.ci/search` runs them. Those with `medium_` take up to a minute, and run in `.ci/run --long`. To run one search and print its number of states, use:
+//! `.ci/search` runs them. Those with `medium_` take up to a minute, and run in `.ci/run --long`.
+//! To run one search and print its number of states, use:
 //!
 //! ```text
 //! cargo test -p raftwright-sim --test explore slow_reads -- --nocapture

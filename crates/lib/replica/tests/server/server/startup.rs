@@ -67,18 +67,6 @@ fn a_directory_with_a_member_decides_regardless_of_the_settings() {
 
 /// Lets a member of `cluster` dial a member with `lineage`. Returns the reason for the rejection.
 fn meet(lineage: Lineage, cluster: u128, theirs: Lineage, protocol: Protocols) -> HelloReason {
-    let answer = answer_to(lineage, cluster, theirs, protocol);
-    let Some(Frame::Rejected(rejected)) = answer else { panic!("{answer:?}") };
-    rejected.reason
-}
-
-/// Like [`meet`], but returns the first answer, which is `None` while the dialer is being verified.
-fn answer_to(
-    lineage: Lineage,
-    cluster: u128,
-    theirs: Lineage,
-    protocol: Protocols,
-) -> Option<Frame> {
     let me = MemberIdentity { lineage, ..identity(&[A, B]) };
     let mut server = member(&settings(A, &[]), me, Time(0));
     let from = PeerIdentity {
@@ -105,16 +93,18 @@ fn answer_to(
         Action::Push { frame, .. } => Some(decoded(frame)),
         _ => None,
     });
+    let Some(Frame::Rejected(rejected)) = answer else { panic!("{answer:?}") };
     assert_eq!(server.take_end(), None, "a dial never stops the member that it reaches");
-    answer
+    rejected.reason
 }
 
+/// The hello of `meet` expects another data directory, which is checked after the versions.
 #[test]
-fn a_new_cluster_may_have_members_of_the_previous_release() {
+fn a_member_with_an_empty_log_accepts_the_previous_release() {
     let (cluster, none) = (identity(&[A, B]).cluster, Lineage::default);
-    assert_eq!(answer_to(none(), cluster, none(), Protocols { min: 3, max: 4 }), None);
-    let reason = meet(none(), cluster, none(), Protocols { min: 3, max: 3 });
-    assert!(matches!(reason, HelloReason::Invalid(_)), "{reason:?}");
+    let reason = |max| meet(none(), cluster, none(), Protocols { min: 3, max });
+    assert!(matches!(reason(4), HelloReason::WrongNode { .. }), "{:?}", reason(4));
+    assert!(matches!(reason(3), HelloReason::Invalid(_)), "{:?}", reason(3));
 }
 
 #[test]
