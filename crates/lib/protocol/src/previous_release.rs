@@ -44,7 +44,8 @@ pub const fn oldest_written(format: u32) -> u32 {
 pub(crate) fn check_peer(known: &HandshakeState<'_>, hello: &Hello) -> Result<(), HelloReason> {
     let would_join = match hello.role {
         Role::Peer | Role::Snapshot => true,
-        // Otherwise the peer only verifies this server's address, and would take it for a clone.
+        // A hello that expects a member ID only verifies this server's address. Rejecting that hello
+        // would make the peer report this server as a clone.
         Role::Admission => {
             known.membership_state != MembershipState::Member && hello.to.id.is_none()
         }
@@ -54,7 +55,7 @@ pub(crate) fn check_peer(known: &HandshakeState<'_>, hello: &Hello) -> Result<()
     if !would_join || !is_same_cluster {
         return Ok(());
     }
-    // Older releases print the text of `Invalid`.
+    // Use `Invalid`, because older releases log its text unchanged.
     if is_too_old(known.formats.min) && is_too_old(hello.protocol.min) {
         Err(HelloReason::Invalid(UNFINISHED.into()))
     } else if is_too_old(hello.protocol.max) {

@@ -143,8 +143,8 @@ pub enum Access {
 /// `log`, and `key:a*` is the key `a*`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
-    /// The message log. Only version 0.5.0 could grant it. Its roles keep the permission, and its
-    /// logged messages replay by it.
+    /// The message log. Only version 0.5.0 could grant this scope. Roles from that version keep it,
+    /// because replaying a message checks the permissions of its sender.
     Log,
     /// A range of keys in byte order. The start is inclusive and the end is exclusive. If the end
     /// is `None`, the range is unbounded.

@@ -1,8 +1,8 @@
 //! Refuses a data directory that depends on [a standby of version 0.5.0](former_standby).
 //!
 //! The store would refuse the data too, but only after the node has written to the directory. Only
-//! a cluster with format version 3 can have such data, and it leaves that version with its next
-//! leader. Of any other directory, the check reads just the start of the snapshot or of the log.
+//! a cluster with format version 3 can have such data. Once the newest snapshot or the first log
+//! entry has a later version, the check reads nothing else.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -61,7 +61,8 @@ fn read(dir: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Fails if the newest snapshot is that of a standby.
+/// Returns `true` if the log must be searched for a standby's commands. Fails if the newest snapshot
+/// is that of a standby.
 fn may_have_standby_commands(disk: &Arc<dyn Disk>) -> Result<bool, Box<dyn Error>> {
     let (_, snapshots) = snapshots_of(disk)?;
     if let Some(newest) = snapshots.list()?.into_iter().max_by_key(|id| id.index) {

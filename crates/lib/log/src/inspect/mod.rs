@@ -197,6 +197,7 @@ pub fn first_entry(disk: &dyn Disk) -> Result<Option<Entry>, InspectError> {
         let (mut scan, mut offset) = (SegmentScan::new(disk, file, header), DATA_OFFSET);
         while let Ok(Block { header, body, .. }) = scan.read_block_at(offset)? {
             if header.flags.has(Flags::ENTRIES) {
+                // Opening the log reports a block that cannot be decoded.
                 return Ok(decode_entries(&body).unwrap_or_default().into_iter().next());
             }
             offset += header.bytes();

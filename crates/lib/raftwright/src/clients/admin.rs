@@ -266,7 +266,7 @@ impl Admin {
     /// member.
     pub fn finish_upgrade(&self) -> Pending<u32> {
         self.send(Request::FinishUpgrade, |success| match success.answer {
-            // Such a leader knows no newer format, and reports a success.
+            // A leader before 0.7.0 knows no newer format, and wrongly reports a success.
             Answer::UpgradeFinished { format } if is_too_old(format) => {
                 let why = "the leader runs a release before 0.7.0; restart all members with the new release first";
                 Err(ClientError::rejected(Reason::Invalid(why.into())))
