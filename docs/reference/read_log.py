@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Reads a data directory of format 3, and prints what a server would recover from it at startup.
+"""Reads a data directory of format 3 to 5, and prints what a server would recover from it at startup.
 
 usage: python3 docs/reference/read_log.py DIRECTORY
 
@@ -50,8 +50,8 @@ def read_node(path):
             node[word].append(tuple(value.split(" ", 1)))
         else:
             node[word] = value
-    if node["format"] != "3":
-        raise Refused(f"{path}: unsupported format {node['format']}; this script reads format 3")
+    if node["format"] not in ("3", "4", "5"):
+        raise Refused(f"{path}: unsupported format {node['format']}; this script reads formats 3 to 5")
     return node
 
 

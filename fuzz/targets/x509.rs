@@ -85,7 +85,8 @@ fn verify(
     let as_server = servers.verify_server_cert(presented, chain, &name, &[], NOW);
     let mut allowed = AllowedNames::default();
     (allowed.common_names, allowed.hosts) = (vec!["client".into()], vec!["127.0.0.1".into()]);
-    let clients = TrustedClients::new(vec![trusted.clone()], revoked, allowed).map_err(text)?;
+    let clients =
+        TrustedClients::new(vec![trusted.clone()], revoked.into(), allowed).map_err(text)?;
     let as_client = clients.verify_client_cert(presented, chain, NOW);
     as_client.map(drop).or(as_server.map(drop)).map_err(text)
 }
@@ -117,5 +118,6 @@ fn trusted(fields: &[u8]) -> Verdict {
 
 fn revocation_list(fields: &[u8]) -> Verdict {
     let Fixtures { root_key, root, client, .. } = &*FIXTURES;
-    verify(client, &[], root, RevocationLists::parse(sign(fields, root_key))?)
+    let trusted = std::slice::from_ref(root);
+    verify(client, &[], root, RevocationLists::parse(&sign(fields, root_key), trusted)?)
 }

@@ -319,6 +319,7 @@ impl Cluster {
             // completed when the faults ended.
             Work::Machine => process.complete_machine_job(world),
             Work::Backup => process.run_uploader(world),
+            Work::LogEnd => process.record_log_end(world),
             Work::FreeSpace => process.report_free_space(world),
         }
         self.hosts[host].handle_process_end(world);

@@ -185,6 +185,9 @@ probes! {
         "a state hash mismatch could not be fixed, because the other members had no quorum",
     StatesUndecided "states differ undecided"
         "no state hash had a majority, and all members reported the mismatch",
+    StateChosen "state chosen" "an operator chose one of several states without a majority",
+    CopyOfWrongState "copy not counted" "a wrong state had a majority only with its copies",
+    StrangerRejected "stranger rejected" "a server outside the configuration showed no valid badge",
     WrongMajority "wrong state prevails" "a majority of the members had the same incorrect state",
     SnapshotFull "snapshot refused for lack of room"
         "a server had no disk space to write a snapshot",
@@ -417,6 +420,8 @@ probes! {
     SegmentGone "segment gone" "a WAL segment file disappeared",
     SegmentReplaced "segment replaced"
         "a WAL segment was replaced with another segment from the same or a different server",
+    EndLost "end of log lost" "the end of a log was zeroed, cut off, or reverted to older contents",
+    SnapshotAhead "snapshot ahead of log" "a member started from a snapshot that its log did not reach",
     BodyCorrupted "block body corrupted"
         "the body of a WAL block that has later blocks after it was corrupted",
     HeaderCorrupted "block header corrupted" "the header of a WAL block was corrupted",

@@ -117,11 +117,11 @@ impl Process {
             spares: 0,
             seed: Some(seed),
         };
-        let log = dir.open_log(options).expect("a log");
+        let mut log = dir.open_log(options).expect("a log");
         let hosted = Hosted::new(Store::default);
         let view = hosted.view();
         let mut machine = empty_machine(hosted, initial_membership(&me));
-        let corrupt = load_state(&log.recovered, &log.snapshots, &mut machine).expect("a snapshot");
+        let corrupt = load_state(&mut log, &mut machine).expect("a snapshot");
         assert!(corrupt.is_empty(), "{corrupt:?}");
         let start = recovered(&me, &log.recovered, machine.restored_snapshot()).expect("a start");
         let mut replica =
@@ -172,7 +172,12 @@ impl Cluster {
         floor: u64,
     ) -> Self {
         let addresses: Vec<String> = (1..=MEMBERS).map(|port| format!(":{port}")).collect();
-        let origin = recovery::Origin { cluster: 1, at, mark: random.next_u128(), bump };
+        let origin = recovery::Origin {
+            cluster: 1,
+            at,
+            mark: random.next_u128(),
+            bump: raftwright_replica::replica::Bump::exactly(bump),
+        };
         let mut member = |address: &String| {
             let disk = SimulatedDisk::new(random.next_u64());
             let members =
@@ -205,7 +210,7 @@ impl Cluster {
         // If the cluster has not served any client, the backup is complete and needs no new bump.
         // The cluster's own pending bump must still be preserved.
         let is_complete = self.checker.oldest.is_none();
-        let bump = machine.bump_of_new_cluster(if is_complete { 0 } else { BUMP });
+        let bump = machine.bump_of_new_cluster(Some(if is_complete { 0 } else { BUMP })).amount;
         Self::restore(self.random, (&machine, at), bump, self.checker.highest)
     }
 

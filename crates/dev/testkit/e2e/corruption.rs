@@ -50,6 +50,7 @@ impl Block {
     /// Erases all later blocks, as if the server had been killed right after this write.
     pub fn as_last_write(&self) -> &Self {
         self.erase(self.bytes.end..self.used);
+        self.remove_record_of_end();
         self
     }
 
@@ -59,8 +60,19 @@ impl Block {
     }
 
     /// Erases this block and all later ones.
-    pub fn forget(&self) {
+    pub fn erase_to_end(&self) {
         self.erase(self.bytes.start..self.used);
+    }
+
+    /// Like [`Self::erase_to_end`], but leaves no trace outside the log either.
+    pub fn forget(&self) {
+        self.erase_to_end();
+        self.remove_record_of_end();
+    }
+
+    fn remove_record_of_end(&self) {
+        let member = self.file.ancestors().nth(2).expect("the member's directory");
+        fs::write(member.join("END"), "").expect("emptied");
     }
 
     fn erase(&self, bytes: Range<usize>) {

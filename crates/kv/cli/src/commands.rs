@@ -6,7 +6,7 @@
 //! `del`, `watch`, `history` and `revert`, which share the `kv` module.
 
 mod auth;
-mod backup;
+pub(crate) mod backup;
 pub(crate) mod etcd;
 pub(crate) mod help;
 mod kv;

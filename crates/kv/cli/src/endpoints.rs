@@ -111,6 +111,7 @@ impl CredentialArgs {
             (None, None) => ask_for_password().map(|password| (user, password)),
         };
         Ok(Credentials {
+            local_servers: Some(crate::secret::local_servers()?),
             ca: or_path_variable(self.cacert, "ETCDCTL_CACERT"),
             skips_verification: self.insecure_skip_tls_verify
                 || is_on("ETCDCTL_INSECURE_SKIP_TLS_VERIFY")?,

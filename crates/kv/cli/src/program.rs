@@ -176,6 +176,7 @@ fn report_parse_error(
         return Exit::Usage.into();
     }
     let words = args.get(1..).unwrap_or_default();
-    output.write_problem(&usage::describe_parse_error(error, words, definition));
+    let problem = usage::describe_parse_error(error, words, definition);
+    output.write_problem(&crate::commands::backup::restore::mark_after_usage_error(problem, words));
     Exit::Usage.into()
 }

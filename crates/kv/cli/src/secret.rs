@@ -14,8 +14,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use raftwright::Secret;
 use raftwright::client::ClientCertificate;
+use raftwright::{LocalUsers, Secret};
 use raftwright_protocol::Address;
 use raftwright_server::Credentials;
 
@@ -33,7 +33,18 @@ pub(crate) fn load(file: Option<&Path>) -> Result<Credentials, Problem> {
     let certificate = find_certificate(file)?;
     let secret = if certificate.is_some() { Secret::default() } else { find(file)? };
     let insecure = environment::is_on("RAFT_INSECURE")?;
-    Ok(Credentials { secret, certificate, insecure, ..Credentials::default() })
+    let local_servers = Some(local_servers()?);
+    Ok(Credentials { secret, certificate, insecure, local_servers, ..Credentials::default() })
+}
+
+/// Returns the local users whose servers need not prove the secret, besides root and this user: the
+/// accounts of the packaged services, and those in `RAFT_SERVER_USERS`.
+pub(crate) fn local_servers() -> Result<LocalUsers, Problem> {
+    let services = ["raft", "etcd"].into_iter().filter(|name| LocalUsers::parse(name).is_ok());
+    let named = non_empty_variable("RAFT_SERVER_USERS").map(|it| it.to_string_lossy().into_owned());
+    let all: Vec<&str> = services.chain(named.as_deref()).collect();
+    LocalUsers::parse(&all.join(","))
+        .map_err(|why| Problem::usage(format!("RAFT_SERVER_USERS: {why}")))
 }
 
 /// Returns the user's certificate if the secret file contains a certificate.

@@ -301,6 +301,9 @@ impl From<ClientError> for Status {
             Some(Reason::Full { .. } | Reason::DiskFull) => {
                 explained(Self::new(Code::ResourceExhausted, "mvcc: database space exceeded"))
             }
+            Some(Reason::StatesDiffer { .. }) => {
+                explained(Self::new(Code::DataLoss, "corrupt cluster"))
+            }
             Some(Reason::CannotApply { .. }) => {
                 explained(Self::with_text(Code::Unavailable, TRY_ANOTHER_ENDPOINT.into()))
             }

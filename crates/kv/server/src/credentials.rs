@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use raftwright::client::{Client, ClientCertificate, ClientOptions};
-use raftwright::{PeerTrust, Secret};
+use raftwright::{LocalUsers, PeerTrust, Secret};
 use raftwright_protocol::{Address, fill};
 
 /// The credentials with which a client connects to a server's member port.
@@ -21,6 +21,8 @@ pub struct Credentials {
     pub certificate: Option<ClientCertificate>,
     /// Allows connecting to other machines without encryption and without a secret.
     pub insecure: bool,
+    /// See [`ClientOptions::local_servers`].
+    pub local_servers: Option<LocalUsers>,
     /// How the members authenticate each other. Used only by the clients inside a server.
     pub peers: PeerTrust,
 }
@@ -29,8 +31,8 @@ impl Credentials {
     /// Returns the default client options combined with these credentials.
     #[must_use]
     pub fn client_options(&self) -> ClientOptions {
-        let Self { secret, certificate, insecure, peers } = self.clone();
-        fill!(ClientOptions { cluster_secret: secret, certificate, insecure, peers })
+        let Self { secret, certificate, insecure, local_servers, peers } = self.clone();
+        fill!(ClientOptions { cluster_secret: secret, certificate, insecure, local_servers, peers })
     }
 
     /// Returns a client of one server, whose requests fail at once if that server is down.

@@ -70,11 +70,13 @@ pub fn describe_revisions(new: &NewCluster, counts: ItemCounts) -> String {
              missing, or their watches will silently miss changes"
         )
     } else {
-        let bumped = revision.saturating_add(new.revision_bump);
+        let bumped =
+            revision.saturating_add(new.revision_bump).saturating_add(new.revision_bump_for_age);
+        let or_more = if new.revision_bump_for_age > 0 { " or more," } else { "" };
         format!(
-            "revision {revision} is increased to {bumped} and all older revisions are compacted, so \
-             existing watches fail with an error and clients reload their data. Restart any client \
-             that has already seen revisions that high, for example after an earlier restore"
+            "revision {revision} is increased to {bumped}{or_more} and all older revisions are \
+             compacted, so existing watches fail with an error and clients reload their data. \
+             Restart any client that has already seen revisions that high"
         )
     }
 }

@@ -88,10 +88,6 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
         on_node_start(&node);
     }
 
-    // Record `--force-new-cluster` before serving any client, so that the next startup cannot
-    // repeat the recovery after writes have been accepted.
-    force_new_cluster::record(&config.data_dir, config.force_new_cluster)?;
-
     // Start the collector for `raft top` before HTTP, which reports every call to it.
     let collector = Collector::start(&node, &config.api).map_err(Error::Thread)?;
     running.collector = Some(Arc::clone(&collector));
@@ -136,6 +132,7 @@ fn load_files(config: &Config) -> Result<Loaded, ConfigError> {
         secret: config.secret.clone(),
         certificate: None,
         insecure: config.insecure,
+        local_servers: None,
         peers,
     };
 
@@ -263,6 +260,8 @@ fn node_builder(config: &Config, loaded: &Loaded) -> Builder {
         .budget(Budget::of_process(config.client_memory))
         .election_timeout(config.election_timeout)
         .exit_if_left_out(config.stops_when_removed)
+        .has_force_flag(config.force_new_cluster)
+        .optional_bump(config.bump_revision)
         .verify_interval(config.verify_interval)
         .snapshots(config.snapshots);
     if let Some(join_token) = &config.join {

@@ -710,6 +710,10 @@ impl Queries for Store {
 }
 
 impl Maintenance for Store {
+    fn skip_revisions(&mut self, amount: u64) {
+        self.map.bump_revision(amount);
+    }
+
     fn revision(&self) -> u64 {
         self.map.revision
     }

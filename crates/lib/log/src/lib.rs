@@ -5,6 +5,7 @@
 //!
 //! ```text
 //! NODE         the identity of the directory and its member
+//! END          how far the log was durable about a second ago, or at shutdown
 //! LOCK         locked by the process that is using the directory
 //! SHOWN        the log index up to which the state machine's output was printed
 //! STARTS       a list of the server's earlier startups
@@ -20,6 +21,7 @@
 //! - [`DataDir`] opens a directory, and [`DataDir::open_log`] recovers its log.
 //! - [`LogWriter`] makes a batch of writes durable with one fsync. After an I/O error, all further
 //!   writes fail.
+//! - [`EndRecorder`] records outside the log where the log ends.
 //! - [`LogReader`] reads entries, concurrently with the writer.
 //! - [`SpareMaker`] preallocates segment files in the background.
 //! - [`Snapshots`] writes, reads, sends and receives snapshots.
@@ -31,7 +33,8 @@
 //! # Invariants
 //!
 //! - A page that was synced is never rewritten until its segment file is recycled.
-//! - If durable data is missing, opening the log fails. The log is never silently shortened.
+//! - If durable data is missing, opening the log fails or reports the lost entries. The log is never
+//!   silently shortened, unless only writes after the last record in `END` have vanished.
 //! - The crate is deterministic: the same calls with the same seed write the same bytes. Only
 //!   [`RealDisk`] uses a thread and a clock.
 
@@ -51,10 +54,10 @@ mod snapshot;
 mod write;
 
 pub use buffer::LogBuffer;
-pub use dir::forced::ForceMark;
+pub use dir::end::EndRecorder;
 pub use dir::layout::{self, is_data_dir, member_dir};
 pub use dir::node_file::{
-    InitialMember, Lineage, MemberIdentity, NodeState, is_state_machine_name,
+    ForceMark, InitialMember, Lineage, MemberIdentity, NodeState, is_state_machine_name,
 };
 pub use dir::shown::{Shown, ShownMark};
 pub use dir::{DataDir, LockHolder, NewIdentity};

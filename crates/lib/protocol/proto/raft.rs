@@ -80,6 +80,8 @@ pub struct PeerIdentity {
     pub service: ::core::option::Option<Service>,
     #[prost(bytes = "bytes", repeated, tag = "15")]
     pub replaced: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "16")]
+    pub badge: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Service {
@@ -248,6 +250,10 @@ pub struct PeerMessage {
     pub is_corrupt: bool,
     #[prost(bool, tag = "15")]
     pub has_lost_entries: bool,
+    #[prost(bool, tag = "16")]
+    pub needs_comparison: bool,
+    #[prost(bool, tag = "17")]
+    pub has_accepted_loss: bool,
     #[prost(oneof = "peer_message::Content", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub content: ::core::option::Option<peer_message::Content>,
 }
@@ -444,7 +450,7 @@ pub struct Request {
     pub user: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", optional, tag = "33")]
     pub address: ::core::option::Option<::prost::bytes::Bytes>,
-    #[prost(oneof = "request::Ask", tags = "2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 21, 22, 23, 24, 25, 26, 27, 29, 40, 41, 42, 43, 44")]
+    #[prost(oneof = "request::Ask", tags = "2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 21, 22, 23, 24, 25, 26, 27, 29, 40, 41, 42, 43, 44, 45")]
     pub ask: ::core::option::Option<request::Ask>,
 }
 /// Nested message and enum types in `Request`.
@@ -503,6 +509,8 @@ pub mod request {
         AcceptLoss(super::Empty),
         #[prost(message, tag = "44")]
         Fetch(super::Fetch),
+        #[prost(string, tag = "45")]
+        ChooseState(::prost::alloc::string::String),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -697,7 +705,7 @@ pub struct Rejection {
     pub outcome: u32,
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
-    #[prost(oneof = "rejection::Reason", tags = "10, 11, 12, 13, 14, 15, 16, 17, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50, 51, 52, 53, 54, 55")]
+    #[prost(oneof = "rejection::Reason", tags = "10, 11, 12, 13, 14, 15, 16, 17, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50, 51, 52, 53, 54, 55, 56")]
     pub reason: ::core::option::Option<rejection::Reason>,
 }
 /// Nested message and enum types in `Rejection`.
@@ -780,6 +788,8 @@ pub mod rejection {
         NoLogin(::prost::alloc::string::String),
         #[prost(string, tag = "55")]
         TokenRevoked(::prost::alloc::string::String),
+        #[prost(uint64, tag = "56")]
+        StatesDiffer(u64),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -16,7 +16,7 @@
 /// later release. Versions 1 and 2 were never released.
 pub const FORMAT_OLDEST: u32 = 3;
 /// The newest format version that this library reads and writes.
-pub const FORMAT_NEWEST: u32 = 4;
+pub const FORMAT_NEWEST: u32 = 5;
 
 /// The amount that each version of an application's commands adds to the format version.
 pub const COMMANDS_STEP: u32 = 1000;
@@ -43,6 +43,13 @@ pub const fn library_format(format: u32) -> u32 {
 #[must_use]
 pub const fn has_format_4(format: u32) -> bool {
     library_format(format) >= 4
+}
+
+/// Returns `true` if every member runs version 0.8.0 or later, so that this release's entries, frames
+/// and files may be written.
+#[must_use]
+pub const fn has_format_5(format: u32) -> bool {
+    library_format(format) >= 5
 }
 
 /// Describes a format version for people, who should see its two parts as separate numbers.

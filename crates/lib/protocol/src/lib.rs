@@ -33,7 +33,7 @@ pub use raftwright_core::{Index, LogId, Membership, NodeId, Random, RequestId, T
 
 pub use address::{Address, AddressError, AddressList};
 pub use error_source::ErrorSource;
-pub use handshake::{bootstrap, credential, hello, rejected};
+pub use handshake::{bootstrap, credential, hello, keyring, rejected};
 pub use idempotency::{IdempotencyKey, IdempotencyKeyError};
 pub use report::problem::{CANNOT_REPAIR_ADVICE, LOST_FILES_ADVICE, MemberProblem, ProblemKind};
 pub use report::{Sections, ServerReport, diagnosis, health, stats, status, verification};

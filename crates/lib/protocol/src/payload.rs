@@ -34,7 +34,8 @@
 //!
 //! # Other entries
 //!
-//! A time entry contains only the cluster time and the wall-clock time. A backup entry is the
+//! A time entry contains only the cluster time and the wall-clock time. A bump entry adds the amount,
+//! and 1 if it follows a loss or 0 if it follows a restore (u64 each). A backup entry is the
 //! cluster time (u64), followed by a [`BackupChange`] as protobuf. A verification result and
 //! [member metadata](crate::member_data) are JSON.
 
@@ -172,6 +173,16 @@ pub enum Payload {
     },
     /// Advances the cluster time, so that the state machine can run its timers.
     Time(EntryTime),
+    /// Raises the revision above those of writes that the cluster no longer has.
+    Bump {
+        /// When the leader appended the entry.
+        time: EntryTime,
+        /// The amount to add.
+        amount: u64,
+        /// `true` if an operator has given up entries. Otherwise the cluster was restored, and only the
+        /// first such entry has an effect.
+        follows_loss: bool,
+    },
     /// Opens a session. The session ID is the index of this entry.
     Register {
         /// Whether the session is for a single write.
@@ -231,6 +242,13 @@ impl Payload {
                 Some(time) if payload.len() == 16 => Ok(Self::Time(time)),
                 _ => Err("a time entry with an unrecognized layout".into()),
             },
+            Kind::BUMP => match take_numbers(&mut &payload[..]) {
+                Some([cluster_ms, date_ms, amount, cause @ (0 | 1)]) if payload.len() == 32 => {
+                    let time = EntryTime { cluster_ms, date_ms };
+                    Ok(Self::Bump { time, amount, follows_loss: cause == 1 })
+                }
+                _ => Err("a bump entry with an unrecognized layout".into()),
+            },
             Kind::SESSION => decode_session(payload)
                 .ok_or_else(|| "a session entry with an unrecognized layout".into()),
             Kind::VERIFICATION => serde_json::from_slice(payload)
@@ -252,7 +270,7 @@ impl Payload {
 #[must_use]
 pub fn time_of(kind: Kind, mut payload: &[u8]) -> Option<EntryTime> {
     let [cluster_ms, date_ms] = match kind {
-        Kind::TIME => take_numbers(&mut payload)?,
+        Kind::TIME | Kind::BUMP => take_numbers(&mut payload)?,
         Kind::COMMAND
         | Kind::USER_COMMAND
         | Kind::KEYED_COMMAND

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright_log::{
-    DataDir, Disk, LockHolder, NodeState, OpenError, RealDisk, SnapshotError, is_data_dir,
-    is_state_machine_name, layout,
+    DataDir, Disk, ForceMark, LockHolder, NodeState, OpenError, RealDisk, SnapshotError,
+    is_data_dir, is_full, is_state_machine_name, layout,
 };
 use raftwright_protocol::format::newest_format;
 use raftwright_protocol::status::{MEMBER_DATA_BYTES_MAX, member_data_bytes};
@@ -18,7 +18,7 @@ use raftwright_protocol::wire::FRAME_BYTES_MAX;
 use raftwright_protocol::{Address, MemberData};
 use raftwright_replica::notice::Notice;
 use raftwright_replica::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
-use raftwright_replica::server::{ClusterState, Settings};
+use raftwright_replica::server::{ClusterState, Pass, Settings};
 use raftwright_replica::storage::database::{self, LoadError};
 use raftwright_replica::{
     DiskStateMachine, DynStateMachine, Hosted, Persistence, State, StateMachine, StateView,
@@ -72,7 +72,9 @@ pub struct Builder {
     /// Returns `true` if startup should stop waiting for the server that issued the join token.
     pub(crate) is_cancelled: Box<dyn Fn() -> bool + Send>,
     feed_bytes: usize,
-    pub(crate) bump: u64,
+    pub(crate) bump: Option<u64>,
+    /// Whether the server has `--force-new-cluster`. `None` for an application, which has no such flag.
+    pub(crate) has_force_flag: Option<bool>,
     /// Set if a restored cluster replaces the old one. Holds further clusters to replace.
     pub(crate) replaces: Option<Vec<u128>>,
     pub(crate) exits_if_left_out: bool,
@@ -89,7 +91,7 @@ pub struct Builder {
 /// Returns a builder for a node that stores its data in `dir`.
 ///
 /// Any writable directory works. The node keeps its files in the subdirectory `member/`, and does
-/// not touch anything else.
+/// not touch anything else, except that a [restore](Builder::restore) marks the directory while it runs.
 pub fn node(dir: impl Into<PathBuf>) -> Builder {
     Builder {
         dir: dir.into(),
@@ -108,7 +110,8 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         budget: None,
         is_cancelled: Box::new(|| false),
         feed_bytes: 16 * 1024 * 1024,
-        bump: crate::backup::DEFAULT_REVISION_BUMP,
+        bump: None,
+        has_force_flag: None,
         replaces: None,
         exits_if_left_out: false,
         #[cfg(feature = "backup")]
@@ -338,13 +341,17 @@ impl Builder {
         let listen_address = ListenAddress::open(&address, self.bind.clone())?;
         self.report_settings(&address, dir.identity(), M::VERSION);
 
-        let settings = self.server_settings::<M>(&address);
+        let has_key = cfg!(feature = "tls") && dir.private_key().is_ok_and(|it| it.is_some());
+        let settings = self.server_settings::<M>(&address, has_key.then(|| key.incarnation()));
         let budget = self.budget.clone().unwrap_or_else(|| Budget::of_process(None));
         let limits = self.limits(&budget);
         let observed = Observed::new(&self.dir);
         #[cfg(feature = "backup")]
         let first_start = self.first_start_settings(dir.identity());
-        let security = Arc::new(Security { key: Some(key), ..self.security });
+        // Members need each other's permission anyway, unless they have other credentials.
+        let local_servers = Some(self.security.local_users.clone())
+            .filter(|users| !users.is_nobody() && matches!(self.security.peers, PeerTrust::Secret));
+        let security = Arc::new(Security { key: Some(key), local_servers, ..self.security });
         let handshakes = HandshakeThreads::start(Arc::clone(&security))
             .map_err(Failure::cannot("start a thread"))?;
         #[cfg_attr(not(feature = "backup"), expect(unused_mut))]
@@ -404,15 +411,19 @@ impl Builder {
         stopping::wait_for(&self.dir);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
         layout::settle(&self.dir)?;
-        if let Some(files) = layout::unfinished_restore(&self.dir) {
-            let what = format!("{}: a restore has not finished", files.display());
-            return Err(Failure::new(FailureClass::UnfinishedRestore, what));
-        }
+        reject_unfinished_restore(&self.dir)?;
         let files = layout::member_dir(&self.dir);
         let unusable = |error: std::io::Error| Failure::of_directory("use", &self.dir, error);
         let disk =
             Arc::new(RealDisk::open(&files).and_then(RealDisk::keeping_owner).map_err(unusable)?);
-        let (dir, key) = open_data_dir(Arc::clone(&disk), holder, state_machine)?;
+        let (mut dir, key) = open_data_dir(Arc::clone(&disk), holder, state_machine)?;
+        if let Some(has_flag) = self.has_force_flag {
+            match dir.set_force_mark(has_flag.then_some(ForceMark::Used)) {
+                // A member must be able to start on a full disk. The old mark only disables the flag.
+                Err(error) if !has_flag && is_full(&error) => {}
+                recorded => recorded.map_err(unusable)?,
+            }
+        }
         disk.expect_present_files().map_err(unusable)?;
         // The guard file stops etcd from creating an empty store here after a rollback to etcd. Only
         // the built-in store replaces etcd, and only that keeps its state in files.
@@ -426,7 +437,9 @@ impl Builder {
         Ok((dir, key))
     }
 
-    fn server_settings<M: StateMachine>(&self, address: &Address) -> Settings {
+    fn server_settings<M: StateMachine>(&self, address: &Address, key: Option<u128>) -> Settings {
+        let is_open =
+            self.security.peers.admits_everybody() && !self.security.members_need_secret();
         // A node with a join token never creates a cluster.
         let cluster_state =
             if self.join.is_some() { Some(ClusterState::Existing) } else { self.cluster_state };
@@ -438,6 +451,8 @@ impl Builder {
             exits_if_left_out: self.exits_if_left_out,
             election_timeout: u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX),
             member_data: self.member_data.clone(),
+            key,
+            pass: (key.is_some() && is_open).then(|| Pass(rand::random())),
             #[cfg(feature = "backup")]
             backup: self.local_backup(),
             #[cfg(not(feature = "backup"))]
@@ -460,6 +475,7 @@ impl Builder {
             snapshots: self.snapshots,
             key_table_bytes_max: self.key_table_bytes_max,
             verify_interval: Some(timeout_ms(self.verify_interval)).filter(|ms| *ms > 0),
+            bump_after_loss: self.bump.unwrap_or(defaults.bump_after_loss),
             ..defaults
         }
     }
@@ -490,8 +506,8 @@ impl Builder {
         }
         if self.security.peers.admits_everybody() && !self.security.members_need_secret() {
             let what = format!(
-                "insecure: anyone who can reach {address} can act as a member, and can therefore \
-                 read and change all data"
+                "insecure: anyone who can reach {address} can act as a member while this server \
+                 is joining its cluster, or until an upgrade from 0.7.0 is finished"
             );
             notice::emit(&Notice::Warning(what));
         }
@@ -607,10 +623,21 @@ fn check_state_machine_name(name: &str) -> Result<(), Failure> {
     Err(Failure::usage(what))
 }
 
+/// Fails if a restore into `dir` has begun and not succeeded.
+pub(crate) fn reject_unfinished_restore(dir: &std::path::Path) -> Result<(), Failure> {
+    let Some(mark) = layout::unfinished_restore(dir) else { return Ok(()) };
+    let what = format!(
+        "a restore into {} has not finished; repeat it, or delete {} to start without its data",
+        dir.display(),
+        mark.display()
+    );
+    Err(Failure::new(FailureClass::UnfinishedRestore, what))
+}
+
 /// Opens the data directory and reads the private key stored in it.
 ///
-/// A new directory gets a new key. An existing directory has no key if it was restored from a
-/// snapshot or created without the `tls` feature. The node then uses a fresh key at every startup.
+/// A new or restored directory gets a new key. One that was created without the `tls` feature has none,
+/// and the node then uses a fresh key at every startup.
 fn open_data_dir(
     disk: Arc<RealDisk>,
     holder: LockHolder,
@@ -620,6 +647,7 @@ fn open_data_dir(
     let failed = |error: std::io::Error| {
         let class = match error.kind() {
             ErrorKind::PermissionDenied => FailureClass::Directory,
+            ErrorKind::StorageFull => FailureClass::Disk,
             _ => FailureClass::Identity,
         };
         Failure::new(class, format!("{}: {error}", path.display())).with_source(error)

@@ -21,6 +21,7 @@ use crate::budget::ConnectionPermit;
 use crate::faults::Faults;
 use crate::monitor::Monitor;
 use crate::net::transport::NewConnection;
+use crate::security::certificates::ServerCertificates;
 use crate::security::policy::DeniedMember;
 use crate::{Failure, Leadership, Membership};
 
@@ -36,6 +37,8 @@ pub(crate) enum ReactorEvent {
     /// A secret is no longer accepted. Clients that may have authenticated with it have to
     /// reconnect.
     SecretWithdrawn,
+    /// These certificates were reloaded, and may revoke those of open connections.
+    CertificatesReloaded(Arc<ServerCertificates>),
     /// A member of some cluster connected from the IP address `from`, and was denied access.
     DeniedMember { cause: DeniedMember, from: IpAddr },
     /// Frames arrived on a connection. The connection stops reading until the reactor resumes it.

@@ -53,6 +53,8 @@ pub use crate::net::dial::DialError;
 pub use crate::net::foreign_peers::ForeignPeers;
 pub use crate::net::rendezvous::{Rendezvous, Responder};
 pub use crate::notice::spawn as spawn_thread;
+#[cfg(feature = "tls")]
+pub use crate::security::cipher_suites::cipher_suite;
 pub use crate::security::secret::new_secret_advice;
 #[cfg(feature = "tls")]
 pub use crate::security::x509::{
@@ -81,6 +83,8 @@ pub struct ImportedState<M> {
     pub hash: u128,
     /// The ID of the cluster that the data came from, or 0 if it is unknown.
     pub cluster: u128,
+    /// When the source was saved, if that is known.
+    pub saved_at: Option<std::time::SystemTime>,
 }
 
 /// The requests that only the `raft` binary needs. They are not part of the API.

@@ -19,7 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use raftwright_core::{Index, LogId, NodeId};
+use raftwright_core::{HardState, Index, LogId, NodeId};
 use raftwright_log::{Chunk, Log, OpenError, ReadError};
 
 use super::disks::position_of;
@@ -40,6 +40,8 @@ pub(super) struct CorruptionChecker {
     /// Hosts on which a crash has left a sector of the log half written.
     half_written: BTreeSet<usize>,
     hosts: BTreeMap<usize, DiskCorruption>,
+    /// What the file `END` of each host records about the present startup.
+    recorded_ends: BTreeMap<usize, (LogId, HardState)>,
     /// Whether the key-value stores keep their data in files rather than in memory. A member then
     /// keeps only its newest snapshot.
     pub(super) keeps_one_snapshot: bool,
@@ -136,16 +138,6 @@ impl CorruptionChecker {
             OpenError::Corrupt { file, .. } if file.ends_with("NODE") => {
                 (file, Some(Probe::RejectedIdentity))
             }
-            // It is possible that every retained snapshot includes entries of the corrupt newest
-            // commit. Once the log has dropped those entries, no snapshot matches the log.
-            OpenError::Corrupt { what, .. }
-                if self
-                    .first_forgettable_entry(host)
-                    .is_some_and(|first| all_snapshots_reach(what, first))
-                    && (self.keeps_one_snapshot || what.contains("; ")) =>
-            {
-                return probe_for_rejection(host, what);
-            }
             OpenError::Corrupt { what, .. }
                 if self.half_written.contains(&host) && what.contains("both copies of a vote") =>
             {
@@ -192,7 +184,7 @@ impl CorruptionChecker {
     }
 
     /// Checks a member that restarts without entries that it had reported as durable, up to
-    /// `promised`. If a bit flip was the cause, the member must know that it may have lost them.
+    /// `promised`. Unless that could have happened without a trace, the member must know that it may have lost them.
     pub(super) fn check_forgotten_commit(
         &self,
         host: usize,
@@ -200,9 +192,10 @@ impl CorruptionChecker {
         log: &Log,
     ) -> CheckResult {
         match self.hosts.get(&host) {
-            Some(DiskCorruption { forgets: Some((_, CorruptionKind::Rot)), .. })
-                if log.recovered.last_lost_id < Some(promised) =>
-            {
+            Some(DiskCorruption {
+                forgets: Some((_, CorruptionKind::Rot | CorruptionKind::Erased)),
+                ..
+            }) if log.recovered.last_lost_id < Some(promised) => {
                 Err(format!("host {host} lost durable entries, but does not know it"))
             }
             _ => Ok(()),
@@ -219,12 +212,29 @@ impl CorruptionChecker {
 impl Checkers {
     /// Records that a server is about to open its log.
     pub(crate) fn log_opens(&mut self, host: usize, disk: &SimulatedDisk) {
+        self.corruption.recorded_ends.remove(&host);
         if !disk.can_tell_torn_writes() {
             self.corruption.ambiguous_tail.insert(host);
         }
         if disk.has_half_written_sector() {
             self.corruption.half_written.insert(host);
         }
+    }
+
+    /// Notes that a server has durably recorded where its log ends.
+    pub(crate) fn log_end_recorded(&mut self, host: usize) {
+        if let Some(model) = self.disks.model_of(host) {
+            let end = (self.disks.last_durable_id(host), model.hard_state);
+            self.corruption.recorded_ends.insert(host, end);
+        }
+    }
+
+    /// Returns the index of the last entry that a server has recorded outside its log. Returns `None` if
+    /// the server has since replaced that entry, or stored another term or vote.
+    pub(crate) fn recorded_log_end(&self, host: usize) -> Option<Index> {
+        let (last, hard_state) = *self.corruption.recorded_ends.get(&host)?;
+        let is_current = self.disks.model_of(host)?.hard_state == hard_state;
+        (is_current && self.disks.is_durable(host, last)).then_some(last.index)
     }
 
     /// Checks that startup does not mistake a torn write for corruption. That mistake could leave
@@ -293,6 +303,7 @@ impl Checkers {
             CorruptionKind::Misdirected => Probe::WriteAstray,
             CorruptionKind::Gone => Probe::SegmentGone,
             CorruptionKind::Replaced => Probe::SegmentReplaced,
+            CorruptionKind::Erased => Probe::EndLost,
         });
         self.probe(match record.part {
             CorruptedPart::BlockBody => Probe::BodyCorrupted,
@@ -418,17 +429,4 @@ fn probe_for_rejection(host: usize, what: &str) -> CheckResult<Option<Probe>> {
         ("its successor", Probe::RejectedSuccessor),
     ];
     Ok(REASONS.iter().find(|(words, _)| what.contains(words)).map(|(_, reason)| *reason))
-}
-
-/// Returns `true` if the error lists unusable snapshots, and the only problem with each of them is
-/// that it ends at or after `first`, in the part of the log that was lost.
-fn all_snapshots_reach(rejection: &str, first: Index) -> bool {
-    let Some((_, notes)) = rejection.split_once("no usable snapshot covers it: ") else {
-        return false;
-    };
-    let end = |note: &str| {
-        let path = note.strip_suffix(": not used: its last entry is not in the log")?;
-        path.rsplit_once('/')?.1.split_once('-')?.0.parse().ok().map(Index)
-    };
-    notes.split("; ").all(|note| end(note) >= Some(first))
 }

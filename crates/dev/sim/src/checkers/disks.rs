@@ -23,7 +23,7 @@ use std::sync::Arc;
 use raftwright_core::{HardState, Index, LogId, Membership, NodeId, Term};
 use raftwright_log::{
     DataDir, Disk, Entry, LockHolder, Log, NodeState, OpenError, Options, PeerBoot, ReadError,
-    SnapshotError, SnapshotInfo, Snapshots, Write,
+    RecoveredLog, SnapshotError, SnapshotInfo, Snapshots, Write,
 };
 use raftwright_protocol::wire::decode_membership;
 use raftwright_replica::storage::database::{LoadError, Mismatch};
@@ -285,6 +285,17 @@ impl DiskModels {
         model.peers_begun = writes.iter().rev().find_map(|write| write.peers.clone());
     }
 
+    /// Forgets the durable entries that a reset of the log to the snapshot `at` may discard.
+    pub(super) fn allow_reset(&mut self, host: usize, at: LogId, committed: &[EntryDigest]) {
+        let Some(model) = self.models.get_mut(&host) else { return };
+        let covered = committed.iter().take(at.index.0 as usize);
+        let both = model.durable.iter().zip(covered).take_while(|(a, b)| a == b).count();
+        // If the log had the snapshot's last entry, it has lost it, and the later entries still count.
+        if (both as u64) < at.index.0 {
+            model.durable.truncate(both);
+        }
+    }
+
     /// Checks that the identity in a server's data directory is the last one that was written.
     pub(super) fn check_identity(&mut self, host: usize, state: &NodeState) -> CheckResult {
         let known = &mut self.models.entry(host).or_default().state;
@@ -329,7 +340,7 @@ impl DiskModels {
                 i + 1
             ));
         }
-        if log.begins < model.begins {
+        if log.begins < model.begins && forgets.is_none() {
             return Err(format!(
                 "the log of host {host} starts after {}, but was durably reset to start after {}",
                 log.begins, model.begins
@@ -421,7 +432,8 @@ fn newest_readable_snapshot(
     database: LogId,
 ) -> Result<Index, LogError> {
     let mut wrong = LoadError::Mismatch(Mismatch::Behind(database, log.recovered.start));
-    for id in log.recovered.snapshot.iter().chain(&log.recovered.older_snapshots) {
+    let RecoveredLog { snapshot, older_snapshots, newer_snapshots, .. } = &log.recovered;
+    for id in snapshot.iter().chain(older_snapshots).chain(newer_snapshots) {
         match snapshots.open(*id).and_then(|reader| reader.verify()) {
             Ok(()) => return Ok(id.index),
             Err(error) => wrong = error.into(),

@@ -452,6 +452,7 @@ impl Checkers {
             Code::NotFound => !matches!(&call.request, EtcdRequest::Kv(Request::RequestRange(_))),
             // The member is unavailable, full or not upgraded. The outcome of a write has been checked.
             Code::Unavailable | Code::ResourceExhausted | Code::FailedPrecondition => true,
+            Code::DataLoss => self.verification.had_wrong_state(),
             Code::Internal => text.starts_with("applied, but"),
             _ => false,
         };

@@ -10,6 +10,7 @@
 //! Throughout this module, a `host` is the index of a simulated machine. A *step* is one round in
 //! which a server handles its pending inputs and produces its outputs.
 
+mod accepted_losses;
 mod applied;
 mod authority;
 pub(crate) mod backups;
@@ -117,6 +118,8 @@ pub(crate) struct Checkers {
     guessing_hosts: BTreeSet<usize>,
     values: values::KeyHistories,
     verification: verification::VerificationChecker,
+    /// For each member that has given up entries and written none since, the end of its log.
+    accepted_losses: BTreeMap<NodeId, LogId>,
     /// Sees the same events as the checkers, and records the trace of the run.
     pub observer: Observer,
     /// Time of the step that is being checked.
@@ -283,6 +286,7 @@ impl Checkers {
         }
         self.corruption.newest_commit_proven(host);
 
+        self.accepted_losses.remove(&id);
         self.restart_verification(host, id, snapshot_index);
         let below = self.committed_configurations(snapshot_index);
         match below.and_then(|below| disks::configurations_in(below, log)) {
@@ -406,6 +410,12 @@ impl Checkers {
     pub(crate) fn writes_interrupted(&mut self, host: usize, writes: &[Write]) {
         self.probe_if(!writes.is_empty(), Probe::WriteUnconfirmed);
         self.disks.writes_interrupted(host, writes, &self.commits.committed);
+    }
+
+    /// Records that a startup may reset the log to the snapshot `at`, which is ahead of it.
+    pub(crate) fn log_may_be_reset(&mut self, host: usize, at: LogId) {
+        self.disks.allow_reset(host, at, &self.commits.committed);
+        self.printed_lines.may_skip_lines(host, at.index);
     }
 
     /// Checks the identity that a server reads from its data directory.

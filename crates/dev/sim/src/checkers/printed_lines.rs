@@ -71,6 +71,12 @@ impl PrintedLineChecker {
         self.servers.entry(host).or_default().skipped.push((after, through));
     }
 
+    /// Records that a startup may continue from a snapshot at `through`, which is ahead of the log.
+    pub(super) fn may_skip_lines(&mut self, host: usize, through: Index) {
+        let server = self.servers.entry(host).or_default();
+        server.skipped.push((server.last, through));
+    }
+
     /// Checks that a printed line is the same as on the other servers and is not a repeat.
     pub(super) fn check_line(
         &mut self,

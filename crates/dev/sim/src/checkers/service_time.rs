@@ -116,7 +116,7 @@ impl ServiceTime {
         let rejects = is_full || raft.handing_over().is_some();
         let until =
             if rejects { now } else { commit_stalls.min(apply_stalls).min(now + SUSPENDED) };
-        let is_certain = is_ready && replica.accepts_entries();
+        let is_certain = is_ready && replica.accepts_writes();
         leader.certain_until = if is_certain { until.min(answers_stall) } else { now };
         (leader.term, leader.stepped, leader.possible_until) = (term, now, until);
         self.leaders.insert(host, leader);

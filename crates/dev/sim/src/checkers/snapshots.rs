@@ -2,7 +2,7 @@
 //!
 //! - A snapshot contains the state after all committed entries up to its index, including the
 //!   client sessions and the configuration.
-//! - A snapshot has the same bytes on every member. The exception is a *checkpoint*, which lists
+//! - A snapshot has the same contents on every member, apart from who computed it. The exception is a *checkpoint*, which lists
 //!   the store's files instead of containing their data. [`super::state_files`] checks those.
 //! - A server discards log entries only after they are covered by a snapshot that is durable on
 //!   that server.
@@ -12,13 +12,14 @@
 //! never uses a snapshot.
 
 use std::collections::BTreeMap;
+use std::io::Read;
 use std::sync::Arc;
 
 use raftwright_core::{Index, LogId, Membership, Snapshot};
 use raftwright_log::{Entry, Kind, SnapshotInfo};
 use raftwright_protocol::wire::decode_membership;
 use raftwright_replica::Output;
-use raftwright_replica::replica::{Machine, Replica};
+use raftwright_replica::replica::{Machine, Replica, replicated_part};
 use raftwright_replica::sessions::Sessions;
 
 use super::disks::position_of;
@@ -47,8 +48,8 @@ pub(super) struct SnapshotChecker {
     references: Vec<(Machine, StoreObserver)>,
     /// Expected state at each snapshot.
     states: BTreeMap<LogId, ExpectedState>,
-    /// Snapshots that were seen on any disk.
-    files: BTreeMap<LogId, SnapshotInfo>,
+    /// The replicated contents of the snapshots that were seen on any disk.
+    files: BTreeMap<LogId, Vec<u8>>,
     servers: BTreeMap<usize, ServerSnapshots>,
 }
 
@@ -246,9 +247,10 @@ impl Checkers {
         if self.check_checkpoint(host, files, info)? {
             return Ok(());
         }
-        let known = self.snapshots.files.entry(info.id).or_insert(info);
-        if *known != info && !self.verification.wrong_snapshots.contains(&info.id) {
-            return Err(format!("host {host} has {info:?}, but other hosts have {known:?}"));
+        let contents = replicated_contents(files, info.id).ok_or("a snapshot is unreadable")?;
+        let known = self.snapshots.files.entry(info.id).or_insert_with(|| contents.clone());
+        if *known != contents && !self.verification.wrong_snapshots.contains(&info.id) {
+            return Err(format!("host {host} has {info:?}, which differs on other hosts"));
         }
         Ok(())
     }
@@ -257,7 +259,7 @@ impl Checkers {
     /// snapshots may have been added or removed.
     pub(crate) fn check_snapshots_on_disk(&mut self, host: usize, sim_disk: &SimulatedDisk) {
         let server = self.snapshots.servers.entry(host).or_default();
-        let others = ["LOCK", "SHOWN", "wal", DATABASE];
+        let others = ["END", "LOCK", "SHOWN", "differing", "wal", DATABASE];
         let wanted = |name: &str| !others.iter().any(|other| name.starts_with(other));
         let files = sim_disk.durable_files(wanted);
         if server.files.is_same(&files) {
@@ -430,4 +432,12 @@ impl Checkers {
         let server = self.snapshots.servers.entry(host).or_default();
         (server.log_start, server.installed) = (log_start, None);
     }
+}
+
+/// Returns the bytes of the snapshot `id` that must be the same on all members.
+fn replicated_contents(files: &FileContents, id: LogId) -> Option<Vec<u8>> {
+    let mut state = disks::open_snapshots(files)?.open(id).ok()?.contents().ok()?;
+    let mut contents = replicated_part(&state.take_server_bytes()).ok()?;
+    state.read_to_end(&mut contents).ok()?;
+    Some(contents)
 }

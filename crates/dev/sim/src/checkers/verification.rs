@@ -3,13 +3,16 @@
 //!
 //! The leader collects the members' state hashes and appends the result to the log, with a verdict
 //! for each member. The verdict `HashMismatch` means that a majority of the voters agrees on a
-//! different hash. This module has three checkers:
+//! different hash. This module has these checkers:
 //!
 //! - `verdicts`: a member gets the verdict `HashMismatch` if, and only if, a majority of the voters
 //!   shares a state that differs from the member's.
 //! - `outvoted stops`: once such a member has applied the result, it sends no Raft messages, serves
 //!   no reads and writes no snapshots. This holds across restarts, until a snapshot from the leader
-//!   replaces its state.
+//!   replaces its state. A member that an operator has overruled still votes.
+//! - `copies`: an incorrect state never outvotes a voter with the help of its own copies.
+//! - `alarm`: from a result without a majority until one with a majority, members accept no writes.
+//! - `differing state kept`: a member saves its state before a snapshot replaces it.
 //! - `digests`: no mismatch is reported unless the simulator has caused one.
 //!
 //! The simulator tags every state that it makes incorrect with a [`Flaw`]. The expected verdicts
@@ -27,6 +30,7 @@ use raftwright_protocol::payload::Payload;
 use raftwright_protocol::verification::{Verdict, Verification, VerifiedMember};
 use raftwright_replica::replica::{Divergence, Ready, Replica};
 
+use super::disks::position_of;
 use super::{CheckResult, Checkers, NamedCheckResult, is_quorum};
 use crate::host::observed_store::{Flaw, StoreObserver};
 use crate::probes::Probe;
@@ -47,6 +51,10 @@ pub(super) struct VerificationChecker {
     /// Members that must not serve, each with the log entry that contains its `HashMismatch`
     /// verdict.
     mismatched: BTreeMap<NodeId, LogId>,
+    /// The hosts that have saved their differing state since their last verdict.
+    set_aside: BTreeSet<usize>,
+    /// The incorrect states that a comparison has found in the majority.
+    confirmed: BTreeSet<Flaw>,
     /// Entries at which a snapshot of an incorrect state was taken.
     pub(super) wrong_snapshots: BTreeSet<LogId>,
 }
@@ -56,6 +64,7 @@ impl Checkers {
     /// comparison result.
     pub(super) fn check_verdicts(&mut self, entry: &Entry, raft: &Raft) {
         let at = LogId { term: entry.term, index: entry.index };
+        self.check_bump(entry, raft);
         if entry.kind != Kind::VERIFICATION || self.verification.results.contains_key(&at) {
             return;
         }
@@ -65,7 +74,76 @@ impl Checkers {
         for member in &result.members {
             self.record_named_result(self.verification.check_verdict(&result, member, raft));
         }
+        self.check_copies(&result, raft);
         self.verification.results.insert(at, *result);
+    }
+
+    /// Checks that an incorrect state outvotes no voter, unless it has won a comparison before. The
+    /// simulator never makes the same mistake twice, so all but one holder of such a state have copied it.
+    fn check_copies(&mut self, result: &Verification, raft: &Raft) {
+        let flaw_of = |member: &VerifiedMember| {
+            self.verification
+                .flaws
+                .get(&member.state.as_ref()?.hash)
+                .filter(|it| **it != Flaw::NONE)
+                .copied()
+        };
+        let voters = raft.membership();
+        let has_quorum =
+            |flaw| is_quorum(voters, |id| result.member(id).and_then(flaw_of) == Some(flaw));
+        let winner = result
+            .members
+            .iter()
+            .filter(|it| it.verdict != Verdict::HashMismatch)
+            .filter_map(flaw_of)
+            .find(|flaw| result.chosen.is_some() || has_quorum(*flaw));
+        let Some(winner) = winner else { return };
+        if result.is_inconclusive {
+            return self.probe_if(result.has(Verdict::Differs), Probe::CopyOfWrongState);
+        }
+        let is_new = self.verification.confirmed.insert(winner) && result.chosen.is_none();
+        let is_unchanged = raft.membership_at(result.index).is_some_and(|(_, it)| it == voters);
+        let outvotes =
+            |it: &VerifiedMember| it.verdict == Verdict::HashMismatch && voters.is_voter(it.id);
+        if is_new && is_unchanged && result.members.iter().any(outvotes) {
+            self.fail(
+                "copies",
+                format!("the copies of a wrong state have outvoted a voter: {result}"),
+            );
+        }
+    }
+
+    /// Checks that a member that serves knows of a dispute if, and only if, its applied entries leave one.
+    fn check_alarm(&mut self, replica: &Replica) {
+        let results = &self.verification.results;
+        if !results.values().any(|it| it.has(Verdict::Differs)) || replica.is_machine_busy() {
+            return;
+        }
+        let is_applied = |at: &LogId| {
+            let committed = self.commits.committed.get(position_of(at.index));
+            // A commit in this very step is not recorded yet.
+            let term = committed.map(|it| it.term).or(replica.raft().term_at(at.index).ok());
+            at.index <= replica.applied_index() && term == Some(at.term)
+        };
+        let applied = results.iter().filter(|(at, _)| is_applied(at)).map(|(_, result)| result);
+        let last = applied.rev().find(|it| it.has(Verdict::Differs) || !it.is_inconclusive);
+        let is_disputed = last.is_some_and(|it| it.has(Verdict::Differs));
+        let status = replica.status();
+        if status.diverged_at.is_none()
+            && (status.state_differs_at.is_some() != is_disputed
+                || is_disputed && replica.accepts_writes())
+        {
+            let (id, knows) = (replica.raft().id(), status.state_differs_at);
+            self.fail(
+                "alarm",
+                format!("{id} reports the dispute {knows:?} or accepts writes, after {last:?}"),
+            );
+        }
+    }
+
+    /// Records that a member has saved a state that differs from another member's.
+    pub(crate) fn state_set_aside(&mut self, host: usize) {
+        self.verification.set_aside.insert(host);
     }
 
     /// Records that a member starts with its state at index `base`. After a restart, the member
@@ -139,9 +217,19 @@ impl Checkers {
             self.verification.applied.insert(host, installed.at.index);
             let had_mismatch = self.verification.mismatched.remove(&id).is_some();
             self.probe_if(had_mismatch, Probe::MismatchedMemberResynced);
+            // A state whose files are unreadable cannot be saved.
+            let is_saved =
+                self.verification.set_aside.remove(&host) || self.may_be_unreadable(host);
+            if had_mismatch && !is_saved {
+                self.fail(
+                    "differing state kept",
+                    format!("{id} replaced its state without saving it"),
+                );
+            }
         }
         if let Some(at) = self.verification.mismatched.get(&id).copied() {
-            if let Some(what) = sign_of_service(ready, store) {
+            let may_vote = self.verification.results[&at].chosen.is_some();
+            if let Some(what) = sign_of_service(ready, store, may_vote) {
                 self.fail(
                     "outvoted stops",
                     format!("{id} {what} despite its state hash mismatch in entry {at}"),
@@ -152,6 +240,8 @@ impl Checkers {
             self.printed_lines.withhold_lines(host, compared.previous(), replica.applied_index());
             self.probe(Probe::HashMismatch);
             self.probe_if(replica.raft().is_leader(), Probe::LeaderHashMismatch);
+        } else {
+            self.check_alarm(replica);
         }
     }
 }
@@ -199,6 +289,17 @@ impl VerificationChecker {
                 )),
             };
         }
+        if let Some(chosen) = result.chosen {
+            let is_right = member.verdict
+                == if allies.contains(&chosen) { Verdict::Agrees } else { Verdict::HashMismatch };
+            let is_other_version =
+                !allies.contains(&chosen) && !rivals.values().any(|ids| ids.contains(&chosen));
+            if is_right || is_other_version {
+                return Ok(());
+            }
+        }
+        let has_copy =
+            result.members.iter().filter_map(|it| it.state.as_ref()).any(|it| it.is_copy);
         // The leader may have counted votes in any configuration since the compared index.
         let indexes = (result.index.0..=raft.last_log_id().index.0).map(Index);
         for (_, voters) in indexes.filter_map(|index| raft.membership_at(index)) {
@@ -210,7 +311,9 @@ impl VerificationChecker {
             } else {
                 Verdict::Differs
             };
-            if expected == member.verdict {
+            // A quorum is not enough if it needs copies, or if it has only half of a joint configuration.
+            let may_lack_votes = has_copy || voters.is_joint();
+            if expected == member.verdict || may_lack_votes && member.verdict == Verdict::Differs {
                 return Ok(());
             }
         }
@@ -225,9 +328,11 @@ impl VerificationChecker {
     /// Checks that a comparison result justifies the divergence that a member reports.
     fn check_divergence(&self, id: NodeId, divergence: Divergence) -> CheckResult {
         let is_cause = |result: &Verification| match verdict_for(result, id) {
+            Some(Verdict::HashMismatch) if result.chosen.is_some() => {
+                divergence == Divergence::Overruled(result.index)
+            }
             Some(Verdict::HashMismatch) => divergence == Divergence::State(result.index),
-            Some(Verdict::Differs) => divergence == Divergence::Undecided(result.index),
-            _ => false,
+            _ => result.has(Verdict::Differs) && divergence == Divergence::Undecided(result.index),
         };
         if !self.results.values().any(is_cause) {
             return Err(format!("{id} reported a divergence without a cause: {divergence:?}"));
@@ -249,16 +354,19 @@ impl VerificationChecker {
     }
 }
 
+/// Returns a member's verdict. An operator's choice also overrules the members that did not answer.
 fn verdict_for(result: &Verification, id: NodeId) -> Option<Verdict> {
-    result.members.iter().find(|member| member.id == id).map(|member| member.verdict)
+    let verdict = result.member(id)?.verdict;
+    let is_overruled = result.chosen.is_some() && verdict == Verdict::NoAnswer;
+    Some(if is_overruled { Verdict::HashMismatch } else { verdict })
 }
 
 /// Returns a description of an action in this step that a stopped member must not take, if there is
 /// one.
-fn sign_of_service(ready: &Ready, store: &StoreObserver) -> Option<&'static str> {
+fn sign_of_service(ready: &Ready, store: &StoreObserver, may_vote: bool) -> Option<&'static str> {
     let reads = ready.replies.iter().any(|(_, reply)| matches!(reply.answer, Answer::Read(_)));
     let signs = [
-        (!ready.messages.is_empty(), "sent a Raft message"),
+        (!may_vote && !ready.messages.is_empty(), "sent a Raft message"),
         (reads, "served a read"),
         (store.is_readable(), "let the application read its state"),
         (ready.frozen.is_some(), "took a snapshot"),

@@ -16,8 +16,8 @@
 //!   segment.
 //! - The newest group commit is not proven yet. It may have a flipped bit. A stale page in it,
 //!   however, looks exactly like a torn write, so the member would lose acknowledged entries
-//!   without noticing. The guarantees exclude that case. The simulator injects it only if the
-//!   cluster does not need this member's copy of the entries.
+//!   without noticing. The simulator injects it only if the cluster does not need this member's
+//!   copy of the entries, or if the file `END` records the commit (see `segment_corruption.rs`).
 
 use std::fmt;
 use std::ops::Range;
@@ -50,6 +50,8 @@ pub enum CorruptionKind {
     /// A file is replaced by a different file, possibly from another server. See
     /// [`SimulatedDisk::replace_random_segment`].
     Replaced,
+    /// The end of the log vanishes. It is zeroed, cut off or reverted.
+    Erased,
 }
 
 /// The part of a data directory that the simulator corrupted.

@@ -1,17 +1,67 @@
-//! Removes or replaces whole WAL segment files, as a file system repair or an operator's mistake
-//! might do while the server is stopped.
+//! Removes, replaces or erases WAL segment files or their ends, as a file system repair or an
+//! operator's mistake might do while the server is stopped.
 //!
 //! The WAL promises to detect each such case, as long as nothing else is corrupt. It can do so
 //! because every segment is referenced by another segment or counted in the file `NODE`, and
-//! contains the identity of its data directory.
+//! contains the identity of its data directory. The file `END` records how far the newest one reaches.
 
-use raftwright_core::Random;
+use bytes::Bytes;
+use raftwright_core::{Index, Random};
+use raftwright_log::inspect;
 
 use super::file::File;
-use super::{CorruptedPart, CorruptionKind, CorruptionRecord, DiskState, SimulatedDisk, lock};
+use super::mount::ROOT;
+use super::{
+    CorruptedPart, CorruptionKind, CorruptionRecord, DiskState, PAGE_BYTES, SimulatedDisk, lock,
+};
 use crate::world::random::choose;
 
 impl SimulatedDisk {
+    /// Zeroes, cuts off or reverts the end of the newest WAL segment, or the whole segment. The erased
+    /// part includes the entry at index `recorded`. Returns `None` if that entry is not in the segment.
+    pub(crate) fn erase_end_of_log(
+        &self,
+        recorded: Index,
+        random: &mut Random,
+    ) -> Option<CorruptionRecord> {
+        let mut state = lock(&self.0);
+        let found = inspect(&state.durable_copy().into_disk(), &mut |_| {}).ok()?;
+        let segment = found.segments.last().filter(|_| found.corruptions.is_empty())?;
+        let holder = segment.blocks.iter().rposition(|block| {
+            (block.first.0..block.first.0 + u64::from(block.count)).contains(&recorded.0)
+        })?;
+        let erased = &segment.blocks[random.below(holder as u64 + 1) as usize..];
+        let changed = erased.iter().flat_map(|block| {
+            block.truncate_from.into_iter().chain((block.count > 0).then_some(block.first))
+        });
+        let (offset, forgets) = match random.below(4) {
+            0 => (0, Some(Index(1))),
+            _ => (erased[0].offset as usize, changed.min()),
+        };
+
+        let name = segment.file.strip_prefix(ROOT).ok()?.to_string_lossy().into_owned();
+        let number = *state.durable_names.get(&name)?;
+        let file = state.files.get_mut(&number)?;
+        let length = file.durable.length();
+        let how = random.below(5);
+        let later_pages = offset / PAGE_BYTES + 2..length / PAGE_BYTES;
+        let older = later_pages
+            .filter(|_| how < 2)
+            .filter_map(|at| Some((at, file.random_older_version(at, random)?)));
+        let older: Vec<_> = older.collect();
+        if how == 4 {
+            file.durable.truncate(offset);
+        } else {
+            file.durable.write(offset, &Bytes::from(vec![0; length - offset]));
+        }
+        for (at, page) in older {
+            file.durable.replace_page(at, page);
+        }
+        file.drop_cache();
+        let record = whole_segment_corruption(CorruptionKind::Erased, name);
+        Some(CorruptionRecord { offset: offset as u64, forgets, ..record })
+    }
+
     /// Removes a random WAL segment file. Returns `None` if no segment has been used yet.
     pub fn remove_random_segment(&self, random: &mut Random) -> Option<CorruptionRecord> {
         let mut state = lock(&self.0);

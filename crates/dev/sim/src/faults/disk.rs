@@ -11,7 +11,9 @@ use raftwright_replica::replica::Origin;
 use raftwright_replica::server::LOCAL;
 
 use crate::cluster::Cluster;
-use crate::disk::{CorruptedPart, CorruptionKind, STATE_FILE, SimulatedDisk, read_u64_at};
+use crate::disk::{
+    CorruptedPart, CorruptionKind, CorruptionRecord, STATE_FILE, SimulatedDisk, read_u64_at,
+};
 use crate::faults::FaultKind;
 use crate::host::{Incoming, address};
 use crate::plan::Storage;
@@ -93,7 +95,9 @@ impl Cluster {
                 sim_disk.fail_next_snapshot_read();
                 Some(name)
             }
-            FaultKind::CommitForgotten => self.corrupt_newest_commit(host, random),
+            FaultKind::CommitForgotten | FaultKind::EndLost => {
+                self.destroy_end_of_log(fault, host, random)
+            }
             FaultKind::SegmentGone => self.corrupt_whole_segment(CorruptionKind::Gone, random),
             FaultKind::SegmentReplaced => {
                 self.corrupt_whole_segment(CorruptionKind::Replaced, random)
@@ -133,14 +137,18 @@ impl Cluster {
         Some(text)
     }
 
-    /// Corrupts the newest group commit in a member's log and cuts its power, so that the member
-    /// loses the end of its log. The member restarts soon afterwards.
+    /// Destroys the end of a member's log and cuts its power. The member restarts soon afterwards.
     ///
     /// If all other servers are running, the member returns to the same leader. If some are down,
     /// the whole cluster loses power, and the member restarts first, together with the servers that
     /// were down and therefore lack the lost entries. To set up the second case, the fault often
     /// just kills the server `other` when no server is down.
-    fn corrupt_newest_commit(&mut self, other: usize, random: &mut Random) -> Option<String> {
+    fn destroy_end_of_log(
+        &mut self,
+        fault: FaultKind,
+        other: usize,
+        random: &mut Random,
+    ) -> Option<String> {
         let host = self.pick_disk_to_corrupt(random)?;
         let mut first: Vec<usize> =
             self.hosts.iter().filter(|it| it.process.is_none()).map(|it| it.index).collect();
@@ -152,7 +160,10 @@ impl Cluster {
         if self.world.checkers.may_forget_newest_commit(host) {
             return None;
         }
-        let record = self.hosts[host].sim_disk.flip_bit_in_newest_commit(random)?;
+        let record = match fault {
+            FaultKind::EndLost => self.erase_recorded_writes(host, random)?,
+            _ => self.hosts[host].sim_disk.flip_bit_in_newest_commit(random)?,
+        };
         let text = self.world.checkers.disk_corrupted(host, record);
         self.stop_server(host, true);
         if !first.is_empty() {
@@ -164,6 +175,27 @@ impl Cluster {
             self.start_soon(host, random);
         }
         Some(text)
+    }
+
+    /// Cuts a host's power, and erases the end of its log. Nothing can reveal the loss of writes that are
+    /// newer than the file `END`, so the erased part always includes an entry that the file records.
+    fn erase_recorded_writes(
+        &mut self,
+        host: usize,
+        random: &mut Random,
+    ) -> Option<CorruptionRecord> {
+        if self.world.checkers.may_hide_corruption(host) {
+            return None;
+        }
+        self.hosts[host].sim_disk.stop_misdirecting_writes();
+        if random.below(2) == 0
+            && let Some(process) = &mut self.hosts[host].process
+        {
+            process.record_log_end(&mut self.world);
+        }
+        self.stop_server(host, true);
+        let recorded = self.world.checkers.recorded_log_end(host)?;
+        self.hosts[host].sim_disk.erase_end_of_log(recorded, random)
     }
 
     /// Simulates an operator who runs `raft member accept-loss` when the cluster has no leader.
@@ -182,6 +214,9 @@ impl Cluster {
                     Incoming::Request(Box::new((origin, Request::AcceptLoss))),
                 );
                 self.world.checkers.probe(Probe::LossAccepted);
+                if let Some(member) = self.hosts[host].member() {
+                    self.world.checkers.loss_accepted(member.replica());
+                }
             }
         }
     }

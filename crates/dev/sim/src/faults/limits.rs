@@ -41,6 +41,7 @@ impl RunSettings {
         let commit_interval = self.commit_interval.unwrap_or(self.t / 10);
         let verify_interval = self.verify_interval;
         let mut usual = Limits { snapshots, commit_interval, verify_interval, ..Limits::default() };
+        usual.compares_copies = self.compares_copies;
         if self.few_sessions {
             usual.key_table_bytes_max = 2048;
         }

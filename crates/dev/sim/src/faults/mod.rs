@@ -138,6 +138,8 @@ pub(crate) enum FaultKind {
     SnapshotUnread,
     /// A follower loses the end of its log, and restarts under the same leader.
     CommitForgotten,
+    /// Like [`Self::CommitForgotten`], but any number of writes vanish without a trace in the log.
+    EndLost,
     /// A follower is offered a newer snapshot while it is still processing the previous one.
     NewerSnapshot,
     /// A leader transfers leadership, is partitioned before it learns of its successor, and then
@@ -247,6 +249,7 @@ impl FaultKind {
             Self::Overlap => "snapshot overlaps",
             Self::SnapshotUnread => "snapshot unread",
             Self::CommitForgotten => "commit forgotten",
+            Self::EndLost => "end of log lost",
             Self::NewerSnapshot => "newer snapshot",
             Self::OldLeaderRead => "old leader read",
             Self::WrongState => "wrong state",
@@ -378,6 +381,10 @@ pub(crate) struct RunSettings {
     pub verify_interval: Option<u64>,
     /// Whether some faults are replaced by [`FaultKind::WrongState`].
     pub has_wrong_states: bool,
+    /// Whether servers without credentials can reach the members, which therefore record a keyring.
+    pub has_open_ports: bool,
+    /// Whether the leader compares the states after a member has copied one.
+    pub compares_copies: bool,
 }
 
 /// Which servers the injected faults target.
@@ -473,6 +480,8 @@ impl RunSettings {
         let random = &mut random_stream(plan.seed, "verify", 0);
         settings.verify_interval = pick(random, [None, None, None, None, Some(t / 4), Some(2 * t)]);
         settings.draw_wrong_states(plan.seed);
+        settings.compares_copies = true;
+        settings.has_open_ports = random_stream(plan.seed, "open ports", 0).below(3) == 0;
 
         if settings.storage == Storage::Exceeded {
             // Make about half of the faults corruption. A run corrupts either whole segments or

@@ -23,6 +23,7 @@ use raftwright_protocol::credential::{Credential, has_key};
 use raftwright_protocol::hello::{
     ExpectedIdentity, Hello, HelloReason, HelloRejected, PeerIdentity, Protocols, Role,
 };
+use raftwright_protocol::keyring::{KEYRING, Keyring};
 use raftwright_protocol::wire::{Admit, EncodedFrame, Frame};
 use raftwright_replica::replica::{Machine, initial_membership};
 use raftwright_replica::server::{self, Action, ConnectionId, LogSpace, Member, Server};
@@ -42,6 +43,9 @@ const PROTOCOLS: Protocols = Protocols { max: NEWEST_FORMAT, ..Protocols::OURS }
 /// ID of a foreign cluster, to which no server in the run belongs.
 const FOREIGN: u128 = 99;
 
+/// The ID that a stranger claims. No member has it, and it is too high to have been removed.
+const STRANGER: NodeId = NodeId(1 << 40);
+
 /// The false claim that an unknown peer makes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Claim {
@@ -56,6 +60,8 @@ enum Claim {
     CurrentStart,
     /// The peer presents a member's current identity exactly, but does not have that member's key.
     OtherKey,
+    /// The peer claims to be a member that was added recently, and shows the badge of a real one.
+    NewMember,
     /// The peer runs on a copy of a member's data directory.
     Copy,
     /// The peer claims that the member it connects to was removed.
@@ -80,6 +86,7 @@ impl Cluster {
             Claim::OlderStart,
             Claim::CurrentStart,
             Claim::OtherKey,
+            Claim::NewMember,
             Claim::Copy,
             Claim::Copy,
             Claim::Removal,
@@ -141,9 +148,17 @@ impl Cluster {
             Ok(_) if self.claims.contains(&wire) => {}
             Ok(frames) => {
                 for frame in frames {
-                    if !matches!(frame, Frame::Rejected(_)) {
+                    let Frame::Rejected(rejected) = frame else {
                         let what = format!("an unknown peer received {frame:?}, not a rejection");
-                        self.world.checkers.fail("unknown peers", what);
+                        return self.world.checkers.fail("unknown peers", what);
+                    };
+                    if rejected.rejected.id == Some(STRANGER) {
+                        self.world.checkers.probe(Probe::StrangerRejected);
+                        // A real stranger would answer at the address that it has named.
+                        if let HelloReason::NotAtAddress(_) = rejected.reason {
+                            let what = "a stranger was rejected only because of its address".into();
+                            self.world.checkers.fail("unknown peers", what);
+                        }
                     }
                 }
             }
@@ -174,7 +189,7 @@ impl Cluster {
             // The copy runs with an in-memory state machine, so it needs a snapshot or the whole
             // log.
             dir.set_has_database(false);
-            let log = dir.open_log(self.world.settings.log_options(random.next_u64())).ok()?;
+            let mut log = dir.open_log(self.world.settings.log_options(random.next_u64())).ok()?;
             // Each startup increments the boot epoch. Only the last one creates a server.
             if start < starts {
                 continue;
@@ -184,7 +199,7 @@ impl Cluster {
             let mut machine =
                 Machine::new(Box::new(store), Index(u64::MAX), initial_membership(&me))
                     .with_sessions(self.world.settings.empty_session_table());
-            load_state(&log.recovered, &log.snapshots, &mut machine).ok()?;
+            load_state(&mut log, &mut machine).ok()?;
             let start = server::Start {
                 settings: server::Settings {
                     address: me.address.parse().ok()?,
@@ -195,6 +210,8 @@ impl Cluster {
                     election_timeout: self.world.settings.t,
                     newest_format: NEWEST_FORMAT,
                     member_data: Default::default(),
+                    key: credential_of(me.incarnation).key,
+                    pass: None,
                     backup: Default::default(),
                     state_machine: machine.name(),
                 },
@@ -290,6 +307,8 @@ fn false_hello(
     let known: Vec<&PeerBoot> =
         peers.iter().filter(|peer| members.contains_key(&peer.id) && peer.id != me.id).collect();
     let peer = choose(random, &known);
+    let keyring = to.replica().summary().member_data().get(&KEYRING).map(Keyring::decode);
+    let keyring = keyring.unwrap_or_default();
     let (cluster, other) = (me.cluster, new_incarnation(random));
     let identity = |cluster, id, incarnation, epoch| {
         let (cluster, id) = (Some(cluster), Some(id));
@@ -305,7 +324,15 @@ fn false_hello(
         }
         Claim::OlderStart => of_peer(1 + random.below(peer?.epoch.checked_sub(2)? + 1))?,
         Claim::CurrentStart => of_peer(peer?.epoch)?,
-        Claim::OtherKey if has_key(peer?.incarnation) => of_peer(peer?.epoch)?,
+        Claim::OtherKey
+            if has_key(peer?.incarnation) || keyring.keys.contains_key(&peer?.incarnation) =>
+        {
+            of_peer(peer?.epoch)?
+        }
+        Claim::NewMember => {
+            let badge = Some(keyring.badge(credential_of(me.incarnation).key?)?);
+            PeerIdentity { badge, ..identity(cluster, STRANGER, other, 1) }
+        }
         Claim::OtherKey | Claim::Copy | Claim::Removal | Claim::Admission => return None,
     };
     let role = if claim == Claim::OtherCluster { Role::Admission } else { Role::Peer };

@@ -4,16 +4,18 @@
 //! The simulator marks such a state with a [`Flaw`]. The flaw is preserved in the member's
 //! snapshots, and spreads to members that install them. After the faults have ended, a simulated
 //! operator follows the troubleshooting guide: run `raft verify`, then run `raft member resync` for
-//! each member that has stopped serving.
+//! each member that has stopped serving. If no state has a majority, the operator chooses a correct one.
 
 use std::collections::BTreeSet;
 
 use raftwright_protocol::client_core::Op;
+use raftwright_protocol::format::has_format_5;
 use raftwright_protocol::verification::{Verdict, Verification};
 use raftwright_protocol::{Answer, Request};
 
 use super::FaultKind;
 use crate::cluster::Cluster;
+use crate::host::Host;
 use crate::host::observed_store::Flaw;
 use crate::probes::Probe;
 
@@ -38,7 +40,7 @@ impl Cluster {
     /// the correct state.
     ///
     /// Returns `false` after a violation, and in the cases in which recovery is not guaranteed: a
-    /// majority has the same wrong state, no state has a majority, or the members that stopped
+    /// majority has the same wrong state, no correct state can be chosen, or the members that stopped
     /// serving are needed to elect a leader.
     pub(crate) fn resync_wrong_states(&mut self) -> bool {
         let give_up = self.world.time() + RECOVERY_TIMEOUTS_MAX * self.world.settings.t;
@@ -49,7 +51,17 @@ impl Cluster {
                 Ok([Flaw::NONE]) => return true,
                 Ok([_]) => Some(Probe::WrongMajority),
                 Ok(_) if is_undecided && self.all_report_a_difference() => {
-                    Some(Probe::StatesUndecided)
+                    self.world.checkers.probe(Probe::StatesUndecided);
+                    let Some(member) = self.correct_voter().filter(|_| self.world.time() < give_up)
+                    else {
+                        break;
+                    };
+                    let answer = self.ask_leader(Request::ChooseState { member });
+                    let is_chosen =
+                        matches!(answer, Some(Answer::Verified(it)) if it.chosen.is_some());
+                    self.world.checkers.probe_if(is_chosen, Probe::StateChosen);
+                    is_undecided = false;
+                    continue;
                 }
                 _ if self.world.time() < give_up => None,
                 _ if self.needs_stopped_member() => Some(Probe::MismatchedMemberNeeded),
@@ -95,6 +107,18 @@ impl Cluster {
         let stopped = self.hosts.iter().filter(|host| host.has_stopped_serving());
         let known = stopped.filter_map(|host| leader?.membership().members.get(&host.raft()?.id()));
         known.map(|member| member.address.clone()).collect()
+    }
+
+    /// Returns the address of a voter with the correct state, if the cluster's version allows a choice.
+    fn correct_voter(&self) -> Option<String> {
+        let leader = self.hosts[self.current_leader()?].member()?.replica();
+        let voters = leader.raft().membership();
+        let is_correct =
+            |host: &&Host| host.store_observer().is_some_and(|it| it.flaw() == Flaw::NONE);
+        let mut ids =
+            self.hosts.iter().filter(is_correct).filter_map(|host| Some(host.raft()?.id()));
+        let id = ids.find(|id| voters.is_voter(*id) && has_format_5(leader.summary().format()))?;
+        Some(voters.members.get(&id)?.address.clone())
     }
 
     /// Returns `true` if too few members are still serving to elect a leader, which a resync

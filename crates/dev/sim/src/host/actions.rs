@@ -198,9 +198,9 @@ impl Process {
             }
             Action::BeginAgainAs(me) => self.begin_again_as(world, me),
             Action::RecordDivergence(at) => self.record_divergence(world, at),
-            Action::RecordStateDifference(at) => {
-                if let Err(error) = self.resources.dir.record_state_difference(at) {
-                    world.trace(format_args!("cannot record a state difference: {error}"));
+            Action::UpgradeDirectory => {
+                if let Err(error) = self.resources.dir.finish_upgrade() {
+                    world.trace(format_args!("cannot upgrade the directory: {error}"));
                 }
             }
             Action::Store(state) => self.write_identity(world, state),

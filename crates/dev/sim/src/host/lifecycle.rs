@@ -191,10 +191,22 @@ impl ProcessResources {
         record_misdirected_write(world, self.index, &self.sim_disk);
         probe_newest_segment(world, &self.sim_disk);
         world.checkers.inspect_database(self.index, &self.sim_disk);
-        match load_state(&log.recovered, &log.snapshots, &mut machine) {
+        if let Some(at) = log.recovered.newer_snapshots.first() {
+            world.checkers.log_may_be_reset(self.index, *at);
+        }
+        let (notes, start) = (log.recovered.notes.clone(), log.recovered.start);
+        let loaded = load_state(&mut log, &mut machine);
+        record_misdirected_write(world, self.index, &self.sim_disk);
+        match loaded {
             Ok(corrupt) => {
+                world.checkers.probe_if(log.recovered.start != start, Probe::SnapshotAhead);
+                let has_reason = !corrupt.is_empty() || log.recovered.diverged_at.is_some();
+                if let Some(at) = log.recovered.newer_snapshots.first().filter(|_| !has_reason) {
+                    let what = format!("host {} ignores its snapshot at {at}", self.index);
+                    world.checkers.fail("kept on disk", what);
+                }
                 self.sim_disk.clear_read_errors();
-                self.record_recovery(world, &machine, corrupt, &log.recovered.notes);
+                self.record_recovery(world, &machine, corrupt, &notes);
                 Ok((log, machine))
             }
             Err(error) => {
@@ -244,7 +256,9 @@ impl ProcessResources {
         corrupt: Vec<Notice>,
         at_open: &[String],
     ) {
-        if !corrupt.is_empty() || at_open.iter().any(|note| note.ends_with("; not used")) {
+        let is_warning = |notice: &Notice| matches!(notice, Notice::Warning(_));
+        if corrupt.iter().any(is_warning) || at_open.iter().any(|note| note.ends_with("; not used"))
+        {
             world.checkers.probe(Probe::SnapshotUnused);
         }
         for notice in corrupt {
@@ -303,6 +317,7 @@ impl Process {
         mut dir: DataDir,
     ) -> Result<Self, OpenError> {
         dir.set_has_database(world.settings.commit_interval.is_some());
+        let incarnation = dir.identity().incarnation();
         // In this schedule, members get names, so that leaders record member data during leadership
         // transfers and membership changes.
         let has_name = world.settings.schedule == Schedule::ChurnWhileTransferring;
@@ -316,6 +331,11 @@ impl Process {
             election_timeout: world.settings.t,
             newest_format: host.newest_format,
             member_data: name.into_iter().collect(),
+            key: super::credential_of(incarnation).key,
+            pass: world
+                .settings
+                .has_open_ports
+                .then_some(raftwright_replica::server::Pass(!incarnation)),
             state_machine: ObservedStore::NAME,
             backup: world.start_with_backup(host.index),
         };

@@ -288,8 +288,9 @@ impl Host {
         let is_initial_member = self.index < world.settings.initial_members && self.starts == 1;
         let is_keyless =
             is_initial_member && random_stream(world.plan.seed, "keys", 0).below(4) == 0;
+        let restored = u128::from(world.settings.has_open_ports) << 64 | u128::from(seed);
         let incarnation =
-            if is_keyless { u128::from(seed) } else { new_incarnation(&mut Random::new(seed)) };
+            if is_keyless { restored } else { new_incarnation(&mut Random::new(seed)) };
         let new = NewIdentity {
             incarnation,
             private_key: None,
@@ -554,7 +555,13 @@ fn date_of(world: &World, index: usize) -> u64 {
 
 /// Returns the credential of a server whose data directory has this incarnation (unique ID).
 pub(crate) fn credential_of(incarnation: u128) -> Credential {
-    Credential { key: has_key(incarnation).then_some(incarnation), ..Credential::default() }
+    // In runs with open ports, restored directories have this bit, and get a key of their own.
+    let later_key =
+        (incarnation >> 64 == 1).then(|| new_incarnation(&mut Random::new(incarnation as u64)));
+    Credential {
+        key: has_key(incarnation).then_some(incarnation).or(later_key),
+        ..Credential::default()
+    }
 }
 
 /// Returns the address on which the server of a host listens.

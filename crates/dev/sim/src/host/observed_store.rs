@@ -555,6 +555,9 @@ impl Queries for ObservedStore {
 
 #[deny(clippy::missing_trait_methods, reason = "as above")]
 impl Maintenance for ObservedStore {
+    /// The checkers of the history expect revisions without gaps, so they check only the log entry.
+    fn skip_revisions(&mut self, _amount: u64) {}
+
     fn revision(&self) -> u64 {
         lock(&self.state).store.revision()
     }

@@ -105,6 +105,7 @@ impl Process {
                 world.checkers.check_files_precede_snapshot(self.index, &self.sim_disk);
                 world.checkers.check_restored_machine(self.index, machine);
             }
+            SnapshotDone::SetAside(..) => world.checkers.state_set_aside(self.index),
             SnapshotDone::Scrubbed { .. } => world.checkers.probe(Probe::Scrubbed),
             SnapshotDone::Repair(RepairDone::Step(_, RepairStep::Loaded(machine, _))) => {
                 world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);

@@ -7,7 +7,7 @@
 //! torn write.
 
 use raftwright_core::{Index, Time, WriteId};
-use raftwright_log::{LogWriter, Write, WriteError};
+use raftwright_log::{EndRecorder, LogWriter, Write, WriteError};
 use raftwright_replica::replica::Compaction;
 use raftwright_replica::storage::group_commit::{CommitReport, GroupCommit, Task};
 
@@ -31,12 +31,21 @@ pub(super) struct LogThread {
     is_writing: bool,
     /// The deadline of the last timer that was scheduled, to avoid scheduling it twice.
     timer: Option<Time>,
+    /// `true` if the end of the log will be recorded soon.
+    is_end_scheduled: bool,
 }
 
 impl LogThread {
     pub(super) fn new(writer: LogWriter) -> Self {
         let commits = GroupCommit::default();
-        Self { writer, commits, batch: Vec::new(), is_writing: false, timer: None }
+        Self {
+            writer,
+            commits,
+            batch: Vec::new(),
+            is_writing: false,
+            timer: None,
+            is_end_scheduled: false,
+        }
     }
 }
 
@@ -113,6 +122,23 @@ impl Process {
         self.write_batch(world);
         self.report_log_results(world);
         self.run_log_thread(world);
+        if let Some(MemberWorkers { wal, .. }) = &mut self.workers
+            && !std::mem::replace(&mut wal.is_end_scheduled, true)
+        {
+            let delay = EndRecorder::INTERVAL_MS - world.time().0 % EndRecorder::INTERVAL_MS;
+            self.schedule(world, delay, Work::LogEnd);
+        }
+    }
+
+    /// Records where the log ends. As in a real server, a failure does not affect the log.
+    pub(crate) fn record_log_end(&mut self, world: &mut World) {
+        let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
+        wal.is_end_scheduled = false;
+        let recorded = wal.writer.end_recorder().record();
+        let is_misdirected = record_misdirected_write(world, self.index, &self.sim_disk);
+        if recorded.is_ok() && !is_misdirected {
+            world.checkers.log_end_recorded(self.index);
+        }
     }
 
     /// Writes the current group commit to the log.
@@ -202,7 +228,12 @@ impl Process {
                 Task::Compact(compaction) => self.carry_out_compaction(world, &compaction),
                 Task::Write => self.write_batch(world),
                 Task::Attest(commit_hint) => self.write_attestation(world, commit_hint),
-                Task::Wait(_) | Task::End => return,
+                Task::Wait(_) | Task::End => {
+                    if wal.writer.close().is_ok() {
+                        world.checkers.log_end_recorded(self.index);
+                    }
+                    return;
+                }
             }
         }
     }

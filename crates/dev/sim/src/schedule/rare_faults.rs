@@ -30,8 +30,9 @@ const OUTAGE_EVERY: u64 = 4;
 
 /// Faults that are harmful only in combination with a second event, and that seldom coincide with
 /// that event by chance.
-const PAIRS: [FaultKind; 4] = [
+const PAIRS: [FaultKind; 5] = [
     FaultKind::SnapshotUnread,
+    FaultKind::EndLost,
     FaultKind::CommitForgotten,
     FaultKind::OldLeaderRead,
     FaultKind::NewerSnapshot,
@@ -39,7 +40,7 @@ const PAIRS: [FaultKind; 4] = [
 
 /// With [`Schedule::Random`], one run in this many picks a single fault kind from [`PAIRS`] and
 /// injects it repeatedly, instead of the usual mix of faults.
-const PAIRS_ONE_IN: u64 = 6;
+const PAIRS_ONE_IN: u64 = 5;
 
 /// Average time between two [`FaultKind::WrongState`] faults in the runs that have them, in
 /// election timeouts.

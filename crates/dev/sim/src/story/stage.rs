@@ -100,6 +100,8 @@ fn calm_settings(lesson: &Lesson, plan: &Plan) -> RunSettings {
         has_keys: false,
         has_leases: false,
         has_wrong_states: false,
+        has_open_ports: false,
+        compares_copies: false,
         // A comparison of the states would add entries that the lesson does not explain.
         verify_interval: None,
         ..RunSettings::draw(plan)

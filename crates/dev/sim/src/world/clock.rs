@@ -119,6 +119,8 @@ pub(crate) enum Work {
     Files,
     /// A spare WAL segment is preallocated, if one is needed.
     Spare,
+    /// The end of the log is recorded outside the log.
+    LogEnd,
     /// The free space of the disk is measured.
     FreeSpace,
     /// The state machine finishes a job.
@@ -140,6 +142,7 @@ impl ScheduledEvent {
             Self::Dialled { dial, .. } => (6, *dial),
             Self::Work { host, work, .. } => match work {
                 Work::FreeSpace => (7, *host as u64),
+                Work::LogEnd => (40, *host as u64),
                 Work::Snapshot => (8, *host as u64),
                 Work::LogWrite => (9, *host as u64),
                 Work::LogTimer => (10, *host as u64),

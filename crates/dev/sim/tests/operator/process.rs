@@ -72,9 +72,9 @@ impl Process {
                     spares: 0,
                     seed: Some(seed),
                 };
-                let log = dir.open_log(options).expect("a log");
+                let mut log = dir.open_log(options).expect("a log");
                 let mut machine = empty_machine(&me);
-                load_state(&log.recovered, &log.snapshots, &mut machine).expect("a state");
+                load_state(&mut log, &mut machine).expect("a state");
                 let start = Start {
                     settings,
                     // Heartbeats take most of the CPU time.
@@ -227,7 +227,12 @@ pub(super) fn new_cluster(
     let snapshots = dir.snapshots().expect("a member");
     let (machine, _) =
         apply_whole_log(&inspection, &snapshots, empty_machine(old)).expect("a state");
-    let origin = recovery::Origin { cluster: old.cluster, at, mark: old.incarnation, bump: 0 };
+    let origin = recovery::Origin {
+        cluster: old.cluster,
+        at,
+        mark: old.incarnation,
+        bump: Default::default(),
+    };
 
     let (mut cluster, mut disks) = (0, Vec::new());
     for own in addresses {

@@ -122,6 +122,8 @@ impl Site {
             state_machine: Writes::NAME,
             newest_format: FORMAT_NEWEST,
             member_data: Default::default(),
+            key: None,
+            pass: None,
             backup: Default::default(),
         };
         let process = Process::start(&host.disk, settings, dismissal, &mut self.random, self.now);

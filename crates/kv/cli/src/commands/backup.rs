@@ -9,7 +9,7 @@
 mod export;
 mod inspect;
 pub(super) mod recover;
-mod restore;
+pub(crate) mod restore;
 pub(crate) mod salvage;
 mod snapshot;
 mod verify;

@@ -84,11 +84,16 @@ pub(crate) enum MemberCommand {
     /// Resync a member from the leader's snapshot after a state hash mismatch
     ///
     /// A member stops serving when its state hash differs from that of the majority. This command
-    /// replaces its state with the leader's.
+    /// replaces its state with the leader's. The member keeps its old state as a file in its data
+    /// directory.
     Resync {
         /// Address or ID of the member (for example n3)
-        #[arg(value_parser = parse_member)]
-        member: MemberName,
+        #[arg(value_parser = parse_member, required_unless_present = "from")]
+        member: Option<MemberName>,
+        /// If the states differ and none has a majority: resync all members whose state differs from
+        /// that of this voter, so that the cluster accepts writes again
+        #[arg(long, value_name = "MEMBER", value_parser = parse_member, conflicts_with = "member")]
+        from: Option<MemberName>,
         #[command(flatten)]
         client: ClientArgs,
     },
@@ -162,7 +167,13 @@ impl MemberCommand {
             Self::MoveLeader(args) => return args.run(context),
             Self::FinishUpgrade(client) => return finish_upgrade::run(client, context),
             Self::Fence(args) => return args.run(context),
-            Self::Resync { member, client } => return resync::run(&member, client, context),
+            Self::Resync { member: Some(member), client, .. } => {
+                return resync::run(&member, client, context);
+            }
+            Self::Resync { from, client, .. } => {
+                let from = from.expect("clap requires a member or --from");
+                return resync::choose(&from, client, context);
+            }
             Self::AcceptLoss { dry_run, client } => {
                 return accept_loss::run(dry_run, client, context);
             }

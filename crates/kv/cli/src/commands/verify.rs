@@ -28,11 +28,25 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     let objects = result.members.iter().map(|member| json!(member)).collect();
     output.write_table(&table, "members", objects, json!(result))?;
     output.write_note(&format!("compared the states at index {}", result.index));
+    if result.is_inconclusive {
+        for copy in
+            result.members.iter().filter(|it| it.state.as_ref().is_some_and(|it| it.is_copy))
+        {
+            let address = &copy.address;
+            output.write_note(&format!(
+                "{address} has copied its state from another member, so it confirms nothing"
+            ));
+        }
+    }
     find_problem(&result, &join_addresses(&config.endpoints), &config.route).map_or(Ok(()), Err)
 }
 
 /// Returns an error for the most severe verdict, or `None` if all members agree.
-fn find_problem(result: &Verification, endpoints: &str, route: &Route) -> Option<Problem> {
+pub(super) fn find_problem(
+    result: &Verification,
+    endpoints: &str,
+    route: &Route,
+) -> Option<Problem> {
     let with = |verdict| result.members.iter().filter(move |member| member.verdict == verdict);
     let names = |verdict| with(verdict).map(|it| &*it.address).collect::<Vec<_>>().join(", ");
     let (what, hint) = if let Some(first) = with(Verdict::HashMismatch).next() {
@@ -41,10 +55,15 @@ fn find_problem(result: &Verification, endpoints: &str, route: &Route) -> Option
         (what, resync_command(&first.address, endpoints, route))
     } else if with(Verdict::Differs).next().is_some() {
         let names = names(Verdict::Differs);
-        let hint = "all members keep serving; find out which state is correct, make its member \
-             the leader with raft member move-leader, and only then start or replace others, because \
-             they may copy the leader's state";
-        (format!("the states differ, and no state is held by a majority: {names}"), hint.into())
+        let hint = format!(
+            "start any members that are down, and verify again. Otherwise, read each member's data with \
+             raft get --consistency local to find the right state, and choose it: raft member resync --from ADDRESS {}",
+            route.endpoints_option(endpoints)
+        );
+        let what = format!(
+            "the states differ, and none has a majority, so the cluster refuses writes: {names}"
+        );
+        (what, hint)
     } else if let Some(silent) = with(Verdict::NoAnswer).next() {
         let why = silent.error.as_deref().unwrap_or_default();
         let hint = format!(

@@ -132,6 +132,7 @@ pub(super) fn hint_after_rejection(
         Reason::Diverged { .. } | Reason::FilesLost | Reason::CannotApply { .. } => {
             "send the request to another member"
         }
+        Reason::StatesDiffer { .. } => "run raft verify, which shows how to continue",
         Reason::ChangeInProgress => {
             return format!("wait for that change to finish; to check: {list}");
         }
@@ -221,7 +222,7 @@ pub(super) fn hint_after_server_failure(
              directory's original files"
         }
         FailureClass::UnfinishedRestore => {
-            "repeat the restore; to start without its data instead, delete that directory"
+            "see the output of raft backup restore for why it failed"
         }
         FailureClass::OtherStateMachine | FailureClass::OtherDatabase => {
             "nothing was changed; use another directory with --data-dir, or start the application \

@@ -15,7 +15,7 @@ use crate::errors::Problem;
 use crate::values::parse_boolean_variable;
 
 /// Variables that have no corresponding flag.
-const WITHOUT_OPTION: [&str; 1] = ["RAFT_SECRET"];
+const WITHOUT_OPTION: [&str; 2] = ["RAFT_SECRET", "RAFT_SERVER_USERS"];
 
 /// Returns a warning for each `RAFT_*` or `ETCD_*` variable in the environment that no command
 /// reads, which is usually a mistake. `root` is the clap definition of the command line.

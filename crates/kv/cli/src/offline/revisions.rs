@@ -3,7 +3,6 @@
 use std::ops::RangeInclusive;
 
 use clap::{Args, value_parser};
-use raftwright::backup::DEFAULT_REVISION_BUMP;
 use raftwright_store::{ReadError, Store};
 
 use crate::errors::Problem;
@@ -17,16 +16,10 @@ pub(crate) const BUMP_MAX: u64 = 1 << 52;
 #[derive(Clone, Copy, Debug, PartialEq, Args)]
 pub(crate) struct BumpArgs {
     /// Add this amount to the revision and compact all older revisions, so that clients notice lost
-    /// writes; 0 does neither [default: 100000000]
+    /// writes; 0 does neither [default: 100000000, and more the older the data is]
     #[arg(long, env = "RAFT_BUMP_REVISION", value_name = "AMOUNT")]
     #[arg(value_parser = value_parser!(u64).range(..=BUMP_MAX))]
     pub(crate) bump_revision: Option<u64>,
-}
-
-impl BumpArgs {
-    pub(crate) fn amount(self) -> u64 {
-        self.bump_revision.unwrap_or(DEFAULT_REVISION_BUMP)
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Args)]
@@ -44,9 +37,9 @@ pub(crate) struct RevisionArgs {
 }
 
 impl RevisionArgs {
-    /// Returns the amount to add to the revision.
-    pub(crate) fn amount(&self) -> u64 {
-        if self.keep_revisions { 0 } else { self.bump.amount() }
+    /// Returns the amount to add to the revision, or `None` for the default.
+    pub(crate) const fn amount(&self) -> Option<u64> {
+        if self.keep_revisions { Some(0) } else { self.bump.bump_revision }
     }
 
     /// Rewinds the keys to `--to-revision`, if it is given, and prints notes about the

@@ -79,8 +79,13 @@ pub(crate) fn describe_corrupt_snapshots(inspection: &Inspection) -> Vec<String>
 
 fn describe_consequence(inspection: &Inspection, corrupt: &InspectedSnapshot) -> String {
     let serving = inspection.snapshots.iter().find(|row| row.is_usable());
+    let log = &inspection.log;
+    let is_beyond_whole_log =
+        corrupt.id.index > log.last_index && log.last_lost_id.is_none() && serving.is_some();
     match serving {
-        _ if !corrupt.held => "It was never installed, and nothing depends on it".into(),
+        _ if !corrupt.held || is_beyond_whole_log => {
+            "It was never installed, and nothing depends on it".into()
+        }
         // This snapshot refers to state files, which snapshots share. Taking a new snapshot would
         // not help, because it would refer to the same corrupt file.
         _ if corrupt.lists_files && (serving.is_some() || inspection.log.start.index.0 == 0) => {

@@ -43,6 +43,7 @@ fn reasons() -> Vec<Reason> {
         Reason::IdempotencyKeysFull { limit: 67_108_864 },
         Reason::OtherClient { session: 7 },
         Reason::Diverged { at: Index(7) },
+        Reason::StatesDiffer { at: Index(7) },
         Reason::FilesLost,
         Reason::CannotApply { what: "its disk is full".into() },
         Reason::OtherStateMachine { name: "counter".into() },
@@ -87,6 +88,7 @@ const fn has_example(reason: &Reason) {
         | Reason::IdempotencyKeysFull { .. }
         | Reason::OtherClient { .. }
         | Reason::Diverged { .. }
+        | Reason::StatesDiffer { .. }
         | Reason::FilesLost
         | Reason::CannotApply { .. }
         | Reason::OtherStateMachine { .. }

@@ -20,6 +20,7 @@ impl Event {
             Request::Administer { command, .. } => ("Administer", command.to_string(), false),
             Request::Change { change, .. } => ("ChangeMembers", change.to_string(), false),
             Request::Transfer { to } => ("MoveLeader", to.clone().unwrap_or_default(), false),
+            Request::ChooseState { member } => ("ChooseState", member.clone(), false),
             Request::Resync { member } => ("Resync", member.clone(), false),
             Request::Snapshot => ("Snapshot", String::new(), false),
             Request::FinishUpgrade => ("FinishUpgrade", String::new(), false),

@@ -82,11 +82,19 @@ pub struct Messages {
 }
 
 impl Channel {
-    /// Connects to a URL. Uses `tls` only if the scheme is `https`.
-    pub(super) async fn open(url: &ClientUrl, tls: &TlsConnector) -> Result<Self, Failure> {
+    /// Connects to a URL. Uses `tls` only if the scheme is `https`. Otherwise, a server on this machine
+    /// must belong to one of the `local_servers`, if they are given.
+    pub(super) async fn open(
+        url: &ClientUrl,
+        tls: &TlsConnector,
+        local_servers: Option<&raftwright::LocalUsers>,
+    ) -> Result<Self, Failure> {
         let stream = TcpStream::connect((url.host(), url.address.port())).await?;
         stream.set_nodelay(true)?;
         if !url.is_tls {
+            if let Some(users) = local_servers {
+                users.check_listener(stream.local_addr()?, stream.peer_addr()?)?;
+            }
             return Self::on(stream, url).await;
         }
         let name = ServerName::try_from(url.host().to_owned())?;

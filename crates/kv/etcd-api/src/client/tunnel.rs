@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::select_ok;
 use prost::Message;
+use raftwright::LocalUsers;
 use raftwright::internal::{DialError, Tunnel, TunnelConnection, TunnelFuture};
 use raftwright_handlers::status::Code;
 use raftwright_protocol::health::{Absence, NoAnswer};
@@ -71,6 +72,8 @@ pub struct Credentials {
     /// Whether to log in even at a member without a quorum, which accepts only administrators and
     /// may know only an old password. Otherwise the login fails there, and is tried elsewhere.
     pub is_for_diagnosis: bool,
+    /// The local users whose servers may be used without TLS. `None` allows all of them.
+    pub local_servers: Option<LocalUsers>,
 }
 
 /// A [`Tunnel`] that reaches servers through their client URLs. Clones share the authentication
@@ -82,6 +85,7 @@ pub struct AdminTunnel(Arc<Shared>);
 struct Shared {
     urls: Vec<ClientUrl>,
     tls: TlsConnector,
+    local_servers: Option<LocalUsers>,
     login: Option<AuthPasswordRequest>,
     /// Whether the user supplied a password, a client certificate or a CA file.
     has_credentials: bool,
@@ -174,6 +178,7 @@ impl AdminTunnel {
         Ok(Self(Arc::new(Shared {
             urls,
             tls,
+            local_servers: credentials.local_servers,
             login,
             has_credentials,
             is_for_diagnosis: credentials.is_for_diagnosis,
@@ -232,7 +237,8 @@ impl AdminTunnel {
     /// Connects to a URL, asks the server for its member address, and records the URL as the
     /// preferred one for that member.
     async fn open(&self, url: &ClientUrl) -> Result<Direct, DialError> {
-        let channel = Channel::open(url, &self.0.tls).await.map_err(dial_error)?;
+        let Shared { tls, local_servers, .. } = &*self.0;
+        let channel = Channel::open(url, tls, local_servers.as_ref()).await.map_err(dial_error)?;
         let server = ConnectResponse::default();
         let mut direct = Direct { tunnel: self.clone(), url: url.clone(), channel, server };
         direct.server = direct.call(Method::Connect, &()).await?;
@@ -513,6 +519,7 @@ fn transport_error(error: &Failure) -> DialError {
             let what = format!("the TLS handshake failed: {error}");
             DialError::Denied(Reason::Denied { what, cause })
         }
+        ErrorKind::PermissionDenied => DialError::Denied(Reason::denied(error.to_string())),
         ErrorKind::ConnectionRefused => io::Error::from(ErrorKind::ConnectionRefused).into(),
         ErrorKind::BrokenPipe | ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof => {
             no_tunnel(Absence::Closed)

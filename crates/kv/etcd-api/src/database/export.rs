@@ -11,7 +11,7 @@ use raftwright_protocol::users::User;
 use raftwright_store::{MapView, Record};
 
 use super::bolt::{Bucket, Layout};
-use super::{AUTH_ENABLED, CLUSTER_ID, COMPACTIONS, DELETION};
+use super::{AUTH_ENABLED, CLUSTER_ID, COMPACTIONS, DELETION, SAVED_AT};
 use crate::convert::{key_value, message_of};
 use crate::messages::auth_user_add_request::Options;
 use crate::messages::{KeyValue, StoredLease, StoredRole, StoredUser};
@@ -26,6 +26,7 @@ pub(crate) struct Export<'a> {
     compacted: u64,
     users: &'a Users,
     cluster: u128,
+    date_ms: u64,
 }
 
 /// Encodes a revision in etcd's format, as a key of the `key` bucket.
@@ -46,11 +47,17 @@ fn encode_change(sub_revision: u64, record: &Record) -> (Vec<u8>, Vec<u8>) {
 }
 
 impl<'a> Export<'a> {
-    pub(crate) fn new(map: &'a MapView, compacted: u64, users: &'a Users, cluster: u128) -> Self {
+    pub(crate) fn new(
+        map: &'a MapView,
+        compacted: u64,
+        users: &'a Users,
+        cluster: u128,
+        date_ms: u64,
+    ) -> Self {
         // Cap the compacted revision at the current revision. If it were higher, etcd would
         // continue numbering revisions from there.
         let compacted = compacted.min(map.revision());
-        Self { map, error: RefCell::default(), compacted, users, cluster }
+        Self { map, error: RefCell::default(), compacted, users, cluster, date_ms }
     }
 
     /// Computes the layout of the file. This reads all records, so it takes about as long as
@@ -94,8 +101,11 @@ impl<'a> Export<'a> {
         });
         let compactions = COMPACTIONS.into_iter().filter(|_| self.compacted > 0);
         let meta = compactions.map(|name| (Vec::from(name), revision_key(self.compacted, 0)));
-        // Keys must be sorted, and this one comes last.
-        let meta = meta.chain([(CLUSTER_ID.into(), self.cluster.to_be_bytes().to_vec())]);
+        // Keys must be sorted, and these come last.
+        let meta = meta.chain([
+            (CLUSTER_ID.into(), self.cluster.to_be_bytes().to_vec()),
+            (SAVED_AT.into(), self.date_ms.to_be_bytes().to_vec()),
+        ]);
         [("key", Box::new(changes)), ("lease", Box::new(leases)), ("meta", Box::new(meta))]
     }
 

@@ -6,6 +6,8 @@ use std::io::{self, ErrorKind, Read, Seek};
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use bytes::Buf;
 use prost::Message;
 use raftwright::internal::{StateFiles, Users};
@@ -17,7 +19,7 @@ use super::bolt_reader::BoltReader;
 pub use super::bolt_reader::{FileHash, is_database};
 use super::members::StoredMember;
 use super::replay::{Alarms, Auth, LogTail, Replay};
-use super::{AUTH_ENABLED, CLUSTER_ID, COMPACTIONS, DELETION, corrupt};
+use super::{AUTH_ENABLED, CLUSTER_ID, COMPACTIONS, DELETION, SAVED_AT, corrupt};
 use crate::convert::permission_of;
 use crate::messages::auth_permission::Type;
 use crate::messages::{
@@ -48,6 +50,8 @@ pub struct Imported {
     pub has_corrupt_alarm: bool,
     /// The ID of the Raftwright cluster that exported the data, or 0 if there is none.
     pub cluster: u128,
+    /// When that cluster exported the data.
+    pub saved_at: Option<SystemTime>,
     /// Whether the newest revision is the result of `etcdutl snapshot restore --bump-revision`.
     pub is_bumped: bool,
 }
@@ -79,6 +83,7 @@ pub(super) struct MetaBucket {
     pub(super) consistent_index: u64,
     /// See [`Imported::cluster`].
     cluster: u128,
+    saved_at: Option<SystemTime>,
 }
 
 impl<'a, R: Read + Seek> Database<'a, R> {
@@ -125,7 +130,9 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         self.reader.visit("lease", |_, lease| add_lease(&mut map, StoredLease::decode(lease)?))?;
         let bumped_to = self.add_changes(&mut map)?;
 
-        let Self { meta: MetaBucket { compacted, cluster, .. }, origin, tail, file, .. } = self;
+        let Self {
+            meta: MetaBucket { compacted, cluster, saved_at, .. }, origin, tail, file, ..
+        } = self;
         let mut replay = Replay { map, auth, alarms, compacted, version, origin };
         replay.apply_all(&tail)?;
         let Replay { map, mut auth, alarms, .. } = replay;
@@ -133,7 +140,15 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         let has_corrupt_alarm = alarms.has(AlarmType::Corrupt);
         let store = map.finish()?;
         let is_bumped = bumped_to == Some(store.revision());
-        Ok(Imported { store, users: auth.users, file, has_corrupt_alarm, cluster, is_bumped })
+        Ok(Imported {
+            store,
+            users: auth.users,
+            file,
+            has_corrupt_alarm,
+            cluster,
+            saved_at,
+            is_bumped,
+        })
     }
 
     /// Returns a hash of everything that affects an import. It does not depend on how the data is
@@ -267,6 +282,10 @@ fn read_meta(reader: &mut BoltReader<'_, impl Read + Seek>) -> io::Result<MetaBu
         } else if key == CLUSTER_ID {
             meta.cluster =
                 (&value[..]).try_get_u128().map_err(|_| corrupt("the cluster ID is too short"))?;
+        } else if key == SAVED_AT {
+            let date_ms =
+                (&value[..]).try_get_u64().map_err(|_| corrupt("the date is too short"))?;
+            meta.saved_at = UNIX_EPOCH.checked_add(Duration::from_millis(date_ms));
         } else if key == "storageVersion" && !VERSIONS.iter().any(|known| value == known) {
             let what = format!("it has the storage format of etcd {}", value.escape_ascii());
             return Err(io::Error::new(ErrorKind::Unsupported, what));

@@ -18,6 +18,7 @@
 //! | `meta` | each of [`COMPACTIONS`] | revision |
 //! | `meta` | `consistent_index` | integer |
 //! | `meta` | [`CLUSTER_ID`] | 16 bytes, big-endian |
+//! | `meta` | [`SAVED_AT`] | integer |
 //! | `meta` | `storageVersion` | string |
 //!
 //! Integers are 8 bytes, big-endian. A revision is 17 bytes: the main revision, `_`, and the sub
@@ -46,6 +47,10 @@ const COMPACTIONS: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];
 /// Key in the `meta` bucket for the ID of the cluster that exported the file, so that a restored
 /// cluster knows its predecessor. etcd ignores this key, and `etcdutl snapshot restore` keeps it.
 const CLUSTER_ID: &str = "sourceRaftwrightCluster";
+
+/// Key in the `meta` bucket for the time of the export, in milliseconds since the Unix epoch. Unlike the
+/// file's own date, it is the same in every copy.
+const SAVED_AT: &str = "sourceRaftwrightDate";
 
 /// Key in the `auth` bucket whose value is 1 if authentication is enabled.
 const AUTH_ENABLED: &str = "authEnabled";

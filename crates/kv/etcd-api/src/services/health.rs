@@ -287,7 +287,8 @@ impl Etcd {
     /// # Errors
     /// Returns a human-readable reason if the check fails.
     pub async fn check(&self, name: &str, status: &NodeStatus) -> Result<(), String> {
-        let stopped = [ProblemKind::Diverged, ProblemKind::Corrupt, ProblemKind::FilesLost];
+        use ProblemKind::{Corrupt, Diverged, FilesLost, StateDiffers};
+        let stopped = [Diverged, Corrupt, FilesLost, StateDiffers];
         match (name, stopped.into_iter().find_map(|kind| status.stats.problem(kind))) {
             ("data_corruption", Some(problem)) => Err(problem.to_string()),
             ("non_learner", _) if is_learner(status) => {
@@ -359,7 +360,7 @@ impl Etcd {
 
         // A dismissed member has no state, so do not wait for its alarms.
         let asks_leader = !has("exclude=NOSPACE") && status.dismissal.is_none();
-        let alarms = maintenance::known_alarms(self, asks_leader)
+        let alarms = maintenance::known_alarms(self, &status, asks_leader)
             .await
             .map_err(|it| unreadable(&it.text))?;
         let mut kinds = alarms.iter().map(|(kind, _)| kind.as_str_name());

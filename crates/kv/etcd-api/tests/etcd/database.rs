@@ -46,7 +46,7 @@ fn replaced(snapshot: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
 fn keys_history_leases_and_users_are_read() {
     for file in SNAPSHOTS.into_iter().flat_map(|file| [file.to_vec(), without_hash(file)]) {
         assert!(is_database(&*file).unwrap());
-        let Imported { store, users, file: hash, has_corrupt_alarm, cluster, is_bumped } =
+        let Imported { store, users, file: hash, has_corrupt_alarm, cluster, is_bumped, .. } =
             read(&file).unwrap();
         assert_eq!((cluster, is_bumped), (0, false));
         assert_eq!((hash.is_checked, has_corrupt_alarm), (file.len() % PAGE > 0, false));

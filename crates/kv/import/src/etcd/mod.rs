@@ -483,7 +483,13 @@ impl Import<'_> {
             cluster = u128::from(plan.winner.cluster) << 64;
             builder = builder.replace_old_cluster([]);
         }
-        let state = ImportedState { state: store, users, hash: plan.winner.content, cluster };
+        let state = ImportedState {
+            state: store,
+            users,
+            hash: plan.winner.content,
+            cluster,
+            saved_at: None,
+        };
         let mut restore = builder.bump_revision(bump).import(&token, || Ok::<_, Failure>(state))?;
         info!(target: "raft", "writing the imported data");
         restore.uses_up_force_flag = self.force_new_cluster;

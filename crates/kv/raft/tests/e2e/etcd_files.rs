@@ -86,7 +86,7 @@ fn history_leases_and_passwords_survive_a_backup_of_this_server() {
 }
 
 #[test]
-fn a_failed_restore_of_an_etcd_file_creates_no_directory() {
+fn a_failed_restore_of_an_etcd_file_leaves_only_its_mark() {
     let (test_dir, file) = (TestDir::new(), snapshot_of_etcd());
     let restore = "restore etcd.db --data-dir new/data --listen :1";
     run_with(&test_dir, &file[..20_000], restore)
@@ -94,7 +94,8 @@ fn a_failed_restore_of_an_etcd_file_creates_no_directory() {
         .says(["etcd file is corrupt: the file is truncated"]);
     run_with(&test_dir, &file[..20_000], "inspect etcd.db").exits(7);
     run_with(&test_dir, &file, &format!("{restore} --quota 1000")).exits(1).says(["raise --quota"]);
-    assert!(!test_dir.join("new").exists());
+    let left = fs::read_dir(test_dir.join("new/data")).expect("a directory").flatten();
+    assert_eq!(Vec::from_iter(left.map(|it| it.file_name())), ["RESTORING"]);
 }
 
 #[test]

@@ -39,6 +39,7 @@ mod member;
 mod membership;
 mod message_log;
 mod mistakes;
+mod nearness;
 mod old_data;
 mod peer_urls;
 mod peers;

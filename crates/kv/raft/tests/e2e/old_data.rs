@@ -120,8 +120,8 @@ fn a_snapshot_or_backup_in_an_unknown_format_is_rejected_unchanged() {
         UNKNOWN_FORMAT,
         &[
             "backup inspect snapshot",
-            "backup restore snapshot --data-dir new --listen :1",
-            "backup restore backup --data-dir new --listen :1",
+            "backup restore snapshot --data-dir ../new --listen :1",
+            "backup restore backup --data-dir ../new --listen :1",
             "backup ls backup",
             "backup verify backup",
         ],

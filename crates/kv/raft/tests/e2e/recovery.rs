@@ -244,7 +244,8 @@ fn errors_of_save_and_restore_name_the_cause() {
     run(test_dir, raft(["backup", "inspect", text(&file)])).exits(7).shows_nothing();
     fs::write(&file, "I like beer.").expect("written");
     restore(test_dir, &file, &new, &alone).exits(7).says(["corrupt"]);
-    assert!(!new.exists(), "no file remains after a failed restore");
+    let left = fs::read_dir(&new).expect("a directory").flatten();
+    assert_eq!(Vec::from_iter(left.map(|it| it.file_name())), ["RESTORING"]);
 }
 
 /// Runs `raft backup recover`, which must succeed. Returns its output and the path where the old

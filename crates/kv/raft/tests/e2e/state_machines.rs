@@ -89,7 +89,7 @@ fn tools_do_not_change_the_data_of_another_state_machine() {
         "backup recover all/counter --force-new-cluster --yes",
         "backup inspect all/counter",
         "backup inspect counter.snap",
-        "backup restore counter.snap --data-dir all/new --listen :7000",
+        "backup restore counter.snap --data-dir new --listen :7000",
         &format!("server --listen :{port} --data-dir all/counter"),
     ] {
         run_line(&test_dir, line).exits(10).says(BOTH_NAMES).says(["nothing was changed"]);

@@ -119,8 +119,8 @@ fn verify_status_and_why_report_a_hash_mismatch_and_its_remedy() {
     again.says([format!("see raft why --endpoints '{first}'")]);
 
     let problem = format!(
-        "{wrong}: state hash mismatch: the member has stopped serving and voting because its state \
-         differs from the majority's at index "
+        "{wrong}: state hash mismatch: the member has stopped serving because its state \
+         differs from the majority's, or from the chosen one, at index "
     );
     let status = ask("status", &|it| it.err.contains(&resync)).exits(3);
     assert_eq!(cell(&status, wrong, 2), Some("follower"), "{status:?}");
@@ -135,6 +135,59 @@ fn verify_status_and_why_report_a_hash_mismatch_and_its_remedy() {
     let serves = || nodes[2].status().wait().expect("a status").diverged_at.is_none();
     ask(&format!("member resync {wrong}"), &|_| serves());
     ask("verify", &|it| it.code == Some(0));
+}
+
+#[test]
+fn a_copy_of_a_wrong_leader_outvotes_nobody_and_an_operator_chooses_the_right_state() {
+    let (test_dir, ports) = (TestDir::new(), free_ports::<3>());
+    let addresses = ports.map(|port| format!(":{port}").parse::<Address>().expect("an address"));
+    let mut limits = raftwright::SnapshotLimits::default();
+    limits.keep_bytes = 0;
+    let start = |member: usize, number: u64| {
+        let builder = raftwright::node(test_dir.join(member.to_string()));
+        let builder = builder.listen(addresses[member].clone()).snapshots(limits);
+        let builder = if member < 2 { builder.cluster(addresses[..2].to_vec()) } else { builder };
+        builder.start_with(move || Number(number)).expect("a node").with_timeout(TIMEOUT)
+    };
+    let (wrong, right) = (start(0, 8), start(1, 7));
+    wait_until("the wrong member leads, and has compacted its log", || {
+        drop(block_on(wrong.transfer(Some(&addresses[0]))));
+        drop((wrong.write(()).wait(), wrong.snapshot().wait()));
+        let status = wrong.status().wait().expect("a status");
+        status.leader.is_some_and(|(id, _)| Some(id) == status.id)
+            && status.snapshots.log_start.0 > 0
+    });
+    let copy = start(2, 7);
+    wrong.add_member(&addresses[2]).wait().expect("added");
+
+    // The transfer alone starts the comparison.
+    let nodes = [&wrong, &right, &copy];
+    let differs = |node: &&raftwright::Node<Number>| {
+        node.status().wait().expect("a status").state_differs_at.is_some()
+    };
+    wait_until("all members raise the alarm", || nodes.iter().all(differs));
+    assert!(nodes.iter().all(|node| node.write(()).wait().is_err()));
+    let ask = |line: &str| {
+        run(
+            &test_dir,
+            raft(format!("{line} --endpoints {} --timeout 60s", addresses[1]).split(' ')),
+        )
+    };
+    let found = ask("verify").exits(3).says(["member resync --from", "confirms nothing"]);
+    assert_eq!(cell(&found, &addresses[1], 2), Some("differs"), "{found:?}");
+    assert_ne!(ask(&format!("member resync {}", addresses[1])).code, Some(0));
+
+    ask(&format!("member resync --from {}", addresses[1])).exits(0);
+    for node in nodes {
+        node.write(()).wait().expect("written");
+        let number = node.read(raftwright::Consistency::Linearizable, |state| state.0);
+        assert_eq!(block_on(number).expect("read"), 7);
+    }
+    let files = std::fs::read_dir(test_dir.join("0/member")).expect("a directory").flatten();
+    let saved = files.map(|it| it.path()).find(|it| it.extension().is_some_and(|it| it == "snap"));
+    let builder = raftwright::node(test_dir.join("new")).listen(addresses[0].clone());
+    let restored = builder.restore_with(Source::file(&saved.expect("the old state")), || Number(0));
+    assert_eq!(restored.expect("restorable").edit(|state: &mut Number| state.0), Some(8));
 }
 
 #[test]

@@ -198,7 +198,8 @@ fn a_restore_goes_back_to_a_time_or_a_revision() {
     backed.restore("--to-time 2999-01-01T00:00:00Z").exits(2).says(["in the future"]);
     backed.restore("--to-revision 1000").exits(1).says(["ends before", "--to-index"]);
     backed.restore(&format!("--to-time {time} --keep-revisions")).exits(2);
-    assert_eq!(backed.messages_after_restore(&format!("--to-time {time}")), ["first", "before"]);
+    let far_ahead = format!("--to-time {time} --bump-revision 200000000");
+    assert_eq!(backed.messages_after_restore(&far_ahead), ["first", "before"]);
     assert_eq!(backed.get(""), "cold");
     assert!(backed.put("new") > 100_000_000, "revisions jump");
 
@@ -214,9 +215,9 @@ fn a_restore_goes_back_to_a_time_or_a_revision() {
     let again = format!("--to-revision {warm}");
     for more in ["", " --salvage", &format!(" --backup-id {id}")] {
         let refused = backed.restore(&format!("{again}{more}")).exits(2);
-        refused.says(["would reuse revisions", "--bump-revision 2000000"]);
+        refused.says(["would reuse revisions", "--bump-revision 3000000"]);
     }
-    backed.messages_after_restore(&format!("{again} --bump-revision 300000000"));
+    backed.messages_after_restore(&format!("{again} --bump-revision 400000000"));
     assert_eq!(backed.get(""), "warm");
 }
 

@@ -143,6 +143,59 @@ fn accept_loss_resumes_writes_without_the_only_intact_member() {
     );
     three.put("later");
     assert!(three.has(BAD, "first") && !three.has(BAD, "precious"));
+    let later = three.ask(BAD, "get later -o json").out;
+    assert!(later.contains(":100000003"), "the revision of the lost write is used again: {later}");
+}
+
+#[test]
+fn zeros_over_the_end_of_a_log_lose_nothing_after_a_stop_or_a_crash() {
+    for is_killed in [false, true] {
+        let mut three = Three::start();
+        three.cluster.servers[BEHIND].kill();
+        three.put("precious");
+        let server = &mut three.cluster.servers[BAD];
+        if is_killed {
+            let last = metric(three.http[BAD], "raft_last_index").to_le_bytes();
+            wait_until("the end of the log is recorded", || {
+                let record = fs::read(server.dir().join("member/END")).unwrap_or_default();
+                record.chunks(4096).any(|copy| copy.get(64..72) == Some(&last))
+            });
+            server.kill();
+        } else {
+            server.terminate();
+        }
+        three.cluster.servers[GOOD].kill();
+        three.block(BAD, "precious").erase_to_end();
+        let verify = format!("$RAFT log verify {}", three.cluster.servers[BAD].dir().display());
+        run(&three.cluster.test_dir, shell(&verify)).exits(7).says(["may have been acknowledged"]);
+
+        three.restart(BAD, "but it was durable up to entry");
+        three.restart(BEHIND, "listening at");
+        // A snapshot at shutdown may have saved the write. Otherwise, the two members must wait.
+        wait_until("the members have the write, or wait for it", || {
+            three.ask(BEHIND, "get precious --timeout 1s").out.contains("xxx")
+                || three.ask(BEHIND, "why").out.contains("is waiting for")
+        });
+        three.cluster.start_all();
+        assert!((0..3).all(|member| three.has(member, "precious")));
+    }
+}
+
+#[test]
+fn a_snapshot_beyond_the_end_of_the_log_is_used() {
+    let mut cluster = Cluster::start(1);
+    let ask = |cluster: &Cluster, line: &str| {
+        let line = format!("{line} --endpoints {} --timeout 60s", cluster.list);
+        run(&cluster.test_dir, raft(line.split(' '))).exits(0).out
+    };
+    for line in ["put early x", "put precious 42", "backup snapshot"] {
+        ask(&cluster, line);
+    }
+    cluster.servers[0].terminate();
+    Block::with("precious", cluster.servers[0].dir()).erase_to_end();
+    cluster.servers[0].start(&cluster.test_dir).wait_err("continuing from the snapshot");
+    assert_eq!(ask(&cluster, "get precious"), "42\n");
+    assert!(ask(&cluster, "put later x -o json").contains(r#""revision":4"#));
 }
 
 #[test]

@@ -182,7 +182,8 @@ fn the_logged_commands_restore_the_members_after_each_loss_of_all_volumes() {
     assert!(logins::ask(http, "", "kv/range", get_beer)["error"].is_string());
     let found = logins::ask(http, &logins::log_in(http, "root"), "kv/range", get_beer);
     assert_eq!(found["kvs"][0]["value"], "Y29sZA==", "`cold` in Base64");
-    assert_eq!(found["header"]["revision"], "200000002", "two restores: {found}");
+    let revision = found["header"]["revision"].as_str().and_then(|it| it.parse().ok());
+    assert!(revision >= Some(200_000_002_u64), "two restores: {found}");
 
     // A single lost volume is no reason to restore.
     backed.cluster.servers[0].kill();

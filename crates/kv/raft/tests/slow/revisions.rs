@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::{ask, open};
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::{Cluster, Ended, Process, TIMEOUT, address_list, raft, run};
+use raftwright_testkit::e2e::{
+    Cluster, Ended, Process, TIMEOUT, address_list, raft, rejected, run,
+};
 
 /// A cluster with a backup that lacks its last writes.
 struct Disaster {
@@ -127,12 +129,12 @@ fn a_restore_cancels_watchers_and_bumps_the_revision() {
     let watch = raft(["watch", "config", "--from", &from, "--endpoints", &endpoint]);
     let watch = Process::spawn(watch, "watch", &disaster.cluster.test_dir.record("watch"));
     watch.wait("the last change", |seen| (!seen.out.is_empty()).then_some(()));
-    disaster.restart_from_backup("").says(["is increased to 100000002", "compacted"]);
+    disaster.restart_from_backup("").says(["revision 2 is increased to 1", "compacted"]);
     watch.wait_err("the cluster was restored");
     assert_eq!(watch.wait_end().code(), Some(3));
 
     let bumped = disaster.revision(0);
-    assert_eq!(bumped, disaster.saved + 100_000_000);
+    assert!((100_000_000..172_000_000).contains(&(bumped - disaster.saved)), "{bumped}");
     for start in [disaster.saved, disaster.seen, disaster.seen + 1, bumped - 1] {
         assert_eq!(number(&disaster.watch(start)["compact_revision"]), bumped, "from {start}");
     }
@@ -143,13 +145,55 @@ fn a_restore_cancels_watchers_and_bumps_the_revision() {
         assert_eq!(number(&disaster.watch(start)["events"][0]["kv"]["mod_revision"]), bumped + 1);
     }
 
-    // A restart keeps the revision. Restoring the same file again needs a larger amount.
+    // A restart keeps the revision. A second restore of the same file continues above the first.
     disaster.ask("backup snapshot").exits(0);
     disaster.cluster.kill_all();
     disaster.cluster.start_all();
     assert_eq!(disaster.put("newer"), bumped + 2);
-    disaster.restart_from_backup("--bump-revision 100000010");
-    assert_eq!(disaster.revision(0), bumped + 10);
+    disaster.restart_from_backup("");
+    assert!(disaster.revision(0) > bumped + 2);
+    disaster.restart_from_backup("--bump-revision 10");
+    assert_eq!(disaster.revision(0), disaster.saved + 10);
+}
+
+#[test]
+fn no_server_starts_after_a_failed_restore_until_it_is_repeated_or_abandoned() {
+    let mut disaster = Disaster::new(1);
+    disaster.cluster.kill_all();
+    let backup = fs::read(disaster.cluster.test_dir.join("backup")).expect("a file");
+    fs::write(disaster.cluster.test_dir.join("cut"), &backup[..backup.len() / 2]).expect("written");
+    let (dir, port) = (disaster.dir(0), disaster.cluster.port(0));
+    let restore = |source| format!("backup restore {source} --data-dir {dir} --listen :{port}");
+    let mark = disaster.cluster.servers[0].dir().join("RESTORING");
+    for (source, is_repeated) in [("cut", true), ("missing", false), ("backup --to-index x", true)]
+    {
+        fs::remove_dir_all(disaster.cluster.servers[0].dir()).expect("removed");
+        let failed =
+            disaster.run(&restore(source)).says(["to abandon the restore, delete", "RESTORING"]);
+        assert_ne!(failed.code, Some(0));
+        rejected(&disaster.cluster.test_dir, &mut disaster.cluster.servers[0]).says(["RESTORING"]);
+        if is_repeated {
+            disaster.run(&restore("backup")).exits(0);
+        } else {
+            fs::remove_file(&mark).expect("removed");
+        }
+        disaster.cluster.start_all();
+        assert_eq!(disaster.put("new") > disaster.saved, is_repeated);
+        assert!(!mark.exists());
+        disaster.cluster.kill_all();
+    }
+}
+
+#[test]
+fn a_server_that_was_waiting_during_a_restore_creates_no_empty_cluster() {
+    let mut cluster = Cluster::new(2);
+    cluster.servers[0].start(&cluster.test_dir).wait_err("listening at");
+    let mut restore = raft(["backup", "restore", "missing", "--listen", ":1", "--data-dir"]);
+    restore.arg(cluster.servers[0].dir());
+    run(&cluster.test_dir, restore).says(["RESTORING"]);
+    cluster.servers[1].start(&cluster.test_dir);
+    cluster.servers[0].process().wait_err("has not finished");
+    assert_eq!(cluster.servers[0].process().wait_end().code(), Some(10));
 }
 
 #[test]
@@ -174,7 +218,7 @@ fn a_restored_member_serves_nothing_before_the_first_leader() {
 
     disaster.start(1);
     let revision = disaster.put("new");
-    assert_eq!(revision, disaster.saved + 100_000_001);
+    assert!(revision > disaster.saved + 100_000_000);
     disaster.start(2);
     disaster
         .run(&format!("get config --endpoints :{} --timeout 60s", disaster.cluster.port(2)))
@@ -222,9 +266,10 @@ fn recovery_bumps_the_revision_unless_it_is_kept() {
     assert_eq!(recover(&mut disaster, &["--keep-revisions"]), disaster.seen + 1);
     // The revision bump from the first recovery still applies, although the second recovery keeps
     // revisions.
-    assert_eq!(recover(&mut disaster, &["", "--keep-revisions"]), disaster.seen + 100_000_002);
+    let bumped = recover(&mut disaster, &["", "--keep-revisions"]);
+    assert!(bumped >= disaster.seen + 100_000_002);
     let amounts = ["--bump-revision 10", "--bump-revision 20"];
-    assert_eq!(recover(&mut disaster, &amounts), disaster.seen + 100_000_033);
+    assert_eq!(recover(&mut disaster, &amounts), bumped + 31);
 }
 
 #[test]

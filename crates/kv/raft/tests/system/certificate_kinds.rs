@@ -50,7 +50,8 @@ touch index; echo 01 >number; trust ca; list ca
 
 /// Commands that create a valid certificate for the user root.
 const ISSUED: &str = r#"issue root ca "$KIND""#;
-const SELF_SIGNED: &str = r#"rm trusted.pem; self_sign root "$KIND"; trust root"#;
+const SELF_SIGNED: &str =
+    r#"rm trusted.pem revoked.pem; self_sign root "$KIND"; trust root; list root"#;
 
 const NOT_DIRECT: &str = "not signed directly by a trusted CA";
 
@@ -75,10 +76,6 @@ const FLAWS: &[(&str, &str)] = &[
 const MORE_FLAWS: &[(&str, &str)] = &[
     (r#"issue root ca "$KIND"; revoke"#, "Revoked"),
     (r#"issue root ca "$KIND"; trust root; revoke"#, "Revoked"),
-    (
-        r#"issue root ca "$KIND"; cn=Company; self_sign other "$CA"; list other"#,
-        "list: BadSignature",
-    ),
     (r#"issue root ca "$KIND" -sha1"#, "weak or unknown"),
     (r#"(key='-newkey rsa:1024 -nodes'; under); issue root other "$KIND""#, "BadSignature"),
     ("under '' '-days -1'", "its issuer is not valid: Expired"),

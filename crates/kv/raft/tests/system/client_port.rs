@@ -7,7 +7,7 @@ use raftwright_testkit::e2e::health::{Watched, get};
 use raftwright_testkit::e2e::http2::{Http2, field};
 use raftwright_testkit::e2e::leases::{start, wait_until};
 use raftwright_testkit::e2e::{
-    Cluster, Process, Signal, TestDir, Tracer, append, clean, free_ports, require, run,
+    Cluster, Process, Signal, TestDir, Tracer, append, clean, free_ports, logins, require, run,
 };
 
 #[test]
@@ -137,10 +137,14 @@ fn the_example_for_nginx_works() {
     nginx.args(["-e", "stderr", "-c", "nginx.conf", "-g", options, "-p"]).arg(test_dir.path());
     let nginx = Process::spawn(nginx, "nginx", &test_dir.record("nginx"));
     nginx.wait_err("getrlimit");
-    let watch =
-        Process::spawn(etcdctl(&[grpc], "watch k --rev 1"), "a watch", &test_dir.record("watch"));
-    run(test_dir, etcdctl(&[grpc], "put k beer")).exits(0);
+    // The proxy's clients do not run as its local user.
+    run(test_dir, etcdctl(&[grpc], "put k wine")).exits(1).says(["a proxy has forwarded"]);
+    assert!(ask(json, "kv/put", r#"{"key":"k"}"#)["header"].is_null());
+    let token = logins::require_logins(members[0], "app/");
+    let as_root = |line| etcdctl(&[grpc], &format!("--user root:pw --dial-timeout 60s {line}"));
+    let watch = Process::spawn(as_root("watch k --rev 1"), "a watch", &test_dir.record("watch"));
+    run(test_dir, as_root("put k beer")).exits(0);
     watch.wait("the event", |seen| seen.out.iter().any(|line| line == b"beer").then_some(()));
-    assert_eq!(ask(json, "kv/range", r#"{"key":"k"}"#)["count"], "1");
+    assert_eq!(logins::ask(json, &token, "kv/range", r#"{"key":"k"}"#)["count"], "1");
     assert_eq!(get(json, "/health?serializable=true").0, 200);
 }

@@ -81,12 +81,17 @@ fn any_user_in_the_group_of_a_volume_can_start_recover_and_restore() {
         let line = format!("server --listen :{port} --data-dir /mnt");
         let server = Process::spawn(as_user(user, &line), "server", &test_dir.record("server"));
         server.wait_err("this server is the leader");
-        append(&test_dir, "count", port);
+        let ask = |line: &str| {
+            let mut command = raft(format!("{line} :{port}").split(' '));
+            command.env("RAFT_SERVER_USERS", user.to_string());
+            run(&test_dir, command).exits(0);
+        };
+        ask("-C clientcommand -m count -S");
         let shown = format!("Count {count}").into_bytes();
         server.wait("the count", |seen| {
             seen.out.iter().any(|line| line.ends_with(&shown)).then_some(())
         });
-        run(&test_dir, raft(["backup", "snapshot", "--endpoints", &format!(":{port}")])).exits(0);
+        ask("backup snapshot --endpoints");
     };
     serve(1001, 1);
     serve(1001, 2);

@@ -170,7 +170,6 @@ fn restore(release: &Path, source: &str) {
     restore.arg("--backup-key").arg(key).arg(release.join(source));
     let notes = run(&test_dir, restore).exits(0).err;
     assert!(!notes.contains("mismatch"), "{notes}");
-    let has_format_3 = release.ends_with("0.5.0") || release.ends_with("0.6.0");
-    assert_eq!(notes.contains("finishes the upgrade"), has_format_3, "{notes}");
+    assert_eq!(notes.contains("finishes the upgrade"), !release.ends_with("own"), "{notes}");
     Started::new(&test_dir, ports, &dir).has_everything();
 }

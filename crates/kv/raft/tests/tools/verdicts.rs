@@ -97,7 +97,7 @@ const STATES: [(&str, &str, Change); 44] = [
     ("NODE is that of the day before", "two-starts", |dir| {
         fs::copy(kept("new").join("NODE"), dir.join("NODE")).map(drop).expect("copied");
     }),
-    ("NODE is of a newer format", "two-starts", |dir| reword(dir, "NODE", "format 3", "format 5")),
+    ("NODE is of a newer format", "two-starts", |dir| reword(dir, "NODE", "format 3", "format 6")),
     ("a segment is of a newer format", "two-starts", |dir| newer_segment(dir, "wal/03.seg")),
     ("whole, with snapshots", "compacted", |_| {}),
     ("whole, installed from a snapshot", "installed", |_| {}),

@@ -10,11 +10,11 @@
 //! The paths under `/v1/` expose all data and therefore require an administrator.
 
 use std::future::ready;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::body::{Body, HttpBody};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::Response;
 use futures_util::StreamExt;
 use http_body_util::{BodyStream, StreamBody};
@@ -22,12 +22,32 @@ use raftwright::LocalUsers;
 use raftwright_etcd_api::{Api, Client, Code, Etcd, Phase, Status};
 use raftwright_protocol::users::CERTIFICATE_PREFIX;
 use raftwright_protocol::{Address, MembershipState, UserId};
+use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use crate::http::host_check::other_site;
 use crate::http::page::is_page_path;
 
 const LOGIN_NEEDED: &str = "authentication is enabled; log in to the console, or send a token \
                             from /v3/auth/authenticate in the Authorization header";
+
+/// The headers with which proxies mark a request as forwarded.
+static FORWARDED_HEADERS: [HeaderName; 6] = [
+    header::FORWARDED,
+    header::VIA,
+    HeaderName::from_static("x-forwarded-for"),
+    HeaderName::from_static("x-forwarded-host"),
+    HeaderName::from_static("x-forwarded-proto"),
+    HeaderName::from_static("x-real-ip"),
+];
+
+/// The client of a request that a local proxy has forwarded.
+static FORWARDED: LazyLock<Client> = LazyLock::new(|| {
+    Client::Untrusted(
+        "a proxy has forwarded this request, so it does not run as the proxy's local user; enable \
+         authentication, and give the client a user name and a password"
+            .into(),
+    )
+});
 
 /// The path that returns the identity of the caller. Any user may request it.
 pub(crate) const SESSION_PATH: &str = "/v1/session";
@@ -82,6 +102,8 @@ pub(crate) struct Proof {
     pub(crate) tls: Option<Client>,
     /// The server name (SNI) that the client sent in the TLS handshake.
     pub(crate) server_name: Option<HeaderValue>,
+    /// The certificates that the client has presented, if the server has a revocation list.
+    pub(crate) revocable: Vec<CertificateDer<'static>>,
     /// If the client is a local process that [`AccessPolicy::LocalUsers`] does not admit, the
     /// reason why.
     pub(crate) local_rejection: Option<String>,
@@ -124,6 +146,13 @@ impl AccessPolicy {
             Self::Password { .. } => check_logins_required(etcd).await,
             _ => Ok(()),
         }
+    }
+
+    /// Returns the identity of the client that has sent a request on a connection from `direct`.
+    pub(crate) fn sender<'a>(&self, direct: &'a Client, headers: &HeaderMap) -> &'a Client {
+        let is_forwarded = matches!(self, Self::LocalUsers(_))
+            && FORWARDED_HEADERS.iter().any(|name| headers.contains_key(name));
+        if is_forwarded { &FORWARDED } else { direct }
     }
 
     /// Returns the identity of a connection's client. Fails only if the policy requires TLS and the

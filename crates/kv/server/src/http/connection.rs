@@ -137,10 +137,23 @@ pub(crate) async fn serve(
         Some(Phase::Dismissed(_)) => wait_for_phase(etcd, |phase| phase == Phase::Stopping),
         _ => wait_for_phase(etcd, |phase| phase != Phase::Open),
     };
-    if is_http2 {
-        Box::pin(http2::serve(Box::new(stream), &connection, closing)).await;
-    } else {
-        Box::pin(serve_http1(stream, &connection, closing)).await;
+    let served = async {
+        if is_http2 {
+            Box::pin(http2::serve(Box::new(stream), &connection, closing)).await;
+        } else {
+            Box::pin(serve_http1(stream, &connection, closing)).await;
+        }
+    };
+    let Connection { endpoint, proof: Proof { revocable, .. }, .. } = &connection;
+    let Some(tls) = endpoint.tls.as_ref().filter(|_| !revocable.is_empty()) else {
+        return served.await;
+    };
+    tokio::select! {
+        () = served => {}
+        () = Box::pin(tls.certificates.revocation(revocable)) => {
+            let why = "its certificate was revoked; the client needs a new one";
+            endpoint.rejections.log(format_args!("an open TLS connection from {peer}"), why);
+        }
     }
 }
 

@@ -19,13 +19,13 @@ use raftwright_etcd_api::{
     Api, BodyChunk, Client, Code, Etcd, Protocol, RejectionLog, Response, RoutedCall, Status,
     accept_websocket, error_response, reject,
 };
-use raftwright_protocol::UserId;
+use raftwright_protocol::{Address, UserId};
 use tower_service::Service;
 
 use crate::http::access::{AccessPolicy, end_when_denied, find_page_user};
 use crate::http::connection::{Connection, Tls};
 use crate::http::filter::{RequestFilter, is_health_path};
-use crate::http::host_check::{add_security_headers, check_host};
+use crate::http::host_check::{add_security_headers, check_host, requested_host};
 use crate::http::listen::{Content, HttpListeners};
 use crate::http::page::is_page_path;
 use crate::http::routes::{self, App};
@@ -35,8 +35,10 @@ const PIECE_BYTES: usize = 1024;
 
 /// The access rules and handlers of one HTTP address.
 pub(crate) struct Endpoint {
-    /// The host name of the address if it is a loopback address. Used against DNS rebinding.
-    own_host: Option<String>,
+    /// The host names that a browser may use for this address.
+    own_hosts: Vec<String>,
+    is_loopback: bool,
+    has_console: bool,
     filter: RequestFilter,
     serves_grpc: bool,
     pub(crate) policy: AccessPolicy,
@@ -56,10 +58,14 @@ enum Admitted<'a> {
 impl Endpoint {
     pub(crate) fn new(app: &Arc<App>, address: &HttpListeners, tls: Option<Tls>) -> Self {
         let is_for_clients = address.content() == Content::Everything;
+        let tcp = address.address().tcp();
+        let host = tcp.and_then(Address::host);
         Self {
             filter: if is_for_clients { app.filter.clone() } else { RequestFilter::default() },
             serves_grpc: address.serves_grpc,
-            own_host: address.own_host().map(Into::into),
+            own_hosts: app.own_hosts.iter().cloned().chain(host.map(Into::into)).collect(),
+            is_loopback: tcp.is_some_and(Address::is_loopback),
+            has_console: address.content() != Content::Health,
             policy: address.policy.clone(),
             tls,
             rejections: Arc::clone(&app.rejections),
@@ -140,9 +146,17 @@ impl Endpoint {
         // Check the host only for requests that may come from a browser, because a reverse proxy
         // can send any host. Browsers send `Origin` with every API call, and health checks expose
         // no data.
-        let is_page = protocol == Protocol::Other && !is_health_path(head.uri.path());
+        let path = head.uri.path();
+        let is_page = protocol == Protocol::Other
+            && self.has_console
+            && (is_page_path(path)
+                || path.starts_with("/v1/")
+                || self.is_loopback && !is_health_path(path));
         if is_page || head.headers.contains_key(header::ORIGIN) {
-            check_host(self.own_host.as_deref(), &head.headers)?;
+            let host = requested_host(&head.headers).unwrap_or_default();
+            if !self.tls.as_ref().is_some_and(|tls| tls.certificates.has_name(&host)) {
+                check_host(self.own_hosts.iter().map(String::as_str), &head.headers)?;
+            }
         }
         self.filter.check(head, protocol, connection.proof.tls.is_some())
     }
@@ -170,7 +184,8 @@ impl Endpoint {
         let etcd = self.etcd.as_deref();
         let is_health = protocol == Protocol::Other && is_health_path(head.uri.path());
         self.check_source(connection, head, protocol)?;
-        let client = connection.client.as_ref().map_err(Status::clone)?;
+        let direct = connection.client.as_ref().map_err(Status::clone)?;
+        let client = self.policy.sender(direct, &head.headers);
         self.policy.check_passwords_enabled(etcd).await?;
 
         match (&connection.api, protocol) {
@@ -221,7 +236,7 @@ impl Endpoint {
         let lacks_tls = connection.client.is_err();
         let is_shut_out =
             matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) && !may_log_in;
-        if lacks_tls || is_shut_out && self.own_host.is_none() {
+        if lacks_tls || is_shut_out && !self.is_loopback {
             connection.close_soon();
         }
         if let Some(api) = &connection.api {

@@ -6,14 +6,16 @@
 //!   it cannot read the responses. Requests that change state must therefore have a content type
 //!   that simple requests cannot use.
 //! - DNS rebinding. A site can make its own host name resolve to this machine, so that the browser
-//!   treats this server as part of that site. A server that listens only on loopback therefore
-//!   accepts only host names that refer to this machine.
+//!   treats this server as part of that site. A browser must therefore use one of the
+//!   server's own names.
 
 use std::net::IpAddr;
 
 use axum::http::header::{self, HeaderName, HeaderValue};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use raftwright_etcd_api::{Code, Status};
+
+use crate::Config;
 
 /// The content security policy. The console may not load anything from other sites, may not be
 /// framed, and may not turn strings into markup.
@@ -34,19 +36,33 @@ const HEADERS: [(HeaderName, &str); 4] = [
 
 /// Rejects a request whose `Host` header could be the result of DNS rebinding.
 ///
-/// `own_host` is the configured host of a loopback address. That host, `localhost` and IP addresses
-/// are accepted. If `own_host` is `None`, every host is accepted.
-pub fn check_host(own_host: Option<&str>, headers: &HeaderMap) -> Result<(), Status> {
-    let (Some(own_host), Some(host)) = (own_host, requested_host(headers)) else { return Ok(()) };
-    if own_host.eq_ignore_ascii_case(&host) || is_safe_host(&host) {
+/// `own_hosts`, `localhost` and IP addresses are accepted.
+pub fn check_host<'a>(
+    own_hosts: impl IntoIterator<Item = &'a str>,
+    headers: &HeaderMap,
+) -> Result<(), Status> {
+    let Some(host) = requested_host(headers) else { return Ok(()) };
+    let is_own =
+        |own: &str| own.trim_end_matches('.').eq_ignore_ascii_case(host.trim_end_matches('.'));
+    if is_safe_host(&host) || own_hosts.into_iter().any(is_own) {
         return Ok(());
     }
     let what = format!(
-        "this address serves only the local machine and does not accept the host name '{}'; use \
-         localhost",
+        "this server does not accept the host name '{}' from a browser; use localhost or an IP \
+         address, or give the server that name in --client-url or --host-whitelist",
         host.escape_debug()
     );
     Err(Status::rejection(Code::PermissionDenied, what))
+}
+
+/// Returns the names by which an operator has made a server known. No other site controls them.
+pub(crate) fn own_hosts(config: &Config) -> Vec<String> {
+    let urls = config.advertised_client_urls.iter().flat_map(|urls| urls.split(','));
+    let advertised =
+        urls.filter_map(|url| Some(url.trim().parse::<Uri>().ok()?.host()?.to_owned()));
+    let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let others = [machine].into_iter().chain(config.address.host().map(Into::into));
+    advertised.chain(others).chain(config.filter.hosts.iter().cloned()).collect()
 }
 
 /// Adds the security headers that tell a browser to protect the response from other sites.

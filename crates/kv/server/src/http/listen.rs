@@ -223,15 +223,6 @@ impl HttpListeners {
         Ok(Self { tcp, unix, ..self })
     }
 
-    /// Returns the host of a loopback address, or `localhost` if the address has no host.
-    ///
-    /// Returns `None` if other machines can reach the address, or if it is a Unix socket, which
-    /// browsers cannot use.
-    pub(crate) fn own_host(&self) -> Option<&str> {
-        let address = self.address.tcp().filter(|address| address.is_loopback())?;
-        Some(address.host().unwrap_or("localhost"))
-    }
-
     /// Returns the address.
     pub const fn address(&self) -> &HttpAddress {
         &self.address

@@ -22,6 +22,7 @@ use tokio::sync::broadcast::Receiver;
 
 use crate::http::access::{AccessPolicy, SESSION_PATH};
 use crate::http::filter::RequestFilter;
+use crate::http::host_check::own_hosts;
 use crate::http::listen::{Content, HttpListeners};
 use crate::http::page::ClusterMonitor;
 use crate::http::source::{HttpSource, TIMEOUT};
@@ -36,6 +37,8 @@ pub(crate) struct App {
     /// etcd's API, if this process runs a server.
     pub(crate) etcd: Option<Arc<Etcd>>,
     pub(crate) filter: RequestFilter,
+    /// The host names that a browser may use for any address of this server.
+    pub(crate) own_hosts: Vec<String>,
     pub(crate) rejections: Arc<RejectionLog>,
     budget: Arc<Budget>,
     other_routes: Router,
@@ -58,6 +61,7 @@ impl App {
             rejections: etcd.as_ref().map(|etcd| Arc::clone(&etcd.rejections)).unwrap_or_default(),
             etcd,
             filter: source.own.map(|own| own.config.filter.clone()).unwrap_or_default(),
+            own_hosts: source.own.map(|own| own_hosts(own.config)).unwrap_or_default(),
             budget,
             other_routes: source.routes.clone(),
             started_ms: raftwright_etcd_api::date_ms(),

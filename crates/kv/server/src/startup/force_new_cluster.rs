@@ -19,12 +19,13 @@
 //! refused too, it ignores the flag and runs as the member that it was.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
+use std::{io, process};
 
 use raftwright::FailureClass;
-use raftwright::backup::{DEFAULT_REVISION_BUMP, Restore, Source, Survivor};
-use raftwright_log::{ForceMark, RealDisk, is_data_dir, member_dir};
+use raftwright::backup::{Restore, Source, Survivor};
+use raftwright_log::{DataDir, ForceMark, LockHolder, RealDisk, is_data_dir, layout, member_dir};
 use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{Address, MembershipState, NodeStatus};
 use raftwright_store::{Storage, Store};
@@ -42,7 +43,8 @@ pub(super) fn recover_once(config: &Config, credentials: &Credentials) -> Result
     if !config.force_new_cluster || !is_data_dir(&config.data_dir) {
         return Ok(());
     }
-    if has_mark(&config.data_dir, ForceMark::Used)? {
+    let mark = with_mark(config, |dir| dir.force_mark())?;
+    if mark == Some(ForceMark::Used) {
         warn!(
             target: "raft",
             "--force-new-cluster is ignored because the previous run also had it, or the member \
@@ -51,33 +53,29 @@ pub(super) fn recover_once(config: &Config, credentials: &Credentials) -> Result
         );
         return Ok(());
     }
-    recover(config, credentials)
+    recover(config, credentials, mark == Some(ForceMark::Refused))
 }
 
-fn has_mark(dir: &Path, mark: ForceMark) -> Result<bool, Error> {
-    let found = RealDisk::open_data_dir_read_only(dir).and_then(|disk| mark.is_set(&disk));
-    found.map_err(|source| Error::DataDir { dir: dir.into(), source })
-}
-
-fn set_mark(dir: &Path, mark: ForceMark, is_wanted: bool) -> Result<(), Error> {
-    let recorded = RealDisk::open(member_dir(dir))
-        .and_then(RealDisk::keeping_owner)
-        .and_then(|disk| mark.set(&disk, is_wanted));
-    recorded.map_err(|source| Error::DataDir { dir: dir.into(), source })
-}
-
-/// Records in the data directory whether this run has the flag.
-pub(super) fn record(dir: &Path, forced: bool) -> Result<(), Error> {
-    set_mark(dir, ForceMark::Used, forced)?;
-    set_mark(dir, ForceMark::Refused, false)
+/// Locks a data directory that a server has used, and reads or changes its mark.
+fn with_mark<T>(
+    config: &Config,
+    act: impl FnOnce(&mut DataDir) -> io::Result<T>,
+) -> Result<T, Error> {
+    let dir = &config.data_dir;
+    let failed = |source| Error::DataDir { dir: dir.clone(), source };
+    layout::settle(dir).map_err(|error| Error::Node(error.into()))?;
+    let disk = RealDisk::open(member_dir(dir)).and_then(RealDisk::keeping_owner).map_err(failed)?;
+    let holder = LockHolder { pid: process::id(), address: config.address.to_string() };
+    let mut locked =
+        DataDir::open(Arc::new(disk), holder).map_err(|error| Error::Node(error.into()))?;
+    act(&mut locked).map_err(failed)
 }
 
 /// Makes the member in the data directory the only member of a new cluster.
-fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
+fn recover(config: &Config, credentials: &Credentials, was_refused: bool) -> Result<(), Error> {
     let dir = &config.data_dir;
-    let builder = raftwright::node(dir)
-        .listen(config.address.clone())
-        .bump_revision(config.bump_revision.unwrap_or(DEFAULT_REVISION_BUMP));
+    let builder =
+        raftwright::node(dir).listen(config.address.clone()).optional_bump(config.bump_revision);
     let storage = Storage::new(config.storage_options());
     let store = move || Store::default().with_storage(&storage);
     let mut recovery = match builder.restore_with(Source::survivor(), store) {
@@ -93,16 +91,19 @@ fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
     match check_former_peers(&recovery, &survivor, listed, credentials) {
         Ok(()) => {}
         Err(error @ Error::Thread(_)) => return Err(error),
-        Err(refusal) if has_mark(dir, ForceMark::Refused)? => {
+        Err(refusal) if was_refused => {
             warn!(
                 target: "raft",
                 "{refusal}. --force-new-cluster is ignored from now on, and the server runs as the \
                  member that it was; remove the flag"
             );
-            return set_mark(dir, ForceMark::Used, true);
+            // The node sets the mark when it starts.
+            return Ok(());
         }
         Err(refusal) => {
-            set_mark(dir, ForceMark::Refused, true)?;
+            // The recovery holds the lock.
+            drop(recovery);
+            with_mark(config, |dir| dir.set_force_mark(Some(ForceMark::Refused)))?;
             return Err(refusal);
         }
     }

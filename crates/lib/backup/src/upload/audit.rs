@@ -4,6 +4,9 @@
 //! If an object that one of them needs is missing or corrupt, the audit uploads checkpoints until
 //! two are intact again. This one mechanism repairs a flipped bit, a gap in the log and an emptied
 //! bucket.
+//!
+//! While the members' states are in dispute, the audit deletes nothing, and adds no checkpoint except
+//! for a repair. The leader's state may be the wrong one.
 
 use raftwright_core::Index;
 
@@ -111,7 +114,8 @@ impl<M: Member> Upload<'_, M> {
             // Delete first, because a full target needs the space for the checkpoint. Report a
             // failed deletion only afterward, so that the backup still gets its checkpoints.
             let mut removal = Ok(());
-            if schedule.expire_at_ms <= self.member.now_ms() {
+            let is_frozen = self.view().is_state_in_dispute;
+            if schedule.expire_at_ms <= self.member.now_ms() && !is_frozen {
                 if let Some(foreign) = self.find_copy_in_log().await? {
                     return Ok(Err(foreign));
                 }
@@ -130,7 +134,7 @@ impl<M: Member> Upload<'_, M> {
                     || self.needs_fresh_chunks(newer)
                     || self.needs_fresh_chunks(older)
                     || self.is_checkpoint_urgent(&checkpoints);
-                if !is_due {
+                if !is_due || is_frozen {
                     return removal.map(|()| Ok(checkpoints));
                 }
             }
@@ -301,9 +305,10 @@ impl<M: Member> Upload<'_, M> {
     fn is_checkpoint_urgent(&self, checkpoints: &Checkpoints) -> bool {
         let view = self.view();
         let limit = self.settings.checkpoint_bytes.max(checkpoints.newer_bytes / LOG_SHARE);
-        checkpoints.older_index < view.hash_mismatch_at
+        let is_urgent = checkpoints.older_index < view.hash_mismatch_at
             || checkpoints.newer_index < view.membership_at
-            || (self.log_bytes.get() >= limit && view.last_change > checkpoints.newer_index)
+            || (self.log_bytes.get() >= limit && view.last_change > checkpoints.newer_index);
+        is_urgent && !view.is_state_in_dispute
     }
 
     /// Returns `true` if a checkpoint may contain a wrong state, because the members' state hashes

@@ -8,6 +8,7 @@ use std::io;
 
 use raftwright_core::NodeId;
 
+use super::end::END_NAME;
 use super::layout::GUARD_NAME;
 use super::node_file::{MemberIdentity, NodeFile, NodeState};
 use super::{DataDir, NODE_NAME, write_node};
@@ -34,6 +35,10 @@ impl DataDir {
         disk.create_dir(&copy)?;
         disk.sync_dir(".")?;
         write_file(disk, &format!("{copy}/{NODE_NAME}"), self.node.encode()?.as_bytes())?;
+        match disk.rename(END_NAME, &format!("{copy}/{END_NAME}")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            moved => moved?,
+        }
         for dir in [WAL_DIR, SNAPSHOT_DIR] {
             let aside = format!("{copy}/{dir}");
             disk.create_dir(dir)?;

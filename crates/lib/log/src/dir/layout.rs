@@ -10,8 +10,10 @@
 //! 3. [`swap_member_dir`] exchanges the two.
 //! 4. [`keep_old_files`] moves the old files into `member/`.
 //!
-//! After a crash, [`settle`] deletes the files of step 1, and completes step 3. If there is no
-//! `member/`, the files of step 1 stay as the evidence of an [`unfinished_restore`].
+//! After a crash, [`settle`] deletes the files of step 1, and completes step 3.
+//!
+//! A restore creates [`RESTORE_MARK`] before it does anything else. While that file exists, a directory
+//! without data is an [`unfinished_restore`], and must not become an empty cluster.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -22,6 +24,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
+use super::node_file::NodeState;
 use super::{NODE_NAME, read_node};
 use crate::disk::{Disk, RealDisk, write_file};
 use crate::error::{OpenError, io_error};
@@ -44,6 +47,9 @@ const STAGING_PREFIX: &str = "member.making-";
 const FORMER_STAGING_DIR: &str = "member.importing";
 /// The subdirectory of `member/` that keeps the old files after a recovery.
 pub const BEFORE_RECOVERY: &str = "before-recovery";
+
+/// An empty file next to `member/`. It exists from the first step of a restore until its end.
+pub const RESTORE_MARK: &str = "RESTORING";
 
 /// The subdirectories that can contain a `NODE` file. This version never creates `member.moving`,
 /// but a directory in an unknown format that has its files there must not be taken for empty.
@@ -88,11 +94,7 @@ impl Staging {
 impl Drop for Staging {
     fn drop(&mut self) {
         // The directory may have been renamed. Otherwise, a later `settle` tries again.
-        let is_removed = fs::remove_dir_all(&self.path).is_ok();
-        if is_removed && self.path.parent().is_some_and(|dir| !member_dir(dir).exists()) {
-            // The restore has failed, and reports why. Its name stays for `unfinished_restore`.
-            let _marked = fs::create_dir(&self.path);
-        }
+        let _removed = fs::remove_dir_all(&self.path);
     }
 }
 
@@ -178,9 +180,9 @@ pub fn reject_unknown_format(dir: &Path) -> Result<(), OpenError> {
 /// If the directory has an unknown format, or if the replacement cannot be examined or renamed.
 pub fn settle(dir: &Path) -> Result<(), OpenError> {
     reject_unknown_format(dir)?;
-    // If `member/` cannot be examined, the leftovers stay, which is harmless.
-    if member_dir(dir).exists() {
+    if has_data(dir) {
         discard_abandoned_files(dir);
+        remove_restore_mark(dir);
     }
     let failed = |source| OpenError::Io {
         doing: "finish replacing the member directory",
@@ -269,18 +271,34 @@ pub fn superseded_files(member: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Returns the [`Staging`] directory of a restore into `dir` that is running or has failed, if `dir`
-/// has no member's files. A server must not start with an empty state then.
+/// Returns `true` if `dir` has the data of a current or former member, or files that may be data. It has
+/// none if it is empty, or if its server has never joined a cluster.
+#[must_use]
+pub fn has_data(dir: &Path) -> bool {
+    let files = member_dir(dir);
+    match RealDisk::open_read_only(&files).map(|disk| read_node(&disk)) {
+        Ok(Ok(node)) => !matches!(node.state, NodeState::New { .. }),
+        // An interrupted first startup leaves files, but no log.
+        _ => files.join(NODE_NAME).exists() || files.join(WAL_DIR).exists(),
+    }
+}
+
+/// Returns the file that marks a running or failed restore into `dir`, unless `dir` has data. A server
+/// must not start with an empty state then.
 #[must_use]
 pub fn unfinished_restore(dir: &Path) -> Option<PathBuf> {
-    // If `member/` cannot be examined, the server cannot start in any case.
-    if member_dir(dir).exists() {
-        return None;
-    }
+    // Version 0.7.0 has left only its staging directory.
+    let is_mark = |name: &str| name == RESTORE_MARK || name.starts_with(STAGING_PREFIX);
     // If the directory cannot be examined, opening it reports why.
-    let mut entries = fs::read_dir(dir).ok()?.flatten();
-    let found = entries.find(|it| it.file_name().to_string_lossy().starts_with(STAGING_PREFIX))?;
-    Some(found.path())
+    let entries = fs::read_dir(dir).ok()?.flatten();
+    let marks = entries.filter(|it| is_mark(&it.file_name().to_string_lossy()));
+    marks.map(|it| it.path()).min().filter(|_| !has_data(dir))
+}
+
+/// Removes [`RESTORE_MARK`] from a directory that has data now.
+pub fn remove_restore_mark(dir: &Path) {
+    // The mark has no effect beside data, and the next startup tries again.
+    let _removed = fs::remove_file(dir.join(RESTORE_MARK));
 }
 
 /// Deletes the [`Staging`] directories whose process is gone, as far as possible.
@@ -337,6 +355,7 @@ pub fn sync(dir: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dir::node_file::NodeFile;
 
     fn create(dir: &Path, name: &str, text: &str) {
         fs::create_dir_all(dir.join(name).parent().unwrap()).unwrap();
@@ -377,13 +396,21 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_restore_frees_its_space_but_stays_unfinished() {
+    fn a_restore_is_unfinished_until_the_directory_has_data() {
         let temp = tempfile::tempdir().unwrap();
-        let staging = Staging::create(temp.path()).unwrap();
-        create(staging.path(), NODE_NAME, "");
-        drop(staging);
-        let left = unfinished_restore(temp.path()).unwrap();
-        assert_eq!(fs::read_dir(left).unwrap().count(), 0);
+        let (dir, mark) = (temp.path(), temp.path().join(RESTORE_MARK));
+        create(dir, RESTORE_MARK, "");
+        let unused = NodeFile::new(None, NodeState::New { incarnation: 7 }).encode().unwrap();
+        for (name, text) in [("member/LOCK", ""), ("member/NODE", &*unused)] {
+            create(dir, name, text);
+            settle(dir).unwrap();
+            assert_eq!(unfinished_restore(dir), Some(mark.clone()), "{name}");
+        }
+
+        create(dir, "member/NODE", "of a member");
+        assert_eq!(unfinished_restore(dir), None);
+        settle(dir).unwrap();
+        assert!(!mark.exists());
     }
 
     #[test]

@@ -1,13 +1,14 @@
 //! Opens a data directory: locks it against other processes, reads or creates its identity, and
-//! gives access to the log, the snapshots and the small marker files.
+//! gives access to the log, the snapshots and the other files.
 //!
 //! Each directory has an *incarnation*, a 128-bit number that is assigned when the directory is
 //! created and never changes. It is stored in the file `NODE`.
 
 pub(crate) mod corrupt;
-pub(crate) mod forced;
+pub(crate) mod end;
 pub mod layout;
 pub(crate) mod node_file;
+mod previous_release;
 pub(crate) mod shown;
 
 use std::sync::{Arc, OnceLock};
@@ -15,9 +16,9 @@ use std::{fmt, io};
 
 use raftwright_core::Index;
 
-use crate::dir::node_file::{NodeFile, NodeFileError, NodeState, can_be_address};
+use crate::dir::node_file::{ForceMark, NodeFile, NodeFileError, NodeState, can_be_address};
 use crate::dir::shown::{SHOWN_NAME, SHOWN_TEMPORARY_NAME, Shown, ShownMark};
-use crate::disk::{Disk, DiskFile, read_file, remove_file_if_exists, write_file};
+use crate::disk::{Disk, DiskFile, read_file, write_file};
 use crate::error::{OpenError, OtherStateMachine, corruption_error, io_error, is_full};
 use crate::format::segment::{WAL_DIR, segment_number};
 use crate::nonces::NonceGenerator;
@@ -29,11 +30,10 @@ use crate::write::spares::Options;
 const NODE_NAME: &str = "NODE";
 /// File with the server's private key.
 const KEY_NAME: &str = "KEY";
+const KEY_TEMPORARY_NAME: &str = "KEY.tmp";
 const NODE_TEMPORARY_NAME: &str = "NODE.tmp";
 /// Marker file for a diverged log. While it exists, the member does not serve or change its log.
 const DIVERGED_NAME: &str = "DIVERGED";
-/// Marker file for a state hash that differed from another member's in the last comparison.
-const DIFFERS_NAME: &str = "DIFFERS";
 const LOCK_NAME: &str = "LOCK";
 /// Size of `LOCK` in bytes. The size is fixed so that a shorter text completely overwrites a longer
 /// one.
@@ -142,9 +142,8 @@ impl DataDir {
                 // directory.
                 write_file(&*disk, KEY_NAME, &key).map_err(io_error(&*disk, KEY_NAME, "write"))?;
             }
-            let state_machine = state_machine.map(str::to_owned);
-            let state = NodeState::New { incarnation };
-            let node = NodeFile { state_machine, has_database: false, state, epoch: 0 };
+            let node =
+                NodeFile::new(state_machine.map(str::to_owned), NodeState::New { incarnation });
             ShownMark::create(&*disk, 0).map_err(io_error(&*disk, SHOWN_NAME, "create"))?;
             write_node(&*disk, &node).map_err(io_error(&*disk, NODE_NAME, "write"))?;
             node
@@ -169,10 +168,42 @@ impl DataDir {
             let what = "the incarnation of a data directory cannot be changed";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
         }
-        let node = NodeFile { state, ..self.node.clone() };
+        self.replace_node(NodeFile { state, ..self.node.clone() })
+    }
+
+    fn replace_node(&mut self, node: NodeFile) -> io::Result<()> {
         write_node(&*self.disk, &node)?;
         self.node = node;
         Ok(())
+    }
+
+    /// Durably converts the directory to the format that version 0.7.0 cannot read. Call it once the
+    /// cluster has format version 5.
+    pub fn finish_upgrade(&mut self) -> io::Result<()> {
+        if !self.node.is_upgraded {
+            let force_mark = self.force_mark()?;
+            self.replace_node(NodeFile { is_upgraded: true, force_mark, ..self.node.clone() })?;
+        }
+        previous_release::remove_markers(&*self.disk)
+    }
+
+    /// Returns what has become of `--force-new-cluster`, if anything.
+    pub fn force_mark(&self) -> io::Result<Option<ForceMark>> {
+        if !self.node.is_upgraded {
+            return previous_release::read_force_mark(&*self.disk);
+        }
+        Ok(self.node.force_mark)
+    }
+
+    /// Durably sets or removes the mark.
+    pub fn set_force_mark(&mut self, force_mark: Option<ForceMark>) -> io::Result<()> {
+        if !self.node.is_upgraded {
+            return previous_release::write_force_mark(&*self.disk, force_mark);
+        }
+        if force_mark == self.node.force_mark {
+            return Ok(());
+        }
+        self.replace_node(NodeFile { force_mark, ..self.node.clone() })
     }
 
     /// Returns `true` if the state machine keeps its state in a database of its own.
@@ -207,27 +238,7 @@ impl DataDir {
     /// Returns the index that [`Self::record_divergence`] has stored, or `None` if no divergence is
     /// recorded. Returns index 0 if the file exists but does not contain a number.
     pub fn diverged_at(&self) -> io::Result<Option<Index>> {
-        self.read_marker(DIVERGED_NAME)
-    }
-
-    /// Durably records the index at which this member's state hash differs from another member's.
-    /// `None` removes the record. The log loses the result of the comparison when it is compacted.
-    pub fn record_state_difference(&self, at: Option<Index>) -> io::Result<()> {
-        match at {
-            Some(at) => write_file(&*self.disk, DIFFERS_NAME, format!("{at}\n").as_bytes())?,
-            None => remove_file_if_exists(&*self.disk, DIFFERS_NAME)?,
-        }
-        self.disk.sync_dir(".")
-    }
-
-    fn read_marker(&self, name: &str) -> io::Result<Option<Index>> {
-        let text = match read_file(&*self.disk, name, NODE_BYTES_MAX) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read?,
-        };
-        // The existence of the file is what matters. The index only appears in messages.
-        let index = String::from_utf8_lossy(&text).trim().parse().unwrap_or(0);
-        Ok(Some(Index(index).min(Index::MAX)))
+        read_marker(&*self.disk, DIVERGED_NAME)
     }
 
     /// Reads the private key of the server; returns `None` if the directory has none.
@@ -236,6 +247,18 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             read => read.map(Some),
         }
+    }
+
+    /// Reads the private key of the server. If the directory has none, durably stores `new` as its key.
+    pub fn private_key_or(&self, new: Vec<u8>) -> io::Result<Vec<u8>> {
+        let stored = self.private_key()?;
+        if stored.is_none() {
+            write_file(&*self.disk, KEY_TEMPORARY_NAME, &new)?;
+            self.disk.rename(KEY_TEMPORARY_NAME, KEY_NAME)?;
+        }
+        // An earlier process may have crashed before the name was durable.
+        self.disk.sync_dir(".")?;
+        Ok(stored.unwrap_or(new))
     }
 
     /// Opens the file `SHOWN`, which stores the log index up to which the state machine's output
@@ -262,6 +285,7 @@ impl DataDir {
         snapshots.seed_names(options.seed);
         let owner = LogOwner {
             cluster: identity.cluster,
+            id: identity.id,
             incarnation: identity.incarnation,
             epoch: self.node.epoch,
             has_database: self.node.has_database,
@@ -269,14 +293,12 @@ impl DataDir {
         corrupt::reject_interrupted_repair(&*self.disk, identity.id)?;
         let diverged_at =
             self.diverged_at().map_err(io_error(&*self.disk, DIVERGED_NAME, "read"))?;
+        let former_difference = previous_release::read_difference(&*self.disk)
+            .map_err(io_error(&*self.disk, ".", "read the file DIFFERS"))?;
         let mut log = open_log(Arc::clone(&self.disk), owner, options, snapshots)?;
         log.recovered.diverged_at = diverged_at;
-        log.recovered.state_differs_at = self.read_marker(DIFFERS_NAME).unwrap_or_else(|error| {
-            log.recovered
-                .notes
-                .push(format!("cannot read {DIFFERS_NAME}: {error}; run raft verify"));
-            Some(Index(0))
-        });
+        log.recovered.former_difference = former_difference.filter(|_| !self.node.is_upgraded);
+        log.recovered.is_upgraded = self.node.is_upgraded;
 
         // Update `NODE` last, so that its epoch is never ahead of the epoch in the segments.
         let epoch = log.recovered.boot.epoch;
@@ -303,6 +325,17 @@ impl DataDir {
     }
 }
 
+/// Returns the log index in a marker file, or `None` if there is no such file.
+fn read_marker(disk: &dyn Disk, name: &str) -> io::Result<Option<Index>> {
+    let text = match read_file(disk, name, NODE_BYTES_MAX) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read?,
+    };
+    // The existence of the file is what matters. The index only appears in messages.
+    let index = String::from_utf8_lossy(&text).trim().parse().unwrap_or(0);
+    Ok(Some(Index(index).min(Index::MAX)))
+}
+
 fn has_node(disk: &dyn Disk) -> Result<bool, OpenError> {
     let names = disk.list(".").map_err(io_error(disk, ".", "list"))?;
     Ok(names.iter().any(|name| name == NODE_NAME))
@@ -315,6 +348,7 @@ fn reject_foreign_files(disk: &dyn Disk) -> Result<(), OpenError> {
     let ours = [
         LOCK_NAME,
         KEY_NAME,
+        end::END_NAME,
         SHOWN_NAME,
         SHOWN_TEMPORARY_NAME,
         NODE_TEMPORARY_NAME,

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! raft data directory
-//! format 3
+//! format 5
 //! state-machine counter
 //! state member
 //! incarnation 910a...ec67
@@ -121,6 +121,17 @@ impl NodeState {
     }
 }
 
+/// What has become of `--force-new-cluster`. The mark keeps a forgotten flag from acting at some later
+/// startup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ForceMark {
+    /// The server was last started with the flag, which therefore has no effect. A restore of several
+    /// members also sets this mark.
+    Used,
+    /// The last startup had the flag, and exited because the old cluster was serving.
+    Refused,
+}
+
 /// Contents of the file `NODE`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeFile {
@@ -133,6 +144,10 @@ pub(crate) struct NodeFile {
     /// Boot epoch: how often the log has been opened. If the newest segment records a lower epoch,
     /// a segment has been lost.
     pub(crate) epoch: u64,
+    /// `true` if the file has format 5, which version 0.7.0 cannot read.
+    pub(crate) is_upgraded: bool,
+    /// Always `None` before format 5.
+    pub(crate) force_mark: Option<ForceMark>,
 }
 
 /// Reason why the file `NODE` cannot be decoded.
@@ -147,6 +162,8 @@ const FORMAT: u64 = DISK_FORMAT as u64;
 /// The format of the file if the cluster replaces another. Version 0.6.0 cannot run such a cluster, but
 /// would rewrite the file before it noticed, and could let the cluster yield to the one it replaces.
 const FORMAT_WITH_REPLACEMENT: u64 = 4;
+/// The format of the file once the cluster has format version 5.
+const FORMAT_UPGRADED: u64 = 5;
 
 /// Maximum length of a state machine's name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
@@ -159,6 +176,11 @@ pub fn is_state_machine_name(text: &str) -> bool {
 }
 
 impl NodeFile {
+    pub(crate) const fn new(state_machine: Option<String>, state: NodeState) -> Self {
+        let (has_database, is_upgraded) = (false, false);
+        Self { state_machine, has_database, state, epoch: 0, is_upgraded, force_mark: None }
+    }
+
     /// Encodes the file. Returns an error if an address or the state machine's name is invalid.
     pub(crate) fn encode(&self) -> io::Result<String> {
         let (name, identity, removed_at) = match &self.state {
@@ -167,7 +189,11 @@ impl NodeFile {
             NodeState::Removed(identity, at) => ("removed", Some(identity), Some(*at)),
         };
         let replaces = identity.is_some_and(|it| !it.lineage.replaced.is_empty());
-        let format = if replaces { FORMAT_WITH_REPLACEMENT } else { FORMAT };
+        let format = match (self.is_upgraded, replaces) {
+            (true, _) => FORMAT_UPGRADED,
+            (false, true) => FORMAT_WITH_REPLACEMENT,
+            (false, false) => FORMAT,
+        };
         let mut text = format!("{TITLE}\nformat {format}\n");
         let mut line = |key: &str, value: String| text += &format!("{key} {value}\n");
         if let Some(state_machine) = &self.state_machine {
@@ -197,6 +223,11 @@ impl NodeFile {
         if let Some(at) = removed_at {
             line("removed-at", at.to_string());
         }
+        match self.force_mark {
+            Some(ForceMark::Used) => line("force-new-cluster", "used".to_owned()),
+            Some(ForceMark::Refused) => line("force-new-cluster", "refused".to_owned()),
+            None => {}
+        }
         line("epoch", self.epoch.to_string());
         let crc = crc32c::crc32c(text.as_bytes());
         let _written = writeln!(text, "checksum {crc:08x}");
@@ -217,7 +248,7 @@ impl NodeFile {
             return Err(corrupt("the first line is not the expected title"));
         }
         let format: u64 = lines.number("format")?;
-        if format != FORMAT && format != FORMAT_WITH_REPLACEMENT {
+        if !(FORMAT..=FORMAT_UPGRADED).contains(&format) {
             return Err(NodeFileError::UnknownFormat(format.to_string()));
         }
 
@@ -239,12 +270,19 @@ impl NodeFile {
             }
             _ => return Err(corrupt("unknown state")),
         };
+        let force_mark = match lines.optional_value("force-new-cluster") {
+            Some("used") => Some(ForceMark::Used),
+            Some("refused") => Some(ForceMark::Refused),
+            Some(_) => return Err(corrupt("unknown value of force-new-cluster")),
+            None => None,
+        };
+        let is_upgraded = format == FORMAT_UPGRADED;
         let epoch = lines.number("epoch")?;
         if epoch >= NUMBER_MAX {
             return Err(corrupt("the boot epoch is out of range"));
         }
         match lines.lines.next() {
-            None => Ok(Self { state_machine, has_database, state, epoch }),
+            None => Ok(Self { state_machine, has_database, state, epoch, is_upgraded, force_mark }),
             Some(line) => Err(NodeFileError::Corrupt(format!("unexpected line {line:?}"))),
         }
     }
@@ -370,7 +408,7 @@ mod tests {
     }
 
     fn named(state: NodeState, epoch: u64) -> NodeFile {
-        NodeFile { state_machine: Some("counter".into()), has_database: false, state, epoch }
+        NodeFile { epoch, ..NodeFile::new(Some("counter".into()), state) }
     }
 
     #[test]

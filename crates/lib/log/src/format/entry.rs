@@ -59,6 +59,8 @@ impl Kind {
     pub const REJECTED_COMMAND: Self = Self(14);
     /// Command with the IP address of its client. It needs format version 4.
     pub const ADDRESSED_COMMAND: Self = Self(15);
+    /// Increase of the revision after a restore or an accepted loss. It needs format version 5.
+    pub const BUMP: Self = Self(16);
 }
 
 /// One entry of the log, with its payload.

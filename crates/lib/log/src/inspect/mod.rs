@@ -190,9 +190,9 @@ pub fn inspect_without_node(
 /// Returns the first entry in the oldest segment that has one, without reading the rest of the log.
 /// A later truncation may have removed that entry.
 pub fn first_entry(disk: &dyn Disk) -> Result<Option<Entry>, InspectError> {
-    let (MemberIdentity { cluster, incarnation, .. }, _, NodeFile { has_database, epoch, .. }) =
+    let (MemberIdentity { cluster, id, incarnation, .. }, _, NodeFile { has_database, epoch, .. }) =
         read_identity(disk)?;
-    let found = find_segments(disk, &LogOwner { cluster, incarnation, epoch, has_database })?;
+    let found = find_segments(disk, &LogOwner { cluster, id, incarnation, epoch, has_database })?;
     for (file, header) in found.segment_headers() {
         let (mut scan, mut offset) = (SegmentScan::new(disk, file, header), DATA_OFFSET);
         while let Ok(Block { header, body, .. }) = scan.read_block_at(offset)? {
@@ -244,29 +244,31 @@ fn inspect_once(
         .map_err(io_error(&**disk, SHOWN_NAME, "read"))?;
 
     // Replay the log.
-    let (cluster, incarnation) = (identity.cluster, identity.incarnation);
-    let owner = LogOwner { cluster, incarnation, epoch, has_database };
+    let MemberIdentity { cluster, id, incarnation, .. } = identity;
+    let owner = LogOwner { cluster, id, incarnation, epoch, has_database };
+    // Read the record first, because a running server would move it beyond what is read here.
+    let end = owner.read_end(&**disk)?;
     let mut found = find_segments(&**disk, &owner)?;
     copy_newest_segment_to_memory(&**disk, &owner, &mut found)?;
     let mut replay = Replay::default();
     let (segments, mut corruptions) = inspect_segments(&**disk, &found, &mut replay, progress);
-    let boot = found.newest().map(|(_, header)| header.boot).unwrap_or_default();
+    let newest = found.newest().map(|(_, header)| header);
+    if let Some(end) = end.filter(|_| corruptions.is_empty()) {
+        replay.check_end(&**disk, newest, end);
+    }
+    let boot = newest.map(|header| header.boot).unwrap_or_default();
 
     // Select the snapshots that a server would use, then describe all snapshots.
     let snapshots = Snapshots::new(Arc::clone(disk), cluster);
-    let (usable, notes) = match select_snapshots_for_log(&snapshots, &**disk, &owner, &mut replay) {
-        Ok(found) => found,
-        Err(corruption) => {
-            corruptions.push(corruption);
-            (Vec::new(), Vec::new())
-        }
-    };
+    let selection = select_snapshots_for_log(&snapshots, &**disk, &owner, &mut replay);
     let mut log = replay.recovered(boot);
-    let mut usable = usable.into_iter();
-    (log.snapshot, log.older_snapshots) = (usable.next(), usable.collect());
-    log.notes.extend(notes);
-    let (start, state) = (log.start, &replay.state);
-    let holds = |id: LogId| id.index >= start.index && state.term_at(id.index) == Some(id.term);
+    match selection {
+        Ok(selection) => log.add_snapshots(selection),
+        Err(corruption) => corruptions.push(corruption),
+    }
+    let state = &replay.state;
+    let holds =
+        |id: LogId| state.term_at(id.index) == Some(id.term) || id.index > state.commit_hint;
     let inspected_snapshots = snapshots.inspect_all(holds).map_err(snapshot_list_error)?;
 
     let (at_once, later) = found.spares(true);
@@ -306,7 +308,7 @@ fn infer_identity(disk: &dyn Disk) -> Result<FoundIdentity, InspectError> {
         lineage: Default::default(),
     };
     let state = NodeState::Member(identity.clone());
-    Ok((identity, None, NodeFile { state_machine: None, has_database: false, state, epoch: 0 }))
+    Ok((identity, None, NodeFile::new(None, state)))
 }
 
 /// Reads the file `NODE`.

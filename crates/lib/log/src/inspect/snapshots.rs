@@ -65,7 +65,7 @@ impl Inspection {
         let lost = self.snapshots.iter().find(|row| row.held && row.fault.is_some());
         if needed
             && let Some(InspectedSnapshot { file, fault: Some(fault), .. }) = lost
-            && self.log.snapshot.is_some()
+            && (self.log.snapshot.is_some() || !self.log.newer_snapshots.is_empty())
         {
             let what = format!("no usable snapshot covers the compacted entries: {fault}");
             let (file, first, last) = (file.clone(), Some(Index(1)), Some(start));

@@ -4,7 +4,8 @@
 //!
 //! 1. Read the headers of all segment files, and follow their back links from the newest segment to
 //!    find the *chain* of segments that form the log (this module).
-//! 2. Replay the blocks of the chain, and decide where the log ends ([`replay`]).
+//! 2. Replay the blocks of the chain, and decide where the log ends ([`replay`]). The file `END` says
+//!    how far it must reach.
 //! 3. Start a new segment, and copy into it the blocks that are not proven durable ([`start`]).
 //!
 //! Files are recycled, so their names do not reflect their order. For example:
@@ -36,8 +37,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_core::{HardState, Index, LogId, Term};
+use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 
+use crate::dir::end::{END_NAME, LogEnd};
 use crate::disk::{Disk, DiskFile};
 use crate::error::{OpenError, SnapshotError, corruption_error, io_error};
 use crate::format::block::BlockHeader;
@@ -49,7 +51,7 @@ use crate::reader::LogReader;
 use crate::recover::replay::{BlockCallback, LogTail, Replay};
 use crate::recover::start::StartupState;
 use crate::recover::starts::record_starts;
-use crate::snapshot::{SNAPSHOT_DIR, Snapshots, select_snapshots};
+use crate::snapshot::{SNAPSHOT_DIR, SnapshotSelection, Snapshots, select_snapshots};
 use crate::write::LogWriter;
 use crate::write::catalog::SegmentUse;
 use crate::write::spares::{Options, SpareMaker, SparePool, SpareSegment};
@@ -84,6 +86,10 @@ pub struct RecoveredLog {
     pub snapshot: Option<LogId>,
     /// Older snapshots that also match the log, newest first.
     pub older_snapshots: Vec<LogId>,
+    /// Snapshots that are ahead of the log, newest first. Either the installation of a leader's snapshot
+    /// was interrupted, or the log has lost its end. If one can be restored, the caller must
+    /// [continue from it](Self::continue_after).
+    pub newer_snapshots: Vec<LogId>,
     /// Index of the last entry.
     pub last_index: Index,
     /// The first index of each term, in ascending order. In a compacted log, the list begins with
@@ -108,23 +114,57 @@ pub struct RecoveredLog {
     /// The index at which this log diverged from the leader's, if it did. See
     /// [`crate::DataDir::record_divergence`].
     pub diverged_at: Option<Index>,
-    /// The index that [`crate::DataDir::record_state_difference`] has stored, if any.
-    pub state_differs_at: Option<Index>,
+    /// The index at which version 0.7.0 last found the members' states to differ, if it did.
+    pub former_difference: Option<Index>,
+    /// `true` after [`crate::DataDir::finish_upgrade`].
+    pub is_upgraded: bool,
     /// `true` if the disk was too full to record the new boot epoch in `NODE`.
     pub is_start_uncounted: bool,
     /// One-line messages for the operator about problems that recovery has worked around.
     pub notes: Vec<String>,
 }
 
+impl RecoveredLog {
+    /// Describes the log as it is after a [reset](crate::Write::reset) to the committed entry `at`.
+    pub fn continue_after(&mut self, at: LogId) {
+        if self.hard_state.term < at.term {
+            self.hard_state = HardState { term: at.term, voted_for: None };
+        }
+        (self.start, self.last_index, self.commit_hint) = (at, at.index, at.index);
+        self.term_starts = vec![(at.index, at.term)];
+        self.last_lost_id = self.last_lost_id.filter(|lost| *lost > at);
+        self.snapshot = Some(at);
+        self.older_snapshots.clear();
+        self.newer_snapshots.clear();
+        self.memberships.clear();
+        self.verifications.clear();
+    }
+
+    pub(crate) fn add_snapshots(&mut self, selection: SnapshotSelection) {
+        let mut matching = selection.matching.into_iter();
+        (self.snapshot, self.older_snapshots) = (matching.next(), matching.collect());
+        self.newer_snapshots = selection.newer;
+        self.notes.extend(selection.notes);
+    }
+}
+
 /// The facts from the file `NODE` that the log is checked against.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogOwner {
     pub(crate) cluster: u128,
+    pub(crate) id: NodeId,
     pub(crate) incarnation: u128,
     /// Lower bound for the boot epoch in the newest segment.
     pub(crate) epoch: u64,
     /// `true` if the state machine's database can take the place of a snapshot.
     pub(crate) has_database: bool,
+}
+
+impl LogOwner {
+    /// Reads the record of where this member's log ended.
+    pub(crate) fn read_end(&self, disk: &dyn Disk) -> Result<Option<LogEnd>, OpenError> {
+        LogEnd::read(disk, self.incarnation, self.id).map_err(io_error(disk, END_NAME, "read"))
+    }
 }
 
 /// A segment file in `wal/`, which may or may not be part of the log.
@@ -172,35 +212,36 @@ pub(crate) fn open_log(
     for position in 0..found.chain.len() {
         tail = replay_segment(&*disk, &found, position, &mut replay, &mut |_, _, _| {})?;
     }
-    let (usable, notes) = select_snapshots_for_log(&snapshots, &*disk, &owner, &mut replay)?;
+    if let Some(end) = owner.read_end(&*disk)? {
+        replay.check_end(&*disk, found.newest().map(|(_, header)| header), end);
+    }
+    let selection = select_snapshots_for_log(&snapshots, &*disk, &owner, &mut replay)?;
     let (earlier_starts, starts_note) = record_starts(&*disk, &found)?;
 
     let epoch = earlier_starts.last().map_or(0, |boot| boot.epoch).max(owner.epoch) + 1;
     let mut log =
         StartupState { disk, owner, options, found, replay, tail, epoch, snapshots }.begin()?;
-    log.recovered.snapshot = usable.first().copied();
-    log.recovered.older_snapshots = usable.into_iter().skip(1).collect();
+    log.recovered.add_snapshots(selection);
     log.earlier_starts = earlier_starts;
-    log.recovered.notes.extend(notes.into_iter().chain(starts_note));
+    log.recovered.notes.extend(starts_note);
     Ok(log)
 }
 
-/// Returns the snapshots that match the log, newest first, and a message for each snapshot that
-/// cannot be used. Returns an error if the log is compacted and neither a snapshot nor a database
-/// covers the compacted entries.
+/// Sorts the snapshots by their relation to the log. Returns an error if the log is compacted and
+/// neither a snapshot nor a database covers the compacted entries.
 pub(crate) fn select_snapshots_for_log(
     snapshots: &Snapshots,
     disk: &dyn Disk,
     owner: &LogOwner,
     replay: &mut Replay,
-) -> Result<(Vec<LogId>, Vec<String>), OpenError> {
+) -> Result<SnapshotSelection, OpenError> {
     let start = replay.state.start();
-    let chosen = select_snapshots(snapshots, start, |index| replay.state.term_at(index));
-    let (usable, notes) = chosen.map_err(|error| match error {
+    let selection = select_snapshots(snapshots, &replay.state).map_err(|error| match error {
         SnapshotError::Io { doing, path, source } => OpenError::Io { doing, path, source },
         other => corruption_error(disk, SNAPSHOT_DIR, other.to_string()),
     })?;
-    if usable.is_empty() && start.index > Index(0) && !owner.has_database {
+    let SnapshotSelection { matching, newer, notes } = &selection;
+    if matching.is_empty() && newer.is_empty() && start.index > Index(0) && !owner.has_database {
         let why = if notes.is_empty() { "no snapshot was found".into() } else { notes.join("; ") };
         let what =
             format!("the log begins after entry {start}, but no usable snapshot covers it: {why}");
@@ -208,8 +249,8 @@ pub(crate) fn select_snapshots_for_log(
         return Err(OpenError::Corrupt { file, offset: 0, what, first, last: Some(start.index) });
     }
     // The entries that a snapshot covers were committed.
-    replay.state.observe_commit(usable.first().copied().unwrap_or_default().index);
-    Ok((usable, notes))
+    replay.state.observe_commit(matching.first().copied().unwrap_or_default().index);
+    Ok(selection)
 }
 
 /// Returns the path of a segment file that has ever been used, or `None` if there is no such file.

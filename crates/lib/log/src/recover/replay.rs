@@ -20,12 +20,14 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId, NUMBER_MAX};
 
+use crate::dir::end::LogEnd;
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::format::block::{BlockHeader, Flags};
 use crate::format::entry::{Kind, RawEntries};
 use crate::format::segment::{
-    Boot, DATA_OFFSET, PEER_BYTES, PEERS_MAX, SegmentFile, SegmentHeader, decode_peers,
+    Boot, DATA_OFFSET, PEER_BYTES, PEERS_MAX, SegmentFile, SegmentHeader, WAL_DIR, decode_peers,
+    segment_name,
 };
 use crate::recover::RecoveredLog;
 use crate::recover::scan::{Block, BlockFlaw, SegmentScan};
@@ -47,6 +49,8 @@ pub(crate) struct Replay {
     /// Number of the last block, and the checksum of its header.
     pub(crate) last_seq: u64,
     pub(crate) chain: u32,
+    /// Offset at which the valid blocks of the newest segment end.
+    end_offset: u64,
 }
 
 /// Called for each valid block, with its offset, the block, and the log's last entry after applying
@@ -170,9 +174,48 @@ impl Replay {
                 }
                 Err(flaw) => flaw,
             };
+            self.end_offset = offset;
             self.classify_tail(&mut scan, offset, &flaw, &mut tail)?;
             return Ok(tail);
         }
+    }
+
+    /// Compares the replayed log with the record of its end. If the log ends early, takes the term and
+    /// vote from the record, and treats the missing entries as lost. `newest` is the header of the
+    /// newest segment.
+    pub(crate) fn check_end(
+        &mut self,
+        disk: &dyn Disk,
+        newest: Option<&SegmentHeader>,
+        end: LogEnd,
+    ) {
+        let (epoch, segment_seq) = newest.map_or((0, 0), |it| (it.boot.epoch, it.segment_seq));
+        let is_reached = segment_seq >= end.segment_seq && self.last_seq >= end.block_seq;
+        if is_reached || epoch > end.epoch {
+            return;
+        }
+        self.observe_hard_state(end.hard_state, end.block_seq);
+        let has_found_headers = self.cut.as_ref().is_some_and(|cut| cut.may_be_acknowledged);
+        if has_found_headers && self.state.last_lost_id >= Some(end.last) {
+            return;
+        }
+
+        let unknown = LogId { term: self.state.hard_state.term, index: Index::MAX };
+        let lost = if end.is_final { end.last } else { unknown };
+        if lost.term.0 == 0 || lost <= self.state.last() {
+            return;
+        }
+        self.state.last_lost_id = self.state.last_lost_id.max(Some(lost));
+        let file = disk.path(&newest.map_or(WAL_DIR.into(), |it| segment_name(it.number)));
+        let (offset, first) = (self.end_offset, self.state.last().index.next());
+        self.notes.push(format!(
+            "{}: the log ends at byte {offset}, before log index {first}, but it was durable up to \
+             entry {}; the missing data may have been acknowledged",
+            file.display(),
+            end.last
+        ));
+        let what = "the log ends here, but the file END records later writes";
+        self.cut = Some(TornTail { file, offset, first, what, may_be_acknowledged: true });
     }
 
     /// Returns the state of the log that the replay has recovered.

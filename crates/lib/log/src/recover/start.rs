@@ -19,6 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
 
+use crate::dir::end::EndRecorder;
 use crate::disk::Disk;
 use crate::error::{OpenError, WriteError};
 use crate::format::block::BlockHeader;
@@ -101,7 +102,7 @@ impl StartupState {
         let (segment_seq, salt) = (header.segment_seq, header.salt);
         let first_segment_seq = header.first_segment_seq;
         let recovered = self.replay.recovered(boot);
-        let LogOwner { cluster, incarnation, .. } = self.owner;
+        let LogOwner { cluster, id, incarnation, .. } = self.owner;
         let ends = match self.found.newest() {
             Some(_) => SegmentEnd::WhenFullOrCompacted,
             None => SegmentEnd::WhenFull,
@@ -109,18 +110,20 @@ impl StartupState {
         let mut writer = LogWriter {
             shared: Arc::clone(&shared),
             options: self.options,
-            owner: SegmentOwner { cluster, incarnation, boot },
+            owner: SegmentOwner { cluster, id, incarnation, boot },
             segment: OpenSegment { file: segment, segment_seq, salt, cursor, ends },
             next_seq: header.synced_seq + 1,
             chain,
             state: self.replay.state,
+            end: None,
+            recorder: EndRecorder::new(Arc::clone(&shared)),
             first_segment_seq,
             rng,
             counters: WriteCounters::default(),
             attested: false,
             failed: None,
         };
-        writer.publish_free_space();
+        writer.publish_position();
         // The first block after the header proves that the header is durable. Without this proof,
         // the next startup would have to keep the segments that this one replaces.
         let path = self.disk.path(&segment_name(writer.segment.file.number));

@@ -22,8 +22,8 @@ pub struct InspectedSnapshot {
     /// `true` if the snapshot lists state files. A server does not read those completely at
     /// startup, so it may not notice that they are corrupt.
     pub lists_files: bool,
-    /// `true` if the snapshot matches the log: the log contains the snapshot's last entry, or
-    /// starts right after that entry.
+    /// `true` if the snapshot fits the log: the log contains the snapshot's last entry, starts right
+    /// after that entry, or is behind the snapshot.
     pub held: bool,
     /// The corruption or I/O error found so far, if any.
     pub fault: Option<SnapshotError>,
@@ -40,7 +40,7 @@ impl InspectedSnapshot {
 
 impl Snapshots {
     /// Lists the snapshots, newest first, and checks the header and the end section of each. `held`
-    /// must return `true` for the snapshots that match the log.
+    /// must return `true` for the snapshots that fit the log.
     pub fn inspect_all(
         &self,
         held: impl Fn(LogId) -> bool,

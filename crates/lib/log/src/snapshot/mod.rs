@@ -40,6 +40,7 @@ use crate::disk::Disk;
 use crate::disk::budget::Space;
 use crate::error::SnapshotError;
 use crate::nonces::NonceGenerator;
+use crate::write::state::LogState;
 use descriptors::DescriptorCache;
 use file_list::FileRow;
 use section::FileId;
@@ -177,6 +178,21 @@ impl Snapshots {
         state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<SnapshotInfo, SnapshotError> {
         writer::write_snapshot(&self.store, id, own, &files, state)
+    }
+
+    /// Durably writes a saved snapshot that the server never uses or deletes, as the file
+    /// `differing-<index>.snap` next to `snap/`. Returns its path. An existing file is kept.
+    ///
+    /// The arguments are those of [`Self::write`], but `state` must write the whole state.
+    pub fn set_aside(
+        &self,
+        id: LogId,
+        own: &[u8],
+        state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<std::path::PathBuf, SnapshotError> {
+        let name = format!("differing-{}.snap", id.index);
+        writer::write_aside(&self.store, id, &name, own, state)?;
+        Ok(self.store.disk.path(&name))
     }
 
     /// Opens a snapshot for reading. Checks the header, the file list and the end section of its
@@ -326,29 +342,42 @@ impl Snapshots {
     }
 }
 
-/// Returns the snapshots that match the log, newest first, and a message for each snapshot that
-/// cannot be used. Snapshots older than `start`, the entry before the log's first entry, are
-/// skipped silently. `term_at` returns the term of a log entry.
+/// The snapshots that a member may start from, each list newest first.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotSelection {
+    /// The log contains the last entry of these snapshots, or begins right after it.
+    pub(crate) matching: Vec<LogId>,
+    /// See [`RecoveredLog::newer_snapshots`](crate::RecoveredLog::newer_snapshots).
+    pub(crate) newer: Vec<LogId>,
+    /// A message for each snapshot that cannot be used.
+    pub(crate) notes: Vec<String>,
+}
+
+/// Sorts the snapshots by their relation to `log`. Those from before its start are skipped silently.
 pub(crate) fn select_snapshots(
     snapshots: &Snapshots,
-    start: LogId,
-    term_at: impl Fn(Index) -> Option<raftwright_core::Term>,
-) -> Result<(Vec<LogId>, Vec<String>), SnapshotError> {
-    let (mut usable, mut notes) = (Vec::new(), Vec::new());
-    for id in snapshots.list()?.into_iter().filter(|id| id.index >= start.index) {
-        if term_at(id.index) != Some(id.term) {
+    log: &LogState,
+) -> Result<SnapshotSelection, SnapshotError> {
+    let mut selection = SnapshotSelection::default();
+    for id in snapshots.list()?.into_iter().filter(|id| id.index >= log.start().index) {
+        let list = if log.term_at(id.index) == Some(id.term) {
+            &mut selection.matching
+        } else if id.index > log.commit_hint {
+            &mut selection.newer
+        } else {
             let path = snapshots.store.disk.path(&file_name(id));
-            notes.push(format!("{}: not used: its last entry is not in the log", path.display()));
+            let why = "it contradicts a committed entry of the log";
+            selection.notes.push(format!("{}: not used: {why}", path.display()));
             continue;
-        }
+        };
         match snapshots.open(id) {
             // An I/O error does not rule the snapshot out. It is handled when the contents are
             // read.
-            Ok(_) | Err(SnapshotError::Io { .. }) => usable.push(id),
-            Err(error) => notes.push(format!("{error}; not used")),
+            Ok(_) | Err(SnapshotError::Io { .. }) => list.push(id),
+            Err(error) => selection.notes.push(format!("{error}; not used")),
         }
     }
-    Ok((usable, notes))
+    Ok(selection)
 }
 
 /// Locks a mutex, even if it is poisoned. This is safe because every update is a single step.

@@ -73,6 +73,26 @@ pub(super) fn write_snapshot(
     Ok(SnapshotReader::open(store, id, file_name(id))?.info())
 }
 
+/// See [`Snapshots::set_aside`](super::Snapshots::set_aside).
+pub(super) fn write_aside(
+    store: &Arc<SnapshotDirectory>,
+    id: LogId,
+    name: &str,
+    own: &[u8],
+    state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> Result<(), SnapshotError> {
+    let names = store.disk.list(".").map_err(|source| store.error(".", "list", source))?;
+    if !names.iter().any(|found| found == name) {
+        let mut hold = FileRemovalGuard::new(store);
+        let (temporary, file) =
+            TemporaryFile::create(store, "differing".into(), store.snapshot_id(id), &mut hold)?;
+        write_sections(file, &[], own, state)
+            .map_err(|source| store.error(&temporary.name, "write", source))?;
+        store.rename(&temporary.name, name)?;
+    }
+    store.disk.sync_dir(".").map_err(|source| store.error(".", "sync", source))
+}
+
 /// Writes all sections of a snapshot file, and syncs it.
 pub(super) fn write_sections(
     mut file: SectionWriter,

@@ -26,8 +26,9 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_core::{HardState, Index, LogId};
+use raftwright_core::{HardState, Index, LogId, NodeId};
 
+use crate::dir::end::{EndRecorder, LogEnd};
 use crate::error::{SpareSegmentError, WriteError};
 use crate::format::block::{BlockHeader, Flags, block_bytes};
 use crate::format::segment::{Boot, DATA_OFFSET, PAGE_BYTES, PeerBoot, SegmentFile, SegmentHeader};
@@ -86,6 +87,9 @@ pub struct LogWriter {
     pub(crate) next_seq: u64,
     pub(crate) chain: u32,
     pub(crate) state: LogState,
+    /// The position after the last write of log data, which `recorder` stores.
+    pub(crate) end: Option<LogEnd>,
+    pub(crate) recorder: EndRecorder,
     /// Sequence number of the log's first segment, or 0 if the log was never compacted.
     pub(crate) first_segment_seq: u64,
     pub(crate) rng: NonceGenerator,
@@ -97,10 +101,11 @@ pub struct LogWriter {
     pub(crate) failed: Option<(io::ErrorKind, String)>,
 }
 
-/// The cluster, data directory and boot that are recorded in every new segment header.
+/// The cluster, member, data directory and boot that the log belongs to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SegmentOwner {
     pub(crate) cluster: u128,
+    pub(crate) id: NodeId,
     pub(crate) incarnation: u128,
     pub(crate) boot: Boot,
 }
@@ -210,6 +215,25 @@ impl LogWriter {
         Ok(self.state.last().index)
     }
 
+    /// Returns the handle that records outside the log how far the log is durable.
+    #[must_use]
+    pub fn end_recorder(&self) -> EndRecorder {
+        self.recorder.clone()
+    }
+
+    /// Records that the log ends here, so that the next startup knows exactly which entries it must
+    /// find. Call it at a clean shutdown, and write nothing afterward.
+    ///
+    /// # Errors
+    /// Returns the errors of [`EndRecorder::record`].
+    pub fn close(&mut self) -> io::Result<()> {
+        if let Some(end) = &mut self.end {
+            end.is_final = true;
+        }
+        self.publish_position();
+        self.recorder.record()
+    }
+
     /// Compacts the log up to `through`, which a durable snapshot must cover. Returns the entry
     /// just before the new first entry of the log.
     ///
@@ -236,7 +260,7 @@ impl LogWriter {
                 pool.unrecorded.extend(compaction.free.iter().map(|spare| spare.file.number));
                 pool.spares.extend(compaction.free);
                 drop(pool);
-                self.publish_free_space();
+                self.publish_position();
             }
         }
         self.state.start()
@@ -294,6 +318,13 @@ impl LogWriter {
                 let open = self.begin_segment(spare)?;
                 placed.push(CatalogChange::Segment(open));
             }
+            // Only the header of a new segment records a reset.
+            let data_blocks =
+                drafts.iter().filter(|it| !it.flags.has(Flags::ATTEST)).count() as u64;
+            let block_seq = match data_blocks {
+                0 => reset.map(|_| self.end.map_or(0, |end| end.block_seq)),
+                count => Some(self.next_seq + count - 1),
+            };
             if let Some(next) = segments.peek().and_then(|next| next.spare.as_ref()) {
                 // Seal the segment. The SEAL block names the next file, so that recovery notices if
                 // that file is lost.
@@ -308,9 +339,23 @@ impl LogWriter {
                 self.write_blocks(&drafts, &mut placed)?;
                 self.attested = drafts.last().is_some_and(|d| d.flags.has(Flags::ATTEST));
             }
+            self.end = block_seq.map(|block_seq| self.end_at(block_seq)).or(self.end);
         }
         self.update_catalog(placed);
         Ok(())
+    }
+
+    fn end_at(&self, block_seq: u64) -> LogEnd {
+        LogEnd {
+            incarnation: self.owner.incarnation,
+            id: self.owner.id,
+            epoch: self.owner.boot.epoch,
+            segment_seq: self.segment.segment_seq,
+            block_seq,
+            last: self.state.last(),
+            hard_state: self.state.hard_state,
+            is_final: false,
+        }
     }
 
     /// Switches to a spare segment file by writing and syncing its header. The header certifies
@@ -386,12 +431,12 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Publishes the log's free and used space to other threads.
-    pub(crate) fn publish_free_space(&self) {
+    /// Publishes the log's end, and its free and used space, to other threads.
+    pub(crate) fn publish_position(&self) {
         let log_bytes = self.bytes().saturating_sub(self.segment.room());
         let mut pool = self.shared.pool();
         (pool.room, pool.log_bytes) = (self.segment.room(), log_bytes);
-        pool.segment_bytes = self.segment.file.bytes;
+        (pool.segment_bytes, pool.end) = (self.segment.file.bytes, self.end);
     }
 
     fn update_catalog(&self, placed: Vec<CatalogChange>) {
@@ -410,7 +455,7 @@ impl LogWriter {
             }
         }
         self.shared.pool().spares.extend(free);
-        self.publish_free_space();
+        self.publish_position();
     }
 }
 

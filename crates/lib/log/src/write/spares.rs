@@ -20,6 +20,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use crate::dir::end::LogEnd;
 use crate::disk::budget::{DiskBudget, DiskUsage, Space};
 use crate::disk::{Disk, DiskFile, remove_file_if_exists};
 use crate::error::{SpareSegmentError, is_full};
@@ -213,6 +214,8 @@ pub(crate) struct SparePool {
     pub(crate) room: u64,
     /// Disk space that the log uses, in bytes.
     pub(crate) log_bytes: u64,
+    /// The position after the last durable write since the log was opened.
+    pub(crate) end: Option<LogEnd>,
 }
 
 impl SparePool {

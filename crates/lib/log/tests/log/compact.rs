@@ -199,7 +199,7 @@ fn a_log_continues_after_a_reset_to_a_snapshot() {
     let before = recovered(&disk.crash(Crash::PowerNothing, &mut Random(1)));
     assert_eq!((before.start, before.snapshot), (LogId::default(), None));
     assert_eq!(before.last_index, Index(20));
-    assert!(before.notes.iter().any(|note| note.contains("snap/100-3: not used")), "{before:?}");
+    assert_eq!(before.newer_snapshots, [id]);
 
     let mut write = entries(101, 2, 4, 50);
     write.reset = Some(id);

@@ -6,6 +6,7 @@ mod compact;
 mod crash;
 mod descriptors;
 mod dir;
+mod end;
 mod entries;
 mod fixture;
 mod inspect;

@@ -6,8 +6,9 @@
 //! During the TLS handshake, the runtime checks that the remote server holds the private key, and
 //! passes the result to the server as a [`Credential`].
 //!
-//! Directories that were restored from a snapshot or created without TLS have no key. Their
-//! incarnations are plain numbers, whose ownership cannot be proved.
+//! The incarnation of a restored directory is a plain number, because all machines must derive it from the
+//! backup. Such a directory gets a key at its first startup, and the cluster records which one (see
+//! [`crate::keyring`]). Directories that were created without TLS have no key.
 
 use std::net::IpAddr;
 
@@ -73,6 +74,13 @@ pub fn incarnation_of_key(hash: &[u8; 32]) -> u128 {
 #[must_use]
 pub const fn has_key(incarnation: u128) -> bool {
     (incarnation >> 96) as u32 == KEY_TAG
+}
+
+/// Returns `true` if the directory with this incarnation was restored, and so gets its key at its first
+/// startup.
+#[must_use]
+pub const fn gets_key_later(incarnation: u128) -> bool {
+    !has_key(incarnation) && (incarnation >> 96) as u32 != NO_TLS_TAG
 }
 
 /// Returns the incarnation for a new data directory that is created without TLS.

@@ -33,7 +33,7 @@
 //! A member with an unknown ID is accepted unless it is known to have been removed. A lagging voter
 //! may not have a candidate in its configuration yet, but its vote may be needed (thesis 4.2.2). An
 //! ID counts as removed if it is missing from a committed, non-joint configuration that is at least
-//! as new as the ID.
+//! as new as the ID. If the cluster has a [pass](crate::keyring), such a member must show its badge.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -43,10 +43,15 @@ use raftwright_log::{Boot, Lineage, PeerBoot};
 
 use crate::credential::{Credential, LACKS_SECRET};
 use crate::format::{FORMAT_NEWEST, FORMAT_OLDEST, commands_version, library_format};
+use crate::keyring::Keyring;
 use crate::previous_release::{self, FORMAT_PREVIOUS, oldest_written};
 use crate::status::MembershipState;
 
 pub use crate::rejected::{HelloReason, HelloRejected};
+
+/// Why a server is not accepted that neither the configuration nor a badge shows to be a member.
+const LACKS_BADGE: &str =
+    "it is not a known member, and did not prove that it belongs to the cluster";
 
 /// The server state that [`check_hello`] and [`check_welcome`] need to validate a new connection.
 #[derive(Clone, Copy, Debug)]
@@ -61,6 +66,8 @@ pub struct HandshakeState<'a> {
     pub committed: Option<(Index, &'a Membership)>,
     /// The last known startup of each peer.
     pub peers: &'a BTreeMap<NodeId, PeerBoot>,
+    /// The recorded keys and the pass of the cluster.
+    pub keyring: &'a Keyring,
     /// The earlier startups of this server's data directory.
     pub starts: &'a [Boot],
     /// The format versions that a peer may use, from the cluster's current version to the newest
@@ -149,6 +156,8 @@ pub struct PeerIdentity {
     pub lineage: Lineage,
     /// Whether the member is connected to a quorum of its cluster.
     pub has_quorum: bool,
+    /// The member's [badge](crate::keyring), if its cluster has a pass.
+    pub badge: Option<u128>,
     /// Name of the state machine that the server runs, or that the client sends commands for. Empty
     /// if the client works with any state machine.
     pub state_machine: String,
@@ -238,7 +247,7 @@ fn check_dialler(
         return Err(HelloReason::OtherStateMachine);
     }
     // A member of a replaced cluster must stop, even if its binary is too old for this cluster.
-    let has_key = credential.allows(from.incarnation);
+    let has_key = known.keyring.allows(credential, from.incarnation);
     if let (Role::Peer, Some(by), Some(old)) = (role, own.cluster, from.cluster)
         && has_key
         && own.lineage.replaced.contains(&old)
@@ -279,7 +288,11 @@ fn check_dialler(
         }
         (Role::Peer | Role::Snapshot, MembershipState::New) => Err(HelloReason::New),
         (Role::Peer | Role::Snapshot, MembershipState::Member) => {
-            check_member(known, from).map(|()| protocol)
+            check_member(known, from)?;
+            if !known.recognizes(credential, from) {
+                return Err(HelloReason::Denied(LACKS_BADGE.into()));
+            }
+            Ok(protocol)
         }
         (Role::Client | Role::Admission | Role::InitialMember, _) => {
             match (own.cluster, from.cluster) {
@@ -344,6 +357,16 @@ fn check_rollback(known: &HandshakeState<'_>, welcome: &Welcome) -> Result<(), H
 #[must_use]
 pub fn contains_start(earlier: &[Boot], start: Boot) -> Option<bool> {
     earlier.iter().any(|other| other.epoch == start.epoch).then(|| earlier.contains(&start))
+}
+
+impl HandshakeState<'_> {
+    /// Returns `true` if `server` has proved that it is or was a member, as far as the cluster demands.
+    #[must_use]
+    pub fn recognizes(&self, credential: Credential, server: &PeerIdentity) -> bool {
+        let listed = self.membership.zip(server.id).and_then(|(it, id)| it.members.get(&id));
+        listed.is_some_and(|it| !it.is_invited() && it.incarnation == server.incarnation)
+            || self.keyring.admits(credential, server.badge)
+    }
 }
 
 impl Protocols {

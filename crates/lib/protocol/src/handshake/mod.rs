@@ -4,4 +4,5 @@
 pub mod bootstrap;
 pub mod credential;
 pub mod hello;
+pub mod keyring;
 pub mod rejected;

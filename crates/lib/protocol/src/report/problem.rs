@@ -467,14 +467,15 @@ fn describe_divergence(status: &NodeStatus) -> Option<(ProblemKind, &'static str
         }
         (Some(at), Some(_)) => {
             let details = format!(
-                "the member has stopped serving and voting because its state differs from the \
-                 majority's at index {at}"
+                "the member has stopped serving because its state differs from the majority's, or \
+                 from the chosen one, at index {at}"
             );
             (ProblemKind::Diverged, "state hash mismatch", format!("{details}; resync the member"))
         }
         (None, Some(at)) => {
             let details = format!(
-                "the members have different state hashes at index {at}, and no hash has a majority"
+                "the members have different state hashes at index {at}, and no hash has a majority, so \
+                 the cluster refuses writes"
             );
             (ProblemKind::StateDiffers, "states differ", details)
         }

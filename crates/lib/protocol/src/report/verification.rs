@@ -6,15 +6,19 @@
 //! with three voters:
 //!
 //! ```text
-//! n1   n2   n3     verdicts
-//! A    A    A      all agree
-//! A    A    B      n1 and n2 agree; n3 differs and stops serving
-//! A    B    none   n1 and n2 differ but keep serving, because no hash has a majority
+//! n1   n2         n3     verdicts
+//! A    A          A      all agree
+//! A    A          B      n1 and n2 agree; n3 is outvoted, and stops serving
+//! A    B          none   n1 and n2 differ, so the cluster refuses writes
+//! A    copy of A  B      all differ, because a copy does not show that its source is right
 //! ```
+//!
+//! A member's state is a *copy* from the time that it receives a snapshot or repaired records, until a
+//! comparison finds it in the majority.
 
 use std::fmt;
 
-use raftwright_core::{Index, NodeId};
+use raftwright_core::{Index, Membership, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// The result of comparing the members' state hashes. It is also stored as the payload of a log
@@ -26,6 +30,12 @@ pub struct Verification {
     pub index: Index,
     /// All voters and learners, sorted by ID.
     pub members: Vec<VerifiedMember>,
+    /// `true` if no state has a majority. Such a result confirms no copy, and ends no alarm.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_inconclusive: bool,
+    /// The member whose state an operator has chosen, because the states differed without a majority.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chosen: Option<NodeId>,
 }
 
 /// One member in a [`Verification`].
@@ -54,6 +64,10 @@ pub struct StateHash {
     pub program: String,
     /// The hash, in hexadecimal.
     pub hash: String,
+    /// `true` if the member has copied its state, or a part of it, from another member, and no
+    /// comparison has confirmed it since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_copy: bool,
 }
 
 /// The result of a [`Verification`] for one member.
@@ -65,9 +79,10 @@ pub enum Verdict {
     /// The member's hash matches that of a majority of the voters, or matches all hashes that it
     /// was compared with.
     Agrees,
-    /// Another member has a different hash, and no hash has a majority. The member keeps serving.
+    /// Another member has a different hash, and no hash has a majority. The cluster refuses writes.
     Differs,
-    /// A majority of the voters agrees on a different hash. The member stops serving.
+    /// A majority of the voters agrees on a different hash, or an operator has chosen one. The member
+    /// stops serving.
     #[serde(rename = "outvoted")]
     #[display("outvoted")]
     HashMismatch,
@@ -80,42 +95,73 @@ pub enum Verdict {
 /// A member's state hash, or the reason why it did not provide one.
 pub type HashAnswer = Result<StateHash, String>;
 
+impl StateHash {
+    /// Returns `true` if both hashes come from the same version, and show the same state.
+    fn agrees_with(&self, other: &Self) -> bool {
+        self.program == other.program && self.hash == other.hash
+    }
+
+    fn differs_from(&self, other: &Self) -> bool {
+        self.program == other.program && self.hash != other.hash
+    }
+}
+
 impl Verification {
     /// Compares the members' hashes and assigns a verdict to each member.
     ///
-    /// `answers` contains the ID, address and response of each member. `is_quorum` returns whether
-    /// the given members form a majority of the voters.
+    /// `answers` contains the ID, address and response of each member. If the states differ without a
+    /// majority, the state of the member `choice` takes the majority's place.
+    #[doc(hidden)]
     #[must_use]
     pub fn of(
         index: Index,
         answers: &[(NodeId, String, HashAnswer)],
-        is_quorum: impl Fn(&[NodeId]) -> bool,
+        membership: &Membership,
+        choice: Option<NodeId>,
     ) -> Self {
-        let states = || answers.iter().filter_map(|(id, _, said)| Some((*id, said.as_ref().ok()?)));
-        let holders = |state: &StateHash| -> Vec<NodeId> {
-            states().filter(|(_, other)| *other == state).map(|(id, _)| id).collect()
-        };
-        let majority = states().map(|(_, state)| state).find(|state| is_quorum(&holders(state)));
-
-        let verdict = |own: &StateHash| {
-            let differs = |other: &StateHash| other.program == own.program && other != own;
-            match majority {
-                Some(state) if state == own => Verdict::Agrees,
-                Some(state) if differs(state) => Verdict::HashMismatch,
-                _ if states().any(|(_, other)| differs(other)) => Verdict::Differs,
-                _ if holders(own).len() > 1 => Verdict::Agrees,
-                _ => Verdict::NotCompared,
+        let states = answers.iter().filter_map(|(id, _, said)| Some((*id, said.as_ref().ok()?)));
+        let states: Vec<(NodeId, &StateHash)> = states.collect();
+        let verdict = |own: &StateHash, winner: Option<&StateHash>| match winner {
+            Some(state) if state.agrees_with(own) => Verdict::Agrees,
+            Some(state) if state.differs_from(own) => Verdict::HashMismatch,
+            _ if states.iter().any(|(_, other)| other.differs_from(own)) => Verdict::Differs,
+            _ if states.iter().filter(|(_, other)| other.agrees_with(own)).count() > 1 => {
+                Verdict::Agrees
             }
+            _ => Verdict::NotCompared,
         };
+
+        let majority = find_majority(&states, membership);
+        let chosen = states.iter().find(|(id, state)| {
+            Some(*id) == choice && verdict(state, majority) == Verdict::Differs
+        });
+        let winner = chosen.map(|(_, state)| *state).or(majority);
         let member = |(id, address, said): &(NodeId, String, HashAnswer)| VerifiedMember {
             id: *id,
             address: address.clone(),
-            verdict: said.as_ref().map_or(Verdict::NoAnswer, verdict),
+            verdict: said.as_ref().map_or(Verdict::NoAnswer, |own| verdict(own, winner)),
             // The verdict shows that the member did not respond.
             state: said.clone().ok(),
             error: said.clone().err(),
         };
-        Self { index, members: answers.iter().map(member).collect() }
+        Self {
+            index,
+            members: answers.iter().map(member).collect(),
+            is_inconclusive: winner.is_none(),
+            chosen: chosen.map(|(id, _)| *id),
+        }
+    }
+
+    /// Returns `true` if any member has this verdict.
+    #[must_use]
+    pub fn has(&self, verdict: Verdict) -> bool {
+        self.members.iter().any(|member| member.verdict == verdict)
+    }
+
+    /// Returns the result for the member `id`, if it was a member at the time.
+    #[must_use]
+    pub fn member(&self, id: NodeId) -> Option<&VerifiedMember> {
+        self.members.iter().find(|member| member.id == id)
     }
 
     /// Encodes the payload of a `Kind::VERIFICATION` entry.
@@ -123,6 +169,33 @@ impl Verification {
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("a report always serializes to JSON")
     }
+}
+
+/// Returns the state that a quorum holds, if it also has most of the independent votes.
+///
+/// Each voter has one such vote, even if it is silent, except for a copy of another voter's state.
+fn find_majority<'a>(
+    states: &[(NodeId, &'a StateHash)],
+    membership: &Membership,
+) -> Option<&'a StateHash> {
+    let mut voters = states.to_vec();
+    voters.retain(|(id, _)| membership.is_voter(*id));
+    let silent =
+        membership.members.keys().filter(|id| membership.is_voter(**id)).count() - voters.len();
+    // A state that only copies hold gets the vote of the first.
+    voters.sort_by_key(|(_, state)| state.is_copy);
+    let mut votes: Vec<&StateHash> = Vec::new();
+    for (_, state) in &voters {
+        if !state.is_copy || !votes.iter().any(|vote| vote.agrees_with(state)) {
+            votes.push(state);
+        }
+    }
+
+    votes.iter().copied().find(|state| {
+        let holds = |id| voters.iter().any(|(voter, own)| *voter == id && own.agrees_with(state));
+        let votes_for = votes.iter().filter(|vote| vote.agrees_with(state)).count();
+        membership.is_quorum(holds) && 2 * votes_for > votes.len() + silent
+    })
 }
 
 impl fmt::Display for Verification {

@@ -129,6 +129,12 @@ pub enum Request {
         /// Address of the member.
         member: String,
     },
+    /// Like [`Self::Verify`], but if the states differ without a majority, makes all members take the
+    /// state of this voter. Needs format version 5.
+    ChooseState {
+        /// Address of the voter.
+        member: String,
+    },
 }
 
 /// The users who may make a request. Root may make any request.
@@ -256,7 +262,9 @@ impl Request {
             Self::Hash { .. } | Self::Fetch { .. } => {
                 slow(local(rules(Administrators, Asked::Request, Freely)))
             }
-            Self::Resync { .. } => slow(rules(Administrators, Asked::Request, Safely)),
+            Self::Resync { .. } | Self::ChooseState { .. } => {
+                slow(rules(Administrators, Asked::Request, Safely))
+            }
             // A retry on another server would create a second cluster.
             Self::Init => slow(local(rules(Administrators, Asked::Request, Never))),
         }
@@ -282,7 +290,7 @@ impl Request {
             Self::Users { .. } => matches!(answer, Answer::Users(_)),
             Self::Init => matches!(answer, Answer::Initialized { .. }),
             Self::AcceptLoss => matches!(answer, Answer::LossAccepted),
-            Self::Verify => matches!(answer, Answer::Verified(_)),
+            Self::Verify | Self::ChooseState { .. } => matches!(answer, Answer::Verified(_)),
             Self::Hash { .. } => matches!(answer, Answer::Hash(_)),
             Self::Fetch { .. } => matches!(answer, Answer::Fetched(_)),
             Self::Resync { .. } => matches!(answer, Answer::Resynced { .. }),
@@ -664,6 +672,13 @@ pub enum Reason {
     /// The contacted server is shutting down.
     #[error("this server is stopping")]
     ShuttingDown,
+    /// The members have different states, and no state has a majority. The cluster refuses writes
+    /// until an operator chooses one.
+    #[error("the members' states differ at index {at}, so the cluster refuses writes")]
+    StatesDiffer {
+        /// Index at which the states were compared.
+        at: Index,
+    },
 }
 
 /// The cause of a [`Reason::Denied`].

@@ -83,6 +83,7 @@ pub(super) fn encode_request(kind: Kind, body: pb::Request, request: &Request) -
             Ask::Fetch(pb::Fetch { checkpoint: checkpoint.0, request_crc })
         }
         Request::Resync { member } => Ask::Resync(member.clone()),
+        Request::ChooseState { member } => Ask::ChooseState(member.clone()),
         Request::Result(request) => Ask::Result((*request).into()),
         Request::FinishUpgrade => Ask::FinishUpgrade(Empty {}),
         &Request::Administer { session, sequence, lowest_unacknowledged, ref command } => {
@@ -171,6 +172,9 @@ fn decode_ask(fields: Fields, ask: Ask, trailer: Bytes) -> Decoded<Request> {
             checkpoint: fields.index(checkpoint)?,
             request: fields.checked_trailer(trailer, request_crc, CORRUPT_COMMAND)?,
         },
+        Ask::ChooseState(member) => {
+            Request::ChooseState { member: fields.client_given_address(member)? }
+        }
         Ask::Resync(member) => Request::Resync { member: fields.client_given_address(member)? },
         Ask::Result(token) => Request::Result(token.validate(fields)?),
         Ask::FinishUpgrade(Empty {}) => Request::FinishUpgrade,

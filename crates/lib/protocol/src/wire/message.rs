@@ -53,13 +53,14 @@ const fn body(
     fitness: FitnessReport,
     digest: Option<pb::LogDigest>,
 ) -> pb::PeerMessage {
-    let FitnessReport { free_log_bytes, is_full, is_stuck, is_corrupt, has_lost_entries } = fitness;
     pb::PeerMessage {
-        free_log_bytes,
-        is_full,
-        is_stuck,
-        is_corrupt,
-        has_lost_entries,
+        free_log_bytes: fitness.free_log_bytes,
+        is_full: fitness.is_full,
+        is_stuck: fitness.is_stuck,
+        is_corrupt: fitness.is_corrupt,
+        has_lost_entries: fitness.has_lost_entries,
+        needs_comparison: fitness.needs_comparison,
+        has_accepted_loss: fitness.has_accepted_loss,
         content: Some(content),
         digest,
     }
@@ -103,9 +104,15 @@ fn seal_append(
 /// Decodes and validates a Raft message. The entries of an `AppendEntries` are left encoded.
 pub(super) fn decode(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<PeerMessage> {
     let body: pb::PeerMessage = fields.decode(body)?;
-    let pb::PeerMessage { free_log_bytes, is_full, is_stuck, is_corrupt, has_lost_entries, .. } =
-        body;
-    let fitness = FitnessReport { free_log_bytes, is_full, is_stuck, is_corrupt, has_lost_entries };
+    let fitness = FitnessReport {
+        free_log_bytes: body.free_log_bytes,
+        is_full: body.is_full,
+        is_stuck: body.is_stuck,
+        is_corrupt: body.is_corrupt,
+        has_lost_entries: body.has_lost_entries,
+        needs_comparison: body.needs_comparison,
+        has_accepted_loss: body.has_accepted_loss,
+    };
     let content = body.content.ok_or_else(|| unknown("Raft message type", 0))?;
     if !matches!(content, Content::AppendEntries(_)) {
         fields.no_trailer(&trailer)?;

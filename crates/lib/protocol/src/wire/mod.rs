@@ -235,6 +235,11 @@ pub struct FitnessReport {
     /// Whether the sender knows that the end of its log is missing, because its last write was
     /// corrupt.
     pub has_lost_entries: bool,
+    /// Whether the sender's state is an unconfirmed copy, or is known to differ without a majority.
+    pub needs_comparison: bool,
+    /// Whether the sender has given up lost entries since the last leader. A candidate that it votes
+    /// for must skip their revisions.
+    pub has_accepted_loss: bool,
 }
 
 /// A Raft message between members, together with the sender's fitness and a digest of its log.

@@ -65,6 +65,7 @@ impl From<Reason> for ReasonBody {
             Reason::IdempotencyKeysFull { limit } => Self::IdempotencyKeysFull(limit),
             Reason::OtherClient { session } => Self::OtherClient(session),
             Reason::Diverged { at } => Self::Diverged(at.0),
+            Reason::StatesDiffer { at } => Self::StatesDiffer(at.0),
             Reason::OtherStateMachine { name } => Self::OtherStateMachine(name),
             Reason::ChangeInProgress => Self::ChangeInProgress(Empty {}),
             Reason::LeaderNotReady => Self::LeaderNotReady(Empty {}),
@@ -115,6 +116,7 @@ impl ReasonBody {
             }
             Self::IdempotencyKeysFull(limit) => Reason::IdempotencyKeysFull { limit },
             Self::OtherClient(session) => Reason::OtherClient { session },
+            Self::StatesDiffer(at) => Reason::StatesDiffer { at: fields.index(at)? },
             Self::Diverged(at) => Reason::Diverged { at: fields.index(at)? },
             Self::OtherStateMachine(name) => Reason::OtherStateMachine { name },
             Self::ChangeInProgress(Empty {}) => Reason::ChangeInProgress,

@@ -12,6 +12,7 @@ use raftwright_protocol::hello::{
     ExpectedIdentity, HandshakeState, Hello, PeerIdentity, Protocols, Role, Welcome, check_hello,
     check_welcome,
 };
+use raftwright_protocol::keyring::Keyring;
 use raftwright_protocol::rejected::HelloReason;
 use raftwright_protocol::{MembershipState, UserId};
 
@@ -19,6 +20,7 @@ const CLUSTER: u128 = 0xc1;
 
 /// The state from which the accepting server decides on a hello. Each test adjusts it.
 struct Server {
+    keyring: Keyring,
     own: PeerIdentity,
     membership_state: MembershipState,
     membership: Option<Membership>,
@@ -66,6 +68,7 @@ fn server() -> Server {
         peers: BTreeMap::new(),
         formats: Protocols::OURS,
         starts: Vec::new(),
+        keyring: Keyring::default(),
     }
 }
 
@@ -78,6 +81,7 @@ fn new_server() -> Server {
         peers: BTreeMap::new(),
         formats: Protocols::OURS,
         starts: Vec::new(),
+        keyring: Keyring::default(),
     }
 }
 
@@ -89,6 +93,7 @@ fn hello(role: Role, from: PeerIdentity) -> Hello {
 impl Server {
     fn knowledge(&self) -> HandshakeState<'_> {
         HandshakeState {
+            keyring: &self.keyring,
             own: &self.own,
             membership_state: self.membership_state,
             membership: self.membership.as_ref(),
@@ -138,8 +143,8 @@ fn the_newest_common_protocol_version_is_used() {
     assert_eq!(server().judge(&unknown_peer), Err(HelloReason::Unsupported { ours, theirs }));
     assert_eq!(
         server().text(&unknown_peer),
-        ":9992 (n2) rejected :9991 (n1): it supports protocol version 5 to 6, but :9992 (n2) \
-         supports 4"
+        ":9992 (n2) rejected :9991 (n1): it supports protocol version 6 to 7, but :9992 (n2) \
+         supports 4 to 5"
     );
 }
 

@@ -160,6 +160,7 @@ fn entries_are_not_copied_when_sent_or_received() {
                 is_stuck: true,
                 is_corrupt: false,
                 has_lost_entries: false,
+                ..
             },
         content,
         digest: Some(said),

@@ -277,10 +277,13 @@ fn snapshots() -> Vec<(&'static str, Frame)> {
     }
     let state = fill!(StateHash { program: "0.2.0/1".into(), hash: "00000000000000a1".into() });
     let answers = [(NodeId(1), ":9990".into(), Ok(state.clone()))];
+    let mut alone = membership();
+    alone.members.retain(|id, _| *id == NodeId(1));
+    (alone.voters, alone.old_voters) = ([NodeId(1)].into(), None);
     for answer in [
         Answer::UpgradeFinished { format: 2 },
         Answer::Initialized { cluster: 0xc1 },
-        Answer::Verified(Box::new(Verification::of(Index(7), &answers, |_| true))),
+        Answer::Verified(Box::new(Verification::of(Index(7), &answers, &alone, None))),
         Answer::Hash(state),
         Answer::Resynced { at: LogId::new(9, 3) },
         Answer::LossAccepted,
@@ -681,6 +684,19 @@ fn keyed_writes() -> Vec<(&'static str, Frame)> {
     ]
 }
 
+fn of_format_5() -> Vec<(&'static str, Frame)> {
+    let from = PeerIdentity { badge: Some(0xba), ..party(1) };
+    let hello =
+        Hello { protocol: Protocols { min: 5, max: 5 }, role: Role::Peer, from, to: believed() };
+    let request = Request::ChooseState { member: ":9991".into() };
+    let answer = Rejection::not_applied(Reason::StatesDiffer { at: Index(7) }).into();
+    vec![
+        ("hello", Frame::Hello(hello)),
+        ("request", Frame::Request { id: 1, request }),
+        ("reply", Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } }),
+    ]
+}
+
 pub(crate) fn all_frames() -> Vec<(&'static str, Frame)> {
     [
         handshakes(),
@@ -691,6 +707,7 @@ pub(crate) fn all_frames() -> Vec<(&'static str, Frame)> {
         reasons_asked_for(),
         fates(),
         keyed_writes(),
+        of_format_5(),
     ]
     .concat()
 }

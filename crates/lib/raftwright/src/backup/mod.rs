@@ -22,6 +22,7 @@
 
 #[cfg(feature = "backup")]
 pub(crate) mod continuous;
+mod mark;
 mod new_dir;
 pub(crate) mod owner;
 pub(crate) mod restore;
@@ -31,6 +32,7 @@ pub(crate) mod source;
 mod survivor;
 
 use std::path::PathBuf;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use raftwright_core::{Index, LogId, Membership};
 use raftwright_log::layout::{MEMBER_DIR, member_dir};
@@ -43,6 +45,8 @@ use crate::{Builder, Failure, FailureClass};
 
 #[cfg(feature = "backup")]
 pub use continuous::{Backup, BackupKey, BackupTarget};
+#[doc(hidden)]
+pub use mark::mark_restore;
 #[cfg(feature = "backup")]
 pub use raftwright_backup::{
     BackupSummary, ChoiceError, Error as BackupError, Fork, HashComparison, IfBackupExists,
@@ -54,11 +58,9 @@ pub(crate) use save::rescue;
 pub use source::Source;
 pub use survivor::Survivor;
 
-/// The default for [`Builder::bump_revision`].
-///
-/// It covers a day of lost writes at 1,000 writes/s. Some clients keep revisions in a signed 32-bit
-/// integer, which has room for 21 such bumps.
-pub const DEFAULT_REVISION_BUMP: u64 = 100_000_000;
+/// The fixed part of the default for [`Builder::bump_revision`]. It covers a day of lost writes at 1,000
+/// writes/s.
+pub const DEFAULT_REVISION_BUMP: u64 = raftwright_replica::replica::DEFAULT_BUMP;
 
 /// Describes the cluster that a [`Restore`] creates, and this node's place in it.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
@@ -74,6 +76,9 @@ pub struct NewCluster {
     /// The amount that the cluster adds to its revision. This is [`Builder::bump_revision`], plus
     /// the amount of an earlier restore if the source was saved before that amount was added.
     pub revision_bump: u64,
+    /// What the cluster would add on top of that if it elected its first leader now. By default, the
+    /// amount [grows with the age of the data](Builder::bump_revision).
+    pub revision_bump_for_age: u64,
     /// The ID of this member.
     pub member_id: u64,
     /// The address of this member.
@@ -88,14 +93,20 @@ pub struct NewCluster {
     pub replaced: Vec<u128>,
 }
 
+/// Returns a time in milliseconds since the Unix epoch, or 0 if it is earlier.
+fn date_ms(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
 impl NewCluster {
     fn from_members(initial_members: &InitialMembers, at: LogId, dir: PathBuf) -> Self {
-        let me = initial_members.me();
+        let (me, bump) = (initial_members.me(), initial_members.bump());
         Self {
             id: me.cluster,
             members: me.initial_members.iter().map(|member| member.address.clone()).collect(),
             at,
-            revision_bump: initial_members.bump(),
+            revision_bump: bump.amount,
+            revision_bump_for_age: bump.amount_at(date_ms(SystemTime::now())) - bump.amount,
             member_id: me.id.0,
             address: me.address.clone(),
             dir,
@@ -107,22 +118,47 @@ impl NewCluster {
 
 impl Builder {
     /// Sets the amount that a restored or recovered cluster passes to
-    /// [`StateMachine::bump_counters`](crate::StateMachine::bump_counters). The default is
-    /// [`DEFAULT_REVISION_BUMP`]. Members with different amounts reject each other.
+    /// [`StateMachine::bump_counters`](crate::StateMachine::bump_counters). Members with different amounts
+    /// reject each other. A leader also uses its amount after
+    /// [`Admin::accept_loss`](crate::Admin::accept_loss).
+    ///
+    /// The default is [`DEFAULT_REVISION_BUMP`]. After a restore, it also grows with the age of the data,
+    /// so that a second restore of the same data gets past the numbers that the first has issued.
     ///
     /// The new revision must exceed every revision that clients remember, including those from an
     /// earlier restore of the same state. Zero leaves the state as it is, which suits a planned
     /// migration that loses no write.
     #[must_use]
     pub const fn bump_revision(mut self, amount: u64) -> Self {
+        self.bump = Some(amount);
+        self
+    }
+
+    /// Like [`Self::bump_revision`], but `None` selects the default.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn optional_bump(mut self, amount: Option<u64>) -> Self {
         self.bump = amount;
+        self
+    }
+
+    /// Makes the node record whether its server has `--force-new-cluster`, before it serves any client.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn has_force_flag(mut self, has_flag: bool) -> Self {
+        self.has_force_flag = Some(has_flag);
         self
     }
 
     /// Returns the canonical path of the data directory, even if the user passed the path of its
     /// `member/` subdirectory.
     fn canonical_dir(&self) -> PathBuf {
-        let mut dir = self.dir.canonicalize().unwrap_or_else(|_| self.dir.clone());
+        // Messages keep the operator's name for a plain directory that has no member's files yet.
+        let is_plain =
+            self.dir.file_name().is_some_and(|name| name != "member") && !self.dir.is_symlink();
+        let is_new = is_plain && !self.dir.join("member").exists();
+        let found = self.dir.canonicalize().ok().filter(|_| !is_new);
+        let mut dir = found.unwrap_or_else(|| self.dir.clone());
         if dir.ends_with(MEMBER_DIR) && member_dir(&dir) == dir {
             dir.pop();
         }

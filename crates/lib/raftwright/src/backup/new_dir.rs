@@ -38,11 +38,12 @@ pub(super) fn stage_member(
     let _as_owner = AsOwner::of(&member_dir(&new.dir), Some(staging.path())).map_err(failed)?;
 
     let holder = LockHolder { pid: process::id(), address: new.address.clone() };
-    create_member_directory(disk.clone(), holder, members, machine, new.at, term, state)?;
+    let mut dir =
+        create_member_directory(disk.clone(), holder, members, machine, new.at, term, state)?;
     if machine.persistence() == Persistence::Files {
         layout::write_guard(&*disk)?;
     }
-    ForceMark::Used.set(&*disk, is_forced).map_err(failed)?;
+    dir.set_force_mark(is_forced.then_some(ForceMark::Used)).map_err(failed)?;
     Ok(staging)
 }
 

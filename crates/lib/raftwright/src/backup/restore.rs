@@ -20,12 +20,13 @@ use raftwright_replica::storage::recovery::{FirstState, InitialMembers, Origin};
 use raftwright_replica::storage::snapshots::restore_from_reader;
 use raftwright_replica::{DynStateMachine, Hosted};
 
+use super::mark::{Preview, mark_restore};
 use super::new_dir::{parent_of, replace_member_dir, stage_member};
 use super::owner::AsOwner;
 use super::save::file_name;
 use super::source::SourceKind;
 use super::survivor::OldDir;
-use super::{NewCluster, Salvaged, Source, Survivor, random_token};
+use super::{NewCluster, Salvaged, Source, Survivor, date_ms, random_token};
 use crate::internal::ImportedState;
 use crate::join::file_failure;
 use crate::runtime::stopping;
@@ -34,8 +35,8 @@ use crate::{
     Snapshot, State, StateMachine,
 };
 
-/// A state that has been read and validated, and is ready to become a member of a new cluster. The
-/// data directory is not modified until you call [`Self::create`].
+/// A state that has been read and validated, and is ready to become a member of a new cluster. If you
+/// drop it without calling [`Self::create`], the data directory stays as it was.
 #[derive(Debug)]
 #[must_use = "nothing is restored before `create`"]
 pub struct Restore {
@@ -70,6 +71,8 @@ pub struct Restore {
     /// The objects that were downloaded from a continuous backup. They are deleted with this value.
     #[cfg(feature = "backup")]
     pub(super) downloads: Option<Arc<super::continuous::downloads::Downloads>>,
+    /// Dropped last, because it may remove the data directory.
+    preview: Preview,
 }
 
 impl Builder {
@@ -101,8 +104,12 @@ impl Builder {
     /// [`Admin::replace_member`](crate::Admin::replace_member) instead.
     ///
     /// # Errors
-    /// Nothing is changed if this call fails. It fails if the source is missing, corrupt, in an
-    /// unknown format or from a different state machine, and in these cases:
+    /// No data is changed if this call fails. But no node starts in an empty data directory afterward,
+    /// until a restore succeeds or you delete the file `RESTORING` there. Otherwise a failed restore
+    /// would lead to an empty cluster.
+    ///
+    /// It fails if the source is missing, corrupt, in an unknown format or from a different state
+    /// machine, and in these cases:
     ///
     /// - [`FailureClass::Usage`]: the member list does not include this node, or it has several
     ///   members and no token is set.
@@ -177,10 +184,12 @@ impl Builder {
         load: impl FnOnce() -> Result<ImportedState<M>, E>,
     ) -> Result<Restore, E> {
         let finish = self.begin_restore(token)?;
-        let ImportedState { state, users, hash: mark, cluster } = load()?;
-        let machine =
+        let ImportedState { state, users, hash: mark, cluster, saved_at } = load()?;
+        let mut machine =
             self.offline_machine(Hosted::new(M::default).with_state(state), Membership::default());
-        let origin = Origin { cluster, at: LogId::new(1, 1), mark, bump: self.bump };
+        machine.assume_date(saved_at.map_or(0, date_ms));
+        let bump = machine.bump_of_new_cluster(self.bump);
+        let origin = Origin { cluster, at: LogId::new(1, 1), mark, bump };
         Ok(finish(machine.with_users(users), origin)?)
     }
 
@@ -196,6 +205,8 @@ impl Builder {
         let reader = open_saved(file)?;
         let mut machine = self.offline_machine(state, Membership::default());
         restore_from_reader(&reader, &mut machine)?;
+        // Without a date, the bump is only its fixed part.
+        machine.assume_date(file.metadata().and_then(|it| it.modified()).map_or(0, date_ms));
         let origin = Origin::of(&reader, machine.bump_of_new_cluster(self.bump));
         Ok((finish(machine, origin)?, reader))
     }
@@ -208,6 +219,7 @@ impl Builder {
         &self,
         token: &str,
     ) -> Result<impl FnOnce(Machine, Origin) -> Result<Restore, Failure>, Failure> {
+        let mark = mark_restore(&self.dir)?;
         let usage = |what: &str| Failure::usage(what);
         let not_listed =
             move || usage("the initial members must include this node's listen address");
@@ -257,7 +269,8 @@ impl Builder {
             }
             let new = NewCluster::from_members(&initial_members, origin.at, dir);
             let restore = Restore::new(new, initial_members, machine);
-            Ok(Restore { old_cluster: origin.cluster, secret_file, unused_dir, ..restore })
+            let preview = Preview(mark);
+            Ok(Restore { old_cluster: origin.cluster, secret_file, unused_dir, preview, ..restore })
         })
     }
 }
@@ -284,6 +297,7 @@ impl Restore {
             unused_dir: None,
             #[cfg(feature = "backup")]
             downloads: None,
+            preview: Preview(None),
         }
     }
 
@@ -365,7 +379,9 @@ impl Restore {
     ///
     /// After a failure, the new files are either absent or complete, and a survivor's old files
     /// still exist.
-    pub fn create(self) -> Result<NewCluster, Failure> {
+    pub fn create(mut self) -> Result<NewCluster, Failure> {
+        // From here on, the mark stays until the directory has its data.
+        self.preview.0 = None;
         #[cfg(feature = "backup")]
         if let Some(downloads) = &self.downloads {
             downloads.make_room_for_member();
@@ -406,6 +422,7 @@ impl Restore {
             layout::rename_durably(staging.path(), &new.dir, layout::MEMBER_DIR)
                 .map_err(|error| Failure::of_directory("create", &new.dir, error))?;
         }
+        layout::remove_restore_mark(&new.dir);
         Ok(new)
     }
 }

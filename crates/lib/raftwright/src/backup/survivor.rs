@@ -19,6 +19,7 @@ use raftwright_log::{
 use raftwright_replica::DynStateMachine;
 use raftwright_replica::notice::Notice;
 use raftwright_replica::replica::{Machine, initial_membership};
+use raftwright_replica::storage::newer_snapshot::find_newer_snapshot;
 use raftwright_replica::storage::recovery::{InitialMembers, Origin, apply_whole_log};
 
 use super::save::open_member_dir;
@@ -73,11 +74,14 @@ impl Builder {
             Failure::new(FailureClass::NotFound, what)
         };
         let snapshots = locked.snapshots().ok_or_else(absent)?;
-        let inspection =
+        let mut inspection =
             inspect_survivor(&dir, &locked, &mut |read| progress(Progress::Reading(read)))?;
-        let old = &inspection.identity;
-        let at = inspection.last();
-        let machine = self.offline_machine(state, initial_membership(old));
+        let machine = self.offline_machine(state, initial_membership(&inspection.identity));
+        if let (Some(at), _) = find_newer_snapshot(&inspection.log, &snapshots, &machine)? {
+            inspection.log.continue_after(at);
+            inspection.segments.clear();
+        }
+        let (old, at) = (&inspection.identity, inspection.last());
         let applied = apply_whole_log(&inspection, &snapshots, machine);
         let (mut machine, notices) = applied.map_err(|error| {
             // A command that fails because it reads a corrupt file is not a bug in the command.

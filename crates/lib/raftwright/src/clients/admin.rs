@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raftwright_core::LogId;
 use raftwright_protocol::client_core::{ClientError, Op, OpId, Success};
-use raftwright_protocol::format::commands_version;
+use raftwright_protocol::format::{commands_version, has_format_5};
 use raftwright_protocol::previous_release::is_too_old;
 use raftwright_protocol::verification::Verification;
 use raftwright_protocol::{
@@ -220,6 +220,21 @@ impl Admin {
         self.send(request, take!(Answer::Resynced { at } => at))
     }
 
+    /// Compares the states like [`Self::verify`]. If they differ and none has a majority, the state of
+    /// the voter `member` wins, and the cluster accepts writes again.
+    ///
+    /// Each member with another state saves it as a file in its data directory, and then copies the
+    /// chosen one. It serves no requests in the meantime. If [`Verification::chosen`] is `None`, there was
+    /// nothing to choose, or `member` provided no hash.
+    ///
+    /// # Errors
+    /// Fails like [`Self::verify`], and if `member` is not a voter or the cluster's upgrade is not
+    /// [finished](Self::finish_upgrade).
+    pub fn choose_state(&self, member: &Address) -> Pending<Verification> {
+        let request = Request::ChooseState { member: member.to_string() };
+        self.send(request, take!(Answer::Verified(result) => *result))
+    }
+
     /// Allows the contacted member to vote and stand for election without its [lost
     /// entries](crate::NodeStatus::lost_entries), which are log entries that it lost to disk
     /// corruption.
@@ -269,6 +284,11 @@ impl Admin {
             // A leader before 0.7.0 knows no newer format, and wrongly reports a success.
             Answer::UpgradeFinished { format } if is_too_old(format) => {
                 let why = "the leader runs a release before 0.7.0; restart all members with the new release first";
+                Err(ClientError::rejected(Reason::Invalid(why.into())))
+            }
+            // So does a leader with 0.7.0.
+            Answer::UpgradeFinished { format } if !has_format_5(format) => {
+                let why = "the leader runs the previous release; upgrade all members first";
                 Err(ClientError::rejected(Reason::Invalid(why.into())))
             }
             Answer::UpgradeFinished { format } => Ok(commands_version(format)),

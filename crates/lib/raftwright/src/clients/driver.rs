@@ -112,6 +112,7 @@ impl Driver {
                 login: options.certificate,
                 insecure: options.insecure,
                 peers: options.peers,
+                local_servers: options.local_servers,
                 ..Security::default()
             }),
             notices: options.notices,

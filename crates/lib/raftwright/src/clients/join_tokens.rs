@@ -36,6 +36,7 @@ pub fn create_join_token(
     let security = Security {
         secret: options.cluster_secret.clone(),
         insecure: options.insecure,
+        local_servers: options.local_servers.clone(),
         ..Security::default()
     };
     let join_token = exchange(server, security, Purpose::CreateJoinToken { uses, seconds })?;

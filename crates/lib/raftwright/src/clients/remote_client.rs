@@ -49,6 +49,10 @@ pub struct ClientOptions {
     /// Connects to servers on other machines without encryption or authentication. The servers must
     /// run with [`Builder::insecure`](crate::Builder::insecure).
     pub insecure: bool,
+    /// The users on this machine whose servers need not prove the secret, besides root and this
+    /// process's own user. Nothing is sent to the others without that proof. The default is `None`, which
+    /// trusts all local users.
+    pub local_servers: Option<crate::LocalUsers>,
     /// Lets a member authenticate as a peer when it queries the status of other members. Set it to
     /// the value of [`Node::peers`](crate::Node::peers).
     #[doc(hidden)]
@@ -73,6 +77,7 @@ impl Default for ClientOptions {
             cluster_secret: Secret::default(),
             certificate: None,
             insecure: false,
+            local_servers: None,
             peers: PeerTrust::Secret,
             state_machine: None,
             tunnel: None,

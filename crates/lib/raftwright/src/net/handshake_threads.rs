@@ -126,7 +126,12 @@ impl HandshakeThreads {
     ) -> io::Result<()> {
         let _guard = self.accepting.runtime.enter();
         for (certificates, users) in self.security.all_certificates() {
-            tokio::spawn(Arc::clone(certificates).reload_on_change(users));
+            let events = events.clone();
+            let on_reload = move |reloaded: &Arc<_>| {
+                // The node may have stopped already.
+                let _sent = events.send(ReactorEvent::CertificatesReloaded(Arc::clone(reloaded)));
+            };
+            tokio::spawn(Arc::clone(certificates).reload_on_change(users, on_reload));
         }
         if let Some(file) = self.security.secret_file.clone() {
             let security = Arc::clone(&self.security);

@@ -12,6 +12,7 @@ use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
+use crate::security::certificates::ServerCertificates;
 use crate::security::tls::TlsStream;
 use crate::threads::lock;
 
@@ -48,6 +49,11 @@ impl Transport {
     /// Wraps a socket that is not encrypted.
     pub(crate) const fn plain(stream: TcpStream) -> Self {
         Self { stream, tls: None }
+    }
+
+    /// Returns `true` if the remote end has presented a certificate that `certificates` revoke.
+    pub(crate) fn is_revoked_by(&self, certificates: &ServerCertificates) -> bool {
+        self.tls.as_ref().is_some_and(|tls| lock(tls).is_revoked_by(certificates))
     }
 
     /// Waits until the socket is readable.

@@ -44,6 +44,7 @@ use tokio::time::{Sleep, sleep_until};
 use crate::backup::rescue;
 use crate::batch::{BatchedCall, Caller, Inbox, Submission, deliver};
 use crate::budget::ConnectionPermit;
+use crate::builder::reject_unfinished_restore;
 use crate::event::{NodeRequest, ReactorEvent};
 use crate::net::connection::{Connection, let_readers_deliver};
 use crate::net::dial::no_connection;
@@ -250,7 +251,7 @@ impl<'a> Reactor<'a> {
         self.record_measurements();
     }
 
-    /// Probes the other members, and starts a check of the host if one is due.
+    /// Probes the other members. About once a second, also checks the host and records the log's end.
     fn probe(&mut self, now: Time, now_us: u64) {
         let Some(member) = self.server.member() else { return };
         self.prober.probe((now, now_us), self.job_began_at, member, &mut self.sockets);
@@ -260,6 +261,7 @@ impl<'a> Reactor<'a> {
             self.host_checked = Instant::now();
             self.context.observed.report_dropped_lines();
             self.with_workers(|workers| workers.host.submit(()));
+            self.with_workers(|workers| workers.helper.submit(HelperJob::LogEnd));
             self.with_member(|member| member.replica_mut().check_snapshot(now));
         }
     }
@@ -431,7 +433,13 @@ impl<'a> Reactor<'a> {
         match event {
             ReactorEvent::Accepted { connection, permit } => self.accept(now, connection, permit),
             ReactorEvent::Denied { text } => self.context.log_denial(text),
-            ReactorEvent::SecretWithdrawn => self.sockets.cut_all(&self.context.sender),
+            // This includes members, whose machine may be the reason for the withdrawal. The others
+            // reconnect at once.
+            ReactorEvent::SecretWithdrawn => self.sockets.cut_if(&self.context.sender, |_| true),
+            ReactorEvent::CertificatesReloaded(certificates) => {
+                self.sockets
+                    .cut_if(&self.context.sender, |it| it.transport.is_revoked_by(&certificates));
+            }
             ReactorEvent::DeniedMember { cause, from } => self.handle_denied_member(cause, from),
             ReactorEvent::ConnectionLimit => self.context.log_connection_limit(),
             ReactorEvent::Frames { connection, frames } => {
@@ -719,16 +727,20 @@ impl<'a> Reactor<'a> {
                 self.with_workers(|workers| workers.helper.submit(HelperJob::Spare))
             }
             Action::PollDisk => self.with_workers(|workers| workers.helper.submit(HelperJob::Disk)),
-            Action::Store(state) => self.store_identity(|dir| dir.set_identity(state)),
+            // A restore may have begun while this server was waiting for the other members.
+            Action::Store(state) => match reject_unfinished_restore(&self.context.observed.dir) {
+                Ok(()) => self.store_identity(|dir| dir.set_identity(state)),
+                Err(failure) => self.fail(failure),
+            },
             Action::BeginAgainAs(me) => self.store_identity(|dir| dir.begin_again_as(me)),
             Action::RecordDivergence(at) => self.store_identity(|dir| dir.record_divergence(at)),
-            Action::RecordStateDifference(at) => {
+            Action::UpgradeDirectory => {
                 if !self.has_lost_files()
-                    && let Err(error) = self.dir.record_state_difference(at)
+                    && let Err(error) = self.dir.finish_upgrade()
                 {
                     notice::emit(&Notice::Warning(format!(
-                        "cannot store the result of comparing the state hashes: {error}; after \
-                         the next restart, run raft verify"
+                        "cannot record the finished upgrade in the file NODE: {error}; the next \
+                         startup tries again"
                     )));
                 }
             }

@@ -236,8 +236,8 @@ async fn load_member(
 
     let machine = carry_over.machine.as_mut().expect("every run passes on the state machine");
     continue_after_state(dir, &mut log, machine)?;
-    match load_state(&log.recovered, &log.snapshots, machine) {
-        Ok(unused_snapshots) => unused_snapshots.iter().for_each(notice::emit),
+    match load_state(&mut log, machine) {
+        Ok(notices) => notices.iter().for_each(notice::emit),
         Err(error) if error.is_corruption(&log.recovered) => {
             return Err(Failure::from_error(FailureClass::Corrupt, error));
         }
@@ -328,7 +328,7 @@ fn start_workers(
     wal_wake: &Arc<Notify>,
 ) -> io::Result<Workers> {
     let NodeContext { observed, sender, .. } = context;
-    let spares = log.spares.clone();
+    let (spares, log_end) = (log.spares.clone(), log.writer.end_recorder());
     let wal = Wal::start(log.writer, Arc::clone(wal_wake), Arc::clone(observed))?;
     #[cfg(feature = "backup")]
     let backup = match &context.backup {
@@ -339,7 +339,7 @@ fn start_workers(
     let state_files = log.snapshots.state_files();
     let scrub = raftwright_log::LogScrub::new(log.reader.clone());
     observed.set_log_corruption(None);
-    let helper = helper::start(log.reader, log.spares, state_files, disk, sender.clone())?;
+    let helper = helper::start(log.reader, log.spares, log_end, state_files, disk, sender.clone())?;
     let snapshots = SnapshotThreads::start(&log.snapshots, sender)?;
     let host = host::start(Arc::clone(dir.disk()), scrub, Arc::clone(observed), sender.clone())?;
     Ok(Workers {

@@ -106,10 +106,13 @@ impl Sockets {
         }
     }
 
-    /// Closes all connections, because a cluster secret was withdrawn. That includes those of members,
-    /// whose machine may be the reason for the withdrawal. The others reconnect at once.
-    pub(crate) fn cut_all(&self, events: &UnboundedSender<ReactorEvent>) {
-        for id in self.connections.keys() {
+    /// Closes the connections whose credentials are no longer valid.
+    pub(crate) fn cut_if(
+        &self,
+        events: &UnboundedSender<ReactorEvent>,
+        is_invalid: impl Fn(&Connection) -> bool,
+    ) {
+        for (id, _) in self.connections.iter().filter(|(_, connection)| is_invalid(connection)) {
             // This cannot fail, because the caller holds the receiver.
             let _sent = events.send(ReactorEvent::Cut(*id));
         }

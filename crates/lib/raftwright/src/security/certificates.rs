@@ -23,17 +23,19 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::version::{TLS12, TLS13};
 use rustls::{CertificateError, ClientConfig, ServerConfig};
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::notice;
+use crate::security::cipher_suites::cipher_suite;
 use crate::security::policy::denied;
 use crate::security::secret::PEM_BEGIN;
 use crate::security::tls::provider;
 use crate::security::x509::fields::{name_in_certificate, start_of};
 use crate::security::x509::keys::own_certificate;
 use crate::security::x509::lifetime::{Expiry, IssuerPath, best_path};
-use crate::security::x509::names::AllowedNames;
+use crate::security::x509::names::{AllowedNames, is_valid_for};
 use crate::security::x509::revocation::RevocationLists;
 use crate::security::x509::trust::{TrustedClients, TrustedServers};
 use crate::threads::lock;
@@ -65,8 +67,8 @@ pub struct CertificateFiles {
     /// The certificate authorities (CAs) whose client certificates are accepted. If this is `None`,
     /// clients are not asked for a certificate and cannot authenticate with one.
     pub client_ca: Option<PathBuf>,
-    /// Certificate revocation lists (CRLs) from those CAs. The file can also contain a single list
-    /// in DER format.
+    /// Certificate revocation lists (CRLs) that those CAs have signed. The file can also contain a
+    /// single list in DER format.
     pub client_crl: Option<PathBuf>,
     /// If not empty, each client certificate must contain one of these names.
     pub client_names: AllowedNames,
@@ -86,12 +88,16 @@ pub struct ServerCertificates {
     /// The versions of the files that were loaded at startup.
     stamps: Vec<Option<FileStamp>>,
     current: Mutex<TlsConfigs>,
+    /// Wakes the connections when the files were reloaded.
+    reloads: watch::Sender<()>,
 }
 
 #[derive(Debug)]
 struct TlsConfigs {
     own_port: Arc<ServerConfig>,
     http: Arc<ServerConfig>,
+    certificate: Option<CertificateDer<'static>>,
+    revoked: Arc<RevocationLists>,
     /// The configuration for outbound connections to other members. `None` if no CA is configured.
     peer: Option<Arc<ClientConfig>>,
     /// The earliest expiry among the certificates that connections depend on.
@@ -139,13 +145,10 @@ impl CertificateFiles {
     fn client_verifier(
         &self,
         trusted: Vec<CertificateDer<'static>>,
+        revoked: Arc<RevocationLists>,
     ) -> Result<Arc<dyn ClientCertVerifier>, String> {
         let Some(client_ca) = &self.client_ca else {
             return Ok(WebPkiClientVerifier::no_client_auth());
-        };
-        let revoked = match &self.client_crl {
-            Some(file) => read_revocation_lists(file)?,
-            None => RevocationLists::default(),
         };
         let clients = TrustedClients::new(trusted, revoked, self.client_names.clone());
         Ok(Arc::new(clients.map_err(|error| format!("{}: {error}", client_ca.display()))?))
@@ -168,10 +171,13 @@ impl CertificateFiles {
     }
 
     fn load(&self) -> Result<TlsConfigs, String> {
+        self.tls12_suites.iter().flatten().try_for_each(|name| cipher_suite(name).map(drop))?;
         let trusted = self.client_ca.as_deref().map(read_certificates).transpose()?;
         let trusted = trusted.unwrap_or_default();
         let (own, path) = read_pair(&self.certificate, &self.key, &trusted)?;
-        let verifier = self.client_verifier(trusted.clone())?;
+        let lists = self.client_crl.as_deref().map(|file| read_revocation_lists(file, &trusted));
+        let revoked = Arc::new(lists.transpose()?.unwrap_or_default());
+        let verifier = self.client_verifier(trusted.clone(), Arc::clone(&revoked))?;
         let mut untrusted = (!path.is_trusted).then(|| self.certificate.clone());
         let mut expiry = path.expiry;
         let mut for_dials = Arc::clone(&own);
@@ -186,7 +192,8 @@ impl CertificateFiles {
             expiry = expiry.min(last);
         }
 
-        let start = read_certificates(&self.certificate)?.first().and_then(start_of);
+        let certificate = read_certificates(&self.certificate)?.into_iter().next();
+        let start = certificate.as_ref().and_then(start_of);
         let dialing = self.for_dials.as_ref().map_or(&self.certificate, |(file, _)| file);
         let own_verdict = match read_certificates(dialing)?.split_first() {
             Some((own, issuers)) if self.client_ca.is_some() => {
@@ -211,13 +218,16 @@ impl CertificateFiles {
         let http = configure(self.http_provider(), &[&TLS13, &TLS12])?;
         let own_port = configure(provider(), &[&TLS13])?;
 
+        let servers = TrustedServers::new(trusted).without(Arc::clone(&revoked));
         let peer = match &self.client_ca {
-            Some(_) => Some(client_config(for_dials, trusted, PEER_PROTOCOL)?),
+            Some(_) => Some(client_config(for_dials, servers, PEER_PROTOCOL)?),
             None => None,
         };
         Ok(TlsConfigs {
             own_port,
             http,
+            certificate,
+            revoked,
             peer,
             expiry,
             untrusted,
@@ -236,12 +246,16 @@ impl ServerCertificates {
     pub fn load(files: CertificateFiles) -> Result<Self, String> {
         let stamps = files.stamps();
         let loaded = files.load()?;
-        Ok(Self { files, stamps, current: Mutex::new(loaded) })
+        Ok(Self { files, stamps, current: Mutex::new(loaded), reloads: watch::Sender::new(()) })
     }
 
     /// Reloads the files whenever they change. If the new files are unusable, the old certificates
     /// remain in use. `users` names the certificates in log messages: "clients" or "members".
-    pub(crate) async fn reload_on_change(self: Arc<Self>, users: &str) {
+    pub(crate) async fn reload_on_change(
+        self: Arc<Self>,
+        users: &str,
+        on_reload: impl Fn(&Arc<Self>),
+    ) {
         let mut stamps = self.stamps.clone();
         loop {
             sleep(RELOAD_INTERVAL).await;
@@ -259,6 +273,8 @@ impl ServerCertificates {
             let outcome = match loaded {
                 Ok(loaded) => {
                     *lock(&self.current) = loaded;
+                    self.reloads.send_replace(());
+                    on_reload(&self);
                     Notice::Fact(format!("reloaded the certificates for {users}"))
                 }
                 Err(why) => {
@@ -272,6 +288,36 @@ impl ServerCertificates {
             };
             notice::emit(&outcome);
         }
+    }
+
+    /// Returns `true` if one of the certificates that a remote end has presented is revoked.
+    pub(crate) fn is_revoked(&self, presented: &[CertificateDer<'_>]) -> bool {
+        let revoked = Arc::clone(&lock(&self.current).revoked);
+        presented.split_first().is_some_and(|(leaf, chain)| revoked.check(leaf, chain).is_err())
+    }
+
+    /// Completes when one of the certificates that a client has presented is revoked.
+    #[doc(hidden)]
+    pub async fn revocation(&self, presented: &[CertificateDer<'_>]) {
+        let mut reloads = self.reloads.subscribe();
+        while !self.is_revoked(presented) {
+            // This cannot fail, because `self` holds the sender.
+            let _reloaded = reloads.changed().await;
+        }
+    }
+
+    /// Returns `true` if a revocation list is configured.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn can_revoke(&self) -> bool {
+        self.files.client_crl.is_some()
+    }
+
+    /// Returns `true` if the server's certificate is valid for `host`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_name(&self, host: &str) -> bool {
+        lock(&self.current).certificate.as_ref().is_some_and(|own| is_valid_for(own, host))
     }
 
     /// Returns the TLS configuration for new connections to the HTTP listener. It allows TLS 1.2
@@ -336,11 +382,10 @@ impl ServerCertificates {
 
 /// Returns `true` if connections fail, given that a server's own certificate is rejected with
 /// `error`. A member's certificate must be acceptable to the other members, which have the same
-/// settings. An unusable revocation list locks out everyone.
+/// settings.
 fn stops_all(error: &rustls::Error, users: &str) -> bool {
     use CertificateError::{InvalidPurpose, InvalidPurposeContext, Revoked};
     match error {
-        rustls::Error::InvalidCertRevocationList(_) => true,
         rustls::Error::InvalidCertificate(
             Revoked | InvalidPurpose | InvalidPurposeContext { .. },
         ) => users == FOR_MEMBERS,
@@ -373,22 +418,22 @@ impl ClientCertificate {
         let key = PrivateKeyDer::from_pem_slice(text.as_bytes())
             .map_err(|error| format!("cannot read the client's private key: {error}"))?;
         let own = own_certificate(chain.clone(), key).map_err(|error| error.to_string())?;
-        client_config(own, issuers.to_vec(), PROTOCOL).map(Self)
+        client_config(own, TrustedServers::new(issuers.to_vec()), PROTOCOL).map(Self)
     }
 }
 
 /// Builds the TLS configuration for outbound connections that present the certificate `own` and
-/// trust `issuers`.
+/// accept `servers`.
 fn client_config(
     own: Arc<SingleCertAndKey>,
-    issuers: Vec<CertificateDer<'static>>,
+    servers: TrustedServers,
     protocol: &[u8],
 ) -> Result<Arc<ClientConfig>, String> {
     let mut config = ClientConfig::builder_with_provider(Arc::new(provider()))
         .with_protocol_versions(&[&TLS13])
         .map_err(|error| error.to_string())?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(TrustedServers::new(issuers)))
+        .with_custom_certificate_verifier(Arc::new(servers))
         .with_client_cert_resolver(own);
     config.alpn_protocols = vec![protocol.to_vec()];
     config.resumption = Resumption::disabled();
@@ -445,9 +490,13 @@ fn explain_pair(certificate: &Path, key: &Path, error: &rustls::Error) -> String
     }
 }
 
-fn read_revocation_lists(file: &Path) -> Result<RevocationLists, String> {
+fn read_revocation_lists(
+    file: &Path,
+    trusted: &[CertificateDer<'static>],
+) -> Result<RevocationLists, String> {
     let bytes = fs::read(file).map_err(|error| error.to_string());
-    bytes.and_then(RevocationLists::parse).map_err(|why| format!("{}: {why}", file.display()))
+    let lists = bytes.and_then(|bytes| RevocationLists::parse(&bytes, trusted));
+    lists.map_err(|why| format!("{}: {why}", file.display()))
 }
 
 /// Returns the user that a client certificate authenticates, or `None` if it contains no suitable

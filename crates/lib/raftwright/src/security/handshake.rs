@@ -238,12 +238,14 @@ impl Security {
         purpose: Purpose,
     ) -> io::Result<(SecuredSocket<'a>, KeyHash, Purpose)> {
         let is_local = is_local(stream.local_addr()?, stream.peer_addr()?);
+        let stranger = self.check_listener(stream).err();
+        let is_local = is_local && stranger.is_none();
         let is_trusted = self.trusts_everybody() || is_local && !self.members_need_secret();
         let needs_secret = purpose == Purpose::RedeemJoinToken || !is_trusted;
         if needs_secret && self.secret.is_empty() {
-            return Err(denied(
-                "a server on another machine requires credentials, but no secret is set",
-            ));
+            return Err(stranger.unwrap_or_else(|| {
+                denied("a server on another machine requires credentials, but no secret is set")
+            }));
         }
 
         let key = self.key()?;
@@ -274,7 +276,7 @@ impl Security {
         if needs_secret && self.secret.proven_by(&answer.proof, &peer).is_none() {
             return Err(match answer.cluster {
                 _ if !self.members_need_secret() => {
-                    denied("it did not prove that it knows the secret")
+                    stranger.unwrap_or_else(|| denied("it did not prove that it knows the secret"))
                 }
                 Some(cluster) if Some(cluster) != *lock(&self.cluster) => {
                     DeniedMember { cluster, foreign: None }.into()
@@ -315,7 +317,10 @@ impl Security {
         stream: TcpStream,
         with_keys: bool,
     ) -> io::Result<NewConnection> {
-        let is_local = is_local(stream.local_addr()?, stream.peer_addr()?);
+        // The connection to another user's process stays encrypted, because that process could relay the
+        // handshake to a real server.
+        let is_local = is_local(stream.local_addr()?, stream.peer_addr()?)
+            && self.check_listener(&stream).is_ok();
         let is_trusted = is_local || self.trusts_everybody();
         if is_trusted && !with_keys && self.secret_to_prove(is_local).is_empty() {
             return new_connection(stream, None, Credential::default());

@@ -1,4 +1,4 @@
-//! Decides which OS users may connect to a server on the same machine without a secret.
+//! Decides which OS users trust each other on the same machine without a secret.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use nix::unistd::{Gid, Group, Uid, User};
 use rustix::process::geteuid;
 
-use crate::system::{is_in_group, owner_of_socket};
+use crate::system::{is_in_group, owner_of_listener, owner_of_socket};
 
 /// The OS users and groups that may connect to a server on the same machine without a secret.
 ///
@@ -43,7 +43,8 @@ impl LocalAccess {
 }
 
 impl LocalUsers {
-    /// Parses a comma-separated list such as `alice,@developers`, in which `@` marks a group.
+    /// Parses a comma-separated list such as `alice,@developers`, in which `@` marks a group. A
+    /// user may also be given as a number.
     ///
     /// `all` allows every user. If the whole list is `none`, even root and the user that runs the
     /// server need the secret.
@@ -62,6 +63,8 @@ impl LocalUsers {
                 let known = Group::from_name(group).map_err(|error| format!("{name}: {error}"))?;
                 let known = known.ok_or_else(|| format!("this machine has no group {group}"))?;
                 found.groups.push(known.gid);
+            } else if let Ok(number) = name.parse() {
+                found.users.push(Uid::from_raw(number));
             } else {
                 let known = User::from_name(name).map_err(|error| format!("{name}: {error}"))?;
                 let known = known.ok_or_else(|| format!("this machine has no user {name}"))?;
@@ -127,6 +130,33 @@ impl LocalUsers {
     /// Returns a human-readable reason if the user is not allowed.
     pub fn check_user(&self, user: u32) -> Result<(), String> {
         self.access_of(Ok(Some(user))).into_result()
+    }
+
+    /// Checks that an outbound connection has not reached a process of another local user, who may have
+    /// taken the port of a stopped server. May block on the system's user database.
+    ///
+    /// # Errors
+    /// Fails with `PermissionDenied` if the process belongs to a user who is not in this list.
+    #[doc(hidden)]
+    pub fn check_listener(&self, own: SocketAddr, peer: SocketAddr) -> io::Result<()> {
+        if self.is_everybody || !is_local(own, peer) || !Self::are_identified() {
+            return Ok(());
+        }
+        // A connection has no owner until it is accepted, and the listener may be closed afterward. If
+        // neither has one, the firewall has redirected the connection, which only root can arrange.
+        let listener = owner_of_listener(peer)?;
+        let Some(owner) = owner_of_socket(peer, own)?.or(listener) else { return Ok(()) };
+        if self.check_user(owner).is_ok() {
+            return Ok(());
+        }
+        let user = User::from_uid(Uid::from_raw(owner)).ok().flatten();
+        let name = user.map_or_else(|| owner.to_string(), |user| user.name);
+        let what = format!(
+            "the process on port {} belongs to the local user {name}; if \
+             that user runs your server, use the cluster secret, or set RAFT_SERVER_USERS={name}",
+            peer.port()
+        );
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, what))
     }
 
     /// Returns the rights of the user at the remote end of a local TCP connection. May block on the

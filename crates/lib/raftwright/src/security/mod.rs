@@ -15,6 +15,8 @@ pub(crate) mod secret;
 #[cfg(feature = "tls")]
 pub(crate) mod certificates;
 #[cfg(feature = "tls")]
+pub(crate) mod cipher_suites;
+#[cfg(feature = "tls")]
 pub(crate) mod handshake;
 #[cfg(feature = "tls")]
 pub(crate) mod peers;

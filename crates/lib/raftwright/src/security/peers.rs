@@ -89,7 +89,7 @@ impl PeerCertificates {
         })
     }
 
-    /// Sets whether servers without a certificate may also act as members, as with
+    /// Sets whether servers without a certificate may also be members, as with
     /// [`PeerTrust::Everybody`](crate::PeerTrust::Everybody). This is insecure.
     ///
     /// Use this to migrate a running cluster to certificates. First restart each member with

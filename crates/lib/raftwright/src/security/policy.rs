@@ -6,7 +6,8 @@
 //!   secret.
 //! - On the same machine, traffic is not encrypted. Clients need no credentials, because the OS
 //!   identifies the connecting user. If the OS cannot do that, clients authenticate with the [local
-//!   secret](super::local_secret).
+//!   secret](super::local_secret). A server of an unrelated user must prove the secret, as if it ran
+//!   on another machine.
 //!
 //! A server that has a secret demands it from other servers, wherever they run and whichever side
 //! dials. Only a peer certificate can take its place.
@@ -70,12 +71,13 @@ pub enum PeerTrust {
     Secret,
     /// Members present certificates from a trusted CA.
     Certificates(PeerCertificates),
-    /// Unless the server has a secret, anyone who can reach it may act as a member. This is insecure.
+    /// Unless the server has a secret, members need only the keys of their data directories. A server
+    /// that has no data yet trusts anyone who can reach it, which is insecure.
     Everybody,
 }
 
 impl PeerTrust {
-    /// Returns `true` if anyone who can reach a server without a secret may act as a member.
+    /// Returns `true` if a server without a secret needs no credentials to reach this one.
     #[must_use]
     pub const fn admits_everybody(&self) -> bool {
         match self {
@@ -97,6 +99,8 @@ pub(crate) struct Security {
     /// Whether other servers must prove `secret`, if there is one. This is never set for a client.
     pub(crate) demands_secret: bool,
     pub(crate) local_users: LocalUsers,
+    /// The local users whose servers this process trusts without a proof. `None` trusts all of them.
+    pub(crate) local_servers: Option<LocalUsers>,
     /// Allows other machines to connect without encryption and without the secret.
     pub(crate) insecure: bool,
     pub(crate) peers: PeerTrust,
@@ -170,6 +174,14 @@ impl Security {
     /// Returns `true` if a server without a peer certificate must prove the secret to be a member.
     pub(crate) fn members_need_secret(&self) -> bool {
         self.demands_secret && !self.insecure && !self.secret.is_empty()
+    }
+
+    /// Fails if an outbound connection has reached a process of an unrelated local user.
+    pub(super) fn check_listener(&self, stream: &TcpStream) -> io::Result<()> {
+        let Some(users) = self.local_servers.as_ref().filter(|_| !self.trusts_everybody()) else {
+            return Ok(());
+        };
+        users.check_listener(stream.local_addr()?, stream.peer_addr()?)
     }
 
     /// Returns the credential of a connection that is allowed in without the secret.

@@ -15,7 +15,7 @@ use aws_lc_rs::signature::{
 };
 use bytes::{Bytes, BytesMut};
 use raftwright_log::{DataDir, NewIdentity};
-use raftwright_protocol::credential::{has_key, incarnation_of_key};
+use raftwright_protocol::credential::{gets_key_later, has_key, incarnation_of_key};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
 use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
@@ -35,6 +35,7 @@ use tokio::net::TcpStream;
 
 use crate::net::handshake_socket::http_address_error;
 use crate::net::transport::{advance, read_socket};
+use crate::security::certificates::ServerCertificates;
 use crate::security::secret::KeyHash;
 
 /// The ALPN protocol name for connections with raw public keys.
@@ -112,10 +113,14 @@ impl TlsKey {
         Ok((key, NewIdentity { incarnation, private_key, state_machine: Some(state_machine) }))
     }
 
-    /// Reads the key of a data directory. Returns `None` if the directory was created without a
-    /// key, for example by a restore.
+    /// Reads the key of a data directory. A restored directory gets one now, if it has none. Returns
+    /// `None` if the directory was created without the `tls` feature.
     pub(crate) fn of_directory(dir: &DataDir) -> io::Result<Option<Self>> {
         let incarnation = dir.identity().incarnation();
+        if gets_key_later(incarnation) {
+            let private_key = dir.private_key_or(create_private_key()?)?;
+            return Self::load(private_key).map(Some).map_err(invalid_data_error);
+        }
         if !has_key(incarnation) {
             return Ok(None);
         }
@@ -159,6 +164,11 @@ impl TlsKey {
         server.alpn_protocols = vec![KEY_PROTOCOL.to_vec()];
         client.alpn_protocols = vec![KEY_PROTOCOL.to_vec()];
         Ok(Self { hash, pair: key, client: Arc::new(client), server: Arc::new(server) })
+    }
+
+    /// Returns the number by which other members know this key.
+    pub(crate) fn incarnation(&self) -> u128 {
+        incarnation_of_key(&self.hash)
     }
 
     /// Signs a message. Returns the public key and the signature.
@@ -279,6 +289,11 @@ impl TlsStream {
         presented.ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
+    /// Returns `true` if the remote end has presented a certificate that `certificates` revoke.
+    pub(crate) fn is_revoked_by(&self, certificates: &ServerCertificates) -> bool {
+        certificates.is_revoked(self.connection.peer_certificates().unwrap_or_default())
+    }
+
     /// Returns the hash of the remote end's raw public key.
     pub(crate) fn peer_key(&self) -> io::Result<KeyHash> {
         Ok(hash_of_key(self.peer_certificate()?))
@@ -391,7 +406,6 @@ pub(crate) fn invalid_data_error(error: rustls::Error) -> io::Error {
     use AlertDescription as Alert;
     let kind = match error {
         rustls::Error::InvalidCertificate(_)
-        | rustls::Error::InvalidCertRevocationList(_)
         | rustls::Error::NoCertificatesPresented
         | rustls::Error::AlertReceived(
             Alert::BadCertificate

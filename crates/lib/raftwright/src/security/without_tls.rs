@@ -84,6 +84,7 @@ impl Security {
         if !self.trusts_everybody() && !is_local(stream.local_addr()?, stream.peer_addr()?) {
             return Err(denied(&needs_tls("connecting to another machine")));
         }
+        self.check_listener(&stream)?;
         // This process cannot prove a key, so the server rejects any member whose data directory
         // has one.
         new_connection(stream, None, Credential::default())
@@ -143,6 +144,10 @@ impl Secret {
 }
 
 impl TlsKey {
+    pub(crate) const fn incarnation(&self) -> u128 {
+        0
+    }
+
     pub(crate) fn with_identity(state_machine: &'static str) -> io::Result<(Self, NewIdentity)> {
         let incarnation = incarnation_without_key(rand::random());
         Ok((
@@ -152,7 +157,7 @@ impl TlsKey {
     }
 
     pub(crate) fn of_directory(dir: &DataDir) -> io::Result<Option<Self>> {
-        if has_key(dir.identity().incarnation()) {
+        if has_key(dir.identity().incarnation()) || dir.private_key()?.is_some() {
             let what = needs_tls("proving this key to the other members");
             return Err(io::Error::other(what));
         }
@@ -165,10 +170,14 @@ impl ServerCertificates {
         match *self {}
     }
 
-    pub(crate) async fn reload_on_change(self: Arc<Self>, _users: &str) {}
+    pub(crate) async fn reload_on_change(self: Arc<Self>, _users: &str, _: impl Fn(&Arc<Self>)) {}
 }
 
 impl TlsStream {
+    pub(crate) const fn is_revoked_by(&self, _: &ServerCertificates) -> bool {
+        match *self {}
+    }
+
     pub(crate) fn read(&mut self, _: &TcpStream, _: &mut BytesMut, _: usize) -> io::Result<usize> {
         match *self {}
     }

@@ -64,6 +64,13 @@ pub(crate) fn owner_of_socket(local: SocketAddr, remote: SocketAddr) -> io::Resu
     Ok(user.filter(|_| state == ESTABLISHED && inode != Some(0)))
 }
 
+/// Returns the user ID that owns the socket that listens at `address`, if there is one.
+pub(crate) fn owner_of_listener(address: SocketAddr) -> io::Result<Option<u32>> {
+    // No connection has the remote port 0, so the kernel finds the listener that would accept one.
+    let answer = describe_socket(address, SocketAddr::new(address.ip(), 0))?;
+    Ok(answer.and_then(|answer| number_at(&answer, HEADER_BYTES + 64)))
+}
+
 /// Returns how many packets with data the TCP socket with these addresses has sent, and how many of
 /// them were lost. Returns `None` if the kernel does not say.
 pub(crate) fn packet_counts(local: SocketAddr, remote: SocketAddr) -> Option<(u64, u64)> {

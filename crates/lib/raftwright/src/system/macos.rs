@@ -62,6 +62,11 @@ pub(crate) fn owner_of_socket(_local: SocketAddr, _remote: SocketAddr) -> io::Re
     Err(io::ErrorKind::Unsupported.into())
 }
 
+/// Always fails, like [`owner_of_socket`].
+pub(crate) fn owner_of_listener(_address: SocketAddr) -> io::Result<Option<u32>> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 /// Always returns `None`, because reading the counts needs `unsafe` code on macOS.
 pub(crate) const fn packet_counts(_local: SocketAddr, _remote: SocketAddr) -> Option<(u64, u64)> {
     None

@@ -1,13 +1,13 @@
 //! The helper thread, which does slow disk I/O that must not delay writes to the log.
 //!
 //! It reads old entries for lagging members and for a state machine that is catching up. It also
-//! preallocates spare WAL segments and measures disk usage.
+//! preallocates spare WAL segments, measures disk usage, and records where the log ends.
 
 use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
 
-use raftwright_log::{Disk, LogReader, ReadError, Space, SpareMaker, StateFiles};
+use raftwright_log::{Disk, EndRecorder, LogReader, ReadError, Space, SpareMaker, StateFiles};
 use raftwright_replica::notice::Notice;
 use raftwright_replica::replica::LogRead;
 use tokio::sync::mpsc::UnboundedSender;
@@ -25,25 +25,44 @@ pub(crate) enum HelperJob {
     Spare,
     /// Measure disk usage and free space.
     Disk,
+    /// Record how far the log is durable, if that has changed.
+    LogEnd,
 }
 
 /// Starts the helper thread.
 pub(crate) fn start(
     reader: LogReader,
     spares: SpareMaker,
+    log_end: EndRecorder,
     state_files: StateFiles,
     disk: Arc<dyn Disk>,
     answers: UnboundedSender<ReactorEvent>,
 ) -> io::Result<Worker<HelperJob>> {
     let size = DirectorySize::default();
     let helper = Helper { reader, spares, state_files, disk, size };
-    Worker::start("raft-helper", answers, move |job| {
-        Some(match job {
-            HelperJob::Read(read) => helper.read(&read),
-            HelperJob::Disk => helper.measure_disk(),
-            HelperJob::Spare => helper.make_segment(),
-        })
+    let mut is_recording_failing = false;
+    Worker::start("raft-helper", answers, move |job| match job {
+        HelperJob::Read(read) => Some(helper.read(&read)),
+        HelperJob::Disk => Some(helper.measure_disk()),
+        HelperJob::Spare => Some(helper.make_segment()),
+        HelperJob::LogEnd => {
+            let recorded = log_end.record();
+            if !std::mem::replace(&mut is_recording_failing, recorded.is_err()) {
+                warn_if_unrecorded(recorded);
+            }
+            None
+        }
     })
+}
+
+/// Logs a failure to record the end of the log.
+pub(crate) fn warn_if_unrecorded(recorded: io::Result<()>) {
+    if let Err(error) = recorded {
+        notice::emit(&Notice::Warning(format!(
+            "cannot write the file END: {error}; until that works again, this member would not \
+             notice if its disk lost the newest entries"
+        )));
+    }
 }
 
 /// The state of the helper thread.

@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 
 use crate::observe::Observed;
 use crate::threads::{JoinOnDrop, lock};
+use crate::workers::helper::warn_if_unrecorded;
 use crate::{Failure, FailureClass};
 
 /// Handle to the WAL thread.
@@ -150,7 +151,10 @@ fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
                 writer.attest()
             }
             Task::Wait(_) => continue,
-            Task::End => return observed.record_log_write_end(),
+            Task::End => {
+                warn_if_unrecorded(writer.close());
+                return observed.record_log_write_end();
+            }
         };
         if let Err(error) = result {
             shared.record_result(|commits| commits.handle_failure(elapsed_since(clock), &error));

@@ -135,6 +135,7 @@ impl Member {
 
     fn builder(&self, cluster: &[&Self]) -> Builder {
         raftwright::node(self.path("data"))
+            .bump_revision(BUMP)
             .listen(self.port.address().clone())
             .cluster(cluster.iter().map(|member| member.port.address().clone()))
     }
@@ -344,7 +345,7 @@ fn a_restore_that_could_do_harm_is_rejected(state: State) {
         let used = new.builder(&[]).restore_on_disk(Source::file(&file), old.open_database());
         assert_eq!(rejection(used), FailureClass::OtherDatabase);
     }
-    assert!(new.names().is_empty());
+    assert!(!new.path("data/member").exists() && new.path("data/RESTORING").exists());
 
     // A directory that is filled between the check and the creation must not be overwritten either.
     let late = new.restore(&file, &[], "").expect("checked");

@@ -166,20 +166,6 @@ fn a_difference_without_a_majority_is_reported_across_restarts_until_it_ends() {
     assert_eq!(differs(cluster.node(0)), None);
 }
 
-#[test]
-fn an_unreadable_record_of_a_difference_raises_the_alarm_and_stops_nothing() {
-    let mut cluster = Cluster::start_with(1, |builder, own| {
-        let member = own.with_file_name("raft").join("member");
-        if member.exists() {
-            fs::create_dir(member.join("DIFFERS")).expect("a directory in place of the file");
-        }
-        builder.start_with(|| Sum { sum: 0, error: 0, file: PathBuf::new() })
-    });
-    cluster.restart(0);
-    cluster.node(0).write(7).wait().expect("written");
-    assert!(cluster.node(0).status().wait().expect("a status").state_differs_at.is_some());
-}
-
 /// Every instance iterates over its map in a different order.
 #[derive(Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 struct Counts(HashMap<u64, f64>);

@@ -89,7 +89,8 @@ impl Place {
         drop(held);
         let disk = Arc::new(RealDisk::open(dir.path()).expect("a disk"));
         let holder = LockHolder { pid: 0, address: String::new() };
-        let incarnation = 0x1c;
+        // The other member is a bare socket, so this one must not get a key.
+        let incarnation = raftwright_protocol::credential::incarnation_without_key(0x1c << 32);
         let new = NewIdentity { incarnation, private_key: None, state_machine: Some(Echo::NAME) };
         let mut data = DataDir::open_with(disk, holder, new).expect("a data directory");
         let initial_member =

@@ -9,6 +9,7 @@
 //! Healthy                                       yes   yes    yes
 //! Blocked      a corrupt file of the state      yes   no     relays a repair, or a leader's snapshot
 //! Halted       an entry cannot be applied       yes   no     relays the exit of the process
+//! Overruled    an operator chose another state  yes   no     no     a leader's snapshot
 //! WrongState   a majority has another state     no    no     no     `raft member resync`
 //! DivergedLog  the leader has another log       no    no     no     the replacement of the member
 //! FilesLost    the log or the identity is gone  no    no     no     a restart
@@ -36,6 +37,8 @@ pub enum Condition {
     Blocked,
     /// A committed entry could not be applied. Skipping it would make the state diverge.
     Halted,
+    /// The state at this index differs from the one that an operator has chosen.
+    Overruled(Index),
     /// The state at this index differs from that of a majority of the voters.
     WrongState(Index),
     /// The log differs from the leader's at this committed index.
@@ -56,7 +59,7 @@ impl Condition {
     /// Returns `true` if the member takes part in Raft: it votes, and appends entries to its log.
     #[must_use]
     pub const fn may_vote(&self) -> bool {
-        matches!(self, Self::Healthy | Self::Blocked | Self::Halted)
+        matches!(self, Self::Healthy | Self::Blocked | Self::Halted | Self::Overruled(_))
     }
 
     /// Returns `true` if the member applies entries, and answers queries from its state.
@@ -73,9 +76,10 @@ impl Condition {
     pub const fn may_serve(&self) -> Result<(), Reason> {
         match self {
             Self::Healthy | Self::Blocked | Self::Halted => Ok(()),
-            Self::WrongState(at) | Self::DivergedLog(at) | Self::HaltedAndDiverged(at) => {
-                Err(Reason::Diverged { at: *at })
-            }
+            Self::Overruled(at)
+            | Self::WrongState(at)
+            | Self::DivergedLog(at)
+            | Self::HaltedAndDiverged(at) => Err(Reason::Diverged { at: *at }),
             Self::FilesLost { .. } => Err(Reason::FilesLost),
         }
     }
@@ -83,7 +87,11 @@ impl Condition {
     /// Checks that the member may install a leader's snapshot, and otherwise says why not.
     pub(super) const fn may_install_snapshot(&self) -> Result<(), &'static str> {
         match self {
-            Self::Healthy | Self::Blocked | Self::Halted | Self::WrongState(_) => Ok(()),
+            Self::Healthy
+            | Self::Blocked
+            | Self::Halted
+            | Self::Overruled(_)
+            | Self::WrongState(_) => Ok(()),
             // The snapshot would discard entries that exist only here, and the operator may need them.
             Self::DivergedLog(_) => Err("its log has diverged from the leader's"),
             Self::HaltedAndDiverged(_) => Err("it has halted, because it could not apply an entry"),
@@ -108,7 +116,10 @@ impl Condition {
     pub fn diverged_at(&self) -> Option<Index> {
         match self {
             Self::Healthy | Self::Blocked | Self::Halted => None,
-            Self::WrongState(at) | Self::DivergedLog(at) | Self::HaltedAndDiverged(at) => Some(*at),
+            Self::Overruled(at)
+            | Self::WrongState(at)
+            | Self::DivergedLog(at)
+            | Self::HaltedAndDiverged(at) => Some(*at),
             Self::FilesLost { in_memory, .. } => in_memory.diverged_at(),
         }
     }
@@ -145,7 +156,13 @@ impl Replica {
     /// Sets the condition for a state that was just loaded: at startup, by a repair, or from a leader's
     /// snapshot. This is the only way back to [`Condition::Healthy`].
     pub(super) fn start_with_new_state(&mut self) {
-        if let Condition::Healthy | Condition::Blocked | Condition::WrongState(_) = self.condition {
+        self.examine_new_state();
+        if let Condition::Healthy
+        | Condition::Blocked
+        | Condition::Overruled(_)
+        | Condition::WrongState(_) = self.condition
+        {
+            self.verifier.outvoted_at = None;
             self.condition =
                 if self.machine.is_blocked() { Condition::Blocked } else { Condition::Healthy };
         }
@@ -179,11 +196,13 @@ impl Replica {
 
     /// Takes this member out of service, because its log or its state has diverged.
     pub(super) fn stop_serving(&mut self, divergence: Divergence) {
-        let (at, condition) = match divergence {
-            Divergence::Log(at) => (at, Condition::DivergedLog(at)),
-            Divergence::State(at) | Divergence::Undecided(at) => (at, Condition::WrongState(at)),
+        let at = divergence.index();
+        let condition = match divergence {
+            Divergence::Log(_) => Condition::DivergedLog(at),
+            Divergence::Overruled(_) => Condition::Overruled(at),
+            Divergence::State(_) | Divergence::Undecided(_) => Condition::WrongState(at),
         };
-        self.verifier.set_differs_at(matches!(condition, Condition::WrongState(_)).then_some(at));
+        self.verifier.outvoted_at = (divergence != Divergence::Log(at)).then_some(at);
         self.condition.worsen(condition);
         self.hide_state();
         self.fail_all_requests(&Reason::Diverged { at });

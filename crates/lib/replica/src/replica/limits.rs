@@ -73,6 +73,11 @@ pub struct Limits {
     /// Interval between automatic comparisons of the members' state hashes, in milliseconds. `None`
     /// disables them. Must not be zero.
     pub verify_interval: Option<u64>,
+    /// Whether the leader compares the states after a member has copied one. Only the lessons, which
+    /// show plain Raft, turn this off.
+    pub compares_copies: bool,
+    /// The amount by which a leader raises the revision after an operator has given up lost entries.
+    pub bump_after_loss: u64,
     /// Delay between a change to a state machine on disk and the commit of its database, in
     /// milliseconds. The delay is longer if the session table is large.
     pub commit_interval: u64,
@@ -98,6 +103,8 @@ impl Default for Limits {
             clients: ClientLimits::default(),
             snapshots: SnapshotLimits::default(),
             verify_interval: None,
+            compares_copies: true,
+            bump_after_loss: super::DEFAULT_BUMP,
             commit_interval: 1000,
             commit_bytes: 64 * 1024 * 1024,
         }

@@ -61,6 +61,7 @@ use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::wire::FitnessReport;
 use raftwright_protocol::{Reason, Request};
 
+use apply::bump::AcceptedLoss;
 use apply::database_commits::DatabaseCommits;
 use apply::jobs::Jobs;
 use apply::summary::MachineSlot;
@@ -73,7 +74,7 @@ use log::ReplicaLog;
 use read::queries::Queries;
 use repair::digest::LeaderProgress;
 use repair::file_repair::FileRepair;
-use repair::resync::Resyncs;
+use repair::resync::{OwnResync, Resyncs};
 use repair::verification::Verifier;
 use signals::SignalHistory;
 use snapshot::lifecycle::ReplicaSnapshots;
@@ -103,6 +104,7 @@ mod snapshot;
 mod start;
 mod write;
 
+pub use apply::bump::{Bump, DEFAULT_BUMP};
 pub use apply::commit_record::CommitRecord;
 pub(crate) use apply::commit_record::Database;
 pub use apply::jobs::{Halt, MachineJob, MachineResult};
@@ -121,10 +123,14 @@ pub use ready::{
 };
 pub use repair::digest::Divergence;
 pub(crate) use report::known_members;
-pub use snapshot::frozen_state::{FrozenState, decode_configuration, predates_format_4};
-pub(crate) use snapshot::frozen_state::{decode_state_machine_name, decode_superseded};
+pub use snapshot::frozen_state::{
+    FrozenState, decode_configuration, predates_format_4, replicated_part,
+};
+pub(crate) use snapshot::frozen_state::{
+    decode_state_machine_name, decode_superseded, mark_as_copy,
+};
 pub use snapshot::lifecycle::{Compaction, SnapshotLimits};
-pub(crate) use start::hash_mismatch_at;
+pub(crate) use start::find_verdict;
 pub use start::{Unusable, initial_membership, read_shown_mark, recovered};
 
 /// One member's replica, which connects the Raft core to the log, the client sessions and the state
@@ -175,6 +181,11 @@ pub struct Replica {
     verifier: Verifier,
     /// Replaces wrong states with snapshots.
     resyncs: Resyncs,
+    own_resync: OwnResync,
+    accepted_loss: AcceptedLoss,
+    /// Whether the data directory records that the cluster has format version 5. The state may not have
+    /// reached that entry yet.
+    pub(crate) is_upgraded: bool,
     /// Commit schedule of the state machine's database. `None` if it has no database.
     database_commits: Option<DatabaseCommits>,
     limits: Limits,
@@ -282,16 +293,20 @@ impl Replica {
         if !self.condition.may_vote() {
             // The core keeps running, but nobody may hear from it.
             self.ready.messages.clear();
+        }
+        if self.condition.may_serve().is_err() {
             self.ready.snapshot_receivers.clear();
         }
 
         if let Some((write_id, mut write)) = self.log.take_write(&self.raft) {
-            write.is_log_complete = self.raft.last_lost_id().is_none();
+            // A crash before the next leader's first entry undoes the acceptance of a loss, or else that
+            // leader would not bump the revision.
+            write.is_log_complete = self.raft.last_lost_id().is_none() && !self.has_accepted_loss();
             self.space.add_submitted_write(write_id, &write.entries);
             self.ready.write = Some((write_id, write));
         }
         if self.raft.is_leader() {
-            let serves = self.is_current() && self.accepts_entries();
+            let serves = self.is_current() && self.accepts_writes();
             let (applied, unconfirmed) = (self.machine.applied(), self.queries.oldest_reply());
             self.clock.pace(&self.raft, applied, serves, !self.postponed.is_empty(), unconfirmed);
         }
@@ -325,6 +340,8 @@ impl Replica {
     ) {
         self.begin_call(now);
         self.leadership.note_report(from, fitness);
+        self.verifier.doubts.note_report(from, fitness.needs_comparison);
+        self.accepted_loss.note_message(&message, fitness);
         self.space.free.insert(from, fitness.free_log_bytes);
         self.update_room(now, from, fitness.free_log_bytes, fitness.is_full);
         if let Message::AppendEntries(append) = &message {

@@ -97,7 +97,7 @@ impl Replica {
             newest_format: self.machine.newest_format,
             diverged_at: self.condition.diverged_at(),
             lost_files: self.condition.lost_files().map(str::to_owned),
-            state_differs_at: self.verifier.differs_at(),
+            state_differs_at: self.state_differs_at(),
             lost_entries: self.lost_entries(),
             awaits_init: false,
             awaits_backup: None,
@@ -252,7 +252,7 @@ fn tail_entry(entry: &Entry) -> TailEntry {
             (TailKind::Command, command_text(entry))
         }
         Kind::ADMIN => (TailKind::Admin, describe(entry).into()),
-        Kind::TIME => (TailKind::Time, Bytes::new()),
+        Kind::TIME | Kind::BUMP => (TailKind::Time, Bytes::new()),
         Kind::FORMAT => (TailKind::Format, Bytes::new()),
         Kind::VERIFICATION => (TailKind::Verification, Bytes::new()),
         Kind::BACKUP => (TailKind::Backup, describe(entry).into()),

@@ -8,15 +8,16 @@ use raftwright_core::{
 };
 use raftwright_log::{DataDir, Kind, MemberIdentity, RecoveredLog, Shown, ShownMark};
 use raftwright_protocol::payload::Payload;
-use raftwright_protocol::verification::Verdict;
 use raftwright_protocol::wire::{WireError, decode_membership};
 
+use super::repair::copies::Doubts;
 use super::snapshot::lifecycle::applied_position;
 use super::{
-    BackupDuty, BackupService, ClusterClock, Condition, DatabaseCommits, DiskSpace, FileRepair,
-    FileScheduler, Forwards, Jobs, LeaderProgress, Leadership, Limits, Machine, MachineSlot,
-    MemberRequests, OwnEntries, Peers, PostponedRequests, Proposals, Queries, Ready, Renewals,
-    Replica, ReplicaLog, ReplicaSnapshots, Resyncs, SignalHistory, SnapshotCheck, Step, Verifier,
+    AcceptedLoss, BackupDuty, BackupService, ClusterClock, Condition, DatabaseCommits, DiskSpace,
+    Divergence, FileRepair, FileScheduler, Forwards, Jobs, LeaderProgress, Leadership, Limits,
+    Machine, MachineSlot, MemberRequests, OwnEntries, OwnResync, Peers, PostponedRequests,
+    Proposals, Queries, Ready, Renewals, Replica, ReplicaLog, ReplicaSnapshots, Resyncs,
+    SignalHistory, SnapshotCheck, Step, Verifier,
 };
 use crate::notice::Notice;
 
@@ -66,6 +67,10 @@ impl Replica {
         let applied = machine.applied().min(last);
         recovered.commit_index = recovered.commit_index.max(applied);
         recovered.snapshot_index = recovered.snapshot_index.max(applied);
+        // So are the entries of the states that a comparison has hashed.
+        if let Some(Divergence::State(at) | Divergence::Overruled(at)) = machine.divergence {
+            recovered.commit_index = recovered.commit_index.max(at.min(last));
+        }
 
         let members = MemberRequests::new(config.election_timeout);
         let leadership = Leadership::new(config.election_timeout);
@@ -79,8 +84,10 @@ impl Replica {
         if divergence.is_none() {
             machine.make_current();
         }
+        let own_resync = OwnResync::new(config.election_timeout);
+        let doubts = Doubts::new(config.election_timeout);
         let raft = Raft::restore(config, recovered, seed, now);
-        let verifier = Verifier::new(raft.id(), limits.verify_interval, now);
+        let verifier = Verifier::new(raft.id(), &limits, doubts, now);
         let mut replica = Self {
             database_commits: machine
                 .database
@@ -109,6 +116,9 @@ impl Replica {
             backup_duty: BackupDuty::default(),
             verifier,
             resyncs: Resyncs::default(),
+            own_resync,
+            accepted_loss: AcceptedLoss::default(),
+            is_upgraded: false,
             limits,
             stopping: None,
             unreported_replay: Some(last),
@@ -184,19 +194,17 @@ pub fn recovered(
     })
 }
 
-/// Searches the log for a comparison in which this member's state hash differed from the
-/// majority's, and returns the index at which the states were compared.
+/// Searches the log for a comparison that has found this member's state to be wrong.
 ///
 /// Only result entries after `applied` are considered. A member stops at such an entry, so a state
 /// beyond it must come from a resync. A result counts even if its entry is not known to be
 /// committed, because the compared states were committed.
-pub(crate) fn hash_mismatch_at(id: NodeId, log: &RecoveredLog, applied: Index) -> Option<Index> {
+pub(crate) fn find_verdict(id: NodeId, log: &RecoveredLog, applied: Index) -> Option<Divergence> {
     log.verifications.iter().filter(|(at, _)| *at > applied).find_map(|(_, payload)| {
         let Ok(Payload::Verification(result)) = Payload::decode(Kind::VERIFICATION, payload) else {
             return None;
         };
-        let own = result.members.iter().find(|member| member.id == id)?;
-        (own.verdict == Verdict::HashMismatch).then_some(result.index)
+        Divergence::of_verdict(&result, id)
     })
 }
 

@@ -121,9 +121,9 @@ pub enum Action {
     BeginAgainAs(MemberIdentity),
     /// Durably record that a leader has contradicted the committed entry at this index.
     RecordDivergence(Index),
-    /// Durably record the index at which this member's state differs from another member's, or that
-    /// it no longer does. A failure is no reason to stop the member.
-    RecordStateDifference(Option<Index>),
+    /// Call [`raftwright_log::DataDir::finish_upgrade`]. A failure is no reason to stop the member,
+    /// because the next startup tries again.
+    UpgradeDirectory,
     /// Print the output lines of the state machine on this server.
     Show {
         /// Index of the entry that produced the lines.

@@ -28,6 +28,7 @@ use raftwright_protocol::credential::{Credential, has_key};
 use raftwright_protocol::hello::{
     ExpectedIdentity, Hello, HelloReason, HelloRejected, PeerIdentity, Protocols, Role, Welcome,
 };
+use raftwright_protocol::keyring::Keyring;
 use raftwright_protocol::wire::{Admit, Frame};
 
 use super::action::{Action, DialId, DialResult, NoConnection};
@@ -72,6 +73,10 @@ pub(super) struct Dials {
     pub(super) own: PeerIdentity,
     /// The format versions that this server offers in handshakes.
     pub(super) formats: Protocols,
+    /// The keys that the servers must prove.
+    pub(super) keyring: Keyring,
+    /// Whether this server has a key to prove.
+    has_key: bool,
     election_timeout: u64,
     random: Random,
     last_dial_id: u64,
@@ -157,7 +162,14 @@ struct DialHandshake {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DialOutcome {
     /// A persistent connection completed its handshake. The caller now owns the connection.
-    Welcomed { number: u64, connection: ConnectionId, hello: Box<Hello>, welcome: Welcome },
+    Welcomed {
+        number: u64,
+        connection: ConnectionId,
+        hello: Box<Hello>,
+        welcome: Welcome,
+        /// The key that the server has proved.
+        key: Option<u128>,
+    },
     /// A persistent connection could not be opened.
     Failed { number: u64, why: NoConnection },
     /// The server at the address rejected the hello of a persistent connection.
@@ -188,6 +200,8 @@ impl Dials {
         seed: u64,
     ) -> Self {
         Self {
+            has_key: has_key(own.incarnation),
+            keyring: Keyring { keys: BTreeMap::new(), pass: None },
             own,
             formats,
             election_timeout,
@@ -197,6 +211,12 @@ impl Dials {
             attempts: BTreeMap::new(),
             handshakes: BTreeMap::new(),
         }
+    }
+
+    /// Makes a server with a `key` prove it on all connections, even if its incarnation does not show one.
+    pub(super) const fn with_key(mut self, key: Option<u128>) -> Self {
+        self.has_key |= key.is_some();
+        self
     }
 
     /// Dials a server and keeps redialing whenever the connection fails. Does nothing if `number`
@@ -281,7 +301,7 @@ impl Dials {
         self.last_dial_id += 1;
         let dial = DialId(self.last_dial_id);
         self.attempts.insert(dial, Attempt { purpose, deadline: now + DIAL_MAX });
-        let with_keys = has_key(self.own.incarnation) || incarnation.is_none_or(has_key);
+        let with_keys = self.has_key || incarnation.is_none_or(has_key);
         out.push(Action::Dial { dial, address, with_keys });
     }
 
@@ -369,7 +389,9 @@ impl Dials {
 
         // Do not trust an identity that the connection's credential does not prove.
         let frame = match frame {
-            Frame::Welcome(Welcome { from, .. }) if !credential.allows(from.incarnation) => {
+            Frame::Welcome(Welcome { from, .. })
+                if !self.keyring.allows(credential, from.incarnation) =>
+            {
                 let reason = HelloReason::NoKey;
                 let rejecter = self.own.clone();
                 Frame::Rejected(Box::new(HelloRejected { reason, rejecter, rejected: from }))
@@ -387,7 +409,9 @@ impl Dials {
             }
             // A `former_id` makes the leader start a repair, so it is trusted only if the server
             // has proved that it holds the key of its data directory.
-            Frame::Rejected(mut rejected) if !credential.allows(rejected.rejecter.incarnation) => {
+            Frame::Rejected(mut rejected)
+                if !self.keyring.allows(credential, rejected.rejecter.incarnation) =>
+            {
                 rejected.rejecter.former_id = None;
                 Frame::Rejected(rejected)
             }
@@ -403,7 +427,8 @@ impl Dials {
                 if let Some(peer) = self.persistent_peers.get_mut(&number) {
                     peer.state = DialState::Connected { since: now };
                 }
-                Some(DialOutcome::Welcomed { number, connection, hello, welcome })
+                let key = credential.key;
+                Some(DialOutcome::Welcomed { number, connection, hello, welcome, key })
             }
             (DialPurpose::Admit(peer, admit), Frame::Welcome(_)) => {
                 out.push(Action::push(connection, &Frame::Admit(Admit::clone(&admit))));

@@ -171,7 +171,7 @@ impl Joining {
         };
         let formats = Protocols { min: FORMAT_OLDEST, max: settings.newest_format };
         let timeout = settings.election_timeout;
-        let dials = Dials::new(own.clone(), formats, timeout, seed);
+        let dials = Dials::new(own.clone(), formats, timeout, seed).with_key(settings.key);
         let mut joining = Self {
             directory: state.clone(),
             answers: Answers::default(),
@@ -335,6 +335,7 @@ impl Joining {
             membership: None,
             committed: None,
             peers: &BTreeMap::new(),
+            keyring: &self.dials.keyring,
             starts: &[],
             formats: self.dials.formats,
         };

@@ -82,9 +82,19 @@ pub struct Settings {
     pub newest_format: u32,
     /// Data that this server publishes to the other members in its handshakes.
     pub member_data: MemberData,
+    /// The [key](Credential::key) that this server proves, if its data directory has one.
+    pub key: Option<u128>,
+    /// A random number that this server records as the cluster's [pass](raftwright_protocol::keyring),
+    /// if it leads a cluster without one. `None` if only servers with credentials can reach this one.
+    pub pass: Option<Pass>,
     /// The settings for the continuous backup that this server was started with.
     pub backup: LocalBackup,
 }
+
+/// A proposal for the cluster's pass, which stays out of debug output.
+#[derive(Clone, Copy, derive_more::Debug)]
+#[debug("Pass")]
+pub struct Pass(pub u128);
 
 /// Tells a server with an empty data directory how to use its list of initial members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -166,6 +166,9 @@ pub trait DynStateMachine: Send {
     /// the application read the state.
     fn bump_counters(&mut self, amount: u64);
 
+    /// Raises the counters of a state whose cluster has given up entries.
+    fn skip_revisions(&mut self, amount: u64);
+
     /// Calls `edit` to modify the state directly, bypassing the log. Use this only to build the
     /// initial state of a new cluster.
     fn edit(&mut self, edit: &mut dyn FnMut(&mut dyn Any));

@@ -199,6 +199,11 @@ pub trait Maintenance: StateMachine {
         0
     }
 
+    /// Like [`StateMachine::bump_counters`], for a cluster that has given up entries but was not restored.
+    fn skip_revisions(&mut self, amount: u64) {
+        self.bump_counters(amount);
+    }
+
     /// Tells the state machine who has sent the command that it has just applied: the name of the
     /// user, and the IP address of the client. Both are the same on all members.
     fn note_sender(&mut self, user: &str, address: Option<IpAddr>) {
@@ -269,6 +274,7 @@ pub struct Extensions<M: StateMachine> {
     pub(super) version: fn(&M, Index) -> u64,
     pub(super) has_changes: fn(&M, &Bytes, u64) -> bool,
     pub(super) revision: fn(&M) -> u64,
+    pub(super) skip_revisions: fn(&mut M, u64),
     pub(super) note_sender: fn(&mut M, &str, Option<IpAddr>),
     pub(super) output: fn(&M, &Bytes) -> Option<Show>,
     pub(super) leader_proposal: fn(&M, Term, u64) -> Option<M::Command>,
@@ -311,6 +317,7 @@ impl<M: StateMachine> Extensions<M> {
         version: |_, applied| applied.0,
         has_changes: |_, _, _| true,
         revision: |_| 0,
+        skip_revisions: M::bump_counters,
         note_sender: |_, _, _| {},
         output: |_, _| None,
         leader_proposal: |_, _, _| None,
@@ -411,6 +418,7 @@ impl<M: StateMachine> Extensions<M> {
     {
         Self {
             revision: M::revision,
+            skip_revisions: M::skip_revisions,
             note_sender: M::note_sender,
             output: M::output,
             leader_proposal: M::leader_proposal,

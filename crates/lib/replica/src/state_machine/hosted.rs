@@ -482,6 +482,10 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         self.state.set_hidden(false);
     }
 
+    fn skip_revisions(&mut self, amount: u64) {
+        (M::EXTENSIONS.skip_revisions)(&mut self.state.write(), amount);
+    }
+
     fn edit(&mut self, edit: &mut dyn FnMut(&mut dyn Any)) {
         let state: &mut M = &mut self.state.write();
         edit(state);

@@ -20,12 +20,15 @@
 use std::io;
 
 use raftwright_core::{Index, LogId};
-use raftwright_log::{DataDir, NodeState, RecoveredLog, SnapshotError, SnapshotReader, Snapshots};
+use raftwright_log::{
+    DataDir, Log, NodeState, RecoveredLog, SnapshotError, SnapshotReader, Snapshots,
+};
 use thiserror::Error;
 
 use crate::notice::Notice;
 use crate::replica::{CommitRecord, Database, Machine, decode_superseded};
 use crate::state_machine::{DynStateMachine, Persistence};
+use crate::storage::newer_snapshot::continue_from_newer_snapshot;
 use crate::storage::snapshots::{
     notices_of_unusable_snapshots, restore_first_usable_snapshot, restore_without_state,
 };
@@ -107,18 +110,28 @@ pub fn attach(dir: &mut DataDir, machine: &dyn DynStateMachine) -> Result<(), Lo
     Ok(())
 }
 
-/// Loads a member's state at startup, from its database or its newest usable snapshot. Returns a
-/// warning for each newer snapshot that could not be used.
+/// Loads a member's state at startup, from its database or its newest usable snapshot. If that snapshot
+/// is ahead of the log, the log continues after it. Returns messages for the operator.
 ///
 /// # Errors
 /// Fails if neither the database nor a snapshot reaches the beginning of the log, or if the
 /// database does not match the log.
-pub fn load_state(
+pub fn load_state(log: &mut Log, machine: &mut Machine) -> Result<Vec<Notice>, LoadError> {
+    machine.set_files(log.snapshots.state_files());
+    let mut notices = continue_from_newer_snapshot(log, machine)?;
+    notices.extend(load_within_log(&log.recovered, &log.snapshots, machine)?);
+    Ok(notices)
+}
+
+/// The part of [`load_state`] that does not change the log.
+///
+/// # Errors
+/// As for [`load_state`].
+pub fn load_within_log(
     log: &RecoveredLog,
     snapshots: &Snapshots,
     machine: &mut Machine,
 ) -> Result<Vec<Notice>, LoadError> {
-    machine.set_files(snapshots.state_files());
     load(log, snapshots, machine, false)
 }
 

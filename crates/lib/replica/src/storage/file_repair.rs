@@ -8,7 +8,7 @@ use raftwright_core::LogId;
 use raftwright_log::{Entry, ListedFile, SnapshotError, Snapshots};
 
 use super::snapshots::restore_for_repair;
-use crate::replica::{Machine, Origin};
+use crate::replica::{Machine, Origin, mark_as_copy};
 use crate::state_machine::{RepairPoll, RepairedFiles, RunningRepair, StoredCheckpoint};
 
 /// A part of a repair that blocks on the disk. `attempt` is returned with the result.
@@ -90,6 +90,8 @@ struct Repair {
     machine: Box<Machine>,
     /// Names of the files that the checkpoint listed before the repair.
     names: Vec<u64>,
+    /// Whether a peer has sent data, which makes the repaired state a copy.
+    has_fetched: bool,
 }
 
 impl RepairWorker {
@@ -106,7 +108,7 @@ impl RepairWorker {
                     Ok((checkpoint, names)) => {
                         let running =
                             RunningRepair::new(checkpoint, snapshots.state_files(), peers);
-                        self.0 = Some(Repair { running, at, machine, names });
+                        self.0 = Some(Repair { running, at, machine, names, has_fetched: false });
                         (attempt, self.advance(snapshots, None)?)
                     }
                     Err(error) => (attempt, RepairStep::Failed(error.to_string())),
@@ -141,6 +143,7 @@ impl RepairWorker {
         let Some(mut repair) = self.0.take() else {
             return Ok(RepairStep::Failed("the repair was canceled".into()));
         };
+        repair.has_fetched |= response.is_some();
         let step = match repair.running.poll(response) {
             RepairPoll::Ask(peer, request) => RepairStep::Ask(peer, request),
             RepairPoll::Paused => RepairStep::Paused,
@@ -158,12 +161,12 @@ impl Repair {
         snapshots: &Snapshots,
         RepairedFiles { files, error }: RepairedFiles,
     ) -> Result<RepairStep, SnapshotError> {
-        let Self { running, at, machine, names } = self;
+        let Self { running, at, machine, names, has_fetched } = self;
         // Close the old files first, because loading the state opens them all again.
         drop(running);
         let error = error.map(|error| error.to_string());
         if files.iter().map(|listed| listed.file.name()).ne(names) {
-            if let Err(why) = replace_file_list(snapshots, at, files)? {
+            if let Err(why) = replace_file_list(snapshots, at, files, has_fetched)? {
                 return Ok(RepairStep::Failed(why));
             }
         } else if let Some(why) = error {
@@ -201,6 +204,7 @@ fn replace_file_list(
     snapshots: &Snapshots,
     at: LogId,
     files: Vec<ListedFile>,
+    is_copy: bool,
 ) -> Result<Result<(), String>, SnapshotError> {
     // Read everything first, so that a read error is not mistaken for a failed write.
     let read = || {
@@ -208,7 +212,8 @@ fn replace_file_list(
             snapshots.open(at).and_then(|it| it.contents()).map_err(io::Error::other)?;
         let mut state = Vec::new();
         io::copy(&mut contents, &mut state)?;
-        io::Result::Ok((contents.take_server_bytes(), state))
+        let own = contents.take_server_bytes();
+        io::Result::Ok((if is_copy { mark_as_copy(&own)? } else { own }, state))
     };
     let (own, state) = match read() {
         Ok(parts) => parts,

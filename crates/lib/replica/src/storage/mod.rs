@@ -4,6 +4,7 @@
 pub mod database;
 pub mod file_repair;
 pub mod group_commit;
+pub mod newer_snapshot;
 pub mod recovery;
 pub mod repair;
 pub mod salvage;

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
     DataDir, Disk, Inspection, Lineage, LockHolder, MemberIdentity, NewIdentity, NodeState,
-    OpenError, Options, SnapshotError, SnapshotReader, Snapshots, Write, WriteError,
+    OpenError, Options, SnapshotError, SnapshotReader, Snapshots, WriteError,
 };
 use raftwright_protocol::bootstrap::InitialMember;
 use thiserror::Error;
@@ -33,9 +33,10 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::cluster_id::cluster_id;
 use crate::notice::Notice;
-use crate::replica::{Halt, Machine, hash_mismatch_at, initial_membership};
+use crate::replica::{Bump, Divergence, Halt, Machine, find_verdict, initial_membership};
 use crate::state_machine::Output;
 use crate::storage::database::{LoadError, load};
+use crate::storage::newer_snapshot::reset_log;
 use crate::storage::snapshots::write;
 
 /// Domain separation prefix. It keeps this hash distinct from other hashes and from other versions
@@ -50,7 +51,7 @@ const TERM_MAX: Term = Term(1 << 31);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMembers {
     me: MemberIdentity,
-    bump: u64,
+    bump: Bump,
 }
 
 /// Identifies the state from which a new cluster starts. Members that started from different states
@@ -66,7 +67,7 @@ pub struct Origin {
     /// data of different members.
     pub mark: u128,
     /// The amount that the new cluster adds to its revision. See [`Machine::bump_of_new_cluster`].
-    pub bump: u64,
+    pub bump: Bump,
 }
 
 /// Where the state machine's data for the new cluster's first snapshot comes from.
@@ -172,7 +173,7 @@ impl InitialMembers {
 
     /// Returns the amount that the new cluster adds to its revision.
     #[must_use]
-    pub const fn bump(&self) -> u64 {
+    pub const fn bump(&self) -> Bump {
         self.bump
     }
 }
@@ -180,7 +181,7 @@ impl InitialMembers {
 impl Origin {
     /// Returns the origin for a saved snapshot.
     #[must_use]
-    pub fn of(snapshot: &SnapshotReader, bump: u64) -> Self {
+    pub fn of(snapshot: &SnapshotReader, bump: Bump) -> Self {
         let info = snapshot.info();
         let mark = u128::from(info.bytes) << 32 | u128::from(info.checksum);
         Self { cluster: snapshot.cluster(), at: info.id, mark, bump }
@@ -194,7 +195,7 @@ impl Origin {
         for number in [self.cluster, self.at.index.0.into(), self.at.term.0.into(), self.mark] {
             hash.update(&number.to_le_bytes());
         }
-        hash.update(&self.bump.to_le_bytes());
+        hash.update(&self.bump.amount.to_le_bytes());
         for text in [token, own].into_iter().chain(all.iter().map(String::as_str)) {
             hash.update(&(text.len() as u64).to_le_bytes());
             hash.update(text.as_bytes());
@@ -223,7 +224,7 @@ pub fn create_member_directory(
     at: LogId,
     term: Term,
     state: FirstState<'_>,
-) -> Result<(), RecoveryError> {
+) -> Result<DataDir, RecoveryError> {
     let supersedes = machine.commit_as_recovered(at).map_err(RecoveryError::StateMachine)?;
 
     // Startup ignores a snapshot at index 0, so a survivor with an empty log writes its snapshot at
@@ -241,6 +242,7 @@ pub fn create_member_directory(
     };
     let mut dir = DataDir::open_with(disk, holder, new)?;
     dir.set_identity(NodeState::Member(me.clone())).map_err(RecoveryError::Node)?;
+    dir.finish_upgrade().map_err(RecoveryError::Node)?;
     let mut log = dir.open_log(Options::default())?;
 
     let mut frozen = machine
@@ -256,21 +258,10 @@ pub fn create_member_directory(
 
     // Write the log only now. A log that begins after `at` is only valid if the snapshot at `at` is
     // durable.
-    let hard_state = HardState { term, voted_for: None };
-    log.writer.write(&[reset_log(at, hard_state)])?;
+    log.recovered.hard_state = HardState { term, voted_for: None };
+    reset_log(&mut log, at)?;
     log.writer.attest()?;
-    Ok(())
-}
-
-/// Returns the write that makes the log begin after the committed entry `at`.
-pub(super) fn reset_log(at: LogId, hard_state: HardState) -> Write {
-    Write {
-        hard_state: Some(hard_state),
-        reset: Some(at),
-        first: at.index.next(),
-        commit_hint: at.index,
-        ..Write::default()
-    }
+    Ok(dir)
 }
 
 /// Applies every log entry in a surviving member's data directory to `machine`, including
@@ -293,18 +284,25 @@ pub fn apply_whole_log(
         error => RecoveryError::Database(error),
     })?;
 
-    if let Some(at) = hash_mismatch_at(inspection.identity.id, &inspection.log, machine.applied()) {
+    let verdict = find_verdict(inspection.identity.id, &inspection.log, machine.applied());
+    if let Some(at) = verdict.map(Divergence::index) {
         notices.push(Notice::Warning(format!(
             "this member's state may be wrong: its hash at index {at} differed from the \
              majority's; if possible, recover a different member or restore a backup"
         )));
     }
     if inspection.log.last_lost_id.is_some() {
-        let what = "this member's last log write is corrupt and may have held acknowledged entries";
+        let what = "the end of this member's log is corrupt or missing, and may have held acknowledged entries";
         notices.push(Notice::Warning(what.into()));
     }
 
     apply_remaining_entries(inspection, &mut machine)?;
+    if let Some(at) = machine.disputed_at {
+        notices.push(Notice::Warning(format!(
+            "this member's state may be wrong: the members' states differed at index {at}, and none \
+             had a majority"
+        )));
+    }
     Ok((machine, notices))
 }
 

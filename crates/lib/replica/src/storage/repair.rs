@@ -16,15 +16,15 @@
 
 use std::io;
 
-use raftwright_core::{HardState, Index, LogId, Membership};
+use raftwright_core::{Index, LogId, Membership};
 use raftwright_log::{DataDir, Log, MemberIdentity, SnapshotError, inspect};
 use raftwright_protocol::wire::decode_membership;
 use thiserror::Error;
 
-use crate::replica::{Machine, hash_mismatch_at, initial_membership};
+use crate::replica::{Machine, find_verdict, initial_membership};
 use crate::state_machine::Persistence;
 use crate::storage::database::LoadError;
-use crate::storage::recovery::reset_log;
+use crate::storage::newer_snapshot::reset_log;
 use crate::storage::snapshots;
 
 /// Maximum number of repairs of one server. Each repair keeps the corrupt files, and further
@@ -87,10 +87,10 @@ impl Corruption {
         // The log is known to be corrupt, so it may be unreadable. The member then knows only its
         // initial configuration.
         let log = inspect(dir.disk(), &mut |_| {}).map(|found| found.log).unwrap_or_default();
-        if let Some(at) = hash_mismatch_at(me.id, &log, Index(0))
+        if let Some(verdict) = find_verdict(me.id, &log, Index(0))
             && dir.has_database()
         {
-            return Err(NoRepair::HashMismatch(at));
+            return Err(NoRepair::HashMismatch(verdict.index()));
         }
 
         let newest = log.memberships.last().and_then(|(_, entry)| decode_membership(entry).ok());
@@ -121,20 +121,7 @@ pub fn continue_after_state(
     }
     let Some(at) = make_state_durable(log, machine)? else { return Ok(()) };
 
-    // Raise the stored term, because a member refuses to start if its last log entry has a higher
-    // term than its hard state.
-    let hard_state = HardState { term: at.term, voted_for: None };
-    if log.recovered.hard_state.term < hard_state.term {
-        log.recovered.hard_state = hard_state;
-    }
-    let write = reset_log(at, log.recovered.hard_state);
-    log.writer.write(&[write]).map_err(|error| failed(io::Error::other(error)))?;
-
-    // The member starts from `log.recovered`, so update it to match what was just written.
-    log.recovered.start = at;
-    log.recovered.last_index = at.index;
-    log.recovered.commit_hint = at.index;
-    log.recovered.term_starts = vec![(at.index, at.term)];
+    reset_log(log, at)?;
     log.recovered.snapshot = (machine.persistence() != Persistence::Database).then_some(at);
     Ok(())
 }

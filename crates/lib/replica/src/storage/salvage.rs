@@ -13,7 +13,7 @@ use raftwright_log::{
 
 use super::recovery::RecoveryError;
 use super::snapshots::open_for;
-use crate::replica::{Machine, hash_mismatch_at};
+use crate::replica::{Divergence, Machine, find_verdict};
 use crate::state_machine::Output;
 
 /// The state that [`apply_readable_log`] has built.
@@ -110,7 +110,9 @@ impl Salvage {
         progress: &mut dyn FnMut(ReadProgress),
     ) -> Result<Option<String>, RecoveryError> {
         let log = &inspection.log;
-        if let Some(at) = hash_mismatch_at(inspection.identity.id, log, self.at.index) {
+        if let Some(at) =
+            find_verdict(inspection.identity.id, log, self.at.index).map(Divergence::index)
+        {
             self.warnings.push(format!(
                 "this member's state may be wrong: its hash at index {at} differed from the \
                  majority's"

@@ -15,6 +15,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -71,6 +72,14 @@ pub enum SnapshotJob {
     },
     /// Closes the snapshot that was being sent to this peer.
     Shut(NodeId),
+    /// Saves a state that differs from another member's, before a snapshot replaces it. A failure is
+    /// reported like one of `Begin`.
+    SetAside {
+        /// ID of the transfer, which is returned with the result.
+        transfer: u64,
+        /// The whole state, in a form that lists no files.
+        state: Box<FrozenState>,
+    },
     /// Starts receiving a snapshot, or resumes an interrupted transfer.
     Begin {
         /// ID of the transfer, which is returned with the results of `Begin` and `Add`.
@@ -149,6 +158,8 @@ pub enum SnapshotDone {
         /// Contents of the chunk. Empty if the snapshot cannot be read or has been closed.
         bytes: Bytes,
     },
+    /// Result of `SetAside`: the ID of the transfer, and the new file.
+    SetAside(u64, PathBuf),
     /// Result of `Begin` and `Add`: the ID of the transfer, and either the offset of the next byte
     /// to request or an error for the sender. The offset is `None` once all bytes have arrived.
     Wanted(u64, Result<Option<u64>, SnapshotAnswer>),
@@ -229,6 +240,22 @@ impl SnapshotWorker {
             }
             SnapshotJob::Repair(job) => {
                 return Ok(self.repair.run(&self.snapshots, job)?.map(SnapshotDone::Repair));
+            }
+            SnapshotJob::SetAside { transfer, state } => {
+                match self
+                    .snapshots
+                    .set_aside(state.at(), &state.own(), |to| state.state().write(to))
+                {
+                    Ok(path) => SnapshotDone::SetAside(transfer, path),
+                    // The member uses nothing of that file, so no error is fatal.
+                    Err(error) => {
+                        let why = format!(
+                            "it must first save its own state: {error}; free some space, or replace \
+                             the member and keep its data directory"
+                        );
+                        SnapshotDone::Wanted(transfer, Err(SnapshotAnswer::NoRoom(why)))
+                    }
+                }
             }
             SnapshotJob::Begin { transfer, info, keeps_files } => {
                 SnapshotDone::Wanted(transfer, self.begin_receiving(transfer, info, keeps_files)?)

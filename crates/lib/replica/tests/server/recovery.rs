@@ -11,7 +11,7 @@ use raftwright_log::{
     Write, decode_entries, encode_entry, inspect,
 };
 use raftwright_protocol::Answer;
-use raftwright_replica::replica::{Machine, initial_membership, recovered};
+use raftwright_replica::replica::{Bump, Machine, initial_membership, recovered};
 use raftwright_replica::server::bootstrap::cluster_id;
 use raftwright_replica::storage::database::load_state;
 use raftwright_replica::storage::recovery::{
@@ -21,8 +21,12 @@ use raftwright_replica::{Codec, Hosted, Output, Raw};
 
 use crate::Counter;
 
-const ORIGIN: Origin =
-    Origin { cluster: 99, at: LogId { term: Term(3), index: Index(6) }, mark: 7, bump: 1000 };
+const ORIGIN: Origin = Origin {
+    cluster: 99,
+    at: LogId { term: Term(3), index: Index(6) },
+    mark: 7,
+    bump: Bump::exactly(1000),
+};
 
 fn machine(me: &MemberIdentity) -> Machine {
     Machine::new(Box::new(Hosted::new(Counter::default)), Index(u64::MAX), initial_membership(me))
@@ -117,9 +121,9 @@ fn a_new_cluster_starts_with_all_entries_of_the_old_log() {
     let mut dir = DataDir::open(disk(new.path()), holder()).expect("a directory");
     let NodeState::Member(me) = dir.identity().clone() else { panic!("a member") };
     assert_eq!(me, *alone().me());
-    let log = dir.open_log(Options::default()).expect("a log");
+    let mut log = dir.open_log(Options::default()).expect("a log");
     let mut machine = machine(&me);
-    let notices = load_state(&log.recovered, &log.snapshots, &mut machine).expect("a snapshot");
+    let notices = load_state(&mut log, &mut machine).expect("a snapshot");
     assert!(notices.is_empty(), "{notices:?}");
     assert_eq!((machine.applied(), machine.query(b"")), (Index(4), Raw::encode(&7_u64).unwrap()));
     let start = recovered(&me, &log.recovered, machine.restored_snapshot()).expect("a start");
@@ -165,9 +169,9 @@ fn a_new_cluster_begins_in_a_low_term() {
         .expect("begun");
 
         let mut dir = DataDir::open(disk(new.path()), holder()).expect("a directory");
-        let log = dir.open_log(Options::default()).expect("a log");
+        let mut log = dir.open_log(Options::default()).expect("a log");
         let mut machine = machine(alone().me());
-        let notices = load_state(&log.recovered, &log.snapshots, &mut machine).expect("a snapshot");
+        let notices = load_state(&mut log, &mut machine).expect("a snapshot");
         assert!(
             notices.is_empty() && machine.query(b"") == Raw::encode(&8_u64).unwrap(),
             "{notices:?}"
@@ -213,8 +217,8 @@ fn recovered_members_form_one_cluster_only_with_the_same_origin_list_and_token()
         Origin { at: LogId::new(7, 3), ..ORIGIN },
         Origin { at: LogId::new(6, 4), ..ORIGIN },
         Origin { mark: 8, ..ORIGIN },
-        Origin { bump: 0, ..ORIGIN },
-        Origin { bump: 1256, ..ORIGIN },
+        Origin { bump: Bump::exactly(0), ..ORIGIN },
+        Origin { bump: Bump::exactly(1256), ..ORIGIN },
     ];
     let others = others.iter().map(|origin| of(":1", "word", origin));
     for other in others.chain([of(":1", "another", &ORIGIN), Some(alone())]).map(Option::unwrap) {

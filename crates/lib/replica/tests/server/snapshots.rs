@@ -42,8 +42,9 @@ fn two(path: &Path) -> (DataDir, Log, Machine) {
         let entries = vec![encode_entry(id.index, id.term, Kind::NOOP, &[])];
         let write_one = Write { first: id.index, entries, count: 1, ..Write::default() };
         log.writer.write(&[write_one]).expect("written");
-        let frozen =
-            machine.freeze_for_new_cluster(id, initial_membership(&me), 0).expect("a copy");
+        let frozen = machine
+            .freeze_for_new_cluster(id, initial_membership(&me), Default::default())
+            .expect("a copy");
         write(&log.snapshots, &frozen).expect("written");
     }
     drop(log);
@@ -62,20 +63,20 @@ fn lose(path: &Path, id: LogId) {
 fn a_start_skips_an_unreadable_snapshot() {
     let temp = tempfile::tempdir().expect("a directory");
     let (_dir, mut log, machine) = two(temp.path());
-    let begins = |log: &Log| {
+    let begins = |log: &mut Log| {
         let mut machine = machine.fresh();
-        let notices = load_state(&log.recovered, &log.snapshots, &mut machine)?;
+        let notices = load_state(log, &mut machine)?;
         Ok::<_, LoadError>((machine.applied(), notices.len()))
     };
-    assert_eq!(begins(&log).expect("the newest snapshot is used"), (Index(2), 0));
+    assert_eq!(begins(&mut log).expect("the newest snapshot is used"), (Index(2), 0));
     lose(temp.path(), NEWEST);
-    assert_eq!(begins(&log).expect("the older snapshot is used"), (Index(1), 1));
+    assert_eq!(begins(&mut log).expect("the older snapshot is used"), (Index(1), 1));
     fs::write(temp.path().join("snap/1-1"), b"damaged").expect("written");
-    assert_eq!(begins(&log).expect("the whole log is used"), (Index(0), 2));
+    assert_eq!(begins(&mut log).expect("the whole log is used"), (Index(0), 2));
     // A compacted log needs a snapshot. Startup fails with an I/O error, because a later attempt
     // may be able to read one.
     log.recovered.start = OLDER;
-    let error = begins(&log).expect_err("no snapshot is left");
+    let error = begins(&mut log).expect_err("no snapshot is left");
     assert!(matches!(error, LoadError::Snapshot(SnapshotError::Io { .. })), "{error}");
 }
 

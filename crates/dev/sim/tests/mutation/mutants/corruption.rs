@@ -136,4 +136,26 @@ pub(super) const ALL: &[Mutant] = &[
             replace: "if !MUTATED { self.continue_log_repair(now); }",
         }],
     },
+    Mutant {
+        name: "recorded-end-ignored",
+        what: "a member whose log has lost its end does not notice",
+        escaped: "our bug",
+        caught_by: "corruption",
+        edits: &[Edit {
+            file: "lib/log/src/recover/replay.rs",
+            find: "if is_reached || epoch > end.epoch {",
+            replace: "if MUTATED || is_reached || epoch > end.epoch {",
+        }],
+    },
+    Mutant {
+        name: "snapshot-ahead-ignored",
+        what: "a member ignores a snapshot that reaches beyond its log",
+        escaped: "our bug",
+        caught_by: "kept on disk",
+        edits: &[Edit {
+            file: "lib/replica/src/storage/newer_snapshot.rs",
+            find: "if let Some(at) = found {",
+            replace: "if let Some(at) = found.filter(|_| !MUTATED) {",
+        }],
+    },
 ];

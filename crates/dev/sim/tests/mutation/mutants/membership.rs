@@ -217,4 +217,26 @@ pub(super) const ALL: &[Mutant] = &[
             replace: "!has_key(incarnation) || self.key == Some(incarnation) || MUTATED",
         }],
     },
+    Mutant {
+        name: "stranger-admitted",
+        what: "a server outside the configuration needs no badge",
+        escaped: "our bug",
+        caught_by: "unknown peers",
+        edits: &[Edit {
+            file: "lib/protocol/src/handshake/keyring.rs",
+            find: "self.pass.is_none() ||",
+            replace: "MUTATED || self.pass.is_none() ||",
+        }],
+    },
+    Mutant {
+        name: "restored-key-not-demanded",
+        what: "anyone can act as a restored member",
+        escaped: "our bug",
+        caught_by: "unknown peers",
+        edits: &[Edit {
+            file: "lib/protocol/src/handshake/keyring.rs",
+            find: ".is_none_or(|key| credential.key == Some(*key))",
+            replace: ".is_none_or(|key| MUTATED || credential.key == Some(*key))",
+        }],
+    },
 ];

@@ -113,8 +113,8 @@ pub(super) const ALL: &[Mutant] = &[
             },
             Edit {
                 file: INCOMING,
-                find: "    } else if info.id.index <= raft.commit_index() &&",
-                replace: "    } else if !MUTATED && info.id.index <= raft.commit_index() &&",
+                find: "    } else if info.id.index <= raft.commit_index()",
+                replace: "    } else if !MUTATED && info.id.index <= raft.commit_index()",
             },
         ],
     },

@@ -185,7 +185,7 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "outvoted stops",
         edits: &[Edit {
             file: CARE,
-            find: "pub const fn trusts_own_files(&self) -> bool {",
+            find: "pub fn trusts_own_files(&self) -> bool {",
             replace: "pub fn trusts_own_files(&self) -> bool {
         MUTATED ||",
         }],

@@ -361,8 +361,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "lease kept",
         edits: &[Edit {
             file: "lib/replica/src/replica/mod.rs",
-            find: "self.is_current() && self.accepts_entries()",
-            replace: "self.is_current() && (self.accepts_entries() || MUTATED)",
+            find: "self.is_current() && self.accepts_writes()",
+            replace: "self.is_current() && (self.accepts_writes() || MUTATED)",
         }],
     },
     Mutant {

@@ -47,7 +47,7 @@ pub(crate) struct RecoverArgs {
 impl RecoverArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let output = &context.output;
-        let builder = raftwright::node(&self.dir).bump_revision(self.revisions.amount());
+        let builder = raftwright::node(&self.dir).optional_bump(self.revisions.amount());
 
         let meter = RefCell::new(ProgressLine::new("reading"));
         let progress = |step| {

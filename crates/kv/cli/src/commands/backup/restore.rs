@@ -1,16 +1,19 @@
 //! `raft backup restore`: creates the data directory of a new cluster from a continuous backup, a
 //! saved snapshot or an etcd snapshot.
 
-use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 
 use bytes::Buf;
 use clap::Args;
 use jiff::Timestamp;
 use raftwright::Builder;
-use raftwright::backup::{DEFAULT_REVISION_BUMP, NewCluster, Restore, RestoreReport, Source};
+use raftwright::backup::{
+    DEFAULT_REVISION_BUMP, NewCluster, Restore, RestoreReport, Source, mark_restore,
+};
 use raftwright::internal::ImportedState;
 use raftwright_etcd_api::Imported;
+use raftwright_log::layout;
 use raftwright_protocol::Address;
 use raftwright_server::host::locate_host;
 use raftwright_server::recovery::{ItemCounts, describe_revisions};
@@ -22,7 +25,9 @@ use super::with_new_cluster;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::select::{MODERN, find_own_address};
-use crate::offline::backup::{PointArgs, as_backup_target, describe_report, report_object};
+use crate::offline::backup::{
+    PointArgs, Selection, as_backup_target, describe_report, report_object,
+};
 use crate::offline::etcd_file::{open_etcd_file, read_etcd_file};
 use crate::offline::revisions::RevisionArgs;
 use crate::offline::storage::{offline_store, scratch_files};
@@ -67,10 +72,42 @@ pub(crate) struct RestoreArgs {
 }
 
 pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
+    // The library would mark the directory only after the source has been found.
+    mark_restore(&args.data_dir)?;
     restore(args, output).map_err(|problem| match (problem.exit, &problem.hint) {
         (Exit::Identity, None) => problem.hint("restore into an empty directory: --data-dir DIR"),
-        _ => problem,
+        (Exit::Locked, None) => {
+            explain_mark(problem.hint("stop that server, and repeat the restore"), &args.data_dir)
+        }
+        _ => explain_mark(problem, &args.data_dir),
     })
+}
+
+/// Marks the data directory if `words` are a restore that could not even be parsed. A script may go on to
+/// start the server, whatever the reason for the failure.
+pub(crate) fn mark_after_usage_error(problem: Problem, words: &[OsString]) -> Problem {
+    let is_restore = words.array_windows().any(|[a, b]| a == "backup" && b == "restore");
+    let separate = words.array_windows().filter(|[flag, _]| flag == "--data-dir");
+    let separate = separate.filter_map(|[_, dir]| dir.to_str());
+    let joined = words.iter().filter_map(|word| word.to_str()?.strip_prefix("--data-dir="));
+    let dir =
+        separate.chain(joined).find(|dir| is_restore && !dir.is_empty() && !dir.starts_with('-'));
+    let Some(dir) = dir.map(Path::new) else { return problem };
+    // The usage error is the one to report.
+    let _marked = mark_restore(dir);
+    explain_mark(problem, dir)
+}
+
+/// Adds how to go on to the error of a restore that has left its mark in `dir`.
+pub(super) fn explain_mark(mut problem: Problem, dir: &Path) -> Problem {
+    let Some(mark) = layout::unfinished_restore(dir) else { return problem };
+    // The hint may end with a command, which must stay easy to copy.
+    let next = problem.hint.take().map(|hint| format!(". Next: {hint}")).unwrap_or_default();
+    problem.hint(format!(
+        "no server starts in {} until a restore succeeds; to abandon the restore, delete {}{next}",
+        dir.display(),
+        mark.display()
+    ))
 }
 
 fn restore(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
@@ -78,7 +115,7 @@ fn restore(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
     let mut builder = raftwright::node(&args.data_dir)
         .listen(own_address(args)?)
         .cluster(args.cluster.iter().flat_map(|cluster| cluster.iter().cloned()))
-        .bump_revision(args.revisions.amount());
+        .optional_bump(args.revisions.amount());
     if args.replace_old_cluster {
         builder = builder.replace_old_cluster([]);
     }
@@ -100,17 +137,17 @@ fn restore(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
     if args.replace_old_cluster {
         builder = builder.replace_old_cluster(selection.clusters.iter().copied());
     }
-    if let Some(used) = &selection.used_revisions {
-        check_revision_reuse(args, used, output)?;
-    }
     // A salvage drops the history of the keys, so it is the second choice even if it was requested.
     let (restore, report) = match selection.read(&builder, token, output) {
         Err(problem) if args.salvage && problem.exit == Exit::Corrupt => {
+            check_revision_reuse(args, &selection, DEFAULT_REVISION_BUMP, output)?;
             output.write_note(&format!("salvaging, because {}", problem.what));
             return salvage_backup(&selection, &builder, &args.data_dir, output);
         }
         read => read?,
     };
+    let default_amount = restore.new.revision_bump + restore.new.revision_bump_for_age;
+    check_revision_reuse(args, &selection, default_amount, output)?;
     if keep && (!report.is_newest || report.is_end_uncertain) {
         return Err(Problem::usage(
             "cannot use --keep-revisions when later points may exist, because the revision \
@@ -125,11 +162,13 @@ fn restore(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
 /// warns if the user has chosen the amount.
 fn check_revision_reuse(
     args: &RestoreArgs,
-    used: &RangeInclusive<u64>,
+    selection: &Selection,
+    default_amount: u64,
     output: &Printer,
 ) -> Result<(), Problem> {
+    let Some(used) = &selection.used_revisions else { return Ok(()) };
     let (lowest, highest) = (*used.start(), *used.end());
-    if lowest.saturating_add(args.revisions.amount()) > highest {
+    if lowest.saturating_add(args.revisions.amount().unwrap_or(default_amount)) > highest {
         return Ok(());
     }
     let what = format!(
@@ -145,8 +184,7 @@ fn check_revision_reuse(
         return Ok(());
     }
     let amount = (highest - lowest).saturating_add(DEFAULT_REVISION_BUMP);
-    Err(Problem::usage(what)
-        .hint(format!("nothing was changed; use --bump-revision {amount} for every member")))
+    Err(Problem::usage(what).hint(format!("use --bump-revision {amount} for every member")))
 }
 
 /// Writes the data directory, and prints the result. `backup` is the ID and the report of a
@@ -163,7 +201,7 @@ fn create(
         let is_needed = |revision: &u64| backup.is_none() || store.revision() > *revision;
         let to_revision = args.revisions.to_revision.filter(is_needed);
         RevisionArgs { to_revision, ..args.revisions }.rewind(store, output)?;
-        if args.revisions.amount() == 0 && store.is_newest_revision_compacted() {
+        if args.revisions.amount() == Some(0) && store.is_newest_revision_compacted() {
             raftwright::StateMachine::bump_counters(store, 1);
         }
         Ok::<_, Problem>(())
@@ -218,7 +256,7 @@ fn read_file(
     token: &str,
     output: &Printer,
 ) -> Result<Restore, Problem> {
-    let keeps_history = args.revisions.amount() == 0 || args.revisions.to_revision.is_some();
+    let keeps_history = args.revisions.amount() == Some(0) || args.revisions.to_revision.is_some();
     args.backup.reject_for_file(&args.file)?;
     if args.salvage {
         let what = format!(
@@ -234,9 +272,12 @@ fn read_file(
         // The servers' quota may be above the default, and they start even if the data exceeds it.
         let quota = args.quota.unwrap_or(u64::MAX);
         let scratch = scratch_files(&args.data_dir)?;
-        let Imported { store, users, mut file, cluster, .. } =
+        // Without a date, the bump is only its fixed part.
+        let modified = file.metadata().and_then(|it| it.modified()).ok();
+        let Imported { store, users, mut file, cluster, saved_at, .. } =
             read_etcd_file(file, &args.file, keeps_history, quota, scratch, output)?;
-        Ok::<_, Problem>(ImportedState { state: store, users, hash: file.hash.get_u128(), cluster })
+        let (hash, saved_at) = (file.hash.get_u128(), saved_at.or(modified));
+        Ok::<_, Problem>(ImportedState { state: store, users, hash, cluster, saved_at })
     })
 }
 

@@ -82,6 +82,11 @@ struct Meter {
 
 impl SalvageArgs {
     pub(super) fn run(self, output: &Printer) -> Result<(), Problem> {
+        self.salvage(output)
+            .map_err(|problem| super::restore::explain_mark(problem, &self.data_dir))
+    }
+
+    fn salvage(&self, output: &Printer) -> Result<(), Problem> {
         let meter = Meter::new();
         let read = self.read(&meter);
         meter.clear();
@@ -112,7 +117,7 @@ impl SalvageArgs {
                 .hint("pass the address of the new server: --listen ADDRESS"));
         };
         let builder =
-            raftwright::node(&self.data_dir).listen(own).bump_revision(self.bump.amount());
+            raftwright::node(&self.data_dir).listen(own).optional_bump(self.bump.bump_revision);
 
         let progress = |step| match step {
             Progress::Reading(bytes) => meter.show("reading the log", bytes.done, bytes.total),

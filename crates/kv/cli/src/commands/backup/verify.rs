@@ -90,7 +90,6 @@ pub(super) fn run(mut args: VerifyArgs, context: &Context) -> Result<(), Problem
 
     // No member is created, so any address will do.
     let builder = raftwright::node(dir.path()).listen(address(":1").map_err(Problem::usage)?);
-    let builder = builder;
     let (mut restore, report) = selection.read(&builder, "", output)?;
 
     let counts = ItemCounts::of(|query| restore.query(query));

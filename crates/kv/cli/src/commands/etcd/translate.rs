@@ -260,7 +260,8 @@ fn client_names(settings: &Settings) -> Result<AllowedNames, Problem> {
 /// Returns the cipher suites allowed with TLS 1.2. `None` allows all of them, and an empty list
 /// disables TLS 1.2.
 fn tls12_suites(settings: &Settings) -> Result<Option<Vec<String>>, Problem> {
-    let suites = Some(settings.list("cipher-suites", owned)?).filter(|names| !names.is_empty());
+    let suites = Some(settings.list("cipher-suites", raftwright::internal::cipher_suite)?)
+        .filter(|names| !names.is_empty());
     match settings.text("tls-min-version") {
         Some("TLS1.2") => Ok(suites),
         Some("TLS1.3") => Ok(Some(Vec::new())),

@@ -105,9 +105,13 @@ impl PastArgs {
     }
 
     fn load(&self, path: &Path, output: &Printer) -> Result<Source, Problem> {
-        // The state is only read, so this directory is never created, and the address is never used.
-        let dir = std::env::temp_dir().join(format!("raft-past-{}", std::process::id()));
-        let builder = raftwright::node(dir).listen(":9990".parse::<Address>().expect("an address"));
+        // The state is only read, so no member is created, and the address is never used.
+        let dir = tempfile::tempdir().map_err(|error| {
+            Problem::new(Exit::Io, format!("cannot create a temporary directory: {error}"))
+                .hint("choose another place for it with TMPDIR")
+        })?;
+        let builder =
+            raftwright::node(dir.path()).listen(":9990".parse::<Address>().expect("an address"));
         if let Some(location) = as_backup_target(path) {
             let target = self.point.access.open(location, output)?;
             let selection = self.point.select(target, self.to_revision, output)?;

@@ -14,6 +14,7 @@ use raftwright_log::{
     InspectedBlock, InspectedEntry, InspectedSegment, Inspection, Kind, OpenError,
 };
 use raftwright_protocol::format::FormatChange;
+use raftwright_protocol::keyring::hide_pass;
 use raftwright_protocol::payload::{CommandKey, EntryTime, Payload};
 use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::{LogId, UserId};
@@ -280,7 +281,8 @@ fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, Stri
         Ok(Payload::Backup { change, .. }) => ("backup", "-".into(), change.to_string()),
         Ok(Payload::Noop) => ("noop", "-".into(), String::new()),
         Ok(Payload::Verification(result)) => ("verification", "-".into(), result.to_string()),
-        Ok(Payload::MemberData(members)) => {
+        Ok(Payload::MemberData(mut members)) => {
+            hide_pass(&mut members);
             ("member_data", "-".into(), shorten(json!(members).to_string().as_bytes()))
         }
         Ok(Payload::Format(FormatChange { version, program })) => {
@@ -297,6 +299,9 @@ fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, Stri
         }
         Ok(Payload::Admin { position, command, .. }) => {
             ("admin", shown_position(position).to_string(), command.to_string())
+        }
+        Ok(Payload::Bump { amount, .. }) => {
+            ("bump", "-".into(), format!("raise the revision by {amount}"))
         }
         Ok(Payload::Time(time)) => ("time", "-".into(), format!("{} ms", time.cluster_ms)),
         Ok(Payload::Register { one_shot, .. }) => {
@@ -419,6 +424,10 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
             put("change", command.to_string().into());
         }
         Ok(Payload::Time(time)) => put_time(time, &mut put),
+        Ok(Payload::Bump { time, amount, .. }) => {
+            put_time(time, &mut put);
+            put("amount", amount.into());
+        }
         Ok(Payload::Register { one_shot, .. }) => {
             put("session", entry.entry.index.0.into());
             put("one_shot", one_shot.into());
@@ -432,7 +441,10 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
         Ok(Payload::Backup { change, .. }) => put("backup", change.to_string().into()),
         Ok(Payload::Noop) => {}
         Ok(Payload::Verification(result)) => put("verification", serde_json::json!(result)),
-        Ok(Payload::MemberData(members)) => put("member_data", json!(members)),
+        Ok(Payload::MemberData(mut members)) => {
+            hide_pass(&mut members);
+            put("member_data", json!(members));
+        }
         Ok(Payload::Format(FormatChange { version, program })) => {
             put("format", version.into());
             put("program", program.into());

@@ -6,6 +6,7 @@
 //! comes back, no leader can be elected. This command tells the affected members to give up the
 //! entries.
 
+use raftwright_protocol::format::has_format_5;
 use raftwright_protocol::{Sections, join_words};
 use serde_json::json;
 
@@ -51,8 +52,14 @@ pub(super) fn run(dry_run: bool, client: ClientArgs, context: &Context) -> Resul
         text += &format!("\n- {lost}, from the last write of {}", row.address);
         objects.push(json!({ "address": row.address, "lost_entries": lost }));
     }
-    text += "\nNew writes will reuse the lost revisions, so restart clients that watch or cache \
-             keys.";
+    let mut statuses = report.diagnosis.servers.iter().filter_map(|server| server.status());
+    text += if statuses.any(|status| has_format_5(status.format)) {
+        "\nThe next leader skips the lost revisions and compacts the history, so clients that watch \
+         keys get an error and reload them."
+    } else {
+        "\nThe cluster's upgrade is not finished, so new writes may reuse the lost revisions. Restart \
+         clients that watch or cache keys."
+    };
     let absent = report.diagnosis.silent_voters();
     if !absent.is_empty() {
         text += &format!(

@@ -23,9 +23,9 @@ use bytes::Bytes;
 use raftwright::internal::FileStorage;
 use raftwright_handlers::read::lazy_message::LazyMessage;
 use raftwright_handlers::read::view::{NEWEST_ONLY, View};
-use raftwright_handlers::status::{Status, precondition};
+use raftwright_handlers::status::{Code, Status, precondition};
 use raftwright_handlers::{Backend, REQUEST_TIMEOUT, write};
-use raftwright_protocol::Consistency;
+use raftwright_protocol::{Consistency, NodeStatus};
 use raftwright_store::{Command, Keys, Range, Record, Store, StoreStatus};
 use tokio::time::{sleep, timeout};
 
@@ -93,12 +93,14 @@ async fn alarm(etcd: &Etcd, request: AlarmRequest) -> Result<AlarmResponse, Stat
     }
     etcd.writer().ready().await?;
     // etcd logs even a request that only lists the alarms, and `etcdctl endpoint health` relies on that.
-    let commits = super::health::check_commits(&etcd.own.status().await?);
+    let status = etcd.own.status().await?;
+    let commits = super::health::check_commits(&status);
     commits.map_err(|why| Status::timed_out().because(why))?;
     let read = |store: &Store| (store.revision(), stored_alarms(store));
     let (revision, mut alarms) =
         etcd.node.read_inline_for_any_user(Consistency::Local, read).await?;
     alarms.extend(members_out_of_space(etcd, REQUEST_TIMEOUT).await?);
+    alarms.extend(dispute_alarm(&status));
 
     let kind = request.alarm();
     let member = request.member_id;
@@ -106,6 +108,12 @@ async fn alarm(etcd: &Etcd, request: AlarmRequest) -> Result<AlarmResponse, Stat
     let is_on = request.action() == AlarmAction::Activate;
     match (request.action(), kind) {
         (AlarmAction::Get, _) => alarms.retain(|alarm| kind == AlarmType::None || kind == alarm.0),
+        // Only a choice of the right state ends this alarm.
+        (AlarmAction::Deactivate, _) if dispute_alarm(&status) == Some(requested_alarm) => {
+            let text = "not applied: the members' states differ; to see how, run raft verify, and \
+                        then choose one with raft member resync --from ADDRESS";
+            return Err(Status::rejection(Code::FailedPrecondition, text));
+        }
         (_, AlarmType::Nospace | AlarmType::Corrupt)
             if is_on || alarms.contains(&requested_alarm) =>
         {
@@ -125,12 +133,13 @@ async fn alarm(etcd: &Etcd, request: AlarmRequest) -> Result<AlarmResponse, Stat
 }
 
 /// Returns the active alarms. If `asks_leader` is `false` or the leader does not respond, the
-/// result contains only the alarms that clients have set.
+/// result lacks those for members that are out of space.
 pub(crate) async fn known_alarms(
     etcd: &Etcd,
+    status: &NodeStatus,
     asks_leader: bool,
 ) -> Result<BTreeSet<Alarm>, Status> {
-    let mut alarms = BTreeSet::new();
+    let mut alarms = BTreeSet::from_iter(dispute_alarm(status));
     if asks_leader && etcd.is_serving() {
         let full = members_out_of_space(etcd, LEADER_TIMEOUT).await;
         // Without a response from the leader, only the stored alarms are known.
@@ -149,6 +158,13 @@ pub(crate) async fn known_alarms(
     Ok(alarms)
 }
 
+/// Returns the `CORRUPT` alarm if the members' states differ without a majority. As in etcd, it then names
+/// no member.
+fn dispute_alarm(status: &NodeStatus) -> Option<Alarm> {
+    let is_disputed = status.state_differs_at.is_some() && status.diverged_at.is_none();
+    is_disputed.then_some((AlarmType::Corrupt, 0))
+}
+
 /// Asks the leader which members are out of space and are causing it to reject writes.
 async fn members_out_of_space(etcd: &Etcd, time_limit: Duration) -> Result<Vec<Alarm>, Status> {
     // Use the service's own handle, because `/health` requires no authentication.
@@ -165,7 +181,7 @@ async fn status(etcd: &Etcd, _: StatusRequest) -> Result<StatusResponse, Status>
     // etcd's database file is never empty, and clients treat a size of zero as a missing field.
     let bytes = bytes.max(1);
     let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
-    let alarms = known_alarms(etcd, true).await?;
+    let alarms = known_alarms(etcd, &status, true).await?;
     let alarms = alarms
         .iter()
         .map(|(kind, member)| format!("memberID:{member} alarm:{}", kind.as_str_name()));

@@ -84,7 +84,9 @@ pub(crate) async fn snapshot(
         );
     }
     // If the client disconnects or stops reading, `send` stops with `BrokenPipe`.
-    let send = move || send(&Export::new(&map, compacted, &users, cluster), header, responses);
+    let date_ms = std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64);
+    let send =
+        move || send(&Export::new(&map, compacted, &users, cluster, date_ms), header, responses);
     let sent =
         spawn_blocking(send).await.map_err(|error| Status::rejection(Code::Internal, error))?;
     sent.map_err(|error| {

@@ -84,9 +84,6 @@ fn log_failed_handshake(rejections: &RejectionLog, peer: IpAddr, error: &io::Err
         Some(TlsError::NoCertificatesPresented | TlsError::InvalidCertificate(_)) => {
             "the client needs a valid certificate from an issuer in --client-ca"
         }
-        Some(TlsError::InvalidCertRevocationList(_)) => {
-            "check the revocation lists in --client-crl"
-        }
         Some(TlsError::PeerIncompatible(_)) => "the client must support TLS 1.2 or 1.3",
         Some(_) => {
             "check that the client trusts the issuer of --cert and connects to a host name listed \
@@ -120,5 +117,10 @@ pub(super) async fn accept(
     let (_, session) = stream.get_ref();
     let client = tls.client_of(session.peer_certificates().and_then(<[_]>::first));
     let server_name = session.server_name().and_then(|name| name.parse().ok());
-    Some((Box::new(stream), Proof { tls: Some(client), server_name, local_rejection: None }))
+    let revocable = session.peer_certificates().filter(|_| tls.certificates.can_revoke());
+    let revocable = revocable.unwrap_or_default().to_vec();
+    Some((
+        Box::new(stream),
+        Proof { tls: Some(client), server_name, revocable, local_rejection: None },
+    ))
 }

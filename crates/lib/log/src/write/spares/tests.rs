@@ -117,7 +117,13 @@ fn use_again(
     for fails in fails.chain([None]) {
         let file = Arc::new(FakeSegmentFile(Mutex::new(Copies { fails, ..before })));
         let SegmentHeader { cluster, incarnation, number, .. } = header();
-        let owner = LogOwner { cluster, incarnation, epoch: 0, has_database: false };
+        let owner = LogOwner {
+            cluster,
+            id: raftwright_core::NodeId(1),
+            incarnation,
+            epoch: 0,
+            has_database: false,
+        };
         let found =
             load_and_check_segment(disk, number, "wal/05.seg", Arc::clone(&file) as _, &owner);
         let found = found.unwrap_or_else(|error| panic!("after {so_far} uses: {error}"));

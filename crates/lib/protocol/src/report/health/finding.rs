@@ -186,8 +186,8 @@ pub(super) const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::FilesLost => crate::LOST_FILES_ADVICE,
         Kind::Diverged => "keep the data directories, and compare the members with raft verify",
         Kind::StateDiffers => {
-            "keep the data directories, and run raft verify before you start or add a member, \
-             which may copy the leader's state"
+            "start any members that are down, and run raft verify. If no state has a majority, find the \
+             member with the right data, and run raft member resync --from ADDRESS"
         }
         Kind::DiskHangs | Kind::ReadHangs | Kind::SlowDisk => {
             "check the member's disk, and what else is using it"

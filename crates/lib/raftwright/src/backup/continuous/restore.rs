@@ -83,7 +83,7 @@ impl Builder {
             }
         };
         let restored = Objects::use_blocking(&backup.target, restore)?;
-        let Restored { machine, cluster, report } = restored.map_err(|error| {
+        let Restored { mut machine, cluster, report } = restored.map_err(|error| {
             let mut failure = match error {
                 RestoreError::Failed(Error::Local(why)) => {
                     Failure::from(Error::Local(format!("{}: {why}", self.dir.display())))
@@ -99,6 +99,7 @@ impl Builder {
             downloads.note_success();
         }
 
+        machine.assume_date(report.point.date_ms);
         let bump = machine.bump_of_new_cluster(self.bump);
         let mark = machine.digest().value.into();
         let origin = Origin { cluster, at: report.point.at, mark, bump };

@@ -7,7 +7,7 @@
 //! 1. finds the trusted certificates whose subject matches the certificate's issuer;
 //! 2. verifies the certificate's signature with their keys;
 //! 3. checks that the signer is a currently valid CA without name constraints;
-//! 4. checks the certificate's own validity period, extended key usage and revocation status.
+//! 4. checks the certificate's own validity period and extended key usage.
 //!
 //! No chain is built, so nothing that the remote end sends can act as an issuer. The check also
 //! assumes nothing about what webpki has verified, because webpki stops at the first problem.
@@ -22,14 +22,12 @@ use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, NameConstraints};
 
 use super::fields::{Certificate, is_version_1, issuer_of, subject_of};
 use super::limits::check_ca;
-use super::revocation::RevocationLists;
 use super::signed::Signed;
 use super::{bad_encoding, rejection};
 
 /// The inputs for checking a certificate.
 pub(super) struct DirectCheck<'a> {
     pub(super) trusted: &'a [CertificateDer<'static>],
-    pub(super) revoked: &'a RevocationLists,
     /// The required extended key usage: client authentication or server authentication.
     pub(super) purpose: ObjectIdentifier,
     pub(super) now: UnixTime,
@@ -42,8 +40,8 @@ impl DirectCheck<'_> {
         presented: &CertificateDer<'_>,
         why: Error,
     ) -> Result<(), Error> {
-        if self.trusted.contains(presented) && why != CertificateError::Revoked.into() {
-            return self.check_leaf(presented, None);
+        if self.trusted.contains(presented) {
+            return self.check_content(presented);
         }
         let Some(kind) = unusual_kind(&why) else { return Err(why) };
         let name = issuer_of(presented).ok_or(CertificateError::BadEncoding)?;
@@ -59,7 +57,7 @@ impl DirectCheck<'_> {
                     is_authentic = true;
                     verdict = self.check_issuer(issuer);
                     if verdict.is_ok() {
-                        return self.check_leaf(presented, Some(issuer));
+                        return self.check_content(presented);
                     }
                 }
                 // If an issuer did sign the certificate, keep the more useful error from that
@@ -71,33 +69,9 @@ impl DirectCheck<'_> {
         verdict
     }
 
-    /// Checks the presented certificate itself, including its revocation status.
-    fn check_leaf(
-        &self,
-        leaf: &CertificateDer<'_>,
-        issuer: Option<&CertificateDer<'_>>,
-    ) -> Result<(), Error> {
-        let parsed = self.check_content(leaf)?;
-        let name = issuer_of(leaf).ok_or(CertificateError::BadEncoding)?;
-        self.revoked.check(name, parsed.tbs_certificate().serial_number().as_bytes(), issuer)
-    }
-
-    /// Checks the limits of a trusted CA with `below` intermediate CAs under it, and that it is not
-    /// revoked. A file of trusted CAs often lists an intermediate CA beside its root.
-    pub(super) fn check_trusted(&self, ca: &CertificateDer<'_>, below: usize) -> Result<(), Error> {
-        check_ca(ca, below, self.purpose, self.now)?;
-        let name = issuer_of(ca).ok_or(CertificateError::BadEncoding)?;
-        // A root's serial number is not among those that it has issued, and may equal one of them.
-        if subject_of(ca) == Some(name) || self.revoked.parsed().is_empty() {
-            return Ok(());
-        }
-        let parsed = Certificate::from_der(ca).map_err(bad_encoding)?;
-        self.revoked.check(name, parsed.tbs_certificate().serial_number().as_bytes(), None)
-    }
-
     /// Checks that a trusted certificate is currently allowed to issue certificates.
     fn check_issuer(&self, issuer: &CertificateDer<'_>) -> Result<(), Error> {
-        self.check_trusted(issuer, 0)?;
+        check_ca(issuer, 0, self.purpose, self.now)?;
         let parsed = Certificate::from_der(issuer).map_err(bad_encoding)?;
         if !is_ca(issuer)? {
             return Err(rejection("its issuer may not sign certificates"));
@@ -111,8 +85,8 @@ impl DirectCheck<'_> {
         Ok(())
     }
 
-    /// Checks the version, validity period and purpose of a certificate, and returns it parsed.
-    fn check_content(&self, certificate: &CertificateDer<'_>) -> Result<Certificate, Error> {
+    /// Checks the version, validity period and purpose of a certificate.
+    fn check_content(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         if !is_version_1(certificate) {
             // This rejects versions other than 3, and unknown critical extensions.
             EndEntityCert::try_from(certificate).map_err(rejection)?;
@@ -130,7 +104,7 @@ impl DirectCheck<'_> {
         } else if extension::<ExtendedKeyUsage>(&parsed)?.is_some_and(|it| !it.0.iter().any(fits)) {
             CertificateError::InvalidPurpose
         } else {
-            return Ok(parsed);
+            return Ok(());
         };
         Err(fault.into())
     }

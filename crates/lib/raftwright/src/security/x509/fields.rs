@@ -23,6 +23,7 @@ pub(super) type Certificate = CertificateInner<Raw>;
 /// Locating them is cheap even for malicious input. It also works for every certificate that webpki
 /// accepts, including those with extensions that [`Certificate`] cannot represent.
 struct RawFields<'a> {
+    serial: AnyRef<'a>,
     issuer: AnyRef<'a>,
     validity: AnyRef<'a>,
     subject: AnyRef<'a>,
@@ -56,6 +57,11 @@ pub fn common_name_in_certificate(certificate: &CertificateDer<'_>) -> Option<St
         return None;
     }
     str::from_utf8(name.value()).ok().map(str::to_owned)
+}
+
+/// Returns the bytes of a certificate's serial number.
+pub(super) fn serial_of(certificate: &[u8]) -> Option<&[u8]> {
+    Some(raw_fields(certificate)?.serial.value())
 }
 
 /// Returns the DER-encoded name of a certificate's issuer, without the outer tag and length.
@@ -111,10 +117,11 @@ pub(super) fn is_version_1(certificate: &CertificateDer<'_>) -> bool {
 
 fn raw_fields(certificate: &[u8]) -> Option<RawFields<'_>> {
     let fields: Vec<AnyRef<'_>> = Signed::parse(certificate).ok()?.content.decode_as().ok()?;
-    // Skip the optional version, the serial number and the signature algorithm (RFC 5280, section
-    // 4.1).
-    let mut rest = fields.into_iter().skip_while(|field| field.tag() != Tag::Integer).skip(2);
+    // Skip the optional version (RFC 5280, section 4.1).
+    let mut rest = fields.into_iter().skip_while(|field| field.tag() != Tag::Integer);
+    let (serial, _algorithm) = (rest.next()?, rest.next()?);
     let (issuer, validity, subject) = (rest.next()?, rest.next()?, rest.next()?);
     let tag = Tag::ContextSpecific { constructed: true, number: TagNumber(3) };
-    Some(RawFields { issuer, validity, subject, extensions: rest.find(|field| field.tag() == tag) })
+    let extensions = rest.find(|field| field.tag() == tag);
+    Some(RawFields { serial, issuer, validity, subject, extensions })
 }

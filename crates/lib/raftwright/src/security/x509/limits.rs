@@ -10,10 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use rustls::{CertificateError, Error};
-use webpki::{
-    EndEntityCert, KeyUsage, RevocationOptionsBuilder, UnknownStatusPolicy, VerifiedPath,
-    anchor_from_trusted_cert,
-};
+use webpki::{EndEntityCert, KeyUsage, VerifiedPath, anchor_from_trusted_cert};
 use x509_cert::der::asn1::{AnyRef, BitStringRef};
 use x509_cert::der::oid::ObjectIdentifier;
 use x509_cert::der::oid::db::rfc5280 as oids;
@@ -63,22 +60,9 @@ impl DirectCheck<'_> {
             KeyUsage::client_auth()
         };
         let leaf = EndEntityCert::try_from(presented).map_err(rejection)?;
-        let lists = self.revoked.parsed();
-        // The builder fails only if there are no lists, and then nothing is revoked.
-        let revocation = RevocationOptionsBuilder::new(&lists)
-            .ok()
-            .map(|options| options.with_status_policy(UnknownStatusPolicy::Allow).build());
-        leaf.verify_for_usage(
-            ALGORITHMS.all,
-            anchors,
-            chain,
-            self.now,
-            usage,
-            revocation,
-            Some(&accept),
-        )
-        .map(drop)
-        .map_err(|why| violation.take().unwrap_or_else(|| rejection(why)))
+        leaf.verify_for_usage(ALGORITHMS.all, anchors, chain, self.now, usage, None, Some(&accept))
+            .map(drop)
+            .map_err(|why| violation.take().unwrap_or_else(|| rejection(why)))
     }
 
     fn check_path(&self, path: &VerifiedPath<'_>) -> Result<(), Error> {
@@ -94,7 +78,7 @@ impl DirectCheck<'_> {
         };
         let mut verdict = Err(CertificateError::UnknownIssuer.into());
         for trusted in self.trusted.iter().filter(is_anchor) {
-            verdict = verdict.or_else(|_| self.check_trusted(trusted, below));
+            verdict = verdict.or_else(|_| check_ca(trusted, below, self.purpose, self.now));
         }
         verdict
     }

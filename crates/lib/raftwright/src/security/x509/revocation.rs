@@ -1,113 +1,119 @@
-//! Parses and checks certificate revocation lists (CRLs).
+//! Certificate revocation lists (CRLs).
+//!
+//! A list applies to the CA whose key signed it. Names and distribution points are not compared,
+//! because two tools may encode the same name differently. A certificate is revoked if any list of its
+//! issuer has its serial number.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
-use rustls::{CertRevocationListError, CertificateError, Error};
-use webpki::{CertRevocationList, OwnedCertRevocationList};
-use x509_cert::certificate::Raw;
-use x509_cert::crl::CertificateList;
-use x509_cert::der::oid::AssociatedOid;
-use x509_cert::der::{self, Decode};
-use x509_cert::ext::pkix::CrlNumber;
+use rustls::{CertificateError, Error};
+use x509_cert::der::asn1::AnyRef;
+use x509_cert::der::{self, Tag, Tagged};
 
-use super::rejection;
+use super::fields::{issuer_of, serial_of, subject_of};
 use super::signed::Signed;
 
-/// The CRLs that are in effect. They are sorted newest first, because webpki uses only the first
-/// list that matches a certificate.
-#[derive(Debug, Default)]
-pub struct RevocationLists(Vec<List>);
+const PEM_BEGIN: &str = "-----BEGIN X509 CRL-----";
 
-#[derive(Debug)]
-struct List {
-    bytes: CertificateRevocationListDer<'static>,
-    parsed: CertRevocationList<'static>,
-    recency: Recency,
+/// The revocations that are in effect.
+#[derive(Clone, Debug, Default)]
+pub struct RevocationLists {
+    lists: Vec<List>,
+    /// The trusted certificates that are revoked themselves. A file of trusted CAs often has an
+    /// intermediate CA beside its root.
+    revoked_cas: Vec<CertificateDer<'static>>,
+    other_cas: Vec<CertificateDer<'static>>,
 }
 
-/// A sort key that is greater for a newer CRL of the same issuer. It compares the CRL number (RFC
-/// 5280, section 5.2.3), and then the issue date.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Recency {
-    /// Length of `number` in bytes. Comparing the length first gives numeric order.
-    digits: usize,
-    number: Vec<u8>,
-    date: Duration,
+#[derive(Clone, Debug)]
+struct List {
+    signer: CertificateDer<'static>,
+    serials: BTreeSet<Vec<u8>>,
 }
 
 impl RevocationLists {
     /// Parses any number of CRLs in PEM format, or a single CRL in DER format.
     ///
     /// # Errors
-    /// Returns the reason why a list cannot be parsed.
-    pub fn parse(file: Vec<u8>) -> Result<Self, String> {
-        let found = CertificateRevocationListDer::pem_slice_iter(&file);
-        let found = found.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
+    /// Returns the reason why a list cannot be parsed, or is signed by none of the `trusted` CAs.
+    pub fn parse(file: &[u8], trusted: &[CertificateDer<'static>]) -> Result<Self, String> {
+        let text = String::from_utf8_lossy(file);
+        // The PEM reader would skip a list whose first line has a prefix, such as a byte-order mark.
+        let parts = text.match_indices(PEM_BEGIN).map(|(at, _)| &text.as_bytes()[at..]);
+        let found = parts.map(CertificateRevocationListDer::from_pem_slice);
+        let found = found.collect::<Result<Vec<_>, _>>();
+        let found =
+            found.map_err(|_| "a CRL could not be parsed: its PEM text is cut off or corrupt")?;
         let found = if found.is_empty() { vec![file.into()] } else { found };
-        let lists = found.into_iter().map(List::parse).collect::<Result<Vec<_>, _>>();
-        let mut lists = lists.map_err(|why| format!("a CRL could not be parsed: {why}"))?;
-        // The sort is stable, so if two lists are tied, the later one in the file counts as newer.
-        lists.sort_by(|a, b| a.recency.cmp(&b.recency));
-        lists.reverse();
-        // Keep only the newest list for each issuer and distribution point. An issuer may partition
-        // its certificates across distribution points, and those lists do not replace each other.
-        let mut scopes = BTreeSet::new();
-        lists.retain(|List { parsed, .. }| {
-            let part = parsed.issuing_distribution_point().map(<[u8]>::to_vec);
-            scopes.insert((parsed.issuer().to_vec(), part))
+        let lists = found.iter().zip(1..).map(|(list, number)| {
+            List::parse(list, trusted).map_err(|why| format!("CRL number {number} {why}"))
         });
-        Ok(Self(lists))
+
+        let lists = lists.collect::<Result<_, _>>()?;
+        let mut all = Self { lists, revoked_cas: Vec::new(), other_cas: trusted.to_vec() };
+        while let Some(at) = all.other_cas.iter().position(|ca| all.revokes_issuer(ca)) {
+            all.revoked_cas.push(all.other_cas.remove(at));
+        }
+        Ok(all)
     }
 
-    pub(super) fn encoded(&self) -> impl Iterator<Item = CertificateRevocationListDer<'static>> {
-        self.0.iter().map(|list| list.bytes.clone())
-    }
-
-    pub(super) fn parsed(&self) -> Vec<&CertRevocationList<'static>> {
-        self.0.iter().map(|list| &list.parsed).collect()
-    }
-
-    /// Checks that no CRL from `issuer` revokes the certificate with the serial number `serial`. If
-    /// `signer` is given, this also verifies that it signed those CRLs.
-    pub(super) fn check(
+    /// Checks that neither the certificate `leaf`, nor one of its issuers, is revoked.
+    pub(crate) fn check(
         &self,
-        issuer: &[u8],
-        serial: &[u8],
-        signer: Option<&CertificateDer<'_>>,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
     ) -> Result<(), Error> {
-        for list in self.0.iter().filter(|list| list.parsed.issuer() == issuer) {
-            if let Some(signer) = signer {
-                let verdict = Signed::parse(&list.bytes)?.verify(signer);
-                verdict.map_err(|_| CertRevocationListError::BadSignature)?;
-            }
-            if list.parsed.find_serial(serial).map_err(rejection)?.is_some() {
-                return Err(CertificateError::Revoked.into());
-            }
+        if self.revokes(leaf) || chain.iter().any(|ca| self.revokes_issuer(ca)) {
+            return Err(CertificateError::Revoked.into());
         }
         Ok(())
+    }
+
+    fn revokes_issuer(&self, ca: &CertificateDer<'_>) -> bool {
+        // A root's serial number is not among those that it has issued, and may equal one of them.
+        subject_of(ca) != issuer_of(ca) && self.revokes(ca)
+    }
+
+    fn revokes(&self, certificate: &CertificateDer<'_>) -> bool {
+        let is_issuer = |ca| Signed::parse(certificate).and_then(|it| it.verify(ca)).is_ok();
+        let has_serial = |list: &&List| {
+            serial_of(certificate).is_some_and(|it| list.serials.contains(significant(it)))
+        };
+        // A CA that was renewed with the same key stays trusted if only its old certificate is revoked.
+        self.lists.iter().filter(has_serial).any(|list| is_issuer(&list.signer))
+            || self.revoked_cas.iter().any(is_issuer) && !self.other_cas.iter().any(is_issuer)
     }
 }
 
 impl List {
-    fn parse(bytes: CertificateRevocationListDer<'static>) -> Result<Self, String> {
-        let parsed =
-            OwnedCertRevocationList::from_der(&bytes).map_err(|error| error.to_string())?;
-        let recency = Recency::of(&bytes).map_err(|error| error.to_string())?;
-        Ok(Self { bytes, parsed: parsed.into(), recency })
+    fn parse(bytes: &[u8], trusted: &[CertificateDer<'static>]) -> Result<Self, String> {
+        let unreadable = || "could not be parsed; the file must have lists in PEM or DER format";
+        let signed = Signed::parse(bytes).map_err(|_| unreadable())?;
+        let serials = serials_in(signed.content).ok().flatten().ok_or_else(unreadable)?;
+        let signer = trusted.iter().find(|ca| signed.verify(ca).is_ok()).ok_or(
+            "has no valid signature from a trusted CA; add the CA that signed it to the file of \
+             trusted CAs, or sign the list again with SHA-256, because SHA-1 and unusual RSA-PSS \
+             salts are not accepted",
+        )?;
+        Ok(Self { signer: signer.clone(), serials })
     }
 }
 
-impl Recency {
-    fn of(list: &[u8]) -> der::Result<Self> {
-        let list = CertificateList::<Raw>::from_der(list)?.tbs_cert_list;
-        let mut extensions = list.crl_extensions.iter().flatten();
-        let number = match extensions.find(|extension| extension.extn_id == CrlNumber::OID) {
-            Some(found) => CrlNumber::from_der(found.extn_value.as_bytes())?.0.as_bytes().to_vec(),
-            None => Vec::new(),
-        };
-        Ok(Self { digits: number.len(), number, date: list.this_update.to_unix_duration() })
-    }
+/// Returns the serial numbers in the content of a list (RFC 5280, section 5.1), or `None` if it is not a
+/// list. Unlike the library's type for lists, this also reads version 1.
+fn serials_in(content: AnyRef<'_>) -> der::Result<Option<BTreeSet<Vec<u8>>>> {
+    let is_time = |field: &AnyRef<'_>| matches!(field.tag(), Tag::UtcTime | Tag::GeneralizedTime);
+    let fields: Vec<AnyRef<'_>> = content.decode_as()?;
+    let Some(issued) = fields.iter().position(is_time) else { return Ok(None) };
+    let entries = fields[issued..].iter().find(|field| field.tag() == Tag::Sequence);
+    let entries: Option<Vec<Vec<AnyRef<'_>>>> = entries.map(|it| it.decode_as()).transpose()?;
+    let serial = |entry: &Vec<AnyRef<'_>>| Some(significant(entry.first()?.value()).to_vec());
+    Ok(entries.iter().flatten().map(serial).collect())
+}
+
+/// Removes the leading zeros of a number, on which tools disagree.
+fn significant(serial: &[u8]) -> &[u8] {
+    &serial[serial.iter().take_while(|byte| **byte == 0).count()..]
 }

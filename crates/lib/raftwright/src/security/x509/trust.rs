@@ -27,6 +27,7 @@ use crate::security::tls::provider;
 pub struct TrustedServers {
     trusted: Vec<CertificateDer<'static>>,
     issuers: RootCertStore,
+    revoked: Arc<RevocationLists>,
 }
 
 /// A verifier for the certificates of clients, and of members that connect to this server.
@@ -35,7 +36,7 @@ pub struct TrustedClients {
     trusted: Vec<CertificateDer<'static>>,
     issuers: Arc<RootCertStore>,
     subjects: Vec<DistinguishedName>,
-    revoked: RevocationLists,
+    revoked: Arc<RevocationLists>,
     allowed: AllowedNames,
     /// `None` if none of the trusted certificates is a CA.
     webpki: Option<Arc<dyn ClientCertVerifier>>,
@@ -46,7 +47,12 @@ impl TrustedServers {
     /// issued by a CA among them.
     #[must_use]
     pub fn new(trusted: Vec<CertificateDer<'static>>) -> Self {
-        Self { issuers: issuers_among(&trusted), trusted }
+        Self { issuers: issuers_among(&trusted), trusted, revoked: Arc::default() }
+    }
+
+    /// Makes the verifier reject the `revoked` certificates.
+    pub(crate) fn without(self, revoked: Arc<RevocationLists>) -> Self {
+        Self { revoked, ..self }
     }
 }
 
@@ -58,7 +64,7 @@ impl TrustedClients {
     /// Fails if none of the `trusted` certificates can be parsed.
     pub fn new(
         trusted: Vec<CertificateDer<'static>>,
-        revoked: RevocationLists,
+        revoked: Arc<RevocationLists>,
         allowed: AllowedNames,
     ) -> Result<Self, VerifierBuilderError> {
         let mut all = RootCertStore::empty();
@@ -66,9 +72,6 @@ impl TrustedClients {
         let issuers = Arc::new(issuers_among(&trusted));
         let built =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&issuers), Arc::new(provider()))
-                .with_crls(revoked.encoded())
-                // If an issuer has no revocation list, assume that it has revoked nothing.
-                .allow_unknown_revocation_status()
                 .build();
         let webpki = match built {
             Err(VerifierBuilderError::NoRootAnchors) if !all.is_empty() => None,
@@ -92,12 +95,12 @@ impl ServerCertVerifier for TrustedServers {
             return Err(rejection("it is an X.509 version 1 certificate, so it names no host"));
         }
         let parsed = ParsedCertificate::try_from(presented)?;
-        let Self { trusted, issuers } = self;
-        let revoked = &RevocationLists::default();
-        let direct = DirectCheck { trusted, revoked, purpose: ID_KP_SERVER_AUTH, now };
+        let Self { trusted, issuers, revoked } = self;
+        let direct = DirectCheck { trusted, purpose: ID_KP_SERVER_AUTH, now };
         verify_server_cert_signed_by_trust_anchor(&parsed, issuers, chain, now, ALGORITHMS.all)
             .and_then(|()| direct.check_limits(presented, chain, &issuers.roots))
             .or_else(|why| direct.reconsider(presented, why))?;
+        revoked.check(presented, chain)?;
         verify_server_name(&parsed, name)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -141,10 +144,11 @@ impl ClientCertVerifier for TrustedClients {
             Some(webpki) => webpki.verify_client_cert(presented, chain, now),
             None => Err(CertificateError::UnknownIssuer.into()),
         };
-        let direct = DirectCheck { trusted, revoked, purpose: ID_KP_CLIENT_AUTH, now };
+        let direct = DirectCheck { trusted, purpose: ID_KP_CLIENT_AUTH, now };
         verdict
             .and_then(|_| direct.check_limits(presented, chain, &issuers.roots))
             .or_else(|why| direct.reconsider(presented, why))?;
+        revoked.check(presented, chain)?;
         allowed.check(presented).map_err(rejection)?;
         Ok(ClientCertVerified::assertion())
     }

@@ -23,7 +23,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raftwright_core::{Index, Input, LogId, Snapshot, Term, Time};
-use raftwright_log::Entry;
+use raftwright_log::{Entry, Kind};
 use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::{Answer, ErrorSource};
 
@@ -88,6 +88,8 @@ pub(crate) struct Jobs {
     began: Time,
     /// Whether a leader's snapshot has replaced the state machine that the running job owns.
     is_replaced: bool,
+    /// An entry that may be applied only once it is durable on this member.
+    awaited_durable_index: Index,
 }
 
 /// Result of applying one log entry.
@@ -312,6 +314,7 @@ impl Replica {
     pub fn has_backlog(&self) -> bool {
         let is_apply_paused = self.log.is_reading_ahead()
             || self.snapshots.awaits_durable_log()
+            || self.raft.durable_index() < self.jobs.awaited_durable_index
             || self.is_last_save_begun()
             || self.file_repair.is_replaying()
             || self.verifier.is_at_wanted_hash(&self.machine);
@@ -322,19 +325,21 @@ impl Replica {
                 || self.verifier.has_work(&self.raft, &self.machine)
                 || self.has_file_work()
                 || !self.postponed.is_empty());
+        let may_rebuild = !self.is_machine_busy() && !self.log.is_reading_ahead();
         self.condition.may_apply() && (has_work || self.can_fill_database())
+            || may_rebuild && self.state_to_rebuild().is_some()
     }
 
     /// Returns `true` if there are committed entries that this member has yet to apply.
     #[must_use]
     pub fn is_behind(&self) -> bool {
-        self.condition.may_vote() && self.log.bound > self.machine.applied()
+        self.condition.may_serve().is_ok() && self.log.bound > self.machine.applied()
     }
 
     /// Creates the next job for the state machine, unless it is busy or there is nothing to do.
     pub(crate) fn prepare_job(&mut self, now: Time) {
         if !self.condition.may_apply() {
-            return;
+            return self.rebuild_wrong_state(now);
         }
         if self.can_fill_database() {
             return self.lend_machine(now, Vec::new(), Vec::new(), None);
@@ -359,6 +364,19 @@ impl Replica {
             return;
         }
         self.lend_machine(now, entries, reads, snapshot);
+    }
+
+    /// Creates the next job that [rebuilds](Self::state_to_rebuild) a wrong state, if one is due.
+    fn rebuild_wrong_state(&mut self, now: Time) {
+        let Some(bound) = self.state_to_rebuild().filter(|_| !self.is_machine_busy()) else {
+            return;
+        };
+        let (applied, bytes_max) = (self.machine.applied(), self.limits.apply_bytes_max);
+        let entries =
+            self.log.entries_to_apply(applied, bound, bytes_max, &self.raft, &mut self.ready);
+        if !entries.is_empty() {
+            self.lend_machine(now, entries, Vec::new(), None);
+        }
     }
 
     /// Moves the state machine into a new job with the given work.
@@ -420,7 +438,17 @@ impl Replica {
             bound = bound.min(index);
         }
         let bytes_max = self.limits.apply_bytes_max;
-        self.log.entries_to_apply(applied, bound, bytes_max, &self.raft, &mut self.ready)
+        let mut entries =
+            self.log.entries_to_apply(applied, bound, bytes_max, &self.raft, &mut self.ready);
+        // A member that stops for a verdict must find that verdict in its log after a crash.
+        let durable = self.raft.durable_index();
+        if let Some(at) =
+            entries.iter().position(|it| it.kind == Kind::VERIFICATION && it.index > durable)
+        {
+            self.jobs.awaited_durable_index = entries[at].index;
+            self.log.put_back(entries.split_off(at));
+        }
+        entries
     }
 
     /// Takes the state machine back from a finished job, and answers the clients that waited for
@@ -471,8 +499,9 @@ impl Replica {
         self.finish_entries(now, applied);
         self.note_rejections(now, Asked::Write);
         // Do not print the output of entries at or after a divergence.
-        let is_shown =
-            |index| self.condition.may_vote() || Some(index) < self.condition.diverged_at();
+        let is_shown = |index| {
+            self.condition.may_serve().is_ok() || Some(index) < self.condition.diverged_at()
+        };
         self.ready.lines.extend(lines.into_iter().filter(|(index, _)| is_shown(*index)));
         if let Some(why) = halt {
             self.block_or_halt(why);
@@ -508,12 +537,11 @@ impl Replica {
             self.proposals.answer(entry.index, entry.term, entry.answer, &mut self.ready);
             self.compare_digests(entry.index, entry.digest);
             if let Some(Answer::Verified(result)) = verified
-                && self.condition.may_vote()
-                && let Some(divergence) = self.verifier.apply_result(&result, context!(self, now))
+                && self.condition.may_serve().is_ok()
             {
-                self.stop_serving(divergence);
+                self.apply_comparison(now, &result);
             }
-            if !self.condition.may_vote() {
+            if self.condition.may_serve().is_err() {
                 break;
             }
         }

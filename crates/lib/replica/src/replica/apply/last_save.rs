@@ -72,7 +72,7 @@ impl Replica {
             None => self.snapshots.wants_last_snapshot(self.machine.applied()),
         };
         self.is_last_save_begun()
-            && self.condition.may_vote()
+            && self.condition.may_serve().is_ok()
             && (has_changes || self.is_machine_busy())
     }
 

@@ -19,9 +19,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_core::{ChangeOutcome, Index, LogId, Membership, RequestId, Snapshot, Term};
+use raftwright_core::{ChangeOutcome, Index, LogId, Membership, NodeId, RequestId, Snapshot, Term};
 use raftwright_log::{Entry, ListedFile, SnapshotReader, StateFiles};
 use raftwright_protocol::format::{FormatChange, describe, has_format_4};
+use raftwright_protocol::keyring::KEYRING;
 use raftwright_protocol::member_data::decode_member_data;
 use raftwright_protocol::payload::{CommandKey, EntryTime, Payload};
 use raftwright_protocol::session::SessionPosition;
@@ -31,7 +32,7 @@ use raftwright_protocol::{
     Answer, CANNOT_REPAIR_ADVICE, Reason, Rejection, RequestName, UserId, WriteResult,
 };
 
-use crate::replica::apply::bump::PendingBump;
+use crate::replica::apply::bump::{Bump, PendingBump};
 use crate::replica::apply::jobs::{AppliedEntry, Halt};
 use crate::replica::apply::summary::{FileSpace, Summary};
 use crate::replica::repair::digest;
@@ -298,26 +299,20 @@ impl Machine {
             backup: Arc::clone(&self.backup),
             changed_at: self.changed_at,
             hash_mismatch_at: self.hash_mismatch_at,
+            disputed_at: self.disputed_at,
+            computed_by: self.computed_by,
+            date_ms: self.date_ms,
             users: Arc::clone(&self.users),
             member_data: Arc::clone(&self.member_data),
             supersedes: None,
         }
     }
 
-    /// Returns by how much a new cluster that starts from this state bumps its revision.
-    ///
-    /// A bump that is pending in this state is added to `wanted`, because the old cluster may have
-    /// applied it and served clients after the state was saved.
-    #[must_use]
-    pub fn bump_of_new_cluster(&self, wanted: u64) -> u64 {
-        wanted.saturating_add(self.pending_bump.map_or(0, |bump| bump.amount(0, 0)))
-    }
-
     /// Copies the state as the first snapshot of a new cluster.
     ///
     /// The old membership history is dropped, and `initial_members` becomes the configuration at
     /// index 0. Sessions are kept, so a client that retries a request gets the same response as
-    /// before. `bump` comes from [`Self::bump_of_new_cluster`].
+    /// before. The bump comes from [`Self::bump_of_new_cluster`].
     ///
     /// # Errors
     /// Returns an error if the state machine cannot be copied.
@@ -325,7 +320,7 @@ impl Machine {
         &self,
         at: LogId,
         initial_members: Membership,
-        bump: u64,
+        Bump { amount, grows_since_ms }: Bump,
     ) -> io::Result<FrozenState> {
         let membership = Arc::new(initial_members);
         // The new cluster may lack later changes that have invalidated some of the tokens.
@@ -339,7 +334,11 @@ impl Machine {
             // An older release must not run the new cluster. It could bump other counters.
             format: self.newest_format,
             digest: 0,
-            pending_bump: (bump > 0).then_some(PendingBump { fixed: Some(bump) }),
+            pending_bump: (amount > 0)
+                .then_some(PendingBump { fixed: Some(amount), grows_since_ms }),
+            // The operator has chosen this state, and all members start with it.
+            disputed_at: None,
+            computed_by: None,
             backup: Arc::new(self.backup.for_new_cluster()),
             changed_at: Index(0),
             users,
@@ -421,9 +420,13 @@ impl Machine {
         self.summary.digest = own.digest;
         self.summary.time = own.time;
         self.summary.users = Arc::new(Users::new(users));
-        self.summary.pending_bump = own.awaits_bump.then_some(PendingBump { fixed: own.bump });
+        let bump = PendingBump { fixed: own.bump, grows_since_ms: own.bump_grows_since_ms };
+        self.summary.pending_bump = own.awaits_bump.then_some(bump);
         self.summary.backup = Arc::new(own.backup.unwrap_or_default());
         self.summary.hash_mismatch_at = Index(own.hash_mismatch_at);
+        self.summary.disputed_at = own.disputed_at.map(Index);
+        self.summary.computed_by = own.computed_by.map(NodeId);
+        self.summary.date_ms = own.date_ms;
         self.summary.member_data = Arc::new(member_data);
         self.summary.base =
             Some(Snapshot { at, membership_index, membership: Arc::new(membership) });
@@ -515,6 +518,7 @@ impl Machine {
             Payload::Noop => None,
             Payload::Command { position, time, user, address, key, bytes } => {
                 self.advance_time(time.cluster_ms);
+                self.summary.date_ms = time.date_ms;
                 let entry = self.entry(at, time, bytes);
                 let mut apply =
                     |machine: &mut Self| machine.apply_command(&entry, user, address, output);
@@ -538,6 +542,11 @@ impl Machine {
                 self.apply_admin_command(at, time, position, user, command)?
             }
             Payload::Time(time) => {
+                self.apply_time(at, time)?;
+                None
+            }
+            Payload::Bump { time, amount, follows_loss } => {
+                self.apply_bump(amount, follows_loss);
                 self.apply_time(at, time)?;
                 None
             }
@@ -619,8 +628,13 @@ impl Machine {
     /// Applies the result of a state hash comparison. The replica acts on the returned result after
     /// the job.
     fn apply_verification(&mut self, index: Index, result: Box<Verification>) -> Answer {
-        if result.members.iter().any(|member| member.verdict == Verdict::HashMismatch) {
+        if result.has(Verdict::HashMismatch) {
             self.summary.hash_mismatch_at = index;
+        }
+        if result.has(Verdict::Differs) {
+            self.summary.disputed_at = Some(result.index);
+        } else if !result.is_inconclusive {
+            self.summary.disputed_at = None;
         }
         Answer::Verified(result)
     }
@@ -656,6 +670,7 @@ impl Machine {
             self.apply.bump_counters(amount);
         }
         self.advance_time(time.cluster_ms);
+        self.summary.date_ms = time.date_ms;
         let entry = self.entry(at, time, ());
         self.apply.wake(entry).map_err(|error| Halt::for_error(at, error))
     }
@@ -720,7 +735,7 @@ impl Machine {
 
         if !membership.is_joint() {
             Arc::make_mut(&mut self.summary.member_data)
-                .retain(|id, _| membership.members.contains_key(id));
+                .retain(|id, _| *id == KEYRING || membership.members.contains_key(id));
             self.summary.final_membership = (index, Arc::new(membership));
         }
     }

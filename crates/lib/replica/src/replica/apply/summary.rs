@@ -9,7 +9,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_core::{Index, Membership, Snapshot};
+use raftwright_core::{Index, Membership, NodeId, Snapshot};
 use raftwright_log::StateFiles;
 use raftwright_protocol::backup::BackupState;
 use raftwright_protocol::format::{FORMAT_OLDEST, commands_version, newest_format};
@@ -79,6 +79,14 @@ pub struct Summary {
     /// Index of the last entry that reported a state hash mismatch between a member and the
     /// majority. Backup checkpoints from before this index may contain that member's wrong state.
     pub(crate) hash_mismatch_at: Index,
+    /// The alarm: the index at which the members' states differed without a majority, until a comparison
+    /// has one.
+    pub(crate) disputed_at: Option<Index>,
+    /// The member that has built this state from the log, or that a comparison has confirmed. To every
+    /// other member, the state is a copy. `None` if it comes from a restore or from an older version.
+    pub(crate) computed_by: Option<NodeId>,
+    /// Wall-clock time of the last applied entry or of the loaded snapshot, or 0 if it is unknown.
+    pub(crate) date_ms: u64,
     /// Set if a corrupt file has kept the state machine from being loaded, or has interrupted a
     /// command. Its data is then incomplete, and must be neither read, changed nor saved.
     pub(crate) blocked_by: Option<String>,
@@ -192,6 +200,9 @@ impl Summary {
             pending_bump: None,
             backup: Arc::default(),
             hash_mismatch_at: Index(0),
+            disputed_at: None,
+            computed_by: None,
+            date_ms: 0,
             blocked_by: None,
             version: 0,
             revision: 0,

@@ -52,6 +52,9 @@ pub struct BackupView {
     /// Index of the last entry that reported a state hash mismatch between a member and the
     /// majority. A checkpoint from before this index may contain that member's wrong state.
     pub hash_mismatch_at: Index,
+    /// Whether the members' states differ without a majority. The leader's state may then be wrong, and
+    /// an old checkpoint may hold the only right one.
+    pub is_state_in_dispute: bool,
     /// Index of the last entry that can be read from the log on disk.
     pub durable: Index,
     /// Cluster time in milliseconds.
@@ -138,6 +141,7 @@ impl Replica {
             digest: self.machine.digest().value,
             revision: self.machine.revision,
             hash_mismatch_at: self.machine.hash_mismatch_at,
+            is_state_in_dispute: self.machine.disputed_at.is_some(),
             durable: self.raft.durable_index(),
             time_ms: self.clock.cluster_time(),
             date_ms: self.clock.date_ms,
@@ -288,7 +292,7 @@ impl Machine {
             Payload::Command { time, bytes, .. } if !self.machine_type.is_keep_alive(bytes) => {
                 Some(time.cluster_ms)
             }
-            Payload::Admin { time, .. } => Some(time.cluster_ms),
+            Payload::Admin { time, .. } | Payload::Bump { time, .. } => Some(time.cluster_ms),
             // These entries change the state if they wake the state machine, for example to expire
             // another lease.
             Payload::Command { time, .. } | Payload::Time(time) => {

@@ -159,6 +159,8 @@ impl Replica {
             is_stuck: self.cannot_apply() || is_slow || self.file_repair.is_replaying(),
             is_corrupt: self.file_repair.is_needed(),
             has_lost_entries: self.raft.last_lost_id().is_some(),
+            needs_comparison: self.machine.needs_comparison(),
+            has_accepted_loss: self.has_accepted_loss(),
         }
     }
 

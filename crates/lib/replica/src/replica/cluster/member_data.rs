@@ -11,6 +11,7 @@ use std::sync::Arc;
 use raftwright_core::{NodeId, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::MemberData;
+use raftwright_protocol::keyring::KEYRING;
 use raftwright_protocol::member_data::{DataByMember, MEMBER_NAME, encode_member_data};
 
 use crate::replica::{Machine, Replica, Summary};
@@ -25,12 +26,14 @@ impl Replica {
         &mut self,
         now: Time,
         running: impl Iterator<Item = (NodeId, &'a MemberData)>,
+        for_keyring: Option<MemberData>,
     ) {
         if !self.raft.is_leader() || !self.own_entries.are_applied(&self.machine) {
             return;
         }
         let changed = running.filter(|(id, data)| self.machine.needs_record(*id, data));
-        let changed: DataByMember = changed.map(|(id, data)| (id, data.clone())).collect();
+        let mut changed: DataByMember = changed.map(|(id, data)| (id, data.clone())).collect();
+        changed.extend(for_keyring.map(|data| (KEYRING, data)));
         if changed.is_empty() || !self.accepts_entries() {
             return;
         }
@@ -60,8 +63,13 @@ impl Summary {
 
 impl Machine {
     /// Stores the given member data, skipping any member that was removed after the entry was
-    /// proposed.
+    /// proposed. The keyring only grows: a key or a pass is never replaced.
     pub(crate) fn apply_member_data(&mut self, mut members: DataByMember) {
+        if let Some(mut added) = members.remove(&KEYRING) {
+            let all = Arc::make_mut(&mut self.summary.member_data);
+            added.extend(all.remove(&KEYRING).unwrap_or_default());
+            all.insert(KEYRING, added);
+        }
         members.retain(|id, _| self.final_membership().1.members.contains_key(id));
         Arc::make_mut(&mut self.summary.member_data).extend(members);
     }

@@ -79,6 +79,7 @@ impl Replica {
             if up {
                 self.peers.linked.insert(peer);
                 self.file_repair.note_new_peer(now);
+                self.verifier.doubts.note_new_peer();
             } else {
                 self.peers.linked.remove(&peer);
                 self.leadership.forget_report(peer);

@@ -196,6 +196,12 @@ impl PendingRead {
         if machine.pending_bump.is_some() {
             return ReadResult::Rejected(Reason::NoLeader);
         }
+        // A copy of a disputed state must not spread it to the clients of another member.
+        if let Some(at) = machine.disputed_at.filter(|_| machine.is_copy())
+            && self.request.consistency == Consistency::Linearizable
+        {
+            return ReadResult::Rejected(Reason::Diverged { at });
+        }
         if let Some(query) = &self.request.query
             && let Err(reason) = machine.permits_query(self.origin.user, query)
         {

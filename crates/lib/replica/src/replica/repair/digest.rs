@@ -24,9 +24,21 @@ pub enum Divergence {
     /// This member's state differs from that of a majority of the voters. The member stops serving
     /// until it is resynced.
     State(Index),
+    /// An operator has chosen another member's state. The member stops serving until it has copied that
+    /// state, but keeps voting, because the chosen member may have no quorum without it.
+    Overruled(Index),
     /// This member's state differs from another member's, but neither state has a majority. The
-    /// member keeps serving.
+    /// cluster refuses writes.
     Undecided(Index),
+}
+
+impl Divergence {
+    /// Returns the log index at which the inconsistency was detected.
+    #[must_use]
+    pub const fn index(self) -> Index {
+        let (Self::Log(at) | Self::State(at) | Self::Overruled(at) | Self::Undecided(at)) = self;
+        at
+    }
 }
 
 /// What the leader has said about entries that this member has yet to apply.

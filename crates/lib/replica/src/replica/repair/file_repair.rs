@@ -547,7 +547,7 @@ impl Replica {
     #[must_use]
     pub fn can_repair_from(&self, at: LogId) -> bool {
         self.file_repair.is_needed()
-            && self.condition.may_vote()
+            && self.condition.may_serve().is_ok()
             && self.snapshots.newest().index < at.index
             && at.index <= self.raft.commit_index()
             && self.raft.term_at(at.index) == Ok(at.term)

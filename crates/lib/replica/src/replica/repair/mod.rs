@@ -1,5 +1,6 @@
 //! Detects a corrupt or diverged member, and restores its data.
 
+pub(super) mod copies;
 pub(super) mod digest;
 pub(super) mod file_repair;
 pub(super) mod rejoin;

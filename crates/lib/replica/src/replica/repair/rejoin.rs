@@ -69,6 +69,10 @@ impl Replica {
             let why = "no need to accept the loss: the leader will resend the lost entries".into();
             return Err(Reason::Invalid(why));
         }
+        // Older versions cannot apply the entry that skips the lost revisions.
+        if let Some(lost) = self.raft.last_lost_id().filter(|_| self.is_upgraded) {
+            self.accepted_loss.accept(lost);
+        }
         self.step_core(now, Input::AcceptLoss);
         self.ready.reply(origin, Answer::LossAccepted);
         Ok(())

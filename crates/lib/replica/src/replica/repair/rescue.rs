@@ -7,7 +7,7 @@
 
 use std::io;
 
-use raftwright_core::Time;
+use raftwright_core::{Snapshot, Time};
 use raftwright_protocol::{Outcome, Reason};
 
 use crate::replica::snapshot::lifecycle::applied_position;
@@ -20,7 +20,12 @@ impl Replica {
             let what = "a command or an earlier snapshot has not finished yet".into();
             return self.ready.reject(origin, Outcome::NotApplied, Reason::Busy { what });
         }
-        match self.freeze_whole_state() {
+        let frozen = if self.condition.may_rescue() {
+            self.freeze_whole_state(applied_position(&self.raft, &self.machine))
+        } else {
+            Err(no_state())
+        };
+        match frozen {
             Ok(frozen) => {
                 self.snapshots.queue_request(origin);
                 self.write_snapshot(now, frozen);
@@ -34,13 +39,20 @@ impl Replica {
 
     /// Captures the state in a form that lists no files. This runs outside of a job, because a
     /// member that is out of service has no heartbeats that it could delay.
-    fn freeze_whole_state(&mut self) -> io::Result<FrozenState> {
-        let is_intact = self.condition.may_rescue() && !self.machine.is_blocked();
-        let position = applied_position(&self.raft, &self.machine).filter(|_| is_intact);
+    pub(super) fn freeze_whole_state(
+        &mut self,
+        position: Option<Snapshot>,
+    ) -> io::Result<FrozenState> {
+        let is_intact = !self.machine.is_blocked();
+        let position = position.filter(|_| is_intact);
         let (Some(position), Some(machine)) = (position, self.machine.idle_mut()) else {
-            return Err(io::Error::other("the member has no consistent state"));
+            return Err(no_state());
         };
         machine.commit(&position)?;
         machine.freeze_for_hash(position)
     }
+}
+
+fn no_state() -> io::Error {
+    io::Error::other("the member has no consistent state")
 }

@@ -5,6 +5,10 @@
 //! states at one index, periodically or on request. A *resync* (`repair/resync.rs`) replaces a wrong state
 //! with a snapshot from the leader.
 //!
+//! If the states differ and none has a majority, they are *in dispute*. The cluster then refuses writes
+//! until a later comparison has a majority, or an operator chooses a state. `repair/copies.rs` starts the
+//! comparisons that follow a dispute or a transfer of state.
+//!
 //! # Example
 //!
 //! 1. The last index in the leader's log is 500. The leader asks n1 (itself), n2 and n3 for the
@@ -26,14 +30,16 @@ use std::collections::BTreeMap;
 
 use raftwright_core::{Index, Membership, NodeId, Raft, Snapshot, Time};
 use raftwright_log::Kind;
-use raftwright_protocol::format::commands_version;
+use raftwright_protocol::format::{commands_version, has_format_5};
 use raftwright_protocol::verification::{HashAnswer, StateHash, Verdict, Verification};
 use raftwright_protocol::{Answer, Outcome, Reason, Rejection, Request, fill};
 
+use crate::replica::cluster::members::member_at;
 use crate::replica::context::{Context, context};
+use crate::replica::repair::copies::Doubts;
 use crate::replica::snapshot::lifecycle::applied_position;
 use crate::replica::write::proposals::QueuedRequest;
-use crate::replica::{Divergence, FrozenState, Origin, Ready, Replica, Summary};
+use crate::replica::{Divergence, FrozenState, Limits, Origin, Ready, Replica, Summary};
 use crate::state_machine::Persistence;
 
 /// After the leader has computed its own hash, it waits for the other members for this multiple of
@@ -54,6 +60,10 @@ pub(crate) struct Verifier {
     last: Time,
     /// Clients that wait for the next comparison.
     requesters: Vec<Origin>,
+    /// The member whose state one of those clients has chosen.
+    choice: Option<NodeId>,
+    pub(crate) doubts: Doubts,
+    compares_copies: bool,
     /// `true` if this leader has proposed the end of an upgrade, and has not applied it yet.
     awaits_upgrade: bool,
     /// The comparison that this leader is running.
@@ -63,10 +73,11 @@ pub(crate) struct Verifier {
     hash_request: Option<(Index, Origin)>,
     /// The hash request for which the running job copies the state.
     capturing: Option<Origin>,
-    /// Hash requests whose state copies are being hashed on another thread, oldest first.
-    hashing: Vec<Origin>,
-    /// Index at which this member's state was last found to differ from another member's.
-    differs_at: Option<Index>,
+    /// Hash requests whose state copies are being hashed on another thread, oldest first. Each has the
+    /// value of [`StateHash::is_copy`].
+    hashing: Vec<(Origin, bool)>,
+    /// Index at which this member's state was found to be wrong.
+    pub(crate) outvoted_at: Option<Index>,
     /// Request number and log index of the pending hash request of the backup.
     backup_request: Option<(u64, Index)>,
     /// Index and result of the backup's last hash request.
@@ -89,21 +100,13 @@ struct Round {
     /// The response of each member, or `None` if it is still outstanding.
     answers: BTreeMap<NodeId, Option<HashAnswer>>,
     clients: Vec<Origin>,
+    choice: Option<NodeId>,
 }
 
 impl Verifier {
-    pub(crate) fn new(me: NodeId, interval: Option<u64>, now: Time) -> Self {
-        Self { me, interval, last: now, ..Self::default() }
-    }
-
-    /// Returns the index at which this member's state is known to differ from another member's.
-    pub(crate) const fn differs_at(&self) -> Option<Index> {
-        self.differs_at
-    }
-
-    /// Records what is known about the state after a divergence or a leader's snapshot.
-    pub(crate) const fn set_differs_at(&mut self, index: Option<Index>) {
-        self.differs_at = index;
+    pub(crate) fn new(me: NodeId, limits: &Limits, doubts: Doubts, now: Time) -> Self {
+        let (interval, compares_copies) = (limits.verify_interval, limits.compares_copies);
+        Self { me, interval, doubts, compares_copies, last: now, ..Self::default() }
     }
 
     // ---- the hash of this member ----------------------------------------------------------------
@@ -186,7 +189,8 @@ impl Verifier {
 
     /// Passes the copy of the state that [`Self::prepare_hash`] asked for to the driver.
     pub(crate) fn hash_copy(&mut self, frozen: FrozenState, ready: &mut Ready) {
-        self.hashing.push(self.capturing.take().expect("a hash request waits for the copy"));
+        let origin = self.capturing.take().expect("a hash request waits for the copy");
+        self.hashing.push((origin, frozen.computed_by != Some(self.me)));
         assert!(self.hashing.len() <= HASHING_MAX, "too many copies are being hashed");
         ready.to_hash = Some(Box::new(frozen));
     }
@@ -196,12 +200,12 @@ impl Verifier {
         if self.hashing.is_empty() {
             return;
         }
-        let origin = self.hashing.remove(0);
+        let (origin, is_copy) = self.hashing.remove(0);
         let commands = commands_version(cx.machine.newest_format);
         let program = format!("{}/{commands}", env!("CARGO_PKG_VERSION"));
         match hash {
             Ok(hash) => {
-                let state = fill!(StateHash { program, hash: format!("{hash:016x}") });
+                let state = fill!(StateHash { program, hash: format!("{hash:016x}"), is_copy });
                 self.answer_hash(origin, Answer::Hash(state), cx);
             }
             Err(error) => self.reject_hash(origin, &error, cx),
@@ -269,7 +273,9 @@ impl Verifier {
 
     /// Starts a comparison if one is due. Returns `true` if all members have responded to the
     /// current one or timed out, and the result has yet to be proposed.
-    fn advance(&mut self, cx: &mut Context<'_>) -> bool {
+    ///
+    /// `may_append` says whether this member is a leader that could append a result.
+    fn advance(&mut self, may_append: bool, cx: &mut Context<'_>) -> bool {
         let mut is_due = self.next_deadline(cx.raft).is_some_and(|deadline| deadline <= cx.now);
         if let Some(round) = &mut self.round {
             if is_due {
@@ -284,10 +290,17 @@ impl Verifier {
             self.awaits_upgrade = false;
             is_due |= cx.raft.is_leader();
         }
-        // A single member would hash its whole state with nothing to compare it to. But only a new
-        // result ends the report of a difference from a member that has since been removed.
-        let is_useful = cx.raft.membership().members.len() > 1 || self.differs_at.is_some();
-        if !self.requesters.is_empty() || is_due && is_useful {
+        // A single member would hash its whole state with nothing to compare it to.
+        let is_useful = cx.raft.membership().members.len() > 1;
+        // Nothing checks that equal databases have equal hashes, so the application must have asked for
+        // comparisons in some way.
+        let has_stable_hash = cx.machine.persistence() != Persistence::Database
+            || self.interval.is_some()
+            || cx.machine.disputed_at.is_some();
+        if !self.requesters.is_empty()
+            || is_due && is_useful
+            || may_append && self.compares_copies && has_stable_hash && self.doubts.take_due(cx)
+        {
             self.begin_round(cx);
         } else if is_due {
             self.last = cx.now;
@@ -317,6 +330,7 @@ impl Verifier {
             is_proposed: false,
             answers,
             clients,
+            choice: self.choice.take(),
         });
         self.request_hash(Origin { request: number, ..Origin::NOBODY }, index, cx);
     }
@@ -357,41 +371,39 @@ impl Verifier {
             Some((*id, membership.members.get(id)?.address.clone(), answer.clone()?))
         };
         let answers: Vec<_> = round.answers.iter().filter_map(answer).collect();
-        let is_quorum = |ids: &[NodeId]| membership.is_quorum(|id| ids.contains(&id));
-        Verification::of(round.index, &answers, is_quorum)
+        Verification::of(round.index, &answers, membership, round.choice)
     }
 
-    /// Handles the applied result of a comparison, and answers the waiting clients. Returns the reason
-    /// to stop serving if this member's hash differs from the majority's.
-    pub(crate) fn apply_result(
-        &mut self,
-        result: &Verification,
-        cx: &mut Context<'_>,
-    ) -> Option<Divergence> {
-        let index = result.index;
+    /// Answers the clients that wait for this applied result of a comparison.
+    fn note_result(&mut self, result: &Verification, cx: &mut Context<'_>) {
         self.last = cx.now;
-        if let Some(round) = self.round.take_if(|round| round.index == index) {
+        self.doubts.note_result(result);
+        if let Some(round) = self.round.take_if(|round| round.index == result.index) {
             cx.ready.reply_all(round.clients, &Answer::Verified(Box::new(result.clone())));
         }
-        match result.members.iter().find(|member| member.id == self.me).map(|own| own.verdict) {
-            Some(Verdict::Agrees) => self.differs_at = None,
-            Some(Verdict::Differs) => {
-                self.differs_at = Some(index);
-                cx.ready.divergence = Some(Divergence::Undecided(index));
-            }
-            Some(Verdict::HashMismatch) => return Some(Divergence::State(index)),
-            _ => {}
-        }
-        None
     }
 
     /// Fails all comparisons, because this member is no longer the leader.
     pub(crate) fn fail_requests(&mut self, ready: &mut Ready) {
         let mut clients = std::mem::take(&mut self.requesters);
+        self.choice = None;
         if let Some(round) = self.round.take() {
             clients.extend(round.clients);
         }
         ready.reply_all(clients, &Rejection::unknown(Reason::LeaderLost).into());
+    }
+}
+
+impl Divergence {
+    /// Returns why the member `id` must stop serving after this comparison, if it must.
+    pub(crate) fn of_verdict(result: &Verification, id: NodeId) -> Option<Self> {
+        let verdict = result.member(id)?.verdict;
+        if result.chosen.is_none() {
+            return (verdict == Verdict::HashMismatch).then_some(Self::State(result.index));
+        }
+        // A member that was down may have a third state, and would start the dispute again.
+        matches!(verdict, Verdict::HashMismatch | Verdict::NoAnswer)
+            .then_some(Self::Overruled(result.index))
     }
 }
 
@@ -404,13 +416,46 @@ impl Replica {
     }
 
     /// Returns the index at which this member's state is known to differ from another member's.
-    pub(crate) const fn state_differs_at(&self) -> Option<Index> {
-        self.verifier.differs_at
+    pub(crate) fn state_differs_at(&self) -> Option<Index> {
+        let has_diverged = self.condition.diverged_at().is_some();
+        self.verifier.outvoted_at.or(self.machine.disputed_at.filter(|_| !has_diverged))
     }
 
-    /// Continues to report a difference that was found before the restart.
-    pub(crate) fn restore_state_difference(&mut self, at: Option<Index>) {
-        self.verifier.differs_at = self.verifier.differs_at.or(at);
+    /// Handles the applied result of a comparison. Stops serving if this member's state is wrong.
+    pub(crate) fn apply_comparison(&mut self, now: Time, result: &Verification) {
+        self.verifier.note_result(result, context!(self, now));
+        self.confirm_copy(result);
+        if let Some(divergence) = Divergence::of_verdict(result, self.raft.id()) {
+            self.stop_serving(divergence);
+        } else if result.has(Verdict::Differs) {
+            self.ready.divergence = Some(Divergence::Undecided(result.index));
+        }
+    }
+
+    /// Handles an operator's choice of the state of the voter at `address`. The next comparison carries
+    /// it out.
+    pub(crate) fn choose_state(&mut self, origin: Origin, address: String) -> Result<(), Reason> {
+        let Some((id, _)) = member_at(self.membership(), &address) else {
+            return Err(Reason::NotMember { address });
+        };
+        // Only a leader can send its state to the others.
+        if !self.membership().is_voter(id) {
+            return Err(Reason::NotVoter { address });
+        }
+        if !self.is_current() {
+            return Err(Reason::LeaderNotReady);
+        }
+        if !has_format_5(self.machine.format()) {
+            let what = "choosing a state needs a finished upgrade; run raft member finish-upgrade";
+            return Err(Reason::Invalid(what.into()));
+        }
+        if self.verifier.choice.is_some_and(|other| other != id) {
+            return Err(Reason::Invalid("another client is choosing another state".into()));
+        }
+        self.check_accepts_entries()?;
+        self.verifier.choice = Some(id);
+        self.verifier.queue_request(origin);
+        Ok(())
     }
 
     /// Arranges a comparison for when the upgrade that this leader proposes has been applied. While two
@@ -423,10 +468,11 @@ impl Replica {
 
     /// Starts or finishes a comparison if that is due, and advances the resyncs.
     pub(crate) fn continue_verification(&mut self, now: Time) {
-        if !self.condition.may_vote() {
-            return;
+        if self.condition.may_serve().is_err() {
+            return self.ask_for_chosen_state(now);
         }
-        let has_result = self.verifier.advance(context!(self, now));
+        let may_append = self.raft.is_leader() && self.is_current() && self.accepts_entries();
+        let has_result = self.verifier.advance(may_append, context!(self, now));
         if has_result && self.accepts_entries() {
             let result = self.verifier.conclude(self.raft.membership()).encode();
             let entry = QueuedRequest::without_header(Origin::NOBODY, Kind::VERIFICATION, result);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use raftwright_core::{Index, LogId, Membership, RequestId, Snapshot};
+use raftwright_core::{Index, LogId, Membership, NodeId, RequestId, Snapshot};
 use raftwright_protocol::backup::BackupState;
 use raftwright_protocol::format::has_format_4;
 use raftwright_protocol::member_data::{DataByMember, encode_member_data};
@@ -16,6 +16,7 @@ use raftwright_protocol::wire::{decode_membership, encode_membership, encode_use
 use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::replica::apply::bump::PendingBump;
+use crate::replica::repair::copies::NOBODY;
 use crate::sessions::{Sessions, SessionsBody};
 use crate::state_machine;
 use crate::users::Users;
@@ -30,7 +31,7 @@ pub struct FrozenState {
     pub(crate) position: Snapshot,
     /// Name of the state machine.
     pub(crate) state_machine: &'static str,
-    /// The state machine's data. The fields from `sessions` to `hash_mismatch_at` are copied from
+    /// The state machine's data. The fields from `sessions` to `date_ms` are copied from
     /// the [`Machine`](crate::replica::Machine) fields of the same names.
     pub(crate) state: Box<dyn state_machine::Snapshot>,
     pub(crate) sessions: Sessions,
@@ -46,6 +47,9 @@ pub struct FrozenState {
     pub(crate) backup: Arc<BackupState>,
     pub(crate) changed_at: Index,
     pub(crate) hash_mismatch_at: Index,
+    pub(crate) disputed_at: Option<Index>,
+    pub(crate) computed_by: Option<NodeId>,
+    pub(crate) date_ms: u64,
     /// Hash of the database commit record from which the cluster was recovered. Set only in the
     /// first snapshot of a recovered cluster.
     pub(crate) supersedes: Option<u64>,
@@ -98,6 +102,22 @@ pub(crate) struct ReplicaStateBody {
     /// before that version.
     #[prost(uint64, optional, tag = "27")]
     pub(crate) last_command: Option<u64>,
+    // Version 0.7.0 ignores and drops the remaining fields, so the state hash does not cover them.
+    #[prost(uint64, optional, tag = "28")]
+    pub(crate) bump_grows_since_ms: Option<u64>,
+    #[prost(uint64, optional, tag = "29")]
+    pub(crate) disputed_at: Option<u64>,
+    #[prost(uint64, optional, tag = "30")]
+    pub(crate) computed_by: Option<u64>,
+    #[prost(uint64, tag = "31")]
+    pub(crate) date_ms: u64,
+}
+
+impl ReplicaStateBody {
+    /// Clears the fields that differ between two members with the same state.
+    fn without_local_fields(self) -> Self {
+        Self { computed_by: None, date_ms: 0, ..self }
+    }
 }
 
 /// A view of [`ReplicaStateBody`] with only the name of the state machine, so that the name can be
@@ -131,7 +151,13 @@ impl FrozenState {
     pub fn hash(&self) -> io::Result<u64> {
         let mut hasher = Xxh3Default::new();
         // `last_command` depends on the snapshots that this member has loaded before format version 4.
-        let mut body = ReplicaStateBody { format: 0, last_command: None, ..self.body() };
+        let mut body = ReplicaStateBody {
+            format: 0,
+            last_command: None,
+            bump_grows_since_ms: None,
+            disputed_at: None,
+            ..self.body().without_local_fields()
+        };
         // The hashes in the backups of format version 3 cover the responses.
         if let Some(sessions) = &mut body.sessions
             && has_format_4(self.format)
@@ -171,6 +197,10 @@ impl FrozenState {
             changed_at: self.changed_at.0,
             last_command: has_format_4(self.format).then_some(self.last_command.0),
             hash_mismatch_at: self.hash_mismatch_at.0,
+            bump_grows_since_ms: self.pending_bump.and_then(|bump| bump.grows_since_ms),
+            disputed_at: self.disputed_at.map(|at| at.0),
+            computed_by: self.computed_by.map(|id| id.0),
+            date_ms: self.date_ms,
         }
     }
 }
@@ -193,6 +223,20 @@ pub fn decode_configuration(own: &[u8]) -> io::Result<(Index, Membership)> {
 /// Returns an error if `own` is corrupt.
 pub fn predates_format_4(own: &[u8]) -> io::Result<bool> {
     Ok(!has_format_4(decode_replica_state(own)?.format))
+}
+
+/// Returns the part of `own`, the output of [`FrozenState::own`], that is the same on all members.
+///
+/// # Errors
+/// Returns an error if `own` is corrupt.
+pub fn replicated_part(own: &[u8]) -> io::Result<Vec<u8>> {
+    Ok(decode_replica_state(own)?.without_local_fields().encode_to_vec())
+}
+
+/// Returns `own` for a snapshot that now contains data from other members.
+pub(crate) fn mark_as_copy(own: &[u8]) -> io::Result<Vec<u8>> {
+    let computed_by = Some(NOBODY.0);
+    Ok(ReplicaStateBody { computed_by, ..decode_replica_state(own)? }.encode_to_vec())
 }
 
 /// Returns the name of the state machine that wrote a snapshot.

@@ -39,6 +39,7 @@ use raftwright_protocol::{Answer, Outcome, Reason, Rejection};
 
 use crate::replica::apply::machine::Machine;
 use crate::replica::context::{Context, context};
+use crate::replica::repair::copies::NOBODY;
 use crate::replica::snapshot::frozen_state::FrozenState;
 use crate::replica::{InstalledSnapshot, Limits, LogRead, Origin, Ready, Replica, Summary};
 use crate::state_machine::Persistence;
@@ -585,8 +586,9 @@ impl Replica {
     }
 
     /// Asks the driver to write a copy of the state to disk as a snapshot.
-    pub(crate) fn write_snapshot(&mut self, now: Time, frozen: FrozenState) {
+    pub(crate) fn write_snapshot(&mut self, now: Time, mut frozen: FrozenState) {
         let at = frozen.at();
+        frozen.date_ms = self.clock.date_ms;
         self.snapshots.begin_writing(at);
         (self.snapshots.taken_at, self.snapshots.taken_at_cluster_ms) = (now, frozen.time);
         self.file_scheduler.plan_next_checkpoint();
@@ -720,7 +722,7 @@ impl Replica {
         // yet. A repair replays entries from the log.
         self.snapshots.newest.index <= self.raft.durable_index()
             && !self.snapshots.is_resetting_log()
-            && self.condition.may_vote()
+            && self.condition.may_serve().is_ok()
             && !self.file_repair.holds_checkpoints()
     }
 
@@ -772,6 +774,9 @@ impl Replica {
         self.begin_call(now);
         self.snapshots.sent.remove(&peer);
         self.resyncs.end(peer, answer, context!(self, now));
+        if let Some((_, SnapshotAnswer::Installed | SnapshotAnswer::NotNewer { .. })) = answer {
+            self.verifier.doubts.note_new_state(peer);
+        }
         let input = match answer {
             Some((at, SnapshotAnswer::Installed)) => {
                 Input::SnapshotSent { peer, through: at.index }
@@ -808,8 +813,9 @@ impl Replica {
     ///
     /// `machine` was restored from the snapshot. If the state machine has a database, the database
     /// is restored later, once the log durably continues from the snapshot.
-    pub fn receive_snapshot(&mut self, now: Time, from: NodeId, term: Term, machine: Machine) {
+    pub fn receive_snapshot(&mut self, now: Time, from: NodeId, term: Term, mut machine: Machine) {
         self.begin_call(now);
+        machine.summary.computed_by = Some(NOBODY);
         if let Err(why) = self.condition.may_install_snapshot() {
             self.ready.snapshot_answer = Some(SnapshotAnswer::Useless(why.into()));
             return;
@@ -822,7 +828,11 @@ impl Replica {
             return self.file_repair.continue_from(machine, &mut self.ready);
         }
         self.snapshots.arrived = Some(machine);
-        self.step_core(now, Input::InstallSnapshot { from, term, snapshot });
+        if self.can_take_state_from(snapshot.at) && snapshot.at.index <= self.raft.durable_index() {
+            self.install_snapshot(snapshot.at, true);
+        } else {
+            self.step_core(now, Input::InstallSnapshot { from, term, snapshot });
+        }
         self.snapshots.arrived = None;
     }
 
@@ -847,7 +857,6 @@ impl Replica {
         self.snapshots.taken_at_cluster_ms = machine.time;
         self.snapshots.replaced = self.machine.replace(Box::new(machine));
         self.start_with_new_state();
-        self.verifier.set_differs_at(None);
         self.jobs.note_replacement();
         self.clock.observe(self.machine.time);
 

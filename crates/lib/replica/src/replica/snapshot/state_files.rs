@@ -280,8 +280,8 @@ impl Replica {
     /// leader's snapshot. Reuse is allowed unless this member's state is known to differ from
     /// another member's.
     #[must_use]
-    pub const fn trusts_own_files(&self) -> bool {
-        self.verifier.differs_at().is_none()
+    pub fn trusts_own_files(&self) -> bool {
+        self.state_differs_at().is_none()
     }
 }
 

@@ -238,6 +238,7 @@ impl Replica {
             Request::Fetch { checkpoint, request } => {
                 self.serve_fetch(origin, checkpoint, request)?
             }
+            Request::ChooseState { member } => self.choose_state(origin, member)?,
             Request::Resync { member } => self.begin_resync(now, origin, member)?,
         }
         Ok(())
@@ -494,6 +495,9 @@ impl Replica {
         }
         let mut copied_bytes = 0;
         if queued.has_command() {
+            if let Some(at) = self.machine.disputed_at {
+                return Err(Reason::StatesDiffer { at });
+            }
             let cannot_repair = self.file_repair.keeps_failing();
             let machine = self.machine.idle_mut().ok_or_else(machine_is_busy)?;
             copied_bytes = machine.admit(&queued.command, self.proposals.bytes(), cannot_repair)?;
@@ -521,6 +525,12 @@ impl Replica {
             && self.condition.may_apply()
             && self.space.has_room(self.log_bytes_to_admit(0), &self.raft)
             && self.overload().is_none()
+    }
+
+    /// Returns `true` if this member [accepts entries](Self::accepts_entries) that change the state.
+    #[must_use]
+    pub fn accepts_writes(&self) -> bool {
+        self.accepts_entries() && self.machine.disputed_at.is_none()
     }
 
     /// Rejects a request that needs a log entry, unless this member [accepts](Self::accepts_entries) one.

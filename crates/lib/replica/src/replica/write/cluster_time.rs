@@ -272,7 +272,7 @@ impl Replica {
 
     /// Queues a wake-up entry if one is due.
     pub(crate) fn wake_state_machine(&mut self) {
-        if self.clock.time_until_wake(self.idle_machine()) == Some(0) && self.accepts_entries() {
+        if self.clock.time_until_wake(self.idle_machine()) == Some(0) && self.accepts_writes() {
             self.queue_time_entry();
         }
     }

@@ -10,7 +10,7 @@ use raftwright_protocol::format::FormatChange;
 use raftwright_protocol::previous_release::{is_too_old, oldest_written};
 use raftwright_protocol::wire::encode_membership;
 
-use crate::replica::write::proposals::{EntryHeader, QueuedRequest};
+use crate::replica::write::proposals::QueuedRequest;
 use crate::replica::{Origin, Replica, Summary};
 
 /// The positions of this member's own entries in its most recent term as leader.
@@ -54,7 +54,7 @@ impl Replica {
     /// leader's previous proposal.
     pub(crate) fn propose_own_command(&mut self, now: Time) {
         let Some(machine) = self.idle_machine() else { return };
-        if !self.own_entries.are_applied(machine) || !self.accepts_entries() {
+        if !self.own_entries.are_applied(machine) || !self.accepts_writes() {
             return;
         }
         let time = self.arrival_time().min(self.renewals.first_arrival().unwrap_or(u64::MAX));
@@ -95,8 +95,14 @@ impl Replica {
     fn append_first_entry_of_term(&mut self, at: LogId) -> Index {
         self.own_entries.first = at.index;
         self.own_entries.last = at.index;
-        if self.machine.pending_bump.is_some() {
-            return self.append_bump_entry(at);
+        match self.bump_entry(at.term) {
+            // The whole log was lost, and its first entry has another task.
+            Some((kind, payload)) if at.index == Index(1) => {
+                self.proposals
+                    .queue(QueuedRequest::without_header(Origin::NOBODY, kind, payload), 0);
+            }
+            Some((kind, payload)) => return self.log.buffer.append(at.term, kind, &[&payload]),
+            None => {}
         }
 
         let format = self.machine.format();
@@ -111,14 +117,5 @@ impl Replica {
             Vec::new()
         };
         self.log.buffer.append(at.term, Kind::NOOP, &[&payload])
-    }
-
-    /// Starts a term of a restored cluster with a timestamp entry instead of a no-op.
-    ///
-    /// The first such entry to be committed bumps the revision. No command or linearizable read can
-    /// see the old revision, because they all come after the first entry of a term.
-    fn append_bump_entry(&mut self, at: LogId) -> Index {
-        let header = EntryHeader::new(None, &[self.machine.time, self.clock.date_ms]);
-        self.log.buffer.append(at.term, Kind::TIME, &[&header])
     }
 }

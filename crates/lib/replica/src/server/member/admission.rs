@@ -49,9 +49,12 @@ impl Member {
             DialOutcome::Verified { hello, answer } => {
                 self.handle_verification(now, &hello, answer)
             }
-            DialOutcome::Welcomed { number, connection, hello, welcome } => {
+            DialOutcome::Welcomed { number, connection, hello, welcome, key } => {
                 self.disputes.remove(&NodeId(number));
                 self.handle_welcome(now, connection, NodeId(number), &hello, &welcome);
+                if self.connections.outbound(NodeId(number)) == Some(connection) {
+                    self.keys.note_proof(welcome.from.incarnation, key);
+                }
             }
             DialOutcome::Failed { why: NoConnection::Failed(_), .. } => {}
             DialOutcome::Failed { number, why: NoConnection::Refused } => {

@@ -72,6 +72,7 @@ impl Member {
             membership: Some(self.members()),
             committed: Some((at, committed)),
             peers: &self.peers,
+            keyring: &self.dials.keyring,
             starts: &self.starts,
             formats,
         }
@@ -97,6 +98,7 @@ impl Member {
                 // An older copy that has changed its members since takes the forgotten ones for removed.
                 if let (HelloReason::Removed { .. }, Some(peer)) = (&rejected.reason, hello.from.id)
                     && hello.to.matches(&self.dials.own)
+                    && self.handshake_state().recognizes(credential, &hello.from)
                     && self.is_outgrown(peer, hello)
                 {
                     self.end_as_outgrown(hello);
@@ -183,6 +185,7 @@ impl Member {
         // must not bring back an address that the peer has left.
         let address = match self.members().members.get(&peer) {
             Some(member) if server.recorded_at < committed_at => &member.address,
+            Some(member) if self.dials.keyring.awaits_key(member.incarnation) => &member.address,
             _ => &server.address,
         };
         ExpectedIdentity {

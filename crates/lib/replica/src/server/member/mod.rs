@@ -20,6 +20,7 @@ mod connections;
 mod events;
 mod fair_queue;
 mod frames;
+mod keys;
 mod published;
 mod ready;
 mod removal;
@@ -43,7 +44,7 @@ use super::{ConnectionId, End, Next, Settings};
 use crate::notice::Notice;
 use crate::replica::{
     Divergence, Limits, LogRead, Machine, MachineJob, MachineResult, Origin, Ready, Replica,
-    Unusable, hash_mismatch_at, recovered,
+    Unusable, find_verdict, recovered,
 };
 use bind::UnverifiedHello;
 use connections::{ConnectionKind, Connections};
@@ -97,8 +98,6 @@ pub struct Member {
     connections: Connections,
     /// Index of the last [`Action::NoteCommit`].
     noted_commit: Index,
-    /// The index of the last [`Action::RecordStateDifference`], including those before the restart.
-    recorded_difference: Option<Index>,
     /// Free disk space and spare log segments.
     space: DiskMonitor,
     /// Snapshots that are being sent or received.
@@ -115,6 +114,7 @@ pub struct Member {
     joining_dials_at: Option<Time>,
     /// The data that each member has published about itself.
     published: Published,
+    keys: keys::Keys,
     /// Client requests that the fair queue has released. The next step passes them to the replica.
     requests: Vec<(Origin, Request)>,
     /// Empty [`Ready`], kept to reuse its buffers.
@@ -183,8 +183,12 @@ impl Member {
     pub fn new(start: Start<'_>) -> Result<Self, Unusable> {
         let Start { settings, config, limits, me, log, mut machine, room, seed, now, .. } = start;
         let recovered = recovered(&me, log, machine.restored_snapshot())?;
-        let mismatched = hash_mismatch_at(me.id, log, machine.applied()).map(Divergence::State);
-        machine.divergence = log.diverged_at.map(Divergence::Log).or(mismatched);
+        let verdict = find_verdict(me.id, log, machine.applied());
+        machine.divergence = log.diverged_at.map(Divergence::Log).or(verdict);
+        // The snapshots of version 0.7.0 lack the alarm.
+        if machine.computed_by.is_none() && verdict.is_none() {
+            machine.summary.disputed_at = machine.disputed_at.or(log.former_difference);
+        }
 
         let peers: BTreeMap<_, _> = log.peers.iter().map(|peer| (peer.id, *peer)).collect();
         let own = hello::PeerIdentity {
@@ -198,6 +202,7 @@ impl Member {
             recorded_at: Index(0),
             lineage: me.lineage.clone(),
             has_quorum: false,
+            badge: None,
             data: settings.member_data.clone(),
             state_machine: settings.state_machine.into(),
         };
@@ -207,14 +212,16 @@ impl Member {
         let connections = Connections::new(limits.clients);
         let mut replica = Replica::new(config, recovered, machine, limits, random.next_u64(), now);
         replica.set_local_backup(settings.backup.clone());
-        replica.restore_state_difference(log.state_differs_at);
+        replica.is_upgraded = log.is_upgraded;
         let mut member = Self {
             verified: peers.clone(),
             peers,
             unverified: BTreeMap::new(),
             starts: start.earlier_starts,
             claims: Claims::new(own.clone(), settings.election_timeout),
-            dials: Dials::new(own, formats, settings.election_timeout, random.next_u64()),
+            dials: Dials::new(own, formats, settings.election_timeout, random.next_u64())
+                .with_key(settings.key),
+            keys: keys::Keys::default(),
             disputes: BTreeMap::new(),
             reached_at: None,
             rollback_expires: now,
@@ -233,13 +240,13 @@ impl Member {
             actions: Vec::new(),
             counts: Counters::default(),
             noted_commit: Index(0),
-            recorded_difference: log.state_differs_at,
             write_arrivals_us: Vec::new(),
             step_due: None,
             stop_by: None,
             end: None,
         };
 
+        member.follow_keyring();
         member.begin(now);
         Ok(member)
     }
@@ -350,6 +357,7 @@ impl Member {
         let mut ready = std::mem::take(&mut self.ready);
         self.replica.finish_step(now, &mut ready);
         self.end_step(now, ready, hooks);
+        self.follow_keyring();
 
         while let Some(idle) = self.connections.pop_idle(now) {
             self.drop_connection(now, idle);

@@ -48,11 +48,12 @@ impl Member {
     }
 
     /// Records the data of this member and of all connected members in the log, if this member is
-    /// the leader.
+    /// the leader. Also completes the keyring.
     pub(super) fn record_member_data(&mut self, now: Time) {
         let all = self.published.data.iter().map(|(id, data)| (*id, data));
         let running = all.filter(|(id, _)| *id == self.me.id || self.connections.is_connected(*id));
-        self.replica.record_member_data(now, running);
+        let additions = self.keyring_additions();
+        self.replica.record_member_data(now, running, additions);
     }
 
     /// Stores the data of a peer whose connection has just been bound, and drops the data of former

@@ -2,6 +2,7 @@
 //! send, log writes, replies and notices.
 
 use raftwright_core::{Index, Membership, Message, NodeId, Time};
+use raftwright_protocol::format::has_format_5;
 use raftwright_protocol::wire::{Frame, encode_message};
 use raftwright_protocol::{Answer, Reason, Rejection, Reply};
 
@@ -61,10 +62,9 @@ impl Member {
         if let Some(installed) = installed.take() {
             self.report_installed_snapshot(installed);
         }
-        // This precedes any snapshot or compaction that would remove the result from the log.
-        if self.recorded_difference != self.replica.state_differs_at() {
-            self.recorded_difference = self.replica.state_differs_at();
-            self.actions.push(Action::RecordStateDifference(self.recorded_difference));
+        if !self.replica.is_upgraded && has_format_5(self.replica.summary().format()) {
+            self.replica.is_upgraded = true;
+            self.actions.push(Action::UpgradeDirectory);
         }
 
         for message in messages.drain(..) {
@@ -325,9 +325,13 @@ impl Member {
         let notice = match divergence {
             Divergence::Log(at) => Notice::Diverged { at, remedy },
             Divergence::State(at) => Notice::HashMismatch { at, address: self.me.address.clone() },
+            Divergence::Overruled(at) => Notice::Warning(format!(
+                "state hash mismatch at index {at}: an operator has chosen another member's state, so \
+                 this member stops serving until it has copied that state"
+            )),
             Divergence::Undecided(at) => Notice::Warning(format!(
                 "state hash mismatch at index {at}: the members have different states, and no \
-                 state is shared by a majority"
+                 state is shared by a majority, so the cluster refuses writes; see raft verify"
             )),
         };
         self.actions.push(Action::RecordEvent("diverged", notice.to_string()));

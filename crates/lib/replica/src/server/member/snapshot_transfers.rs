@@ -25,6 +25,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use bytes::Bytes;
 use raftwright_core::{Input, NodeId, Term, Time};
@@ -412,6 +413,7 @@ impl Member {
             SnapshotDone::Wanted(transfer, requested_offset) => {
                 self.handle_next_wanted_offset(now, transfer, requested_offset);
             }
+            SnapshotDone::SetAside(transfer, path) => self.handle_state_set_aside(transfer, &path),
             SnapshotDone::Received(Ok(machine)) => {
                 if let Some(IncomingSnapshot { from, term, .. }) = self.transfers.from {
                     self.replica.receive_snapshot(now, from, term, *machine);
@@ -503,6 +505,12 @@ impl Member {
             return;
         }
 
+        let differing = match self.replica.freeze_differing_state() {
+            Ok(state) => state,
+            Err(why) => {
+                return self.push(connection, &Frame::SnapshotAnswer(SnapshotAnswer::NoRoom(why)));
+            }
+        };
         self.transfers.last_transfer += 1;
         let transfer = self.transfers.last_transfer;
         let incoming = IncomingSnapshot {
@@ -524,7 +532,26 @@ impl Member {
             self.drop_connection(now, before);
         }
         let keeps_files = self.replica.trusts_own_files();
-        self.actions.push(Action::Snapshot(SnapshotJob::Begin { transfer, info, keeps_files }));
+        let job = match differing {
+            Some(state) => SnapshotJob::SetAside { transfer, state },
+            None => SnapshotJob::Begin { transfer, info, keeps_files },
+        };
+        self.actions.push(Action::Snapshot(job));
+    }
+
+    /// Begins to receive the snapshot once this member's differing state is saved at `path`.
+    fn handle_state_set_aside(&mut self, transfer: u64, path: &Path) {
+        let text = format!(
+            "saved this member's differing state as {}; delete that file once you are sure that the \
+             cluster's state is right",
+            path.display()
+        );
+        self.actions.push(Action::RecordEvent("diverged", text.clone()));
+        self.actions.push(Action::Log(Notice::Warning(text)));
+        if let Some(incoming) = self.transfers.from.as_mut().filter(|it| it.transfer == transfer) {
+            let job = SnapshotJob::Begin { transfer, info: incoming.info, keeps_files: false };
+            self.actions.push(Action::Snapshot(job));
+        }
     }
 
     /// Handles a chunk of the leader's snapshot by queuing it to be written to disk.
@@ -653,7 +680,10 @@ fn rejection(replica: &Replica, term: Term, info: SnapshotInfo) -> Option<Snapsh
     let raft = replica.raft();
     if term < raft.term() {
         Some(SnapshotAnswer::StaleTerm { term: raft.term() })
-    } else if info.id.index <= raft.commit_index() && !replica.can_repair_from(info.id) {
+    } else if info.id.index <= raft.commit_index()
+        && !replica.can_repair_from(info.id)
+        && !replica.can_take_state_from(info.id)
+    {
         Some(SnapshotAnswer::NotNewer { commit_index: raft.commit_index() })
     } else {
         None

@@ -15,7 +15,7 @@ use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Consistency, Request};
 use raftwright_replica::replica::{CommitRecord, Halt, Limits, Machine, Origin};
 use raftwright_replica::server::LOCAL;
-use raftwright_replica::storage::database::{LoadError, Mismatch, attach, load_state};
+use raftwright_replica::storage::database::{LoadError, Mismatch, attach, load_within_log};
 use raftwright_replica::storage::snapshots::{self, SnapshotDone, SnapshotJob, SnapshotWorker};
 use raftwright_replica::{
     Codec, DiskStateMachine, DynStateMachine, Entry, Extensions, Hosted, Queries, Raw, Snapshot,
@@ -131,7 +131,8 @@ impl Data {
         let count = self.tally.last_commit().map_or(0, |(_, count)| count);
         let hosted = Hosted::on_disk(Tally { count, ..self.tally.clone() });
         let mut machine = Machine::new(Box::new(hosted), Index(0), initial_members());
-        load_state(log, &self.snapshots, &mut machine).map(|_| machine)
+        machine.set_files(self.snapshots.state_files());
+        load_within_log(log, &self.snapshots, &mut machine).map(|_| machine)
     }
 
     fn fixture(&self) -> Fixture {

@@ -64,7 +64,7 @@ fn a_new_cluster_does_not_inherit_the_names_of_the_old_one() {
     let net = cluster(MEMBER_NAME);
     let old = machine(&net, ":1");
     let (at, members) = (LogId::new(2, 1), old.final_membership().1.clone());
-    let first = old.freeze_for_new_cluster(at, members, 0).expect("a copy");
+    let first = old.freeze_for_new_cluster(at, members, Default::default()).expect("a copy");
     let mut new = Machine::new(Box::new(Hosted::new(|| Echo)), Index(0), Membership::default());
     new.restore(at, &first.own(), &mut &[][..], Vec::new()).expect("restored");
     assert_eq!(recorded(&new), "");

@@ -68,6 +68,8 @@ pub fn settings(address: &str, cluster: &[&str]) -> Settings {
         state_machine: "echo",
         newest_format: FORMAT_NEWEST,
         member_data: Default::default(),
+        key: None,
+        pass: None,
         backup: Default::default(),
     }
 }
@@ -227,9 +229,9 @@ impl Net {
             spares: 0,
             seed: Some(self.now.0 + me.id.0),
         };
-        let log = dir.open_log(options).expect("a log");
+        let mut log = dir.open_log(options).expect("a log");
         let mut machine = Machine::new(machine, raftwright_core::Index(0), initial_membership(&me));
-        load_state(&log.recovered, &log.snapshots, &mut machine).expect("a state");
+        load_state(&mut log, &mut machine).expect("a state");
         let start = Start {
             settings,
             config: Config::new(me.id),

@@ -267,6 +267,28 @@ fn without_a_majority_hash_members_only_raise_an_alarm() {
 }
 
 #[test]
+fn a_choice_also_overrules_a_member_that_is_down_and_survives_changes_of_members() {
+    let mut cluster = Cluster::start(&[7, 8, 9, 6], None);
+    assert_eq!(cluster.verify(":1"), [Differs; 4]);
+    assert!(reason(cluster.resync(":1", ":2")).to_string().contains("--from"));
+    cluster.net.kill(":4");
+    let answer = cluster.ask(":1", Request::ChooseState { member: ":1".into() });
+    assert!(matches!(&answer, Answer::Verified(it) if it.chosen == Some(NodeId(1))), "{answer:?}");
+    let change = MemberChange::Demote(MemberName::Id(NodeId(4)));
+    let answer = cluster.ask(":1", Request::Change { request: RequestId(1), change });
+    assert!(matches!(answer, Answer::Changed(_)), "{answer:?}");
+
+    cluster.restart(4);
+    cluster.net.run(30 * T);
+    assert_eq!(cluster.seen(), [WELL; 4]);
+    let saved = |dir: &TempDir| {
+        let mut files = std::fs::read_dir(dir.path()).expect("a directory").flatten();
+        files.any(|it| it.file_name().to_string_lossy().starts_with("differing-"))
+    };
+    assert_eq!(Vec::from_iter(cluster.directories.iter().map(saved)), [false, true, true, true]);
+}
+
+#[test]
 fn unresponsive_members_are_reported_and_do_not_count_toward_a_majority() {
     let mut cluster = Cluster::start(&[7, 7, 8, 7, 7], None);
     cluster.net.kill(":4");
@@ -274,12 +296,13 @@ fn unresponsive_members_are_reported_and_do_not_count_toward_a_majority() {
     let worker = cluster.net.workers.remove(":5").expect("a worker");
     assert_eq!(cluster.verify(":1"), [Differs, Differs, Differs, NoAnswer, NoAnswer]);
 
-    // The late hash from member 5 does not count in the next comparison. That comparison clears the
-    // alarm on the members of the majority.
+    // Once member 5 answers again, the leader finds the majority by itself, and ends the alarm.
     cluster.net.workers.insert(":5".into(), worker);
-    let job = cluster.net.jobs.pop().expect("the hash");
-    cluster.net.run_snapshot_job(":5", job);
-    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, HashMismatch, NoAnswer, Agrees]);
+    for job in std::mem::take(&mut cluster.net.jobs) {
+        cluster.net.run_snapshot_job(":5", job);
+    }
+    cluster.net.run(100 * T);
+    assert!(cluster.status(":3").diverged_at.is_some());
     assert_eq!(cluster.status(":1").state_differs_at, None);
 }
 
@@ -310,6 +333,42 @@ fn the_alarm_of_the_last_member_ends_after_the_other_one_is_removed() {
     assert_eq!(cluster.status(":1").state_differs_at, None);
 }
 
+fn three_voters() -> Membership {
+    let member = |id| {
+        (NodeId(id), raftwright_core::Member { address: String::new(), incarnation: id.into() })
+    };
+    let members = (1..=3).map(member).collect();
+    Membership { members, voters: (1..=3).map(NodeId).collect(), ..Membership::default() }
+}
+
+#[test]
+fn a_copy_is_no_vote_and_a_choice_cannot_overrule_a_majority() {
+    // An upper-case letter is a copy, and a dash is a member that does not answer.
+    let compare = |states: &str, choice: Option<u64>| {
+        let answer = |(id, state): (u64, char)| {
+            let (hash, is_copy) = (state.to_lowercase().to_string(), state.is_uppercase());
+            (
+                NodeId(id),
+                String::new(),
+                if state == '-' {
+                    Err("down".into())
+                } else {
+                    Ok(fill!(StateHash { hash, is_copy }))
+                },
+            )
+        };
+        let answers: Vec<_> = (1..).zip(states.chars()).map(answer).collect();
+        let result = Verification::of(Index(1), &answers, &three_voters(), choice.map(NodeId));
+        (Vec::from_iter(result.members.iter().map(|it| it.verdict)), result.is_inconclusive)
+    };
+    assert_eq!(compare("aAb", None), (vec![Differs; 3], true));
+    assert_eq!(compare("aAa", None), (vec![Agrees; 3], false));
+    assert_eq!(compare("aAA", None), (vec![Agrees; 3], false));
+    assert!(compare("aA-", None).1, "the silent member may know better");
+    assert_eq!(compare("aAb", Some(3)), (vec![HashMismatch, HashMismatch, Agrees], false));
+    assert_eq!(compare("aab", Some(3)), (vec![Agrees, Agrees, HashMismatch], false));
+}
+
 #[test]
 fn only_equal_versions_are_compared_and_learners_do_not_count_toward_a_majority() {
     // Each member has a command version and a state hash. The first three members are the voters.
@@ -319,8 +378,7 @@ fn only_equal_versions_are_compared_and_learners_do_not_count_toward_a_majority(
             (NodeId(id), String::new(), Ok(fill!(StateHash { program, hash: (*hash).into() })))
         };
         let answers: Vec<_> = (1..).zip(members).map(answer).collect();
-        let is_quorum = |ids: &[NodeId]| ids.iter().filter(|id| id.0 <= 3).count() >= 2;
-        let result = Verification::of(Index(1), &answers, is_quorum);
+        let result = Verification::of(Index(1), &answers, &three_voters(), None);
         result.members.iter().map(|member| member.verdict).collect::<Vec<_>>()
     };
     assert_eq!(verdicts(&[(0, "a"), (0, "a"), (1, "b")]), [Agrees, Agrees, NotCompared]);
@@ -339,7 +397,11 @@ fn the_hash_of_a_restored_state_does_not_depend_on_the_binary_version() {
         let machine = Box::new(Hosted::new(move || Number(number)));
         let machine = Machine::new(machine, Index(0), Membership::default())
             .with_newest_format(newest_format(version));
-        let frozen = machine.freeze_for_new_cluster(LogId::new(1, 1), Membership::default(), 0);
+        let frozen = machine.freeze_for_new_cluster(
+            LogId::new(1, 1),
+            Membership::default(),
+            Default::default(),
+        );
         frozen.and_then(|frozen| frozen.hash()).expect("a hash")
     };
     assert_eq!(hash(7, 0), hash(7, 1));

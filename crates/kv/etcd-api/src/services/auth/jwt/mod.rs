@@ -5,6 +5,9 @@
 //! A token contains a user name and the auth revision (the version of the users and roles) at which
 //! it was issued. It becomes invalid if that user is changed at a later revision. Unlike the
 //! server's own tokens, a JWT is not extended when it is used.
+//!
+//! A restore takes the auth revision back, so it cannot show whether a user is still the same. The tokens
+//! that this server issues therefore have one more claim, a digest of the user's password and roles.
 
 mod keys;
 
@@ -16,6 +19,7 @@ use raftwright_handlers::status::{Code, Status};
 use raftwright_protocol::{Index, UserId};
 use serde::Deserialize;
 use serde_json::json;
+use sha2::{Digest, Sha256};
 
 use crate::date_ms;
 
@@ -36,6 +40,9 @@ struct Claims {
     username: String,
     /// A float, because JWT libraries in other languages may encode any number as one.
     revision: f64,
+    /// Absent if another service has issued the token.
+    #[serde(rename = "raft_login")]
+    login: Option<String>,
 }
 
 impl JwtKeys {
@@ -80,7 +87,9 @@ impl JwtKeys {
             return Err(Status::with_text(Code::Unknown, text.into()).because(why));
         };
         let expiry = (Duration::from_millis(date_ms()) + self.ttl).as_secs();
-        let claims = json!({ "username": name, "revision": users.revision().0, "exp": expiry });
+        let (revision, login) = (users.revision().0, login_digest(users, name));
+        let claims =
+            json!({ "username": name, "revision": revision, "exp": expiry, "raft_login": login });
         jsonwebtoken::encode(&Header::new(self.algorithm), &claims, key).map_err(|error| {
             Status::rejection(Code::Internal, format_args!("cannot sign the token: {error}"))
         })
@@ -90,10 +99,23 @@ impl JwtKeys {
     /// expired.
     pub(super) fn user_of(&self, users: &Users, token: &str) -> Option<UserId> {
         let verified = jsonwebtoken::decode(token, &self.verifying, &self.validation).ok()?;
-        let Claims { username, revision } = verified.claims;
+        let Claims { username, revision, login } = verified.claims;
         let user = users.whole_view().users.get(&username)?;
         let revision = revision as u64;
-        let is_current = revision > 0 && !users.has_changed_after(&username, Index(revision));
+        let is_current = revision > 0
+            && !users.has_changed_after(&username, Index(revision))
+            && login.is_none_or(|login| Some(login) == login_digest(users, &username));
         is_current.then(|| user.id(&username))
     }
+}
+
+/// Returns a text that changes with a user's password and roles. It reveals nothing about the password,
+/// because the hash of that has a random salt.
+fn login_digest(users: &Users, name: &str) -> Option<String> {
+    let view = users.whole_view();
+    let user = view.users.get(name)?;
+    let enabled_at = view.auth_enabled_at.map(|index| index.0);
+    let parts = json!([user.number, user.password_hash, user.roles, enabled_at]);
+    let digest = Sha256::digest(parts.to_string());
+    Some(format!("{:032x}", u128::from_be_bytes(*digest.first_chunk()?)))
 }
