@@ -4,10 +4,9 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Seek};
 use std::sync::Arc;
-
-use aws_lc_rs::digest::{Context, SHA256};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Buf;
 use prost::Message;
 use raftwright::internal::{StateFiles, Users};

@@ -84,7 +84,7 @@ pub(crate) async fn snapshot(
         );
     }
     // If the client disconnects or stops reading, `send` stops with `BrokenPipe`.
-    let date_ms = std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64);
+    let date_ms = crate::date_ms();
     let send =
         move || send(&Export::new(&map, compacted, &users, cluster, date_ms), header, responses);
     let sent =
