@@ -14,8 +14,8 @@
 //! 2. **Admitted.** The command fits, even after all commands that are admitted but not yet
 //!    applied.
 //! 3. **Undecided.** In any other case, the client must retry. If only the history keeps the
-//!    command from fitting, the command's size is saved in `awaited_bytes`. This lowers the
-//!    history's quota, so the leader compacts the history. The compaction resets the field.
+//!    command from fitting, the command's size is saved in `awaited_bytes`. The leader then
+//!    compacts the history, which resets the field.
 //!
 //! # Example
 //!
@@ -24,7 +24,7 @@
 //!
 //! ```text
 //! put of 200 bytes    admitted
-//! put of 300 bytes    undecided: the history's quota drops to 1000 - 600 - 300 = 100 bytes,
+//! put of 300 bytes    undecided: the history may take only 1000 - 600 - 300 = 100 bytes,
 //!                     so the leader compacts the history and the client's retry fits
 //! put of 500 bytes    full: only 400 bytes would be free without any history
 //! ```
@@ -35,7 +35,7 @@ use bytes::Bytes;
 use raftwright_replica::{Admission, NotAdmitted, Usage};
 
 use crate::alarms::ALARMS_MAX;
-use crate::command::{GRANT_FIXED_KIND, OVERLAPPING_TXN_FORMAT, RENEW_FIXED_KIND};
+use crate::command::{GRANT_FIXED_KIND, OVERLAPPING_TXN_FORMAT, PUT_BACK_FORMAT, RENEW_FIXED_KIND, REVERT_FORMAT};
 use crate::mvcc::cost::{has_scan, txn_in};
 use crate::permissions::leases_of;
 use crate::{
@@ -79,7 +79,8 @@ impl Area {
                 Err(invalid(StoreRejection::Malformed))
             }
             Some(
-                TXN_FORMAT | OVERLAPPING_TXN_FORMAT | LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT,
+                TXN_FORMAT | OVERLAPPING_TXN_FORMAT | LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT
+ | REVERT_FORMAT | PUT_BACK_FORMAT,
             ) => Ok(Self::Map),
             first => {
                 Err(invalid(StoreRejection::UnknownFormat { format: first.unwrap_or_default() }))
@@ -220,7 +221,7 @@ impl Store {
     fn check_memory_for_leases(&self, command: &Bytes) -> Result<(), NotAdmitted> {
         let Some(memory) = self.memory_quota() else { return Ok(()) };
         let needs_memory = |command| match command {
-            Command::Txn(txn) => leases_of(&txn).iter().any(|id| *id != 0),
+            Command::Txn(txn) | Command::PutBack { txn, .. } => leases_of(&txn).iter().any(|id| *id != 0),
             command => {
                 matches!(command, Command::GrantLease { .. })
             }
@@ -257,8 +258,7 @@ impl Store {
             return Ok(());
         }
         if added > quota.room() {
-            // This lowers the history's quota, so the leader compacts the history before the client
-            // retries.
+            // The leader compacts the history before the client retries.
             self.awaited_bytes.fetch_max(added, Ordering::Relaxed);
         }
         Err(NotAdmitted::Undecided(format!(
@@ -331,22 +331,13 @@ impl Store {
         Quota {
             what: status::HISTORY,
             bytes: self.map.history_bytes,
-            bytes_max: self.history_bytes_max(),
+            bytes_max: self.history_room(),
         }
     }
 
-    /// Returns the size in bytes above which the leader compacts the history.
-    pub(crate) fn history_bytes_max(&self) -> u64 {
-        let room = self.tightest_quota(Area::Map, 0).room();
-        self.limits.history.bytes_max(room).min(self.history_room())
-    }
-
-    /// Returns the size in bytes above which the history is in the way: it fills the disk, or keeps a
-    /// command waiting.
+    /// Returns the part of the quota that the current keys leave to the history, in bytes.
     pub(crate) fn history_room(&self) -> u64 {
-        let room = self.tightest_quota(Area::Map, 0).room();
-        let room = room.saturating_sub(self.awaited_bytes.load(Ordering::Relaxed));
-        room.min(self.map.history_room_on_disk())
+        self.map_quota(0).room()
     }
 }
 
@@ -357,7 +348,7 @@ fn invalid(rejection: StoreRejection) -> NotAdmitted {
 /// Returns the maximum number of bytes that a command adds to the key-value store.
 fn added_map_bytes(command: &Command) -> u64 {
     match command {
-        Command::Txn(txn) => txn.max_added_bytes(),
+        Command::Txn(txn) | Command::PutBack { txn, .. } => txn.max_added_bytes(),
         Command::GrantLease { .. } => LEASE_BYTES,
         _ => 0,
     }

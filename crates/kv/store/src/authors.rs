@@ -14,11 +14,13 @@
 //! ```
 //!
 //! A run typically takes two bytes. Only the newest block is kept decoded. Whole blocks are dropped
-//! once their revisions are compacted, or if all blocks together exceed [`BYTES_MAX`].
+//! once their revisions are compacted, or if all blocks together exceed [`BYTES_MAX`]. Each member
+//! then keeps them with its [compacted history](crate::Undo).
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::{fmt, mem};
 
 use bytes::Bytes;
@@ -74,22 +76,22 @@ pub struct Attribution {
 /// The authors of the recent revisions, oldest first. A clone shares the closed blocks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Authors {
-    closed: VecDeque<ClosedBlock>,
+    closed: Arc<VecDeque<ClosedBlock>>,
     /// Total size of the closed blocks, in bytes.
     closed_bytes: usize,
     open: Block,
 }
 
 #[derive(Clone, Debug)]
-struct ClosedBlock {
+pub(crate) struct ClosedBlock {
     /// The revision after the block's last one.
-    end: u64,
-    encoded: Bytes,
+    pub(crate) end: u64,
+    pub(crate) encoded: Bytes,
 }
 
 /// The authors of consecutive revisions.
 #[derive(Clone, Debug, Default)]
-struct Block {
+pub(crate) struct Block {
     /// The revision after the last one.
     end: u64,
     authors: Vec<Author>,
@@ -187,51 +189,33 @@ impl Authors {
 
     fn push_closed(&mut self, end: u64, encoded: Bytes) {
         self.closed_bytes += encoded.len();
-        self.closed.push_back(ClosedBlock { end, encoded });
+        Arc::make_mut(&mut self.closed).push_back(ClosedBlock { end, encoded });
     }
 
-    /// Drops the blocks that are no longer kept, given that the history begins after `oldest`.
-    pub(crate) fn forget_old(&mut self, oldest: u64) {
+    /// Passes the blocks that are no longer needed to `dispose`, given that the history begins after
+    /// `oldest`.
+    pub(crate) fn forget_old(&mut self, oldest: u64, mut dispose: impl FnMut(ClosedBlock)) {
         while let Some(block) = self.closed.front() {
             let bytes_max = if block.end <= oldest + 1 { COMPACTED_BYTES_MAX } else { BYTES_MAX };
             if self.closed_bytes <= bytes_max {
                 return;
             }
             self.closed_bytes -= block.encoded.len();
-            self.closed.pop_front();
+            Arc::make_mut(&mut self.closed).pop_front().map(&mut dispose);
         }
     }
 
-    /// Returns a function that looks up `revisions`, and may run on another thread. It finds `None`
-    /// for a revision whose author is not known.
-    pub(crate) fn find(
-        &self,
-        revisions: Vec<u64>,
-        with_authors: bool,
-    ) -> impl FnOnce() -> Vec<Option<Attribution>> + Send + use<> {
-        let open = Bytes::from(self.open.encode());
-        let block_of = |revision: u64| {
-            let at = self.closed.partition_point(|block| block.end <= revision);
-            (revision, self.closed.get(at).map_or(&open, |block| &block.encoded).clone())
-        };
-        let wanted: Vec<_> = revisions.into_iter().map(block_of).collect();
-        move || {
-            let mut found = Vec::new();
-            // Neighbors are usually in the same block, which is then decoded only once.
-            for group in wanted.chunk_by(|one, next| one.1.as_ptr() == next.1.as_ptr()) {
-                let block = Block::decode(&group[0].1);
-                found.extend(
-                    group.iter().map(|(revision, _)| block.as_ref()?.find(*revision, with_authors)),
-                );
-            }
-            found
-        }
+    /// Returns the blocks that end after `revision`, oldest first.
+    pub(crate) fn blocks_from(&self, revision: u64) -> impl Iterator<Item = Block> {
+        let first = self.closed.partition_point(|block| block.end <= revision);
+        let open = [&self.open].into_iter().filter(move |block| block.end > revision);
+        self.closed.range(first..).filter_map(ClosedBlock::decode).chain(open.cloned())
     }
 
     /// Writes the number of blocks, and each block as a piece.
     pub(crate) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&(self.closed.len() as u64 + 1).to_le_bytes())?;
-        for block in &self.closed {
+        for block in self.closed.iter() {
             write_piece(to, &block.encoded)?;
         }
         write_piece(to, &self.open.encode())
@@ -257,8 +241,31 @@ impl Authors {
     }
 }
 
+impl ClosedBlock {
+    pub(crate) fn decode(&self) -> Option<Block> {
+        Block::decode(&self.encoded)
+    }
+
+    /// Returns the first revision.
+    pub(crate) fn start(&self) -> u64 {
+        self.decode().map_or(self.end, |block| block.start())
+    }
+}
+
 impl Block {
-    fn find(&self, revision: u64, with_author: bool) -> Option<Attribution> {
+    fn start(&self) -> u64 {
+        self.end - self.runs.iter().map(|run| run.count).sum::<u64>()
+    }
+
+    /// Returns the last revision and the date of each run, oldest first.
+    pub(crate) fn dates(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.runs.iter().scan(self.start(), |end, run| {
+            *end += run.count;
+            Some((*end - 1, run.date_ms))
+        })
+    }
+
+    pub(crate) fn find(&self, revision: u64, with_author: bool) -> Option<Attribution> {
         let mut later = self.end.checked_sub(revision)?.checked_sub(1)?;
         for run in self.runs.iter().rev() {
             if later < run.count {
@@ -316,7 +323,7 @@ mod tests {
     }
 
     fn find(authors: &Authors, revision: u64) -> Option<Attribution> {
-        authors.find(vec![revision], true)().remove(0)
+        authors.blocks_from(revision).next()?.find(revision, true)
     }
 
     fn written(authors: &Authors) -> Vec<u8> {
@@ -347,7 +354,7 @@ mod tests {
             let expected = is_known.then(|| Attribution { date_ms: date_of(revision), author });
             assert_eq!(find(&restored, revision), expected, "revision {revision}");
         }
-        assert_eq!(authors.find(vec![5], false)()[0].as_ref().unwrap().author, None);
+        assert_eq!(authors.blocks_from(5).next().unwrap().find(5, false).unwrap().author, None);
     }
 
     #[test]
@@ -369,13 +376,13 @@ mod tests {
                 0,
                 (Cause::Write, &user, address_of(revision)),
             );
-            authors.forget_old(1);
+            authors.forget_old(1, drop);
         }
         assert!(authors.closed_bytes <= BYTES_MAX);
         assert!(find(&authors, 2).is_none() && find(&authors, 30_000).is_some());
-        authors.forget_old(100_000);
+        authors.forget_old(100_000, drop);
         assert!(find(&authors, 99_000).is_none() && find(&authors, 100_001).is_some());
-        authors.forget_old(140_000);
+        authors.forget_old(140_000, drop);
         assert!(authors.closed_bytes <= COMPACTED_BYTES_MAX && find(&authors, 139_500).is_some());
     }
 }

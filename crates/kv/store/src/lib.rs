@@ -42,6 +42,7 @@ mod admission;
 mod alarms;
 mod authors;
 mod command;
+mod dates;
 pub mod former_standby;
 mod lsm;
 mod message_files;
@@ -50,6 +51,7 @@ mod mvcc;
 mod permissions;
 mod repair;
 mod retention;
+mod reverts;
 mod snapshot;
 mod snapshot_codec;
 mod status;
@@ -76,6 +78,7 @@ use command::{OVERLAPPING_TXN_FORMAT, RENEW_FIXED_KIND, parse_single_put, unchec
 use message_files::MessageFiles;
 use mvcc::{Expiry, MvccMap};
 use retention::RevisionTimes;
+use reverts::Reverts;
 use snapshot::StoreSnapshot;
 
 pub use authors::{Attribution, Author, Cause};
@@ -84,26 +87,31 @@ pub use command::answer::{
 };
 pub use command::compare::{Compare, CompareOp, Test};
 pub use command::outline::{outline, verb_and_key};
+pub use command::past::{
+    Bounds, ChangesQuery, PastAnswer, PastQuery, Position, Selection, WANTED_MAX, Wanted,
+};
 pub use command::rejection::StoreRejection;
 pub use command::txn::{
     CHANGE_BYTES_MAX, COMMAND_OPS_MAX, KEY_BYTES_MAX, Keys, LARGE_OPS_MAX, NESTED_OPS_MAX,
     NESTING_MAX, OPS_MAX, Only, Range, SMALL_READS_BYTES_MAX, Txn, TxnOp,
 };
 pub use command::{
-    COMMANDS_VERSION, COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX,
+    COMMANDS_VERSION, COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_FORMAT, PUT_BACK_FORMAT, RENEWED_MAX, REVERT_FORMAT, REVERT_VERSION,
     TIMER_FORMAT, TXN_FORMAT, message,
 };
-pub use lsm::{ReadMode, Storage, StorageOptions};
+pub use dates::Moment;
+pub use lsm::{ReadMode, Storage, StorageOptions, Undo};
 pub use message_files::has_messages;
 pub use messages::{Messages, View};
 pub use mvcc::{
-    Activity, BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, Leases, Loss, MapImport, MapView,
+    Activity, BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, Leases, Loss, MapImport, MapView, PastView,
     RECORD_BYTES, ReadError, ReadView, Record, RecordMeta, Salvage, SalvageProgress,
     SalvageSummary, SizeOf,
 };
 pub use permissions::{permits_leases, permits_txn};
 pub use raftwright_replica::FileStats;
 pub use retention::Retention;
+pub use reverts::Revert;
 pub use status::StoreStatus;
 pub use watch::{Watch, watcher};
 
@@ -120,7 +128,7 @@ pub const MESSAGE_BYTES: u64 = 4;
 ///
 /// The leader checks each command against its own [`Limits`] before appending it to the Raft log
 /// (`admission.rs`). Once the command is committed, every member applies it. The fields from
-/// `messages` to `authors` are replicated state and are saved in snapshots.
+/// `messages` to `reverts` are replicated state and are saved in snapshots.
 #[derive(Debug, Default)]
 pub struct Store {
     limits: Limits,
@@ -141,6 +149,7 @@ pub struct Store {
     promotion_record: Bytes,
     /// When each recent revision was created, and by whom.
     authors: Authors,
+    reverts: Reverts,
     /// The change of the last command, until [`Maintenance::note_sender`] names its author.
     unattributed: Option<Unattributed>,
     /// Log index of the last applied command.
@@ -248,7 +257,7 @@ impl Store {
         self.map.file_stats()
     }
 
-    /// Starts to remove all compacted history from this member's files. The work runs through
+    /// Starts to erase all compacted history from this member's files, including the [kept](Undo) part. The work runs through
     /// [`FileStorage::file_needs`], like all background work, and commands continue meanwhile.
     pub fn defragment(&self) {
         self.map.defragment(true);
@@ -365,22 +374,12 @@ impl Store {
             Query::Range(range) => return self.map.range(range),
             Query::Events { keys, after, skip } => return self.map.events(keys, after, skip),
             Query::Count => StoreAnswer::Count(self.messages.count()),
-            Query::Attributions { revisions, with_authors } => {
-                let find = self.find_attributions(revisions, with_authors);
-                return Answering::Slow(Box::new(|| StoreAnswer::Attributions(find())));
+            Query::Attributions { .. } | Query::Past { .. } => {
+                let view = self.past_view();
+                return Answering::Slow(Box::new(move || view.ask(&query)));
             }
         };
         Answering::Done(answer)
-    }
-
-    /// Returns a function that answers a [`Query::Attributions`]. It needs up to 20 µs for each
-    /// revision, and no lock.
-    pub fn find_attributions(
-        &self,
-        revisions: Vec<u64>,
-        with_authors: bool,
-    ) -> impl FnOnce() -> Vec<Option<Attribution>> + Send + use<> {
-        self.authors.find(revisions, with_authors)
     }
 
     /// Notes that `entry` has created the revisions after `before`, if there are any.
@@ -419,6 +418,9 @@ impl Store {
     /// Clears the pending request for a compaction.
     fn note_compaction(&mut self) {
         *self.awaited_bytes.get_mut() = 0;
+        if let Some(dir) = self.map.dir() {
+            dir.set_space_wanted(false);
+        }
         self.has_expired_leases = false;
     }
 
@@ -434,6 +436,7 @@ impl Store {
             fences: self.fences.clone(),
             promotion_record: self.promotion_record.clone(),
             authors: self.authors.clone(),
+            reverts: self.reverts.clone(),
             timed_leases: self.leases().timed(),
         }
     }
@@ -503,6 +506,11 @@ impl StateMachine for Store {
                 StoreAnswer::Rejected(StoreRejection::DuplicateKey)
             }
             Ok(Command::Txn(txn)) => self.map.apply(&txn)?,
+            Ok(Command::PutBack { unchanged_since, txn }) => self.map.put_back(unchanged_since, txn)?,
+            Ok(Command::NoteRevert(revert)) => {
+                self.reverts.note(revert);
+                StoreAnswer::Changed { revision: self.revision() }
+            }
             Ok(Command::GrantLease { id, ttl_ms }) => {
                 self.map.grant_lease(id, ttl_ms, now, Expiry::Timed)
             }
@@ -549,6 +557,10 @@ impl StateMachine for Store {
         self.attribute(&entry, before, cause);
         self.record_time(entry.time_ms);
         Ok(answer.encode())
+    }
+
+    fn needed_version(command: &Bytes) -> u32 {
+        if matches!(command.first(), Some(&(REVERT_FORMAT | PUT_BACK_FORMAT))) { REVERT_VERSION } else { 0 }
     }
 
     /// Returns the cluster time at which the next lease expires. Leases do not expire while the
@@ -722,7 +734,7 @@ impl Maintenance for Store {
         if let Some(Unattributed { before, date_ms, cause }) = self.unattributed.take() {
             self.authors.record((before, self.map.revision), date_ms, (cause, user, address));
         }
-        self.authors.forget_old(self.map.oldest);
+        self.authors.forget_old(self.map.oldest, |block| self.map.keep_authors(block));
     }
 
     /// Returns the line that the messages `count` and `print` produce.
@@ -754,11 +766,17 @@ impl Maintenance for Store {
         Some(next?.encode())
     }
 
+    fn proposal_warning(&self, command: &Bytes) -> Option<String> {
+        let Ok(Command::Compact(revision)) = Command::decode(command) else { return None };
+        self.early_compaction_warning(revision)
+    }
+
     fn lease_table(&self) -> Option<Arc<dyn LeaseTable>> {
         Some(Arc::clone(&self.map.leases) as Arc<dyn LeaseTable>)
     }
 
     fn reclaim(&mut self) -> bool {
+        self.map.limit_kept_history(self.storage.quota().unwrap_or(self.limits.map_bytes_max));
         self.map.free_slice(self.storage.held_after.0.load(Ordering::Relaxed))
     }
 

@@ -25,7 +25,7 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
         }
         // An empty range has no effect. Logs may have such ranges outside the user's permissions,
         // and all members must apply them alike.
-        Command::Txn(txn) => txn.all_accesses(&|access, keys| {
+        Command::Txn(txn) | Command::PutBack { txn, .. } => txn.all_accesses(&|access, keys| {
             keys.is_empty() || permissions.allow(access, &keys.scope())
         }),
         // A new lease has no keys. Renewals and revocations are checked in `permits_leases`.
@@ -39,6 +39,8 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
         Command::DiscardHistory(_) | Command::Compact(_) | Command::SetAlarm { .. } => {
             permissions.allow(Access::Write, &Scope::all_keys())
         }
+        // At worst, it makes someone else's revert skip keys.
+        Command::NoteRevert(_) => !permissions.scopes(Access::Write).is_empty(),
         Command::SetFence { .. } | Command::ExpireLeases(_) => false,
     }
 }
@@ -52,7 +54,7 @@ pub fn permits_leases(store: &Store, permissions: &Permissions, command: &Comman
     let ids = match command {
         Command::RenewLeases(ids) | Command::RenewFixedLeases(ids) => ids.iter().copied().collect(),
         Command::RevokeLease(id) => BTreeSet::from([*id]),
-        Command::Txn(txn) => leases_of(txn),
+        Command::Txn(txn) | Command::PutBack { txn, .. } => leases_of(txn),
         _ => BTreeSet::new(),
     };
     let leases = store.leases();
@@ -120,6 +122,11 @@ pub(crate) fn permits_query(permissions: &Permissions, query: &Query) -> bool {
         // Administrators are not checked here. Any user can find out when revisions are created by
         // polling, so the dates are no secret.
         Query::Attributions { with_authors, .. } => return !with_authors,
+        Query::Past { with_compacted: true, .. } => return false,
+        Query::Past { query, .. } => match query.keys() {
+            Some(keys) => keys.scope(),
+            None => return true,
+        },
     };
     permissions.allow(Access::Read, &scope)
 }

@@ -12,17 +12,18 @@
 //! 1. The last 100,000 revisions must be kept, which allows a compaction up to revision 150,000.
 //! 2. The last hour must be kept, which allows a compaction up to revision 200,000.
 //! 3. Both rules must hold, so the lower revision wins. The leader compacts at revision 150,000.
-//! 4. If the history exceeded its size limit, the leader would compact as far as needed to meet
-//!    that limit, regardless of the first two rules.
+//! 4. If a write needed the space of the history, the leader would compact further, regardless of
+//!    the first two rules.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 
 use crate::{Command, Store};
 
 /// Number of compactions per retention period.
 const STEPS: u64 = 10;
 
-/// A compaction by size shrinks the history to 5% (1/20) below its limit.
+/// A compaction for a write frees 5% (1/20) of the history more than the write needs.
 const MARGIN_DIVISOR: u64 = 20;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -30,7 +31,7 @@ const HOUR_MS: u64 = 3_600_000;
 /// Specifies how much history the leader keeps.
 ///
 /// A change is kept if it is younger than `age_ms`, or if it belongs to the last `revisions`
-/// revisions. If the history exceeds its size limit, the oldest changes are compacted earlier.
+/// revisions. The oldest changes are compacted earlier only if a write needs their space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
     /// How long a change is kept, in milliseconds of cluster time (the clock that leaders record in
@@ -42,8 +43,6 @@ pub struct Retention {
     /// Whether `revisions` counts back from the revision of `age_ms` ago, instead of the current
     /// revision. The two limits then add up.
     pub is_cumulative: bool,
-    /// Size limit of the history, as a percentage of the quota that the current keys leave free.
-    pub room_percent: u8,
 }
 
 /// A sample of revisions with the cluster time of each, oldest first.
@@ -62,15 +61,15 @@ struct RevisionTime {
 impl Retention {
     /// Keeps at least one hour and at least 100,000 revisions.
     pub const DEFAULT: Self =
-        Self { revisions: 100_000, room_percent: 50, ..Self::of_age(HOUR_MS) };
+        Self { revisions: 100_000, ..Self::of_age(HOUR_MS) };
 
-    /// Keeps all history until a client compacts it or the store is nearly full.
+    /// Keeps all history until a client compacts it or a write needs its space.
     pub const MANUAL: Self = Self::of_age(u64::MAX);
 
     /// Keeps the changes of the last `age_ms` milliseconds.
     #[must_use]
     pub const fn of_age(age_ms: u64) -> Self {
-        Self { age_ms, revisions: 0, is_cumulative: false, room_percent: 90 }
+        Self { age_ms, revisions: 0, is_cumulative: false }
     }
 
     /// Keeps this many revisions. Also keeps the last 10 seconds, so that a client can finish a
@@ -92,12 +91,6 @@ impl Retention {
     #[must_use]
     pub const fn of_etcd_revisions(revisions: u64) -> Self {
         Self { revisions, is_cumulative: true, ..Self::of_age(300_000) }
-    }
-
-    /// Returns the size limit of the history in bytes, given the `room` that the current keys leave
-    /// free.
-    pub(crate) fn bytes_max(self, room: u64) -> u64 {
-        u64::try_from(u128::from(room) * u128::from(self.room_percent) / 100).unwrap_or(room)
     }
 
     /// Returns the oldest revision to keep at the cluster time `now`, when the store is at the
@@ -124,21 +117,34 @@ impl Store {
         let map = &self.map;
         let kept =
             self.limits.history.oldest_revision_to_keep(map.revision, &self.revision_times, now);
+        let needed = self.shortage().map_or(0, |(bytes_max, _)| {
+            map.compaction_to_fit(bytes_max).max(map.base() + 1).min(map.revision)
+        });
+        let through = kept.max(needed);
+        (through > map.oldest + 1 || needed > map.base()).then_some(Command::Compact(through))
+    }
 
-        let bytes_max = self.history_bytes_max();
-        if map.history_bytes > bytes_max {
-            // Without the margin, the next put would trigger another compaction.
-            let mut through = map.compaction_to_fit(bytes_max - bytes_max / MARGIN_DIVISOR);
-            // etcd's runbook for a full store deletes keys and then compacts at the newest revision,
-            // which would fail if the leader had got there first.
-            if map.history_bytes <= self.history_room() {
-                through = through.min(map.revision.saturating_sub(2));
-            }
-            if through > map.base() && through >= kept {
-                return Some(Command::Compact(through));
-            }
+    /// If a write waits for the space of the history, returns the size to which the history must shrink,
+    /// and the reason.
+    fn shortage(&self) -> Option<(u64, &'static str)> {
+        if self.map.is_space_wanted() {
+            return Some((self.map.history_bytes / 2, "the disk is nearly full"));
         }
-        (kept > map.oldest + 1).then_some(Command::Compact(kept))
+        let awaited = Some(self.awaited_bytes.load(Ordering::Relaxed)).filter(|it| *it > 0)?;
+        let room = self.history_room().saturating_sub(awaited);
+        // Without the margin, the next put would need another compaction.
+        let bytes_max = room - room / MARGIN_DIVISOR;
+        (self.map.history_bytes > room).then_some((bytes_max, "the quota is used up"))
+    }
+
+    /// Explains a compaction at `revision` that comes earlier than the retention policy wants.
+    pub(crate) fn early_compaction_warning(&self, revision: u64) -> Option<String> {
+        let (_, reason) = self.shortage()?;
+        Some(format!(
+            "compacting the history early, at revision {revision} of {}, because a write needs its \
+             space: {reason}, and the history takes {} bytes",
+            self.map.revision, self.map.history_bytes
+        ))
     }
 }
 

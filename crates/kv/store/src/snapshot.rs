@@ -15,9 +15,11 @@
 //! ...      NOSPACE alarms (see alarms.rs)
 //! ...      fences, which are CORRUPT alarms
 //! piece    the promotion record, which is usually empty (see former_standby.rs)
-//! u64      number of leases that the leader times (see mvcc/leases.rs), plus 2^63 if there are authors
+//! u64      number of leases that the leader times (see mvcc/leases.rs), plus 2^63 if there are authors,
+//!          plus 2^62 if there are reverts
 //! u64s     if there are any such leases: the term of that leader, and their IDs
 //! ...      if there are authors: their blocks (see authors.rs)
+//! ...      if there are reverts: those (see reverts.rs)
 //! ```
 
 use std::io::{self, BufReader, Read, Write};
@@ -32,6 +34,7 @@ use crate::lsm::Storage;
 use crate::message_files::{MessageFiles, has_messages};
 use crate::messages::Messages;
 use crate::mvcc::{CheckpointFiles, MapView, MvccMap};
+use crate::reverts::Reverts;
 use crate::snapshot_codec::{SnapshotReader, corruption_error, write_piece};
 use crate::{Store, former_standby};
 
@@ -42,6 +45,8 @@ pub(crate) const CHECKPOINT_FORMAT: u8 = 6;
 
 /// The bit that announces the authors. Snapshots of commands version 0 lack it.
 const HAS_AUTHORS: u64 = 1 << 63;
+/// The bit that announces the reverts. Snapshots before commands version 2 lack it.
+const HAS_REVERTS: u64 = 1 << 62;
 
 /// Buffer size in bytes for reading a snapshot.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -59,6 +64,7 @@ pub(crate) struct StoreSnapshot {
     pub(crate) fences: Alarms,
     pub(crate) promotion_record: Bytes,
     pub(crate) authors: Authors,
+    pub(crate) reverts: Reverts,
     pub(crate) timed_leases: (Term, Vec<u64>),
 }
 
@@ -107,12 +113,16 @@ impl StoreSnapshot {
         write_piece(to, &self.promotion_record)?;
         let (term, ids) = &self.timed_leases;
         let flag = if self.authors.is_empty() { 0 } else { HAS_AUTHORS };
+        let flag = flag | if self.reverts.0.is_empty() { 0 } else { HAS_REVERTS };
         to.write_all(&(ids.len() as u64 | flag).to_le_bytes())?;
         if !ids.is_empty() {
             to.write_all(&term.0.to_le_bytes())?;
         }
         ids.iter().try_for_each(|id| to.write_all(&id.to_le_bytes()))?;
-        if self.authors.is_empty() { Ok(()) } else { self.authors.write(to) }
+        if !self.authors.is_empty() {
+            self.authors.write(to)?;
+        }
+        if self.reverts.0.is_empty() { Ok(()) } else { self.reverts.write(to) }
     }
 }
 
@@ -169,7 +179,7 @@ pub(crate) fn read_after_messages(
     let promotion_record = Bytes::copy_from_slice(from.piece()?);
     former_standby::check_record(&promotion_record)?;
     let count_and_flag = from.u64()?;
-    let timed_count = count_and_flag & !HAS_AUTHORS;
+    let timed_count = count_and_flag & !(HAS_AUTHORS | HAS_REVERTS);
     if timed_count > 0 {
         map.leases.write().take_over(Term(from.u64()?), 0);
     }
@@ -180,6 +190,8 @@ pub(crate) fn read_after_messages(
     }
     let has_authors = count_and_flag & HAS_AUTHORS != 0;
     let authors = if has_authors { Authors::read(from, map.revision)? } else { Authors::default() };
+    let has_reverts = count_and_flag & HAS_REVERTS != 0;
+    let reverts = if has_reverts { Reverts::read(from)? } else { Reverts::default() };
     from.end()?;
     Ok(Store {
         map,
@@ -187,6 +199,7 @@ pub(crate) fn read_after_messages(
         fences,
         promotion_record,
         authors,
+        reverts,
         storage: Arc::clone(storage),
         ..Store::default()
     })

@@ -61,6 +61,18 @@ pub enum Until {
     Index(u64),
 }
 
+impl Until {
+    /// Returns `true` if a checkpoint includes changes after this point.
+    const fn is_before(self, manifest: &Manifest) -> bool {
+        match self {
+            Self::Newest => false,
+            Self::Date(date_ms) => date_ms < manifest.date_ms,
+            Self::Revision(revision) => revision < manifest.revision,
+            Self::Index(index) => index < manifest.last_index().0,
+        }
+    }
+}
+
 /// A point in a backup's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -90,6 +102,9 @@ pub struct RestoreRequest<'a> {
     pub id: &'a str,
     /// The point to restore to.
     pub until: Until,
+    /// If set, the replay starts at or before this point instead of at the newest checkpoint, or as early
+    /// as the backup allows without a gap.
+    pub replays_from: Option<Until>,
     /// Creates an empty state machine that is set up to keep its files in `place`.
     pub new_machine: &'a dyn Fn() -> Machine,
     /// The directory in which the restored state files are created.
@@ -382,14 +397,19 @@ impl<'a, T: Target> Restore<'a, T> {
 
         // Each attempt is a checkpoint, and whether its files may have holes.
         let mut attempts = Vec::from_iter(candidates.iter().map(|it| (*it, false)));
-        if self.is_salvage
-            && let Some((_, newest)) = candidates.first()
-        {
+        let without_gap = || {
+            let newest = candidates.first().map(|(_, manifest)| manifest.last_index());
+            candidates.partition_point(|(_, manifest)| {
+                Some(end_of_chain(manifest.last_index(), &self.survey.log)) >= newest
+            })
+        };
+        if self.is_salvage {
             // A hole in a file costs some keys, but a gap in the log puts all keys in doubt.
-            attempts.truncate(candidates.partition_point(|(_, manifest)| {
-                end_of_chain(manifest.last_index(), &self.survey.log) >= newest.last_index()
-            }));
+            attempts.truncate(without_gap());
             attempts.extend(candidates.iter().map(|it| (*it, true)));
+        } else if let Some(start) = self.request.replays_from {
+            let too_late = candidates.iter().take_while(|(_, it)| start.is_before(it)).count();
+            attempts[..without_gap().min(too_late + 1)].reverse();
         }
         for ((number, manifest), allows_holes) in attempts {
             match or_unusable(self.load(*number, manifest, allows_holes).await)? {

@@ -81,7 +81,7 @@ pub use recover::replay::TornTail;
 pub use recover::{Log, RecoveredLog};
 pub use scrub::{LogFault, LogScrub};
 pub use snapshot::{
-    ChosenFile, InspectedSnapshot, ListedFile, ReadProgress, Scrub, ScrubStep, SnapshotInfo,
+    ChosenFile, InspectedSnapshot, KEPT_DIR, KeptFiles, KeptId, ListedFile, ReadProgress, Scrub, ScrubStep, SnapshotInfo,
     SnapshotReader, SnapshotReceiver, Snapshots, Span, StateFile, StateFileWriter, StateFiles,
     StateReader, Writing, choose_files, scratch_files,
 };

@@ -21,7 +21,7 @@ pub mod users;
 pub use bytes::Bytes;
 pub use raftwright_core::{Index, LogId, Term};
 pub use raftwright_log::{
-    ListedFile, Space, Span, StateFile, StateFileWriter, StateFiles, Writing, disk_budget, is_full,
+    KeptFiles, KeptId, ListedFile, Space, Span, StateFile, StateFileWriter, StateFiles, Writing, disk_budget, is_full,
     lacks_descriptors,
 };
 #[doc(hidden)]

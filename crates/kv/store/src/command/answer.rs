@@ -6,6 +6,7 @@ use bytes::{BufMut, Bytes};
 use crate::authors::{Attribution, Author};
 use crate::command::RENEWED_MAX;
 use crate::command::codec::{Reader, put_list, put_piece};
+use crate::command::past::{Bounds, PastAnswer, PastQuery};
 use crate::command::rejection::StoreRejection;
 use crate::command::txn::{Keys, LARGE_OPS_MAX, NESTING_MAX, Range};
 use crate::mvcc::Record;
@@ -47,6 +48,13 @@ pub enum Query {
         revisions: Vec<u64>,
         /// Whether to include the authors, which only administrators may ask for.
         with_authors: bool,
+    },
+    /// Reads the past of the member that runs it.
+    Past {
+        /// What to read.
+        query: PastQuery,
+        /// Whether to include the [compacted history](crate::Undo), which only administrators may ask for.
+        with_compacted: bool,
     },
 }
 
@@ -105,6 +113,8 @@ pub enum StoreAnswer {
     /// Response to [`Query::Attributions`], with one item for each revision. An item is `None` if the
     /// revision is too old, or is from before an import or the upgrade from version 0.6.0.
     Attributions(Vec<Option<Attribution>>),
+    /// Response to [`Query::Past`], with the bounds that apply to it.
+    Past(Bounds, PastAnswer),
 }
 
 /// Result of one operation in a transaction.
@@ -158,6 +168,10 @@ impl Query {
                 put_list(&mut bytes, revisions, |revision, to| to.put_u64_le(*revision));
                 bytes.put_u8(u8::from(*with_authors));
             }
+            Self::Past { query, with_compacted } => {
+                bytes.put_slice(&[4, u8::from(*with_compacted)]);
+                query.encode(&mut bytes);
+            }
         }
         bytes.into()
     }
@@ -180,6 +194,7 @@ impl Query {
                 revisions: reader.list(ATTRIBUTIONS_MAX, Reader::u64)?,
                 with_authors: reader.flag()?,
             },
+            4 => Self::Past { with_compacted: reader.flag()?, query: PastQuery::decode(&mut reader)? },
             _ => return Err(StoreRejection::Malformed),
         };
         reader.end()?;
@@ -233,6 +248,11 @@ impl StoreAnswer {
                 to.put_u8(8);
                 put_list(to, all, |it, to| put_attribution(it.as_ref(), to));
             }
+            Self::Past(bounds, answer) => {
+                to.put_u8(9);
+                bounds.encode(to);
+                answer.encode(to);
+            }
         }
         bytes.into()
     }
@@ -267,6 +287,7 @@ impl StoreAnswer {
             8 => {
                 Self::Attributions(from.list(ATTRIBUTIONS_MAX, |it| it.optional(take_attribution))?)
             }
+            9 => Self::Past(Bounds::decode(from)?, PastAnswer::decode(from)?),
             _ => return Err(StoreRejection::Malformed),
         };
         reader.end()?;
@@ -336,12 +357,12 @@ impl Found {
 }
 
 /// Appends an encoded record to a response.
-fn put_record(record: &Record, to: &mut Vec<u8>) {
+pub(super) fn put_record(record: &Record, to: &mut Vec<u8>) {
     put_piece(to, record.as_bytes());
 }
 
 /// Decodes a record from a response.
-fn take_record(from: &mut Reader) -> Result<Record, StoreRejection> {
+pub(super) fn take_record(from: &mut Reader) -> Result<Record, StoreRejection> {
     Record::from_bytes(&from.piece()?).ok_or(StoreRejection::Malformed)
 }
 

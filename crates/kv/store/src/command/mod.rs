@@ -7,6 +7,7 @@ pub(crate) mod compare;
 pub(crate) mod conflicts;
 pub(crate) mod display;
 pub(crate) mod outline;
+pub(crate) mod past;
 pub(crate) mod rejection;
 pub(crate) mod txn;
 
@@ -14,8 +15,9 @@ use bytes::{BufMut, Bytes};
 
 use crate::command::codec::{Reader, put_list};
 use crate::command::rejection::StoreRejection;
-use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Txn};
+use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Keys, Txn, TxnOp};
 use crate::mvcc::RECORD_BYTES;
+use crate::reverts::Revert;
 
 /// First byte of a message. The remaining bytes are the message's text.
 pub const MESSAGE_FORMAT: u8 = 1;
@@ -35,16 +37,27 @@ pub const TIMER_FORMAT: u8 = 6;
 pub const COMPACT_FORMAT: u8 = 7;
 const COMPACT_KIND: u8 = 11;
 
+/// First byte of a [`Command::NoteRevert`].
+pub const REVERT_FORMAT: u8 = 8;
+const REVERT_KIND: u8 = 12;
+
+/// First byte of a [`Command::PutBack`].
+pub const PUT_BACK_FORMAT: u8 = 9;
+
 /// Second bytes of [`Command::GrantFixedLease`] and [`Command::RenewFixedLeases`].
 pub(crate) const GRANT_FIXED_KIND: u8 = 0;
 pub(crate) const RENEW_FIXED_KIND: u8 = 1;
 
 /// Version of the store's command set. From version 1 on, the store records authors.
+/// Version 2 adds the commands of a revert.
 ///
 /// A release that adds a command must increase this version, and return it for the new command from
 /// `StateMachine::needed_version`. The leader then rejects the new command until an operator has
 /// run `raft member finish-upgrade`.
-pub const COMMANDS_VERSION: u32 = 1;
+pub const COMMANDS_VERSION: u32 = 2;
+
+/// The version that has [`Command::NoteRevert`] and [`Command::PutBack`].
+pub const REVERT_VERSION: u32 = 2;
 
 /// Maximum number of leases that one command can renew.
 pub const RENEWED_MAX: usize = 10_000;
@@ -110,6 +123,19 @@ pub enum Command {
         /// `true` sets the fence, and `false` lifts it.
         is_on: bool,
     },
+    /// Remembers that a revert has begun or finished, so that a repetition can leave later writes alone.
+    NoteRevert(Revert),
+    /// Runs those operations of a transaction whose keys have not changed after a revision. Unlike a
+    /// compare, this also notices a key that was created and deleted again.
+    ///
+    /// Each operation has the result of a nested transaction, which says whether it has run. The command
+    /// is rejected if the changes after that revision are compacted.
+    PutBack {
+        /// The revision.
+        unchanged_since: u64,
+        /// Puts and deletions of single keys, without conditions.
+        txn: Txn,
+    },
 }
 
 /// Encodes the command that appends `text` to the message log.
@@ -140,6 +166,13 @@ impl Command {
             Self::RenewLeases(ids) => encode_numbers(8, ids),
             Self::TimeToLive(ids) => encode_numbers(9, ids),
             Self::ExpireLeases(ids) => encode_numbers(10, ids),
+            Self::NoteRevert(revert) => encode_numbers(REVERT_KIND, &revert.to_numbers()),
+            Self::PutBack { unchanged_since, txn } => {
+                let mut bytes = vec![PUT_BACK_FORMAT];
+                bytes.put_u64_le(*unchanged_since);
+                txn.encode(&mut bytes);
+                bytes.into()
+            }
         }
     }
 
@@ -150,8 +183,17 @@ impl Command {
     pub fn decode(bytes: &Bytes) -> Result<Self, StoreRejection> {
         match bytes.first() {
             Some(&MESSAGE_FORMAT) => Ok(Self::Message(bytes.slice(1..))),
-            Some(format @ &(LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT)) => {
+            Some(format @ &(LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT | REVERT_FORMAT)) => {
                 Self::decode_numbers(bytes, *format)
+            }
+            Some(&PUT_BACK_FORMAT) => {
+                let mut reader = Reader::of_format(bytes, PUT_BACK_FORMAT)?;
+                let (unchanged_since, txn) = (reader.u64()?, Txn::decode(&mut reader, TXN_FORMAT)?);
+                reader.end()?;
+                let is_plain = txn.compares.is_empty()
+                    && txn.failure.is_empty()
+                    && txn.success.iter().all(|op| op.changed_key().is_some());
+                is_plain.then_some(Self::PutBack { unchanged_since, txn }).ok_or(StoreRejection::Malformed)
             }
             _ => {
                 let format = bytes.first().copied().filter(|it| *it == OVERLAPPING_TXN_FORMAT);
@@ -184,8 +226,21 @@ impl Command {
             (8, _) => Self::RenewLeases(numbers),
             (9, _) => Self::TimeToLive(numbers),
             (10, _) => Self::ExpireLeases(numbers),
+            (REVERT_KIND, &[id, to_revision, planned_at, is_finished @ 0..=1]) => {
+                Self::NoteRevert(Revert::from_numbers([id, to_revision, planned_at, is_finished]))
+            }
             _ => return Err(StoreRejection::Malformed),
         })
+    }
+}
+
+impl TxnOp {
+    /// Returns the key if the operation changes exactly one.
+    pub(crate) const fn changed_key(&self) -> Option<&Bytes> {
+        match self {
+            Self::Put(key, _) | Self::Update { key, .. } | Self::Delete(Keys::One(key)) => Some(key),
+            Self::Delete(_) | Self::Get(_) | Self::Txn(_) => None,
+        }
     }
 }
 
@@ -212,10 +267,13 @@ fn encode_txn_command(txn: &Txn, format: u8) -> Bytes {
 ///
 /// The leader uses this to queue and to admit a command. It leaves the validation to `apply`.
 pub(crate) fn unchecked_txn(command: &Bytes) -> Option<Txn> {
-    let Some(&format @ (TXN_FORMAT | OVERLAPPING_TXN_FORMAT)) = command.first() else {
+    let Some(&format @ (TXN_FORMAT | OVERLAPPING_TXN_FORMAT | PUT_BACK_FORMAT)) = command.first() else {
         return None;
     };
     let Ok(mut reader) = Reader::of_format(command, format) else { return None };
+    if format == PUT_BACK_FORMAT && reader.u64().is_err() {
+        return None;
+    }
     let Ok(txn) = Txn::decode_unchecked(&mut reader) else { return None };
     reader.end().is_ok().then_some(txn)
 }
@@ -224,6 +282,7 @@ const fn format_of(kind: u8) -> u8 {
     match kind {
         ..7 => LEASE_FORMAT,
         COMPACT_KIND => COMPACT_FORMAT,
+        REVERT_KIND => REVERT_FORMAT,
         _ => TIMER_FORMAT,
     }
 }

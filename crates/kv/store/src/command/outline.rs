@@ -10,7 +10,7 @@ use crate::command::compare::{Compare, CompareOp, Test};
 use crate::command::rejection::StoreRejection;
 use crate::command::txn::{COMMAND_OPS_MAX, TxnOp};
 use crate::command::{
-    COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_FORMAT, TIMER_FORMAT, TXN_FORMAT,
+    COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_FORMAT, PUT_BACK_FORMAT, REVERT_FORMAT, TIMER_FORMAT, TXN_FORMAT,
     parse_single_put,
 };
 
@@ -23,7 +23,7 @@ use crate::command::{
 pub fn outline(start: &Bytes) -> String {
     match start.split_first() {
         Some((&MESSAGE_FORMAT, message)) => decode_text(message),
-        Some((&(LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT), _)) => {
+        Some((&(LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT | REVERT_FORMAT), _)) => {
             match Command::decode(start) {
                 Ok(command) => command.to_string(),
                 Err(_) => "leases".into(),
@@ -59,7 +59,11 @@ fn outline_transaction(start: &Bytes) -> Option<String> {
 /// Returns the verb of a transaction, its first key, and whether it refers to more keys. The key
 /// comes from the first compare, or from the first operation if there are no compares.
 fn first_key(start: &Bytes) -> Result<Option<(&'static str, Bytes, bool)>, StoreRejection> {
-    let mut reader = Reader::of_format(start, TXN_FORMAT)?;
+    let format = start.first().copied().filter(|it| *it == PUT_BACK_FORMAT).unwrap_or(TXN_FORMAT);
+    let mut reader = Reader::of_format(start, format)?;
+    if format == PUT_BACK_FORMAT {
+        reader.u64()?;
+    }
     let compares = reader.u32()?;
     if compares > 0 {
         return Ok(Some(("txn", reader.start_of_piece()?, compares > 1)));

@@ -177,6 +177,33 @@ impl FileSet {
         Ok(Plan { revs, found: Some(found) })
     }
 
+    /// Returns the versions of `keys` in `revs` that `wants` accepts, in no particular order and without their
+    /// values. Returns `None` if more than `visited_max` index entries would have to be visited.
+    pub(crate) fn search_versions(
+        &self,
+        keys: &Keys,
+        revs: &Range<Revision>,
+        visited_max: usize,
+        wants: impl Fn(&[u8]) -> bool,
+    ) -> io::Result<Option<Vec<(Revision, Record)>>> {
+        let wanted = Summary::of_revisions(revs.start.main, revs.end.main);
+        let mut versions = self.index.versions(keys, wanted, ReadMode::Streaming)?;
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        while versions.key().is_some_and(|key| !keys.is_before(key)) {
+            let entry = versions.next_within(revs)?;
+            let key = versions.consumed_key();
+            bytes += key.len().max(INDEX_ENTRY_COST as usize);
+            if bytes > visited_max * INDEX_ENTRY_COST as usize {
+                return Ok(None);
+            }
+            if let Some(entry) = entry.filter(|_| wants(key)) {
+                found.push((entry.rev, Record::without_value(key, entry.meta)));
+            }
+        }
+        Ok(Some(found))
+    }
+
     /// Visits the changes of `revs` in order. A record is copied only if `wants` accepts its key
     /// and whether it is a tombstone.
     ///

@@ -47,6 +47,7 @@
 //! - [`FileSet`] is an immutable list of files, and implements the reads that span them.
 //! - [`LsmTree`] owns the newest set. A flush (`flush.rs`) adds files to it, and background work
 //!   (`planner.rs`) replaces files.
+//! - `kept/` has the value-log files that the GC has replaced, from which changes can be undone.
 //! - [`Storage`] holds the settings and the cache.
 
 mod changes;
@@ -56,6 +57,7 @@ mod flush;
 mod index;
 mod index_entry;
 mod index_file;
+mod kept;
 mod merge_iterator;
 mod planner;
 mod repair;
@@ -72,6 +74,8 @@ pub(crate) use changes::{Location, Plan, Search, Steps};
 pub(crate) use file_set::FileSet;
 pub(crate) use flush::{Change, FlushPoint};
 pub(crate) use index_entry::{IndexEntry, checksum_of};
+pub use kept::Undo;
+pub(crate) use kept::{KeptView, fingerprint};
 pub(crate) use merge_iterator::MergeIterator;
 pub(crate) use repair::{Fetch, Totals, TreeCheckpoint};
 pub(crate) use salvage::{Logged, Remains};
@@ -119,11 +123,11 @@ impl Revision {
     }
 
     /// Packs the position into a single number with the same sort order.
-    const fn to_number(self) -> u128 {
+    pub(crate) const fn to_number(self) -> u128 {
         (self.main as u128) << 32 | self.sub as u128
     }
 
-    const fn from_number(number: u128) -> Self {
+    pub(crate) const fn from_number(number: u128) -> Self {
         Self { main: (number >> 32) as u64, sub: number as u32 }
     }
 }

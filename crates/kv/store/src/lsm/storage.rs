@@ -10,7 +10,7 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 use raftwright_replica::disk_budget::{DiskBudget, DiskUsage};
 
-use super::Revision;
+use super::{Revision, Undo};
 use super::sstable::Page;
 use super::tree::locked;
 use crate::Record;
@@ -71,6 +71,8 @@ pub struct Storage {
     /// The most recent measurement of the free disk space and of the size of the files.
     disk: Mutex<DiskUsage>,
     pub(crate) counters: Counters,
+    /// See [`Self::set_undo`].
+    pub(super) undo: OnceLock<Undo>,
     /// The lowest and highest revision in each chunk of a corrupt value-log file that a repair has
     /// searched, by file name and offset. It is kept here because each request of a peer opens the
     /// checkpoint anew. An entry describes 256 KiB, so it is not worth removing.
@@ -193,6 +195,12 @@ impl Storage {
     /// running.
     pub fn set_quota(&self, bytes: u64) {
         self.quota.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Says which compacted history the stores keep. Call it once, before they get their files. Otherwise
+    /// they keep none, and leave alone what a server has kept in their directory.
+    pub fn set_undo(&self, undo: Undo) {
+        self.undo.get_or_init(|| undo);
     }
 
     pub(crate) fn quota(&self) -> Option<u64> {

@@ -18,6 +18,7 @@ use raftwright_replica::{FileWork, StateFiles, is_full, lacks_descriptors};
 
 use super::compaction::{Compaction, CompactionPlan};
 use super::file_set::FileSizes;
+use super::kept::KeptHistory;
 use super::planner::{FLUSHED_RUNS, Goal, OVERLAP_MAX, Planner};
 use super::sorted_run::SortedRun;
 use super::value_log::ValueLogFile;
@@ -41,6 +42,7 @@ const GARBAGE_MAX: usize = 2;
 #[debug("LsmTree")]
 pub(crate) struct LsmTree {
     pub(crate) storage: Arc<Storage>,
+    pub(crate) kept: KeptHistory,
     /// Locked only to read or replace its fields, never during I/O.
     shared: Mutex<Shared>,
     /// Locked for the whole duration of a background step.
@@ -131,7 +133,7 @@ impl LsmTree {
         let mut shared = Shared { newest: Arc::new(set), ..Shared::default() };
         shared.refresh(storage);
         let (shared, tasks) = (Mutex::new(shared), Mutex::default());
-        Arc::new(Self { storage: Arc::clone(storage), shared, tasks })
+        Arc::new(Self { storage: Arc::clone(storage), kept: KeptHistory::new(storage), shared, tasks })
     }
 
     /// Returns the directory for new files, or `None` if none was set, as when an offline tool has
@@ -194,6 +196,11 @@ impl LsmTree {
         shared.is_thorough = is_thorough;
         shared.status.defragments_through = Some(through);
         shared.refresh(&self.storage);
+    }
+
+    /// Returns `true` while a defragmentation erases all dead records.
+    pub(super) fn is_erasing(&self) -> bool {
+        locked(&self.shared).is_thorough
     }
 
     /// Starts to drop all index entries that are obsolete at the revision `through`. The value log
@@ -288,7 +295,7 @@ impl LsmTree {
             tasks.compaction = Some(Compaction::begin(plan, &set, self, dir)?);
         }
         if starts_gc && let Some(positions) = next_gc(&planner, &goals) {
-            tasks.gc = Some(ValueLogGc::begin(positions, &set));
+            tasks.gc = Some(ValueLogGc::begin(positions, &set, self, dir));
         }
 
         let bytes = self.storage.options.step_bytes();
@@ -451,7 +458,12 @@ impl FileWork for LsmTree {
 
         let mut tasks = locked(&self.tasks);
         let result = match self.dir() {
-            Some(dir) => self.advance(&mut tasks, &dir),
+            Some(dir) => {
+                if self.kept.is_due() {
+                    self.kept.maintain(&dir, None);
+                }
+                self.advance(&mut tasks, &dir)
+            }
             None => Ok(()),
         };
 

@@ -22,11 +22,13 @@
 //! 2. *Sweep.* It copies these records to one new file, which replaces the old files. If a single
 //!    file turns out to have no dead records, the task only corrects that file's counter.
 //!
+//! The old files that had dead records become part of the [kept history](super::kept).
+//!
 //! No read needs a tombstone below the watermark, but a repair does. It builds the index again from
 //! the value log, and would bring a deleted key back if its put had outlived its tombstone. A
 //! tombstone is therefore kept until all older files have been swept after the deletion.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::mem;
 use std::ops::Range;
@@ -47,6 +49,8 @@ const LOOKUP_COST: u64 = 1024;
 #[derive(Debug)]
 pub(super) struct ValueLogGc {
     old: Vec<ValueLogFile>,
+    /// The start of the first old file's span.
+    start: Revision,
     /// The tombstones up to this revision hide no put in an older file.
     older_swept_at: u64,
     /// The [`ValueLogFile::swept_at`] of the result.
@@ -55,6 +59,10 @@ pub(super) struct ValueLogGc {
     /// The live records that are not copied yet, in revision order.
     live: VecDeque<Revision>,
     live_bytes: u64,
+    /// The names of the old files that have dead records.
+    with_garbage: BTreeSet<u64>,
+    /// The dead records that a [search](super::Undo::Search) wants.
+    searched: Box<SsTableWriter>,
     phase: Phase,
 }
 
@@ -67,15 +75,19 @@ enum Phase {
 
 impl ValueLogGc {
     /// Starts collecting the value-log files at `positions`.
-    pub(super) fn begin(positions: Range<usize>, set: &FileSet) -> Self {
+    pub(super) fn begin(positions: Range<usize>, set: &FileSet, tree: &LsmTree, dir: &StateFiles) -> Self {
         let older = &set.log_files[..positions.start];
         let swept_at = set.point.gc_watermark;
         let older_swept_at = older.iter().map(|it| it.swept_at).fold(swept_at, u64::min);
         let start = set.span_start(positions.start);
         let old = set.log_files[positions].to_vec();
+        let searched = SsTableWriter::new(TableKind::ValueLog, dir, Writing::Cached, &tree.storage);
         Self {
             cursor: ValueLogCursor::new(&old, ReadMode::Streaming),
             old,
+            start,
+            with_garbage: BTreeSet::new(),
+            searched: Box::new(searched),
             older_swept_at,
             swept_at,
             live: VecDeque::new(),
@@ -93,10 +105,10 @@ impl ValueLogGc {
     ) -> io::Result<Option<Self>> {
         match mem::replace(&mut self.phase, Phase::Marking(Revision::default())) {
             Phase::Marking(start) => {
-                if let Some(next) = self.mark(start, bytes, &tree.newest())? {
+                if let Some(next) = self.mark(start, bytes, tree)? {
                     self.phase = Phase::Marking(next);
                 } else if let Some(corrected) = self.unless_it_has_garbage() {
-                    self.publish(tree, 0, Some(corrected));
+                    publish(tree, &self.old, 0, Some(corrected));
                     return Ok(None);
                 } else {
                     // Records that have survived this long are rarely read, so bypass the page
@@ -110,7 +122,7 @@ impl ValueLogGc {
             Phase::Sweeping(mut writer) => {
                 self.sweep(&mut writer, bytes)?;
                 if self.live.is_empty() {
-                    self.finish(*writer, tree)?;
+                    self.finish(*writer, tree, dir)?;
                     return Ok(None);
                 }
                 self.phase = Phase::Sweeping(writer);
@@ -124,8 +136,9 @@ impl ValueLogGc {
         &mut self,
         mut next: Revision,
         bytes: u64,
-        set: &FileSet,
+        tree: &LsmTree,
     ) -> io::Result<Option<Revision>> {
+        let set = &tree.newest();
         let mut cost = 0;
         while cost < bytes {
             let Some((log_file, entry)) = self.cursor.seek(next)? else { return Ok(None) };
@@ -144,6 +157,12 @@ impl ValueLogGc {
                 }
                 self.live.push_back(rev);
                 self.live_bytes += record.size();
+            } else if let Some(selection) = tree.kept.searched() {
+                if selection.matches(record.key()) {
+                    self.searched.push(entry)?;
+                }
+            } else {
+                self.with_garbage.insert(log_file.table.file.name());
             }
             cost += LOOKUP_COST.max(record.size());
         }
@@ -175,22 +194,37 @@ impl ValueLogGc {
 
     /// Publishes the new file. If no record was live, there is no new file, and the next value-log
     /// file takes over the span.
-    fn finish(self, writer: SsTableWriter, tree: &LsmTree) -> io::Result<()> {
+    fn finish(self, writer: SsTableWriter, tree: &LsmTree, dir: &StateFiles) -> io::Result<()> {
         let end = self.old[self.old.len() - 1].end;
         let new = writer.finish()?.map(|table| ValueLogFile::new(table, end, self.swept_at));
         tree.storage.counters.count_rewritten(new.as_ref().map_or(0, ValueLogFile::bytes));
-        self.publish(tree, self.old.iter().map(ValueLogFile::bytes).sum(), new);
+
+        // The watermark may have risen while the records were marked.
+        let rank = tree.newest().point.gc_watermark;
+        if tree.is_erasing() && !self.with_garbage.is_empty() {
+            tree.kept.forget_through(rank);
+        }
+        if let Some(table) = self.searched.finish()? {
+            tree.kept.keep(dir, &table, self.start..end, rank);
+        }
+        let mut start = self.start;
+        for ValueLogFile { table, end, .. } in &self.old {
+            if self.with_garbage.contains(&table.file.name()) {
+                tree.kept.keep(dir, table, start..*end, rank);
+            }
+            start = *end;
+        }
+        publish(tree, &self.old, self.old.iter().map(ValueLogFile::bytes).sum(), new);
         Ok(())
     }
+}
 
-    fn publish(&self, tree: &LsmTree, replaced_bytes: u64, new: Option<ValueLogFile>) {
-        tree.publish(replaced_bytes, |set| {
-            let first =
-                set.log_files.iter().position(|it| Arc::ptr_eq(&it.table, &self.old[0].table));
-            let first = first.expect("only this GC replaces value-log files");
-            set.log_files.splice(first..first + self.old.len(), new);
-        });
-    }
+fn publish(tree: &LsmTree, old: &[ValueLogFile], replaced_bytes: u64, new: Option<ValueLogFile>) {
+    tree.publish(replaced_bytes, |set| {
+        let first = set.log_files.iter().position(|it| Arc::ptr_eq(&it.table, &old[0].table));
+        let first = first.expect("only this GC replaces value-log files");
+        set.log_files.splice(first..first + old.len(), new);
+    });
 }
 
 /// Returns `true` if a watcher, or a read at or after the GC watermark, can see the record `rev`.

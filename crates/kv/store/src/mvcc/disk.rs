@@ -1,11 +1,12 @@
-//! Keeps the key-value store within its disk: the reserve of free space, the room for the history,
-//! and the checkpoints and background work that free space.
+//! Keeps the key-value store within its disk: the reserve of free space, and the checkpoints and
+//! background work that free space.
 //!
-//! As a volume fills up, three things happen in this order:
+//! As a volume fills up, four things happen in this order:
 //!
-//! 1. Keys and history take half of the space, so the leader compacts the oldest history.
+//! 1. The [kept history](crate::lsm::Undo) gives way.
 //! 2. The free space approaches the reserve, so the LSM tree tolerates less and less garbage.
-//! 3. Only the reserve is left. Commands that add data wait while space is being reclaimed, and are
+//! 3. A write is about to lack space, so the leader compacts the older half of the history.
+//! 4. Only the reserve is left. Commands that add data wait while space is being reclaimed, and are
 //!    rejected otherwise. The reserve is enough to delete keys and to reclaim their space, after
 //!    which writes resume.
 
@@ -13,12 +14,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use raftwright_replica::{FileNeeds, FileStats, FileWork, NotAdmitted, StateFiles};
+use raftwright_replica::{FileNeeds, FileStats, FileWork, KeptFiles, NotAdmitted, StateFiles};
 
 use super::MvccMap;
 use super::cost::txn_in;
 use super::flusher::Flusher;
 use super::layers::NEWEST;
+use crate::authors::ClosedBlock;
 use crate::command::parse_single_put;
 use crate::lsm::{FileStatus, ReadMode};
 use crate::{CHANGE_BYTES_MAX, Keys, Txn, TxnOp};
@@ -98,15 +100,19 @@ impl MvccMap {
             _ => {}
         });
         let needed = needed.min(all_bytes);
-        let excess_history = self.history_bytes.saturating_sub(self.history_room_on_disk());
-        let unsettled = KEY_COPIES_MAX * flusher.waiting_bytes() + excess_history;
+        // The history includes the tombstones of earlier deletions, which stay until it is compacted.
+        let unsettled = KEY_COPIES_MAX * flusher.waiting_bytes() + self.history_bytes;
         if needed == 0 || needed + unsettled <= room {
             return Ok(());
         }
 
         let needs = self.file_needs();
         let is_checkpointing = needs.wants_checkpoint || flusher.has_unfinished_checkpoint();
-        if excess_history > 0 || is_checkpointing || needs.work.is_some() {
+        let is_reclaiming = is_checkpointing || needs.work.is_some();
+        if let Some(dir) = self.dir().filter(|_| self.history_bytes > 0 && !is_reclaiming) {
+            dir.set_space_wanted(true);
+        }
+        if self.history_bytes > 0 || is_reclaiming {
             let why = "the disk is nearly full, and space is being reclaimed";
             return Err(NotAdmitted::Undecided(why.into()));
         }
@@ -126,20 +132,27 @@ impl MvccMap {
         )))
     }
 
-    /// Returns how many bytes of history the disk has room for. This limit keeps the history from
-    /// filling the disk if the quota is larger than the disk.
-    pub(crate) fn history_room_on_disk(&self) -> u64 {
-        let Some(Flusher { tree, .. }) = &self.flusher else { return u64::MAX };
-        let budget = tree.storage.disk_budget(self.reserved_bytes());
-        // The budget is in bytes on disk, where the index can double the size of small records.
-        let FileStatus { record_bytes, index_bytes, .. } = tree.status();
-        let index_percent = (100 * index_bytes / record_bytes.max(1)).min(100);
-        let in_records = |bytes: u64| match bytes {
-            u64::MAX => u64::MAX,
-            _ => bytes / (100 + index_percent) * 100,
-        };
-        let room = in_records(budget.keys_and_history).saturating_sub(self.bytes);
-        room.max(in_records(budget.history_min))
+    /// Returns `true` if a write lacks the disk space that the history takes.
+    pub(crate) fn is_space_wanted(&self) -> bool {
+        self.history_bytes > 0 && self.dir().is_some_and(|dir| dir.is_space_wanted())
+    }
+
+    /// Lets the kept history expire, and tells it how large it may be with this quota.
+    pub(crate) fn limit_kept_history(&self, quota: u64) {
+        let Some((flusher, dir)) = self.flusher.as_ref().zip(self.dir()) else { return };
+        if let Some(files) = dir.kept() {
+            // A kept file also has records that are still live, and is as large as a memtable.
+            let bytes_max = quota.max(flusher.tree.storage.options.memtable_bytes).saturating_mul(2);
+            files.set_limits(bytes_max, self.reserved_bytes());
+        }
+        flusher.tree.kept.tick(&dir, self.revision);
+    }
+
+    /// Passes a block of authors that the replicated state has dropped to the kept history.
+    pub(crate) fn keep_authors(&self, block: ClosedBlock) {
+        if let Some(flusher) = &self.flusher {
+            flusher.tree.kept.keep_authors(block);
+        }
     }
 
     /// Tells the server whether the store wants a checkpoint, how much disk space must stay free,
@@ -167,12 +180,14 @@ impl MvccMap {
             || flusher.is_flushing()
             || self.released_through < self.base();
         let reclaimable_bytes = status.reclaimable_bytes(self.bytes + self.history_bytes);
+        let has_work = status.has_work || flusher.tree.kept.is_due();
         FileNeeds {
             wants_checkpoint,
             reserved_bytes: self.reserved_bytes(),
             reclaimable_bytes: if is_reclaiming { reclaimable_bytes } else { 0 },
-            expendable_bytes: self.history_bytes.saturating_sub(self.history_room_on_disk()),
-            work: status.has_work.then(|| Arc::clone(&flusher.tree) as Arc<dyn FileWork>),
+            // The index can double the size of small records.
+            expendable_bytes: self.history_bytes.saturating_mul(2),
+            work: has_work.then(|| Arc::clone(&flusher.tree) as Arc<dyn FileWork>),
         }
     }
 
@@ -196,13 +211,18 @@ impl MvccMap {
     pub(crate) fn defragment(&self, is_thorough: bool) {
         if let Some(flusher) = &self.flusher {
             flusher.tree.defragment(self.base(), is_thorough);
+            if is_thorough {
+                flusher.tree.kept.erase(self.base());
+            }
         }
     }
 
     pub(crate) fn is_defragmenting(&self) -> bool {
         let Some(flusher) = &self.flusher else { return false };
         let status = flusher.tree.status();
-        status.defragments_through.is_some() || status.has_defragmented
+        status.defragments_through.is_some()
+            || status.has_defragmented
+            || flusher.tree.kept.has_leftovers()
     }
 
     /// Returns `true` if applying commands is likely to wait for index pages.
@@ -236,7 +256,11 @@ impl MvccMap {
     pub(crate) fn file_stats(&self) -> FileStats {
         let Some(Flusher { tree, .. }) = &self.flusher else { return FileStats::default() };
         let (status, counters) = (tree.status(), &tree.storage.counters);
+        let (undo_revision, undo_ms) = tree.kept.reach(self.base());
         FileStats {
+            undo_revision,
+            undo_ms,
+            undo_bytes: tree.dir().map_or(0, |dir| dir.kept().map_or(0, KeptFiles::bytes)),
             value_log_files: status.value_log_files,
             index_files: status.index_files,
             value_log_bytes: status.value_log_bytes,

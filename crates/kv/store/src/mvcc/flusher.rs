@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use raftwright_replica::{ListedFile, StateFiles, is_full};
 
-use crate::lsm::{FileSet, FlushPoint, LsmTree, Revision, Storage};
+use crate::lsm::{FileSet, FlushPoint, LsmTree, Revision, Storage, fingerprint};
 
 use super::MvccMap;
 use super::memtable::{Memtable, RECORD_OVERHEAD};
@@ -77,6 +77,7 @@ struct Flush {
 #[derive(Debug)]
 pub(crate) struct CheckpointFiles {
     pub(super) sequence: u64,
+    revision: u64,
     flushes: Vec<Arc<Flush>>,
     /// The server drops a checkpoint after it has deleted the files that are no longer listed.
     _unfinished: Arc<()>,
@@ -165,8 +166,9 @@ fn run_all(flushes: &[Arc<Flush>], dir: &StateFiles) -> io::Result<Option<Arc<Fi
 impl CheckpointFiles {
     /// Runs the outstanding flushes and returns the complete file list for the checkpoint.
     pub(crate) fn write(&self, dir: &StateFiles) -> io::Result<Vec<ListedFile>> {
-        let set = run_all(&self.flushes, dir)?;
-        Ok(set.map(|set| set.list(self.sequence)).unwrap_or_default())
+        let Some(set) = run_all(&self.flushes, dir)? else { return Ok(Vec::new()) };
+        self.flushes[0].tree.kept.maintain(dir, Some(fingerprint(&set, self.revision)));
+        Ok(set.list(self.sequence))
     }
 }
 
@@ -176,8 +178,12 @@ impl MvccMap {
         if self.flusher.is_none() {
             self.prepare_first_flush(storage).expect("a store without files reads no disk");
         }
-        if let Some(flusher) = &self.flusher {
-            flusher.tree.set_dir(dir);
+        if let Some(Flusher { tree, .. }) = &self.flusher {
+            if tree.dir().is_none() {
+                let checkpoint = fingerprint(&tree.newest(), self.revision);
+                tree.kept.begin(&dir, checkpoint, self.base(), self.revision);
+            }
+            tree.set_dir(dir);
         }
     }
 
@@ -263,6 +269,7 @@ impl MvccMap {
         flusher.checkpoint_gc_watermark = self.released_through;
         Some(CheckpointFiles {
             sequence: flusher.sequence,
+            revision: self.revision,
             flushes: flusher.queued.clone(),
             _unfinished: Arc::clone(&flusher.checkpoints),
         })

@@ -68,7 +68,7 @@
 //!
 //! Compaction is a replicated command, so all members agree on which revisions are readable. The
 //! command itself frees nothing. Each member frees the records later, in small slices, and only
-//! after its own watchers have received them.
+//! after its own watchers have received them. Administrators can still read them for a while (`past.rs`).
 //!
 //! # Where the versions are stored
 //!
@@ -91,6 +91,7 @@ mod leases;
 mod list;
 mod memtable;
 mod needed_values;
+mod past;
 mod read;
 mod record;
 mod restore;
@@ -121,6 +122,7 @@ use layers::Layers;
 pub(crate) use leases::Expiry;
 use leases::SharedLeases;
 pub use leases::{Lease, Leases};
+pub use past::PastView;
 use record::NO_LEASE;
 pub use record::{RECORD_BYTES, Record, RecordMeta};
 pub use salvage::{Loss, Salvage, SalvageProgress, SalvageSummary};

@@ -18,7 +18,7 @@ use std::io;
 use bytes::Bytes;
 
 use crate::command::answer::{Done, StoreAnswer};
-use crate::command::compare::{Compare, Test};
+use crate::command::compare::{Compare, CompareOp, Test};
 use crate::command::conflicts::{Overlap, check_branch};
 use crate::command::rejection::StoreRejection;
 use crate::command::txn::{CHANGE_BYTES_MAX, Keys, Txn, TxnOp};
@@ -78,6 +78,30 @@ impl MvccMap {
         self.commit_changes()?;
         self.activity.transactions += 1;
         Ok(StoreAnswer::Txn { revision: self.revision, succeeded: plan.succeeded, done })
+    }
+
+    /// Applies a [`Command::PutBack`](crate::Command::PutBack).
+    pub(crate) fn put_back(&mut self, unchanged_since: u64, txn: Txn) -> io::Result<StoreAnswer> {
+        // Members drop the older tombstones at different times.
+        if unchanged_since < self.oldest {
+            return Ok(StoreAnswer::Rejected(StoreRejection::Compacted { oldest: self.oldest }));
+        }
+        if unchanged_since > self.revision {
+            return Ok(StoreAnswer::Rejected(StoreRejection::Future { revision: self.revision }));
+        }
+        let mut success = Vec::new();
+        for op in txn.success {
+            let key = op.changed_key().expect("the command has been validated").clone();
+            let last = self.layers.last_change(&key)?;
+            let mut compares = Vec::new();
+            if last.is_some_and(|it| it.mod_revision > unchanged_since) {
+                // No version is below 0.
+                compares.push(Compare { key, test: Test::Version(CompareOp::Less, 0) });
+            }
+            let guarded = Txn { compares, success: vec![op], failure: Vec::new() };
+            success.push(TxnOp::Txn(Box::new(guarded)));
+        }
+        self.apply(&Txn { success, ..Txn::default() })
     }
 
     /// Evaluates the conditions, including those of nested transactions, against the state before

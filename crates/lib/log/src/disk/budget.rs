@@ -14,9 +14,8 @@
 //! | budget | fraction | of |
 //! |---|---|---|
 //! | [`default_quota`](DiskBudget::default_quota) | 1/5 | the volume |
-//! | [`keys_and_history`](DiskBudget::keys_and_history) | 1/2 | free space + state files - reserve |
-//! | [`history_min`](DiskBudget::history_min) | 1/32 | free space + state files - reserve |
 //! | [`deletion_reserve`](DiskBudget::deletion_reserve) | 1/6 | free space + state files |
+//! | [`kept_files`](DiskBudget::kept_files) | 1/4, or more | free space + kept files - reserve - the largest write |
 //! | [`memtable`](DiskBudget::memtable) | 1/64 | free space + state files |
 //! | [`log_segment`](DiskBudget::log_segment) | 1/32 | free space + log - reserve |
 //! | [`log_below_snapshot`](DiskBudget::log_below_snapshot) | 1/16 | free space + log - reserve |
@@ -34,6 +33,9 @@
 //! |---|---|
 //! | the state files | what the state machine asks for |
 //! | [the spare segments of the log](reserve_with_spares) | an eighth on top of the above, plus two small segments |
+
+/// The disk space that the largest command needs, in the log and in the state files together.
+const LARGEST_WRITE_BYTES: u64 = 48 << 20;
 
 /// An amount of disk space, if the file system reports it.
 ///
@@ -70,6 +72,8 @@ pub struct DiskUsage {
     pub log_bytes: u64,
     /// Bytes that the state files use.
     pub file_bytes: u64,
+    /// Bytes that the kept files use. They give way, so the log counts them as free.
+    pub kept_bytes: u64,
     /// Bytes that must stay free as a reserve for the state files.
     pub reserved_bytes: u64,
 }
@@ -83,12 +87,12 @@ pub struct DiskBudget {
     /// to half as much garbage, and an index that is nearly as large as the records if the values
     /// are empty.
     pub default_quota: u64,
-    /// Disk space of keys and history above which the history is compacted. Depends on `free`,
-    /// `file_bytes` and `reserved_bytes`.
-    pub keys_and_history: u64,
-    /// Amount of history that is kept even if the keys alone exceed `keys_and_history`. Depends on
-    /// `free`, `file_bytes` and `reserved_bytes`.
-    pub history_min: u64,
+    /// Size of the [kept files](crate::KeptFiles). Depends on `size`, `free`, `kept_bytes` and
+    /// `reserved_bytes`.
+    ///
+    /// They leave a fifth of the volume free, so that they alarm no monitoring. On a volume that is
+    /// fuller for other reasons, they take a quarter of what is left.
+    pub kept_files: u64,
     /// Free space that may be reserved for the tombstones of keys. Depends on `free` and
     /// `file_bytes`.
     pub deletion_reserve: u64,
@@ -175,14 +179,15 @@ impl Volume {
 impl DiskBudget {
     /// Computes the budgets for a volume. See the table in the [module documentation](self).
     #[must_use]
-    pub const fn of(usage: DiskUsage) -> Self {
-        let for_log = usage.free.plus(usage.log_bytes).minus(usage.reserved_bytes);
+    pub fn of(usage: DiskUsage) -> Self {
+        let for_log = usage.free.plus(usage.log_bytes + usage.kept_bytes).minus(usage.reserved_bytes);
         let for_files = usage.free.plus(usage.file_bytes);
-        let for_records = for_files.minus(usage.reserved_bytes);
+        let with_kept = usage.free.plus(usage.kept_bytes);
+        let for_kept = with_kept.minus(usage.reserved_bytes).minus(LARGEST_WRITE_BYTES);
+        let beyond_a_fifth = with_kept.minus(usage.size.fraction(5)).as_limit();
         Self {
             default_quota: usage.size.fraction(5),
-            keys_and_history: for_records.fraction(2),
-            history_min: for_records.fraction(32),
+            kept_files: for_kept.fraction(4).max(beyond_a_fifth).min(for_kept.as_limit()),
             deletion_reserve: for_files.fraction(6),
             memtable: for_files.fraction(64),
             log_segment: for_log.fraction(32),
@@ -257,16 +262,28 @@ mod tests {
     }
 
     #[test]
+    fn kept_files_leave_room_for_everything_else() {
+        let kept_mib = |free: u64, kept: u64| {
+            let [size, free] = [1000, free].map(|mib| Space::Bytes(mib << 20));
+            let (kept_bytes, reserved_bytes) = (kept << 20, 52 << 20);
+            let usage = DiskUsage { size, free, kept_bytes, reserved_bytes, ..DiskUsage::default() };
+            DiskBudget::of(usage).kept_files >> 20
+        };
+        assert_eq!([kept_mib(900, 0), kept_mib(200, 700)], [700, 700]);
+        assert_eq!([kept_mib(180, 0), kept_mib(0, 180), kept_mib(50, 50)], [20, 20, 0]);
+    }
+
+    #[test]
     fn a_volume_without_a_size_is_not_full() {
         let full = Volume { size: Space::Bytes(8192), free: Space::Bytes(0) };
         assert_eq!(Volume::from_blocks(4096, 2, 0), full);
 
         let Volume { size, free } = Volume::from_blocks(4096, 0, 0);
         assert_eq!((size, free), (Space::Unknown, Space::Unknown));
-        let usage = DiskUsage { size, free, log_bytes: 7, file_bytes: 7, reserved_bytes: 1 << 40 };
+        let usage = DiskUsage { size, free, log_bytes: 7, file_bytes: 7, kept_bytes: 7, reserved_bytes: 1 << 40 };
         let budget = DiskBudget::of(usage);
         assert_eq!(
-            [budget.default_quota, budget.history_min, budget.memtable, budget.log_segment],
+            [budget.default_quota, budget.kept_files, budget.memtable, budget.log_segment],
             [u64::MAX; 4]
         );
     }

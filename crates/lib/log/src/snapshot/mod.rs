@@ -19,6 +19,7 @@
 mod descriptors;
 mod file_list;
 mod inspect;
+mod kept;
 mod reader;
 mod receiver;
 mod save;
@@ -31,7 +32,7 @@ mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftwright_core::{Index, LogId};
@@ -48,6 +49,7 @@ use state_file::{STATE_FILE_SUFFIX, StateFileId};
 
 pub use file_list::{ChosenFile, ListedFile, Span, choose_files};
 pub use inspect::InspectedSnapshot;
+pub use kept::{KEPT_DIR, KeptFiles, KeptId};
 pub use reader::{SnapshotReader, StateReader};
 pub use receiver::SnapshotReceiver;
 pub use scrub::{Scrub, ScrubStep};
@@ -109,6 +111,11 @@ struct SnapshotDirectory {
     not_reusable: Mutex<BTreeSet<u64>>,
     /// See [`StateFiles::free_space`].
     free_space: Mutex<Space>,
+    /// See [`StateFiles::running_ms`].
+    running_ms: AtomicU64,
+    /// See [`StateFiles::is_space_wanted`].
+    is_space_wanted: AtomicBool,
+    kept: KeptFiles,
 }
 
 /// Prevents the removal of snapshot files that are being read or written, until it is dropped.
@@ -390,6 +397,9 @@ impl SnapshotDirectory {
         Self {
             descriptors: DescriptorCache::new(Arc::clone(&disk)),
             is_pruning_postponed: AtomicBool::new(false),
+            running_ms: AtomicU64::new(0),
+            is_space_wanted: AtomicBool::new(false),
+            kept: KeptFiles::new(Arc::clone(&disk)),
             disk,
             cluster,
             held: Mutex::default(),

@@ -17,7 +17,7 @@ use super::descriptors::Handle;
 use super::scratch::ScratchSpace;
 use super::section::SECTION_BYTES_MAX;
 use super::streamed::StreamedFile;
-use super::{FileRemovalGuard, SNAPSHOT_DIR, SnapshotDirectory, locked};
+use super::{FileRemovalGuard, KeptFiles, SNAPSHOT_DIR, SnapshotDirectory, locked};
 use crate::disk::budget::Space;
 use crate::disk::{Disk, DiskFile, remove_file_if_exists};
 use crate::error::{SnapshotError, lacks_descriptors};
@@ -71,7 +71,7 @@ pub struct StateFileWriter {
 #[derive(Debug)]
 pub struct StateFile {
     pub(super) id: StateFileId,
-    source: Source,
+    pub(super) source: Source,
     /// Offset of the contents in `source`. It is nonzero if the contents are embedded in a saved
     /// snapshot, or follow another scratch file.
     base: u64,
@@ -204,6 +204,35 @@ impl StateFiles {
     /// Stores a measurement of the free disk space for [`Self::free_space`].
     pub fn set_free_space(&self, free: Space) {
         *locked(&self.store.free_space) = free;
+    }
+
+    /// Returns `true` if a write lacks disk space that only the state machine can free, by giving up data.
+    #[must_use]
+    pub fn is_space_wanted(&self) -> bool {
+        self.store.is_space_wanted.load(Ordering::Relaxed)
+    }
+
+    /// Sets or clears [`Self::is_space_wanted`].
+    pub fn set_space_wanted(&self, is_wanted: bool) {
+        self.store.is_space_wanted.store(is_wanted, Ordering::Relaxed);
+    }
+
+    /// Returns the server's monotonic clock in milliseconds, by which kept files expire. It is 0 until
+    /// the server's first step.
+    #[must_use]
+    pub fn running_ms(&self) -> u64 {
+        self.store.running_ms.load(Ordering::Relaxed)
+    }
+
+    /// Advances [`Self::running_ms`].
+    pub fn set_running_ms(&self, now: u64) {
+        self.store.running_ms.store(now, Ordering::Relaxed);
+    }
+
+    /// Returns the directory's kept files. Scratch files have none.
+    #[must_use]
+    pub fn kept(&self) -> Option<&KeptFiles> {
+        self.scratch.is_none().then_some(&self.store.kept)
     }
 
     /// Returns a description of the corruption if any of these files was found to be corrupt.

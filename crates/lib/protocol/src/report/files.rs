@@ -38,6 +38,12 @@ pub struct FileStats {
     pub cache_hits: u64,
     /// Number of pages that were read from files, except by scans of the whole store.
     pub cache_misses: u64,
+    /// The oldest revision to which this member can undo changes.
+    pub undo_revision: u64,
+    /// For how many milliseconds this member can at least undo changes.
+    pub undo_ms: u64,
+    /// Size in bytes of the files that are kept only to undo changes.
+    pub undo_bytes: u64,
 }
 
 /// A state machine's [`FileStats`], and what its server has observed about the files.

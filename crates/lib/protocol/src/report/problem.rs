@@ -261,7 +261,7 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         if !evicts {
             add(ProblemKind::StateNearlyFull, &format!("{what} nearly full"), &details);
         } else if *bytes > 0 {
-            let cause = "the oldest part is being removed to stay within this limit";
+            let cause = "the oldest part is compacted whenever a write needs its space";
             let details = format!("{details}; {cause}; to keep more, raise the quota");
             add(ProblemKind::HistoryShortened, &format!("{what} shortened"), &details);
         }

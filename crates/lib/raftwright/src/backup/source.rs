@@ -17,6 +17,8 @@ pub struct Source<'a> {
     /// Whether the missing parts of a continuous backup are skipped.
     #[cfg(feature = "backup")]
     pub(super) skips_losses: bool,
+    #[cfg(feature = "backup")]
+    pub(super) replays_from: Option<Until>,
     #[debug(skip)]
     pub(super) progress: &'a dyn Fn(Progress),
 }
@@ -132,12 +134,22 @@ impl<'a> Source<'a> {
         Self { progress, ..self }
     }
 
+    /// Replays a continuous backup from this point or an earlier one, so that the state machine sees all
+    /// changes since then.
+    #[cfg(feature = "backup")]
+    #[doc(hidden)]
+    pub const fn replaying_from(self, start: Until) -> Self {
+        Self { replays_from: Some(start), ..self }
+    }
+
     fn new(kind: SourceKind<'a>) -> Self {
         Self {
             kind,
             token: "",
             #[cfg(feature = "backup")]
             skips_losses: false,
+            #[cfg(feature = "backup")]
+            replays_from: None,
             progress: &|_| {},
         }
     }

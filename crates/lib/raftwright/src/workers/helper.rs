@@ -7,7 +7,8 @@ use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
 
-use raftwright_log::{Disk, EndRecorder, LogReader, ReadError, Space, SpareMaker, StateFiles};
+use raftwright_log::disk_budget::Volume;
+use raftwright_log::{Disk, EndRecorder, KEPT_DIR, LogReader, ReadError, Space, SpareMaker, StateFiles};
 use raftwright_replica::notice::Notice;
 use raftwright_replica::replica::LogRead;
 use tokio::sync::mpsc::UnboundedSender;
@@ -98,16 +99,23 @@ impl Helper {
         self.spares.fit_to_disk(self.free_space());
         let free = self.free_space();
         self.state_files.set_free_space(free);
-        // Without the size, the diagnosis judges by the free space alone.
-        let total = self.disk.total_space().unwrap_or(Space::Unknown);
-        ReactorEvent::Disk { used: self.size.measure(&*self.disk), free, total }
+        ReactorEvent::Disk { used: self.size.measure(&*self.disk), free, total: self.total_space() }
     }
 
-    /// Returns the free disk space. If it cannot be determined, the disk is assumed not to be full.
+    /// Returns the free disk space, after the kept files have given way. If it cannot be determined, the
+    /// disk is assumed not to be full.
     /// A write that runs out of space still reports the problem.
     fn free_space(&self) -> Space {
         // `Unknown` is neither zero nor full.
-        self.disk.free_space().unwrap_or(Space::Unknown)
+        let measure = || self.disk.free_space().unwrap_or(Space::Unknown);
+        let volume = Volume { size: self.total_space(), free: measure() };
+        let has_given_way = self.state_files.kept().is_some_and(|kept| kept.fit_to_disk(volume));
+        if has_given_way { measure() } else { volume.free }
+    }
+
+    fn total_space(&self) -> Space {
+        // Without the size, the diagnosis judges by the free space alone.
+        self.disk.total_space().unwrap_or(Space::Unknown)
     }
 
     /// Preallocates a spare WAL segment, if the log needs one.
@@ -149,9 +157,9 @@ impl DirectorySize {
 /// Returns the total size of the files in the data directory, in bytes.
 fn used_bytes(disk: &dyn Disk) -> io::Result<u64> {
     let mut total = 0;
-    for (dir, prefix) in [(".", ""), ("wal", "wal/"), ("snap", "snap/")] {
+    for dir in [".", "wal", "snap", KEPT_DIR] {
         for name in disk.list(dir)? {
-            match disk.file_bytes(&format!("{prefix}{name}")) {
+            match disk.file_bytes(&format!("{dir}/{name}")) {
                 // The file was removed after the directory was listed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 bytes => total += bytes?,

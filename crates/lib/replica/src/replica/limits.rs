@@ -94,7 +94,8 @@ impl Default for Limits {
             unapplied_entries_max: 256 * 1024,
             apply_bytes_max: 1024 * 1024,
             key_table_bytes_max: CommandKey::TABLE_BYTES,
-            query_bytes_max: 64 * 1024,
+            // Both bounds of a range of the longest keys fit.
+            query_bytes_max: 5 * 1024 * 1024,
             waiting_query_bytes_max: 16 * 1024 * 1024,
             change_checks_max: 256,
             answer_bytes_max: 4 * 1024 * 1024,

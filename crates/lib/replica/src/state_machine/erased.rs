@@ -82,14 +82,14 @@ pub trait DynStateMachine: Send {
     /// Estimates the cost of a command in units of work. Returns `None` if the state has failed.
     fn cost(&self, command: &Bytes) -> Option<u32>;
 
-    /// Returns the encoded maintenance command that the leader should propose, if any. `version` is
-    /// the commands version that the cluster has agreed on.
+    /// Returns the encoded maintenance command that the leader should propose, if any, and its warning.
+    /// `version` is the commands version that the cluster has agreed on.
     fn leader_proposal(
         &self,
         term: Term,
         time_ms: u64,
         version: u32,
-    ) -> Result<Option<Bytes>, CodecError>;
+    ) -> Result<Option<(Bytes, Option<String>)>, CodecError>;
 
     /// Calls [`FileStorage::prefetch`](super::FileStorage::prefetch) for each command.
     fn prefetch(&self, commands: &mut dyn Iterator<Item = Bytes>);

@@ -229,6 +229,12 @@ pub trait Maintenance: StateMachine {
         None
     }
 
+    /// Returns the warning to log for the [proposal](Self::leader_proposal) that was just made, if any.
+    fn proposal_warning(&self, command: &Self::Command) -> Option<String> {
+        let _ = command;
+        None
+    }
+
     /// Returns the leases that the leader renews in memory, if there can be any.
     fn lease_table(&self) -> Option<Arc<dyn LeaseTable>> {
         None
@@ -278,6 +284,7 @@ pub struct Extensions<M: StateMachine> {
     pub(super) note_sender: fn(&mut M, &str, Option<IpAddr>),
     pub(super) output: fn(&M, &Bytes) -> Option<Show>,
     pub(super) leader_proposal: fn(&M, Term, u64) -> Option<M::Command>,
+    pub(super) proposal_warning: fn(&M, &M::Command) -> Option<String>,
     pub(super) lease_table: fn(&M) -> Option<Arc<dyn LeaseTable>>,
     pub(super) reclaim: fn(&mut M) -> bool,
     pub(super) is_keep_alive: fn(&Bytes) -> bool,
@@ -321,6 +328,7 @@ impl<M: StateMachine> Extensions<M> {
         note_sender: |_, _, _| {},
         output: |_, _| None,
         leader_proposal: |_, _, _| None,
+        proposal_warning: |_, _| None,
         lease_table: |_| None,
         reclaim: |_| false,
         is_keep_alive: |_| false,
@@ -422,6 +430,7 @@ impl<M: StateMachine> Extensions<M> {
             note_sender: M::note_sender,
             output: M::output,
             leader_proposal: M::leader_proposal,
+            proposal_warning: M::proposal_warning,
             lease_table: M::lease_table,
             reclaim: M::reclaim,
             is_keep_alive: M::is_keep_alive,

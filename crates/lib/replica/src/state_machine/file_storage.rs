@@ -119,8 +119,8 @@ pub struct FileNeeds {
     /// Disk space that this member is about to free without any further command, in bytes. A
     /// command that lacks only this space waits for it.
     pub reclaimable_bytes: u64,
-    /// Disk space that the [leader's own commands](super::Maintenance::leader_proposal) will free
-    /// in addition, in bytes.
+    /// Disk space that the [leader's own commands](super::Maintenance::leader_proposal) can free
+    /// in addition, in bytes. They must do so only if the [space is wanted](StateFiles::is_space_wanted).
     pub expendable_bytes: u64,
     /// Background work that is ready to run, if any.
     pub work: Option<Arc<dyn FileWork>>,

@@ -316,7 +316,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         term: Term,
         time_ms: u64,
         version: u32,
-    ) -> Result<Option<Bytes>, CodecError> {
+    ) -> Result<Option<(Bytes, Option<String>)>, CodecError> {
         let Some(state) = self.state.try_read() else { return Ok(None) };
         match (M::EXTENSIONS.leader_proposal)(&state, term, time_ms) {
             Some(command) if M::needed_version(&command) <= version => {
@@ -324,7 +324,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
                 // for client commands, but this command bypasses `admit`, so check it here.
                 let bytes = M::Codec::encode(&command)?;
                 decode_command::<M>(&bytes)?;
-                Ok(Some(bytes))
+                Ok(Some((bytes, (M::EXTENSIONS.proposal_warning)(&state, &command))))
             }
             _ => Ok(None),
         }

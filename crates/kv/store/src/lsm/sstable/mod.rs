@@ -24,6 +24,7 @@
 //! To sum the weights before `e`, take +2 from the root for the whole first leaf, then add +1 for
 //! `d` from the second leaf. The result is 3, and the first leaf is never read.
 
+mod backward;
 mod cursor;
 mod filter;
 mod page;
@@ -40,6 +41,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::storage::{CacheKey, Cached};
 use super::{ReadMode, Revision, Storage};
+pub(super) use backward::BackwardCursor;
 pub(super) use cursor::Cursor;
 pub(super) use filter::KeyHash;
 pub(super) use page::{Entry, Key, Page, shared_bytes};
@@ -148,7 +150,7 @@ impl Pointer {
 }
 
 impl TableMetadata {
-    fn encode(&self) -> Vec<u8> {
+    pub(super) fn encode(&self) -> Vec<u8> {
         let mut to = vec![self.kind as u8, self.height];
         self.root.encode(&mut to);
         to.put_u64_le(self.entries);

@@ -18,7 +18,7 @@ use crate::lsm::ReadMode;
 use crate::mvcc::layers::NEWEST;
 use crate::mvcc::record::NO_LEASE;
 use crate::permissions::leases_of;
-use crate::{Command, Compare, Keys, Test, Txn, TxnOp};
+use crate::{Command, Compare, CompareOp, Keys, Test, Txn, TxnOp};
 
 /// The response that is stored if the original response is unknown. A client that retries the
 /// request cannot decode it, and so gets an error instead of wrong data.
@@ -33,6 +33,14 @@ impl Salvage {
             Ok(Command::Txn(txn)) if is_writable => {
                 return self.replay_txn(&txn, entry, is_permission_unknown);
             }
+            Ok(Command::PutBack { mut txn, .. }) if is_writable => {
+                // Each operation depends on the last change of its key.
+                let keys = txn.success.iter().filter_map(TxnOp::changed_key).cloned();
+                let test = Test::Modified(CompareOp::Equal, 0);
+                txn.compares = keys.map(|key| Compare { key, test: test.clone() }).collect();
+                return self.replay_txn(&txn, entry, is_permission_unknown);
+            }
+            Ok(Command::NoteRevert(_)) => {}
             Ok(_) if is_permission_unknown => self.doubt_all_keys(
                 "it is unknown whether a user was permitted to renew or revoke a lease",
             ),
@@ -139,7 +147,7 @@ impl Salvage {
             Ok(
                 Command::RenewLeases(_) | Command::RenewFixedLeases(_) | Command::RevokeLease(_),
             ) => true,
-            Ok(Command::Txn(txn)) => leases_of(&txn).iter().any(|id| *id != NO_LEASE),
+            Ok(Command::Txn(txn) | Command::PutBack { txn, .. }) => leases_of(&txn).iter().any(|id| *id != NO_LEASE),
             _ => false,
         };
         self.is_permission_unknown.store(uses_leases, Ordering::Relaxed);

@@ -72,7 +72,8 @@ impl Builder {
             RestoreStep::Checkpoint(bytes) => (source.progress)(Progress::Reading(bytes)),
             RestoreStep::Entries(entries) => (source.progress)(Progress::Applying(entries)),
         };
-        let request = RestoreRequest { id: &backup.id, until, new_machine, place, progress };
+        let (id, replays_from) = (&backup.id, source.replays_from);
+        let request = RestoreRequest { id, until, replays_from, new_machine, place, progress };
         let downloads = Downloads::of(&backup.target, &backup.id, &self.canonical_dir());
         let restore = async |objects: &Objects| {
             let objects = &objects.with_downloads(downloads.clone());

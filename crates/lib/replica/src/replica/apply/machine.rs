@@ -248,7 +248,7 @@ impl Machine {
         &self,
         term: Term,
         time_ms: u64,
-    ) -> Result<Option<Bytes>, CodecError> {
+    ) -> Result<Option<(Bytes, Option<String>)>, CodecError> {
         self.apply.leader_proposal(term, time_ms, self.commands_version())
     }
 

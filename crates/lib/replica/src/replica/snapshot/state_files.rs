@@ -218,6 +218,9 @@ impl Replica {
     /// Starts the background work and the scrub step that are due.
     pub(crate) fn schedule_file_work(&mut self, now: Time) {
         self.file_scheduler.last_step = now;
+        if let Some(files) = &self.machine.files {
+            files.set_running_ms(now.0);
+        }
         self.file_scheduler.note_backpressure(now, self.machine.file_stats.backpressure_percent);
         self.delay_wanted_checkpoint(now);
         // A blocked state machine does not stop the scrub, which may find more files to repair.

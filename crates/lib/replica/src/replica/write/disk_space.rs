@@ -13,6 +13,7 @@ use raftwright_log::{Chunk, Entry};
 use raftwright_protocol::Reason;
 use raftwright_protocol::payload::Payload;
 
+use crate::FileStats;
 use crate::replica::Replica;
 use crate::replica::write::proposals::QueuedRequest;
 use crate::state_machine::Persistence;
@@ -23,6 +24,10 @@ const VOTES_BYTES: u64 = 64 * 1024;
 
 /// Disk space for the entries of a membership change, in bytes.
 const CHANGE_BYTES: u64 = 16 * 1024;
+
+/// A member that loses a quarter of its space to something else gives up no data for this many
+/// milliseconds. The cause is often a temporary file.
+const SUDDEN_LOSS_MS: u64 = 60_000;
 
 /// Free space for the log on this member and its peers, in bytes.
 #[derive(Debug)]
@@ -37,6 +42,10 @@ pub(crate) struct DiskSpace {
     /// Size of the entries that were dropped last. That later entries fit says nothing, because the
     /// log cannot use them before the dropped ones.
     pub(crate) dropped_bytes: u64,
+    /// The most space that this member has recently had, used or free, and when it last had nearly that.
+    usual_capacity: (u64, Time),
+    /// Whether much of that space has just been taken by something else.
+    has_sudden_loss: bool,
 }
 
 impl DiskSpace {
@@ -47,6 +56,20 @@ impl DiskSpace {
             free: BTreeMap::new(),
             unwritten: VecDeque::new(),
             dropped_bytes: 0,
+            usual_capacity: (0, Time(0)),
+            has_sudden_loss: false,
+        }
+    }
+
+    /// Records the space that this member uses or could use.
+    fn note_capacity(&mut self, now: Time, capacity: u64) {
+        let (usual, seen_at) = self.usual_capacity;
+        self.has_sudden_loss = capacity < usual - usual / 4 && now < seen_at + SUDDEN_LOSS_MS;
+        // Following a gradual loss only once in a while lets many small steps add up.
+        if capacity >= usual || now >= seen_at + SUDDEN_LOSS_MS {
+            self.usual_capacity = (capacity, now);
+        } else if capacity >= usual - usual / 16 {
+            self.usual_capacity.1 = now;
         }
     }
 
@@ -96,6 +119,11 @@ impl Replica {
             && free_log_bytes < self.log_bytes_to_admit(0) + self.bytes_reserved_for_files();
         self.space.own_free = free_log_bytes;
         self.snapshots.set_log_disk_bytes(log_bytes);
+        if let Some(free) = Space::from_limit(free_log_bytes).known() {
+            let FileStats { value_log_bytes, index_bytes, undo_bytes, .. } = self.machine.file_stats;
+            let used = log_bytes + value_log_bytes + index_bytes + undo_bytes;
+            self.space.note_capacity(now, free.saturating_add(used));
+        }
     }
 
     /// Returns the free disk space for this member's log, in bytes.
@@ -136,6 +164,7 @@ impl Replica {
         DiskBudget::of(DiskUsage {
             free: Space::from_limit(self.space.own_free),
             log_bytes: self.snapshots.log_bytes(),
+            kept_bytes: self.machine.file_stats.undo_bytes,
             reserved_bytes: self.bytes_reserved_for_files(),
             ..DiskUsage::default()
         })
@@ -172,14 +201,34 @@ impl Replica {
             self.space.has_room((with_spares + more).saturating_sub(less), &self.raft)
                 && self.machine.free_file_bytes() >= (without_spares + more).saturating_sub(less)
         };
+        // Freeing space takes time, so it starts while writes still fit.
+        let headroom = self.bytes_reserved_for_files() / 2;
         // Check the space first, because `adds_data` has to decode the command.
-        if fits(self.garbage_margin(), 0) || !self.machine.machine_type.adds_data(&queued.command) {
+        if fits(self.garbage_margin().max(headroom), 0)
+            || !self.machine.machine_type.adds_data(&queued.command)
+        {
             return Ok(());
         }
 
         // The pending commands may only replace data, so their space is not known to be used up.
         let unsettled = 2 * pending + self.proposals.copied_bytes() + self.freed_soon();
-        let may_fit = fits(0, unsettled) && self.space.has_room(for_log - pending, &self.raft);
+        // The whole cluster gives up data only if that helps, and if no other leader would.
+        let expendable = match self.successor_with_room(with_spares + headroom) {
+            Some(_) => 0,
+            None => self.expendable_bytes(),
+        };
+        let may_fit =
+            fits(0, unsettled + expendable) && self.space.has_room(for_log - pending, &self.raft);
+        if let Some(files) = &self.machine.files
+            && may_fit
+            && expendable > 0
+            && !fits(headroom, unsettled)
+        {
+            files.set_space_wanted(true);
+        }
+        if fits(self.garbage_margin(), 0) {
+            return Ok(());
+        }
         // A member that admits nothing runs no jobs, so its state machine would not see the shortage.
         self.file_scheduler.needs_refresh = true;
         if may_fit {
@@ -191,7 +240,13 @@ impl Replica {
 
     /// Returns how many bytes the state machine's background work is about to free.
     pub(crate) fn freed_soon(&self) -> u64 {
-        self.reclaimable_bytes().map_or(0, |bytes| bytes + self.machine.file_space.expendable_bytes)
+        self.reclaimable_bytes().unwrap_or(0) + self.machine.file_stats.undo_bytes
+    }
+
+    /// Returns how many bytes the state machine may free for a write, by giving up data.
+    fn expendable_bytes(&self) -> u64 {
+        let may_free = !self.space.has_sudden_loss && self.reclaimable_bytes().is_some();
+        if may_free { self.machine.file_space.expendable_bytes } else { 0 }
     }
 
     /// Returns the free space that a leader needs for `file_bytes`, or 0 if they fit here.
@@ -253,11 +308,14 @@ impl Replica {
     /// members with a full disk, and the leader itself if its state machine is full.
     pub(crate) fn members_out_of_space(&self) -> Vec<NodeId> {
         let raft = &self.raft;
-        let for_log = self.log_bytes_to_admit(0) + self.bytes_reserved_for_files();
+        // The next write would make the state machine free this much.
+        let expendable = self.expendable_bytes();
+        let for_log =
+            self.log_bytes_to_admit(0) + self.bytes_reserved_for_files().saturating_sub(expendable);
         // The files cannot use the log's spare segments, so they may lack space for a single byte
         // beyond their reserve while the log still has room.
         let for_files =
-            (self.machine.file_space.reserved_bytes + 1).saturating_sub(self.freed_soon());
+            (self.machine.file_space.reserved_bytes + 1).saturating_sub(self.freed_soon() + expendable);
         let bytes = for_log.max(self.free_bytes_needed(for_files));
         let are_disks_full =
             !self.space.has_room(bytes, raft) && self.successor_with_room(bytes).is_none();
@@ -276,4 +334,21 @@ impl Replica {
 /// Returns the total length of these byte slices.
 pub(crate) fn byte_count(slices: &[Bytes]) -> u64 {
     slices.iter().map(|slice| slice.len() as u64).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loss_of_space_is_sudden_for_one_minute() {
+        let mut space = DiskSpace::new();
+        let mut is_sudden = |seconds: u64, capacity| {
+            space.note_capacity(Time(seconds * 1000), capacity);
+            space.has_sudden_loss
+        };
+        assert!(!is_sudden(1, 1000) && !is_sudden(50, 990));
+        assert!(!is_sudden(51, 850) && is_sudden(52, 700) && is_sudden(109, 100));
+        assert!(!is_sudden(110, 100) && !is_sudden(111, 100));
+    }
 }

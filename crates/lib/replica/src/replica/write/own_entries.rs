@@ -58,8 +58,8 @@ impl Replica {
             return;
         }
         let time = self.arrival_time().min(self.renewals.first_arrival().unwrap_or(u64::MAX));
-        let command = match machine.leader_proposal(self.raft.term(), time) {
-            Ok(Some(command)) => command,
+        let (command, warning) = match machine.leader_proposal(self.raft.term(), time) {
+            Ok(Some(proposal)) => proposal,
             Ok(None) => return,
             Err(error) => {
                 // This runs in every step, so log only the first of consecutive failures.
@@ -71,6 +71,7 @@ impl Replica {
             }
         };
         self.own_entries.is_command_failing = false;
+        self.ready.warning = warning.or(self.ready.warning.take());
 
         self.queue_command(Origin::NOBODY, None, command);
         self.propose_queued_requests(now);
