@@ -103,13 +103,15 @@ def read_package(directory: Path, api_version: str) -> dict[str, Message]:
             is_local = proto_type not in BUILT_IN and not proto_type.startswith(".")
             full_type = f"{package}.{proto_type}" if is_local else proto_type.removeprefix(".")
             json_name, shape = read_json_tag(struct, number) or (proto_name, "")
-            if label != "optional ":
+            if label == "repeated " and name not in structs:
+                shape = "slice"
+            elif label != "optional ":
                 shape = "list" if label == "repeated " else "map"
             elif shape == "omitzero" and full_type not in ("bool", "bytes", "int32", "int64", "string"):
                 # Go's JSON encoder never omits an empty struct.
                 shape = ""
             fields.append(Field(int(number), json_name or proto_name, full_type, shape))
-        is_kind = "metav1.TypeMeta" in struct and "metav1.ObjectMeta" in struct
+        is_kind = "v1.TypeMeta" in struct and "v1.ObjectMeta" in struct
         messages[f"{package}.{name}"] = Message(api_version, name, is_kind, fields)
     return messages
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::escape::escape_bytes;
 use crate::tree::Node;
 
 /// A summary of a Kubernetes object.
@@ -68,5 +69,5 @@ fn claims_of_service(spec: &Node<'_>) -> Vec<String> {
 }
 
 fn printable(text: &str) -> String {
-    crate::escape::escape_bytes(text.as_bytes())
+    escape_bytes(text.as_bytes())
 }

@@ -3,6 +3,8 @@
 //! A field that the schema lacks, or whose value does not match its type, is shown under its number,
 //! so that objects of a newer Kubernetes lose nothing.
 
+use std::borrow::Cow;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
 use jiff::Timestamp;
 
@@ -100,7 +102,14 @@ impl Decoder {
             Type::String => string(bytes),
             Type::Bytes => Some(base64(bytes)),
             Type::Message(message) => {
-                self.message(bytes, schema::fields(message), depth).map(Node::Map)
+                let known = schema::fields(message);
+                let mut fields = self.message(bytes, known, depth)?;
+                match (known, &fields[..]) {
+                    ([Field { shape: Shape::Slice, name, .. }], [only]) if only.0 == *name => {
+                        fields.pop().map(|field| field.1)
+                    }
+                    _ => Some(Node::Map(fields)),
+                }
             }
             Type::Time | Type::MicroTime | Type::Json if bytes.is_empty() => {
                 Some(Node::Literal("null".into()))
@@ -153,7 +162,7 @@ impl Decoder {
     }
 }
 
-type Entry<'a> = (std::borrow::Cow<'a, str>, Node<'a>);
+type Entry<'a> = (Cow<'a, str>, Node<'a>);
 
 /// Adds the values of a known field as the JSON encoding would.
 fn add_field<'a>(
@@ -165,7 +174,7 @@ fn add_field<'a>(
     if !entries.is_empty() {
         fields.push((field.name.into(), Node::Map(entries)));
     }
-    if field.shape == Shape::List && !items.is_empty() {
+    if matches!(field.shape, Shape::List | Shape::Slice) && !items.is_empty() {
         return fields.push((field.name.into(), Node::List(items)));
     }
     for item in items {

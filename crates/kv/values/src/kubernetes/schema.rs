@@ -54,6 +54,8 @@ pub(super) enum Shape {
     /// The fields of this message appear directly in the parent.
     Inline,
     List,
+    /// A list that is the only field of its message, and that replaces the message.
+    Slice,
     /// A map with string keys.
     Map,
 }
@@ -122,6 +124,7 @@ impl Schema {
             "omitzero" => Shape::OmitZero,
             "inline" => Shape::Inline,
             "list" => Shape::List,
+            "slice" => Shape::Slice,
             "map" => Shape::Map,
             other => panic!("schema.txt has the unknown shape `{other}`"),
         };
