@@ -24,6 +24,7 @@ pub mod output;
 mod program;
 mod route;
 mod secret;
+mod time;
 mod usage;
 pub mod values;
 

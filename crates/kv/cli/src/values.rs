@@ -4,9 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use jiff::civil::DateTime;
-use jiff::tz::TimeZone;
-use jiff::{Span, SpanRelativeTo, Timestamp};
+use jiff::{Span, SpanRelativeTo};
 use raftwright_protocol::{Address, Consistency, MemberName, NodeId};
 use raftwright_server::host::is_wildcard;
 
@@ -37,27 +35,6 @@ pub(crate) const BACKUP_OFF: &str = "off";
 /// Returns the file that `--backup-key` names. The value `none` means that there is no key.
 pub(crate) fn backup_key_file(value: Option<&Path>) -> Option<&Path> {
     value.filter(|value| value.as_os_str() != "none")
-}
-
-/// Parses a time in the past into milliseconds since the Unix epoch. Accepts a timestamp with an
-/// offset (`2027-01-31T14:05:00Z`), a local time (`2027-01-31 15:05`) or an age (`10m ago`).
-pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
-    // A time that is out of range is reported like any other invalid time.
-    let local = || text.parse::<DateTime>().ok()?.to_zoned_datetime(TimeZone::system()).ok();
-    let time = match text.strip_suffix(" ago") {
-        // The same applies to an age that is out of range.
-        Some(age) => Timestamp::now().checked_sub(duration(age)?).ok(),
-        None => text.parse().ok().or_else(|| Some(local()?.timestamp())),
-    };
-    if let Some(time) = time
-        && time > Timestamp::now()
-    {
-        return Err(format!("{time} is in the future; check the time zone"));
-    }
-    let ms = time.and_then(|time| time.as_millisecond().try_into().ok());
-    ms.ok_or_else(|| {
-        "must be a time such as 2027-01-31T14:05:00Z, '2027-01-31 15:05' or '10m ago'".into()
-    })
 }
 
 /// Parses an interval between 0.1 seconds and one day: either a number of seconds, such as `2` or

@@ -27,7 +27,8 @@ use crate::offline::storage::offline_store;
 use crate::output::progress_line::ProgressLine;
 use crate::output::text::{format_count, format_date, format_size_or_dash};
 use crate::output::{Printer, Table};
-use crate::values::{backup_key_file, duration, parse_time};
+use crate::time::{PastTime, parse_time};
+use crate::values::{backup_key_file, duration};
 
 /// The hint for a backup encryption key that cannot be read.
 pub(crate) const BACKUP_KEY_HINT: &str = "use the key that the backup was encrypted with. \
@@ -39,7 +40,7 @@ pub(crate) struct PointArgs {
     /// For a continuous backup: use the state at this time, such as 2027-01-31T14:05:00Z,
     /// '2027-01-31 15:05' or '10m ago' [default: the newest state]
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "to_revision")]
-    pub(crate) to_time: Option<u64>,
+    pub(crate) to_time: Option<PastTime>,
     /// For a continuous backup: use the state after the log entry with this index
     #[arg(long, value_name = "INDEX", conflicts_with_all = ["to_time", "to_revision"])]
     pub(crate) to_index: Option<u64>,
@@ -178,8 +179,11 @@ impl PointArgs {
         revision: Option<u64>,
         output: &Printer,
     ) -> Result<Selection, Problem> {
+        if let Some(time) = &self.to_time {
+            output.write_note(&format!("--to-time '{}' is {time}", time.text));
+        }
         let wanted = [
-            self.to_time.map(Until::Date),
+            self.to_time.as_ref().map(|time| Until::Date(time.ms)),
             self.to_index.map(Until::Index),
             revision.map(Until::Revision),
         ];

@@ -54,6 +54,7 @@ mod status;
 mod stopping;
 #[cfg(target_os = "linux")]
 mod systemd;
+mod times;
 mod top;
 mod upgrade;
 mod users;

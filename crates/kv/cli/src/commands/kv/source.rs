@@ -116,7 +116,9 @@ impl PastArgs {
             let target = self.point.access.open(location, output)?;
             let selection = self.point.select(target, self.to_revision, output)?;
             let (restore, report) = selection.read(&builder, "", output)?;
-            if report.is_newest && self.point.to_time.is_some_and(|ms| ms > report.point.date_ms) {
+            if report.is_newest
+                && self.point.to_time.as_ref().is_some_and(|time| time.ms > report.point.date_ms)
+            {
                 return Err(too_early_problem(&describe_point(&report.point)));
             }
             output.write_note(&format!("reading the backup at {}", describe_point(&report.point)));
@@ -143,7 +145,7 @@ impl PastArgs {
         let bounds = source.bounds(keys)?;
         // A continuous backup has already been replayed up to that time.
         let is_replayed = self.from.as_deref().and_then(as_backup_target).is_some();
-        let revision = match (self.to_revision, self.point.to_time) {
+        let revision = match (self.to_revision, self.point.to_time.as_ref().map(|time| time.ms)) {
             (Some(revision), _) => revision,
             (None, Some(date_ms)) if !is_replayed => {
                 let revision = source.revision_at(date_ms, bounds)?;
