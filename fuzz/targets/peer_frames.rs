@@ -194,7 +194,8 @@ fn payload(input: &[u8]) -> Verdict {
 }
 
 fn encode_command(command: Payload, has_user: bool) -> Vec<u8> {
-    let Payload::Command { position, time, user, address, key, bytes } = command else {
+    let Payload::Command { position, time, user, address, certificate, key, bytes } = command
+    else {
         return Vec::new();
     };
     let times = [time.cluster_ms, time.date_ms];
@@ -204,10 +205,15 @@ fn encode_command(command: Payload, has_user: bool) -> Vec<u8> {
     let mut encoded: Vec<u8> = head.flat_map(u64::to_le_bytes).collect();
     encoded.extend(has_user.then(|| user.0.to_le_bytes()).into_iter().flatten());
     if let Some(address) = address {
+        let flags = 128 * u8::from(key.is_some()) + 64 * u8::from(certificate.is_some());
         raftwright_protocol::address::with_ip_bytes(address, |bytes| {
-            encoded.push(bytes.len() as u8 + 128 * u8::from(key.is_some()));
+            encoded.push(bytes.len() as u8 + flags);
             encoded.extend(bytes);
         });
+    }
+    if let Some(name) = certificate {
+        encoded.push(name.as_bytes().len() as u8);
+        encoded.extend(name.as_bytes());
     }
     if let Some(key) = key {
         encoded.extend(key.encode());

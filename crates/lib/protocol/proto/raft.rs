@@ -450,6 +450,8 @@ pub struct Request {
     pub user: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", optional, tag = "33")]
     pub address: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "34")]
+    pub certificate: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(oneof = "request::Ask", tags = "2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 21, 22, 23, 24, 25, 26, 27, 29, 40, 41, 42, 43, 44, 45")]
     pub ask: ::core::option::Option<request::Ask>,
 }

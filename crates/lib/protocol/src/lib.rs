@@ -14,6 +14,7 @@
 
 pub mod address;
 pub mod backup;
+mod certificate_name;
 pub mod client_core;
 mod error_source;
 mod fill;
@@ -32,6 +33,7 @@ pub mod wire;
 pub use raftwright_core::{Index, LogId, Membership, NodeId, Random, RequestId, Term, Time};
 
 pub use address::{Address, AddressError, AddressList};
+pub use certificate_name::CertificateName;
 pub use error_source::ErrorSource;
 pub use handshake::{bootstrap, credential, hello, keyring, rejected};
 pub use idempotency::{IdempotencyKey, IdempotencyKeyError};

@@ -10,8 +10,10 @@
 //! cluster time in ms      u64
 //! wall-clock time in ms   u64
 //! user                    u128       omitted for Kind::COMMAND, whose user is root
-//! layout                  u8         only for Kind::ADDRESSED_COMMAND: 4 or 16, plus 128 if a key follows
+//! layout                  u8         only for Kind::ADDRESSED_COMMAND: 4 or 16, plus 64 if a name
+//!                                    follows, plus 128 if a key follows
 //! client's IP address     4 or 16    only for Kind::ADDRESSED_COMMAND
+//! certificate's name      1 + n      by layout: the length n (u8), and n bytes of UTF-8
 //! idempotency key         36 bytes   for Kind::KEYED_COMMAND and Kind::REJECTED_COMMAND, or by layout
 //! command                 the remaining bytes
 //! ```
@@ -53,17 +55,21 @@ use crate::session::SessionPosition;
 use crate::users::{AdminCommand, UserId};
 use crate::verification::Verification;
 use crate::wire::{decode_admin_command, decode_membership};
-use crate::{ClientId, IdempotencyKey, Reason, RequestName};
+use crate::{CertificateName, ClientId, IdempotencyKey, Reason, RequestName};
 
 /// Size of the header of a command, in bytes.
 pub const COMMAND_HEADER_BYTES: usize = 40;
 
-/// Size of the header of a command that includes a user, an IPv6 address and an idempotency key, in
-/// bytes.
-pub const COMMAND_HEADER_BYTES_MAX: usize = COMMAND_HEADER_BYTES + 16 + 17 + CommandKey::BYTES;
+/// Size of the header of a command that includes a user, an IPv6 address, the longest certificate
+/// name and an idempotency key, in bytes.
+pub const COMMAND_HEADER_BYTES_MAX: usize =
+    COMMAND_HEADER_BYTES + 16 + 17 + 1 + CertificateName::BYTES_MAX + CommandKey::BYTES;
 
 /// The bit in the layout byte of a `Kind::ADDRESSED_COMMAND` that announces an idempotency key.
 pub const LAYOUT_HAS_KEY: u8 = 0x80;
+
+/// The bit in that byte that announces the name in the client's certificate, from format version 5.
+pub const LAYOUT_HAS_CERTIFICATE: u8 = 0x40;
 
 /// The idempotency key in a log entry, encoded as `key hash [16] | retention in ms u32 | command
 /// hash [16]`.
@@ -139,6 +145,8 @@ pub enum Payload {
         /// The client's IP address. `None` before format version 4, and for a command from inside a
         /// member's process.
         address: Option<IpAddr>,
+        /// The name in the client's certificate. `None` before format version 5.
+        certificate: Option<CertificateName>,
         /// The idempotency key, if the caller provided one.
         key: Option<CommandKey>,
         /// The command, as the client sent it.
@@ -296,11 +304,16 @@ fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
         _ => UserId(rest.try_get_u128_le().ok()?),
     };
     let mut has_key = matches!(kind, Kind::KEYED_COMMAND | Kind::REJECTED_COMMAND);
-    let mut address = None;
+    let (mut address, mut certificate) = (None, None);
     if kind == Kind::ADDRESSED_COMMAND {
         let layout = rest.try_get_u8().ok()?;
         has_key = layout & LAYOUT_HAS_KEY != 0;
-        address = Some(ip_from_bytes(rest.split_off(..usize::from(layout & !LAYOUT_HAS_KEY))?)?);
+        let length = layout & !(LAYOUT_HAS_KEY | LAYOUT_HAS_CERTIFICATE);
+        address = Some(ip_from_bytes(rest.split_off(..usize::from(length))?)?);
+        if layout & LAYOUT_HAS_CERTIFICATE != 0 {
+            let length = rest.try_get_u8().ok()?;
+            certificate = Some(CertificateName::decode(rest.split_off(..usize::from(length))?)?);
+        }
     }
     let key = if has_key { Some(CommandKey::take(&mut rest)?) } else { None };
     let bytes = payload.slice(payload.len() - rest.len()..);
@@ -313,7 +326,7 @@ fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
             let (key, reason) = (key?, serde_json::from_slice(&bytes).ok()?);
             Payload::RejectedCommand { position: position?, time, user, key, reason }
         }
-        _ => Payload::Command { position, time, user, address, key, bytes },
+        _ => Payload::Command { position, time, user, address, certificate, key, bytes },
     })
 }
 

@@ -188,6 +188,7 @@ mod tests {
             user: UserId::ROOT,
             timeout: 5000,
             address: None,
+            certificate: None,
             wants_token: true,
             applies_locally: false,
             sharers: 0,

@@ -17,8 +17,8 @@ use raftwright_protocol::health::Finding;
 use raftwright_protocol::users::{AdminCommand, UsersView};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{
-    Answer, Changed, ClientId, Consistency, MemberChange, MembersView, Reason, Reply, Request,
-    Sections, ServerReport, UserId,
+    Answer, CertificateName, Changed, ClientId, Consistency, MemberChange, MembersView, Reason,
+    Reply, Request, Sections, ServerReport, UserId,
 };
 pub use raftwright_replica::server::ClusterState;
 use raftwright_replica::server::LocalClient;
@@ -138,6 +138,13 @@ impl<M: StateMachine> Node<M> {
     #[must_use]
     pub fn for_address(&self, address: IpAddr) -> Self {
         self.with(|admin| admin.address = Some(address.to_canonical()))
+    }
+
+    /// Returns a handle whose writes also name the verified certificate of [that
+    /// client](Self::for_address). This has no effect on permissions.
+    #[must_use]
+    pub fn for_certificate(&self, name: &str) -> Self {
+        self.with(|admin| admin.certificate = CertificateName::new(name))
     }
 
     /// Returns the user that this handle acts as.

@@ -4,6 +4,7 @@
 //! The audit log doubles as the change history: the revision of the users, and whether a user has
 //! changed since a token was issued, are both derived from its records.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
@@ -14,7 +15,7 @@ use raftwright_protocol::users::{
     User, UserId, UsersView,
 };
 use raftwright_protocol::wire::{ADMIN_COMMAND_BYTES_MAX, encode_admin_command};
-use raftwright_protocol::{Denial, Reason, fill};
+use raftwright_protocol::{CertificateName, Denial, Reason, fill};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Number of audit records that are kept. Like the limits on users and permissions below, it
@@ -245,6 +246,36 @@ impl Users {
             None if user == UserId::ANONYMOUS => "(no login)",
             None => "(removed user)",
         }
+    }
+
+    /// Returns the name under which the writes of `user` are recorded, if the client has presented
+    /// `certificate`. These texts become replicated state, so a change needs a new format version.
+    ///
+    /// | user | certificate | author |
+    /// |---|---|---|
+    /// | anonymous | `api` | `api` |
+    /// | anonymous | `root` | `root (certificate, no login)` |
+    /// | `alice` | `alice` | `alice` |
+    /// | `alice` | `api` | `alice (certificate api)` |
+    pub(crate) fn author<'a>(
+        &'a self,
+        user: UserId,
+        certificate: Option<&'a CertificateName>,
+    ) -> Cow<'a, str> {
+        let login = self.name(user);
+        let Some(certificate) = certificate else { return login.into() };
+        let name = certificate.as_str();
+        if user != UserId::ANONYMOUS {
+            if CertificateName::new(login).as_ref() == Some(certificate) {
+                return login.into();
+            }
+            return format!("{login} (certificate {name})").into();
+        }
+        // The name alone must not look like a user, or like one of the texts with parentheses.
+        if name == ROOT_ROLE || self.view.users.contains_key(name) || name.contains('(') {
+            return format!("{name} (certificate, no login)").into();
+        }
+        name.into()
     }
 
     /// Revokes all auth tokens.

@@ -100,6 +100,7 @@ impl Host {
             client,
             user,
             address: Some([10, 0, 0, local.last_id as u8 % 3].into()),
+            certificate: None,
             timeout,
             wants_token: false,
             sharers: 0,
@@ -159,6 +160,8 @@ impl Process {
             client,
             user,
             address: (number % 4 > 0).then(|| [number as u16; 8].into()),
+            certificate: raftwright_protocol::CertificateName::new("api")
+                .filter(|_| number % 4 == 1),
             timeout,
             wants_token,
             sharers: 0,

@@ -50,8 +50,8 @@ pub type Response = http::Response<ResponseBody>;
 #[derive(Debug)]
 pub struct Api {
     peer: IpAddr,
-    /// The name in the client's certificate. While authentication is disabled, `raft top` shows it
-    /// in place of a user name.
+    /// The name in the client's certificate, which is recorded with its writes. While authentication
+    /// is disabled, `raft top` shows it in place of a user name.
     certificate: OnceLock<String>,
     last: Mutex<LastCall>,
 }
@@ -185,6 +185,9 @@ impl Api {
             let mut service = etcd.as_user(user);
             if let Some(credentials) = new_credentials {
                 service.credentials = Arc::new(credentials.clone());
+            }
+            if let Some(name) = self.certificate.get() {
+                service.node = service.node.for_certificate(name);
             }
             let users = etcd.node.users();
             let name = match self.certificate.get() {

@@ -6,6 +6,7 @@
 
 #![allow(clippy::print_stderr, reason = "the output of a test is shown if it fails")]
 
+mod authors;
 mod backup;
 mod calls;
 mod certificate_kinds;

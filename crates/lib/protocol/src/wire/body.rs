@@ -248,11 +248,12 @@ impl Frame {
             Self::Request { id, request } => {
                 client::encode_request(kind, pb::Request { id: *id, ..Default::default() }, request)
             }
-            &Self::Forward { id, client, owner, user, address, ref request } => {
+            &Self::Forward { id, client, owner, user, address, certificate, ref request } => {
                 let owner = owner.is_known().then(|| encode_u128(owner.0));
                 let user = (!user.is_root()).then(|| encode_u128(user.0));
                 let address = address.map(|it| with_ip_bytes(it, Bytes::copy_from_slice));
-                let body = pb::Request { id, ask: None, client, owner, user, address };
+                let certificate = certificate.map(|it| Bytes::copy_from_slice(it.as_bytes()));
+                let body = pb::Request { id, ask: None, client, owner, user, address, certificate };
                 client::encode_request(kind, body, request)
             }
             Self::Reply { id, reply } | Self::ForwardReply { id, reply } => {

@@ -16,6 +16,7 @@ use super::pb::reply::Answer as AnswerVariant;
 use super::pb::request::Ask;
 use super::pb::{self, Empty};
 use super::users::{decode_admin_command, decode_users, encode_admin_command, encode_users};
+use crate::CertificateName;
 use crate::address::ip_from_bytes;
 use crate::idempotency::IdempotencyKey;
 use crate::report::Sections;
@@ -107,15 +108,22 @@ pub(super) fn decode_request(fields: Fields, body: Bytes, trailer: Bytes) -> Dec
     let body: pb::Request = fields.decode(body)?;
     let owner = fields.optional_u128(body.owner)?.map_or(ClientId::default(), ClientId);
     let user = fields.optional_u128(body.user)?.map_or(UserId::ROOT, UserId);
-    // The address is only a label, so an invalid one is no reason to close the connection.
+    // These are only labels, so an invalid one is no reason to close the connection.
     let address = body.address.as_deref().and_then(ip_from_bytes);
+    let certificate = body.certificate.as_deref().and_then(CertificateName::decode);
     let ask = body.ask.ok_or_else(|| unknown("request type", 0))?;
     let request = decode_ask(fields, ask, trailer)?;
 
     Ok(match fields.0 {
-        Kind::Forward => {
-            Frame::Forward { id: body.id, client: body.client, owner, user, address, request }
-        }
+        Kind::Forward => Frame::Forward {
+            id: body.id,
+            client: body.client,
+            owner,
+            user,
+            address,
+            certificate,
+            request,
+        },
         _ => Frame::Request { id: body.id, request },
     })
 }

@@ -146,6 +146,8 @@ pub enum Frame {
         user: UserId,
         /// The IP address of the follower's client, if it has one.
         address: Option<std::net::IpAddr>,
+        /// The name in that client's certificate, if it has one.
+        certificate: Option<crate::CertificateName>,
         /// The request.
         request: Request,
     },

@@ -21,7 +21,15 @@ fn every_kind_of_payload_is_decoded() {
     let position = SessionPosition { session: 3, sequence: 1, lowest_unacknowledged: 1 };
     let command_of = |user, time| {
         let bytes = bytes.clone();
-        Payload::Command { position: Some(position), time, user, address: None, key: None, bytes }
+        Payload::Command {
+            position: Some(position),
+            time,
+            user,
+            address: None,
+            certificate: None,
+            key: None,
+            bytes,
+        }
     };
     let timed = [[3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat(), b"beer".to_vec()];
     let time = EntryTime { cluster_ms: 70, date_ms: 80 };
@@ -94,6 +102,21 @@ fn commands_with_an_address_and_with_or_without_a_key() {
         assert_eq!(((address, key), bytes), (expected, "beer".into()));
     }
     assert!(decode(Kind::ADDRESSED_COMMAND, &[&header[..], &[5; 9]].concat()).is_err());
+}
+
+#[test]
+fn commands_with_the_name_of_a_certificate() {
+    let header = [&[3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat()[..], &[0; 16]].concat();
+    let with = |rest: &[u8]| {
+        decode(Kind::ADDRESSED_COMMAND, &[&header[..], &[64 + 4, 10, 0, 0, 5], rest].concat())
+    };
+    let Ok(Payload::Command { certificate: Some(name), bytes, .. }) = with(b"\x03apibeer") else {
+        panic!("no name")
+    };
+    assert_eq!((name.as_str(), bytes), ("api", "beer".into()));
+    for invalid in [&b""[..], b"\x00beer", b"\x09api", b"\x01\xffbeer", &[65; 99]] {
+        assert!(with(invalid).is_err(), "{invalid:?}");
+    }
 }
 
 #[test]

@@ -362,7 +362,18 @@ fn requests() -> Vec<(&'static str, Frame)> {
         (Bytes::from_static(b"how many?"), Some(WaitCondition { after: 41, within: 30_000 }));
     let forward = |client, owner, user| {
         let (owner, user, request) = (ClientId(owner), UserId(user), write.clone());
-        ("forward", Frame::Forward { id: 1, client, owner, user, address: None, request })
+        (
+            "forward",
+            Frame::Forward {
+                id: 1,
+                client,
+                owner,
+                user,
+                address: None,
+                certificate: None,
+                request,
+            },
+        )
     };
     let mut frames =
         vec![forward(0, 0, 0), forward(9, 0, 0), forward(9, 0xc1, 0), forward(9, 0, 7)];

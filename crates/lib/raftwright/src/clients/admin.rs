@@ -14,8 +14,8 @@ use raftwright_protocol::format::{commands_version, has_format_5};
 use raftwright_protocol::previous_release::is_too_old;
 use raftwright_protocol::verification::Verification;
 use raftwright_protocol::{
-    Address, Answer, Changed, ClientId, MemberChange, MemberName, NodeStatus, Reason, Request,
-    RequestToken, UserId, WriteResult,
+    Address, Answer, CertificateName, Changed, ClientId, MemberChange, MemberName, NodeStatus,
+    Reason, Request, RequestToken, UserId, WriteResult,
 };
 use raftwright_replica::server::{LocalClient, Operation};
 use tokio::sync::{mpsc, oneshot};
@@ -53,6 +53,8 @@ pub struct Admin {
     pub(crate) user: UserId,
     /// See [`Operation::address`].
     pub(crate) address: Option<IpAddr>,
+    /// See [`Operation::certificate`].
+    pub(crate) certificate: Option<CertificateName>,
     /// The client ID under which the node schedules this handle's operations.
     pub(crate) client: LocalClient,
     /// Whether an error with an unknown outcome should carry a token for [`Self::result`].
@@ -304,6 +306,7 @@ impl Admin {
             timeout: DEFAULT_TIMEOUT,
             user: UserId::ROOT,
             address: None,
+            certificate: None,
             client: PROGRAM,
             wants_token: true,
             applies_locally: false,
@@ -353,6 +356,7 @@ impl Admin {
             client,
             user,
             address,
+            certificate: self.certificate,
             timeout,
             wants_token,
             applies_locally,

@@ -11,7 +11,9 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, Membership, Message, NodeId, RoleKind, Term, WriteId};
 use raftwright_log::Write;
 use raftwright_protocol::wire::SnapshotAnswer;
-use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Rejection, Reply, Request, UserId};
+use raftwright_protocol::{
+    Answer, CertificateName, ClientId, Outcome, Reason, Rejection, Reply, Request, UserId,
+};
 
 use super::apply::jobs::Halt;
 use super::repair::digest::Divergence;
@@ -60,6 +62,8 @@ pub struct Origin {
     pub user: UserId,
     /// The IP address from which the client connected to that member.
     pub address: Option<IpAddr>,
+    /// The name in the certificate that the client presented to that member.
+    pub certificate: Option<CertificateName>,
 }
 
 impl Origin {
@@ -75,6 +79,7 @@ impl Origin {
         owner: ClientId(0),
         user: UserId::ROOT,
         address: None,
+        certificate: None,
     };
 
     /// Returns `true` if this is an [`URGENT`] request.
@@ -225,6 +230,8 @@ pub struct Forward {
     pub user: UserId,
     /// The client's IP address.
     pub address: Option<IpAddr>,
+    /// The name in the client's certificate.
+    pub certificate: Option<CertificateName>,
     /// The request.
     pub request: Request,
 }
@@ -257,6 +264,7 @@ impl Ready {
             owner,
             user,
             address: None,
+            certificate: None,
             request,
         });
     }

@@ -28,7 +28,9 @@ use raftwright_protocol::client_core::{
     ClientCore, ClientError, Op, OpId, Output, Settings, Success,
 };
 use raftwright_protocol::wire::COMMAND_BYTES_MAX;
-use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Rejection, Reply, Request, UserId};
+use raftwright_protocol::{
+    Answer, CertificateName, ClientId, Outcome, Reason, Rejection, Reply, Request, UserId,
+};
 
 use super::{LOCAL, Server};
 use crate::replica::{Origin, URGENT};
@@ -117,6 +119,8 @@ pub struct Operation {
     pub user: UserId,
     /// The IP address of the remote client on whose behalf the process acts, if any.
     pub address: Option<IpAddr>,
+    /// The name in that client's certificate, if any.
+    pub certificate: Option<CertificateName>,
     /// Timeout in milliseconds.
     pub timeout: u64,
     /// `true` if the client may later look up the result of a write whose outcome is unknown. If
@@ -198,12 +202,21 @@ impl<T> LocalClients<T> {
     pub fn submit(&mut self, now: Time, operation: Operation, token: T) {
         let Operation { id, op, client, user, timeout, wants_token, sharers, relayed_for, .. } =
             operation;
-        let (client, address) = (client.number(), operation.address);
+        let (client, address, certificate) =
+            (client.number(), operation.address, operation.certificate);
         if let Some(owner) = relayed_for
             && let Op::Send(request) = op
         {
             let number = Route::Relayed(id).encode();
-            let origin = Origin { request: number, client, user, address, owner, ..self.origin() };
+            let origin = Origin {
+                request: number,
+                client,
+                user,
+                address,
+                certificate,
+                owner,
+                ..self.origin()
+            };
             self.relayed.insert(id, (token, origin));
             return self.requests.push((origin, Some(request)));
         }
@@ -215,7 +228,7 @@ impl<T> LocalClients<T> {
         } else {
             READ_LANE
         };
-        let origin = Origin { client, user, address, sharers, ..self.origin() };
+        let origin = Origin { client, user, address, certificate, sharers, ..self.origin() };
         let applies_locally = operation.applies_locally;
         self.open.insert(id, Open { token, lane, applies_locally, origin });
         self.in_lane(now, lane, |core, out| core.submit_within(now, timeout, id, op, out));
@@ -480,6 +493,7 @@ mod tests {
                 },
                 user,
                 address: None,
+                certificate: None,
                 timeout: 5000,
                 wants_token,
                 applies_locally: true,
@@ -564,6 +578,7 @@ mod tests {
             user: UserId::ANONYMOUS,
             timeout: 1,
             address: None,
+            certificate: None,
             wants_token: false,
             applies_locally: false,
             sharers: 0,

@@ -181,6 +181,8 @@ pub struct ApplyContext<'a> {
     pub user: UserId,
     /// The IP address of that user's client, if the entry has it.
     pub address: Option<std::net::IpAddr>,
+    /// The name in that client's certificate, if the entry has it.
+    pub certificate: Option<&'a raftwright_protocol::CertificateName>,
     /// The users' permissions, which may have changed since the leader admitted the command.
     pub users: &'a Users,
     /// Index of the command that was applied before this one, or 0.

@@ -205,7 +205,8 @@ pub trait Maintenance: StateMachine {
     }
 
     /// Tells the state machine who has sent the command that it has just applied: the name of the
-    /// user, and the IP address of the client. Both are the same on all members.
+    /// user or of the client's certificate, and the IP address of the client. Both are the same on all
+    /// members.
     fn note_sender(&mut self, user: &str, address: Option<IpAddr>) {
         let _ = (user, address);
     }

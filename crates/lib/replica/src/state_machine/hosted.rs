@@ -338,7 +338,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn apply(&mut self, entry: &Entry, context: ApplyContext<'_>) -> Result<Bytes, NotApplied> {
-        let ApplyContext { user, address, users, previous, output } = context;
+        let ApplyContext { user, address, certificate, users, previous, output } = context;
         let command = decode_command::<M>(&entry.command).map_err(NotApplied::Unknown)?;
         let permits =
             |granted: &Permissions| (M::EXTENSIONS.permits)(&self.state.read(), granted, &command);
@@ -347,7 +347,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         let apply = |state: &mut M| {
             wake_if_due(state, entry.with(()))?;
             let response = state.apply(entry.with(command))?;
-            (M::EXTENSIONS.note_sender)(state, users.name(user), address);
+            (M::EXTENSIONS.note_sender)(state, &users.author(user, certificate), address);
             self.state.last_command.store(entry.id.index.0, Ordering::Relaxed);
             output.show(|| (M::EXTENSIONS.output)(state, &entry.command));
             Ok(response)

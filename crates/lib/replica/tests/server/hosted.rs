@@ -17,8 +17,14 @@ use crate::Counter;
 
 pub(crate) fn add(counter: &mut dyn DynStateMachine, bytes: &Bytes) -> Result<Bytes, NotApplied> {
     let (users, output) = (&Users::default(), &mut Output::default());
-    let context =
-        ApplyContext { user: UserId::ROOT, address: None, users, previous: Index(0), output };
+    let context = ApplyContext {
+        user: UserId::ROOT,
+        address: None,
+        certificate: None,
+        users,
+        previous: Index(0),
+        output,
+    };
     counter.apply(&Entry::new(LogId::new(1, 1), bytes.clone()), context)
 }
 

@@ -389,7 +389,7 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
     put("void", entry.void.into());
     put("size", payload.len().into());
     match Payload::decode(entry.entry.kind, payload) {
-        Ok(Payload::Command { position, time, user, address, key, bytes }) => {
+        Ok(Payload::Command { position, time, user, address, certificate, key, bytes }) => {
             let position = shown_position(position);
             put_header(position, time, &mut put);
             if let Some(key) = key {
@@ -403,6 +403,9 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
             }
             if let Some(address) = address {
                 put("address", address.to_string().into());
+            }
+            if let Some(name) = certificate {
+                put("certificate", name.as_str().into());
             }
             match store_command(&bytes, is_store) {
                 Some(Command::Message(text)) => {

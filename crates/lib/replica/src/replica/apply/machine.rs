@@ -29,7 +29,8 @@ use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::verification::{Verdict, Verification};
 use raftwright_protocol::wire::{decode_membership, decode_users};
 use raftwright_protocol::{
-    Answer, CANNOT_REPAIR_ADVICE, Reason, Rejection, RequestName, UserId, WriteResult,
+    Answer, CANNOT_REPAIR_ADVICE, CertificateName, Reason, Rejection, RequestName, UserId,
+    WriteResult,
 };
 
 use crate::replica::apply::bump::{Bump, PendingBump};
@@ -516,12 +517,13 @@ impl Machine {
         self.note_entry_for_backup(at, &payload);
         let answer = match payload {
             Payload::Noop => None,
-            Payload::Command { position, time, user, address, key, bytes } => {
+            Payload::Command { position, time, user, address, certificate, key, bytes } => {
                 self.advance_time(time.cluster_ms);
                 self.summary.date_ms = time.date_ms;
                 let entry = self.entry(at, time, bytes);
-                let mut apply =
-                    |machine: &mut Self| machine.apply_command(&entry, user, address, output);
+                let mut apply = |machine: &mut Self| {
+                    machine.apply_command(&entry, user, address, certificate.as_ref(), output)
+                };
                 Some(match position {
                     Some(position) => {
                         self.apply_once(at, position, key.map(|key| (user, key)), apply)?
@@ -597,12 +599,13 @@ impl Machine {
         entry: &state_machine::Entry,
         user: UserId,
         address: Option<IpAddr>,
+        certificate: Option<&CertificateName>,
         output: &mut Output,
     ) -> Result<Result<Bytes, Reason>, Halt> {
         let at = entry.id;
         let revision = self.backup.id().map(|_| self.revision());
         let (users, previous) = (&self.summary.users, self.last_command);
-        let context = ApplyContext { user, address, users, previous, output };
+        let context = ApplyContext { user, address, certificate, users, previous, output };
         let response = match self.apply.apply(entry, context) {
             Ok(response) => response,
             Err(NotApplied::Denied(reason)) => return Ok(Err(reason)),

@@ -17,15 +17,15 @@ use bytes::Bytes;
 use raftwright_core::{Input, NodeId, Room, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
-use raftwright_protocol::format::COMMANDS_STEP;
+use raftwright_protocol::format::{COMMANDS_STEP, has_format_5};
 use raftwright_protocol::session::SessionPosition;
 use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::{
     ADMIN_COMMAND_BYTES_MAX, COMMAND_BYTES_MAX, Frame, encode_admin_command,
 };
 use raftwright_protocol::{
-    Answer, ClientId, InitObstacle, Outcome, Reason, Reply, Request, RequestName, RequestToken,
-    Rules, UserId, WriteResult,
+    Answer, CertificateName, ClientId, InitObstacle, Outcome, Reason, Reply, Request, RequestName,
+    RequestToken, Rules, UserId, WriteResult,
 };
 
 use crate::replica::context::context;
@@ -437,12 +437,22 @@ impl Replica {
         let (kind, header) = match origin.address {
             Some(address) => (
                 Kind::ADDRESSED_COMMAND,
-                header.with_user(origin.user).with_address(address, false),
+                header.with_user(origin.user).with_client(
+                    address,
+                    self.certificate_to_log(&origin),
+                    false,
+                ),
             ),
             None if origin.user.is_root() => (Kind::COMMAND, header),
             None => (Kind::USER_COMMAND, header.with_user(origin.user)),
         };
         self.queue_request(QueuedRequest { origin, kind, header, command });
+    }
+
+    /// Returns the name in the client's certificate, unless a member may be unable to read an entry
+    /// that has it.
+    pub(crate) fn certificate_to_log<'a>(&self, origin: &'a Origin) -> Option<&'a CertificateName> {
+        origin.certificate.as_ref().filter(|_| has_format_5(self.machine.format()))
     }
 
     /// Queues an administrative command for the log, like [`Self::queue_command`].

@@ -52,9 +52,9 @@ impl Forwards {
         let is_without_session = request.is_without_session();
         let forwarded = ForwardedRequest { origin, to, is_without_session, transfer };
         assert!(self.0.insert(number, forwarded).is_none(), "request {number} is forwarded twice");
-        let Origin { connection, client, owner, user, address, .. } = origin;
+        let Origin { connection, client, owner, user, address, certificate, .. } = origin;
         let client = if connection == LOCAL { IN_PROCESS_BIT | client } else { connection };
-        Forward { to, number, client, owner, user, address, request }
+        Forward { to, number, client, owner, user, address, certificate, request }
     }
 
     /// Forgets the requests of a closed connection.

@@ -46,7 +46,10 @@ impl Replica {
             CommandKey { key, command_hash, table_bytes_max: self.limits.key_table_bytes_max };
         let start = self.command_header(Some(position)).with_user(origin.user);
         let (kind, header) = match origin.address {
-            Some(address) => (Kind::ADDRESSED_COMMAND, start.with_address(address, true)),
+            Some(address) => (
+                Kind::ADDRESSED_COMMAND,
+                start.with_client(address, self.certificate_to_log(&origin), true),
+            ),
             None => (Kind::KEYED_COMMAND, start),
         };
         let mut queued = QueuedRequest { origin, kind, header: header.with_key(key), command };

@@ -12,8 +12,10 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term};
 use raftwright_log::{Kind, encoded_len};
 use raftwright_protocol::address::with_ip_bytes;
-use raftwright_protocol::payload::{COMMAND_HEADER_BYTES_MAX, CommandKey, LAYOUT_HAS_KEY};
-use raftwright_protocol::{Answer, Outcome, Reason, RequestName, UserId};
+use raftwright_protocol::payload::{
+    COMMAND_HEADER_BYTES_MAX, CommandKey, LAYOUT_HAS_CERTIFICATE, LAYOUT_HAS_KEY,
+};
+use raftwright_protocol::{Answer, CertificateName, Outcome, Reason, RequestName, UserId};
 
 use crate::replica::log::ReplicaLog;
 use crate::replica::{Origin, Ready};
@@ -260,12 +262,24 @@ impl EntryHeader {
         self
     }
 
-    /// Appends the client's address after the user. `has_key` says whether a key will follow.
-    pub(crate) fn with_address(mut self, address: IpAddr, has_key: bool) -> Self {
+    /// Appends the client's address and certificate name after the user. `has_key` says whether a key
+    /// will follow.
+    pub(crate) fn with_client(
+        mut self,
+        address: IpAddr,
+        certificate: Option<&CertificateName>,
+        has_key: bool,
+    ) -> Self {
+        let flags = if has_key { LAYOUT_HAS_KEY } else { 0 }
+            | if certificate.is_some() { LAYOUT_HAS_CERTIFICATE } else { 0 };
         with_ip_bytes(address, |bytes| {
-            self.put(&[bytes.len() as u8 | if has_key { LAYOUT_HAS_KEY } else { 0 }]);
+            self.put(&[bytes.len() as u8 | flags]);
             self.put(bytes);
         });
+        if let Some(name) = certificate.map(CertificateName::as_bytes) {
+            self.put(&[name.len() as u8]);
+            self.put(name);
+        }
         self
     }
 

@@ -107,10 +107,26 @@ impl Member {
             }
             (
                 ConnectionKind::Inbound(_) | ConnectionKind::Outbound(_),
-                Frame::Forward { id: request, client, owner, user, address, request: body },
+                Frame::Forward {
+                    id: request,
+                    client,
+                    owner,
+                    user,
+                    address,
+                    certificate,
+                    request: body,
+                },
             ) => {
-                let origin =
-                    Origin { request, forwarded: true, client, owner, user, address, ..arrival };
+                let origin = Origin {
+                    request,
+                    forwarded: true,
+                    client,
+                    owner,
+                    user,
+                    address,
+                    certificate,
+                    ..arrival
+                };
                 self.handle_request(origin, body);
             }
             (

@@ -261,7 +261,8 @@ impl Member {
     /// unsent on that connection, because nothing else limits how much many clients can send
     /// through one follower.
     fn forward_request(&mut self, now: Time, forward: Forward) {
-        let Forward { to, number: id, client, owner, user, address, request } = forward;
+        let Forward { to, number: id, client, owner, user, address, certificate, request } =
+            forward;
         let Some(mut connection) = self.connections.outbound(to) else { return };
         let backlog = self.connections.waiting_bytes(connection);
         // A lease could expire while its renewal waits behind other clients' writes. The connection
@@ -270,8 +271,10 @@ impl Member {
             connection = self.connections.inbound(to).unwrap_or(connection);
         }
         if backlog < FORWARD_BYTES_MAX || client == URGENT || request.is_without_session() {
-            return self
-                .push(connection, &Frame::Forward { id, client, owner, user, address, request });
+            return self.push(
+                connection,
+                &Frame::Forward { id, client, owner, user, address, certificate, request },
+            );
         }
         let what = "requests arrive faster than they can be forwarded to the leader".into();
         let answer = Rejection::not_applied(Reason::Busy { what }).into();

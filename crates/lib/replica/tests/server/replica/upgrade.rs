@@ -6,7 +6,9 @@ use raftwright_log::Kind;
 use raftwright_protocol::format::{COMMANDS_STEP, FormatChange, newest_format};
 use raftwright_protocol::previous_release::FORMAT_PREVIOUS;
 use raftwright_protocol::wire::LogDigest;
-use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Request, RequestName, RequestToken};
+use raftwright_protocol::{
+    Answer, CertificateName, ClientId, Outcome, Reason, Request, RequestName, RequestToken,
+};
 use raftwright_replica::replica::{Limits, Origin};
 
 use super::fixture::{Fixture, N2, N3, asked_by, call, link, write};
@@ -96,6 +98,28 @@ fn an_upgrade_ends_when_every_member_understands_the_new_format() {
     assert_eq!(fixture.replica.summary().format(), NEW);
     let origin = fixture.ask(Request::FinishUpgrade);
     assert_eq!(fixture.answer(origin), finished, "no further entry is needed");
+}
+
+#[test]
+fn the_name_of_a_certificate_enters_the_log_only_after_the_upgrade() {
+    let mut fixture = old_cluster();
+    let session = fixture.session();
+    let logs_name = |fixture: &mut Fixture, sequence| {
+        let (_, origin) = fixture.asked(Request::STATUS);
+        let (address, certificate) = (Some([10, 0, 0, 9].into()), CertificateName::new("kubelet"));
+        let origin = Origin { address, certificate, ..origin };
+        fixture.step(vec![asked_by(origin, write(session, sequence, b"beer"))]);
+        let entry = fixture.writes.last().expect("a write").1.entries.concat();
+        fixture.commit_last();
+        assert!(matches!(fixture.answer(origin), Some(Answer::Written { .. })));
+        String::from_utf8_lossy(&entry).contains("kubelet")
+    };
+    assert!(!logs_name(&mut fixture, 1));
+    fixture.understands(NEW);
+    assert!(!logs_name(&mut fixture, 2), "a member can still be rolled back");
+    fixture.ask(Request::FinishUpgrade);
+    fixture.commit_last();
+    assert!(logs_name(&mut fixture, 3));
 }
 
 #[test]

@@ -289,7 +289,15 @@ fn connect_follower(leader: &mut Leader, id: u64) -> ConnectionId {
 
 fn forward(client: u64) -> impl Fn(u64) -> Frame {
     let (owner, user) = (ClientId::default(), UserId::ROOT);
-    move |id| Frame::Forward { id, client, owner, user, address: None, request: write() }
+    move |id| Frame::Forward {
+        id,
+        client,
+        owner,
+        user,
+        address: None,
+        certificate: None,
+        request: write(),
+    }
 }
 
 #[test]
@@ -475,6 +483,7 @@ impl Inside {
             user,
             timeout: 60_000,
             address: None,
+            certificate: None,
             wants_token: true,
             applies_locally: false,
             sharers: 0,
