@@ -119,7 +119,8 @@ fn objects(input: &[u8]) -> Verdict {
         machine.set_files(place.clone());
         machine
     };
-    let request = RestoreRequest { id: ID, until, new_machine, place, progress: &|_| {} };
+    let request =
+        RestoreRequest { id: ID, until, replays_from: None, new_machine, place, progress: &|_| {} };
     let mut verdict = Ok(());
     let used = allocation_counter::measure(|| {
         drop(block_on(list_all(&target)));

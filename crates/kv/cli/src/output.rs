@@ -7,6 +7,7 @@
 
 pub(crate) mod escaping;
 pub(crate) mod progress_line;
+pub(crate) mod stream;
 pub mod terminal;
 pub(crate) mod text;
 
@@ -229,11 +230,21 @@ impl Table {
     /// Returns the table as aligned text, with two spaces between columns and no trailing spaces.
     /// Numeric columns are right-aligned.
     pub fn format_aligned(&self) -> String {
+        self.format_next_rows(&mut Vec::new())
+    }
+
+    /// Formats the rows after earlier ones, whose columns have these `widths`. Only the first rows get the
+    /// headings.
+    fn format_next_rows(&self, widths: &mut Vec<usize>) -> String {
+        let is_first = widths.is_empty();
+        widths.resize(self.headings.len(), 0);
         let mut head = String::new();
         let mut lines = vec![String::new(); self.rows.len()];
         for (column, heading) in self.headings.iter().enumerate() {
             let cells = || self.rows.iter().filter_map(|row| row.get(column));
             let width = cells().map(|cell| cell.chars().count()).fold(heading.len(), usize::max);
+            widths[column] = widths[column].max(width);
+            let width = widths[column];
             let right = cells().all(|cell| cell == "-" || is_quantity(cell))
                 && cells().any(|cell| is_quantity(cell));
             let align = |text: &str, style: Style| {
@@ -248,7 +259,8 @@ impl Table {
                 *line += &align(cell, painter.map_or(Style::new(), |(_, paint)| paint(cell)));
             }
         }
-        let mut text = format!("{HEADING}{}{HEADING:#}\n", head.trim_end());
+        let head = format!("{HEADING}{}{HEADING:#}\n", head.trim_end());
+        let mut text = if is_first { head } else { String::new() };
         text.extend(lines.iter().flat_map(|line| [line.trim_end(), "\n"]));
         text
     }

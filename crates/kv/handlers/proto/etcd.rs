@@ -1165,30 +1165,130 @@ pub struct KeyRow {
 pub struct KeyHistoryRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// Up to 128 revisions at which the key was put.
-    #[prost(uint64, repeated, tag = "2")]
-    pub revisions: ::prost::alloc::vec::Vec<u64>,
+    /// If set, lists only the changes before this revision.
+    #[prost(uint64, tag = "3")]
+    pub before: u64,
+    /// If set, lists only the changes after this revision.
+    #[prost(uint64, tag = "4")]
+    pub after: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KeyHistoryResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
-    /// The requested revisions and the key's most recent deletions, newest first.
+    /// Newest first.
     #[prost(message, repeated, tag = "2")]
     pub rows: ::prost::alloc::vec::Vec<ChangeRow>,
+    /// The `before` of the next page. 0 on the last page.
+    #[prost(uint64, tag = "3")]
+    pub next: u64,
+    /// This member can undo the changes after this revision.
+    #[prost(uint64, tag = "4")]
+    pub oldest: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeRow {
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    #[prost(bool, tag = "2")]
-    pub is_deletion: bool,
     /// Milliseconds since the Unix epoch, or 0 if the time is not known.
     #[prost(uint64, tag = "3")]
     pub date_ms: u64,
     /// The user and the address, or the cause. Empty unless the caller is an administrator.
     #[prost(string, tag = "4")]
     pub who: ::prost::alloc::string::String,
+    /// "create", "update" or "delete".
+    #[prost(string, tag = "5")]
+    pub change: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub version: u64,
+    #[prost(uint64, tag = "7")]
+    pub create_revision: u64,
+    #[prost(uint64, tag = "8")]
+    pub lease: u64,
+    /// Set only in a list of deleted keys.
+    #[prost(bytes = "bytes", tag = "9")]
+    pub key: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyChangeRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyChangeResponse {
+    /// The value after the change, or the value that it has deleted.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub value: ::prost::bytes::Bytes,
+    /// The start of that value as text, and its format: "text", "json", "kubernetes" or "binary".
+    #[prost(string, tag = "2")]
+    pub readable: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub format: ::prost::alloc::string::String,
+    /// What the change has changed.
+    #[prost(message, repeated, tag = "4")]
+    pub lines: ::prost::alloc::vec::Vec<DifferenceLine>,
+    #[prost(bool, tag = "5")]
+    pub is_previous_unknown: bool,
+    #[prost(bool, tag = "6")]
+    pub is_value_unknown: bool,
+    /// A shell command that puts the key back to its state before the change.
+    #[prost(string, tag = "7")]
+    pub command: ::prost::alloc::string::String,
+    /// If set, why the change cannot be undone.
+    #[prost(string, tag = "8")]
+    pub undo_obstacle: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DifferenceLine {
+    /// "-", "+", "..." for omitted lines, or empty.
+    #[prost(string, tag = "1")]
+    pub sign: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub text: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeletedKeyListRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// If set, lists only the keys that contain this text.
+    #[prost(string, tag = "2")]
+    pub search: ::prost::alloc::string::String,
+    /// Where to continue the listing: the `next` field of the previous response.
+    #[prost(string, tag = "3")]
+    pub before: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeletedKeyListResponse {
+    /// The last deletion of each key that does not exist now, newest first.
+    #[prost(message, repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<ChangeRow>,
+    /// Empty on the last page.
+    #[prost(string, tag = "2")]
+    pub next: ::prost::alloc::string::String,
+}
+/// Puts a key back to its state before a revision.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UndoRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// The key is left alone if it has changed after this revision.
+    #[prost(uint64, tag = "3")]
+    pub seen: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UndoResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// "create", "update" or "delete", or empty if nothing was written.
+    #[prost(string, tag = "2")]
+    pub change: ::prost::alloc::string::String,
+    /// If set, why nothing was written although the key differs.
+    #[prost(string, tag = "3")]
+    pub skipped: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseListRequest {

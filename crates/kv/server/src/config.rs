@@ -162,6 +162,9 @@ pub struct Config {
     /// How much key history to retain (`--history`). The default is one hour and the last 100,000
     /// revisions.
     pub history: Retention,
+    /// For how long an administrator can undo changes whose history is compacted (`--undo`). The default is 24
+    /// hours, and zero keeps nothing.
+    pub undo: Duration,
     /// The maximum size of the message log in bytes (`--text-log-max`). `None` selects the store's
     /// default.
     pub text_log_max: Option<u64>,
@@ -285,6 +288,7 @@ impl Config {
             cache: None,
             compress: false,
             history: Retention::DEFAULT,
+            undo: Duration::from_hours(24),
             text_log_max: None,
             print_max: None,
             snapshots: SnapshotLimits::default(),

@@ -26,7 +26,7 @@ use raftwright_etcd_api::top::Collector;
 use raftwright_etcd_api::{ETCD_PEERS, MEMBER_CLIENT_URLS, MEMBER_NAME};
 use raftwright_import::etcd::{Activity, Import, ImportError};
 use raftwright_protocol::member_data::MEMBER_CLUSTER_TOKEN;
-use raftwright_store::{Limits, Storage, Store};
+use raftwright_store::{Limits, Storage, Store, Undo};
 use tracing::warn;
 
 use crate::http::{self, HttpAddress, HttpListeners, HttpSource, OwnServer};
@@ -75,6 +75,7 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
     // history.
     let storage = Storage::new(config.storage_options());
     storage.set_quota(quota::own_quota(&config));
+    storage.set_undo(Undo::Period(config.undo.as_millis().try_into().unwrap_or(u64::MAX)));
 
     // The node locks the data directory and listens for members. With a join token, it first
     // fetches the cluster secret.

@@ -35,7 +35,9 @@ use bytes::Bytes;
 use raftwright_replica::{Admission, NotAdmitted, Usage};
 
 use crate::alarms::ALARMS_MAX;
-use crate::command::{GRANT_FIXED_KIND, OVERLAPPING_TXN_FORMAT, PUT_BACK_FORMAT, RENEW_FIXED_KIND, REVERT_FORMAT};
+use crate::command::{
+    GRANT_FIXED_KIND, OVERLAPPING_TXN_FORMAT, PUT_BACK_FORMAT, RENEW_FIXED_KIND, REVERT_FORMAT,
+};
 use crate::mvcc::cost::{has_scan, txn_in};
 use crate::permissions::leases_of;
 use crate::{
@@ -79,8 +81,13 @@ impl Area {
                 Err(invalid(StoreRejection::Malformed))
             }
             Some(
-                TXN_FORMAT | OVERLAPPING_TXN_FORMAT | LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT
- | REVERT_FORMAT | PUT_BACK_FORMAT,
+                TXN_FORMAT
+                | OVERLAPPING_TXN_FORMAT
+                | LEASE_FORMAT
+                | TIMER_FORMAT
+                | COMPACT_FORMAT
+                | REVERT_FORMAT
+                | PUT_BACK_FORMAT,
             ) => Ok(Self::Map),
             first => {
                 Err(invalid(StoreRejection::UnknownFormat { format: first.unwrap_or_default() }))
@@ -221,7 +228,9 @@ impl Store {
     fn check_memory_for_leases(&self, command: &Bytes) -> Result<(), NotAdmitted> {
         let Some(memory) = self.memory_quota() else { return Ok(()) };
         let needs_memory = |command| match command {
-            Command::Txn(txn) | Command::PutBack { txn, .. } => leases_of(&txn).iter().any(|id| *id != 0),
+            Command::Txn(txn) | Command::PutBack { txn, .. } => {
+                leases_of(&txn).iter().any(|id| *id != 0)
+            }
             command => {
                 matches!(command, Command::GrantLease { .. })
             }

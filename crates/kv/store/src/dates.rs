@@ -59,7 +59,8 @@ impl DateSearch {
 
     pub(crate) fn add(&mut self, revision: u64, date_ms: u64) {
         if let Some((last, last_ms)) = self.last.replace((revision, date_ms)) {
-            let (gap_ms, by_ms) = (date_ms.saturating_sub(last_ms), last_ms.saturating_sub(date_ms));
+            let (gap_ms, by_ms) =
+                (date_ms.saturating_sub(last_ms), last_ms.saturating_sub(date_ms));
             self.open_fall.take_if(|(_, by_ms)| gap_ms >= *by_ms - TOLERANCE_MS);
             if self.found != Some(last) {
                 self.gap_ms = self.gap_ms.max(gap_ms);
@@ -134,7 +135,8 @@ mod tests {
 
     #[test]
     fn a_time_that_is_far_from_the_wrong_dates_is_found() {
-        let at = |wanted| search(&[100, 200, 1000, 1603, 1606, 1007, 1008, 2000, 2100], wanted, 5000);
+        let at =
+            |wanted| search(&[100, 200, 1000, 1603, 1606, 1007, 1008, 2000, 2100], wanted, 5000);
         assert_eq!([150, 500, 1007, 1500, 2050].map(at), [Some(1), Some(2), None, None, Some(8)]);
         assert_eq!(search(&[100, 90_000, 110, 120], 115, 200), Some(3));
     }

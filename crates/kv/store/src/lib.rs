@@ -93,19 +93,19 @@ pub use command::past::{
 pub use command::rejection::StoreRejection;
 pub use command::txn::{
     CHANGE_BYTES_MAX, COMMAND_OPS_MAX, KEY_BYTES_MAX, Keys, LARGE_OPS_MAX, NESTED_OPS_MAX,
-    NESTING_MAX, OPS_MAX, Only, Range, SMALL_READS_BYTES_MAX, Txn, TxnOp,
+    NESTING_MAX, OPS_MAX, Only, Range, SMALL_READS_BYTES_MAX, Txn, TxnOp, key_after,
 };
 pub use command::{
-    COMMANDS_VERSION, COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_FORMAT, PUT_BACK_FORMAT, RENEWED_MAX, REVERT_FORMAT, REVERT_VERSION,
-    TIMER_FORMAT, TXN_FORMAT, message,
+    COMMANDS_VERSION, COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_FORMAT, PUT_BACK_FORMAT,
+    RENEWED_MAX, REVERT_FORMAT, REVERT_VERSION, TIMER_FORMAT, TXN_FORMAT, message,
 };
 pub use dates::Moment;
 pub use lsm::{ReadMode, Storage, StorageOptions, Undo};
 pub use message_files::has_messages;
 pub use messages::{Messages, View};
 pub use mvcc::{
-    Activity, BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, Leases, Loss, MapImport, MapView, PastView,
-    RECORD_BYTES, ReadError, ReadView, Record, RecordMeta, Salvage, SalvageProgress,
+    Activity, BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, Leases, Loss, MapImport, MapView,
+    PastView, RECORD_BYTES, ReadError, ReadView, Record, RecordMeta, Salvage, SalvageProgress,
     SalvageSummary, SizeOf,
 };
 pub use permissions::{permits_leases, permits_txn};
@@ -506,7 +506,9 @@ impl StateMachine for Store {
                 StoreAnswer::Rejected(StoreRejection::DuplicateKey)
             }
             Ok(Command::Txn(txn)) => self.map.apply(&txn)?,
-            Ok(Command::PutBack { unchanged_since, txn }) => self.map.put_back(unchanged_since, txn)?,
+            Ok(Command::PutBack { unchanged_since, txn }) => {
+                self.map.put_back(unchanged_since, txn)?
+            }
             Ok(Command::NoteRevert(revert)) => {
                 self.reverts.note(revert);
                 StoreAnswer::Changed { revision: self.revision() }
@@ -560,7 +562,11 @@ impl StateMachine for Store {
     }
 
     fn needed_version(command: &Bytes) -> u32 {
-        if matches!(command.first(), Some(&(REVERT_FORMAT | PUT_BACK_FORMAT))) { REVERT_VERSION } else { 0 }
+        if matches!(command.first(), Some(&(REVERT_FORMAT | PUT_BACK_FORMAT))) {
+            REVERT_VERSION
+        } else {
+            0
+        }
     }
 
     /// Returns the cluster time at which the next lease expires. Leases do not expire while the

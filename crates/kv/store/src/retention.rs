@@ -60,8 +60,7 @@ struct RevisionTime {
 
 impl Retention {
     /// Keeps at least one hour and at least 100,000 revisions.
-    pub const DEFAULT: Self =
-        Self { revisions: 100_000, ..Self::of_age(HOUR_MS) };
+    pub const DEFAULT: Self = Self { revisions: 100_000, ..Self::of_age(HOUR_MS) };
 
     /// Keeps all history until a client compacts it or a write needs its space.
     pub const MANUAL: Self = Self::of_age(u64::MAX);

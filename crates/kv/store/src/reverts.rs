@@ -55,7 +55,10 @@ impl Reverts {
     /// Writes the number of reverts, and four numbers for each.
     pub(crate) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         let numbers = self.0.iter().flat_map(|revert| revert.to_numbers());
-        [self.0.len() as u64].into_iter().chain(numbers).try_for_each(|it| to.write_all(&it.to_le_bytes()))
+        [self.0.len() as u64]
+            .into_iter()
+            .chain(numbers)
+            .try_for_each(|it| to.write_all(&it.to_le_bytes()))
     }
 
     pub(crate) fn read(from: &mut SnapshotReader<impl Read>) -> io::Result<Self> {
@@ -63,7 +66,8 @@ impl Reverts {
         if !(1..=REVERTS_MAX as u64).contains(&count) {
             return Err(corruption_error("the number of reverts is invalid"));
         }
-        let mut read = || Ok(Revert::from_numbers([from.u64()?, from.u64()?, from.u64()?, from.u64()?]));
+        let mut read =
+            || Ok(Revert::from_numbers([from.u64()?, from.u64()?, from.u64()?, from.u64()?]));
         Ok(Self(Arc::new((0..count).map(|_| read()).collect::<io::Result<_>>()?)))
     }
 }

@@ -81,9 +81,9 @@ pub use recover::replay::TornTail;
 pub use recover::{Log, RecoveredLog};
 pub use scrub::{LogFault, LogScrub};
 pub use snapshot::{
-    ChosenFile, InspectedSnapshot, KEPT_DIR, KeptFiles, KeptId, ListedFile, ReadProgress, Scrub, ScrubStep, SnapshotInfo,
-    SnapshotReader, SnapshotReceiver, Snapshots, Span, StateFile, StateFileWriter, StateFiles,
-    StateReader, Writing, choose_files, scratch_files,
+    ChosenFile, InspectedSnapshot, KEPT_DIR, KeptFiles, KeptId, ListedFile, ReadProgress, Scrub,
+    ScrubStep, SnapshotInfo, SnapshotReader, SnapshotReceiver, Snapshots, Span, StateFile,
+    StateFileWriter, StateFiles, StateReader, Writing, choose_files, scratch_files,
 };
 pub use write::spares::{Options, SpareMaker};
 pub use write::{LogWriter, Write, WriteCounters};

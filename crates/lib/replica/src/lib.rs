@@ -21,8 +21,8 @@ pub mod users;
 pub use bytes::Bytes;
 pub use raftwright_core::{Index, LogId, Term};
 pub use raftwright_log::{
-    KeptFiles, KeptId, ListedFile, Space, Span, StateFile, StateFileWriter, StateFiles, Writing, disk_budget, is_full,
-    lacks_descriptors,
+    KeptFiles, KeptId, ListedFile, Space, Span, StateFile, StateFileWriter, StateFiles, Writing,
+    disk_budget, is_full, lacks_descriptors,
 };
 #[doc(hidden)]
 pub use raftwright_protocol::address::{ip_from_bytes, with_ip_bytes};

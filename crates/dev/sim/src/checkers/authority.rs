@@ -94,6 +94,7 @@ impl AuthorityChecker {
             Query::Events { keys, .. } => rights.allow_keys(Access::Read, keys),
             Query::Count => rights.allow_log(Access::Read),
             // The user with limited rights is never an administrator.
+            Query::Past { .. } => false,
             Query::Attributions { with_authors, .. } => !with_authors,
         };
         if !is_allowed {
@@ -161,7 +162,7 @@ type KeysOfLease<'a> = &'a dyn Fn(u64) -> Vec<Bytes>;
 impl Rights {
     fn allow_command(&self, command: &Command, keys_of: KeysOfLease<'_>) -> bool {
         match command {
-            Command::Txn(txn) => self.allow_txn(txn, keys_of),
+            Command::Txn(txn) | Command::PutBack { txn, .. } => self.allow_txn(txn, keys_of),
             Command::GrantLease { .. } => true,
             Command::RenewLeases(ids) => ids.iter().all(|id| self.allow_lease(*id, keys_of)),
             Command::RevokeLease(id) => self.allow_lease(*id, keys_of),

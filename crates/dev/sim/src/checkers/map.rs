@@ -149,7 +149,13 @@ impl MapModel {
             Ok(Command::GrantFixedLease { .. } | Command::RenewFixedLeases(_)) => {
                 return Err("a leader has admitted a lease command of version 0.5.0".into());
             }
-            Ok(Command::Message(_) | Command::SetFence { .. } | Command::TimeToLive(_)) => {
+            Ok(
+                Command::PutBack { .. }
+                | Command::NoteRevert(_)
+                | Command::Message(_)
+                | Command::SetFence { .. }
+                | Command::TimeToLive(_),
+            ) => {
                 return Ok(());
             }
             Ok(Command::GrantLease { id, ttl_ms }) => {
@@ -385,7 +391,7 @@ impl MapModel {
         let (oldest, newest) = (self.oldest_revision(applied), self.revision_at(applied));
         let compacted = StoreAnswer::Rejected(StoreRejection::Compacted { oldest });
         Some(match query {
-            Query::Count | Query::Attributions { .. } => return None,
+            Query::Count | Query::Attributions { .. } | Query::Past { .. } => return None,
             Query::Events { skip: 1.., .. } => return None,
             Query::Range(range) => match range.revision {
                 revision if revision > newest => {

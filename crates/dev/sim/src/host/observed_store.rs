@@ -566,8 +566,12 @@ impl Maintenance for ObservedStore {
         let state = &mut *lock(&self.state);
         state.store.note_sender(user, address);
         // Ask the store, so that the checkers compare what `raft history` would show.
-        let attribution =
-            state.store.find_attributions(vec![state.store.revision()], true)().remove(0);
+        let query =
+            Query::Attributions { revisions: vec![state.store.revision()], with_authors: true };
+        let attribution = match state.store.ask(&query) {
+            StoreAnswer::Attributions(mut found) => found.remove(0),
+            _ => None,
+        };
         let seen = state.activity.seen.last_mut().expect("a command has just been applied");
         seen.attribution = attribution;
     }

@@ -2,9 +2,9 @@
 
 mod answer;
 mod change;
-mod diff;
 mod get;
 mod history;
+mod past;
 mod records;
 mod revert;
 mod source;

@@ -18,12 +18,12 @@ use raftwright::backup::{
 use raftwright::internal::Progress;
 use raftwright::{Builder, Failure, FailureClass, StateMachine};
 use raftwright_log::is_data_dir;
-use raftwright_store::Store;
+use raftwright_store::{Store, Undo};
 use serde_json::{Value, json};
 
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::offline::storage::offline_store;
+use crate::offline::storage::offline_storage;
 use crate::output::progress_line::ProgressLine;
 use crate::output::text::{format_count, format_date, format_size_or_dash};
 use crate::output::{Printer, Table};
@@ -67,7 +67,9 @@ pub(crate) struct AccessArgs {
 pub(crate) struct Selection {
     target: BackupTarget,
     pub(crate) backup: Backup,
-    until: Until,
+    pub(crate) until: Until,
+    /// If set, the replay keeps the changes of these keys from this point on, although they are compacted.
+    pub(crate) search: Option<(raftwright_store::Selection, Until)>,
     /// ID of the backup that the chosen backup has superseded, if it is known.
     predecessor: Option<String>,
     /// ID of an unfinished backup that may have taken the place of the chosen backup.
@@ -195,6 +197,7 @@ impl PointArgs {
             target,
             backup,
             until,
+            search: None,
             predecessor: None,
             possible_successor: None,
             used_revisions,
@@ -244,6 +247,7 @@ impl PointArgs {
             backup: target.backup(chosen),
             target,
             until,
+            search: None,
             predecessor: all.iter().find(|it| it.standing == superseded).map(|it| it.id.clone()),
             possible_successor: possible_successor.clone(),
         })
@@ -272,8 +276,14 @@ impl Selection {
         token: &str,
         output: &Printer,
     ) -> Result<(Restore, RestoreReport), Problem> {
-        let source = Source::backup(&self.backup, self.until).token(token);
-        let read = self.download(builder, source, offline_store, output);
+        let mut source = Source::backup(&self.backup, self.until).token(token);
+        let storage = offline_storage();
+        if let Some((keys, start)) = &self.search {
+            storage.set_undo(Undo::Search(keys.clone()));
+            source = source.replaying_from(*start);
+        }
+        let create = move || Store::default().with_storage(&storage);
+        let read = self.download(builder, source, create, output);
         let (mut restore, report) = read.map_err(|failure| self.explain(failure, true))?;
 
         // The replay stops at the first state that has reached the revision. If the revision has

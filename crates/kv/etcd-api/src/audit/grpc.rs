@@ -58,6 +58,7 @@ impl Method {
                 | Self::Observe
                 | Self::MemberStatus
         ) || matches!(self.row().service, Service::Health | Service::Console)
+            && !matches!(self, Self::Undo)
     }
 }
 
@@ -86,7 +87,12 @@ impl Event {
             Method::Resign => {
                 self.add_key("delete", field(&merged_field(request, 1), 2), b"", false)
             }
-            Method::Leader | Method::KeyList | Method::KeyHistory => {
+            Method::Undo => self.add_key("put", first, b"", false),
+            Method::Leader
+            | Method::KeyList
+            | Method::KeyHistory
+            | Method::KeyChange
+            | Method::DeletedKeyList => {
                 self.add_key("get", first, b"", false);
             }
             Method::Compact => self.target = format!("revision {}", find_number(request, 1)),

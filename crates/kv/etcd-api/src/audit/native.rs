@@ -45,7 +45,7 @@ impl Event {
 
     fn describe_command(&mut self, command: &Bytes) -> &'static str {
         match Command::decode(command) {
-            Ok(Command::Txn(txn)) => {
+            Ok(Command::Txn(txn) | Command::PutBack { txn, .. }) => {
                 self.describe_store_txn(&txn, false);
                 "Txn"
             }
@@ -63,6 +63,9 @@ impl Event {
         match Query::decode(query) {
             Ok(Query::Range(range)) => self.add_keys("get", &range.keys, false),
             Ok(Query::Events { keys, .. }) => self.add_keys("watch", &keys, false),
+            Ok(Query::Past { query, .. }) => {
+                query.keys().into_iter().for_each(|keys| self.add_keys("history", keys, false))
+            }
             Ok(Query::Count | Query::Attributions { .. }) | Err(_) => {}
         }
         "Query"

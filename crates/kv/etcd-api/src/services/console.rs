@@ -1,5 +1,5 @@
-//! The Console service: paginated lists of keys and leases for the web console. etcd has no such
-//! service.
+//! The Console service: paginated lists of keys, changes and leases for the web console. etcd has no
+//! such service.
 //!
 //! With only the etcd API, the browser would need one request per folder and per lease, and would
 //! have to download all keys to search them. The etcd API also rejects a range that the user may
@@ -13,6 +13,8 @@
 //! app/name    a key
 //! ```
 
+mod history;
+
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -21,26 +23,18 @@ use raftwright_handlers::read::lazy_message::LazyMessage;
 use raftwright_handlers::read::view::{NEWEST_ONLY, View};
 use raftwright_handlers::status::Status;
 use raftwright_handlers::{Backend, LISTED_BYTES};
+use raftwright_protocol::Consistency;
 use raftwright_protocol::users::{Access, Scope, end_of_prefix};
-use raftwright_protocol::{Consistency, Reason};
-use raftwright_store::watcher::{ChangeLimits, ChangeReader, WatchFilter};
-use raftwright_store::{
-    ATTRIBUTIONS_MAX, Command, Keys, Lease, Only, Range, ReadError, ReadMode, ReadView, Record,
-    Store, StoreRejection,
-};
+use raftwright_store::{Command, Keys, Lease, Only, Range, Record, Store};
 
 use crate::messages::{
-    ChangeRow, KeyHistoryRequest, KeyHistoryResponse, KeyListRequest, KeyListResponse, KeyRow,
-    LeaseListRequest, LeaseListResponse, LeaseRow,
+    KeyListRequest, KeyListResponse, KeyRow, LeaseListRequest, LeaseListResponse, LeaseRow,
 };
 use crate::method::Method;
 use crate::services::{Etcd, decode, encode};
 
 /// Maximum number of rows in a response.
 const ROWS_MAX: usize = 100;
-
-/// Maximum number of deletions in the history of a key.
-const DELETIONS_MAX: usize = 10;
 
 /// Work units for examining a key (in addition to its length), and for building a row.
 const KEY_WORK: usize = 32;
@@ -66,7 +60,10 @@ pub(super) async fn call(
 ) -> Result<LazyMessage, Status> {
     Ok(match method {
         Method::KeyList => encode(&list_keys(etcd, decode(request)?).await?),
-        Method::KeyHistory => encode(&key_history(etcd, decode(request)?).await?),
+        Method::KeyHistory => encode(&history::list(etcd, decode(request)?).await?),
+        Method::KeyChange => encode(&history::describe(etcd, decode(request)?).await?),
+        Method::DeletedKeyList => encode(&history::list_deleted(etcd, decode(request)?).await?),
+        Method::Undo => encode(&history::undo(etcd, decode(request)?).await?),
         Method::LeaseList => encode(&list_lease_rows(etcd, decode(request)?).await?),
         _ => return Err(Status::unknown_method()),
     })
@@ -124,61 +121,6 @@ async fn list_keys(etcd: &Etcd, request: KeyListRequest) -> Result<KeyListRespon
     }
     etcd.caller.throttle(work).await;
     Ok(response)
-}
-
-/// Says when a key was put at the given revisions, when it was deleted, and by whom.
-async fn key_history(
-    etcd: &Etcd,
-    request: KeyHistoryRequest,
-) -> Result<KeyHistoryResponse, Status> {
-    let KeyHistoryRequest { key, mut revisions } = request;
-    revisions.truncate(ATTRIBUTIONS_MAX / 2);
-    let check_access = || {
-        let (spans, is_administrator) = readable(etcd)?;
-        let covers =
-            |(from, until): &Span| *from <= key && until.as_ref().is_none_or(|it| key < *it);
-        let denied = || Status::permission_denied(Reason::denied("the user may not read this key"));
-        spans.iter().any(covers).then_some(is_administrator).ok_or_else(denied)
-    };
-    check_access()?;
-    etcd.caller.throttle(WORK_MAX / 4).await;
-
-    let open =
-        |store: &Store| (store.oldest_revision(), store.changes_view(store.oldest_revision()));
-    let (oldest, view) = etcd.read(Consistency::Local, open).await?;
-    let (view, keys) = (view?, Keys::One(key.clone()));
-    let header = etcd.header(view.revision()).await?;
-    let deletions = etcd.run_blocking(move || recent_deletions(&view, keys, oldest)).await?;
-    let deletions = deletions.map_err(StoreRejection::from)?;
-    revisions.extend(&deletions);
-    revisions.sort_unstable_by(|one, other| other.cmp(one));
-    revisions.dedup();
-
-    let is_administrator = check_access()?;
-    let prepare = |store: &Store| store.find_attributions(revisions.clone(), is_administrator);
-    let attributions = etcd.run_blocking(etcd.read(Consistency::Local, prepare).await?).await?;
-    let mut rows = Vec::new();
-    for (revision, attribution) in revisions.into_iter().zip(attributions) {
-        let is_deletion = deletions.contains(&revision);
-        let (date_ms, author) = attribution.map_or((0, None), |it| (it.date_ms, it.author));
-        let who = author.map(|it| it.to_string()).unwrap_or_default();
-        rows.push(ChangeRow { revision, is_deletion, date_ms, who });
-    }
-    Ok(KeyHistoryResponse { header, rows })
-}
-
-/// Returns the revisions of the last few deletions of `keys` after the revision `after`.
-fn recent_deletions(view: &ReadView, keys: Keys, after: u64) -> Result<Vec<u64>, ReadError> {
-    let mut reader =
-        ChangeReader::new(&WatchFilter { has_puts: false, ..WatchFilter::of(keys) }, after);
-    let mut revisions = Vec::new();
-    while reader.after() < view.revision() {
-        let batch = reader.read(view, ChangeLimits::of_bytes(1 << 20), ReadMode::Blocking)?;
-        revisions.extend(batch.changes.iter().map(|change| change.record.mod_revision()));
-        revisions.drain(..revisions.len().saturating_sub(DELETIONS_MAX));
-        reader = batch.rest;
-    }
-    Ok(revisions)
 }
 
 /// Lists one page of leases. Users other than administrators see only the leases that have at

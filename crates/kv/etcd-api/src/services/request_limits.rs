@@ -101,8 +101,9 @@ impl RequestLimits {
         let bytes_max = match (call.row().service, call) {
             (_, Method::Range | Method::RangeStream) => return Ok(0),
             (Service::Auth | Service::Cluster, _) => ADMIN_BYTES_MAX,
-            // A low limit must not block the operator's `raft` commands.
-            (Service::Admin, _) => self.bytes.max(Self::DEFAULT.bytes),
+            // A low limit must not block the operator's `raft` commands. Their envelope must not
+            // keep a revert from putting back the largest value.
+            (Service::Admin, _) => self.bytes.max(Self::DEFAULT.bytes) + ADMIN_BYTES_MAX,
             _ => self.bytes,
         };
         if call == Method::Txn {

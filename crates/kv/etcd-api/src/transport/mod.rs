@@ -309,7 +309,14 @@ impl Api {
         if call.protocol != Protocol::Grpc
             && matches!(
                 call.method,
-                Some(Method::Range | Method::KeyList | Method::KeyHistory | Method::LeaseList)
+                Some(
+                    Method::Range
+                        | Method::KeyList
+                        | Method::KeyHistory
+                        | Method::KeyChange
+                        | Method::DeletedKeyList
+                        | Method::LeaseList
+                )
             )
             && head.headers.contains_key("raft-console")
         {

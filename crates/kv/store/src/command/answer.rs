@@ -194,7 +194,10 @@ impl Query {
                 revisions: reader.list(ATTRIBUTIONS_MAX, Reader::u64)?,
                 with_authors: reader.flag()?,
             },
-            4 => Self::Past { with_compacted: reader.flag()?, query: PastQuery::decode(&mut reader)? },
+            4 => Self::Past {
+                with_compacted: reader.flag()?,
+                query: PastQuery::decode(&mut reader)?,
+            },
             _ => return Err(StoreRejection::Malformed),
         };
         reader.end()?;

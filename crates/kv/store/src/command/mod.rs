@@ -193,7 +193,9 @@ impl Command {
                 let is_plain = txn.compares.is_empty()
                     && txn.failure.is_empty()
                     && txn.success.iter().all(|op| op.changed_key().is_some());
-                is_plain.then_some(Self::PutBack { unchanged_since, txn }).ok_or(StoreRejection::Malformed)
+                is_plain
+                    .then_some(Self::PutBack { unchanged_since, txn })
+                    .ok_or(StoreRejection::Malformed)
             }
             _ => {
                 let format = bytes.first().copied().filter(|it| *it == OVERLAPPING_TXN_FORMAT);
@@ -238,7 +240,9 @@ impl TxnOp {
     /// Returns the key if the operation changes exactly one.
     pub(crate) const fn changed_key(&self) -> Option<&Bytes> {
         match self {
-            Self::Put(key, _) | Self::Update { key, .. } | Self::Delete(Keys::One(key)) => Some(key),
+            Self::Put(key, _) | Self::Update { key, .. } | Self::Delete(Keys::One(key)) => {
+                Some(key)
+            }
             Self::Delete(_) | Self::Get(_) | Self::Txn(_) => None,
         }
     }
@@ -267,7 +271,8 @@ fn encode_txn_command(txn: &Txn, format: u8) -> Bytes {
 ///
 /// The leader uses this to queue and to admit a command. It leaves the validation to `apply`.
 pub(crate) fn unchecked_txn(command: &Bytes) -> Option<Txn> {
-    let Some(&format @ (TXN_FORMAT | OVERLAPPING_TXN_FORMAT | PUT_BACK_FORMAT)) = command.first() else {
+    let Some(&format @ (TXN_FORMAT | OVERLAPPING_TXN_FORMAT | PUT_BACK_FORMAT)) = command.first()
+    else {
         return None;
     };
     let Ok(mut reader) = Reader::of_format(command, format) else { return None };

@@ -10,8 +10,8 @@ use crate::command::compare::{Compare, CompareOp, Test};
 use crate::command::rejection::StoreRejection;
 use crate::command::txn::{COMMAND_OPS_MAX, TxnOp};
 use crate::command::{
-    COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_FORMAT, PUT_BACK_FORMAT, REVERT_FORMAT, TIMER_FORMAT, TXN_FORMAT,
-    parse_single_put,
+    COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_FORMAT, PUT_BACK_FORMAT, REVERT_FORMAT,
+    TIMER_FORMAT, TXN_FORMAT, parse_single_put,
 };
 
 /// Returns a short description of a command. `start` may be truncated at any position.

@@ -288,7 +288,8 @@ impl PastAnswer {
     pub(super) fn decode(from: &mut Reader) -> Result<Self, StoreRejection> {
         Ok(match from.u8()? {
             0 => Self::Changes {
-                changes: from.list(usize::MAX, |it| Ok((Position::decode(it)?, take_record(it)?)))?,
+                changes: from
+                    .list(usize::MAX, |it| Ok((Position::decode(it)?, take_record(it)?)))?,
                 next: from.optional(|from| Ok((Position::decode(from)?, from.flag()?)))?,
             },
             1 => Self::Records(from.list(WANTED_MAX, |from| from.optional(take_record))?),

@@ -227,7 +227,8 @@ impl Keys {
 }
 
 /// Returns the smallest valid key that is greater than `key`, if there is one.
-fn key_after(key: &[u8]) -> Option<Bytes> {
+#[must_use]
+pub fn key_after(key: &[u8]) -> Option<Bytes> {
     if key.len() < KEY_BYTES_MAX { Some([key, b"\0"].concat().into()) } else { end_of_prefix(key) }
 }
 

@@ -10,9 +10,9 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 use raftwright_replica::disk_budget::{DiskBudget, DiskUsage};
 
-use super::{Revision, Undo};
 use super::sstable::Page;
 use super::tree::locked;
+use super::{Revision, Undo};
 use crate::Record;
 
 /// Memory overhead of each cached item, in bytes.

@@ -133,7 +133,12 @@ impl LsmTree {
         let mut shared = Shared { newest: Arc::new(set), ..Shared::default() };
         shared.refresh(storage);
         let (shared, tasks) = (Mutex::new(shared), Mutex::default());
-        Arc::new(Self { storage: Arc::clone(storage), kept: KeptHistory::new(storage), shared, tasks })
+        Arc::new(Self {
+            storage: Arc::clone(storage),
+            kept: KeptHistory::new(storage),
+            shared,
+            tasks,
+        })
     }
 
     /// Returns the directory for new files, or `None` if none was set, as when an offline tool has

@@ -75,7 +75,12 @@ enum Phase {
 
 impl ValueLogGc {
     /// Starts collecting the value-log files at `positions`.
-    pub(super) fn begin(positions: Range<usize>, set: &FileSet, tree: &LsmTree, dir: &StateFiles) -> Self {
+    pub(super) fn begin(
+        positions: Range<usize>,
+        set: &FileSet,
+        tree: &LsmTree,
+        dir: &StateFiles,
+    ) -> Self {
         let older = &set.log_files[..positions.start];
         let swept_at = set.point.gc_watermark;
         let older_swept_at = older.iter().map(|it| it.swept_at).fold(swept_at, u64::min);

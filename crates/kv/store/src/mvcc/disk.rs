@@ -142,7 +142,8 @@ impl MvccMap {
         let Some((flusher, dir)) = self.flusher.as_ref().zip(self.dir()) else { return };
         if let Some(files) = dir.kept() {
             // A kept file also has records that are still live, and is as large as a memtable.
-            let bytes_max = quota.max(flusher.tree.storage.options.memtable_bytes).saturating_mul(2);
+            let bytes_max =
+                quota.max(flusher.tree.storage.options.memtable_bytes).saturating_mul(2);
             files.set_limits(bytes_max, self.reserved_bytes());
         }
         flusher.tree.kept.tick(&dir, self.revision);

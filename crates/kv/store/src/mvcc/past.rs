@@ -161,7 +161,11 @@ impl Reading<'_> {
         let regions = [(view.bounds.listed_after, true), (listed_after, false), (0, true)];
         for (after, is_indexed) in regions {
             if let Some(revs) = region_from(Revision::after(after)).filter(|_| stop.is_none()) {
-                stop = if is_indexed { page.search(&revs)? } else { page.scan(&mut self.kept, &revs)? };
+                stop = if is_indexed {
+                    page.search(&revs)?
+                } else {
+                    page.scan(&mut self.kept, &revs)?
+                };
             }
         }
         let next = stop.map(|rev| (Position(rev), page.scans));
@@ -195,7 +199,9 @@ impl Reading<'_> {
         };
         let Some(own) = own else { return Ok(None) };
         match wanted {
-            Wanted::Own(_) if self.with_compacted || rev.main > bounds.listed_after => Ok(Some(own)),
+            Wanted::Own(_) if self.with_compacted || rev.main > bounds.listed_after => {
+                Ok(Some(own))
+            }
             Wanted::Own(_) => Ok(self.view.has_survived(&own)?.then_some(own)),
             Wanted::Replaced(_) if rev.main <= bounds.compacted => Ok(None),
             Wanted::Replaced(_) => layers.get_record(own.key(), rev.main - 1, ReadMode::Streaming),
@@ -296,7 +302,11 @@ impl Page<'_> {
         Ok(None)
     }
 
-    fn scan(&mut self, kept: &mut KeptView, revs: &Range<Revision>) -> io::Result<Option<Revision>> {
+    fn scan(
+        &mut self,
+        kept: &mut KeptView,
+        revs: &Range<Revision>,
+    ) -> io::Result<Option<Revision>> {
         kept.scan_backward(&self.view.layers.files, revs, |rev, bytes| self.visit(rev, bytes))
     }
 

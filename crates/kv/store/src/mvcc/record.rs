@@ -142,7 +142,8 @@ impl Record {
 
     /// Returns `true` if a single put or deletion could have replaced `before` with this record.
     /// `before` is `None` if the key did not exist.
-    pub(crate) fn follows(&self, before: Option<RecordMeta>) -> bool {
+    #[must_use]
+    pub fn follows(&self, before: Option<RecordMeta>) -> bool {
         let after_put = match before {
             Some(old) => (old.create_revision, old.version + 1),
             None => (self.mod_revision(), 1),

@@ -180,7 +180,8 @@ impl DiskBudget {
     /// Computes the budgets for a volume. See the table in the [module documentation](self).
     #[must_use]
     pub fn of(usage: DiskUsage) -> Self {
-        let for_log = usage.free.plus(usage.log_bytes + usage.kept_bytes).minus(usage.reserved_bytes);
+        let for_log =
+            usage.free.plus(usage.log_bytes + usage.kept_bytes).minus(usage.reserved_bytes);
         let for_files = usage.free.plus(usage.file_bytes);
         let with_kept = usage.free.plus(usage.kept_bytes);
         let for_kept = with_kept.minus(usage.reserved_bytes).minus(LARGEST_WRITE_BYTES);
@@ -266,7 +267,8 @@ mod tests {
         let kept_mib = |free: u64, kept: u64| {
             let [size, free] = [1000, free].map(|mib| Space::Bytes(mib << 20));
             let (kept_bytes, reserved_bytes) = (kept << 20, 52 << 20);
-            let usage = DiskUsage { size, free, kept_bytes, reserved_bytes, ..DiskUsage::default() };
+            let usage =
+                DiskUsage { size, free, kept_bytes, reserved_bytes, ..DiskUsage::default() };
             DiskBudget::of(usage).kept_files >> 20
         };
         assert_eq!([kept_mib(900, 0), kept_mib(200, 700)], [700, 700]);
@@ -280,7 +282,14 @@ mod tests {
 
         let Volume { size, free } = Volume::from_blocks(4096, 0, 0);
         assert_eq!((size, free), (Space::Unknown, Space::Unknown));
-        let usage = DiskUsage { size, free, log_bytes: 7, file_bytes: 7, kept_bytes: 7, reserved_bytes: 1 << 40 };
+        let usage = DiskUsage {
+            size,
+            free,
+            log_bytes: 7,
+            file_bytes: 7,
+            kept_bytes: 7,
+            reserved_bytes: 1 << 40,
+        };
         let budget = DiskBudget::of(usage);
         assert_eq!(
             [budget.default_quota, budget.kept_files, budget.memtable, budget.log_segment],

@@ -8,7 +8,9 @@ use std::io;
 use std::sync::Arc;
 
 use raftwright_log::disk_budget::Volume;
-use raftwright_log::{Disk, EndRecorder, KEPT_DIR, LogReader, ReadError, Space, SpareMaker, StateFiles};
+use raftwright_log::{
+    Disk, EndRecorder, KEPT_DIR, LogReader, ReadError, Space, SpareMaker, StateFiles,
+};
 use raftwright_replica::notice::Notice;
 use raftwright_replica::replica::LogRead;
 use tokio::sync::mpsc::UnboundedSender;

@@ -208,7 +208,8 @@ impl Checkers {
             observer.replace(new);
             machine
         };
-        let request = RestoreRequest { id, until, replays_from: None, new_machine, place, progress: &|_| {} };
+        let request =
+            RestoreRequest { id, until, replays_from: None, new_machine, place, progress: &|_| {} };
         let restored = match at_once(restore(view, &request)) {
             Ok(restored) => restored,
             Err(error) => return Ok(Err(error)),

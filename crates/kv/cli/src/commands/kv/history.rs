@@ -1,32 +1,27 @@
 //! `raft history`: lists the changes of some keys, newest first, with their times and authors.
-//!
-//! The store returns changes oldest first, so the command collects them without their values. With
-//! `--limit`, it starts near the newest revision, and goes further back only if that is not enough.
 
-use std::collections::{BTreeMap, VecDeque};
-
-use anstyle::{AnsiColor, Style};
-use bytes::Bytes;
+use anstyle::Style;
 use clap::{Args, value_parser};
-use raftwright_store::{
-    Attribution, Cause, Keys, Only, Query, Range, Record, RecordMeta, StoreAnswer, StoreRejection,
-};
-use serde_json::{Value, json};
+use raftwright::backup::Until;
+use raftwright_history::{Change, History, Value};
+use raftwright_store::{Cause, Position};
+use serde_json::json;
 
-use super::answer::{rejection_problem, unexpected_answer_problem};
-use super::diff::format_difference;
-use super::records::format_bytes;
-use super::source::{Bounds, KeyArgs, PastArgs, Source};
+use super::past::{KeyArgs, PastArgs, Search, check_revision, revision_at};
+use super::records::{colour_of, format_bytes, format_difference};
+use super::source::Source;
 use crate::client::ClientArgs;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::output::progress_line::ProgressLine;
+use crate::output::stream::Stream;
 use crate::output::text::format_date;
 use crate::output::{Printer, Table, insert_text_and_base64};
 
-/// Number of revisions in which `--limit` looks first.
-const FIRST_SPAN: u64 = 1000;
+/// Changes are printed in batches of about this many. The keys of a revision are in the order in which they
+/// were changed, unless the revision has more.
+const BATCH_CHANGES: usize = 4096;
 
 #[derive(Debug, PartialEq, Args)]
 #[command(
@@ -50,290 +45,222 @@ pub(crate) struct HistoryArgs {
     client: ClientArgs,
 }
 
-/// One change of one key.
-struct Change {
-    key: Bytes,
-    meta: RecordMeta,
-}
-
-/// The values before and after a change. `None` stands for a value that has been compacted.
-type Values = [Option<Bytes>; 2];
-
-impl Change {
-    fn of(record: &Record) -> Self {
-        Self { key: Bytes::copy_from_slice(record.key()), meta: record.meta() }
-    }
-
-    const fn verb(&self) -> &'static str {
-        match self.meta.version {
-            0 => "delete",
-            1 => "create",
-            _ => "update",
-        }
-    }
-}
-
-/// Returns the color for `create`, `delete` or another kind of change.
-pub(super) fn colour_of(verb: &str) -> Style {
-    match verb {
-        "create" => AnsiColor::Green.on_default(),
-        "delete" => AnsiColor::Red.on_default(),
-        _ => AnsiColor::Yellow.on_default(),
-    }
+/// The list that is being printed.
+struct Listing<'a> {
+    history: &'a History<'a, Source>,
+    output: &'a Printer,
+    stream: Stream,
+    with_values: bool,
+    /// The changes that are not printed yet, and how many to collect.
+    waiting: Vec<Change>,
+    batch_changes: usize,
+    /// The revision whose first changes were printed before the others were known.
+    split_revision: u64,
+    printed: u64,
+    has_undated: bool,
 }
 
 impl HistoryArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (keys, output) = (self.keys.range()?, &context.output);
-        let source = match self.past.load_backup(output)? {
+        let (selection, output, past) = (self.keys.selection()?, &context.output, &self.past);
+        let start = match (past.revision, &past.since) {
+            (Some(revision), _) => Until::Revision(revision - 1),
+            (None, Some(time)) => Until::Date(time.ms),
+            (None, None) => Until::Index(0),
+        };
+        let search = Search { selection: selection.clone(), start, is_to_end: false };
+        let source = match past.load_backup(Some(search), output)? {
             Some(backup) => backup,
             None => Source::of_cluster(&self.client.clone().load(context)?, output)?,
         };
-        let newest = self.past.revision_in(&source, &keys)?;
-        let bounds = Bounds { newest, ..source.bounds(&keys)? };
-        let changes = self.find_changes(&source, &keys, bounds)?;
+        let history = &source.history(selection)?;
+        past.check_author(history)?;
+        let (after, newest) = match (past.revision, &past.since) {
+            (Some(revision), _) => (revision - 1, check_revision(history, revision)?),
+            (None, Some(time)) => {
+                (revision_at(history, time, output)?.unwrap_or(0), past.point_in(history, output)?)
+            }
+            (None, None) => (0, past.point_in(history, output)?),
+        };
 
-        let is_cut_off = self.limit == Some(changes.len() as u64);
-        let compacted = (bounds.oldest > 1 && !is_cut_off).then(|| {
-            format!(
-                "the changes up to revision {0} are compacted; a backup may have them: --from TARGET \
-                 --to-revision {0}",
-                bounds.oldest
-            )
-        });
-        if changes.is_empty() {
+        let mut listing = Listing::new(history, output, self.diff);
+        let missing_through = self.list(&mut listing, after, newest)?;
+        let compacted = missing_through.map(|revision| self.describe_missing(history, revision));
+        if listing.printed == 0 {
             let hint = compacted.unwrap_or_else(|| "to list all keys: raft get '' --prefix".into());
             return Err(Problem::new(Exit::NotFound, "no changes found").hint(hint));
         }
-        let attributions = attributions_of(&source, &changes, output)?;
-        self.print(&source, &changes, &attributions, bounds, output)?;
-        output.write_notes(compacted.filter(|_| !output.format.is_json()));
-        Ok(())
-    }
+        let begins_after = history.bounds().listed_after;
+        listing
+            .stream
+            .finish(json!({ "revision": newest, "history_begins_after": begins_after }))?;
 
-    /// Returns the changes to show, newest first.
-    fn find_changes(
-        &self,
-        source: &Source,
-        keys: &Keys,
-        bounds: Bounds,
-    ) -> Result<Vec<Change>, Problem> {
-        let limit = self.limit.map_or(usize::MAX, |limit| limit as usize);
-        let mut span = if self.limit.is_some() { FIRST_SPAN } else { u64::MAX };
-        loop {
-            let after = bounds.newest.saturating_sub(span).max(bounds.oldest);
-            // Read these first, because a compaction makes them unreadable first.
-            let mut changes = VecDeque::new();
-            if after == bounds.oldest {
-                changes = self.surviving_changes(source, keys, bounds)?.into();
-            }
-            self.read_changes(source, keys, (after, bounds.newest), |change| {
-                changes.push_back(change);
-                if changes.len() > limit {
-                    changes.pop_front();
-                }
-            })?;
-            if after == bounds.oldest || changes.len() == limit {
-                let mut changes = Vec::from_iter(changes.into_iter().rev().take(limit));
-                // Within a revision, keep the order in which the keys were changed.
-                changes
-                    .chunk_by_mut(|a, b| a.meta.mod_revision == b.meta.mod_revision)
-                    .for_each(<[_]>::reverse);
-                return Ok(changes);
-            }
-            span = span.saturating_mul(8);
-        }
-    }
-
-    /// Returns the changes from before the history whose values were still current at its start.
-    fn surviving_changes(
-        &self,
-        source: &Source,
-        keys: &Keys,
-        bounds: Bounds,
-    ) -> Result<Vec<Change>, Problem> {
-        let revision = bounds.newest.min(bounds.oldest + 1);
-        let mut records =
-            source.records(Range { revision, only: Only::Keys, ..Range::of(keys.clone()) });
-        let mut changes = Vec::new();
-        while let Some(record) = records.read()? {
-            if record.mod_revision() <= bounds.oldest && self.keys.selects(record.key()) {
-                changes.push(Change::of(&record));
-            }
-        }
-        changes.sort_by_key(|change| change.meta.mod_revision);
-        Ok(changes)
-    }
-
-    /// Passes each change after the revision `first`, up to and including `last`, to `visit`.
-    fn read_changes(
-        &self,
-        source: &Source,
-        keys: &Keys,
-        (first, last): (u64, u64),
-        mut visit: impl FnMut(Change),
-    ) -> Result<(), Problem> {
-        let mut meter = ProgressLine::new("reading");
-        let (mut after, mut skip) = (first, 0);
-        while after < last {
-            let events = match source.ask(&Query::Events { keys: keys.clone(), after, skip })? {
-                StoreAnswer::Events { through, events, .. } => {
-                    (after, skip) = (through, 0);
-                    events
-                }
-                StoreAnswer::SomeEvents(events)
-                    if events.first().is_some_and(|it| it.mod_revision() > last) =>
-                {
-                    break;
-                }
-                StoreAnswer::SomeEvents(events) => {
-                    skip += events.len() as u64;
-                    events
-                }
-                _ => return Err(unexpected_answer_problem("not a list of events")),
-            };
-            let is_wanted = |it: &&Record| it.mod_revision() <= last && self.keys.selects(it.key());
-            events.iter().filter(is_wanted).map(Change::of).for_each(&mut visit);
-            meter.show_count(after.min(last) - first, last - first, "the history");
-        }
-        Ok(())
-    }
-
-    fn print(
-        &self,
-        source: &Source,
-        changes: &[Change],
-        attributions: &BTreeMap<u64, Attribution>,
-        bounds: Bounds,
-        output: &Printer,
-    ) -> Result<(), Problem> {
-        let mut table = Table::new(&["revision", "time", "change", "key", "who"]);
-        table.set_column_colour("change", colour_of);
-        let mut objects = Vec::new();
-        for change in changes {
-            let attribution = attributions.get(&change.meta.mod_revision);
-            let values = if self.diff { Some(values_of(source, change)?) } else { None };
-            let time = attribution.map_or_else(|| "-".into(), |it| format_date(it.date_ms));
-            let author = attribution.and_then(|it| it.author.as_ref());
-            let who =
-                author.map_or_else(|| "-".into(), |it| format_bytes(it.to_string().as_bytes()));
-            let (revision, verb, key) =
-                (change.meta.mod_revision, change.verb(), format_bytes(&change.key));
-            match values {
-                _ if output.format.is_json() => {
-                    objects.push(change_object(change, attribution, values))
-                }
-                None => table.add_row(vec![revision.to_string(), time, verb.into(), key, who]),
-                Some([old, new]) => {
-                    let (bold, colour) = (Style::new().bold(), colour_of(verb));
-                    let lacks = if old.is_none() || new.is_none() {
-                        "    (a value is compacted)\n"
-                    } else {
-                        ""
-                    };
-                    let lines =
-                        format_difference(&old.unwrap_or_default(), &new.unwrap_or_default());
-                    output.write_text(&format!(
-                        "{bold}revision {revision}{bold:#}  {time}  {who}\n{colour}{verb}{colour:#} {key}\n{lacks}{lines}\n"
-                    ))?;
-                }
-            }
-        }
-        if self.diff && !output.format.is_json() {
-            return Ok(());
-        }
-        let document = json!({ "revision": bounds.newest, "history_begins_after": bounds.oldest });
-        output.write_table(&table, "changes", objects, document)
-    }
-}
-
-/// Looks up the times of the changes, and their authors if the user may see them.
-fn attributions_of(
-    source: &Source,
-    changes: &[Change],
-    output: &Printer,
-) -> Result<BTreeMap<u64, Attribution>, Problem> {
-    let mut revisions = Vec::from_iter(changes.iter().map(|change| change.meta.mod_revision));
-    revisions.dedup();
-    let found = match source.attributions(&revisions, true) {
-        Err(problem) if problem.exit == Exit::Denied => {
+        if !history.is_administrator() {
             output.write_note("only administrators see who has made a change");
-            source.attributions(&revisions, false)?
         }
-        found => found?,
-    };
-    if found.contains(&None) && !output.format.is_json() {
-        output.write_note(
+        let undated = listing.has_undated.then_some(
             "a change has no time or author if it is from before an import, a salvage or raft member \
              finish-upgrade, or much older than the history",
         );
-    }
-    Ok(revisions
-        .into_iter()
-        .zip(found)
-        .filter_map(|(revision, it)| Some((revision, it?)))
-        .collect())
-}
-
-/// Reads the values before and after a change. That of a key that does not exist is empty.
-fn values_of(source: &Source, change: &Change) -> Result<Values, Problem> {
-    let value_at = |revision| {
-        let range = Range { revision, ..Range::of(Keys::One(change.key.clone())) };
-        match source.try_ask(&Query::Range(range))? {
-            StoreAnswer::Range { found, .. } => Ok(Ok(found.records.into_iter().next())),
-            StoreAnswer::Rejected(StoreRejection::Compacted { oldest }) => Ok(Err(oldest)),
-            StoreAnswer::Rejected(rejection) => Err(rejection_problem(rejection)),
-            _ => Err(unexpected_answer_problem("not a range result")),
+        if !output.format.is_json() {
+            output.write_notes(undated.into_iter().chain(compacted.as_deref()));
         }
-    };
-    let value_of =
-        |record: Option<Record>| Bytes::copy_from_slice(record.as_ref().map_or(b"", Record::value));
-    let RecordMeta { mod_revision, version, .. } = change.meta;
-    let old = match version {
-        1 => Some(Bytes::new()),
-        _ => value_at(mod_revision - 1)?.map_or(None, |record| Some(value_of(record))),
-    };
-    let new = match value_at(mod_revision)? {
-        _ if version == 0 => Some(Bytes::new()),
-        Ok(record) => Some(value_of(record)),
-        // The value may have outlasted the compaction of its revision.
-        Err(oldest) => match value_at(oldest + 1)? {
-            Ok(Some(record)) if record.mod_revision() == mod_revision => {
-                Some(value_of(Some(record)))
+        Ok(())
+    }
+
+    /// Prints the changes after the revision `after`, up to and including `newest`. If some that were wanted
+    /// are missing, returns the last revision of those.
+    fn list(
+        &self,
+        listing: &mut Listing<'_>,
+        after: u64,
+        newest: u64,
+    ) -> Result<Option<u64>, Problem> {
+        let history = listing.history;
+        let mut changes = history.changes(Position::after(newest), after);
+        let mut left = self.limit.map_or(usize::MAX, |limit| limit as usize);
+        let mut missing_through = None;
+        let mut meter = ProgressLine::new("reading");
+        while left > 0 && listing.stream.is_open() {
+            let Some(mut page) = changes.next_page()? else {
+                if missing_through.is_some() {
+                    break;
+                }
+                missing_through = changes.missing_through();
+                // The time of what is left from before is usually not known.
+                if missing_through.is_none() || self.past.since.is_some() {
+                    break;
+                }
+                changes.pass_gaps();
+                continue;
+            };
+            page.retain(|change| self.keys.selects(change.record.key()));
+            if self.past.author.is_none() {
+                page.truncate(left);
             }
-            _ => None,
-        },
-    };
-    Ok([old, new])
+            history.attribute(&mut page)?;
+            page.retain(|change| self.past.author.as_ref().is_none_or(|name| change.is_by(name)));
+            page.truncate(left);
+            left -= page.len();
+            listing.waiting.append(&mut page);
+            if listing.waiting.len() >= listing.batch_changes {
+                meter = ProgressLine::new("reading");
+                listing.print_waiting(false)?;
+            } else if listing.printed == 0 {
+                let done = newest.saturating_sub(changes.position().revision());
+                meter.show_count(done, newest.saturating_sub(after), "the history");
+            }
+        }
+        drop(meter);
+        listing.print_waiting(true)?;
+        Ok(missing_through.filter(|_| left > 0))
+    }
+
+    fn describe_missing(&self, history: &History<'_, Source>, revision: u64) -> String {
+        let remedy = if self.past.is_replayed() {
+            format!("the backup may have them before a gap: --to-revision {revision}")
+        } else if history.is_administrator() {
+            "a backup may have them: --from TARGET".into()
+        } else {
+            "an administrator may still see them".into()
+        };
+        format!("the changes up to revision {revision} are compacted and no longer kept; {remedy}")
+    }
 }
 
-fn change_object(
-    change: &Change,
-    attribution: Option<&Attribution>,
-    values: Option<Values>,
-) -> Value {
-    let author = attribution.and_then(|it| it.author.as_ref());
+impl<'a> Listing<'a> {
+    fn new(history: &'a History<'a, Source>, output: &'a Printer, with_values: bool) -> Self {
+        let mut table = Table::new(&["revision", "time", "change", "key", "who"]);
+        table.set_column_colour("change", colour_of);
+        Self {
+            history,
+            output,
+            stream: Stream::new(*output, "changes", table),
+            with_values,
+            waiting: Vec::new(),
+            batch_changes: BATCH_CHANGES,
+            split_revision: 0,
+            printed: 0,
+            has_undated: false,
+        }
+    }
+
+    /// Prints the waiting changes. Unless they are the last, those of a short unfinished revision wait on.
+    fn print_waiting(&mut self, is_last: bool) -> Result<(), Problem> {
+        let Some(oldest) = self.waiting.last().map(Change::revision) else { return Ok(()) };
+        let of_oldest = self.waiting.iter().rev().take_while(|it| it.revision() == oldest).count();
+        let rest = if is_last || of_oldest >= BATCH_CHANGES { 0 } else { of_oldest };
+        let mut changes = Vec::from_iter(self.waiting.drain(..self.waiting.len() - rest));
+        for group in changes.chunk_by_mut(|a, b| a.revision() == b.revision()) {
+            if group.len() >= BATCH_CHANGES {
+                self.split_revision = group[0].revision();
+            } else if group[0].revision() != self.split_revision {
+                group.reverse();
+            }
+        }
+
+        if !self.with_values {
+            return changes.iter().try_for_each(|change| self.print(change, None));
+        }
+        // Each batch may have to search all older history for the replaced values, so few batches keep the
+        // time linear.
+        if oldest <= self.history.bounds().compacted {
+            self.batch_changes *= 4;
+        }
+        let pairs = Vec::from_iter(changes.iter().map(|change| [change; 2]));
+        self.history.read_values(&pairs, |at, old, new| {
+            self.print(&changes[at], Some([old, new]))?;
+            Ok(self.stream.is_open())
+        })
+    }
+
+    fn print(&mut self, change: &Change, values: Option<[Value; 2]>) -> Result<(), Problem> {
+        self.printed += 1;
+        self.has_undated |= change.attribution.is_none();
+        if self.output.format.is_json() {
+            return self.stream.add_object(change_object(change, values));
+        }
+        let time =
+            change.attribution.as_ref().map_or_else(|| "-".into(), |it| format_date(it.date_ms));
+        let who = change
+            .author()
+            .map_or_else(|| "-".into(), |it| format_bytes(it.to_string().as_bytes()));
+        let (revision, verb, key) =
+            (change.revision(), change.verb(), format_bytes(change.record.key()));
+        let Some([old, new]) = values else {
+            return self.stream.add_row(vec![revision.to_string(), time, verb.into(), key, who]);
+        };
+        let (bold, colour) = (Style::new().bold(), colour_of(verb));
+        let is_known = ![&old, &new].contains(&&Value::Unknown);
+        let lacks = if is_known { "" } else { "    (a value is compacted)\n" };
+        let lines = format_difference(old.bytes(), new.bytes());
+        self.stream.add_text(&format!(
+            "{bold}revision {revision}{bold:#}  {time}  {who}\n{colour}{verb}{colour:#} {key}\n{lacks}{lines}\n"
+        ))
+    }
+}
+
+fn change_object(change: &Change, values: Option<[Value; 2]>) -> serde_json::Value {
+    let author = change.author();
     let cause = author.map(|it| match it.cause {
         Cause::Write => "write",
         Cause::LeaseRevoked => "lease_revoked",
         Cause::LeaseExpired => "lease_expired",
     });
     let mut object = json!({
-        "revision": change.meta.mod_revision,
+        "revision": change.revision(),
         "change": change.verb(),
-        "version": change.meta.version,
-        "time": attribution.map(|it| format_date(it.date_ms)),
+        "version": change.record.version(),
+        "time": change.attribution.as_ref().map(|it| format_date(it.date_ms)),
         "cause": cause,
         "user": author.map(|it| &it.user).filter(|user| !user.is_empty()),
         "address": author.and_then(|it| it.address),
     });
-    insert_text_and_base64("key", &change.key, &mut object);
-    let [old, new] = values.unwrap_or_default();
-    if let Some(old) = old.filter(|_| change.meta.version != 1) {
-        insert_text_and_base64("old_value", &old, &mut object);
-    }
-    if let Some(new) = new.filter(|_| change.meta.version != 0) {
-        insert_text_and_base64("value", &new, &mut object);
+    insert_text_and_base64("key", change.record.key(), &mut object);
+    for (name, value) in ["old_value", "value"].into_iter().zip(values.into_iter().flatten()) {
+        if let Value::Known(record) = value {
+            insert_text_and_base64(name, record.value(), &mut object);
+        }
     }
     object
 }

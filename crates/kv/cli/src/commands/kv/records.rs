@@ -3,8 +3,10 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
+use anstyle::{AnsiColor, Style};
 use bytes::Bytes;
 use raftwright_store::{Keys, Record};
+use raftwright_values::{Line, Sign, difference};
 use serde_json::{Value, json};
 
 use crate::errors::Problem;
@@ -54,4 +56,26 @@ pub(super) fn record_object(record: &Record, keys_only: bool) -> Value {
         output::insert_text_and_base64("value", record.value(), &mut object);
     }
     object
+}
+
+/// Returns the color for `create`, `delete` or another kind of change.
+pub(super) fn colour_of(verb: &str) -> Style {
+    match verb {
+        "create" => AnsiColor::Green.on_default(),
+        "delete" => AnsiColor::Red.on_default(),
+        _ => AnsiColor::Yellow.on_default(),
+    }
+}
+
+/// Returns the changed lines of a value with their context, indented and safe to print.
+pub(super) fn format_difference(old: &[u8], new: &[u8]) -> String {
+    let format = |Line { sign, text }| {
+        let (sign, style) = match sign {
+            Sign::Removed => ('-', colour_of("delete")),
+            Sign::Added => ('+', colour_of("create")),
+            Sign::Same | Sign::Gap => (' ', Style::new()),
+        };
+        format!("  {style}{sign} {text}{style:#}\n")
+    };
+    difference(old, new).into_iter().map(format).collect()
 }

@@ -1,68 +1,78 @@
-//! `raft revert`: puts keys back to an earlier state while the cluster serves.
+//! `raft revert`: undoes changes while the cluster serves.
 //!
-//! The command is an ordinary client. It compares the keys at the earlier point with those at the
-//! current revision, and saves the differences as a *plan* in a temporary file. The plan may thus
-//! exceed the memory, and a compaction cannot take the old values away while the user decides.
+//! The command is an ordinary client, and works in three phases:
 //!
-//! Each key is then written on the condition that it is still what the plan has seen:
-//!
-//! ```text
-//! at revision 7   at revision 9 (now)    transaction
-//! a = 1           a = 2, changed at 8    if a was last changed at 8, put a = 1
-//! b = 1           (deleted)              if b does not exist, put b = 1
-//! (none)          c = 3, changed at 9    if c was last changed at 9, delete c
-//! ```
-//!
-//! A key that already has its earlier value needs no step, so the command can simply be repeated.
+//! 1. It decides on each key, and saves the steps as a *plan* in a temporary file (`plan.rs`). The values may
+//!    thus exceed the memory, and cannot expire while the user decides. Nothing is written so far.
+//! 2. It has the cluster remember the revision at which the plan was made. If the same command runs again, it
+//!    leaves alone what has changed after that revision.
+//! 3. It takes each step on the condition that the key has not changed since (`writer.rs`).
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+mod namespace;
+mod plan;
+mod summary;
+mod writer;
 
-use bytes::Bytes;
-use clap::Args;
-use raftwright::client::Client;
-use raftwright_store::{
-    Command, Compare, CompareOp, Done, Keys, Range, Record, StoreAnswer, StoreRejection, Test, Txn,
-    TxnOp,
-};
-use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
-use super::answer::{rejection_problem, unexpected_answer_problem};
-use super::diff::format_difference;
-use super::history::colour_of;
-use super::records::format_bytes;
-use super::source::{KeyArgs, PastArgs, Source};
-use crate::client::{ClientArgs, ClientConfig, exit_on_interrupt};
+use clap::{Args, value_parser};
+use raftwright::backup::Until;
+use raftwright_history::{History, Period, Rules};
+use raftwright_protocol::NodeStatus;
+use raftwright_protocol::format::commands_version;
+use raftwright_store::{Keys, Position, REVERT_VERSION, Range, Revert};
+use serde_json::json;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::past::{KeyArgs, PastArgs, Search, check_revision, revision_at, undated_problem};
+use super::source::Source;
+use crate::client::ClientArgs;
 use crate::context::Context;
-use crate::errors::Problem;
+use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::input::{can_confirm, confirm};
-use crate::output::progress_line::ProgressLine;
+use crate::output::Printer;
 use crate::output::text::format_count;
-use crate::output::{Format, Printer, insert_text_and_base64, json_line};
+use crate::time::{PastTime, parse_time};
+use plan::Plan;
+use summary::Summary;
+use writer::Writer;
 
-/// A transaction has at most this many keys and, unless it has only one, this many bytes.
-const BATCH_KEYS: usize = 128;
-const BATCH_BYTES: usize = 512 * 1024;
-
-/// Number of keys that are listed before the question. `--dry-run` lists all.
-const SHOWN_MAX: u64 = 40;
-
-const LEASE_IS_GONE: &str = "its lease no longer exists";
-const CHANGED_MEANWHILE: &str = "it was changed in the meantime";
-const REPEAT_ADVICE: &str = "some keys may already be reverted. To continue, repeat the command with \
-    the same revision or time, not with an age such as '10m ago'";
+/// Number of keys that are compared to recognize a snapshot that does not name its cluster.
+const COMPARED_MAX: usize = 10_000;
 
 #[derive(Debug, PartialEq, Args)]
+#[command(
+    mut_arg("to_revision", |arg| arg.help("Undo the changes after this revision; `raft history` shows them")),
+    mut_arg("to_time", |arg| arg.help(
+        "Undo the changes after this time, such as 2027-01-31T14:05:00Z, '2027-01-31 15:05' or '10m ago'"
+    )),
+    mut_arg("since", |arg| arg.help("The same as --to-time").conflicts_with_all(["to_time", "to_revision", "to_index"]))
+)]
 pub(crate) struct RevertArgs {
     #[command(flatten)]
     keys: KeyArgs,
     #[command(flatten)]
     past: PastArgs,
+    /// Leave the changes after this time alone
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "revision")]
+    until: Option<PastTime>,
+    /// Leave the changes after this revision alone
+    #[arg(long, value_name = "REVISION", value_parser = value_parser!(u64).range(1..), conflicts_with = "until")]
+    until_revision: Option<u64>,
     /// Only create the keys that are missing now; do not change or delete any other key
     #[arg(long)]
     only_missing: bool,
+    /// Also revert keys that have or had a lease, although that can give a lock two holders. A key whose lease
+    /// no longer exists comes back without one
+    #[arg(long)]
+    with_leases: bool,
+    /// If the same revert has run before, also undo what was written since then
+    #[arg(long)]
+    again: bool,
+    /// Accept a --from that is not known to be from this cluster
+    #[arg(long, requires = "from")]
+    other_cluster: bool,
     /// List everything that would change, and change nothing
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
@@ -76,219 +86,275 @@ pub(crate) struct RevertArgs {
     client: ClientArgs,
 }
 
-/// The change of one key.
-struct Step {
-    key: Bytes,
-    /// The revision of the key's last change, or 0 if it does not exist now.
-    seen: u64,
-    /// The value and the lease to put back, or `None` to delete the key.
-    wanted: Option<(Bytes, u64)>,
-}
-
-/// Counts the steps by their verb, and prints the keys.
-struct Summary<'a> {
-    output: &'a Printer,
-    counts: BTreeMap<&'static str, u64>,
-    /// How many more keys may be printed, apart from the skipped ones.
-    shown_left: u64,
-    /// The keys so far, if the output is one JSON document.
-    objects: Vec<Value>,
-}
-
-/// Writes to the cluster.
-struct Writer<'a> {
-    config: &'a ClientConfig,
-    client: Client,
-    /// Whether each lease that was asked about exists.
-    leases: BTreeMap<u64, bool>,
-    /// The revision after the last transaction.
-    revision: u64,
-}
-
-impl Step {
-    const fn verb(&self) -> &'static str {
-        match (&self.wanted, self.seen) {
-            (None, _) => "delete",
-            (Some(_), 0) => "create",
-            (Some(_), _) => "update",
-        }
-    }
-
-    fn bytes(&self) -> usize {
-        2 * self.key.len() + self.wanted.as_ref().map_or(0, |(value, _)| value.len())
-    }
-
-    /// Returns an operation that takes the step only if nobody else has changed the key.
-    fn guarded(&self) -> TxnOp {
-        let key = self.key.clone();
-        let compares =
-            vec![Compare { key: key.clone(), test: Test::Modified(CompareOp::Equal, self.seen) }];
-        let change = match self.wanted.clone() {
-            Some((value, lease)) => TxnOp::Update { key, value: Some(value), lease: Some(lease) },
-            None => TxnOp::Delete(Keys::One(key)),
-        };
-        TxnOp::Txn(Box::new(Txn { compares, success: vec![change], failure: Vec::new() }))
-    }
-
-    fn write(&self, to: &mut impl Write) -> io::Result<()> {
-        let (value, lease) = self.wanted.clone().unwrap_or_default();
-        let has_value = u64::from(self.wanted.is_some());
-        let numbers = [self.seen, has_value, lease, self.key.len() as u64, value.len() as u64];
-        to.write_all(numbers.map(u64::to_le_bytes).as_flattened())?;
-        to.write_all(&self.key)?;
-        to.write_all(&value)
-    }
-
-    fn read(from: &mut impl Read) -> io::Result<Self> {
-        let mut numbers = [[0; 8]; 5];
-        from.read_exact(numbers.as_flattened_mut())?;
-        let [seen, has_value, lease, key_length, value_length] = numbers.map(u64::from_le_bytes);
-        let mut bytes = vec![0; (key_length + value_length) as usize];
-        from.read_exact(&mut bytes)?;
-        let mut value = Bytes::from(bytes);
-        let key = value.split_to(key_length as usize);
-        Ok(Self { key, seen, wanted: (has_value == 1).then_some((value, lease)) })
-    }
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "it is the argument of `map_err`")]
-fn plan_problem(error: io::Error) -> Problem {
-    Problem::new(Exit::Io, format!("cannot keep the earlier values in a temporary file: {error}"))
-        .hint("set TMPDIR to a directory with enough free space")
-}
+/// A source, and the history of the selected keys in it.
+type Past<'a> = (&'a Source, &'a History<'a, Source>);
 
 impl RevertArgs {
-    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (keys, output) = (self.keys.range()?, &context.output);
-        if self.past.from.is_none()
-            && self.past.to_revision.is_none()
-            && self.past.point.to_time.is_none()
-        {
-            return Err(Problem::usage("no point in the past is given")
-                .hint("add --to-revision REVISION or --to-time TIME; raft history shows both"));
-        }
+    pub(crate) fn run(mut self, context: &Context) -> Result<(), Problem> {
+        self.past.point.to_time = self.past.since.take().or(self.past.point.to_time);
+        let (selection, output) = (self.keys.selection()?, &context.output);
+        let start = self.start()?;
         let config = &self.client.clone().load(context)?;
-        let cluster = Source::of_cluster(config, output)?;
+        let cluster = &Source::of_cluster(config, output)?;
         // Fail early if the cluster cannot be read, because a backup can take long to load.
-        cluster.bounds(&keys)?;
-        let backup = self.past.load_backup(output)?;
-        let past = backup.as_ref().unwrap_or(&cluster);
-        let revision = self.past.revision_in(past, &keys)?;
-
-        // A restored or imported cluster has another ID than its source, so this is no error.
-        let origin_warning = match backup.as_ref().map(Source::cluster_id).transpose()? {
-            Some(None) => Some("warning: the source does not say which cluster it is from".into()),
-            Some(Some(id)) if cluster.cluster_id()? != Some(id) => Some(format!(
-                "warning: the source is from ANOTHER CLUSTER, {id:032x}. That is right only if this \
-                 cluster was restored from it"
-            )),
-            _ => None,
-        };
-
+        let present = &cluster.history(selection.clone())?;
         let client = config.store_client(output)?;
-        let mut writer = Writer { config, client, leases: BTreeMap::new(), revision: 0 };
-        let shown_left = if self.dry_run || output.format.is_json() { u64::MAX } else { SHOWN_MAX };
-        let mut summary =
-            Summary { output, counts: BTreeMap::new(), shown_left, objects: Vec::new() };
-        let plan = self.make_plan((past, revision), &cluster, &mut writer, &mut summary)?;
-        output.write_notes(origin_warning);
-        let total = summary.changes();
-        if total == 0 || self.dry_run {
-            let text = match total {
-                0 => format!("nothing to change: {}", summary.describe_unchanged(revision)),
-                _ => format!("dry run, to revision {revision}: {}", summary.describe()),
-            };
-            return summary.finish(
-                &text,
-                json!({ "to_revision": revision, "dry_run": self.dry_run }),
-                !self.dry_run,
-            );
+        let status = config.wait(client.status(), READ)?;
+
+        let search =
+            start.map(|start| Search { selection: selection.clone(), start, is_to_end: true });
+        let backup = self.past.load_backup(search.filter(|_| self.is_by_changes()), output)?;
+        let of_backup = backup.as_ref().map(|it| it.history(selection)).transpose()?;
+        let past = backup.as_ref().zip(of_backup.as_ref()).unwrap_or((cluster, present));
+        if let Some(backup) = &backup {
+            self.check_origin(backup, cluster, &status)?;
+        }
+        self.past.check_author(past.1)?;
+        let to_revision = self.to_revision(past, output)?;
+
+        let newest = present.refresh()?.newest;
+        let revert = self.resume(present, to_revision, newest, output)?;
+        let rules = Rules {
+            only_missing: self.only_missing || self.keys.namespace.is_some(),
+            with_leases: self.with_leases,
+        };
+        let summary = Summary::new(output, self.dry_run, self.diff)?;
+        let mut plan = Plan::new(&self.keys, rules, (cluster, present), summary)?;
+        self.fill(&mut plan, past, revert, newest, output)?;
+        let (steps, mut summary) = plan.finish()?;
+
+        let mut result = json!({ "to_revision": to_revision, "dry_run": self.dry_run });
+        let goal = self.describe_goal(to_revision);
+        if summary.changes() == 0 {
+            let text = format!("nothing to change: {}", summary.describe_unchanged(&goal));
+            return summary.finish(&text, result);
+        }
+        if self.dry_run {
+            let text = format!("dry run, {goal}: {}", summary.describe());
+            return summary.finish(&text, result);
         }
 
-        self.ask(&summary, revision)?;
-        exit_on_interrupt(INTERRUPTED, output)?;
-        writer.carry_out(plan, total, &mut summary).map_err(|problem| {
-            let hint = problem.hint.as_ref().map(|it| format!("{it}; ")).unwrap_or_default();
-            problem.hint(format!("{hint}{REPEAT_ADVICE}"))
-        })?;
-        let text = format!(
-            "reverted to revision {revision}: {}; now at revision {}",
-            summary.describe(),
-            writer.revision
-        );
-        summary.finish(
-            &text,
-            json!({ "to_revision": revision, "dry_run": false, "revision": writer.revision }),
-            true,
-        )
+        let is_upgraded = commands_version(status.format) >= REVERT_VERSION;
+        let mut writer = Writer::new(config, client, present, (revert, newest), is_upgraded);
+        self.ask(&mut summary, &goal, &mut writer)?;
+        let revision = writer.carry_out(steps, &mut summary)?;
+        result["revision"] = revision.into();
+        let text = format!("reverted {goal}: {}; now at revision {revision}", summary.describe());
+        summary.finish(&text, result)
     }
 
-    /// Compares the keys of `past` at `revision` with the current ones, and returns the file with the
-    /// steps.
-    fn make_plan(
-        &self,
-        (past, revision): (&Source, u64),
-        cluster: &Source,
-        writer: &mut Writer<'_>,
-        summary: &mut Summary<'_>,
-    ) -> Result<File, Problem> {
-        let all = Range::of(self.keys.range()?);
-        let (mut earlier, mut current) =
-            (past.records(Range { revision, ..all.clone() }), cluster.records(all));
-        let (mut next_earlier, mut next_current) = (earlier.read()?, current.read()?);
-        let mut plan = BufWriter::new(tempfile::tempfile().map_err(plan_problem)?);
-        while let Some(key) = next_earlier.iter().chain(&next_current).map(Record::key).min() {
-            let key = Bytes::copy_from_slice(key);
-            let [old, now] =
-                [&mut next_earlier, &mut next_current].map(|it| it.take_if(|it| it.key() == key));
-            if old.is_some() {
-                next_earlier = earlier.read()?;
-            }
-            if now.is_some() {
-                next_current = current.read()?;
-            }
-
-            let content =
-                |record: &Record| (Bytes::copy_from_slice(record.value()), record.lease());
-            let (wanted, present) = (old.as_ref().map(content), now.as_ref().map(content));
-            if wanted == present || !self.keys.selects(&key) || self.only_missing && now.is_some() {
-                continue;
-            }
-            let step = Step { key, seen: now.map_or(0, |it| it.mod_revision()), wanted };
-            // Without its lease, the key would stay forever, such as a lock that nobody holds.
-            if let Some((_, lease)) = step.wanted
-                && !writer.has_lease(lease)?
-            {
-                summary.skip(&step.key, LEASE_IS_GONE)?;
-                continue;
-            }
-            let [from, to] =
-                [&present, &step.wanted].map(|it| it.as_ref().map_or(&[][..], |(value, _)| value));
-            summary.add(&step, self.diff.then_some([from, to]))?;
-            step.write(&mut plan).map_err(plan_problem)?;
+    /// Returns the point after which changes are undone, unless the command is to find that by itself.
+    fn start(&self) -> Result<Option<Until>, Problem> {
+        let PastArgs { to_revision, revision, point, from, author, .. } = &self.past;
+        let start = (to_revision.or(revision.map(|it| it - 1)).map(Until::Revision))
+            .or(point.to_time.as_ref().map(|time| Until::Date(time.ms)))
+            .or(self
+                .keys
+                .namespace
+                .as_ref()
+                .map(|_| Until::Index(0))
+                .filter(|_| point.to_index.is_none()));
+        if start.is_none() && (from.is_none() || author.is_some()) {
+            return Err(Problem::usage("no point in the past is given").hint(
+                "add --to-revision REVISION, --to-time TIME or --revision REVISION; raft history shows them",
+            ));
         }
-        plan.into_inner().map_err(|error| plan_problem(error.into_error()))
+        Ok(start)
+    }
+
+    /// Returns `true` if the command selects changes. Otherwise it compares the keys with those of `--from`,
+    /// which needs no history.
+    fn is_by_changes(&self) -> bool {
+        let PastArgs { to_revision, revision, point, from, author, .. } = &self.past;
+        let has_point =
+            to_revision.is_some() || point.to_time.is_some() || point.to_index.is_some();
+        from.is_none()
+            || revision.is_some()
+            || author.is_some()
+            || self.keys.namespace.is_some() && !has_point
+    }
+
+    fn to_revision(&self, (source, history): Past<'_>, output: &Printer) -> Result<u64, Problem> {
+        let PastArgs { to_revision, revision, point, author, .. } = &self.past;
+        match (*revision, &point.to_time, &self.keys.namespace) {
+            (Some(revision), ..) => {
+                check_revision(history, revision)?;
+                check_revision(history, revision - 1)
+            }
+            (_, Some(time), _) if author.is_some() => match revision_at(history, time, output)? {
+                Some(revision) => check_revision(history, revision),
+                None if history.reaches(1)? => Ok(1),
+                None => Err(undated_problem(history, time)),
+            },
+            (_, None, Some(name)) if to_revision.is_none() && point.to_index.is_none() => {
+                check_revision(
+                    history,
+                    namespace::before_deletion(source, &self.keys.registry(), name)?,
+                )
+            }
+            _ => self.past.point_in(history, output),
+        }
+    }
+
+    fn describe_goal(&self, to_revision: u64) -> String {
+        match (self.past.revision, &self.past.author) {
+            (Some(revision), _) => format!("to before revision {revision}"),
+            (None, Some(author)) => {
+                format!("to before the changes of {author} after revision {to_revision}")
+            }
+            (None, None) => format!("to revision {to_revision}"),
+        }
+    }
+
+    /// Refuses a backup of another cluster, to which a revert would delete the wrong keys.
+    fn check_origin(
+        &self,
+        backup: &Source,
+        cluster: &Source,
+        status: &NodeStatus,
+    ) -> Result<(), Problem> {
+        let what = match backup.origin() {
+            _ if self.other_cluster => return Ok(()),
+            Some(id)
+                if status.cluster == Some(id)
+                    || status.predecessors.contains(&format!("{id:032x}")) =>
+            {
+                return Ok(());
+            }
+            Some(id) => format!("the source is from ANOTHER CLUSTER, {id:032x}"),
+            // An imported cluster has etcd's records, with their revisions.
+            None if shares_a_record(backup, cluster, self.keys.selection()?.keys)?
+                || shares_a_record(backup, cluster, Keys::ALL)? =>
+            {
+                return Ok(());
+            }
+            None => "the source names no cluster, and has no record in common with this one".into(),
+        };
+        Err(Problem::usage(format!("{what}; nothing was changed"))
+            .hint("check the source and the endpoints. To use it anyway, add --other-cluster"))
+    }
+
+    /// Returns a hash of what the user has asked for. The flags that only widen or narrow a plan are left out.
+    fn id(&self) -> u64 {
+        let PastArgs { to_revision, revision, author, from, point, .. } = &self.past;
+        let [start, end] = [&point.to_time, &self.until]
+            .map(|time| time.as_ref().map(|it| (&it.text, (!it.is_age).then_some(it.ms))));
+        let revisions = [to_revision, revision, &self.until_revision, &point.to_index];
+        let text = format!("{:?}", (&self.keys, revisions, start, end, author, from));
+        xxh3_64(text.as_bytes())
+    }
+
+    /// Returns the revert that this command repeats, or else a new one that is planned at `newest`.
+    fn resume(
+        &self,
+        present: &History<'_, Source>,
+        to_revision: u64,
+        newest: u64,
+        output: &Printer,
+    ) -> Result<Revert, Problem> {
+        let new = Revert { id: self.id(), to_revision, planned_at: newest, is_finished: false };
+        let is_repeated = |old: &Revert| match old.id == new.id {
+            true => {
+                !old.is_finished || old.to_revision == to_revision || old.planned_at > to_revision
+            }
+            false => !old.is_finished && old.to_revision == to_revision,
+        };
+        let reverts = if self.again { Vec::new() } else { present.reverts()? };
+        let Some(old) = reverts.into_iter().filter(is_repeated).min_by_key(|it| it.planned_at)
+        else {
+            return Ok(new);
+        };
+        if !old.is_finished && old.to_revision != to_revision {
+            let what = format!(
+                "the same command was interrupted on its way to revision {}, but now means revision \
+                 {to_revision}; nothing was changed",
+                old.to_revision
+            );
+            return Err(Problem::usage(what).hint(format!(
+                "to continue, use --to-revision {} instead of a time. To start anew, add --again",
+                old.to_revision
+            )));
+        }
+        output.write_note(&format!(
+            "this revert was first planned at revision {}, and leaves later changes alone; to undo those \
+             too, add --again",
+            old.planned_at
+        ));
+        Ok(Revert { planned_at: old.planned_at, ..new })
+    }
+
+    /// Adds all selected keys to the plan. The cluster is at the revision `newest`.
+    fn fill(
+        &self,
+        plan: &mut Plan<'_>,
+        (source, history): Past<'_>,
+        revert: Revert,
+        newest: u64,
+        output: &Printer,
+    ) -> Result<(), Problem> {
+        let (cluster, present) = plan.cluster;
+        // With a backup, the end of the period is a revision of the cluster unless changes are selected.
+        let dated = if self.is_by_changes() { history } else { present };
+        let until = match &self.until {
+            Some(time) => Some(
+                revision_at(dated, time, output)?.ok_or_else(|| undated_problem(dated, time))?,
+            ),
+            None => self.until_revision,
+        };
+        let through =
+            [until, self.past.revision].into_iter().flatten().fold(revert.planned_at, u64::min);
+        if self.is_by_changes() && until.is_some_and(|end| end < revert.to_revision) {
+            return Err(Problem::usage("the period ends before it begins; nothing was changed"));
+        }
+        let period =
+            Period { after: revert.to_revision, through, author: self.past.author.as_deref() };
+        if self.past.from.is_none() {
+            return plan.add_changes(history, period, newest, None);
+        }
+
+        let all = Range::of(self.keys.selection()?.keys);
+        let mut current = cluster.records(Range { revision: newest, ..all.clone() });
+        if self.is_by_changes() {
+            let end = history.bounds().newest;
+            plan.changed =
+                changed_keys(present, end.min(revert.planned_at), revert.planned_at, newest)?;
+            return plan.add_changes(history, period, end, Some(&mut current));
+        }
+        plan.changed = changed_keys(present, through, through, newest)?;
+        let mut earlier = source.records(Range { revision: revert.to_revision, ..all });
+        let selection = self.keys.selection()?;
+        while let Some(key) =
+            earlier.peek()?.into_iter().chain(current.peek()?).map(|it| it.key()).min()
+        {
+            let key = key.to_vec();
+            let values = [earlier.take(&key)?.into(), current.take(&key)?.into()];
+            if selection.matches(&key) && self.keys.selects(&key) {
+                plan.add(&key, values, None)?;
+            }
+        }
+        Ok(())
     }
 
     /// Says what is about to happen, and gets the user's consent.
-    fn ask(&self, summary: &Summary<'_>, revision: u64) -> Result<(), Problem> {
+    fn ask(
+        &self,
+        summary: &mut Summary<'_>,
+        goal: &str,
+        writer: &mut Writer<'_>,
+    ) -> Result<(), Problem> {
         let (output, total) = (summary.output, summary.changes());
-        if summary.shown_left == 0 && total > SHOWN_MAX {
-            output.write_note(&format!("and {} more; --dry-run lists all", total - SHOWN_MAX));
+        summary.end_plan()?;
+        // From now on, a signal must not keep the cluster from remembering this plan.
+        if self.yes {
+            writer.defer_interrupts()?;
         }
-        output.write_note(&format!("to go back to revision {revision}: {}", summary.describe()));
+        output.write_note(&format!("to go back {goal}: {}", summary.describe()));
         if total > 1 {
-            output.write_note(
+            output.write_note(&format!(
                 "a revert is not atomic: clients may see some keys reverted before others. If it is \
-                 interrupted, it can be repeated",
-            );
-        }
-        if total > BATCH_KEYS as u64 && self.past.from.is_none() {
-            output.write_note(
-                "it can be repeated only until that revision is compacted, which its own writes can \
-                 cause near the quota. To be safe, run raft backup export FILE, and use --from FILE \
-                 with --to-revision",
-            );
+                 interrupted, {}",
+                writer.repeat_advice()
+            ));
         }
         if self.yes {
             return Ok(());
@@ -297,199 +363,41 @@ impl RevertArgs {
             let what = "cannot ask for confirmation in non-interactive mode; nothing was changed";
             return Err(Problem::usage(what).hint("repeat the command with --yes"));
         }
-        confirm(&format!("Revert {}?", format_count(total, "key")))
+        confirm(&format!("Revert {}?", format_count(total, "key")))?;
+        writer.defer_interrupts()
     }
 }
 
-const INTERRUPTED: &str =
-    "interrupted: some keys may already be reverted; repeat the command to continue";
-
-impl Writer<'_> {
-    fn write(&self, command: &Command, action: &str) -> Result<StoreAnswer, Problem> {
-        let written = self.config.wait(self.client.write(command.encode()), action)?;
-        StoreAnswer::decode(&written.response).map_err(|error| {
-            Problem::new(Exit::Unknown, unexpected_answer_problem(&error.to_string()).what)
-        })
+/// Returns the keys that have changed after the revision `after`, up to and including `newest`. Fails unless
+/// the history has at least the changes after `needed`.
+fn changed_keys(
+    history: &History<'_, Source>,
+    after: u64,
+    needed: u64,
+    newest: u64,
+) -> Result<BTreeSet<Vec<u8>>, Problem> {
+    let mut changes = history.changes(Position::after(newest), after);
+    let mut keys = BTreeSet::new();
+    while let Some(page) = changes.next_page()? {
+        keys.extend(page.iter().map(|change| change.record.key().to_vec()));
     }
+    if changes.missing_through().is_some_and(|revision| revision > needed) {
+        let what = format!("it is no longer known which keys have changed after revision {needed}");
+        return Err(Problem::new(Exit::NotFound, what)
+            .hint("to revert the keys even if they have changed since, add --again"));
+    }
+    Ok(keys)
+}
 
-    /// Returns `true` if a key can be put with this lease, where 0 means none.
-    fn has_lease(&mut self, lease: u64) -> Result<bool, Problem> {
-        if lease == 0 {
+/// Returns `true` if one of the first records of `keys` is the same in both sources.
+fn shares_a_record(backup: &Source, cluster: &Source, keys: Keys) -> Result<bool, Problem> {
+    let [mut earlier, mut current] =
+        [backup, cluster].map(|it| it.records(Range::of(keys.clone())));
+    for _ in 0..COMPARED_MAX {
+        let Some(record) = current.read()? else { break };
+        if earlier.take(record.key())? == Some(record) {
             return Ok(true);
         }
-        if let Some(exists) = self.leases.get(&lease) {
-            return Ok(*exists);
-        }
-        let exists = match self.write(&Command::TimeToLive(vec![lease]), "asked")? {
-            StoreAnswer::Renewed { ttls_ms, .. } => ttls_ms != [0],
-            StoreAnswer::Rejected(rejection) => return Err(rejection_problem(rejection)),
-            _ => return Err(unexpected_answer_problem("not the time of a lease")),
-        };
-        self.leases.insert(lease, exists);
-        Ok(exists)
     }
-
-    /// Takes the `total` steps in `plan`.
-    fn carry_out(
-        &mut self,
-        mut plan: File,
-        total: u64,
-        summary: &mut Summary<'_>,
-    ) -> Result<(), Problem> {
-        plan.rewind().map_err(plan_problem)?;
-        let mut plan = BufReader::new(plan);
-        let mut meter = ProgressLine::new("reverting");
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        for done in 0..total {
-            let step = Step::read(&mut plan).map_err(plan_problem)?;
-            if batch.len() == BATCH_KEYS || !batch.is_empty() && bytes + step.bytes() > BATCH_BYTES
-            {
-                self.take_steps(&std::mem::take(&mut batch), summary)?;
-                bytes = 0;
-                meter.show_count(done, total, &format_count(total, "key"));
-            }
-            bytes += step.bytes();
-            batch.push(step);
-        }
-        self.take_steps(&batch, summary)
-    }
-
-    /// Takes some steps in one transaction. Each has its own condition, so it can fail alone.
-    fn take_steps(&mut self, steps: &[Step], summary: &mut Summary<'_>) -> Result<(), Problem> {
-        let txn = Txn { success: steps.iter().map(Step::guarded).collect(), ..Txn::default() };
-        match (self.write(&Command::Txn(txn), "reverted")?, steps) {
-            (StoreAnswer::Txn { revision, done, .. }, _) if done.len() == steps.len() => {
-                self.revision = revision;
-                for (step, done) in steps.iter().zip(done) {
-                    if !matches!(done, Done::Txn { succeeded: true, .. }) {
-                        summary.withdraw(step, CHANGED_MEANWHILE)?;
-                    }
-                }
-                Ok(())
-            }
-            (StoreAnswer::Rejected(StoreRejection::LeaseNotFound), [step]) => {
-                summary.withdraw(step, LEASE_IS_GONE)
-            }
-            // A lease has expired since the plan was made, which rejects the whole transaction.
-            (StoreAnswer::Rejected(StoreRejection::LeaseNotFound), _) => {
-                steps.chunks(1).try_for_each(|step| self.take_steps(step, summary))
-            }
-            (StoreAnswer::Rejected(rejection), _) => Err(rejection_problem(rejection)),
-            _ => Err(Problem::new(
-                Exit::Unknown,
-                unexpected_answer_problem("not a transaction result").what,
-            )),
-        }
-    }
-}
-
-impl Summary<'_> {
-    fn count(&self, verb: &str) -> u64 {
-        self.counts.get(verb).copied().unwrap_or(0)
-    }
-
-    /// Returns the number of keys to change.
-    fn changes(&self) -> u64 {
-        self.count("create") + self.count("update") + self.count("delete")
-    }
-
-    fn describe(&self) -> String {
-        let [created, updated, deleted, skipped] =
-            ["create", "update", "delete", "skip"].map(|it| self.count(it));
-        format!("create {created}, update {updated}, delete {deleted}, skip {skipped}")
-    }
-
-    fn describe_unchanged(&self, revision: u64) -> String {
-        match self.count("skip") {
-            0 => format!("no selected key differs from revision {revision}"),
-            skipped => format!("{} skipped", format_count(skipped, "key")),
-        }
-    }
-
-    /// Counts a step, and prints it with the current and the earlier value if they are given.
-    fn add(&mut self, step: &Step, values: Option<[&[u8]; 2]>) -> Result<(), Problem> {
-        *self.counts.entry(step.verb()).or_default() += 1;
-        let Some(left) = self.shown_left.checked_sub(1) else { return Ok(()) };
-        self.shown_left = left;
-        let mut object = json!({});
-        let mut lines = String::new();
-        match values {
-            Some([from, to]) if self.output.format.is_json() => {
-                insert_text_and_base64("current_value", from, &mut object);
-                insert_text_and_base64("value", to, &mut object);
-            }
-            Some([from, to]) => lines = format_difference(from, to),
-            None => {}
-        }
-        self.print(step.verb(), &step.key, &format!("\n{lines}"), object)
-    }
-
-    /// Counts and prints a key that stays as it is.
-    fn skip(&mut self, key: &[u8], why: &str) -> Result<(), Problem> {
-        *self.counts.entry("skip").or_default() += 1;
-        self.print("skip", key, &format!(": {why}\n"), json!({ "reason": why }))
-    }
-
-    /// Turns a step that was [added](Self::add) into a skipped key.
-    fn withdraw(&mut self, step: &Step, why: &str) -> Result<(), Problem> {
-        *self.counts.entry(step.verb()).or_default() -= 1;
-        self.skip(&step.key, why)
-    }
-
-    /// Prints a key, followed by `end` as text, or together with the fields of `object` as JSON.
-    fn print(
-        &mut self,
-        verb: &str,
-        key: &[u8],
-        end: &str,
-        mut object: Value,
-    ) -> Result<(), Problem> {
-        object["change"] = verb.into();
-        insert_text_and_base64("key", key, &mut object);
-        let (colour, key) = (colour_of(verb), format_bytes(key));
-        match self.output.format {
-            Format::Table => {
-                self.output.write_text(&format!("{colour}{verb:6}{colour:#}  {key}{end}"))
-            }
-            Format::Plain => self.output.write_text(&format!("{verb}\t{key}{end}")),
-            Format::Jsonl => self.output.write_text(&json_line(object)),
-            Format::Json => {
-                self.objects.push(object);
-                Ok(())
-            }
-        }
-    }
-
-    /// Prints the result. If `is_final`, fails if a key was skipped.
-    fn finish(mut self, text: &str, mut object: Value, is_final: bool) -> Result<(), Problem> {
-        for (name, verb) in [
-            ("created", "create"),
-            ("updated", "update"),
-            ("deleted", "delete"),
-            ("skipped", "skip"),
-        ] {
-            object[name] = self.count(verb).into();
-        }
-        if self.output.format == Format::Json {
-            // A key that was skipped after all has two objects, of which the later one counts.
-            let by_key = |it: Value| (it["key_base64"].to_string(), it);
-            let mut keys = Vec::from_iter(
-                BTreeMap::from_iter(self.objects.drain(..).map(by_key)).into_values(),
-            );
-            keys.sort_by_cached_key(|it| it["key"].to_string());
-            object["keys"] = keys.into();
-        }
-        self.output.write_line(text, object)?;
-        match self.count("skip") {
-            skipped if skipped > 0 && is_final => {
-                let what = format!(
-                    "{} could not be reverted; all others are",
-                    format_count(skipped, "key")
-                );
-                Err(Problem::failed_check(Exit::NotFound, what)
-                    .hint("to see what has happened to a key: raft history KEY"))
-            }
-            _ => Ok(()),
-        }
-    }
+    Ok(false)
 }

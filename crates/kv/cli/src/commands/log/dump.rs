@@ -411,7 +411,9 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
                 Some(Command::Message(text)) => {
                     output::insert_text_and_base64("text", &text, &mut object)
                 }
-                Some(txn @ Command::Txn(_)) => put("transaction", txn.to_string().into()),
+                Some(txn @ (Command::Txn(_) | Command::PutBack { .. })) => {
+                    put("transaction", txn.to_string().into())
+                }
                 Some(other) => put("change", other.to_string().into()),
                 None => output::insert_base64("command", &bytes, &mut object),
             }

@@ -85,6 +85,14 @@ fn client_memory(text: &str) -> Result<usize, String> {
     bytes.ok_or_else(|| "must be at least 16MiB, to fit the largest request".into())
 }
 
+fn period_or_off(text: &str) -> Result<Duration, String> {
+    if text == "off" {
+        Ok(Duration::ZERO)
+    } else {
+        duration(text).map_err(|why| format!("{why}, or off"))
+    }
+}
+
 /// Parses a history retention policy: `default`, `manual`, a number of revisions or a duration.
 pub(crate) fn retention(text: &str) -> Result<Retention, String> {
     match (text, text.parse::<NonZero<u64>>(), duration(text)) {
@@ -186,8 +194,8 @@ pub(crate) struct ServerOptions {
     /// [default: 4GiB]
     #[arg(long, env = "RAFT_TEXT_LOG_MAX", value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) text_log_max: Option<u64>,
-    /// Maximum size of all keys and values, including their history. Near the quota, the oldest
-    /// history is compacted; at the quota, puts are rejected [default: 1/5 of the smallest voter's
+    /// Maximum size of all keys and values, including their history. The oldest history is compacted if a
+    /// put needs its space; without any, puts are rejected [default: 1/5 of the smallest voter's
     /// volume]
     #[arg(long, env = "RAFT_QUOTA", value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) quota: Option<u64>,
@@ -201,6 +209,10 @@ pub(crate) struct ServerOptions {
     /// keep it until a client compacts it [default: at least 1h and at least 100000 revisions]
     #[arg(long, env = "RAFT_HISTORY", value_name = "POLICY", value_parser = retention)]
     pub(crate) history: Option<Retention>,
+    /// For how long an administrator can undo changes whose history is compacted; use off to keep none
+    /// [default: 24h]
+    #[arg(long, env = "RAFT_UNDO", value_name = "TIME", value_parser = period_or_off)]
+    pub(crate) undo: Option<Duration>,
     /// Interval between progress notifications to idle etcd watchers that request them [default:
     /// 10m]
     #[arg(long, env = "RAFT_WATCH_PROGRESS_INTERVAL", value_name = "TIME", value_parser = parse_interval)]

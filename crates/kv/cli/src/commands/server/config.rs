@@ -70,6 +70,7 @@ impl ServerArgs {
             cache: options.cache,
             compress: options.compress,
             history: options.history.unwrap_or(defaults.history),
+            undo: options.undo.unwrap_or(defaults.undo),
             text_log_max: options.text_log_max,
             print_max: options.print_max.or(is_interactive.then_some(PRINT_BYTES_ON_TERMINAL)),
             verify_interval: options.verify_interval.unwrap_or(defaults.verify_interval),

@@ -1,13 +1,16 @@
 //! Formats the report of `raft status`, as a table with a list of problems or as a JSON document.
 
+use std::cmp::Reverse;
+
 use anstyle::{AnsiColor, Style};
 use raftwright_protocol::format::{commands_version, library_format};
 use raftwright_protocol::health::{Absence, Finding, Server};
 use raftwright_protocol::{Index, MembershipState, NodeStatus, ServerRole, fill};
+use raftwright_store::FileStats;
 use serde_json::{Map, Value, json};
 
 use super::report::StatusReport;
-use crate::output::text::{format_duration, format_size_or_dash};
+use crate::output::text::{format_duration, format_size, format_size_or_dash};
 use crate::output::{Table, json_line};
 
 const HEADINGS: [&str; 13] = [
@@ -39,11 +42,36 @@ pub(super) fn format_report(report: &StatusReport) -> String {
         text.push_str(&format!("{line}\n"));
     }
 
-    let paragraphs = [report.describe_backup(), unfinished_upgrade(report)];
+    let paragraphs = [describe_undo(report), report.describe_backup(), unfinished_upgrade(report)];
     for paragraph in paragraphs.into_iter().flatten() {
         text.push_str(&format!("\n{paragraph}\n"));
     }
     text
+}
+
+/// Returns the statistics of the member that can undo the oldest changes.
+fn furthest_undo(report: &StatusReport) -> Option<FileStats> {
+    let statuses = report.diagnosis.servers.iter().filter_map(Server::status);
+    let all = statuses.filter_map(|status| Some(status.stats.files?.stats));
+    // Version 0.7.0 reports nothing.
+    all.filter(|it| it.undo_revision > 0).min_by_key(|it| (it.undo_revision, Reverse(it.undo_ms)))
+}
+
+fn describe_undo(report: &StatusReport) -> Option<String> {
+    let FileStats { undo_revision, undo_ms, undo_bytes, .. } = furthest_undo(report)?;
+    if undo_revision == 1 {
+        return Some("Undo reaches back to the first change.".into());
+    }
+    let (hours, minutes) = (undo_ms / 3_600_000, undo_ms / 60_000 % 60);
+    let age = if undo_ms < 60_000 {
+        format!("{} s", undo_ms / 1000)
+    } else {
+        format!("{hours} h {minutes} min")
+    };
+    Some(format!(
+        "Undo reaches back to revision {undo_revision}, which is at least {age}, with {} of kept files.",
+        format_size(undo_bytes)
+    ))
 }
 
 /// Returns a notice if a server supports a newer format version than the cluster uses.
@@ -153,6 +181,10 @@ pub(super) fn report_json_line(report: &StatusReport) -> String {
         "commands_version": report.format().map(commands_version),
         "members": rows.collect::<Vec<_>>(),
     });
+    if let Some(FileStats { undo_revision, undo_ms, undo_bytes, .. }) = furthest_undo(report) {
+        object["undo"] =
+            json!({ "revision": undo_revision, "age_ms": undo_ms, "bytes": undo_bytes });
+    }
     if let Some(backup) = report.backup() {
         object["backup"] = json!(backup);
     }

@@ -93,7 +93,8 @@ impl State {
 fn take_file(from: &mut &[u8]) -> Option<KeptFile> {
     let id = KeptId { rank: take_varint(from)?, name: take_varint(from)? };
     let has_authors = take_varint(from)? == 1;
-    let mut take_rev = || Some(Revision { main: take_varint(from)?, sub: take_varint(from)? as u32 });
+    let mut take_rev =
+        || Some(Revision { main: take_varint(from)?, sub: take_varint(from)? as u32 });
     let span = take_rev()?..take_rev()?;
     let metadata;
     (metadata, *from) = TableMetadata::decode(from)?;

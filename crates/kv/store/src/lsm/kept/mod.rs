@@ -163,7 +163,8 @@ impl KeptHistory {
                 let saved = list.and_then(|list| State::decode(&list));
                 if *period_ms == 0 {
                     state = State::default();
-                } else if let Some(saved) = saved.filter(|it| it.checkpoints.contains(&checkpoint)) {
+                } else if let Some(saved) = saved.filter(|it| it.checkpoints.contains(&checkpoint))
+                {
                     state = saved.resume_at(checkpoint, revision, |id| present.contains_key(&id));
                 }
                 state.has_leftovers = present.len() > state.files.len();
@@ -224,7 +225,13 @@ impl KeptHistory {
     }
 
     /// Keeps a value-log file that is about to be replaced at the GC watermark `rank`.
-    pub(super) fn keep(&self, dir: &StateFiles, table: &Arc<SsTable>, span: Range<Revision>, rank: u64) {
+    pub(super) fn keep(
+        &self,
+        dir: &StateFiles,
+        table: &Arc<SsTable>,
+        span: Range<Revision>,
+        rank: u64,
+    ) {
         let _guard = locked(&self.writing);
         self.add_file(dir, table, span, rank, false);
     }

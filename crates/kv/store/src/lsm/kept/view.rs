@@ -121,7 +121,11 @@ impl KeptView {
     }
 
     /// Returns the record of the change `rev`, if a live or a kept file has it.
-    pub(crate) fn record_at(&mut self, live: &FileSet, rev: Revision) -> io::Result<Option<Record>> {
+    pub(crate) fn record_at(
+        &mut self,
+        live: &FileSet,
+        rev: Revision,
+    ) -> io::Result<Option<Record>> {
         let has_it = |file: &KeptFile| !file.has_authors && file.span.contains(&rev);
         // Neighbors are usually asked for together.
         if let Some((at, _)) = self.open
@@ -167,9 +171,8 @@ impl KeptView {
         loop {
             let newest = active.peek().map(|it| it.rev);
             if let Some((span, file)) = waiting.pop_if(|(span, _)| Some(span.end) > newest) {
-                let begin = |table: &Arc<SsTable>| {
-                    BackwardCursor::new(Arc::clone(table), key_of(span.end))
-                };
+                let begin =
+                    |table: &Arc<SsTable>| BackwardCursor::new(Arc::clone(table), key_of(span.end));
                 let (cursor, kept) = match file {
                     Ok(table) => (begin(table)?, None),
                     Err(at) => (self.read(at, begin)?, Some(at)),

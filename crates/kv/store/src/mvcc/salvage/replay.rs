@@ -147,7 +147,9 @@ impl Salvage {
             Ok(
                 Command::RenewLeases(_) | Command::RenewFixedLeases(_) | Command::RevokeLease(_),
             ) => true,
-            Ok(Command::Txn(txn) | Command::PutBack { txn, .. }) => leases_of(&txn).iter().any(|id| *id != NO_LEASE),
+            Ok(Command::Txn(txn) | Command::PutBack { txn, .. }) => {
+                leases_of(&txn).iter().any(|id| *id != NO_LEASE)
+            }
             _ => false,
         };
         self.is_permission_unknown.store(uses_leases, Ordering::Relaxed);

@@ -120,7 +120,8 @@ impl Replica {
         self.space.own_free = free_log_bytes;
         self.snapshots.set_log_disk_bytes(log_bytes);
         if let Some(free) = Space::from_limit(free_log_bytes).known() {
-            let FileStats { value_log_bytes, index_bytes, undo_bytes, .. } = self.machine.file_stats;
+            let FileStats { value_log_bytes, index_bytes, undo_bytes, .. } =
+                self.machine.file_stats;
             let used = log_bytes + value_log_bytes + index_bytes + undo_bytes;
             self.space.note_capacity(now, free.saturating_add(used));
         }
@@ -314,8 +315,8 @@ impl Replica {
             self.log_bytes_to_admit(0) + self.bytes_reserved_for_files().saturating_sub(expendable);
         // The files cannot use the log's spare segments, so they may lack space for a single byte
         // beyond their reserve while the log still has room.
-        let for_files =
-            (self.machine.file_space.reserved_bytes + 1).saturating_sub(self.freed_soon() + expendable);
+        let for_files = (self.machine.file_space.reserved_bytes + 1)
+            .saturating_sub(self.freed_soon() + expendable);
         let bytes = for_log.max(self.free_bytes_needed(for_files));
         let are_disks_full =
             !self.space.has_room(bytes, raft) && self.successor_with_room(bytes).is_none();
