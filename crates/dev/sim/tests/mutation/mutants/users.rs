@@ -23,9 +23,9 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "authority",
         edits: &[Edit {
             file: "lib/replica/src/replica/write/forwards.rs",
-            find: "        let Origin { connection, client, owner, user, address, .. } = origin;",
+            find: "        let Origin { connection, client, owner, user, address, certificate, .. } = origin;",
             replace:
-                "        let Origin { connection, client, owner, mut user, address, .. } = origin;
+                "        let Origin { connection, client, owner, mut user, address, certificate, .. } = origin;
                 if MUTATED {
                     user = raftwright_protocol::UserId::ROOT;
                 }",
@@ -38,9 +38,9 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "authority",
         edits: &[Edit {
             file: "lib/replica/src/server/local_clients.rs",
-            find: "        let origin = Origin { client, user, address, sharers, ..self.origin() };",
+            find: "        let origin = Origin { client, user, address, certificate, sharers, ..self.origin() };",
             replace: "        let user = if MUTATED { UserId::ROOT } else { user };
-        let origin = Origin { client, user, address, sharers, ..self.origin() };",
+        let origin = Origin { client, user, address, certificate, sharers, ..self.origin() };",
         }],
     },
     Mutant {
