@@ -319,6 +319,7 @@ impl Cluster {
             // completed when the faults ended.
             Work::Machine => process.complete_machine_job(world),
             Work::Backup => process.run_uploader(world),
+            Work::EraseLog(steps) => process.continue_erasing_log(world, steps),
             Work::LogEnd => process.record_log_end(world),
             Work::FreeSpace => process.report_free_space(world),
         }

@@ -195,6 +195,7 @@ probes! {
         "the connection broke while a follower was processing a snapshot chunk",
     SnapshotCut "snapshot cut short"
         "a process stopped while it was writing, sending or receiving a snapshot",
+    LogErased "log erased" "a member replaced all files of its log, as a defragmentation does",
     LogCompacted "log compacted" "a member removed log entries that a snapshot covers",
     LogAnew "log begun anew" "a received snapshot replaced the whole log",
     LogKept "log kept behind a snapshot"

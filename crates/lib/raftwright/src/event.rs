@@ -116,6 +116,13 @@ pub(crate) enum NodeRequest {
     AwaitCommit { index: Index, timeout: u64, committed: tokio::sync::oneshot::Sender<()> },
     /// Reply with the snapshots in the data directory.
     Snapshots(tokio::sync::oneshot::Sender<Option<raftwright_log::Snapshots>>),
+    /// Continue to erase the stale files of the log. Reply with its spares, and with what is in the way.
+    EraseLog(
+        tokio::sync::oneshot::Sender<(
+            raftwright_log::SpareMaker,
+            Option<raftwright_replica::server::EraseObstacle>,
+        )>,
+    ),
     /// Ask the state machine again what its files need.
     RefreshFileNeeds,
     /// Transfer leadership, if this node is the leader.

@@ -37,6 +37,7 @@ mod budget;
 mod builder;
 mod changes;
 mod clients;
+mod erase_log;
 mod event;
 mod faults;
 mod feed;

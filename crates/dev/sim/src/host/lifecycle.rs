@@ -62,7 +62,7 @@ pub(super) struct MemberWorkers {
     pub(super) snapshot_jobs: VecDeque<SnapshotJob>,
     pub(super) files: FileThread,
     pub(super) uploader: Option<Uploader>,
-    spares: SpareMaker,
+    pub(super) spares: SpareMaker,
     /// `true` if the last attempt to preallocate a spare segment failed.
     rejected: bool,
 }
@@ -550,6 +550,10 @@ impl Process {
 
     /// Reports the free space of the disk to the server.
     pub(crate) fn report_free_space(&mut self, world: &World) {
+        if let Some(workers) = &self.workers {
+            // As in a real server, a file that survives only keeps an erasure from ending.
+            let _removed = workers.spares.remove_stale();
+        }
         let free = if world.settings.hides_disk_size {
             Space::Unknown
         } else {

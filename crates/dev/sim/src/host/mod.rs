@@ -162,6 +162,8 @@ pub(crate) enum Incoming {
     NoSpace(String),
     /// The log was compacted, and now begins after this entry.
     Compacted(LogId),
+    /// The erasure of the log's stale files must continue.
+    EraseLog,
     /// A snapshot job finished.
     Snapshot(SnapshotDone),
     /// What the backup uploader needs from the replica has changed.
@@ -505,6 +507,7 @@ impl Process {
             | Incoming::SnapshotCheckDue
             | Incoming::NoSpace(_)
             | Incoming::Compacted(_)
+            | Incoming::EraseLog
             | Incoming::BackupNeeds(_)
             | Incoming::BackupCheck(_)
             | Incoming::Snapshot(_) => self.pass_worker_result(world, incoming),
@@ -533,6 +536,7 @@ impl Process {
             Incoming::SnapshotCheckDue => member.replica_mut().check_snapshot(now),
             Incoming::NoSpace(what) => member.handle_no_space(what),
             Incoming::Compacted(start) => member.replica_mut().handle_compacted(now, start),
+            Incoming::EraseLog => drop(member.erase_stale_log(now, &workers.spares)),
             Incoming::BackupNeeds(needs) => member.replica_mut().set_backup_needs(now, *needs),
             Incoming::BackupCheck(result) => member.replica_mut().set_backup_check(now, result),
             Incoming::Snapshot(done) => member.handle_snapshot_done(now, done),

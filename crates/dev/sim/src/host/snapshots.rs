@@ -82,6 +82,13 @@ impl Process {
             Ok(None) => {}
             Ok(Some(done)) => {
                 self.check_snapshot_result(world, &done);
+                // Some of the checkpoints end a defragmentation.
+                if let SnapshotDone::Written(Ok(info)) = &done
+                    && world.settings.has_files
+                    && info.id.index.0.is_multiple_of(8)
+                {
+                    self.erase_log(world);
+                }
                 self.queue_own_input(world, Incoming::Snapshot(done));
             }
             Err(error) => self.ends = Some(error.to_string()),

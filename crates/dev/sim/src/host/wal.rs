@@ -141,6 +141,28 @@ impl Process {
         }
     }
 
+    /// Begins to erase old entries from the log's files, as a defragmentation does.
+    pub(super) fn erase_log(&mut self, world: &mut World) {
+        const STEPS_MAX: u32 = 50;
+        let Some(workers) = &self.workers else { return };
+        workers.spares.mark_stale();
+        self.continue_erasing_log(world, STEPS_MAX);
+    }
+
+    /// Takes the next of at most `steps` steps, unless the erasure is complete or has failed.
+    pub(crate) fn continue_erasing_log(&mut self, world: &mut World, steps: u32) {
+        let Some(workers) = &self.workers else { return };
+        match workers.spares.has_stale_files() {
+            Ok(false) => world.checkers.probe(Probe::LogErased),
+            Ok(true) if steps > 0 => {
+                self.queue_own_input(world, Incoming::EraseLog);
+                self.schedule(world, 50, Work::EraseLog(steps - 1));
+            }
+            // A real server reports these to the client, and continues.
+            Ok(true) | Err(_) => {}
+        }
+    }
+
     /// Writes the current group commit to the log.
     fn write_batch(&mut self, world: &mut World) {
         let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };

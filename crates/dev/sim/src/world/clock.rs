@@ -123,6 +123,8 @@ pub(crate) enum Work {
     LogEnd,
     /// The free space of the disk is measured.
     FreeSpace,
+    /// The erasure of the log's stale files continues, for at most this many more steps.
+    EraseLog(u32),
     /// The state machine finishes a job.
     Machine,
     /// The backup uploader runs its next step.
@@ -143,6 +145,7 @@ impl ScheduledEvent {
             Self::Work { host, work, .. } => match work {
                 Work::FreeSpace => (7, *host as u64),
                 Work::LogEnd => (40, *host as u64),
+                Work::EraseLog(_) => (41, *host as u64),
                 Work::Snapshot => (8, *host as u64),
                 Work::LogWrite => (9, *host as u64),
                 Work::LogTimer => (10, *host as u64),

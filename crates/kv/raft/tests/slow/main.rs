@@ -15,6 +15,7 @@ mod copies;
 mod corruption;
 mod crash;
 mod crowd;
+mod erase;
 mod etcd_bursts;
 mod fake_s3;
 mod first_start;

@@ -110,18 +110,25 @@ impl Catalog {
     /// Removes segments from the start of the log. A segment is a candidate for removal if it
     /// contains only entries up to `through`. The newest candidates are kept until they total at
     /// least `keep_bytes`, and the older candidates are removed. Returns `None` if no segment can
-    /// be removed.
-    pub(crate) fn compact(&mut self, through: Index, keep_bytes: u64) -> Option<CompactionResult> {
+    /// be removed. The log now begins after `start`.
+    pub(crate) fn compact(
+        &mut self,
+        start: Index,
+        through: Index,
+        keep_bytes: u64,
+    ) -> Option<CompactionResult> {
         let mut segments: Vec<&SegmentUse> = self.segments.values().collect();
         segments.sort_by_key(|segment| segment.segment_seq);
 
         // Find the newest segment that the log could start with. Then move back until enough bytes
         // are kept and the log can start there too. `count` is the number of segments to remove.
-        let last =
-            segments.iter().rposition(|segment| self.can_begin_with_segment(segment, through))?;
+        let can_begin = |segment: &SegmentUse| {
+            let follows_no_entry = segment.before.index == start && start > Index(0);
+            follows_no_entry || self.can_begin_with_segment(segment, through)
+        };
+        let last = segments.iter().rposition(|segment| can_begin(segment))?;
         let (mut count, mut kept_bytes) = (last, 0);
-        while kept_bytes < keep_bytes || !self.can_begin_with_segment(segments.get(count)?, through)
-        {
+        while kept_bytes < keep_bytes || !can_begin(segments.get(count)?) {
             kept_bytes += segments.get(count.checked_sub(1)?)?.file.bytes;
             count -= 1;
         }

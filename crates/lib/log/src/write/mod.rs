@@ -18,6 +18,7 @@
 //! file ([`spares`]).
 
 pub(crate) mod catalog;
+mod erase;
 pub(crate) mod plan;
 pub(crate) mod spares;
 pub(crate) mod state;
@@ -155,6 +156,10 @@ impl LogWriter {
     /// committed entries. This is a bug in the caller, and the result would not be a readable log.
     pub fn write(&mut self, writes: &[Write]) -> Result<Index, WriteError> {
         self.check_not_failed()?;
+        // A busy log is never attested otherwise.
+        if self.shared.pool().awaits_erasing_header(self.segment.file.number) {
+            self.attest()?;
+        }
         if writes.iter().any(|write| write.is_log_complete) {
             self.state.last_lost_id = None;
         }
@@ -194,14 +199,17 @@ impl LogWriter {
     /// Call it when the log is idle and at a clean shutdown, so that recovery can detect later
     /// corruption of the last commit. No block is written if the last block is already an
     /// up-to-date ATTEST block, or if the segment has no room for one. If a log compaction is
-    /// waiting to be recorded in a segment header, the block starts a new segment.
+    /// waiting to be recorded in a segment header, or the segment is
+    /// [stale](crate::SpareMaker::mark_stale), the block starts a new segment.
     pub fn attest(&mut self) -> Result<Index, WriteError> {
         self.check_not_failed()?;
         // The ATTEST block must leave the segment's last page free for the SEAL block.
         let fits = self.segment.cursor + RESERVED_BYTES <= self.segment.file.bytes;
         let spare = {
             let mut pool = self.shared.pool();
-            let ends = self.segment.ends == SegmentEnd::AtNextWrite || pool.awaits_header();
+            let ends = self.segment.ends == SegmentEnd::AtNextWrite
+                || pool.awaits_header()
+                || pool.awaits_erasing_header(self.segment.file.number);
             let wanted = self.segment.file.bytes.min(pool.fitting_bytes.unwrap_or(u64::MAX));
             if ends { pool.take(0, wanted) } else { None }
         };
@@ -248,10 +256,13 @@ impl LogWriter {
     /// # Panics
     /// If `through` is not an entry of the log, which is a bug in the caller.
     pub fn compact(&mut self, through: LogId, keep_bytes: u64) -> LogId {
-        if through.index > self.state.start().index {
+        let start = self.state.start();
+        // At the start itself, there may still be segments without any entries to free.
+        if through.index > start.index || through == start {
             let held = self.state.term_at(through.index) == Some(through.term);
             assert!(held, "entry {through} is not in the log");
-            let compaction = self.shared.catalog_mut().compact(through.index, keep_bytes);
+            let compaction =
+                self.shared.catalog_mut().compact(start.index, through.index, keep_bytes);
             if let Some(compaction) = compaction {
                 self.state.compact(compaction.start);
                 self.first_segment_seq = compaction.first_segment_seq;

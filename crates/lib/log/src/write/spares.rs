@@ -88,17 +88,18 @@ impl SpareMaker {
     #[must_use]
     pub fn needed_spare_bytes(&self) -> Option<u64> {
         let pool = self.shared.pool();
-        let wanted = pool.wanted_bytes();
-        let ready = pool.spares.iter().filter(|spare| spare.file.bytes >= wanted);
-        (ready.count() < pool.options.spares).then_some(wanted)
+        (pool.ready_spares() < pool.options.spares).then(|| pool.wanted_bytes())
     }
 
     /// Adapts the log to the free space on its disk: limits the size of new segments, and removes
     /// the spares that the log will not need soon. Blocks on disk I/O.
     pub fn fit_to_disk(&self, free: Space) {
+        // `free` was measured while the stale spares still existed.
+        let free = free.plus(self.free_bytes());
+        // If a file survives, `has_stale_files` reports it.
+        let _removed = self.remove_stale();
         let surplus = {
             let mut pool = self.shared.pool();
-            let free = free.plus(pool.free_bytes());
             let usage = DiskUsage { free, log_bytes: pool.log_bytes, ..DiskUsage::default() };
             pool.fitting_bytes = Some(1 << DiskBudget::of(usage).log_segment.max(1).ilog2());
             pool.take_surplus()
@@ -210,6 +211,8 @@ pub(crate) struct SparePool {
     pub(crate) unrecorded: Vec<u32>,
     /// File number for the next new segment file.
     pub(crate) next_number: u32,
+    /// The files with a lower number are [stale](super::erase).
+    pub(crate) stale_below: u32,
     /// Bytes left in the segment that is being written.
     pub(crate) room: u64,
     /// Disk space that the log uses, in bytes.
@@ -232,6 +235,13 @@ impl SparePool {
         self.next_segment_bytes(self.segment_bytes)
     }
 
+    /// Returns the number of spares that have the wanted size and are not stale.
+    pub(crate) fn ready_spares(&self) -> usize {
+        let wanted = self.wanted_bytes();
+        let files = self.spares.iter().map(|spare| &spare.file);
+        files.filter(|file| file.bytes >= wanted && !self.is_stale(file.number)).count()
+    }
+
     /// Returns the file numbers of the spares that the log will not need soon. At least one spare
     /// is always kept, because a restart needs one.
     fn surplus(&self) -> Vec<u32> {
@@ -247,7 +257,8 @@ impl SparePool {
             // Prefer to keep spares that a restart can use, and then those closest to the wanted
             // size.
             let is_unrecorded = self.unrecorded.contains(&file.number);
-            (is_unrecorded, file.bytes < wanted, file.bytes.abs_diff(wanted))
+            let is_stale = self.is_stale(file.number);
+            (is_unrecorded, is_stale, file.bytes < wanted, file.bytes.abs_diff(wanted))
         });
         let mut kept = 0;
         let mut surplus = Vec::new();
@@ -278,10 +289,13 @@ impl SparePool {
     }
 
     /// Takes a spare of at least `least` bytes from the pool. Prefers the smallest spare with at
-    /// least `wanted` bytes, and otherwise takes the largest.
+    /// least `wanted` bytes, and otherwise takes the largest. A stale spare is the last resort.
     pub(crate) fn take(&mut self, least: u64, wanted: u64) -> Option<SpareSegment> {
         let sizes = self.spares.iter().enumerate().map(|(at, spare)| (spare.file.bytes, at));
         let fitting = sizes.filter(|(bytes, _)| *bytes >= least);
+        let is_fresh = |at: usize| !self.is_stale(self.spares[at].file.number);
+        let has_fresh = fitting.clone().any(|(_, at)| is_fresh(at));
+        let fitting = fitting.filter(|(_, at)| !has_fresh || is_fresh(*at));
         let whole = fitting.clone().filter(|(bytes, _)| *bytes >= wanted);
         let (_, at) = whole.min().or_else(|| fitting.max())?;
         Some(self.spares.remove(at))

@@ -47,6 +47,8 @@ pub enum Step {
     CatchUp(u64),
     /// Removes spare segments, as the log does when the disk is full.
     Shrink,
+    /// Declares the segment files stale, as a defragmentation does.
+    MarkStale,
     Stop,
 }
 
@@ -296,6 +298,11 @@ impl<'a> Life<'a> {
             Step::Shrink => {
                 self.start()?;
                 self.log.as_ref().ok_or("no log")?.spares.fit_to_disk(Space::Bytes(0));
+                Ok(())
+            }
+            Step::MarkStale => {
+                self.start()?;
+                self.log.as_ref().ok_or("no log")?.spares.mark_stale();
                 Ok(())
             }
             Step::Stop => {

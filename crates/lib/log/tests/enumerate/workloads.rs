@@ -16,7 +16,7 @@ pub const DRAWN: u64 = 9;
 /// writes a table of three peers. A 3936-byte payload exactly fills a one-page block, and a
 /// 352-byte payload exactly fills the block's first sector.
 #[rustfmt::skip]
-const SCRIPTS: [(&str, u64, &str); 21] = [
+const SCRIPTS: [(&str, u64, &str); 22] = [
     ("founding", SMALL,
         "enter|stop|enter|found|stop|start|vote|+10|commit +20|show|stop|start|stop|start"),
     ("removal", SMALL,
@@ -60,6 +60,9 @@ const SCRIPTS: [(&str, u64, &str); 21] = [
     ("shrinking", SMALL,
         "found|vote +9000|+9000|+9000|+9000|+9000|+9000|+9000|+10 commit|snapshot|compact|shrink|attest\
          |shrink|+9000|stop|shrink|+9000|stop|start"),
+    ("erasure", SMALL,
+        "found|vote +9000|+10 commit|stale|spare|spare|attest|snapshot|compact|spare|+20|shrink|stop\
+         |start"),
 ];
 
 /// Returns the fixed scripts and a few random ones.
@@ -86,6 +89,7 @@ fn step(text: &str) -> Step {
         "checkpoint" => Step::Checkpoint,
         "import" => Step::Import,
         "shrink" => Step::Shrink,
+        "stale" => Step::MarkStale,
         "stop" => Step::Stop,
         text if text.starts_with("catchup") => {
             Step::CatchUp(text["catchup".len()..].parse().expect("so many entries more"))

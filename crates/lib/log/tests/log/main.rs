@@ -8,6 +8,7 @@ mod descriptors;
 mod dir;
 mod end;
 mod entries;
+mod erase;
 mod fixture;
 mod inspect;
 mod last_write;

@@ -644,6 +644,13 @@ impl<'a> Reactor<'a> {
                 // The caller may have stopped waiting.
                 let _sent = answer.send(self.dir.snapshots());
             }
+            NodeRequest::EraseLog(answer) => {
+                if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
+                    let obstacle = member.erase_stale_log(now, &workers.spares);
+                    // The caller may have stopped waiting.
+                    let _sent = answer.send((workers.spares.clone(), obstacle));
+                }
+            }
             NodeRequest::RefreshFileNeeds => {
                 self.with_member(|member| member.replica_mut().refresh_file_needs(now))
             }

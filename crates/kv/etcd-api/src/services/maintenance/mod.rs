@@ -204,12 +204,20 @@ async fn status(etcd: &Etcd, _: StatusRequest) -> Result<StatusResponse, Status>
 }
 
 /// Removes all dead data from this member's files, and returns when their space is free. Reads
-/// and writes continue meanwhile. If the client gives up, the work still finishes.
+/// and writes continue meanwhile. If the client gives up, the store's work still finishes, but old
+/// values may stay in the write-ahead log.
 async fn defragment(etcd: &Etcd, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
     etcd.read_own(Store::defragment).await?;
     etcd.wait_for_defragmentation().await?;
     // The old files are deleted only after the last checkpoint has been written.
     etcd.own.snapshot().await?;
+    etcd.own.erase_log().await.map_err(|why| {
+        let text = format!(
+            "the store is defragmented, but old values remain in the write-ahead log: {why}; run \
+             raft why, and defragment again"
+        );
+        Status::with_text(Code::FailedPrecondition, text)
+    })?;
     // etcd's response is also empty.
     Ok(DefragmentResponse { header: None })
 }

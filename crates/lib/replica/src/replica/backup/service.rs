@@ -204,6 +204,15 @@ impl Replica {
         is_affordable.then_some(log_after)
     }
 
+    /// Returns the index after which the backup may need the entries, also if this member is elected
+    /// later. Returns `None` if the cluster has no backup.
+    pub(crate) fn log_needed_by_any_uploader(&self) -> Option<Index> {
+        let state = &self.machine.backup;
+        state.config.as_ref()?;
+        let verified = Index(state.verified.map_or(0, |point| point.index));
+        Some(self.backup_needs().and_then(|needs| needs.log_after).unwrap_or(verified))
+    }
+
     /// Starts the work that the uploader has asked for, and frees the log entries and snapshots
     /// that it no longer needs.
     pub(crate) fn serve_backup(&mut self, now: Time) {

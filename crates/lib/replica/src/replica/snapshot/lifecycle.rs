@@ -668,6 +668,40 @@ impl Replica {
         });
     }
 
+    /// Compacts the log as far towards `end` as nobody needs it, with no margin, and requests a snapshot
+    /// if none covers `end`. Call this repeatedly. Returns `true` if a peer or the backup is in the way.
+    pub fn release_log_through(&mut self, now: Time, end: Index) -> bool {
+        self.begin_call(now);
+        if !self.may_drop_covered_entries() {
+            return false;
+        }
+        let is_covered = self.snapshots.newest.index >= end;
+        if !is_covered && self.machine.applied() >= end {
+            self.snapshots.request_file();
+        }
+        // Without a margin, an entry that was only sent to a peer may have to be sent again.
+        let peers = self.raft.status().peers;
+        let for_peers = peers.iter().filter(|it| it.connected).map(|peer| peer.match_index);
+        let index = for_peers
+            .chain(self.log_needed_by_any_uploader())
+            .fold(self.last_unneeded_entry().index.min(end), Index::min);
+        let unneeded = match self.raft.term_at(index) {
+            Ok(term) => LogId { term, index },
+            Err(_) => self.raft.log_start(),
+        };
+        // Even a compaction that frees nothing makes an idle log write an attestation.
+        let spare_bytes =
+            if self.is_short_of_space() { 0 } else { self.log_bytes_between_snapshots() };
+        self.ready.compaction.get_or_insert(Compaction {
+            through: unneeded,
+            unneeded,
+            keep_bytes: 0,
+            log_bytes_max: u64::MAX,
+            spare_bytes,
+        });
+        is_covered && unneeded.index < end
+    }
+
     /// Returns the last entry that neither a peer, nor the backup, nor a snapshot file needs.
     fn last_unneeded_entry(&self) -> LogId {
         // A database can be ahead of its snapshot file, and the file is useless without the log

@@ -17,6 +17,7 @@ mod address;
 mod admission;
 mod bind;
 mod connections;
+mod erase;
 mod events;
 mod fair_queue;
 mod frames;
@@ -54,6 +55,7 @@ use removal::RemovedPeers;
 use snapshot_transfers::SnapshotTransfers;
 use space::DiskMonitor;
 
+pub use erase::EraseObstacle;
 pub use fair_queue::UNIT_BYTES;
 pub use space::LogSpace;
 

@@ -125,9 +125,13 @@ impl DiskMonitor {
     /// Returns why files cannot be created. The free space does not show every cause, such as a lack
     /// of inodes.
     pub(super) fn file_error(&self, now: Time) -> Option<String> {
-        let segment = self.segment_error.as_ref().filter(|_| self.failing);
         let snapshot = self.snapshot_error.as_ref().filter(|(at, _)| now - *at < SNAPSHOT_ERROR_MS);
-        segment.or(snapshot.map(|(_, error)| error)).cloned()
+        self.segment_error().or(snapshot.map(|(_, error)| error)).cloned()
+    }
+
+    /// Returns why the log cannot get the segment that it needs.
+    pub(super) fn segment_error(&self) -> Option<&String> {
+        self.segment_error.as_ref().filter(|_| self.failing)
     }
 
     pub(super) const fn handle_free_space(&mut self, free: Space) {

@@ -670,6 +670,23 @@ fn entries_that_a_peer_still_needs_are_not_compacted() {
     );
 }
 
+#[test]
+fn an_erasure_keeps_the_entries_that_a_connected_peer_has_not_acknowledged() {
+    let mut fixture = Fixture::leading();
+    fixture.matched(N3, 1);
+    grow(&mut fixture, 5);
+    let end = fixture.snapshot();
+    let release = |fixture: &mut Fixture, is_needed: bool| {
+        fixture.step(vec![call(move |replica, now| {
+            assert_eq!(replica.release_log_through(now, end.index), is_needed);
+        })]);
+        fixture.compaction().map(|it| (it.through, it.unneeded, it.keep_bytes))
+    };
+    assert_eq!(release(&mut fixture, true), Some((LogId::new(1, 1), LogId::new(1, 1), 0)));
+    fixture.matched(N3, 5);
+    assert_eq!(release(&mut fixture, false), Some((end, end, 0)));
+}
+
 /// Returns a call that delivers n3's response to the snapshot that ends at `through`.
 fn answered(through: LogId, answer: SnapshotAnswer) -> Call {
     call(move |replica, now| replica.end_transfer(now, N3, Some((through, &answer))))
