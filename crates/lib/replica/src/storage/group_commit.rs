@@ -116,6 +116,10 @@ impl GroupCommit {
     /// Requests a log compaction. It runs before any pending write.
     pub fn compact(&mut self, compaction: Compaction) {
         self.compaction = Some(compaction);
+        // Without a margin, a full disk or an erasure waits for the files that an attestation can free.
+        if compaction.keep_bytes == 0 {
+            self.attest_at = Some(IMMEDIATELY);
+        }
     }
 
     /// Begins a shutdown. Writes that are already queued are still written.
