@@ -9,6 +9,13 @@ const TIMEOUT_MAX = 2000;
 const RADIUS = 150;
 const DISC = 32;
 
+/** The smallest font in the picture, and its minimum size on the screen. A small picture enlarges its labels. */
+const FONT = 14;
+const FONT_PIXELS_MIN = 11;
+
+/** The width on the screen of the longest label, `pre-candidate`, in that font. */
+const LABEL_PIXELS = 84;
+
 /** Distance from the center of a server at which messages appear. */
 const EDGE = 46;
 
@@ -75,11 +82,15 @@ export class Picture {
   frame(servers) {
     const [svg, nodes] = [byId("cluster"), servers.map(({ number }) => this.nodes.get(number))];
     const [right, bottom] = [Math.max(100, ...nodes.map(({ x }) => x)), Math.max(0, ...nodes.map(({ y }) => y))];
-    const [wide, tall] = [[190, 52], [80, 90]].map(([aside, above]) =>
+    const near = DISC + 18;
+    const label = (LABEL_PIXELS * 2 * (right + near)) / Math.max(1, svg.clientWidth - 2 * LABEL_PIXELS);
+    const [wide, tall] = [[near + Math.max(140, label), 52], [80, 90]].map(([aside, above]) =>
       [-right - aside, -RADIUS - above, 2 * (right + aside), RADIUS + bottom + 2 * above]);
     const scale = ([, , width, height]) => Math.min(svg.clientWidth / width, svg.clientHeight / height);
     const isWide = scale(wide) > scale(tall);
     setAttribute(svg, "viewBox", (isWide ? wide : tall).join(" "));
+    const zoom = FONT_PIXELS_MIN / FONT / Math.max(scale(wide), scale(tall));
+    svg.style.setProperty("--zoom", Math.min(2.4, Math.max(1, zoom)));
     return isWide;
   }
 
@@ -88,7 +99,7 @@ export class Picture {
     const [from, to] = [numbers[0], numbers.at(-1)].map((number) => this.nodes.get(number));
     const middle = { x: (from.x + to.x) / 2, y: (from.y + to.y) / 2 };
     const out = 1 + 110 / Math.hypot(middle.x, middle.y);
-    const line = (text, place) => shape("text", { x: middle.x * out, y: middle.y * out + 19 * place - 4 }, text);
+    const line = (text, place) => shape("text", { x: middle.x * out, y: middle.y * out - 4, dy: `${1.25 * place}em` }, text);
     return shape("g", { class: "band", "data-group": color },
       shape("path", { d: `M${from.x} ${from.y}L${to.x} ${to.y}` }), ...label.split("\n").map(line));
   }
@@ -130,13 +141,13 @@ function showNode({ group, timer, words, texts, x, y }, server, time, event, isW
   setText(value, server.value ?? "");
   setText(role, word);
   setText(term, knows(event, "Term") && server.term ? `term ${server.term}` : "");
-  setAttribute(name, "y", server.value ? -9 : 0);
-  setAttribute(value, "y", 11);
-  setAttribute(term, "y", 18);
+  setAttribute(name, "y", server.value ? "-0.53em" : 0);
+  setAttribute(value, "y", "0.65em");
+  setAttribute(term, "y", "1.2em");
   setAttribute(timer, "stroke-dasharray", `${knows(event, "Timer") ? Math.max(0, server.timeout - time) : 0} ${TIMEOUT_MAX}`);
   // Labels go on the outside of the ring, where there are no connections.
   const side = Math.sign(x || -y);
-  const place = isWide ? [side * (DISC + 18), -2] : [0, y < -RADIUS / 2 ? -DISC - (term.textContent ? 36 : 18) : DISC + 29];
+  const place = isWide ? [side * (DISC + 18), -2] : [0, y < -RADIUS / 2 ? -DISC - (term.textContent ? 40 : 18) : DISC + 29];
   setAttribute(words, "transform", `translate(${place})`);
   setAttribute(words, "data-side", isWide ? side : 0);
 }

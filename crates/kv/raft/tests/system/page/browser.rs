@@ -108,13 +108,18 @@ impl Browser {
 
     /// Sets the viewport to the size of a small laptop.
     pub(crate) fn use_laptop(&self) {
-        let size = json!({ "width": 1366, "height": 768, "deviceScaleFactor": 1, "mobile": false });
-        self.emulate("setDeviceMetricsOverride", &size);
+        self.use_screen(1366, 768);
     }
 
     /// Sets the viewport to the size of a phone.
     pub(crate) fn use_phone(&self) {
-        let size = json!({ "width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": true });
+        self.use_screen(390, 844);
+    }
+
+    pub(crate) fn use_screen(&self, width: u32, height: u32) {
+        let is_phone = width < 600;
+        let size =
+            json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": is_phone });
         self.emulate("setDeviceMetricsOverride", &size);
     }
 
@@ -178,6 +183,15 @@ impl Browser {
     /// Types text into an element.
     pub(crate) fn press(&self, element: &str, keys: &str) {
         self.post(&format!("{}/value", self.find(element)), &json!({ "text": keys }));
+    }
+
+    /// Pastes text into an element through the clipboard.
+    pub(crate) fn paste(&self, element: &str, text: &str) {
+        let permission = json!({ "descriptor": { "name": "clipboard-write" }, "state": "granted" });
+        self.post("/permissions", &permission);
+        self.run(&format!("return navigator.clipboard.writeText({})", json!(text)));
+        // The first character is the WebDriver code for the Control key.
+        self.press(element, "\u{e009}v");
     }
 
     /// Returns the WebDriver path of the element that matches this CSS selector.

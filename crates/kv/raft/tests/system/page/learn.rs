@@ -140,6 +140,20 @@ fn the_lessons_fit_a_phone_in_dark_colors() {
 }
 
 #[test]
+fn a_short_phone_has_the_legend_and_readable_labels() {
+    let browser = Browser::open();
+    browser.prefer(&[NO_MOTION]);
+    browser.use_screen(390, 664);
+    let learn = Learn::start();
+    browser.go(&format!("{}#election", learn.url));
+    read_until(&browser, "votes for n2");
+    let script =
+        format!("{}\nreturn labelFaults().filter(Boolean)", include_str!("learn_steps.js"));
+    assert_eq!(browser.run(&script), json!([]));
+    browser.screenshot("learn-short-phone.png");
+}
+
+#[test]
 fn clicks_during_an_animation_are_not_lost() {
     let browser = Browser::open();
     let learn = Learn::start();

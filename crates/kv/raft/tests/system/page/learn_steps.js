@@ -62,6 +62,14 @@ function layoutFaults() {
   return [...found, visualViewport.scale !== 1 && "the page is zoomed"];
 }
 
+/** Finds labels that are too small to read, and symbols that the legend does not explain. */
+function labelFaults() {
+  const pixels = (label) => parseFloat(getComputedStyle(label).fontSize) * (label.getScreenCTM?.().a ?? 1);
+  const labels = all("#cluster text, #log-table :is(th, i, b, small)").filter((label) => label.textContent);
+  const found = labels.map((label) => pixels(label) < 10.9 && `"${label.textContent}" has ${pixels(label)} px`);
+  return [...found, all(".pulse").length > 0 && !all("#symbols li").length && "the legend is missing"];
+}
+
 function earlyIdeas() {
   if (known < IDEAS.length && one("#sentence").textContent.includes(IDEAS[known][0])) known += 1;
   const text = one("#stage").innerText.replace(one("#title").innerText, "");
@@ -95,7 +103,7 @@ function visit(name) {
     const { value, max } = one("#step");
     const isAtEnd = document.body.dataset.atEnd === "true";
     const isCounted = Number(value) === step && isAtEnd === (value === max);
-    const found = [...earlyIdeas(), ...layoutFaults(), ...unexplainedFields(), !isCounted && `the slider is at ${value} of ${max}`];
+    const found = [...earlyIdeas(), ...layoutFaults(), ...labelFaults(), ...unexplainedFields(), !isCounted && `the slider is at ${value} of ${max}`];
     faults.push(...found.filter(Boolean).map((fault) => `${name}, step ${step}: ${fault}`));
     steps += 1;
     if (isAtEnd || !isCounted) return;
