@@ -27,7 +27,8 @@ const FILES: &[(&str, &str)] = files!(
     "page.css" "parts.css" "figures.css" "console.css" "keys.css" "top.css"
     "dom.js" "glossary.js" "api.js" "login.js"
     "state.js" "members.js" "ring.js" "logs.js" "plot.js" "events.js" "faults.js" "append.js" "source.js" "cluster.js"
-    "bytes.js" "diff.js" "kubernetes.js" "value.js" "tree.js" "keys.js" "leases.js" "top.js"
+    "bytes.js" "value.js" "tree.js" "task.js" "history.js" "write.js" "key.js" "deleted.js" "keys.js"
+    "leases.js" "top.js"
     "main.js"
 );
 

@@ -6,6 +6,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::browser::Browser;
@@ -13,9 +14,9 @@ use super::contrast::faint_texts;
 use super::keys::{attack, click, wait_for};
 use super::{ANSWER, append, http, leader_on};
 
-struct Dev {
+pub(super) struct Dev {
     process: Child,
-    url: String,
+    pub(super) url: String,
     endpoints: String,
     dir: TempDir,
     /// The lock on the ports from 9990 up.
@@ -28,7 +29,7 @@ impl Dev {
         Self::start_with("3")
     }
 
-    fn start_with(servers: &str) -> Self {
+    pub(super) fn start_with(servers: &str) -> Self {
         let ports = raftwright_testkit::e2e::share_dev_ports();
         let dir = tempfile::tempdir().expect("a directory");
         let mut command = raft(&dir, &["dev", "--nodes", servers]);
@@ -52,11 +53,19 @@ impl Dev {
     }
 
     /// Runs a command, which must succeed. Returns its output.
-    fn raft(&self, args: &[&str]) -> String {
+    pub(super) fn raft(&self, args: &[&str]) -> String {
         let mut command = raft(&self.dir, args);
         let output = command.env("RAFT_ENDPOINTS", &self.endpoints).output().expect("raft starts");
         assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).expect("text")
+    }
+
+    /// Sends a request to etcd's API through the console's address.
+    pub(super) fn post(&self, path: &str, body: &Value) -> http::Answer {
+        let head = format!(
+            "POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/octet-stream\r\n"
+        );
+        http::send(self.port(), &head, &body.to_string())
     }
 
     fn port(&self) -> u16 {
@@ -122,7 +131,7 @@ fn the_live_page_works_while_servers_are_killed() {
         "/ is being added; the voters are n1, n2, n3/.test(document.querySelector('#events').textContent)",
     );
     browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 3");
-    assert_eq!(browser.run("return document.body.dataset.lost ?? null"), serde_json::Value::Null);
+    assert_eq!(browser.run("return document.body.dataset.lost ?? null"), Value::Null);
     assert_eq!(browser.complaints(), Vec::<String>::new());
     browser.screenshot("raft-dev.png");
 }
@@ -353,13 +362,46 @@ fn the_console_can_put_keys_but_other_sites_cannot() {
     browser.go(&dev.url);
     click(&browser, "#tab-keys");
     wait_for(&browser, "#key-count, #link", "live|0 keys");
+    wait_for(&browser, "#no-keys", "There are no keys.");
+    browser.click("#new-key");
     browser.press("#put-key", "bar/beer");
-    browser.press("#put-value", "k\u{fc}hl\u{e007}");
+    browser.press("#put-value", "k\u{fc}hl");
+    browser.click("#put-submit");
     wait_for(&browser, "#key-name, #value", "bar/beer|k\u{fc}hl");
     assert_eq!(dev.raft(&["get", "bar/beer"]).trim(), "k\u{fc}hl");
     dev.raft(&["dev", "kill", "leader"]);
     dev.raft(&["put", "bar/beer", "warm", "--timeout", "60s"]);
     wait_for(&browser, "#changes :is(del, ins)", "k\u{fc}hl|warm");
+}
+
+#[test]
+fn the_gateway_forwards_every_unary_call_but_no_stream() {
+    let dev = Dev::start_with("1");
+    dev.raft(&["put", "a", "1"]);
+    assert_eq!(dev.post("lease/grant", &json!({ "ID": 7, "TTL": 60 })).json()["ID"], "7");
+    assert_eq!(dev.post("no/such/call", &json!({})).status, 404);
+    assert_eq!(dev.post("watch", &json!({ "create_request": { "key": "YQ==" } })).status, 501);
+}
+
+#[test]
+fn the_table_of_members_is_never_cut_off() {
+    let browser = Browser::open();
+    let dev = Dev::start();
+    browser.go(&dev.url);
+    browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 2");
+    browser.until("document.querySelectorAll('#fault-rows li').length === 3");
+    // The cells get the widths that they have in a cluster that has been running for a while.
+    let hidden_pixels = "
+        const texts = ['pre-candidate', '12', '123456', '123456', '123456', '1.2 ms', '123 MiB', '59 m 59 s'];
+        document.querySelectorAll('#members tr:first-child td').forEach((cell, at) => {
+          (cell.firstElementChild ?? cell).textContent = texts[at];
+        });
+        const frame = document.querySelector('.members-card .scroll');
+        return frame.scrollWidth - frame.clientWidth;";
+    for width in [768, 900, 1024, 1280, 1366, 1440, 1920] {
+        browser.use_screen(width, 720);
+        assert_eq!(browser.run(hidden_pixels), 0, "at {width} px");
+    }
 }
 
 #[test]

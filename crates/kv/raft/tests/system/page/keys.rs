@@ -16,7 +16,7 @@ use super::contrast::faint_texts;
 /// The password, followed by the WebDriver code for the Enter key.
 const PASSWORD: &str = "pw\u{e007}";
 
-fn put(port: u16, token: &str, key: &str, value: &str) {
+pub(super) fn put(port: u16, token: &str, key: &str, value: &str) {
     let answer = ask(port, token, "kv/put", &json!({ "key": key, "value": value }).to_string());
     assert!(answer["error"].is_null(), "{answer}");
 }
@@ -36,7 +36,7 @@ pub(super) fn click(browser: &Browser, selector: &str) {
 }
 
 /// Checks the current view in both color schemes.
-fn check_looks(browser: &Browser, name: &str) {
+pub(super) fn check_looks(browser: &Browser, name: &str) {
     for scheme in ["dark", "light"] {
         browser.prefer(&[("prefers-color-scheme", scheme)]);
         assert_eq!(faint_texts(browser), "", "{name}, {scheme}");
@@ -63,7 +63,7 @@ fn the_page_shows_keys_with_their_history_and_their_leases() {
     browser.go(&format!("http://localhost:{port}/#keys"));
     wait_for(&browser, "#tree .row", r"app/1 key|b\xff\x00lease · 3 B|huge1.2 MiB|jobs/120 keys");
     click(&browser, "#tree [title='jobs/']");
-    click(&browser, "#tree .pager button:last-child");
+    click(&browser, "#tree .pager .next");
     wait_for(&browser, "#tree .pager span", "page 2");
     browser.until("document.querySelectorAll('#tree [title^=jobs]').length === 21");
     click(&browser, "#tree [title=huge]");
@@ -75,7 +75,7 @@ fn the_page_shows_keys_with_their_history_and_their_leases() {
     wait_for(&browser, "#value .json-word", "12345678901234567890|1");
     put(port, "", "app/config", &config(2));
     put(port, "", "app/config", &config(3));
-    wait_for(&browser, "#versions b", "version 3|version 2|version 1");
+    wait_for(&browser, "#versions b", "updated|updated|created");
     wait_for(&browser, "#changes :is(del, ins)", r#"  "size": 2,|  "size": 3,"#);
     check_looks(&browser, "keys");
     click(&browser, "#versions > :nth-child(2)");
@@ -83,13 +83,6 @@ fn the_page_shows_keys_with_their_history_and_their_leases() {
     click(&browser, "#formats [value=text]");
     wait_for(&browser, "#value", &config(2));
     assert_eq!(browser.complaints(), Vec::<String>::new());
-
-    let revision = &ask(port, "", "kv/range", r#"{"key":"a"}"#)["header"]["revision"];
-    ask(port, "", "kv/compaction", &json!({ "revision": revision }).to_string());
-    browser.reload();
-    wait_for(&browser, "#changes", "The older versions have been compacted.");
-    ask(port, "", "kv/deleterange", r#"{"key":"app/config"}"#);
-    wait_for(&browser, "#key-note", "This key has been deleted.");
 
     browser.use_phone();
     click(&browser, "#tab-leases");
@@ -103,6 +96,27 @@ fn the_page_shows_keys_with_their_history_and_their_leases() {
     click(&browser, "#lease-rows a");
     wait_for(&browser, "#value", &format!("0000  {:23}  ··a", "00 ff 61"));
     check_looks(&browser, "keys-phone");
+}
+
+#[test]
+fn a_long_folder_can_be_entered_at_any_name() {
+    let (browser, test_dir) = (Browser::open(), TestDir::new());
+    let (_server, port) = start_raft(&test_dir);
+    browser.go(&format!("http://localhost:{port}/#keys"));
+    wait_for(&browser, "#no-keys", "There are no keys.");
+    for hundreds in 0..4 {
+        let puts = (0..100)
+            .map(|at| json!({ "request_put": { "key": format!("jobs/{hundreds}{at:02}") } }));
+        ask(port, "", "kv/txn", &json!({ "success": puts.collect::<Vec<_>>() }).to_string());
+    }
+    let first_key = "#tree li:nth-child(2) .label, #tree .pager span";
+    wait_for(&browser, "#key-count", "400 keys");
+    browser.press("#tree .pager input", "25\u{e007}");
+    wait_for(&browser, first_key, "250|page 1 from 25");
+    browser.click("#tree .pager .next");
+    wait_for(&browser, first_key, "350|page 2 from 25");
+    browser.click("#tree .pager .first");
+    wait_for(&browser, first_key, "000|page 1");
 }
 
 #[test]
@@ -173,6 +187,18 @@ fn the_page_shows_the_load_and_the_sizes() {
 }
 
 #[test]
+fn a_long_table_of_top_says_so_and_can_be_expanded() {
+    let (browser, test_dir) = (Browser::open(), TestDir::new());
+    let (_server, port) = start_raft(&test_dir);
+    (0..9).for_each(|at| put(port, "", &format!("app{at}/key"), "v"));
+    browser.go(&format!("http://localhost:{port}/#top"));
+    wait_for(&browser, "#top-sizes button", "Show all 9 rows");
+    // The tables are replaced every two seconds, which could fall between finding and clicking.
+    browser.run("document.querySelector('#top-sizes button').click()");
+    browser.until("document.querySelectorAll('#top-sizes tbody tr').length === 9");
+}
+
+#[test]
 fn keys_and_values_are_never_markup() {
     let (browser, test_dir) = (Browser::open(), TestDir::new());
     let (_server, port) = start_raft(&test_dir);
@@ -200,6 +226,10 @@ fn keys_and_values_are_never_markup() {
     ["#tree", "#key-name", "#value", "#changes"].into_iter().for_each(shows);
     // A Unicode right-to-left override in a key is escaped, so it cannot reverse the text.
     browser.until(r"document.querySelector('#key-name').textContent.endsWith('\\xe2\\x80\\xae')");
+    ask(port, "", "lease/revoke", r#"{"ID":1}"#);
+    wait_for(&browser, "#key-note", "This key has been deleted.");
+    browser.click("#deleted summary");
+    shows("#deleted-keys");
     browser.press("#search", "<img id=evil>");
     wait_for(&browser, "#no-keys", "No key contains this text.");
     browser.run("location.hash = 'keys/%3Cimg%20id=evil%3E'");
@@ -280,7 +310,7 @@ fn other_sites_can_neither_read_nor_write() {
     assert!(ask(port, "", "kv/range", r#"{"key":"evil"}"#)["kvs"].is_null());
 }
 
-fn log_in(browser: &Browser, name: &str) {
+pub(super) fn log_in(browser: &Browser, name: &str) {
     browser.until("document.activeElement?.id === 'name'");
     browser.press("#name", name);
     browser.press("#password", PASSWORD);

@@ -3,8 +3,10 @@
 mod browser;
 mod contrast;
 mod dev;
+mod history;
 mod keys;
 mod learn;
+mod write;
 
 use raftwright_testkit::e2e::{Cluster, TestDir, as_etcd, free_ports, http};
 

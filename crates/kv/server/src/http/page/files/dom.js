@@ -10,6 +10,24 @@ export function byId(id) {
   return document.getElementById(id);
 }
 
+/**
+ * Like `byId`, for type-checked code: it fails unless the element exists and has this type.
+ * @template {HTMLElement} T
+ * @param {string} id
+ * @param {new () => T} type
+ * @returns {T}
+ */
+export function typedElement(id, type) {
+  const found = byId(id);
+  if (found instanceof type) return found;
+  throw new Error(`#${id} is not an ${type.name}`);
+}
+
+/** @param {string} id */
+export function element(id) {
+  return typedElement(id, HTMLElement);
+}
+
 /** Creates an element with a class, text or children. */
 export function make(tag, className = "", ...children) {
   const element = document.createElement(tag);
@@ -65,6 +83,14 @@ export function micros(value) {
   if (value < 1000) return `${value} µs`;
   if (value < 1e6) return `${(value / 1000).toFixed(value < 10000 ? 1 : 0)} ms`;
   return `${(value / 1e6).toFixed(1)} s`;
+}
+
+/**
+ * Formats a date in the browser's time zone, such as `2027-01-03 17:55:08`. An unknown date is empty.
+ * @param {string} [ms]
+ */
+export function dateText(ms) {
+  return ms ? new Date(Number(ms)).toLocaleString("sv-SE") : "";
 }
 
 /** Formats a duration in milliseconds, such as `3 h 12 m`. */

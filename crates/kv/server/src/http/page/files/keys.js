@@ -1,213 +1,114 @@
-// The Keys view: the key tree, and the selected key with its value and its history.
+// The Keys view: the key tree, the deleted keys, and the open key with its buttons.
 
-import { ask } from "./api.js";
-import { counted, fromText, keyLink, keyText, leaseText, linkedKey, toArray } from "./bytes.js";
-import { byId, bytes, make, setAttribute, setText } from "./dom.js";
+import { hasToken } from "./api.js";
+import { keyLink, linkedKey } from "./bytes.js";
+import { DeletedKeys } from "./deleted.js";
+import { element, setText } from "./dom.js";
+import { OpenKey } from "./key.js";
 import { Tree } from "./tree.js";
-import { formatsOf, showDifferences, showValue } from "./value.js";
+import { Confirmation, Editor } from "./write.js";
 
-/** The number of versions that are loaded at a time. */
-const VERSIONS_STEP = 6;
-
-let tree = null;
-let shown = null;
-let refreshKeys = null;
+/** @type {Tree} */
+let tree;
+/** @type {DeletedKeys} */
+let deleted;
+/** @type {OpenKey} */
+let opened;
+/** @type {{ key: string, text: string } | null} The outcome of a write, until the page shows the written key. */
+let answer = null;
 
 export const keysView = {
   name: "keys",
   title: "Keys",
 
+  /**
+   * @param {{ is_dev: boolean, is_administrator: boolean }} session
+   * @param {() => void} refreshNow
+   */
   start(session, refreshNow) {
-    refreshKeys = refreshNow;
-    tree = new Tree(refreshNow);
-    byId("put").hidden = !session.is_dev;
-    byId("put").addEventListener("submit", put);
-    byId("download").addEventListener("click", () => shown.download());
-    onClick(byId("older"), () => (shown.wanted += VERSIONS_STEP));
-    for (const button of byId("formats").children) onClick(button, () => (shown.format = button.value));
+    // `raft dev` reports every user as an administrator.
+    tree = new Tree(refreshNow, session.is_administrator && !(session.is_dev && hasToken()));
+    deleted = new DeletedKeys();
+    opened = new OpenKey("", session.is_dev);
+    startReading(refreshNow);
+    if (session.is_dev) startWriting(refreshNow);
   },
 
+  /** @param {string} argument */
   async refresh(argument) {
     const key = linkedKey(argument);
-    if (key !== shown?.key) {
-      shown = new ShownKey(key);
+    if (key !== opened.key) {
+      opened = new OpenKey(key, opened.mayWrite);
       tree.choose(key);
+      deleted.choose(key);
     }
-    const results = await Promise.allSettled([tree.refresh(), shown.refresh()]);
-    for (const { reason } of results) if (reason) throw reason;
+    const written = answer?.key === key ? answer : null;
+    const results = await Promise.allSettled([tree.refresh(), opened.refresh()]);
+    if (written) {
+      setText(element("key-answer"), written.text);
+      if (answer === written) answer = null;
+    }
+    for (const result of results) if (result.status === "rejected") throw result.reason;
   },
 };
 
-function onClick(element, act) {
-  element.addEventListener("click", () => {
-    act();
-    refreshKeys();
+/**
+ * Calls `act` with the value of the clicked button, which is the element with this ID or is inside it.
+ * @param {string} id
+ * @param {(value: string) => void} act
+ */
+function onButton(id, act) {
+  element(id).addEventListener("click", ({ target }) => {
+    const button = target instanceof Element && target.closest("button");
+    if (button) act(button.value);
   });
 }
 
-async function put(event) {
-  event.preventDefault();
-  const [key, value] = ["put-key", "put-value"].map((id) => fromText(byId(id).value));
-  try {
-    const { header } = await ask("/v3/kv/put", { key: btoa(key), value: btoa(value) });
-    setText(byId("put-answer"), `put at revision ${header.revision}`);
+/** @param {() => void} refreshNow */
+function startReading(refreshNow) {
+  onButton("download", () => opened.download());
+  onButton("copy", copyCommand);
+  onButton("formats", (format) => {
+    opened.format = format;
+    refreshNow();
+  });
+  onButton("versions", (revision) => {
+    opened.choose(revision);
+    refreshNow();
+  });
+  onButton("older", () => {
+    opened.history.wantsOlder = true;
+    refreshNow();
+  });
+}
+
+/** @param {() => void} refreshNow */
+function startWriting(refreshNow) {
+  /** @type {import("./write.js").OnAnswer} */
+  const onAnswer = (key, text) => {
+    answer = { key, text };
+    opened.chosen = null;
     location.hash = keyLink(key);
-    refreshKeys();
-  } catch (failure) {
-    setText(byId("put-answer"), failure.message);
-  }
+    deleted.reload();
+    refreshNow();
+  };
+  const editor = new Editor(onAnswer);
+  const confirmation = new Confirmation(onAnswer);
+  element("new-key").hidden = false;
+  onButton("new-key", () => editor.open());
+  onButton("edit", () => opened.shown && editor.open(opened.key, opened.shown.value, opened.shown.row.revision));
+  onButton("delete", () => opened.shown && confirmation.delete(opened.key, opened.shown.row.revision));
+  onButton("undo", () => opened.shown && confirmation.undo(opened.key, opened.shown.row, opened.rows));
 }
 
-const isCompacted = (failure) => failure.message.includes("compacted");
-
-/** The key that is shown. Each older version is read at the revision just before the next version was written. */
-class ShownKey {
-  constructor(key) {
-    Object.assign(this, { key, versions: [], wanted: VERSIONS_STEP, chosen: null, format: null, values: new Map() });
-    byId("view-keys").classList.toggle("has-key", Boolean(key));
-    setText(byId("key-name"), keyText(key));
-    byId("authors").replaceChildren();
-    this.showOnly(key ? "" : "Choose a key to see its value and its history.");
+async function copyCommand() {
+  const command = element("command");
+  getSelection()?.selectAllChildren(command);
+  try {
+    await navigator.clipboard.writeText(command.textContent);
+    setText(element("copy"), "Copied");
+  } catch {
+    // A page that is served over plain HTTP has no clipboard, except on localhost.
+    setText(element("copy"), "Press Ctrl-C");
   }
-
-  showOnly(text) {
-    setText(byId("key-note"), text);
-    byId("key-details").hidden = true;
-    for (const id of ["key-facts", "value", "changes", "versions"]) byId(id).replaceChildren();
-    this.drawn = null;
-  }
-
-  /** Reads the record at a revision; 0 is the newest. The request for the key list detects an isolated member. */
-  async read(revision, keys_only) {
-    // As in etcd, a response without values has the leases only if it is sorted by value.
-    const request = { key: btoa(this.key), revision, keys_only, sort_target: "VALUE", serializable: true };
-    const { header, kvs } = await ask("/v3/kv/range", request);
-    return kvs && { ...kvs[0], readAt: revision || header.revision };
-  }
-
-  async refresh() {
-    if (!this.key) return;
-    try {
-      const newest = await this.read(0, true);
-      if (!newest && !this.versions.length) {
-        this.showOnly("There is no such key.");
-        return await this.showAuthors(true);
-      }
-      await this.readVersions(newest ?? this.versions[0]);
-      const place = Math.max(0, this.versions.findIndex((record) => record.mod_revision === this.chosen));
-      await this.readValues(this.versions.slice(place, place + 2));
-      this.show(place, !newest);
-      await this.showAuthors(!newest);
-    } catch (failure) {
-      // The user may read other keys, so this error does not require a new login.
-      if (![400, 403, 429].includes(failure.status)) throw failure;
-      this.versions = [];
-      this.values.clear();
-      this.authorsOf = null;
-      byId("authors").replaceChildren();
-      this.showOnly(failure.status === 403 ? "You do not have permission to read this key." : failure.message);
-    }
-  }
-
-  /** Lists when the loaded versions were written and when the key was deleted. Only administrators see by whom. */
-  async showAuthors(isDeleted) {
-    const revisions = this.versions.map((one) => one.mod_revision);
-    const state = [revisions, isDeleted].join();
-    if (state === this.authorsOf) return;
-    const { rows = [] } = await ask("/v3/console/history", { key: btoa(this.key), revisions });
-    if (this !== shown) return;
-    this.authorsOf = state;
-    byId("authors").replaceChildren(...rows.map(({ revision, is_deletion, date_ms, who = "" }) => {
-      const time = make("time", "", date_ms ? new Date(Number(date_ms)).toLocaleString([], { hour12: false }) : "");
-      return make("li", "", make("b", "", `${is_deletion ? "deleted" : "put"} at revision ${revision}`), time, who);
-    }));
-  }
-
-  async readVersions(newest) {
-    const known = new Map(this.versions.map((record, place) => [record.mod_revision, this.versions[place + 1]]));
-    const versions = [newest];
-    try {
-      // The selected version stays in the list for a while as newer ones arrive.
-      const isWanted = (last) => versions.length < this.wanted
-        || (versions.length < 10 * this.wanted && this.chosen && Number(last.mod_revision) >= Number(this.chosen));
-      for (let last = newest; last?.version > 1 && last.mod_revision !== this.oldestKept && isWanted(last); ) {
-        last = known.get(last.mod_revision) ?? (await this.read(String(BigInt(last.mod_revision) - 1n), true));
-        if (last) versions.push(last);
-      }
-    } catch (failure) {
-      if (!isCompacted(failure)) throw failure;
-      this.oldestKept = versions.at(-1).mod_revision;
-    }
-    this.versions = versions;
-  }
-
-  /** Caches the values of exactly these records. The value of a compacted record is null. */
-  async readValues(records) {
-    const values = new Map();
-    for (const { mod_revision, readAt } of records) {
-      const read = () => this.read(readAt, false).then((record) => atob(record?.value ?? ""), (failure) => {
-        if (!isCompacted(failure)) throw failure;
-        return null;
-      });
-      values.set(mod_revision, this.values.has(mod_revision) ? this.values.get(mod_revision) : await read());
-    }
-    this.values = values;
-  }
-
-  show(place, isDeleted) {
-    const [record, older] = this.versions.slice(place);
-    const [value, before] = [record, older].map((one) => this.values.get(one?.mod_revision) ?? null);
-    const revisions = this.versions.map((one) => one.mod_revision);
-    const state = [revisions, place, isDeleted, this.oldestKept, this.format, value === null].join();
-    if (state === this.drawn) return;
-    this.drawn = state;
-    this.value = value;
-    byId("key-details").hidden = false;
-    setText(byId("key-note"), isDeleted ? "This key has been deleted." : place ? "This is an older version." : "");
-    showFacts(record, value);
-    const formats = formatsOf(value ?? "");
-    const format = formats.includes(this.format) ? this.format : formats[0];
-    for (const button of byId("formats").children) {
-      button.disabled = !formats.includes(button.value);
-      button.hidden = button.disabled && button.value === "kubernetes";
-      setAttribute(button, "aria-pressed", button.value === format);
-    }
-    const say = (id, text) => byId(id).replaceChildren(make("div", "remark", text));
-    byId("download").disabled = value === null;
-    if (value === null) say("value", "This version has been compacted.");
-    else showValue(byId("value"), value, format);
-    if (value !== null && before !== null) showDifferences(byId("changes"), before, value, format);
-    else if (record.version === "1") say("changes", `The key was created at revision ${record.mod_revision}.`);
-    else say("changes", "The older versions have been compacted.");
-    this.showVersions(place);
-  }
-
-  showVersions(place) {
-    const focused = byId("versions").contains(document.activeElement);
-    byId("versions").replaceChildren(...this.versions.map(({ version, mod_revision }, at) => {
-      const button = make("button", "quiet", make("b", "", `version ${version}`), make("small", "", `revision ${mod_revision}`));
-      button.setAttribute("aria-pressed", at === place);
-      onClick(button, () => (this.chosen = at ? mod_revision : null));
-      return button;
-    }));
-    if (focused) byId("versions").children[place].focus();
-    const last = this.versions.at(-1);
-    byId("older").hidden = last.version === "1" || last.mod_revision === this.oldestKept;
-  }
-
-  download() {
-    // With this type and name, no browser opens the value as a page.
-    const href = URL.createObjectURL(new Blob([toArray(this.value)], { type: "application/octet-stream" }));
-    const download = `${this.key.split("/").at(-1).slice(0, 64).replace(/[^\w-]/g, "_") || "value"}.bin`;
-    Object.assign(make("a"), { href, download }).click();
-    URL.revokeObjectURL(href);
-  }
-}
-
-function showFacts({ version, create_revision, mod_revision, lease }, value) {
-  const size = value && (value.length < 1000 ? counted(value.length, "byte") : bytes(value.length));
-  const link = lease && Object.assign(make("a", "", leaseText(lease)), { href: `#leases/${leaseText(lease)}` });
-  const facts = { size, version, "changed at revision": mod_revision, "created at revision": create_revision, lease: link };
-  const known = Object.entries(facts).filter(([, fact]) => fact);
-  byId("key-facts").replaceChildren(...known.map(([name, fact]) => make("div", "", make("dt", "", name), make("dd", "", fact))));
 }

@@ -113,6 +113,16 @@ document.addEventListener("keydown", (event) => {
   document.querySelector(".view:not([hidden]) input[data-first]")?.focus();
 });
 
+// A single-line field would silently join the lines of pasted text.
+document.addEventListener("paste", (event) => {
+  const field = event.target;
+  if (!field.matches?.("input[data-stored]") || !/[\r\n]/.test(event.clipboardData.getData("text").replace(/\r?\n$/, ""))) return;
+  event.preventDefault();
+  field.setCustomValidity("Nothing was pasted, because this field holds only one line.");
+  field.reportValidity();
+  for (const type of ["keydown", "input", "blur"]) field.addEventListener(type, () => field.setCustomValidity(""), { once: true });
+});
+
 const note = takeNote();
 if (note === null) run();
 else showLogin(note);

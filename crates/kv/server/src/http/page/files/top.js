@@ -6,6 +6,8 @@ import { age, byId, bytes, make, micros, setText } from "./dom.js";
 
 /** The refresh interval. Each refresh makes the server connect to all other members. */
 const ASK_MS = 2000;
+
+/** A table shows this many rows until the user expands it. */
 const ROWS = 7;
 
 /** The weight of a row for each sort order. For the load, 4 KiB count as one call. */
@@ -18,6 +20,9 @@ const WEIGHTS = {
 
 let dueAt = 0;
 
+/** The IDs of the tables that show all their rows. */
+const expanded = new Set();
+
 export const topView = {
   name: "top",
   title: "Top",
@@ -25,6 +30,13 @@ export const topView = {
 
   start(session, refreshNow) {
     byId("view-top").addEventListener("change", () => {
+      dueAt = 0;
+      refreshNow();
+    });
+    byId("rankings").addEventListener("click", ({ target }) => {
+      if (!target.matches("button")) return;
+      if (!expanded.delete(target.value)) expanded.add(target.value);
+      getSelection().removeAllRanges();
       dueAt = 0;
       refreshNow();
     });
@@ -41,6 +53,7 @@ export const topView = {
       throw failure;
     });
     setText(byId("top-summary"), summary(report));
+    const focused = byId("rankings").querySelector("button:focus")?.value;
     byId("rankings").replaceChildren(
       loadCard("clients", "Clients", report, clientName),
       loadCard("prefixes", "Prefixes", report, prefixName),
@@ -49,6 +62,7 @@ export const topView = {
       watcherCard(report.watchers),
       slowCard(report.slowest),
     );
+    if (focused) byId(`top-${focused}`).querySelector("button")?.focus({ preventScroll: true });
   },
 };
 
@@ -121,7 +135,7 @@ function slowCard(slowest) {
 /** Builds a table. Rows with a weight get their share, and a bar behind the name. */
 function card(id, title, headings, rows, nothing) {
   const whole = rows.reduce((sum, row) => sum + (row.weight ?? 0), 0);
-  const lines = rows.slice(0, ROWS).map(({ name: [name, remark = ""], cells, weight }) => {
+  const lines = rows.slice(0, expanded.has(id) ? rows.length : ROWS).map(({ name: [name, remark = ""], cells, weight }) => {
     const head = make("th", "", make("b", "", name), make("small", "", remark));
     Object.assign(head, { scope: "row", title: `${name} ${remark}` });
     const share = whole ? [`${Math.round((100 * weight) / whole)} %`] : [];
@@ -133,5 +147,9 @@ function card(id, title, headings, rows, nothing) {
   const content = rows.length
     ? [make("table", "ranking", make("thead", "", head), make("tbody", "", ...lines))]
     : [columns[0], make("p", "nothing", nothing)];
+  if (rows.length > ROWS) {
+    const label = expanded.has(id) ? `Show only ${ROWS} rows` : `Show all ${rows.length} rows`;
+    content.push(Object.assign(make("button", "quiet small", label), { value: id }));
+  }
   return Object.assign(make("section", "card", ...content), { id: `top-${id}` });
 }

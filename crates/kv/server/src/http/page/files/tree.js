@@ -1,7 +1,7 @@
 // Shows the keys as a tree, or the results of a search. The server sends one page of a folder at a time.
 
 import { ask } from "./api.js";
-import { counted, keyLink, keyText } from "./bytes.js";
+import { counted, fromText, keyLink, keyText } from "./bytes.js";
 import { byId, bytes, make, setAttribute, setText } from "./dom.js";
 
 /** A search stops after finding this many keys. */
@@ -14,9 +14,11 @@ const SEARCH_PAUSE = 20;
 const OPENED_MAX = 12;
 
 export class Tree {
-  constructor(refreshNow) {
+  constructor(refreshNow, mayReadAll) {
     this.refreshNow = refreshNow;
-    /** By prefix: whether a folder is open, and the first keys of its pages up to the current page. */
+    this.noKeys = mayReadAll ? "There are no keys." : "There are no keys that you may read.";
+    /** By prefix: whether a folder is open, and the first keys of its pages up to the current page. After a jump,
+     * `pages` starts at the name that the user has typed. */
     this.folders = new Map();
     this.items = new Map();
     this.lines = [];
@@ -64,7 +66,7 @@ export class Tree {
       lines.push({ ...row, id: `${inner ? "folder" : "key"} ${row.key}`, name: row.key.slice(prefix.length), depth, inner });
       if (inner?.isOpen) lines.push(...(await this.list(row.key, depth + 1)));
     }
-    return lines.concat(pager(prefix, folder, next, depth));
+    return lines.concat(pager(prefix, folder, next, depth, lines));
   }
 
   /** Returns the lines of a search. The server scans a limited number of keys per request. */
@@ -79,7 +81,7 @@ export class Tree {
     } while (next && lines.length < FOUND_MAX && search === this.search);
     // It is 0 if the user has switched pages in the meantime.
     search.dueAt &&= performance.now() + SEARCH_PAUSE * (performance.now() - begun);
-    return lines.concat(pager("", search, next, 0));
+    return lines.concat(pager("", search, next, 0, lines));
   }
 
   /** Updates only the lines that have changed, to preserve the keyboard focus. */
@@ -93,7 +95,7 @@ export class Tree {
       this.fill(item, line);
     }
     setText(byId("key-count"), counted(this.count, "key"));
-    const nothing = this.search.text ? "No key contains this text." : "There are no keys that you may read.";
+    const nothing = this.search.text ? "No key contains this text." : this.noKeys;
     setText(byId("no-keys"), this.lines.length ? "" : nothing);
   }
 
@@ -108,13 +110,14 @@ export class Tree {
       return element;
     };
     if (line.paged) {
-      const turn = (text, act) => button("quiet small", text, ({ paged, next }) => {
+      const turn = (text, act) => button(`quiet small ${text.toLowerCase()}`, text, ({ paged, next }) => {
         act(paged.pages, next);
         paged.dueAt = 0;
       });
       item.className = "pager";
-      item.append(turn("Previous", (pages) => pages.length > 1 && pages.pop()), make("span"),
+      item.append(turn("First", (pages) => pages.splice(0, Infinity, "")), turn("Previous", (pages) => pages.length > 1 && pages.pop()), make("span"),
         turn("Next", (pages, next) => pages.includes(next) || pages.push(next)));
+      if (!line.id.startsWith("search")) item.append(this.jumpField(item));
     } else {
       const row = line.inner ? button("row folder", "", ({ inner }) => (inner.isOpen = !inner.isOpen)) : make("a", "row key");
       if (!line.inner) row.href = keyLink(line.key);
@@ -127,13 +130,30 @@ export class Tree {
     return item;
   }
 
+  /** Returns the field that continues a long folder at the first name that is not below the typed text. */
+  jumpField(item) {
+    const field = Object.assign(make("input"), { placeholder: "Go to name", ariaLabel: "Go to name", autocapitalize: "none" });
+    field.addEventListener("keydown", (event) => {
+      if (event.key !== "Enter") return;
+      const { paged, prefix } = item.line;
+      const name = fromText(field.value);
+      paged.pages = [name && btoa(name.startsWith(prefix) ? name : prefix + name)];
+      this.refreshNow();
+    });
+    return field;
+  }
+
   fill(item, line) {
     const [row, old] = [item.firstChild, item.line];
     item.line = line;
     if (line.paged) {
-      row.disabled = line.page === 1;
-      setText(row.nextSibling, `page ${line.page}`);
-      item.lastChild.disabled = !line.next;
+      const [first, previous, label, next] = item.children;
+      first.disabled = line.page === 1 && !line.start;
+      previous.disabled = line.page === 1;
+      setText(label, `page ${line.page}${line.start && ` from ${keyText(atob(line.start).slice(line.prefix.length))}`}`);
+      next.disabled = !line.next;
+      // A new page is read from its top.
+      if (old && old.from !== line.from) this.items.get(line.top)?.scrollIntoView({ block: "nearest" });
       return;
     }
     if (line.inner) setAttribute(row, "aria-expanded", Boolean(line.inner.isOpen));
@@ -147,6 +167,8 @@ export class Tree {
 }
 
 /** Returns the line with the buttons for other pages, if there are any. */
-function pager(prefix, paged, next, depth) {
-  return next || paged.pages.length > 1 ? [{ id: `pager ${prefix}`, paged, next, depth, page: paged.pages.length }] : [];
+function pager(prefix, paged, next, depth, lines) {
+  const [start, from] = [paged.pages[0], paged.pages.at(-1)];
+  const id = `${"text" in paged ? "search" : "folder"}-pager ${prefix}`;
+  return next || from ? [{ id, prefix, paged, next, depth, start, from, top: lines[0]?.id, page: paged.pages.length }] : [];
 }
