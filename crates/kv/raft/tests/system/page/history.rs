@@ -177,9 +177,9 @@ fn a_server_offers_the_undo_as_a_command_that_works() {
 
     let command = browser.run("return document.querySelector('#command').textContent");
     let script = format!(r#"raft() {{ "$0" "$@" --yes; }}; {}"#, command.as_str().expect("text"));
-    let mut shell = Command::new("sh");
+    let mut shell = Command::new("bash");
     shell.args(["-c", &script, env!("CARGO_BIN_EXE_raft")]).env_clear();
-    let output = shell.env("RAFT_ENDPOINTS", server.address()).output().expect("sh starts");
+    let output = shell.env("RAFT_ENDPOINTS", server.address()).output().expect("bash starts");
     assert!(output.status.success(), "{script}: {output:?}");
     wait_for(&browser, DIFFERENCE, "wrong|right");
 

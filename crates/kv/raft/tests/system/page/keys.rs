@@ -136,13 +136,10 @@ fn the_page_reads_the_objects_of_kubernetes() {
         assert_eq!(http::send(port, "POST /v3/kv/put HTTP/1.1\r\n", &body).status, 200);
     }
     browser.go(&format!("http://localhost:{port}/#keys/pod"));
-    let texts = r#""v1"|"Pod"|"web"|"shop"|"2027-01-15T08:00:00Z"|"web"|"front"|"nginx"|"nginx:1.28"|"Running""#;
-    wait_for(&browser, "#value .json-text", texts);
-    wait_for(
-        &browser,
-        "#changes :is(del, ins)",
-        r#"      "2": "nginx:1.27",|      "2": "nginx:1.28","#,
-    );
+    let metadata = "apiVersion: v1|kind: Pod|metadata:";
+    wait_for(&browser, "#value > :nth-child(-n + 3)", metadata);
+    let image = "spec.containers[nginx].image: nginx";
+    wait_for(&browser, "#changes :is(del, ins)", &format!("{image}:1.27|{image}:1.28"));
     check_looks(&browser, "kubernetes");
     browser.use_phone();
     check_looks(&browser, "kubernetes-phone");
@@ -231,7 +228,7 @@ fn keys_and_values_are_never_markup() {
     browser.click("#deleted summary");
     shows("#deleted-keys");
     browser.press("#search", "<img id=evil>");
-    wait_for(&browser, "#no-keys", "No key contains this text.");
+    wait_for(&browser, "#no-keys", "No existing key contains this text.");
     browser.run("location.hash = 'keys/%3Cimg%20id=evil%3E'");
     wait_for(&browser, "#key-name, #key-note", "<img id=evil>|There is no such key.");
     assert_eq!(browser.run("return document.body.dataset.injected ?? false"), false);

@@ -21,7 +21,7 @@ fn open_key(values: &[&str]) -> (Browser, Dev) {
 }
 
 fn record(dev: &Dev, key: &str) -> Value {
-    dev.post("kv/range", &json!({ "key": BASE64_STANDARD.encode(key) })).json()["kvs"][0].take()
+    dev.post("kv/range", &json!({ "key": BASE64_STANDARD.encode(key) })).json()["kvs"][0].clone()
 }
 
 fn value(dev: &Dev, key: &str) -> String {

@@ -17,7 +17,7 @@ export class DeletedKeys {
   section = typedElement("deleted", HTMLDetailsElement);
   field = typedElement("search", HTMLInputElement);
   /** The search whose results are shown. A response to any other search is dropped. */
-  search = { text: "", next: "" };
+  search = { text: "", next: "", keys: new Set() };
   chosen = "";
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   timer;
@@ -46,7 +46,7 @@ export class DeletedKeys {
 
   clear() {
     clearTimeout(this.timer);
-    this.search = { text: this.field.value, next: "" };
+    this.search = { text: this.field.value, next: "", keys: new Set() };
     element("deleted-keys").replaceChildren();
     element("deleted-more").hidden = true;
     setText(element("deleted-note"), "");
@@ -70,8 +70,11 @@ export class DeletedKeys {
         const { rows = [], next = "" } = await ask("/v3/console/deleted", request);
         if (search !== this.search) return;
         search.next = next;
-        list.append(...rows.map((row) => this.item(row)));
-        if (rows.length || !next) break;
+        // A key that was deleted more than once can be on several pages.
+        const found = rows.filter((row) => !search.keys.has(row.key));
+        for (const row of found) search.keys.add(row.key);
+        list.append(...found.map((row) => this.item(row)));
+        if (found.length || !next) break;
       }
       if (!list.children.length) outcome = search.next ? "None found so far." : "None found.";
     } catch (failure) {

@@ -95,7 +95,7 @@ export class Tree {
       this.fill(item, line);
     }
     setText(byId("key-count"), counted(this.count, "key"));
-    const nothing = this.search.text ? "No key contains this text." : this.noKeys;
+    const nothing = this.search.text ? "No existing key contains this text." : this.noKeys;
     setText(byId("no-keys"), this.lines.length ? "" : nothing);
   }
 

@@ -35,7 +35,9 @@ function hexLines(data) {
 /** Highlights the syntax of a line. */
 function highlighted(line, format) {
   if (format === "hex") return [make("span", "offset", line.slice(0, 4)), line.slice(4)];
-  const parts = isDecoded(format) && line.match(/^( *)("[^"\\]*(?:\\.[^"\\]*)*"(?=: ))?(: )?(.*?)(,?)$/s);
+  const field = format === "kubernetes" && line.match(/^([ -]*)([\w./-]+)(:(?: .*)?)$/s);
+  if (field) return [field[1], make("span", "json-name", field[2]), field[3]];
+  const parts = format === "json" && line.match(/^( *)("[^"\\]*(?:\\.[^"\\]*)*"(?=: ))?(: )?(.*?)(,?)$/s);
   if (!parts) return [line];
   const [, indent, name = "", colon = "", value, comma] = parts;
   const kind = value.startsWith('"') ? "json-text" : /^[\w-]/.test(value) ? "json-word" : "";
@@ -59,5 +61,5 @@ export function showValue(place, value, readable, format) {
 const SIGNS = { "": ["div", "same"], "-": ["del", "removed"], "+": ["ins", "added"], "...": ["div", "gap"] };
 
 export function showDifferences(place, lines) {
-  place.replaceChildren(...lines.map(({ sign = "", text = "" }) => make(...SIGNS[sign], sign === "..." ? `⋯ ${text}` : text)));
+  place.replaceChildren(...lines.map(({ sign = "", text = "" }) => make(...SIGNS[sign], text)));
 }
