@@ -42,11 +42,11 @@ pub(crate) enum Command<More: MoreCommands> {
     /// Show when a key, or all keys with a prefix, changed, and who changed them; exits with code 3 if
     /// there is no change
     History(kv::HistoryArgs),
-    /// Put a key, or all keys with a prefix, back to an earlier revision or time
+    /// Undo one revision, the changes of one author, or all changes of some keys since a point in time
     ///
     /// First shows what would change, and asks for confirmation. Then writes ordinary transactions
-    /// while the cluster serves. A key that someone else has changed in the meantime is skipped, and
-    /// so is a key whose lease no longer exists. Exits with code 3 if a key was skipped.
+    /// while the cluster serves. A key that someone else has changed in the meantime is skipped, also
+    /// if you repeat the command, and so is a key with a lease. Exits with code 3 if a key was skipped.
     Revert(kv::RevertArgs),
     #[command(flatten)]
     More(More),

@@ -12,18 +12,23 @@ use raftwright_testkit::e2e::logins::{add_root_and_alice, ask, log_in};
 use raftwright_testkit::e2e::{Cluster, Ended, append, raft, run};
 
 /// A cluster whose members serve etcd's API and back up to `target` in the test directory.
-struct Site {
-    cluster: Cluster,
-    http: Vec<u16>,
+pub(crate) struct Site {
+    pub(crate) cluster: Cluster,
+    pub(crate) http: Vec<u16>,
 }
 
 impl Site {
-    fn start(size: usize) -> Self {
+    pub(crate) fn start(size: usize) -> Self {
+        Self::with(size, &[])
+    }
+
+    pub(crate) fn with(size: usize, arguments: &[&str]) -> Self {
         let mut cluster = Cluster::new(size);
         let http = cluster.add_http_addresses();
         let target = cluster.test_dir.join("target");
         for server in &mut cluster.servers {
             server.add_arguments(&["--backup", target.to_str().expect("text")]);
+            server.add_arguments(arguments);
         }
         cluster.start_all();
         cluster.wait_until_all_know_a_leader();
@@ -31,38 +36,44 @@ impl Site {
     }
 
     /// Returns the command for a line whose arguments contain no spaces.
-    fn command(&self, line: &str) -> std::process::Command {
+    pub(crate) fn command(&self, line: &str) -> std::process::Command {
         let mut command = raft(line.split_whitespace());
         command.current_dir(self.cluster.test_dir.path()).env("TMPDIR", ".");
         command.env("RAFT_ENDPOINTS", &self.cluster.list).env("RAFT_TIMEOUT", "60s");
         command
     }
 
-    fn run(&self, line: &str) -> Ended {
+    pub(crate) fn run(&self, line: &str) -> Ended {
         run(&self.cluster.test_dir, self.command(line))
     }
 
-    fn json(&self, line: &str, code: i32) -> Value {
+    pub(crate) fn json(&self, line: &str, code: i32) -> Value {
         serde_json::from_str(&self.run(&format!("{line} -o json")).exits(code).out).expect("JSON")
     }
 
     /// Sends a request to the first member without a login, and returns the revision.
-    fn write(&self, path: &str, request: &Value) -> u64 {
+    pub(crate) fn write(&self, path: &str, request: &Value) -> u64 {
         let response = ask(self.http[0], "", path, &request.to_string());
         let revision = response["header"]["revision"].as_str().and_then(|it| it.parse().ok());
         revision.unwrap_or_else(|| panic!("{response}"))
     }
 
-    fn put(&self, key: &str, value: &str) -> u64 {
+    pub(crate) fn put(&self, key: &str, value: &str) -> u64 {
         self.write("kv/put", &json!({ "key": key, "value": value }))
     }
 
-    fn delete_all(&self) -> u64 {
+    pub(crate) fn delete_all(&self) -> u64 {
         self.write("kv/deleterange", &json!({ "key": "b/", "range_end": "b0" }))
     }
 
+    /// Compacts all changes so far, and returns the revision.
+    pub(crate) fn compact(&self) -> u64 {
+        let revision = self.put("other", "1");
+        self.write("kv/compaction", &json!({ "revision": revision, "physical": true }))
+    }
+
     /// Returns these fields of each change of the keys under `b/`, newest first.
-    fn history(&self, options: &str, fields: &[&str]) -> Vec<String> {
+    pub(crate) fn history(&self, options: &str, fields: &[&str]) -> Vec<String> {
         let history = self.json(&format!("history b/ --prefix {options}"), 0);
         let row = |change: &Value| {
             Vec::from_iter(fields.iter().map(|it| change[it].as_str().unwrap_or("-"))).join(" ")
@@ -71,20 +82,20 @@ impl Site {
     }
 
     /// Returns the keys under `b/` with their values, separated by spaces.
-    fn contents(&self) -> String {
+    pub(crate) fn contents(&self) -> String {
         let out = self.run("get b/ --prefix -o plain").out;
         Vec::from_iter(out.lines().flat_map(|line| line.split('\t').take(2))).join(" ")
     }
 
     /// Saves the first member's state as the file `saved`.
-    fn save(&self) {
+    pub(crate) fn save(&self) {
         let port = self.cluster.port(0);
         self.run(&format!("backup snapshot --endpoints :{port}")).exits(0);
         self.run(&format!("backup save data-{port} saved")).exits(0);
     }
 
     /// Waits until the backup has all changes so far.
-    fn back_up(&self) {
+    pub(crate) fn back_up(&self) {
         let index = append(&self.cluster.test_dir, "mark", self.cluster.port(0)).index();
         wait_for_index(&self.cluster, index);
     }
@@ -213,21 +224,37 @@ fn a_revert_restores_a_revision_or_a_time_and_can_be_undone() {
 }
 
 #[test]
-fn a_revert_skips_a_key_without_its_lease_and_keeps_a_living_lease() {
+fn a_revert_leaves_keys_with_a_lease_alone_unless_asked() {
     let site = Site::start(1);
-    let mut good = 0;
-    for (id, key) in [(7, "b/alive"), (8, "b/revoked")] {
+    let put_leased = |id: u64, key: &str| {
         site.write("lease/grant", &json!({ "ID": id, "TTL": 600 }));
-        good = site.write("kv/put", &json!({ "key": key, "value": "1", "lease": id }));
-    }
+        site.write("kv/put", &json!({ "key": key, "value": "1", "lease": id }))
+    };
+    site.put("b/config", "good");
+    put_leased(7, "b/released");
+    let good = put_leased(8, "b/revoked");
     site.delete_all();
     site.write("lease/revoke", &json!({ "ID": 8 }));
+    put_leased(9, "b/held");
 
-    let result = site.json(&format!("revert b/ --prefix --to-revision {good} --yes"), 3);
-    assert_eq!(result["keys"][1]["reason"], "its lease no longer exists", "{result}");
-    assert_eq!(site.contents(), "b/alive 1");
+    let revert = format!("revert b/ --prefix --to-revision {good}");
+    let last_index = || ask(site.http[0], "", "maintenance/status", "{}")["raftIndex"].clone();
+    site.back_up();
+    let before = last_index();
+    assert_eq!(site.json(&format!("{revert} --with-leases --dry-run"), 0)["created"], 3);
+    assert_eq!(last_index(), before, "a plan writes nothing");
+
+    let result = site.json(&format!("{revert} --yes"), 3);
+    assert_eq!(
+        (&result["skipped"], &result["keys"][1]["reason"]),
+        (&json!(3), &json!("it has or had a lease"))
+    );
+    assert_eq!(site.contents(), "b/config good b/held 1");
+
+    let shown = site.run(&format!("{revert} --with-leases --yes")).exits(0).out;
+    assert!(shown.contains("b/revoked: without its lease"), "{shown}");
     site.write("lease/revoke", &json!({ "ID": 7 }));
-    assert_eq!(site.contents(), "");
+    assert_eq!(site.contents(), "b/config good b/revoked 1");
 }
 
 #[test]
@@ -253,8 +280,8 @@ fn a_revert_never_overwrites_a_concurrent_write() {
 }
 
 #[test]
-fn a_revert_reads_a_backup_if_the_history_is_compacted() {
-    let site = Site::start(1);
+fn a_revert_reads_a_backup_if_the_history_is_not_kept() {
+    let site = Site::with(1, &["--undo", "off"]);
     site.back_up();
     let mut good = 0;
     for batch in 0..3 {
@@ -268,8 +295,7 @@ fn a_revert_reads_a_backup_if_the_history_is_compacted() {
 
     for source in ["target", "saved"] {
         site.delete_all();
-        let revision = site.put("other", "1");
-        site.write("kv/compaction", &json!({ "revision": revision }));
+        site.compact();
         let revert = format!("revert b/ --prefix --to-revision {good} --yes");
         site.run(&revert).says(["compacted", "--from"]);
         assert_eq!(site.contents(), "");
@@ -278,21 +304,19 @@ fn a_revert_reads_a_backup_if_the_history_is_compacted() {
     }
 
     site.back_up();
-    let hint = site.run("history b/ --prefix --from target").exits(0).err;
-    assert!(hint.contains("--from TARGET --to-revision"), "{hint}");
-    assert_eq!(
-        site.history(&format!("--from target --to-revision {}", good + 1), &["change"]).len(),
-        600
-    );
+    // One replay finds the changes across all compactions, whichever checkpoints the backup has.
+    assert_eq!(site.history("--from target", &["change"]).len(), 1500);
+    let deletion = format!("--from target --revision {}", good + 1);
+    assert_eq!(site.history(&deletion, &["change"]), ["delete"; 300]);
 
     // A backup of another cluster would delete the wrong keys.
     let other = Site::start(1);
     other.put("b/own", "1");
     let path = site.cluster.test_dir.join("saved");
     other
-        .run(&format!("revert b/ --prefix --from {}", path.display()))
+        .run(&format!("revert b/ --prefix --yes --from {}", path.display()))
         .exits(2)
-        .says(["ANOTHER CLUSTER"]);
+        .says(["ANOTHER CLUSTER", "--other-cluster"]);
     assert!(
         !site.run("revert b/ --prefix --from target --dry-run").exits(0).err.contains("ANOTHER")
     );

@@ -56,6 +56,7 @@ mod stopping;
 mod systemd;
 mod times;
 mod top;
+mod undo;
 mod upgrade;
 mod users;
 mod verify;

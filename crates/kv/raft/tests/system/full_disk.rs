@@ -6,6 +6,8 @@ use std::time::Instant;
 use serde_json::Value;
 
 use raftwright_testkit::e2e::etcd::{ask, etcdctl};
+use raftwright_testkit::e2e::leases::wait_until;
+use raftwright_testkit::e2e::logins;
 use raftwright_testkit::e2e::{
     Cluster, Ended, Load, Report, TIMEOUT, TestDir, address_list, agree, append, may_poll_again,
     raft, remove, require, run,
@@ -226,4 +228,35 @@ fn wait_until_well(cluster: &Cluster) {
         assert!(may_poll_again(deadline), "a server still has a problem: {status}");
         append(&cluster.test_dir, "so-far", cluster.running()[0]);
     }
+}
+
+#[test]
+fn the_kept_history_gives_way_and_a_brief_shortage_compacts_nothing() {
+    let mut cluster = Cluster::on_images_of(TestDir::new(), 1, 400);
+    let http = cluster.add_http_addresses()[0];
+    cluster.start_all();
+    cluster.leader();
+    std::fs::write(cluster.test_dir.join("value"), vec![7; 1 << 20]).expect("written");
+    let command = |line: &str| {
+        let mut command = raft(line.split(' '));
+        command.current_dir(cluster.test_dir.path()).env("RAFT_ENDPOINTS", &cluster.list);
+        run(&cluster.test_dir, command)
+    };
+    let undo = || {
+        serde_json::from_str::<Value>(&command("status -o json").out).expect("JSON")["undo"].clone()
+    };
+    for _ in 0..40 {
+        command("put large --file value").exits(0);
+    }
+    logins::ask(http, "", "kv/compaction", r#"{"revision":30,"physical":true}"#);
+    wait_until("kept files", || undo()["bytes"].as_u64() > Some(20 << 20));
+    assert_eq!(undo()["revision"], 1);
+
+    cluster.images[0].fill();
+    wait_until("the kept files are gone", || undo()["bytes"] == 0);
+    // Whether this fits or not, the history stays.
+    command("put large --file value");
+    cluster.images[0].make_room();
+    wait_until("a put", || command("put small 1").code == Some(0));
+    command("get large --rev 30").exits(0);
 }

@@ -109,18 +109,26 @@ fn retention_treats_history_restored_from_a_snapshot_as_new() {
 }
 
 #[test]
-fn the_history_takes_only_its_share_of_the_free_quota() {
-    for (history, bytes_max) in [(Retention::DEFAULT, 40_000), (Retention::MANUAL, 72_000)] {
+fn the_history_is_compacted_early_only_for_a_write_that_needs_its_space() {
+    for history in [Retention::DEFAULT, Retention::MANUAL] {
         let mut store = store(history, 100_000);
         apply(&mut store, 0, put("fixed", 19_900));
-        for count in 0..2000 {
-            assert_eq!(store.admits(&put("k", 100), 0), Ok(()));
+        while store.admits(&put("k", 100), 0).is_ok() {
             apply(&mut store, 0, put("k", 100));
-            lead(&mut store, 0);
-            let least = (count * 100).min(bytes_max * 94 / 100);
-            assert!((least..=bytes_max).contains(&history_bytes(&store)), "put {count}");
+            assert!(!lead(&mut store, 0));
         }
+        assert_eq!(history_bytes(&store), 80_000);
         assert!(store.usage()[2].is_high(), "which `raft why` reports");
+
+        let compaction = store.leader_proposal(raftwright_replica::Term(1), 0).unwrap();
+        let warning = store.proposal_warning(&compaction).unwrap();
+        assert!(warning.contains("the quota is used up"), "{warning}");
+        apply(&mut store, 0, compaction);
+        assert!((75_000..77_000).contains(&history_bytes(&store)));
+
+        // A deletion moves the keys to the history, and its tombstones may even exceed the quota.
+        apply(&mut store, 0, Command::from(Txn::delete(all())).encode());
+        assert!(!lead(&mut store, 0));
     }
 }
 

@@ -285,7 +285,7 @@ fn invalid_commands_are_always_rejected() {
         let text = format!("format {format} is not supported by this version");
         Err(NotAdmitted::Invalid(text))
     };
-    assert_eq!(store().admits(&Bytes::from_static(&[9]), 0), unknown(9));
+    assert_eq!(store().admits(&Bytes::from_static(&[99]), 0), unknown(99));
     assert_eq!(store().admits(&Bytes::new(), 0), unknown(0));
 }
 

@@ -28,8 +28,9 @@ const CHANGES_MAX: usize = 50;
 /// A list of deleted keys ends its page after this many of the store's pages.
 const PAGES_MAX: usize = 8;
 
-/// Maximum number of lines in a difference, and of bytes in a readable value.
+/// Maximum number of lines in a difference, and of bytes in a line and in a readable value.
 const LINES_MAX: usize = 2000;
+const LINE_BYTES_MAX: usize = 2048;
 const READABLE_BYTES_MAX: usize = 256 << 10;
 
 /// Larger values are neither decoded nor compared, because that takes up to 100 times their size in memory.
@@ -193,6 +194,9 @@ pub(super) async fn describe(
             (Verdict::Same, _) => {
                 response.undo_obstacle = "the key is already in its earlier state".into()
             }
+            (Verdict::Take(step), _) if step.key.contains(&0) => {
+                response.undo_obstacle = "a command line cannot name a key with a zero byte; use raft revert with --prefix".into();
+            }
             (Verdict::Take(_), command) => response.command = command,
         }
         Ok(response)
@@ -226,7 +230,10 @@ fn first_lines(old: &[u8], new: &[u8]) -> Vec<DifferenceLine> {
     if lines.len() > LINES_MAX {
         lines.splice(LINES_MAX.., [gap("there are more differences")]);
     }
-    let convert = |Line { sign, text }| {
+    let convert = |Line { sign, mut text }| {
+        if text.len() > LINE_BYTES_MAX {
+            text.replace_range(text.floor_char_boundary(LINE_BYTES_MAX).., "...");
+        }
         let sign = match sign {
             Sign::Same => "",
             Sign::Removed => "-",
@@ -248,15 +255,11 @@ fn revert_command(change: &Change) -> String {
             _ => format!("$'{}'", text.escape_ascii()).replace('!', "\\x21"),
         }
     };
-    // No argument can contain a zero byte, so such a key is selected by its start and its revision.
-    match key.iter().position(|byte| *byte == 0) {
-        Some(zero) => {
-            format!("raft revert --revision {revision} --prefix -- {}", quote(&key[..zero]))
-        }
-        None if key.starts_with(b"-") => {
-            format!("raft revert --to-revision {} -- {}", revision - 1, quote(key))
-        }
-        None => format!("raft revert {} --to-revision {}", quote(key), revision - 1),
+    let (key, revision) = (quote(key), revision - 1);
+    if key.starts_with('-') || key.starts_with("$'-") {
+        format!("raft revert --to-revision {revision} -- {key}")
+    } else {
+        format!("raft revert {key} --to-revision {revision}")
     }
 }
 

@@ -31,7 +31,7 @@ pub struct Member {
     pub captured: Option<(usize, Box<dyn Snapshot>)>,
     /// Size of the largest response that a repair has received, in bytes.
     pub response_bytes_max: usize,
-    storage: Arc<Storage>,
+    pub storage: Arc<Storage>,
     _dir: DataDir,
 }
 
