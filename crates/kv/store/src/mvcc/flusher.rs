@@ -182,6 +182,8 @@ impl MvccMap {
             if tree.dir().is_none() {
                 let checkpoint = fingerprint(&tree.newest(), self.revision);
                 tree.kept.begin(&dir, checkpoint, self.base(), self.revision);
+            } else {
+                tree.kept.reopen(&dir);
             }
             tree.set_dir(dir);
         }

@@ -175,6 +175,19 @@ impl KeptHistory {
         *locked(&self.state) = state;
     }
 
+    /// Continues in a directory that the running server has opened again, for example to rejoin its cluster.
+    /// Its files could otherwise neither expire nor give way.
+    pub(crate) fn reopen(&self, dir: &StateFiles) {
+        let (Some(_), Some(files)) = (self.period_ms(), dir.kept()) else { return };
+        // As in `begin`, what cannot be read is not kept.
+        let present = files.scan().unwrap_or_default();
+        let mut state = locked(&self.state);
+        let missing = state.files.iter().map(|file| file.id).filter(|id| !present.contains_key(id));
+        let rank = missing.max().map_or(0, |id| id.rank);
+        state.forget_through(rank);
+        state.has_leftovers |= present.len() > state.files.len();
+    }
+
     /// Lets time pass for a store at `revision`, and forgets what has expired or was discarded.
     pub(crate) fn tick(&self, dir: &StateFiles, revision: u64) {
         let (Some(period_ms), Some(files)) = (self.period_ms(), dir.kept()) else { return };
@@ -256,11 +269,13 @@ impl KeptHistory {
         if !is_useful(&locked(&self.state)) {
             return;
         }
+        let id = KeptId { rank, name: table.file.name() };
+        // A restart can repeat a GC. If the file were replaced, a crash could leave the list without it.
+        let is_new = locked(&self.state).files.iter().all(|file| file.id != id);
         let files = dir.kept().filter(|_| self.searched().is_none());
-        if files.is_some_and(|files| files.keep(&table.file, rank).is_err()) {
+        if is_new && files.is_some_and(|files| files.keep(&table.file, rank).is_err()) {
             return self.forget_through(rank);
         }
-        let id = KeptId { rank, name: table.file.name() };
         let metadata = table.metadata;
         let table = files.is_none().then(|| Arc::clone(table));
 
