@@ -48,6 +48,8 @@ impl Cluster {
         while self.run_briefly() {
             let flaws = self.flaws_of_members();
             let limit = match flaws.as_deref() {
+                // If the wrong member was removed, only another comparison ends the dispute.
+                Ok([Flaw::NONE]) if self.is_disputed() && self.world.time() < give_up => None,
                 Ok([Flaw::NONE]) => return true,
                 Ok([_]) => Some(Probe::WrongMajority),
                 Ok(_) if is_undecided && self.all_report_a_difference() => {
@@ -127,6 +129,12 @@ impl Cluster {
         self.current_leader().is_none()
             && self.hosts.iter().any(|host| host.has_stopped_serving())
             && !self.has_running_majority()
+    }
+
+    /// Returns `true` if the leader's status reports a state hash mismatch.
+    fn is_disputed(&self) -> bool {
+        let leader = self.current_leader().and_then(|host| self.hosts[host].member());
+        leader.is_some_and(|leader| leader.replica().status().state_differs_at.is_some())
     }
 
     /// Returns `true` if every member's status reports a state hash mismatch.

@@ -611,6 +611,7 @@ impl Cluster {
             raft.membership().is_quorum(|id| id == raft.id()).then_some((leader, raft.id()))
         });
         let spare = self.spare_members().into_iter().find(|(spare, _)| *spare != host);
+        let members = Vec::from_iter(self.running_members().map(|(host, _)| host));
         self.blackout();
         self.world.checkers.probe(Probe::LastPowerCut);
         let mover = match random.below(6) {
@@ -623,8 +624,13 @@ impl Cluster {
         }
 
         self.run_until(self.world.time() + 20);
+        // A restart can reveal corruption that the page cache has hidden.
+        let needs_repair = |host: &usize| {
+            self.hosts[*host].member().is_none() && self.world.checkers.has_found_corruption(*host)
+        };
+        let is_changing = mover.is_some() || members.iter().any(needs_repair);
         let time_limit =
-            if mover.is_some() { self.change_time_max() } else { self.recovery_time_max() };
+            if is_changing { self.change_time_max() } else { self.recovery_time_max() };
         let until = self.wait_for_agreement(time_limit);
         self.write_through_all_members(until);
         self.finish_and_compare_members();
