@@ -398,6 +398,22 @@ probes! {
     DataFetched "data fetched for a repair" "a member served the request of a peer's repair",
     FilesRepaired "files repaired" "a member replaced its corrupt files and kept its ID",
     AllFilesCorrupt "all members corrupt" "several members had a corrupt store file at once",
+    // The kept history, and reverts.
+    KeptFilesRead "kept files read" "an administrator read compacted changes from kept files",
+    KeptFilesReadAfterRestart "kept files read after a restart"
+        "an administrator read kept files right after their server had started again",
+    KeptFilesReadAfterPowerCut "kept files read after a power cut"
+        "an administrator read kept files right after their machine had come back",
+    KeptFilesGiveWay "kept files give way" "a member discarded kept files because its disk was full",
+    SomeKeptFilesDiscarded "some kept files discarded"
+        "a member discarded its oldest kept files, and kept the others",
+    KeptFileCorrupted "kept file corrupted" "a kept file or the list of them was lost or corrupted",
+    KeptHistoryExpires "kept history expires" "a member gave up changes at the end of their period",
+    KeptHistoryErased "kept history erased" "a member with kept files began a defragmentation",
+    KeyPutBack "key put back" "a revert changed a key that nobody had changed since its plan",
+    PutBackMeetsTombstone "put back meets a tombstone"
+        "a revert skipped a key that had been created and deleted since its plan",
+    PutBackCompacted "put back compacted" "a revert was rejected because its plan was compacted",
     // Disk space.
     DiskFilled "disk filled" "unrelated files used up most of the space on a disk",
     SpareMade "spare made" "a WAL segment was preallocated",

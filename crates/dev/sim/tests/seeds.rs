@@ -79,6 +79,27 @@ fn each_point_of_a_backup_is_restored_after_each_kind_of_fault() {
 }
 
 #[test]
+fn kept_files_are_read_after_crashes_and_give_way() {
+    let mut missed = BTreeSet::from([
+        "kept files read after a restart",
+        "kept files read after a power cut",
+        "kept files give way",
+        "some kept files discarded",
+        "kept file corrupted",
+        "kept history expires",
+        "kept history erased",
+        "put back meets a tombstone",
+        "put back compacted",
+    ]);
+    let all_reached = (0..500).any(|seed| {
+        let probes = run_plan(&Plan::of_seed(seed), false).probes;
+        missed.retain(|probe| !probes.contains_key(probe));
+        missed.is_empty()
+    });
+    assert!(all_reached, "no run reached {missed:?}");
+}
+
+#[test]
 fn explanations_of_random_runs_cover_all_kinds_of_events() {
     let mut missing = vec![
         Rule::Vote,

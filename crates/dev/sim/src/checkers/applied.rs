@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
-use raftwright_store::{COMPACT_FORMAT, COUNT, Command, PRINT, TIMER_FORMAT, TXN_FORMAT};
+use raftwright_store::{COUNT, Command, PRINT, PUT_BACK_FORMAT, TIMER_FORMAT, TXN_FORMAT};
 
 use super::map::MapModel;
 use super::{CheckResult, NamedCheckResult};
@@ -50,7 +50,7 @@ pub(super) fn is_sent_once(command: &Bytes) -> bool {
 /// Returns `true` if the command appends to the message log. All other commands start with a format
 /// byte.
 pub(super) fn is_text_message(command: &Bytes) -> bool {
-    !command.first().is_some_and(|format| (TXN_FORMAT..=COMPACT_FORMAT).contains(format))
+    !command.first().is_some_and(|format| (TXN_FORMAT..=PUT_BACK_FORMAT).contains(format))
 }
 
 impl AppliedCommandChecker {

@@ -16,7 +16,9 @@ use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_protocol::users::{Access, AdminCommand, AuditRecord, Permission, Scope};
 use raftwright_replica::replica::Replica;
-use raftwright_store::{COUNT, Command, Keys, PRINT, Query, Txn, TxnOp};
+use raftwright_store::{
+    COUNT, ChangesQuery, Command, Keys, PRINT, PastQuery, Query, Selection, Txn, TxnOp,
+};
 
 use super::CheckResult;
 use super::applied::is_text_message;
@@ -94,7 +96,12 @@ impl AuthorityChecker {
             Query::Events { keys, .. } => rights.allow_keys(Access::Read, keys),
             Query::Count => rights.allow_log(Access::Read),
             // The user with limited rights is never an administrator.
-            Query::Past { .. } => false,
+            Query::Past { with_compacted: true, .. } => false,
+            Query::Past { query, .. } => match query {
+                PastQuery::Changes(ChangesQuery { selection: Selection { keys, .. }, .. })
+                | PastQuery::Records(keys, _) => rights.allow_keys(Access::Read, keys),
+                _ => true,
+            },
             Query::Attributions { with_authors, .. } => !with_authors,
         };
         if !is_allowed {
@@ -164,6 +171,7 @@ impl Rights {
         match command {
             Command::Txn(txn) | Command::PutBack { txn, .. } => self.allow_txn(txn, keys_of),
             Command::GrantLease { .. } => true,
+            Command::NoteRevert(_) => self.scopes(Access::Write).next().is_some(),
             Command::RenewLeases(ids) => ids.iter().all(|id| self.allow_lease(*id, keys_of)),
             Command::RevokeLease(id) => self.allow_lease(*id, keys_of),
             _ => self.allow_keys(Access::Write, &Keys::prefix("")),

@@ -252,6 +252,9 @@ impl Checkers {
         applied: Index,
         answer: Result<&StoreAnswer, &StoreRejection>,
     ) {
+        if let Query::Past { query, with_compacted } = query {
+            return self.check_page_of_changes(query, *with_compacted, answer);
+        }
         let expected = self.applied.map.expected_answer(query, applied);
         if let Some(probe) = answer.ok().and_then(|answer| probe_for_answer(query, answer)) {
             self.probe(probe);

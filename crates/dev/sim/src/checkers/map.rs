@@ -9,7 +9,8 @@
 //! - A read at an older revision returns the state at that revision, or an error if a client or the
 //!   leader has compacted the revision.
 //! - A leader never compacts a revision that its retention policy keeps, and never compacts the
-//!   same revision twice.
+//!   same revision twice. It may compact early only if its disk has been full in its term.
+//! - A `PutBack` changes exactly those keys that have had no change since its revision.
 //! - A lease that the leader times expires only by a command. The next leader extends it once, and
 //!   later leaders do not, so a dead client's lease expires even if leaders keep changing.
 //! - Any other lease expires, with its keys, at the first entry whose cluster time has reached
@@ -21,13 +22,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raftwright_core::{Index, Term};
 use raftwright_store::{
-    Command, Compare, CompareOp, Done, Found, Keys, Only, Query, Range, Record, RecordMeta,
-    Retention, SMALL_READS_BYTES_MAX, StoreAnswer, StoreRejection, TIMER_FORMAT, Test, Txn, TxnOp,
+    Attribution, Author, Cause, Command, Compare, CompareOp, Done, Found, Keys, Only, Query, Range,
+    Record, RecordMeta, Retention, Revert, SMALL_READS_BYTES_MAX, StoreAnswer, StoreRejection,
+    TIMER_FORMAT, Test, Txn, TxnOp,
 };
 
 use super::CheckResult;
 use super::applied::is_text_message;
 use crate::host::observed_store::{AppliedCommand, LEASES_ENDED};
+use crate::probes::Probe;
 
 /// The revision of an empty store.
 const EMPTY: u64 = 1;
@@ -40,6 +43,14 @@ pub(super) const GRACE: u64 = 2000;
 pub(super) struct MapModel {
     /// The retention policy of the leaders, or `None` if clients compact the history instead.
     pub(super) retention: Option<Retention>,
+    /// The terms whose leaders have had a full disk.
+    pub(super) full_terms: BTreeSet<Term>,
+    /// The date and the author of each revision that has them.
+    pub(super) attributions: BTreeMap<u64, Attribution>,
+    /// Every note of a revert, with its log index.
+    reverts: Vec<(Index, Revert)>,
+    /// The probes that commands have reached, until they are counted.
+    pub(super) reached: Vec<Probe>,
     /// The log index and cluster time at which each revision after [`EMPTY`] was created.
     revisions: Vec<(Index, u64)>,
     /// All versions of each key, in revision order. A deletion is a record with version 0.
@@ -133,9 +144,53 @@ impl MapModel {
     /// Applies the next command of the log to the model, and compares the result with the store's
     /// response.
     pub(super) fn check_applied_command(&mut self, seen: &AppliedCommand) -> CheckResult {
+        let before = self.revision();
+        self.time_ms = seen.time_ms;
+        self.end_leases(seen.at.index, seen.time_ms);
+        self.attribute(before, seen, Cause::LeaseExpired);
+
+        let before = self.revision();
+        let checked = self.apply_command(seen);
+        let cause = match Command::decode(&seen.command) {
+            Ok(Command::ExpireLeases(_)) => Cause::LeaseExpired,
+            Ok(Command::RevokeLease(_)) => Cause::LeaseRevoked,
+            _ => Cause::Write,
+        };
+        self.attribute(before, seen, cause);
+        checked
+    }
+
+    /// Returns the reverts that a store remembers as of a log index: the last note for each ID. A note
+    /// that finishes a revert also finishes the earlier ones with the same plan.
+    pub(super) fn reverts_at(&self, applied: Index) -> Vec<Revert> {
+        let notes = &self.reverts[..self.reverts.partition_point(|(at, _)| *at <= applied)];
+        let plan = |it: &Revert| (it.to_revision, it.planned_at);
+        let mut reverts = Vec::new();
+        for (position, (_, note)) in notes.iter().enumerate() {
+            let later = || notes[position + 1..].iter().map(|(_, it)| it);
+            if later().all(|it| it.id != note.id) {
+                let is_finished =
+                    note.is_finished || later().any(|it| it.is_finished && plan(it) == plan(note));
+                reverts.push(Revert { is_finished, ..*note });
+            }
+        }
+        reverts
+    }
+
+    /// Records the date and the author of the revisions after `before`.
+    fn attribute(&mut self, before: u64, seen: &AppliedCommand, cause: Cause) {
+        let Some(Attribution { date_ms, author }) = &seen.sent else { return };
+        for revision in before + 1..=self.revision() {
+            let author = match cause {
+                Cause::LeaseExpired => Some(Author { cause, user: String::new(), address: None }),
+                _ => author.clone().map(|sender| Author { cause, ..sender }),
+            };
+            self.attributions.insert(revision, Attribution { date_ms: *date_ms, author });
+        }
+    }
+
+    fn apply_command(&mut self, seen: &AppliedCommand) -> CheckResult {
         let (at, now) = (seen.at.index, seen.time_ms);
-        self.time_ms = now;
-        self.end_leases(at, now);
         if is_text_message(&seen.command) || seen.command == LEASES_ENDED {
             return Ok(());
         }
@@ -149,13 +204,14 @@ impl MapModel {
             Ok(Command::GrantFixedLease { .. } | Command::RenewFixedLeases(_)) => {
                 return Err("a leader has admitted a lease command of version 0.5.0".into());
             }
-            Ok(
-                Command::PutBack { .. }
-                | Command::NoteRevert(_)
-                | Command::Message(_)
-                | Command::SetFence { .. }
-                | Command::TimeToLive(_),
-            ) => {
+            Ok(Command::PutBack { unchanged_since, txn }) => {
+                self.put_back(at, unchanged_since, txn)
+            }
+            Ok(Command::NoteRevert(revert)) => {
+                self.reverts.push((at, revert));
+                StoreAnswer::Changed { revision: self.revision() }
+            }
+            Ok(Command::Message(_) | Command::SetFence { .. } | Command::TimeToLive(_)) => {
                 return Ok(());
             }
             Ok(Command::GrantLease { id, ttl_ms }) => {
@@ -182,7 +238,10 @@ impl MapModel {
                 }
                 None => StoreAnswer::Rejected(StoreRejection::LeaseNotFound),
             },
-            Ok(Command::Compact(revision @ 3..)) if !self.may_compact(at, revision - 1) => {
+            Ok(Command::Compact(revision @ 3..))
+                if !self.may_compact(at, revision - 1)
+                    && !self.full_terms.contains(&seen.at.term) =>
+            {
                 return Err(format!(
                     "compaction {seen:?} violates the retention policy {:?}",
                     self.retention
@@ -332,6 +391,43 @@ impl MapModel {
         }
         self.end_revision(at);
         StoreAnswer::Txn { revision: self.revision(), succeeded, done }
+    }
+
+    /// Runs the operations whose keys have not changed after the revision `since`. Returns the expected
+    /// response.
+    fn put_back(&mut self, at: Index, since: u64, mut txn: Txn) -> StoreAnswer {
+        let (oldest, newest) = (self.oldest_revision(at), self.revision());
+        if since < oldest {
+            self.reached.push(Probe::PutBackCompacted);
+            return StoreAnswer::Rejected(StoreRejection::Compacted { oldest });
+        }
+        if since > newest {
+            return StoreAnswer::Rejected(StoreRejection::Future { revision: newest });
+        }
+        let mut runs = Vec::new();
+        for op in std::mem::take(&mut txn.success) {
+            let (TxnOp::Put(key, _) | TxnOp::Delete(Keys::One(key))) = &op else {
+                unreachable!("the workload puts back nothing else")
+            };
+            let keys = Keys::One(key.clone());
+            let is_unchanged = self.expected_events(&keys, since, newest).is_empty();
+            runs.push(is_unchanged);
+            if is_unchanged {
+                self.reached.push(Probe::KeyPutBack);
+                txn.success.push(op);
+            } else if [since, newest].iter().all(|it| self.records_at(&keys, *it).is_empty()) {
+                self.reached.push(Probe::PutBackMeetsTombstone);
+            }
+        }
+        let mut answer = self.apply_transaction(at, &txn);
+        if let StoreAnswer::Txn { done, .. } = &mut answer {
+            let mut results = std::mem::take(done).into_iter();
+            done.extend(runs.into_iter().map(|succeeded| Done::Txn {
+                succeeded,
+                done: results.by_ref().take(succeeded.into()).collect(),
+            }));
+        }
+        answer
     }
 
     /// Sets the value and the lease of a key.

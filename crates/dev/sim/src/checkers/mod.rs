@@ -27,6 +27,7 @@ mod etcd_calls;
 mod final_checks;
 mod history;
 mod idempotency;
+mod kept_history;
 mod leadership;
 mod leases;
 mod log_matching;
@@ -34,6 +35,7 @@ mod map;
 mod memberships;
 mod message_history;
 mod monotone;
+mod past;
 mod pre_votes;
 mod printed_lines;
 mod service_time;
@@ -68,6 +70,7 @@ pub use commits::is_quorum;
 pub(crate) use disks::error_of_start;
 pub(crate) use etcd_calls::{EtcdRequest, StartedCall};
 pub(crate) use idempotency::KeyedCall;
+pub(crate) use kept_history::KeptState;
 pub(crate) use state_files::{corruption_on_disk, files_of_checkpoint, path_of, unlisted_files};
 pub(crate) use watches::WatchHistory;
 
@@ -104,6 +107,7 @@ pub(crate) struct Checkers {
     printed_lines: printed_lines::PrintedLineChecker,
     snapshots: snapshots::SnapshotChecker,
     state_files: state_files::StateFileChecker,
+    kept_histories: BTreeMap<usize, kept_history::KeptHistory>,
     history: history::AnswerChecker,
     idempotency: idempotency::IdempotencyChecker,
     /// Whether a write was rejected because of a full disk, and no write has been acknowledged
@@ -299,6 +303,7 @@ impl Checkers {
     pub(crate) fn process_stopped(&mut self, host: usize, lost_power: bool) {
         self.probe(if lost_power { Probe::PowerLost } else { Probe::ProcessEnded });
         self.observer.record_stop(host, lost_power);
+        self.kept_history_of(host).stopped = Some(lost_power);
         self.printed_lines.process_stopped(host, lost_power);
     }
 
@@ -520,6 +525,9 @@ impl Checkers {
     ) {
         if let Some(restored) = &activity.restored {
             self.check_restored_store(host, restored, replica);
+            if let Some(base) = replica.summary().restored_snapshot() {
+                self.kept_history_of(host).store_restored(base.at);
+            }
         }
         self.authority.learn_audit_records(replica);
         for seen in activity.seen {
@@ -534,6 +542,9 @@ impl Checkers {
             if self.applied.commands.len() > known {
                 self.check_key_is_unused(&seen);
                 self.check_leases(&seen);
+                for probe in std::mem::take(&mut self.applied.map.reached) {
+                    self.probe(probe);
+                }
             }
         }
     }

@@ -5,6 +5,7 @@
 
 mod local;
 pub(crate) mod queue;
+mod reverts;
 pub(crate) mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -40,7 +40,7 @@ pub(crate) const KEYS: [&[u8]; 3] = [b"beer", b"wine", b"water"];
 
 /// Keys for multi-key transactions. They sort after [`KEYS`], so that an open-ended range delete
 /// that starts at one of these keys does not delete [`KEYS`].
-const TXN_KEYS: [&[u8]; 5] = [b"yard/1", b"yard/2", b"yard/3", b"yard/4", b"yard/5"];
+pub(super) const TXN_KEYS: [&[u8]; 5] = [b"yard/1", b"yard/2", b"yard/3", b"yard/4", b"yard/5"];
 
 /// One in this many runs has a greedy client.
 const GREEDY_ONE_IN: u64 = 8;
@@ -246,6 +246,10 @@ impl Cluster {
             }
         } else if pending <= 4
             && let Some(op) = self.random_keyed_write(index)
+        {
+            op
+        } else if pending <= 4
+            && let Some(op) = self.random_revert(index)
         {
             op
         } else if admin {

@@ -342,7 +342,7 @@ impl CorruptionSites {
 
 impl DiskState {
     /// Returns the length of a file on the simulated disk in bytes, or zero if it does not exist.
-    fn file_length(&self, name: &str) -> u64 {
+    pub(super) fn file_length(&self, name: &str) -> u64 {
         let file = self.names.get(name).and_then(|file| self.files.get(file));
         file.map_or(0, |file| file.cache.length() as u64)
     }

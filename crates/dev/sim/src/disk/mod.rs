@@ -31,6 +31,7 @@
 mod corruption;
 mod corruption_plan;
 mod file;
+mod kept_files;
 mod mount;
 mod pages;
 pub mod recorder;
@@ -41,7 +42,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use raftwright_core::{Random, Time};
-use raftwright_log::Disk;
+use raftwright_log::{Disk, KEPT_DIR};
 
 use crate::disk::recorder::DiskRecorder;
 use crate::lock;
@@ -70,6 +71,9 @@ pub(crate) struct DiskCounters {
     pub(crate) created_files: u64,
     /// Writes that failed because the disk was full.
     pub(crate) rejected_writes: u64,
+    /// Injected errors of reads and writes that the process survived.
+    pub(crate) errors: u64,
+    pub(crate) opened_kept_files: u64,
 }
 
 /// A simulated disk, whose contents survive processes and power cuts.
@@ -95,6 +99,8 @@ struct DiskState {
     next_file: u64,
     /// Capacity of the descriptor cache of the next process.
     open_files_max: usize,
+    /// Without hard links, a server copies the files that it keeps.
+    has_hard_links: bool,
     crash_point: Option<CrashPoint>,
     /// Number of reads that succeed before one fails.
     reads_until_error: Option<u64>,
@@ -262,6 +268,11 @@ impl SimulatedDisk {
         let mut state = lock(&self.0);
         state.taken = 0;
         state.taken = state.free_bytes().saturating_sub(left);
+    }
+
+    /// Returns `true` while other data fills the disk.
+    pub(crate) fn is_filled(&self) -> bool {
+        lock(&self.0).taken > 0
     }
 
     /// Removes the other data that filled the simulated disk, so that there is free space again.
@@ -466,6 +477,7 @@ impl DiskState {
             locked: BTreeSet::new(),
             next_file: 1,
             open_files_max: usize::MAX,
+            has_hard_links: false,
             crash_point: None,
             reads_until_error: None,
             snapshot_fails: false,
@@ -514,10 +526,12 @@ impl DiskState {
                 change.apply(&mut self.durable_names);
             }
         }
-        // If the creation of the WAL directory was lost, so are the files in it.
+        // If the creation of a directory was lost, so are the files in it.
         let durable = &mut self.durable_names;
-        if !durable.contains_key("wal") {
-            durable.retain(|name, _| !name.starts_with("wal/"));
+        for dir in ["wal", KEPT_DIR] {
+            if !durable.contains_key(dir) {
+                durable.retain(|name, _| directory(name) != dir);
+            }
         }
         self.names.clone_from(durable);
         self.files.retain(|file, _| durable.values().any(|named| named == file));
@@ -539,6 +553,7 @@ impl DiskState {
             return Ok(());
         }
         self.dead = crash_point.failure_mode == FailureMode::Stop;
+        self.counters.errors += u64::from(!self.dead);
         self.crash_point = None;
         Err(io::Error::other("the simulated disk failed"))
     }
@@ -549,9 +564,11 @@ impl DiskState {
         self.counters.reads += 1;
         if self.snapshot_fails && self.file_name_of(file).is_some_and(|name| is_snapshot(name)) {
             self.snapshot_fails = false;
+            self.counters.errors += 1;
             return Err(io::Error::other("the simulated disk cannot read a snapshot"));
         }
         let fails = self.reads_until_error == Some(0);
+        self.counters.errors += u64::from(fails);
         self.reads_until_error = self.reads_until_error.and_then(|left| left.checked_sub(1));
         if fails { Err(io::Error::other("the simulated disk cannot be read")) } else { Ok(()) }
     }
@@ -576,7 +593,11 @@ impl DiskState {
 
     /// Returns the number of free bytes on the simulated disk.
     fn free_bytes(&self) -> u64 {
-        let files = self.names.values().filter_map(|file| self.files.get(file));
+        // Hard links share their space.
+        let mut numbers = Vec::from_iter(self.names.values().copied());
+        numbers.sort_unstable();
+        numbers.dedup();
+        let files = numbers.iter().filter_map(|file| self.files.get(file));
         let used: usize = files.map(|file| file.cache.length()).sum();
         CAPACITY_BYTES.saturating_sub(self.taken).saturating_sub(used as u64)
     }

@@ -2,11 +2,11 @@
 //! process has exited, all operations on its handles fail.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use raftwright_log::{Disk, DiskFile, Space};
+use raftwright_log::{Disk, DiskFile, KEPT_DIR, Space};
 
 use super::file::{File, SECTOR_BYTES};
 use super::pages::zeros;
@@ -51,8 +51,9 @@ impl MountedDisk {
 
 impl Disk for MountedDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let state = self.state()?;
+        let mut state = self.state()?;
         let file = state.names.get(name).copied().ok_or_else(|| not_found(name))?;
+        state.counters.opened_kept_files += u64::from(name.starts_with(KEPT_DIR));
         Ok(self.open_file(file))
     }
 
@@ -84,6 +85,22 @@ impl Disk for MountedDisk {
         state.count_operation(self.start)?;
         let file = state.names.get(from).copied().ok_or_else(|| not_found(from))?;
         state.apply_name_change(NameChange::Moved(from.into(), to.into(), file));
+        Ok(())
+    }
+
+    fn link(&self, source: &Path, name: &str) -> io::Result<()> {
+        let mut state = self.state()?;
+        // All simulated disks have the same root, so only a kept file is known to come from this one.
+        if !state.has_hard_links || directory(name) != KEPT_DIR {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        state.count_operation(self.start)?;
+        let source = source.strip_prefix(ROOT).map_err(io::Error::other)?.to_string_lossy();
+        let file = state.names.get(&*source).copied().ok_or_else(|| not_found(&source))?;
+        if state.names.contains_key(name) {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        state.apply_name_change(NameChange::Made(name.into(), file));
         Ok(())
     }
 

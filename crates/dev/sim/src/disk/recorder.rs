@@ -96,7 +96,7 @@ impl Disk for RecordedDisk {
     }
 
     fn link(&self, source: &std::path::Path, name: &str) -> io::Result<()> {
-        self.disk.link(source, name)
+        self.recorder.record(format_args!("link {name}"), self.disk.link(source, name))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

@@ -372,6 +372,8 @@ pub(crate) struct RunSettings {
     pub has_queue: bool,
     /// Whether clients compact the MVCC history.
     pub has_compactions: bool,
+    /// Whether clients send the commands and queries of `raft revert`.
+    pub has_reverts: bool,
     /// Whether members run the handlers of etcd's API, and have clients that use them.
     pub has_etcd_clients: bool,
     /// Whether administrators also add learners and invite servers.
@@ -476,6 +478,7 @@ impl RunSettings {
         settings.has_leases = random_stream(plan.seed, "leases", 0).below(LEASES_ONE_IN) == 0;
         settings.slow_down_machine_for_leases(plan.seed);
         settings.has_compactions = compacts || settings.mixed_versions;
+        settings.has_reverts = random_stream(plan.seed, "reverts", 0).below(3) == 0;
         settings.has_invitations = random_stream(plan.seed, "invitations", 0).below(4) == 0;
         let random = &mut random_stream(plan.seed, "verify", 0);
         settings.verify_interval = pick(random, [None, None, None, None, Some(t / 4), Some(2 * t)]);

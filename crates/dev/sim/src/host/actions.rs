@@ -113,6 +113,7 @@ impl Process {
         if let Some(member) = self.server.member() {
             world.checkers.check_replica(self.index, member.replica());
         }
+        self.observe_kept_history(world);
     }
 
     /// Runs `call` on the server while the checkers observe its replica, then executes the

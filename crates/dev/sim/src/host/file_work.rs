@@ -100,6 +100,7 @@ impl Process {
                 let has_failed = matches!(done, SnapshotDone::Maintained { has_failed: true });
                 world.checkers.probe_if(has_failed, Probe::FileWorkFails);
                 self.queue_own_input(world, Incoming::Snapshot(done));
+                self.disturb_or_read_kept_history(world);
             }
             Err(error) => self.ends = Some(error.to_string()),
         }

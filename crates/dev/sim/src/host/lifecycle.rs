@@ -20,7 +20,7 @@ use std::sync::Arc;
 use raftwright_core::Index;
 use raftwright_log::{
     DataDir, Log, LogReader, MemberIdentity, NodeState, OpenError, ReadError, ShownMark, Space,
-    SpareMaker, SpareSegmentError,
+    SpareMaker, SpareSegmentError, StateFiles,
 };
 use raftwright_protocol::member_data::MEMBER_NAME;
 use raftwright_replica::notice::Notice;
@@ -34,10 +34,11 @@ use raftwright_replica::storage::database::load_state;
 use raftwright_replica::storage::repair::{Corruption, NoRepair, continue_after_state};
 use raftwright_replica::storage::snapshots::{SnapshotJob, SnapshotWorker};
 use raftwright_replica::{Persistence, StateMachine};
-use raftwright_store::Storage;
+use raftwright_store::{Storage, Undo};
 
 use super::database::is_disk_fault;
 use super::file_work::FileThread;
+use super::kept_history::draw_undo_period;
 use super::local_calls::LocalCalls;
 use super::sockets::ServerSockets;
 use super::wal::LogThread;
@@ -61,6 +62,7 @@ pub(super) struct MemberWorkers {
     pub(super) snapshots: SnapshotWorker,
     pub(super) snapshot_jobs: VecDeque<SnapshotJob>,
     pub(super) files: FileThread,
+    pub(super) state_files: StateFiles,
     pub(super) uploader: Option<Uploader>,
     pub(super) spares: SpareMaker,
     /// `true` if the last attempt to preallocate a spare segment failed.
@@ -84,6 +86,8 @@ pub(super) struct ProcessResources {
     pub(super) store_observer: StoreObserver,
     /// Stores the log index up to which the state machine's output was printed.
     pub(super) mark: Option<ShownMark>,
+    /// For how many milliseconds the store keeps compacted history, or `None` if it is unable to.
+    pub(super) undo_ms: Option<u64>,
 }
 
 impl MemberWorkers {
@@ -154,6 +158,7 @@ impl ProcessResources {
             uploader,
             wal: LogThread::new(log.writer),
             reader: log.reader,
+            state_files: log.snapshots.state_files(),
             files: FileThread::new(SnapshotWorker::new(log.snapshots.clone())),
             snapshots: SnapshotWorker::new(log.snapshots)
                 .with_max_chunk_bytes(world.settings.chunk_bytes),
@@ -294,6 +299,12 @@ impl ProcessResources {
             world.trace(format_args!("{}: {options:?}", me.address));
         }
         limits.storage = options.map(Storage::new);
+        if let Some(storage) = limits.storage.as_ref().filter(|_| !limits.is_older_program) {
+            let undo_ms = draw_undo_period(world, self.index);
+            world.trace(format_args!("{}: keeps history for {undo_ms} ms", me.address));
+            storage.set_undo(Undo::Period(undo_ms));
+            self.undo_ms = Some(undo_ms);
+        }
         let (store, store_observer) = match world.settings.commit_interval {
             Some(_) => {
                 ObservedStore::on_disk(limits, Arc::clone(self.dir.disk())).map_err(error)?
@@ -350,6 +361,7 @@ impl Process {
             sim_disk: host.sim_disk.clone(),
             store_observer,
             mark: None,
+            undo_ms: None,
         };
         let (server, workers) = resources.create_server(world)?;
         let mut process = Self {
@@ -521,6 +533,7 @@ impl Process {
 
     /// Preallocates a spare WAL segment if one is needed, and queues the result for the server.
     pub(crate) fn make_spare_segment(&mut self, world: &mut World) {
+        self.fit_kept_files(world);
         let Some(workers) = &mut self.workers else { return };
         let Some(bytes) = workers.spares.needed_spare_bytes() else {
             return self.queue_own_input(world, Incoming::SegmentMade(Ok(())));
@@ -549,17 +562,21 @@ impl Process {
     }
 
     /// Reports the free space of the disk to the server.
-    pub(crate) fn report_free_space(&mut self, world: &World) {
+    pub(crate) fn report_free_space(&mut self, world: &mut World) {
         if let Some(workers) = &self.workers {
             // As in a real server, a file that survives only keeps an erasure from ending.
             let _removed = workers.spares.remove_stale();
         }
-        let free = if world.settings.hides_disk_size {
-            Space::Unknown
-        } else {
-            self.resources.dir.disk().free_space().unwrap_or(Space::Unknown)
-        };
-        self.queue_own_input(world, Incoming::DiskSeen(free));
+        self.fit_kept_files(world);
+        self.queue_own_input(world, Incoming::DiskSeen(self.free_disk_space(world)));
+    }
+
+    /// Measures the free space of the disk.
+    pub(super) fn free_disk_space(&self, world: &World) -> Space {
+        if world.settings.hides_disk_size {
+            return Space::Unknown;
+        }
+        self.resources.dir.disk().free_space().unwrap_or(Space::Unknown)
     }
 
     /// Reads old log entries for the server.

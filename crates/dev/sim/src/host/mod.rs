@@ -18,6 +18,7 @@
 mod actions;
 pub(crate) mod database;
 mod file_work;
+mod kept_history;
 mod lifecycle;
 pub(crate) mod local_calls;
 pub(crate) mod observed_store;
@@ -299,6 +300,7 @@ impl Host {
             state_machine: Some(ObservedStore::NAME),
         };
         self.sim_disk.set_open_files_max(world.settings.open_files_max.unwrap_or(usize::MAX));
+        self.sim_disk.set_hard_links(random_stream(world.plan.seed, "links", 0).below(3) > 0);
         let opened = DataDir::open_with(self.sim_disk.mount(), holder, new);
         if let Ok(dir) = &opened {
             let credential = credential_of(dir.identity().incarnation());

@@ -27,8 +27,8 @@ use raftwright_replica::{
     StateFiles, StateMachine, StateView, StoredCheckpoint,
 };
 use raftwright_store::{
-    Attribution, COMPACT_FORMAT, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Retention,
-    Storage, Store, StoreAnswer, StoreRejection, TIMER_FORMAT,
+    Attribution, Author, COMPACT_FORMAT, Cause, Keys, LEASE_FORMAT, Limits, Messages, PastView,
+    Query, Range, Retention, Storage, Store, StoreAnswer, StoreRejection, TIMER_FORMAT,
 };
 
 use super::database::Database;
@@ -50,10 +50,12 @@ pub(crate) struct AppliedCommand {
     pub wakes: u32,
     /// What the store knew about its newest revision after the command.
     pub attribution: Option<Attribution>,
+    /// The date and the sender that the store was given, unless the entry is too old to record them.
+    pub sent: Option<Attribution>,
 }
 
-/// The command version in which the simulated application added leases and history compaction. The
-/// real store has always supported them. The simulator pretends otherwise to test upgrades.
+/// The command version in which the simulated application added leases, history compaction and
+/// reverts. The real store has always had the first two. The simulator pretends otherwise to test upgrades.
 pub(crate) const COMMANDS_VERSION: u32 = 1;
 
 /// A pseudo-command that is recorded when leases expire at a log entry that has no command.
@@ -215,9 +217,12 @@ impl ObservedState {
         }
     }
 
-    fn record(&mut self, at: LogId, command: Bytes, response: Bytes, time_ms: u64) {
+    fn record<C>(&mut self, entry: &Entry<C>, command: Bytes, response: Bytes) {
+        let (at, time_ms, wakes) = (entry.id, entry.time_ms, self.wakes);
+        let sent =
+            (entry.version > 0).then_some(Attribution { date_ms: entry.date_ms, author: None });
         let seen =
-            AppliedCommand { at, command, response, time_ms, wakes: self.wakes, attribution: None };
+            AppliedCommand { at, command, response, time_ms, wakes, attribution: None, sent };
         Arc::make_mut(&mut self.trail).push(CommandSummary::of(&seen));
         self.activity.seen.push(seen);
     }
@@ -287,6 +292,12 @@ impl StoreObserver {
         self.read(|state| {
             read(StoreState { store: &state.store, restored_revision: state.restored_revision });
         });
+    }
+
+    /// Returns a view of the store's past, and the index of the last command in it.
+    pub(crate) fn past(&self) -> (PastView, Index) {
+        let last = |state: &ObservedState| state.trail.last().map_or(Index(0), |it| it.at.index);
+        self.read(|state| (state.store.past_view(), last(state)))
     }
 
     /// Returns the full contents of the state machine. This reads the store's files, as a client's
@@ -379,8 +390,8 @@ impl StateMachine for ObservedStore {
             Arc::make_mut(&mut state.trail).pop();
             state.activity.seen.pop();
         }
-        let response = state.store.apply(entry)?;
-        state.record(at, command, response.clone(), time_ms);
+        let response = state.store.apply(entry.clone())?;
+        state.record(&entry, command, response.clone());
         // Set an alarm now and then, to test that all members wake at the same cluster time.
         if at.index.0.is_multiple_of(8) && time_ms > 0 && state.alarm == 0 {
             state.alarm = time_ms + ALARM_AFTER;
@@ -395,21 +406,23 @@ impl StateMachine for ObservedStore {
     }
 
     fn wake(&mut self, entry: Entry<()>) -> io::Result<()> {
-        let (at, time_ms, state) = (entry.id, entry.time_ms, &mut *lock(&self.state));
+        let (time_ms, state) = (entry.time_ms, &mut *lock(&self.state));
         if (1..=time_ms).contains(&state.alarm) {
             state.alarm = 0;
             state.wakes = crc32c::crc32c_append(state.wakes, &time_ms.to_le_bytes());
         }
         let leases = state.store.lease_ids().len();
-        state.store.wake(entry)?;
+        state.store.wake(entry.clone())?;
         if state.store.lease_ids().len() < leases {
-            state.record(at, LEASES_ENDED, Bytes::new(), time_ms);
+            state.record(&entry, LEASES_ENDED, Bytes::new());
         }
         Ok(())
     }
 
     fn needed_version(command: &Bytes) -> u32 {
-        if matches!(command.first(), Some(&(LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT))) {
+        if matches!(command.first(), Some(&(LEASE_FORMAT | TIMER_FORMAT | COMPACT_FORMAT)))
+            || Store::needed_version(command) > 0
+        {
             COMMANDS_VERSION
         } else {
             0
@@ -574,6 +587,9 @@ impl Maintenance for ObservedStore {
         };
         let seen = state.activity.seen.last_mut().expect("a command has just been applied");
         seen.attribution = attribution;
+        if let Some(sent) = &mut seen.sent {
+            sent.author = Some(Author { cause: Cause::Write, user: user.into(), address });
+        }
     }
 
     fn output(&self, command: &Bytes) -> Option<Show> {
@@ -582,6 +598,10 @@ impl Maintenance for ObservedStore {
 
     fn leader_proposal(&self, term: Term, time_ms: u64) -> Option<Bytes> {
         lock(&self.state).store.leader_proposal(term, time_ms)
+    }
+
+    fn proposal_warning(&self, command: &Bytes) -> Option<String> {
+        lock(&self.state).store.proposal_warning(command)
     }
 
     fn lease_table(&self) -> Option<Arc<dyn LeaseTable>> {

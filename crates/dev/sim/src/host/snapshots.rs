@@ -71,6 +71,7 @@ impl Process {
         let hashed_at = if let SnapshotJob::Hash(frozen) = &job { Some(frozen.at()) } else { None };
         if let SnapshotJob::Begin { info, .. } = job {
             world.checkers.snapshot_offered(self.index, info);
+            world.checkers.kept_history_of(self.index).received.insert(info.id);
         }
         let result = workers.snapshots.run(job);
         if let (Some(at), Ok(Some(SnapshotDone::Hashed(hash)))) = (hashed_at, &result) {

@@ -187,6 +187,7 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
     if cluster.world.settings.last_blackout {
         cluster.test_last_power_cut();
     }
+    cluster.check_past_of_members();
     cluster.wait_for_end_of_leases();
     cluster.test_stuck_leader();
     cluster.check_backup();
@@ -248,7 +249,7 @@ mod tests {
     }
 
     fn cluster_with_checkpoints(seed: u64) -> Cluster {
-        let settings = RunSettings { has_files: true, ..quiet_settings() };
+        let settings = RunSettings { has_files: true, chunk_bytes: 4096, ..quiet_settings() };
         let mut cluster = Cluster::new(&Plan::of_seed(seed), settings, false);
         while cluster.world.checkers.committed_count() < 100 && cluster.run_briefly() {}
         for host in 0..3 {
@@ -299,9 +300,9 @@ mod tests {
             cluster.wait_for_agreement(cluster.recovery_timeout());
             cluster.finish_and_compare_members();
             assert_eq!(cluster.world.checkers.violation(), None, "{loss:?}");
-            assert!(
-                cluster.world.checkers.corruption_count() >= 3 || matches!(loss, Loss::Directory)
-            );
+            let (found, expected) =
+                (cluster.world.checkers.corruption_count(), 2 + u64::from(is_idle));
+            assert!(found >= expected || matches!(loss, Loss::Directory), "{loss:?}: {found}");
         }
     }
 

@@ -253,6 +253,16 @@ impl Cluster {
         }
     }
 
+    /// Compares the past of each member with the model. Without files, all members know the same, so
+    /// one is enough.
+    pub(super) fn check_past_of_members(&mut self) {
+        let members = self.find_agreeing_members().unwrap_or_default();
+        let count = if self.world.settings.has_files { members.len() } else { 1 };
+        for (host, _) in members.into_iter().take(count) {
+            self.hosts[host].check_past(&mut self.world);
+        }
+    }
+
     /// Checks that each member eventually deletes all files that its newest checkpoint does not
     /// list.
     pub(super) fn check_no_file_leaks(&mut self) {

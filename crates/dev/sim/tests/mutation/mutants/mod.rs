@@ -14,6 +14,7 @@ mod etcd_calls;
 mod etcd_watches;
 mod health;
 mod idempotency;
+mod kept_history;
 mod membership;
 mod operator;
 mod server;
@@ -64,6 +65,7 @@ pub(crate) fn all() -> Vec<Mutant> {
         etcd_calls::ALL,
         etcd_watches::ALL,
         state_files::ALL,
+        kept_history::ALL,
         users::ALL,
         idempotency::ALL,
         verification::ALL,

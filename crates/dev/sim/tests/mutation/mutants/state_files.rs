@@ -47,9 +47,9 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "snapshots agree",
         edits: &[Edit {
             file: FLUSHER,
-            find: "let set = run_all(&self.flushes, dir)?;",
-            replace: "let set = run_all(&self.flushes, dir)?;
-        let set = if MUTATED { self.flushes.last().map(|last| last.tree.newest()) } else { set };",
+            find: "let Some(set) = run_all(&self.flushes, dir)? else { return Ok(Vec::new()) };",
+            replace: "let Some(set) = run_all(&self.flushes, dir)? else { return Ok(Vec::new()) };
+        let set = if MUTATED { self.flushes[0].tree.newest() } else { set };",
         }],
     },
     Mutant {
