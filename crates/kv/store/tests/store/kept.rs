@@ -59,7 +59,7 @@ impl Subject {
             let keys = if self.random.chance(4) { 40 } else { 4 };
             let key = format!("k{:02}", self.random.below(keys)).into_bytes();
             let revision = self.member.store.revision() + 1;
-            let value = format!("{revision:060}").into_bytes();
+            let value = format!("<{revision:058}>").into_bytes();
             let before = self.values.remove(&key);
             let after = (before.is_none() || !self.random.chance(5)).then_some(value);
             self.apply(Command::Txn(match after.clone() {
