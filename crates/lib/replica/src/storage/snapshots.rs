@@ -249,9 +249,13 @@ impl SnapshotWorker {
                     Ok(path) => SnapshotDone::SetAside(transfer, path),
                     // The member uses nothing of that file, so no error is fatal.
                     Err(error) => {
+                        let remedy = match self.snapshots.state_files().corruption() {
+                            Some(_) => "repeat the resync to discard that state",
+                            None => "free some space",
+                        };
                         let why = format!(
-                            "it must first save its own state: {error}; free some space, or replace \
-                             the member and keep its data directory"
+                            "it must first save its own state: {error}; {remedy}, or replace the \
+                             member and keep its data directory"
                         );
                         SnapshotDone::Wanted(transfer, Err(SnapshotAnswer::NoRoom(why)))
                     }

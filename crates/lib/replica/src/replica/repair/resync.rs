@@ -187,13 +187,15 @@ impl Replica {
     }
 
     /// Returns a copy of the state if it is known to differ from another member's. The copy must be saved
-    /// before a snapshot replaces the state.
+    /// before a snapshot replaces the state. A state with corrupt files cannot be saved.
     ///
     /// # Errors
     /// Returns the reason why the state cannot be copied now. No snapshot may be received then.
     pub(crate) fn freeze_differing_state(&mut self) -> Result<Option<Box<FrozenState>>, String> {
         let applied = self.machine.applied();
-        if self.state_differs_at().is_none() || applied == Index(0) || self.machine.is_blocked() {
+        let is_unreadable = self.machine.is_blocked()
+            || self.machine.files.as_ref().is_some_and(|files| files.corruption().is_some());
+        if self.state_differs_at().is_none() || applied == Index(0) || is_unreadable {
             return Ok(None);
         }
         let is_ready = !self.is_machine_busy()

@@ -140,6 +140,10 @@ impl Replica {
         let is_full =
             self.persistence() == Persistence::Files && self.machine.free_file_bytes() < needed;
         self.update_room(now, self.raft.id(), self.space.own_free, is_full);
+        // The writes that wanted space were rejected, and the next leader may have room for them.
+        if let Some(files) = self.machine.files.as_ref().filter(|_| !self.raft.is_leader()) {
+            files.set_space_wanted(false);
+        }
     }
 
     /// Tells the Raft core which entries fit into the `free` bytes of a member, if that has changed.
