@@ -12,6 +12,9 @@ use raftwright_store::{
 
 use crate::{Change, History, Source, malformed};
 
+/// The bounds of a search are cut to this length, because two of the longest keys do not fit into a request.
+const BOUND_BYTES_MAX: usize = 4096;
+
 /// The state of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
@@ -138,9 +141,12 @@ impl<S: Source> History<'_, S> {
         else {
             return Ok((bounds.compacted, located));
         };
-        let keys = match key_after(last) {
-            Some(end) => Keys::Between(Bytes::copy_from_slice(first), end),
-            None => Keys::From(Bytes::copy_from_slice(first)),
+        let [first, last] =
+            [first, last].map(|key| Bytes::copy_from_slice(&key[..key.len().min(BOUND_BYTES_MAX)]));
+        let keys = match (key_after(&last), Keys::prefix(last.clone())) {
+            (Some(end), _) if last.len() < BOUND_BYTES_MAX => Keys::Between(first, end),
+            (_, Keys::Between(_, end)) => Keys::Between(first, end),
+            _ => Keys::From(first),
         };
         let mut remains = self.remains(Selection { keys, ..self.selection.clone() }, newest.at);
         while !waiting.is_empty()

@@ -15,14 +15,16 @@ pub(crate) const REVERTS_MAX: usize = 1024;
 /// One revert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Revert {
-    /// A hash of what the user has asked for.
+    /// A hash of what the user has asked for, with times as they were typed.
     pub id: u64,
+    /// A hash of the part of that request that selects keys and authors.
+    pub selection: u64,
     /// It undoes changes after this revision.
     pub to_revision: u64,
+    /// It undoes no change after this revision.
+    pub through: u64,
     /// The store's revision when it was first planned.
     pub planned_at: u64,
-    /// Whether it has dealt with all keys.
-    pub is_finished: bool,
 }
 
 /// The recent reverts, oldest first.
@@ -30,12 +32,13 @@ pub struct Revert {
 pub(crate) struct Reverts(pub(crate) Arc<Vec<Revert>>);
 
 impl Revert {
-    pub(crate) const fn to_numbers(self) -> [u64; 4] {
-        [self.id, self.to_revision, self.planned_at, self.is_finished as u64]
+    pub(crate) const fn to_numbers(self) -> [u64; 5] {
+        [self.id, self.selection, self.to_revision, self.through, self.planned_at]
     }
 
-    pub(crate) const fn from_numbers([id, to_revision, planned_at, is_finished]: [u64; 4]) -> Self {
-        Self { id, to_revision, planned_at, is_finished: is_finished != 0 }
+    pub(crate) const fn from_numbers(numbers: [u64; 5]) -> Self {
+        let [id, selection, to_revision, through, planned_at] = numbers;
+        Self { id, selection, to_revision, through, planned_at }
     }
 }
 
@@ -43,16 +46,11 @@ impl Reverts {
     pub(crate) fn note(&mut self, new: Revert) {
         let all = Arc::make_mut(&mut self.0);
         all.retain(|old| old.id != new.id);
-        // The user may have finished a revert in other words than it was begun with.
-        for old in all.iter_mut() {
-            let is_same = (old.to_revision, old.planned_at) == (new.to_revision, new.planned_at);
-            old.is_finished |= is_same && new.is_finished;
-        }
         all.drain(..all.len().saturating_sub(REVERTS_MAX - 1));
         all.push(new);
     }
 
-    /// Writes the number of reverts, and four numbers for each.
+    /// Writes the number of reverts, and five numbers for each.
     pub(crate) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         let numbers = self.0.iter().flat_map(|revert| revert.to_numbers());
         [self.0.len() as u64]
@@ -66,8 +64,15 @@ impl Reverts {
         if !(1..=REVERTS_MAX as u64).contains(&count) {
             return Err(corruption_error("the number of reverts is invalid"));
         }
-        let mut read =
-            || Ok(Revert::from_numbers([from.u64()?, from.u64()?, from.u64()?, from.u64()?]));
+        let mut read = || {
+            Ok(Revert::from_numbers([
+                from.u64()?,
+                from.u64()?,
+                from.u64()?,
+                from.u64()?,
+                from.u64()?,
+            ]))
+        };
         Ok(Self(Arc::new((0..count).map(|_| read()).collect::<io::Result<_>>()?)))
     }
 }

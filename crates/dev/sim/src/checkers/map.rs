@@ -160,21 +160,13 @@ impl MapModel {
         checked
     }
 
-    /// Returns the reverts that a store remembers as of a log index: the last note for each ID. A note
-    /// that finishes a revert also finishes the earlier ones with the same plan.
+    /// Returns the reverts that a store remembers as of a log index: the last note for each ID.
     pub(super) fn reverts_at(&self, applied: Index) -> Vec<Revert> {
         let notes = &self.reverts[..self.reverts.partition_point(|(at, _)| *at <= applied)];
-        let plan = |it: &Revert| (it.to_revision, it.planned_at);
-        let mut reverts = Vec::new();
-        for (position, (_, note)) in notes.iter().enumerate() {
-            let later = || notes[position + 1..].iter().map(|(_, it)| it);
-            if later().all(|it| it.id != note.id) {
-                let is_finished =
-                    note.is_finished || later().any(|it| it.is_finished && plan(it) == plan(note));
-                reverts.push(Revert { is_finished, ..*note });
-            }
-        }
-        reverts
+        let is_last = |position: &usize| {
+            notes[position + 1..].iter().all(|(_, it)| it.id != notes[*position].1.id)
+        };
+        (0..notes.len()).filter(is_last).map(|position| notes[position].1).collect()
     }
 
     /// Records the date and the author of the revisions after `before`.

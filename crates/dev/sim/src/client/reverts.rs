@@ -39,12 +39,13 @@ impl Cluster {
                 let query = Query::Past { query, with_compacted: random.below(2) == 0 };
                 return Some(read(&query, pick(random, [Linearizable, Local])));
             }
-            // Some reverts share their ID, and some share their plan.
+            // Some reverts share their ID.
             1 => Command::NoteRevert(Revert {
                 id: unique % 16,
+                selection: random.below(2),
                 to_revision: 1,
-                planned_at: unique / 16,
-                is_finished: random.below(2) == 0,
+                through: 2,
+                planned_at: unique,
             }),
             _ => {
                 let mut keys = TXN_KEYS.map(Bytes::from_static);

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::logins::{add_root_and_alice, ask, log_in};
+use raftwright_testkit::e2e::run;
 
 use crate::history::Site;
 
@@ -162,6 +163,44 @@ fn a_repeated_revert_leaves_alone_what_was_written_after_its_first_plan() {
 }
 
 #[test]
+fn a_plan_is_remembered_without_steps_and_despite_other_reverts() {
+    let site = Site::start(1);
+    let good = site.put("b/a", "old");
+    let revert = format!("revert b/ --prefix --to-revision {good} --yes");
+    site.run(&revert).exits(0).says(["nothing to change"]);
+    site.put("b/a", "new");
+    site.put("b/b", "new");
+    site.run(&format!("revert b/b --to-revision {good} --yes")).exits(0);
+    site.run(&format!("{revert} --until-revision 1000")).exits(0).says(["--again"]);
+    assert_eq!(site.contents(), "b/a new");
+}
+
+#[test]
+fn a_repeated_revert_is_refused_if_its_age_means_other_changes() {
+    let site = Site::start(1);
+    let first = site.put("b/a", "old");
+    let run_with_age = |line: &str| {
+        let mut command = site.command(line);
+        command.args(["--to-time", "1s ago"]);
+        run(&site.cluster.test_dir, command)
+    };
+    let is_past = |revision| {
+        let newest = run_with_age("history b/ --prefix -n 1 -o jsonl").out;
+        newest.contains(&format!(r#""revision":{revision}"#))
+    };
+    let revert = || run_with_age("revert b/ --prefix --yes");
+    wait_until("an old write", || is_past(first));
+    revert().exits(0);
+    let later = site.put("b/b", "new");
+    wait_until("an old write", || is_past(later));
+    site.put("b/c", "new");
+    revert()
+        .exits(2)
+        .says([&*format!("--to-revision {first} --until-revision {first}"), "--again"]);
+    assert_eq!(site.contents(), "b/a old b/b new b/c new");
+}
+
+#[test]
 fn the_largest_keys_and_values_come_back_and_a_rejected_key_stops_no_other() {
     let site = Site::with(1, &["--quota", "40MiB"]);
     let long_key = format!("b/{}", "k".repeat(100_000));
@@ -173,6 +212,12 @@ fn the_largest_keys_and_values_come_back_and_a_rejected_key_stops_no_other() {
     let revert = format!("revert b/ --prefix --to-revision {good} --yes --again");
     assert_eq!(site.json(&revert, 0)["created"], 3);
     site.run(&format!("history {long_key} --diff")).exits(0);
+
+    site.put(&format!("c{}", "k".repeat(1_100_000)), "1");
+    let deleted = site.write("kv/deleterange", &json!({ "key": "c", "range_end": "d" }));
+    site.compact();
+    let url = format!("--endpoints http://127.0.0.1:{}", site.http[0]);
+    assert_eq!(site.json(&format!("revert --revision {deleted} --yes {url}"), 0)["created"], 1);
 
     site.delete_all();
     for key in ["ballast/1", "ballast/2"] {

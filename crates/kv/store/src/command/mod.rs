@@ -228,8 +228,8 @@ impl Command {
             (8, _) => Self::RenewLeases(numbers),
             (9, _) => Self::TimeToLive(numbers),
             (10, _) => Self::ExpireLeases(numbers),
-            (REVERT_KIND, &[id, to_revision, planned_at, is_finished @ 0..=1]) => {
-                Self::NoteRevert(Revert::from_numbers([id, to_revision, planned_at, is_finished]))
+            (REVERT_KIND, &[id, selection, to_revision, through, planned_at]) => {
+                Self::NoteRevert(Revert { id, selection, to_revision, through, planned_at })
             }
             _ => return Err(StoreRejection::Malformed),
         })

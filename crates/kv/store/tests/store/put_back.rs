@@ -44,9 +44,9 @@ fn a_key_that_has_changed_is_left_alone_even_if_it_is_gone_again() {
 #[test]
 fn the_newest_reverts_are_remembered_in_snapshots() {
     let mut store = Store::default();
-    let revert = |id| Revert { id, to_revision: id, planned_at: 5000, is_finished: false };
-    let finished = Revert { id: 0, is_finished: true, ..revert(2000) };
-    for noted in (1..=2000).map(revert).chain([finished]) {
+    let revert = |id| Revert { id, selection: 1, to_revision: 2, through: 3, planned_at: 4 };
+    let anew = Revert { planned_at: 5, ..revert(1999) };
+    for noted in (1..=2000).map(revert).chain([anew]) {
         let command = Command::NoteRevert(noted).encode();
         assert_eq!(Store::needed_version(&command), 2);
         apply(&mut store, &command);
@@ -55,6 +55,6 @@ fn the_newest_reverts_are_remembered_in_snapshots() {
     restored.restore(&mut &saved(&store)[..]).unwrap();
     let query = Query::Past { query: PastQuery::Reverts, with_compacted: false };
     let StoreAnswer::Past(_, PastAnswer::Reverts(all)) = restored.ask(&query) else { panic!() };
-    assert_eq!((all.len(), all[0]), (1024, revert(978)));
-    assert_eq!(all[1022..], [Revert { id: 2000, ..finished }, finished]);
+    assert_eq!((all.len(), all[0]), (1024, revert(977)));
+    assert_eq!(all[1022..], [revert(2000), anew]);
 }

@@ -67,7 +67,7 @@ pub(crate) struct RevertArgs {
     /// no longer exists comes back without one
     #[arg(long)]
     with_leases: bool,
-    /// If the same revert has run before, also undo what was written since then
+    /// If the same revert has run before, make a new plan that also undoes what was written since then
     #[arg(long)]
     again: bool,
     /// Accept a --from that is not known to be from this cluster
@@ -113,19 +113,32 @@ impl RevertArgs {
         let to_revision = self.to_revision(past, output)?;
 
         let newest = present.refresh()?.newest;
-        let revert = self.resume(present, to_revision, newest, output)?;
+        // With a backup, the end of the period is a revision of the cluster unless changes are selected.
+        let dated = if self.is_by_changes() { past.1 } else { present };
+        let through = self.end(dated, to_revision, output)?.min(newest);
+        let [id, selection] = self.hashes()?;
+        let mut revert = Revert { id, selection, to_revision, through, planned_at: newest };
+        if !self.again {
+            revert = self.resume(revert, &present.reverts()?, output)?;
+        }
         let rules = Rules {
             only_missing: self.only_missing || self.keys.namespace.is_some(),
             with_leases: self.with_leases,
         };
         let summary = Summary::new(output, self.dry_run, self.diff)?;
         let mut plan = Plan::new(&self.keys, rules, (cluster, present), summary)?;
-        self.fill(&mut plan, past, revert, newest, output)?;
+        self.fill(&mut plan, past, revert, newest)?;
         let (steps, mut summary) = plan.finish()?;
 
         let mut result = json!({ "to_revision": to_revision, "dry_run": self.dry_run });
         let goal = self.describe_goal(to_revision);
+        let is_upgraded = commands_version(status.format) >= REVERT_VERSION;
+        let mut writer = Writer::new(config, client, present, (revert, newest), is_upgraded);
         if summary.changes() == 0 {
+            // A repetition may well have steps, for example with --with-leases.
+            if self.yes {
+                writer.note()?;
+            }
             let text = format!("nothing to change: {}", summary.describe_unchanged(&goal));
             return summary.finish(&text, result);
         }
@@ -134,8 +147,6 @@ impl RevertArgs {
             return summary.finish(&text, result);
         }
 
-        let is_upgraded = commands_version(status.format) >= REVERT_VERSION;
-        let mut writer = Writer::new(config, client, present, (revert, newest), is_upgraded);
         self.ask(&mut summary, &goal, &mut writer)?;
         let revision = writer.carry_out(steps, &mut summary)?;
         result["revision"] = revision.into();
@@ -234,53 +245,69 @@ impl RevertArgs {
             .hint("check the source and the endpoints. To use it anyway, add --other-cluster"))
     }
 
-    /// Returns a hash of what the user has asked for. The flags that only widen or narrow a plan are left out.
-    fn id(&self) -> u64 {
+    /// Returns the last revision whose changes are selected.
+    fn end(
+        &self,
+        dated: &History<'_, Source>,
+        to_revision: u64,
+        output: &Printer,
+    ) -> Result<u64, Problem> {
+        let until = match &self.until {
+            Some(time) => {
+                revision_at(dated, time, output)?.ok_or_else(|| undated_problem(dated, time))?
+            }
+            None => self.until_revision.unwrap_or(u64::MAX),
+        };
+        if self.is_by_changes() && until < to_revision {
+            return Err(Problem::usage("the period ends before it begins; nothing was changed"));
+        }
+        Ok(self.past.revision.map_or(until, |revision| revision.min(until)))
+    }
+
+    /// Returns [`Revert::id`] and [`Revert::selection`]. They leave out the flags that only widen or narrow
+    /// a plan.
+    fn hashes(&self) -> Result<[u64; 2], Problem> {
         let PastArgs { to_revision, revision, author, from, point, .. } = &self.past;
+        let selection = format!("{:?}", (self.keys.selection()?, author));
         let [start, end] = [&point.to_time, &self.until]
             .map(|time| time.as_ref().map(|it| (&it.text, (!it.is_age).then_some(it.ms))));
         let revisions = [to_revision, revision, &self.until_revision, &point.to_index];
-        let text = format!("{:?}", (&self.keys, revisions, start, end, author, from));
-        xxh3_64(text.as_bytes())
+        let request = format!("{:?}", (&selection, revisions, start, end, from));
+        Ok([request, selection].map(|text| xxh3_64(text.as_bytes())))
     }
 
-    /// Returns the revert that this command repeats, or else a new one that is planned at `newest`.
-    fn resume(
-        &self,
-        present: &History<'_, Source>,
-        to_revision: u64,
-        newest: u64,
-        output: &Printer,
-    ) -> Result<Revert, Problem> {
-        let new = Revert { id: self.id(), to_revision, planned_at: newest, is_finished: false };
-        let is_repeated = |old: &Revert| match old.id == new.id {
-            true => {
-                !old.is_finished || old.to_revision == to_revision || old.planned_at > to_revision
-            }
-            false => !old.is_finished && old.to_revision == to_revision,
+    /// Limits a `new` revert to the first plan for the same keys and revision, if there was one.
+    fn resume(&self, new: Revert, earlier: &[Revert], output: &Printer) -> Result<Revert, Problem> {
+        // A namespace that was deleted after the plan was deleted anew.
+        let is_anew = |old: &Revert| {
+            self.keys.namespace.is_some()
+                && self.past.point.to_time.is_none()
+                && new.to_revision >= old.planned_at
         };
-        let reverts = if self.again { Vec::new() } else { present.reverts()? };
-        let Some(old) = reverts.into_iter().filter(is_repeated).min_by_key(|it| it.planned_at)
-        else {
-            return Ok(new);
-        };
-        if !old.is_finished && old.to_revision != to_revision {
+        if let Some(old) = earlier.iter().find(|old| old.id == new.id && !is_anew(old))
+            && (old.to_revision, old.through) != (new.to_revision, new.through.min(old.planned_at))
+        {
+            let Revert { to_revision, through, .. } = old;
             let what = format!(
-                "the same command was interrupted on its way to revision {}, but now means revision \
-                 {to_revision}; nothing was changed",
-                old.to_revision
+                "the same command has run before, and then meant the changes after revision \
+                 {to_revision} up to {through}. Now it means others; nothing was changed"
             );
             return Err(Problem::usage(what).hint(format!(
-                "to continue, use --to-revision {} instead of a time. To start anew, add --again",
-                old.to_revision
+                "to continue that revert, use --to-revision {to_revision} --until-revision {through} \
+                 instead of times. For a new one, add --again"
             )));
         }
+        let is_repeated =
+            |old: &&Revert| (old.selection, old.to_revision) == (new.selection, new.to_revision);
+        // The newest one has taken over the plan of the others, unless the user wanted a new plan.
+        let Some(&Revert { planned_at, .. }) = earlier.iter().rfind(is_repeated) else {
+            return Ok(new);
+        };
         output.write_note(&format!(
-            "this revert was first planned at revision {}, and leaves later changes alone; to undo those \
-             too, add --again",
-            old.planned_at
+            "this revert was first planned at revision {planned_at}, and leaves later changes alone; to \
+             undo those too, add --again"
         ));
-        Ok(Revert { planned_at: old.planned_at, ..new })
+        Ok(Revert { through: new.through.min(planned_at), planned_at, ..new })
     }
 
     /// Adds all selected keys to the plan. The cluster is at the revision `newest`.
@@ -290,22 +317,9 @@ impl RevertArgs {
         (source, history): Past<'_>,
         revert: Revert,
         newest: u64,
-        output: &Printer,
     ) -> Result<(), Problem> {
         let (cluster, present) = plan.cluster;
-        // With a backup, the end of the period is a revision of the cluster unless changes are selected.
-        let dated = if self.is_by_changes() { history } else { present };
-        let until = match &self.until {
-            Some(time) => Some(
-                revision_at(dated, time, output)?.ok_or_else(|| undated_problem(dated, time))?,
-            ),
-            None => self.until_revision,
-        };
-        let through =
-            [until, self.past.revision].into_iter().flatten().fold(revert.planned_at, u64::min);
-        if self.is_by_changes() && until.is_some_and(|end| end < revert.to_revision) {
-            return Err(Problem::usage("the period ends before it begins; nothing was changed"));
-        }
+        let through = revert.through;
         let period =
             Period { after: revert.to_revision, through, author: self.past.author.as_deref() };
         if self.past.from.is_none() {

@@ -54,8 +54,8 @@ impl From<StoreRejection> for Problem {
                 format!("the history is compacted, and what is kept of it begins after revision {oldest}"),
             )
             .hint(
-                "an administrator reaches further back than other users. For older changes, read a \
-                 backup or a snapshot of that time: --from TARGET, or --from FILE",
+                "for older changes, read a backup or a snapshot of that time: --from TARGET, or --from \
+                 FILE. Without one, only an administrator sees compacted changes",
             ),
             StoreRejection::Future { .. } => {
                 rejection_problem(rejection).hint("raft history shows the revisions")

@@ -200,8 +200,7 @@ impl<'a> Summary<'a> {
         if skipped == 0 || self.is_dry_run {
             return Ok(());
         }
-        let what =
-            format!("{} could not be reverted; all others are", format_count(skipped, "key"));
+        let what = format!("{} could not be reverted", format_count(skipped, "key"));
         Err(Problem::failed_check(Exit::NotFound, what)
             .hint("to see what has happened to a key: raft history KEY"))
     }

@@ -82,7 +82,7 @@ impl<'a> Writer<'a> {
         format!(
             "repeat the command with --until-revision {}, because the cluster cannot remember this plan \
              before raft member finish-upgrade",
-            self.revert.planned_at
+            self.revert.through
         )
     }
 
@@ -92,8 +92,8 @@ impl<'a> Writer<'a> {
         steps: Steps,
         summary: &mut Summary<'_>,
     ) -> Result<u64, Problem> {
-        self.note(false)?;
-        self.take_all(steps, summary).and_then(|()| self.note(true)).map_err(|problem| {
+        self.note()?;
+        self.take_all(steps, summary).map_err(|problem| {
             let hint = problem.hint.as_ref().map(|it| format!("{it}; ")).unwrap_or_default();
             let advice = self.repeat_advice();
             problem.hint(format!("{hint}some keys may already be reverted. To continue, {advice}"))
@@ -101,11 +101,12 @@ impl<'a> Writer<'a> {
         Ok(self.revision)
     }
 
-    fn note(&self, is_finished: bool) -> Result<(), Problem> {
+    /// Has the cluster remember the plan.
+    pub(super) fn note(&self) -> Result<(), Problem> {
         if !self.is_upgraded {
             return Ok(());
         }
-        let note = Command::NoteRevert(Revert { is_finished, ..self.revert });
+        let note = Command::NoteRevert(self.revert);
         match self.write(&note).map_err(|error| self.config.problem(&error, "reverted"))? {
             Ok(StoreAnswer::Rejected(rejection)) | Err(rejection) => Err(rejection.into()),
             Ok(_) => Ok(()),
