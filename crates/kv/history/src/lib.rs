@@ -165,7 +165,8 @@ impl<'a, S: Source> History<'a, S> {
             else {
                 return Err(malformed());
             };
-            if moment != Moment::TooEarly || self.bounds().reach == 1 || !self.look_further()? {
+            let is_too_early = matches!(moment, Moment::TooEarly { .. });
+            if !is_too_early || self.bounds().reach == 1 || !self.look_further()? {
                 return Ok(moment);
             }
         }

@@ -253,7 +253,7 @@ impl ClosedBlock {
 }
 
 impl Block {
-    fn start(&self) -> u64 {
+    pub(crate) fn start(&self) -> u64 {
         self.end - self.runs.iter().map(|run| run.count).sum::<u64>()
     }
 

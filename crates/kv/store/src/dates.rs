@@ -21,7 +21,10 @@ pub enum Moment {
     /// This revision was the newest at that time.
     Revision(u64),
     /// All revisions that have a date are later.
-    TooEarly,
+    TooEarly {
+        /// The revision before the first one that has a date.
+        undated: u64,
+    },
     /// The dates near that time run backward.
     Uncertain {
         /// A revision whose date is earlier than that of its predecessor, or in the future.
@@ -89,7 +92,8 @@ impl DateSearch {
         }
     }
 
-    pub(crate) fn finish(mut self) -> Moment {
+    /// `undated` is the revision before the first one that has a date.
+    pub(crate) fn finish(mut self, undated: u64) -> Moment {
         // The present is one more date, which reveals a leader whose clock is still ahead.
         if let Some((last, last_ms)) = self.last {
             self.note_fall((last, last_ms.saturating_sub(self.now_ms)));
@@ -97,7 +101,7 @@ impl DateSearch {
         match (self.found, self.doubt) {
             (_, Some((revision, by_ms))) => Moment::Uncertain { revision, by_ms },
             (Some(revision), None) => Moment::Revision(revision),
-            (None, None) => Moment::TooEarly,
+            (None, None) => Moment::TooEarly { undated },
         }
     }
 }
@@ -110,9 +114,9 @@ mod tests {
     fn search(dates: &[u64], wanted: u64, now: u64) -> Option<u64> {
         let mut search = DateSearch::new(wanted * 1000, now * 1000);
         (1..).zip(dates).for_each(|(revision, date)| search.add(revision, date * 1000));
-        match search.finish() {
+        match search.finish(0) {
             Moment::Revision(revision) => Some(revision),
-            Moment::TooEarly => Some(0),
+            Moment::TooEarly { undated } => Some(undated),
             Moment::Uncertain { .. } => None,
         }
     }

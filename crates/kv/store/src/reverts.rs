@@ -44,8 +44,11 @@ impl Revert {
 
 impl Reverts {
     pub(crate) fn note(&mut self, new: Revert) {
+        // Nobody can move a first plan to a later revision.
+        if self.0.iter().any(|old| (old.id, old.to_revision) == (new.id, new.to_revision)) {
+            return;
+        }
         let all = Arc::make_mut(&mut self.0);
-        all.retain(|old| old.id != new.id);
         all.drain(..all.len().saturating_sub(REVERTS_MAX - 1));
         all.push(new);
     }

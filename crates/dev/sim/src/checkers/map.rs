@@ -160,13 +160,14 @@ impl MapModel {
         checked
     }
 
-    /// Returns the reverts that a store remembers as of a log index: the last note for each ID.
+    /// Returns the reverts that a store remembers as of a log index: the first note for each ID, because
+    /// all go back to the same revision.
     pub(super) fn reverts_at(&self, applied: Index) -> Vec<Revert> {
         let notes = &self.reverts[..self.reverts.partition_point(|(at, _)| *at <= applied)];
-        let is_last = |position: &usize| {
-            notes[position + 1..].iter().all(|(_, it)| it.id != notes[*position].1.id)
+        let is_first = |position: &usize| {
+            notes[..*position].iter().all(|(_, it)| it.id != notes[*position].1.id)
         };
-        (0..notes.len()).filter(is_last).map(|position| notes[position].1).collect()
+        (0..notes.len()).filter(is_first).map(|position| notes[position].1).collect()
     }
 
     /// Records the date and the author of the revisions after `before`.

@@ -156,10 +156,18 @@ fn a_repeated_revert_leaves_alone_what_was_written_after_its_first_plan() {
     assert_eq!(site.contents(), "b/a new b/b old");
 
     site.put("b/b", "new");
-    site.put("b/later", "new");
-    site.run(&revert).exits(3).says(["first planned at revision", "--again"]);
+    let last = site.put("b/later", "new");
+    let including_last = format!("--until-revision {last}");
+    site.run(&revert).exits(3).says(["first planned at revision", &including_last]);
+    site.run(&format!("revert b/ --prefix --to-revision {} --yes", good - 1)).exits(3);
     assert_eq!(site.contents(), "b/a new b/b new b/later new");
-    assert_eq!(site.json(&format!("{revert} --again"), 0)["updated"], 2);
+    let anew = format!("{revert} {including_last}");
+    assert_eq!(site.json(&anew, 0)["updated"], 2);
+
+    site.put("b/b", "newer");
+    for command in [revert, anew] {
+        assert_eq!(site.json(&command, 3)["updated"], 0);
+    }
 }
 
 #[test]
@@ -171,7 +179,7 @@ fn a_plan_is_remembered_without_steps_and_despite_other_reverts() {
     site.put("b/a", "new");
     site.put("b/b", "new");
     site.run(&format!("revert b/b --to-revision {good} --yes")).exits(0);
-    site.run(&format!("{revert} --until-revision 1000")).exits(0).says(["--again"]);
+    site.run(&revert).exits(0).says(["first planned at revision"]);
     assert_eq!(site.contents(), "b/a new");
 }
 
@@ -194,9 +202,7 @@ fn a_repeated_revert_is_refused_if_its_age_means_other_changes() {
     let later = site.put("b/b", "new");
     wait_until("an old write", || is_past(later));
     site.put("b/c", "new");
-    revert()
-        .exits(2)
-        .says([&*format!("--to-revision {first} --until-revision {first}"), "--again"]);
+    revert().exits(2).says([&*format!("--to-revision {first} --until-revision {first}")]);
     assert_eq!(site.contents(), "b/a old b/b new b/c new");
 }
 
@@ -209,7 +215,7 @@ fn the_largest_keys_and_values_come_back_and_a_rejected_key_stops_no_other() {
     let good = site.put("b/small", "1");
     site.delete_all();
     site.compact();
-    let revert = format!("revert b/ --prefix --to-revision {good} --yes --again");
+    let revert = format!("revert b/ --prefix --to-revision {good} --yes");
     assert_eq!(site.json(&revert, 0)["created"], 3);
     site.run(&format!("history {long_key} --diff")).exits(0);
 
@@ -219,11 +225,11 @@ fn the_largest_keys_and_values_come_back_and_a_rejected_key_stops_no_other() {
     let url = format!("--endpoints http://127.0.0.1:{}", site.http[0]);
     assert_eq!(site.json(&format!("revert --revision {deleted} --yes {url}"), 0)["created"], 1);
 
-    site.delete_all();
+    let last = site.delete_all();
     for key in ["ballast/1", "ballast/2"] {
         site.put_bytes(key, &vec![1; 15 << 20]);
     }
-    let result = site.json(&revert, 3);
+    let result = site.json(&format!("{revert} --until-revision {last}"), 3);
     assert_eq!((&result["created"], &result["keys"][1]["change"]), (&json!(2), &json!("skip")));
     assert!(result["keys"][1]["reason"].to_string().contains("full"));
 }

@@ -271,7 +271,10 @@ impl PastAnswer {
                 to.put_u8(2);
                 to.put_u64_le(*revision);
             }
-            Self::Moment(Moment::TooEarly) => to.put_u8(3),
+            Self::Moment(Moment::TooEarly { undated }) => {
+                to.put_u8(3);
+                put_numbers(to, &[*undated]);
+            }
             Self::Moment(Moment::Uncertain { revision, by_ms }) => {
                 to.put_u8(4);
                 put_numbers(to, &[*revision, *by_ms]);
@@ -294,7 +297,7 @@ impl PastAnswer {
             },
             1 => Self::Records(from.list(WANTED_MAX, |from| from.optional(take_record))?),
             2 => Self::Moment(Moment::Revision(from.u64()?)),
-            3 => Self::Moment(Moment::TooEarly),
+            3 => Self::Moment(Moment::TooEarly { undated: from.u64()? }),
             4 => Self::Moment(Moment::Uncertain { revision: from.u64()?, by_ms: from.u64()? }),
             5 => Self::Lease(from.flag()?),
             6 => Self::Reverts(from.list(REVERTS_MAX, |from| {

@@ -236,8 +236,11 @@ impl Reading<'_> {
     }
 
     fn moment(&mut self, mut search: DateSearch) -> io::Result<Moment> {
-        let mut next = 0;
+        let (mut next, mut undated) = (0, self.bounds.newest);
         let mut add = |block: Block| {
+            if block.dates().next().is_some() {
+                undated = undated.min(block.start().saturating_sub(1));
+            }
             block.dates().for_each(|(revision, date_ms)| search.add(revision, date_ms));
         };
         self.kept.visit_authors(0, |block: &ClosedBlock| {
@@ -246,7 +249,7 @@ impl Reading<'_> {
             true
         })?;
         self.view.authors.blocks_from(next).for_each(add);
-        Ok(search.finish())
+        Ok(search.finish(undated))
     }
 }
 

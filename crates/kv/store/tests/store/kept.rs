@@ -288,3 +288,20 @@ fn authors_and_dates_outlast_their_place_in_the_replicated_state() {
     }
     assert_eq!(member.disk.names().iter().filter(|it| it.starts_with("undo/")).count(), 2);
 }
+
+#[test]
+fn a_time_before_the_first_date_names_the_last_revision_without_one() {
+    let mut store = Store::default();
+    for (index, version) in (1..).zip([0, 0, 1, 1]) {
+        let command = Command::from(Txn::put("k", "v")).encode();
+        let mut entry = Entry::new(LogId::new(index, 1), command);
+        (entry.date_ms, entry.version) = (1000 * index, version);
+        store.apply(entry).unwrap();
+        if version > 0 {
+            store.note_sender("alice", None);
+        }
+    }
+    let source = Asked(&store);
+    let history = History::open(&source, Selection::of(Keys::ALL), true).unwrap();
+    assert_eq!(history.moment(2500, u64::MAX), Ok(Moment::TooEarly { undated: 3 }));
+}

@@ -177,7 +177,7 @@ impl PastArgs {
             (Some(revision), _) => revision,
             (None, Some(time)) if !self.is_replayed() => {
                 let revision = revision_at(history, time, output)?
-                    .ok_or_else(|| undated_problem(history, time))?;
+                    .map_err(|undated| undated_problem(history, time, undated))?;
                 // Only a later change shows that a file was saved after that time.
                 if self.from.is_some() && revision == newest {
                     return Err(too_early_problem(&format!("revision {revision}")));
@@ -210,16 +210,17 @@ pub(super) fn check_revision(history: &History<'_, Source>, revision: u64) -> Re
     Ok(revision)
 }
 
-/// Returns the revision that was the newest at `time`, or `None` if all known dates are later.
+/// Returns the revision that was the newest at `time`. If all known dates are later, the inner error is the
+/// revision before the first one that has a date.
 pub(super) fn revision_at(
     history: &History<'_, Source>,
     time: &PastTime,
     output: &Printer,
-) -> Result<Option<u64>, Problem> {
+) -> Result<Result<u64, u64>, Problem> {
     output.write_note(&format!("'{}' is {time}", time.text));
     match history.moment(time.ms, Timestamp::now().as_millisecond().max(0).cast_unsigned())? {
-        Moment::Revision(revision) => Ok(Some(revision)),
-        Moment::TooEarly => Ok(None),
+        Moment::Revision(revision) => Ok(Ok(revision)),
+        Moment::TooEarly { undated } => Ok(Err(undated)),
         Moment::Uncertain { revision, by_ms } => Err(Problem::new(
             Exit::Rejected,
             format!(
@@ -233,12 +234,16 @@ pub(super) fn revision_at(
 }
 
 /// A time before the first change is more likely a mistake than a wish to delete everything.
-pub(super) fn undated_problem(history: &History<'_, Source>, time: &PastTime) -> Problem {
+pub(super) fn undated_problem(
+    history: &History<'_, Source>,
+    time: &PastTime,
+    undated: u64,
+) -> Problem {
     let what = format!("the history has no revision that is known to be from {time} or earlier");
     Problem::new(Exit::NotFound, what).hint(format!(
-        "the oldest revision is --to-revision {}. For older changes, read a backup of that time: \
-         --from TARGET",
-        history.bounds().reach
+        "all changes after --to-revision {} are later than that. For older changes, read a backup of \
+         that time: --from TARGET",
+        history.bounds().reach.max(undated)
     ))
 }
 

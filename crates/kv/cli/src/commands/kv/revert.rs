@@ -4,8 +4,8 @@
 //!
 //! 1. It decides on each key, and saves the steps as a *plan* in a temporary file (`plan.rs`). The values may
 //!    thus exceed the memory, and cannot expire while the user decides. Nothing is written so far.
-//! 2. It has the cluster remember the revision at which the plan was made. If the same command runs again, it
-//!    leaves alone what has changed after that revision.
+//! 2. It has the cluster remember the revision at which the plan was made. If the same keys are reverted to
+//!    before that revision again, what has changed after it is left alone.
 //! 3. It takes each step on the condition that the key has not changed since (`writer.rs`).
 
 mod namespace;
@@ -57,7 +57,7 @@ pub(crate) struct RevertArgs {
     /// Leave the changes after this time alone
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "revision")]
     until: Option<PastTime>,
-    /// Leave the changes after this revision alone
+    /// Leave the changes after this revision alone, instead of those after the first plan
     #[arg(long, value_name = "REVISION", value_parser = value_parser!(u64).range(1..), conflicts_with = "until")]
     until_revision: Option<u64>,
     /// Only create the keys that are missing now; do not change or delete any other key
@@ -67,9 +67,6 @@ pub(crate) struct RevertArgs {
     /// no longer exists comes back without one
     #[arg(long)]
     with_leases: bool,
-    /// If the same revert has run before, make a new plan that also undoes what was written since then
-    #[arg(long)]
-    again: bool,
     /// Accept a --from that is not known to be from this cluster
     #[arg(long, requires = "from")]
     other_cluster: bool,
@@ -117,10 +114,8 @@ impl RevertArgs {
         let dated = if self.is_by_changes() { past.1 } else { present };
         let through = self.end(dated, to_revision, output)?.min(newest);
         let [id, selection] = self.hashes()?;
-        let mut revert = Revert { id, selection, to_revision, through, planned_at: newest };
-        if !self.again {
-            revert = self.resume(revert, &present.reverts()?, output)?;
-        }
+        let new = Revert { id, selection, to_revision, through, planned_at: newest };
+        let revert = self.resume(new, present, output)?;
         let rules = Rules {
             only_missing: self.only_missing || self.keys.namespace.is_some(),
             with_leases: self.with_leases,
@@ -193,9 +188,15 @@ impl RevertArgs {
                 check_revision(history, revision - 1)
             }
             (_, Some(time), _) if author.is_some() => match revision_at(history, time, output)? {
-                Some(revision) => check_revision(history, revision),
-                None if history.reaches(1)? => Ok(1),
-                None => Err(undated_problem(history, time)),
+                Ok(revision) => check_revision(history, revision),
+                Err(0 | 1) if history.reaches(1)? => Ok(1),
+                Err(undated @ 2..) if history.reaches(undated - 1)? => {
+                    output.write_note(&format!(
+                        "the changes up to revision {undated} have no date and no author, and are left alone"
+                    ));
+                    Ok(undated)
+                }
+                Err(undated) => Err(undated_problem(history, time, undated)),
             },
             (_, None, Some(name)) if to_revision.is_none() && point.to_index.is_none() => {
                 check_revision(
@@ -253,9 +254,8 @@ impl RevertArgs {
         output: &Printer,
     ) -> Result<u64, Problem> {
         let until = match &self.until {
-            Some(time) => {
-                revision_at(dated, time, output)?.ok_or_else(|| undated_problem(dated, time))?
-            }
+            Some(time) => revision_at(dated, time, output)?
+                .map_err(|undated| undated_problem(dated, time, undated))?,
             None => self.until_revision.unwrap_or(u64::MAX),
         };
         if self.is_by_changes() && until < to_revision {
@@ -276,37 +276,54 @@ impl RevertArgs {
         Ok([request, selection].map(|text| xxh3_64(text.as_bytes())))
     }
 
-    /// Limits a `new` revert to the first plan for the same keys and revision, if there was one.
-    fn resume(&self, new: Revert, earlier: &[Revert], output: &Printer) -> Result<Revert, Problem> {
-        // A namespace that was deleted after the plan was deleted anew.
-        let is_anew = |old: &Revert| {
-            self.keys.namespace.is_some()
-                && self.past.point.to_time.is_none()
-                && new.to_revision >= old.planned_at
+    /// Limits a `new` revert to the first plan, if it repeats an earlier one.
+    fn resume(
+        &self,
+        new: Revert,
+        present: &History<'_, Source>,
+        output: &Printer,
+    ) -> Result<Revert, Problem> {
+        let earlier = present.reverts()?;
+        let is_overlapping = |old: &Revert| new.to_revision < old.planned_at;
+        // A namespace that was deleted after a plan was deleted anew.
+        let finds_deletion = self.keys.namespace.is_some() && self.past.point.to_time.is_none();
+        let is_same = |old: &&Revert| {
+            let is_recent = !finds_deletion && old.planned_at >= present.bounds().reach;
+            old.id == new.id
+                && (old.to_revision == new.to_revision || is_overlapping(old) || is_recent)
         };
-        if let Some(old) = earlier.iter().find(|old| old.id == new.id && !is_anew(old))
-            && (old.to_revision, old.through) != (new.to_revision, new.through.min(old.planned_at))
+        let same = earlier.iter().rfind(is_same);
+        if let Some(&Revert { to_revision, through, planned_at, .. }) = same
+            && (to_revision, through) != (new.to_revision, new.through.min(planned_at))
         {
-            let Revert { to_revision, through, .. } = old;
             let what = format!(
                 "the same command has run before, and then meant the changes after revision \
                  {to_revision} up to {through}. Now it means others; nothing was changed"
             );
             return Err(Problem::usage(what).hint(format!(
-                "to continue that revert, use --to-revision {to_revision} --until-revision {through} \
-                 instead of times. For a new one, add --again"
+                "name revisions instead of times. To continue that revert, use --to-revision \
+                 {to_revision} --until-revision {through}. For a new one, use --to-revision {} \
+                 --until-revision {}",
+                new.to_revision, new.through
             )));
         }
-        let is_repeated =
-            |old: &&Revert| (old.selection, old.to_revision) == (new.selection, new.to_revision);
-        // The newest one has taken over the plan of the others, unless the user wanted a new plan.
-        let Some(&Revert { planned_at, .. }) = earlier.iter().rfind(is_repeated) else {
+        // A command that names its last revision means the same whenever it runs.
+        let has_end =
+            self.until_revision.or(self.past.revision).is_some_and(|it| it <= new.through);
+        let similar = earlier
+            .iter()
+            .filter(|old| !has_end && old.selection == new.selection && is_overlapping(old));
+        let Some(planned_at) = similar.chain(same).map(|old| old.planned_at).min() else {
             return Ok(new);
         };
-        output.write_note(&format!(
-            "this revert was first planned at revision {planned_at}, and leaves later changes alone; to \
-             undo those too, add --again"
-        ));
+        if planned_at < new.through {
+            output.write_note(&format!(
+                "a revert of these keys was first planned at revision {planned_at}, so later changes are \
+                 left alone; to undo those too, use --until-revision {}",
+                new.through
+            ));
+        }
+        let planned_at = planned_at.min(new.planned_at);
         Ok(Revert { through: new.through.min(planned_at), planned_at, ..new })
     }
 
@@ -397,8 +414,9 @@ fn changed_keys(
     }
     if changes.missing_through().is_some_and(|revision| revision > needed) {
         let what = format!("it is no longer known which keys have changed after revision {needed}");
-        return Err(Problem::new(Exit::NotFound, what)
-            .hint("to revert the keys even if they have changed since, add --again"));
+        return Err(Problem::new(Exit::NotFound, what).hint(format!(
+            "to revert the keys even if they have changed since, use --until-revision {newest}"
+        )));
     }
     Ok(keys)
 }
