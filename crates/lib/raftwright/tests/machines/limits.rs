@@ -14,7 +14,7 @@ use raftwright_protocol::wire::{COMMAND_BYTES_MAX, RESPONSE_BYTES_MAX};
 
 use crate::TIMEOUT;
 
-const QUERY_BYTES_MAX: usize = 64 * 1024;
+const QUERY_BYTES_MAX: usize = 5 * 1024 * 1024;
 
 /// Responds with as many bytes as the first eight bytes of the command or query say.
 struct Zeros;
