@@ -178,7 +178,11 @@ impl<M> StateView<M> {
     /// # Errors
     /// Fails if this member does not have the next command.
     pub fn commands_after(&self, after: Index) -> Result<Vec<AppliedCommand>, Gap> {
-        lock(&self.0.recent).after(after)
+        self.recent().after(after)
+    }
+
+    pub(super) fn recent(&self) -> MutexGuard<'_, RecentCommands> {
+        lock(&self.0.recent)
     }
 
     /// Releases the state after the server has stopped. This affects all clones of the view.
