@@ -458,6 +458,8 @@ impl StateMachine for Store {
     const NAME: &str = "raft-store";
     const VERSION: u32 = COMMANDS_VERSION;
     const EXTENSIONS: Extensions<Self> = Extensions::all().with_file_storage();
+    // A release may reword a rejection, and the members compare their states anyway.
+    const COMPARES_RESPONSES: bool = false;
     type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;

@@ -254,6 +254,8 @@ pub struct PeerMessage {
     pub needs_comparison: bool,
     #[prost(bool, tag = "17")]
     pub has_accepted_loss: bool,
+    #[prost(bool, tag = "18")]
+    pub is_suspicious: bool,
     #[prost(oneof = "peer_message::Content", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub content: ::core::option::Option<peer_message::Content>,
 }
@@ -289,6 +291,8 @@ pub struct LogDigest {
     pub value: u64,
     #[prost(uint64, tag = "3")]
     pub time: u64,
+    #[prost(fixed64, tag = "4")]
+    pub responses: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestVote {

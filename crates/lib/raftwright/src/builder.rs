@@ -31,6 +31,7 @@ use crate::health::Checks;
 use crate::join::prepare_secret;
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::observe::Observed;
+use crate::release::release_of;
 use crate::runtime::context::NodeContext;
 use crate::runtime::listen::ListenAddress;
 use crate::runtime::{node_threads, runs, stopping};
@@ -46,6 +47,9 @@ use crate::{Failure, FailureClass, JoinToken, Node, notice};
 
 /// Default election timeout.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Default interval between two comparisons of a state in memory.
+const VERIFY_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The configuration of a node that has not been started yet. Create one with [`node`].
 ///
@@ -63,7 +67,7 @@ pub struct Builder {
     election_timeout: Duration,
     snapshots: SnapshotLimits,
     pub(crate) security: Security,
-    verify_interval: Duration,
+    verify_interval: Option<Duration>,
     key_table_bytes_max: u32,
     join: Option<JoinToken>,
     member_data: MemberData,
@@ -101,7 +105,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         cluster_state: None,
         election_timeout: ELECTION_TIMEOUT,
         snapshots: SnapshotLimits::default(),
-        verify_interval: Duration::ZERO,
+        verify_interval: None,
         key_table_bytes_max: Limits::default().key_table_bytes_max,
         security: Security { demands_secret: true, ..Security::default() },
         join: None,
@@ -183,10 +187,13 @@ impl Builder {
     }
 
     /// Makes this node run [`Admin::verify`](crate::Admin::verify) at the given interval while it
-    /// is the leader. The default is zero, which disables periodic verification.
+    /// is the leader, and has it compared after it has started with another release. Zero disables both.
+    ///
+    /// The default is an hour for a [`State`], and zero for a database, because only you can tell that equal
+    /// databases have the same [hash](crate::Snapshot::hash). Responses are always compared.
     #[must_use]
     pub const fn verify_interval(mut self, interval: Duration) -> Self {
-        self.verify_interval = interval;
+        self.verify_interval = Some(interval);
         self
     }
 
@@ -344,7 +351,7 @@ impl Builder {
         let has_key = cfg!(feature = "tls") && dir.private_key().is_ok_and(|it| it.is_some());
         let settings = self.server_settings::<M>(&address, has_key.then(|| key.incarnation()));
         let budget = self.budget.clone().unwrap_or_else(|| Budget::of_process(None));
-        let limits = self.limits(&budget);
+        let limits = self.limits::<M>(&budget, machine_type.persistence());
         let observed = Observed::new(&self.dir);
         #[cfg(feature = "backup")]
         let first_start = self.first_start_settings(dir.identity());
@@ -462,19 +469,25 @@ impl Builder {
         }
     }
 
-    fn limits(&self, budget: &Budget) -> Limits {
+    fn limits<M: StateMachine>(&self, budget: &Budget, persistence: Persistence) -> Limits {
         // The limit must leave room for at least one response of the maximum size.
         let unread_bytes_max = (budget.bytes_max() / 8).max(FRAME_BYTES_MAX);
         let defaults = Limits::default();
         // The log buffer holds up to three times this much.
         let uncommitted_bytes_max = (budget.bytes_max() as u64 / 8)
             .clamp(defaults.command_bytes_max, defaults.uncommitted_bytes_max);
+        let usual_interval = (persistence == Persistence::Snapshot).then_some(VERIFY_INTERVAL);
         Limits {
             uncommitted_bytes_max,
             clients: ClientLimits { unread_bytes_max, ..ClientLimits::default() },
             snapshots: self.snapshots,
             key_table_bytes_max: self.key_table_bytes_max,
-            verify_interval: Some(timeout_ms(self.verify_interval)).filter(|ms| *ms > 0),
+            verify_interval: self
+                .verify_interval
+                .or(usual_interval)
+                .map(timeout_ms)
+                .filter(|ms| *ms > 0),
+            release: if M::COMPARES_RESPONSES { release_of::<M>() } else { 0 },
             bump_after_loss: self.bump.unwrap_or(defaults.bump_after_loss),
             ..defaults
         }

@@ -53,6 +53,7 @@ mod net;
 mod notice;
 mod observe;
 mod pipeline;
+mod release;
 mod runtime;
 mod security;
 mod system;

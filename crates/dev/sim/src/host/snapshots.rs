@@ -75,7 +75,7 @@ impl Process {
         }
         let result = workers.snapshots.run(job);
         if let (Some(at), Ok(Some(SnapshotDone::Hashed(hash)))) = (hashed_at, &result) {
-            world.checkers.check_hash(self.index, at, hash);
+            world.checkers.check_hash(self.index, at, &hash.clone().map(|it| it.state));
         }
         record_misdirected_write(world, self.index, &self.sim_disk);
         match result {

@@ -184,7 +184,19 @@ impl Snapshots {
         files: Vec<ListedFile>,
         state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<SnapshotInfo, SnapshotError> {
-        writer::write_snapshot(&self.store, id, own, &files, state)
+        writer::write_snapshot(&self.store, id, own, &files, state, None)
+    }
+
+    /// Like [`Self::write`], without state files. The snapshot counts only if `check` accepts the state
+    /// machine's data as it is read back. It is also given the size of the file.
+    pub fn write_checked(
+        &self,
+        id: LogId,
+        own: &[u8],
+        state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+        check: impl Fn(&mut dyn io::Read, u64) -> io::Result<()>,
+    ) -> Result<SnapshotInfo, SnapshotError> {
+        writer::write_snapshot(&self.store, id, own, &[], state, Some(&check))
     }
 
     /// Durably writes a saved snapshot that the server never uses or deletes, as the file

@@ -29,6 +29,9 @@ struct StateWriter<'a> {
     bytes: u64,
 }
 
+/// Checks the state machine's data in a snapshot, which has this many bytes.
+pub(super) type StateCheck<'a> = &'a dyn Fn(&mut dyn io::Read, u64) -> io::Result<()>;
+
 /// See [`Snapshots::write`](super::Snapshots::write).
 pub(super) fn write_snapshot(
     store: &Arc<SnapshotDirectory>,
@@ -36,6 +39,7 @@ pub(super) fn write_snapshot(
     own: &[u8],
     state_files: &[ListedFile],
     state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    check: Option<StateCheck<'_>>,
 ) -> Result<SnapshotInfo, SnapshotError> {
     assert!(id.index > Index(0), "a snapshot must cover at least one entry");
     store.make_dir()?;
@@ -63,6 +67,11 @@ pub(super) fn write_snapshot(
     let (temporary, file) = TemporaryFile::create(store, file_name(id), header, &mut hold)?;
     write_sections(file, &file_rows, own, state)
         .map_err(|source| store.error(&temporary.name, "write", source))?;
+    if let Some(check) = check {
+        let written = SnapshotReader::open(store, id, temporary.name.clone())?;
+        check(&mut written.contents()?, written.info().bytes)
+            .map_err(|source| store.error(&temporary.name, "check", source))?;
+    }
 
     // The directory entries of new state files must be durable before the snapshot that lists them.
     store.sync_names()?;

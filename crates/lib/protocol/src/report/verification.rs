@@ -15,7 +15,11 @@
 //!
 //! A member's state is a *copy* from the time that it receives a snapshot or repaired records, until a
 //! comparison finds it in the majority.
+//!
+//! Two releases of an application encode the same state differently. They are compared by their responses, and by
+//! the fields of the state that both have.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use raftwright_core::{Index, Membership, NodeId};
@@ -59,8 +63,7 @@ pub struct VerifiedMember {
 #[non_exhaustive]
 pub struct StateHash {
     /// The library version and the newest format version of the binary that computed the hash.
-    /// Hashes are compared only if this field is equal, because different versions may encode the
-    /// same state differently.
+    /// Different versions may have different hashes for the same state.
     pub program: String,
     /// The hash, in hexadecimal.
     pub hash: String,
@@ -68,6 +71,22 @@ pub struct StateHash {
     /// comparison has confirmed it since.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_copy: bool,
+    /// Identifies the build of the application, or is 0.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub release: u64,
+    /// The digest of all responses, or 0. The hash covers it.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub responses: u64,
+    /// A hash for each field of the state, if its codec provides them. The result of a comparison omits them.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub fields: BTreeMap<u64, u64>,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// The result of a [`Verification`] for one member.
@@ -86,7 +105,7 @@ pub enum Verdict {
     #[serde(rename = "outvoted")]
     #[display("outvoted")]
     HashMismatch,
-    /// No other member that runs the same version provided a hash.
+    /// No other member provided a hash that can be compared with this member's.
     NotCompared,
     /// The member did not provide a hash.
     NoAnswer,
@@ -104,6 +123,23 @@ impl StateHash {
     fn differs_from(&self, other: &Self) -> bool {
         self.program == other.program && self.hash != other.hash
     }
+
+    /// Reduces this hash to what `all` members can compare.
+    fn in_common_with(&self, all: &[&Self]) -> Self {
+        let is_one_program = all.iter().all(|it| it.program == self.program);
+        let is_one_release = is_one_program && all.iter().all(|it| it.release == self.release);
+        let is_common = |field: &u64| all.iter().all(|it| it.fields.contains_key(field));
+        let common = Vec::from_iter(self.fields.iter().filter(|(field, _)| is_common(field)));
+        let has_other_responses = all.iter().any(|it| it.responses != self.responses);
+        if is_one_release || common.is_empty() && (is_one_program || !has_other_responses) {
+            return self.clone();
+        }
+        Self {
+            program: String::new(),
+            hash: format!("{} {common:?}", self.responses),
+            ..self.clone()
+        }
+    }
 }
 
 impl Verification {
@@ -119,8 +155,12 @@ impl Verification {
         membership: &Membership,
         choice: Option<NodeId>,
     ) -> Self {
-        let states = answers.iter().filter_map(|(id, _, said)| Some((*id, said.as_ref().ok()?)));
-        let states: Vec<(NodeId, &StateHash)> = states.collect();
+        let all = Vec::from_iter(answers.iter().filter_map(|(_, _, said)| said.as_ref().ok()));
+        let reduce = |(id, _, said): &(NodeId, String, HashAnswer)| {
+            Some((*id, said.as_ref().ok()?.in_common_with(&all)))
+        };
+        let reduced = BTreeMap::from_iter(answers.iter().filter_map(reduce));
+        let states = Vec::from_iter(reduced.iter().map(|(id, state)| (*id, state)));
         let verdict = |own: &StateHash, winner: Option<&StateHash>| match winner {
             Some(state) if state.agrees_with(own) => Verdict::Agrees,
             Some(state) if state.differs_from(own) => Verdict::HashMismatch,
@@ -139,9 +179,9 @@ impl Verification {
         let member = |(id, address, said): &(NodeId, String, HashAnswer)| VerifiedMember {
             id: *id,
             address: address.clone(),
-            verdict: said.as_ref().map_or(Verdict::NoAnswer, |own| verdict(own, winner)),
+            verdict: reduced.get(id).map_or(Verdict::NoAnswer, |own| verdict(own, winner)),
             // The verdict shows that the member did not respond.
-            state: said.clone().ok(),
+            state: said.clone().ok().map(|it| StateHash { fields: BTreeMap::new(), ..it }),
             error: said.clone().err(),
         };
         Self {

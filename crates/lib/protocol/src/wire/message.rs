@@ -60,6 +60,7 @@ const fn body(
         is_corrupt: fitness.is_corrupt,
         has_lost_entries: fitness.has_lost_entries,
         needs_comparison: fitness.needs_comparison,
+        is_suspicious: fitness.is_suspicious,
         has_accepted_loss: fitness.has_accepted_loss,
         content: Some(content),
         digest,
@@ -92,10 +93,11 @@ fn seal_append(
         bytes: entries.iter().map(|slice| slice.len() as u64).sum(),
         round: head.round,
     };
-    let digest = digest.map(|LogDigest { through, value, time }| pb::LogDigest {
+    let digest = digest.map(|LogDigest { through, value, responses, time }| pb::LogDigest {
         through: through.0,
         value,
         time,
+        responses,
     });
     let body = body(Content::AppendEntries(append), fitness, digest);
     EncodedFrame::seal(Kind::Message, &body, entries.to_vec())
@@ -111,6 +113,7 @@ pub(super) fn decode(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<Pee
         is_corrupt: body.is_corrupt,
         has_lost_entries: body.has_lost_entries,
         needs_comparison: body.needs_comparison,
+        is_suspicious: body.is_suspicious,
         has_accepted_loss: body.has_accepted_loss,
     };
     let content = body.content.ok_or_else(|| unknown("Raft message type", 0))?;
@@ -146,8 +149,9 @@ pub(super) fn decode(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<Pee
 
 impl pb::LogDigest {
     fn validate(self, fields: Fields) -> Decoded<LogDigest> {
-        let Self { through, value, time } = self;
-        Ok(LogDigest { through: fields.index(through)?, value, time: fields.checked_number(time)? })
+        let Self { through, value, time, responses } = self;
+        let (through, time) = (fields.index(through)?, fields.checked_number(time)?);
+        Ok(LogDigest { through, value, responses, time })
     }
 }
 

@@ -78,6 +78,8 @@ pub struct LogDigest {
     pub through: Index,
     /// The hash.
     pub value: u64,
+    /// A hash of the responses to the commands among those entries, or 0 if the cluster compares none.
+    pub responses: u64,
     /// In a [`PeerMessage`], the leader's current cluster time in milliseconds.
     pub time: u64,
 }
@@ -239,6 +241,9 @@ pub struct FitnessReport {
     pub has_lost_entries: bool,
     /// Whether the sender's state is an unconfirmed copy, or is known to differ without a majority.
     pub needs_comparison: bool,
+    /// `true` if the sender's responses differ from the leader's, or if it has started with another release of
+    /// the application and has not been compared since.
+    pub is_suspicious: bool,
     /// Whether the sender has given up lost entries since the last leader. A candidate that it votes
     /// for must skip their revisions.
     pub has_accepted_loss: bool,

@@ -135,7 +135,7 @@ fn entries_are_not_copied_when_sent_or_received() {
         round: 0,
     });
     let slices = [Bytes::from(ENTRY.to_vec()), Bytes::from(ENTRY.to_vec())];
-    let digest = LogDigest { through: Index(4), value: 0xd1, time: 70 };
+    let digest = LogDigest { through: Index(4), value: 0xd1, responses: 0, time: 70 };
     let fitness = FitnessReport {
         free_log_bytes: 77,
         is_full: true,

@@ -73,6 +73,9 @@ pub struct Limits {
     /// Interval between automatic comparisons of the members' state hashes, in milliseconds. `None`
     /// disables them. Must not be zero.
     pub verify_interval: Option<u64>,
+    /// Identifies the build of the application, or is 0. A member that starts with another one is compared with
+    /// the others, and replaces a state that was outvoted.
+    pub release: u64,
     /// Whether the leader compares the states after a member has copied one. Only the lessons, which
     /// show plain Raft, turn this off.
     pub compares_copies: bool,
@@ -104,6 +107,7 @@ impl Default for Limits {
             clients: ClientLimits::default(),
             snapshots: SnapshotLimits::default(),
             verify_interval: None,
+            release: 0,
             compares_copies: true,
             bump_after_loss: super::DEFAULT_BUMP,
             commit_interval: 1000,

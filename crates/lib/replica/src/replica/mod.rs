@@ -124,7 +124,7 @@ pub use ready::{
 pub use repair::digest::Divergence;
 pub(crate) use report::known_members;
 pub use snapshot::frozen_state::{
-    FrozenState, decode_configuration, predates_format_4, replicated_part,
+    FrozenState, Hashes, decode_configuration, predates_format_4, replicated_part,
 };
 pub(crate) use snapshot::frozen_state::{
     decode_state_machine_name, decode_superseded, mark_as_copy,
@@ -341,6 +341,7 @@ impl Replica {
         self.begin_call(now);
         self.leadership.note_report(from, fitness);
         self.verifier.doubts.note_report(from, fitness.needs_comparison);
+        self.verifier.suspicion.note_report(from, fitness.is_suspicious);
         self.accepted_loss.note_message(&message, fitness);
         self.space.free.insert(from, fitness.free_log_bytes);
         self.update_room(now, from, fitness.free_log_bytes, fitness.is_full);

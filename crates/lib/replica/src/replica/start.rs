@@ -87,7 +87,13 @@ impl Replica {
         let own_resync = OwnResync::new(config.election_timeout);
         let doubts = Doubts::new(config.election_timeout);
         let raft = Raft::restore(config, recovered, seed, now);
-        let verifier = Verifier::new(raft.id(), &limits, doubts, now);
+        let mut verifier = Verifier::new(raft.id(), &limits, doubts, now);
+        machine.summary.release = limits.release;
+        // Without a snapshot, the state is replayed by this release, which may be another one.
+        let is_new_release = machine.restored_release != limits.release
+            && last > Index(0)
+            && limits.verify_interval.is_some();
+        verifier.suspicion.new_release_at = is_new_release.then_some(last);
         let mut replica = Self {
             database_commits: machine
                 .database
@@ -199,12 +205,23 @@ pub fn recovered(
 /// Only result entries after `applied` are considered. A member stops at such an entry, so a state
 /// beyond it must come from a resync. A result counts even if its entry is not known to be
 /// committed, because the compared states were committed.
-pub(crate) fn find_verdict(id: NodeId, log: &RecoveredLog, applied: Index) -> Option<Divergence> {
+///
+/// A member that runs another `release` than the outvoted one was rolled back or fixed. It then fetches the
+/// majority's state by itself, as an overruled member does.
+pub(crate) fn find_verdict(
+    id: NodeId,
+    log: &RecoveredLog,
+    applied: Index,
+    release: Option<u64>,
+) -> Option<Divergence> {
     log.verifications.iter().filter(|(at, _)| *at > applied).find_map(|(_, payload)| {
         let Ok(Payload::Verification(result)) = Payload::decode(Kind::VERIFICATION, payload) else {
             return None;
         };
-        Divergence::of_verdict(&result, id)
+        let divergence = Divergence::of_verdict(&result, id)?;
+        let outvoted = result.member(id)?.state.as_ref().map_or(0, |state| state.release);
+        let is_replaced = outvoted != 0 && release.is_some_and(|own| own != outvoted);
+        Some(if is_replaced { Divergence::Overruled(divergence.index()) } else { divergence })
     })
 }
 

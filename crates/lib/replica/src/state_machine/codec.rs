@@ -11,10 +11,12 @@
 //! | state | The snapshot fails. The member reports a problem and does not compact its log. |
 
 use std::error::Error;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 use raftwright_protocol::ErrorSource;
+
+use super::digest::{self, Digest, Subject};
 
 /// An encoding for values of type `T`. A state machine names one codec for its commands, its
 /// responses and its state: usually [`Json`](super::Json) or [`MessagePack`](super::MessagePack).
@@ -46,6 +48,24 @@ pub trait Codec<T> {
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
         Ok(Self::decode(&bytes.into())?)
+    }
+
+    /// Writes the bytes of [`Self::encode`], if possible without holding or checking them.
+    #[doc(hidden)]
+    fn write_unchecked(value: &T, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(&Self::encode(value)?)
+    }
+
+    /// Reads what [`Self::write_unchecked`] has just written, if possible without holding the bytes.
+    #[doc(hidden)]
+    fn read_unchecked(from: &mut dyn Read) -> io::Result<T> {
+        Self::read_from(from)
+    }
+
+    /// Hashes the value itself. Without that, members compare its bytes.
+    #[doc(hidden)]
+    fn digest(_value: &T, _subject: Subject) -> Option<Digest> {
+        None
     }
 }
 
@@ -186,6 +206,12 @@ pub(super) fn encode_response<C: Codec<T>, T>(response: &T) -> Bytes {
         Ok(bytes) => bytes,
         Err(error) => no_response(&error.message),
     }
+}
+
+/// Returns the hash by which members compare a response, whose encoding is `bytes`.
+pub(super) fn response_digest<C: Codec<T>, T>(response: &T, bytes: &Bytes) -> u64 {
+    C::digest(response, Subject::Response)
+        .map_or_else(|| digest::of_bytes(&stored_response(bytes)), |it| it.loose)
 }
 
 /// Returns bytes that [`decode_response`] reports as an error with this reason.

@@ -141,6 +141,9 @@ pub trait DynStateMachine: Send {
     /// Captures the complete current state.
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>>;
 
+    /// Hashes the current state without copying it, if that is possible.
+    fn digest(&self) -> Result<Option<super::Digest>, CodecError>;
+
     /// Captures the current state for a snapshot file. With file storage, the result lists the
     /// state's files instead of containing their data.
     fn checkpoint(&self) -> io::Result<Box<dyn Snapshot>>;
@@ -187,6 +190,8 @@ pub struct ApplyContext<'a> {
     pub users: &'a Users,
     /// Index of the command that was applied before this one, or 0.
     pub previous: Index,
+    /// The digest of all responses so far, if the cluster keeps one.
+    pub responses: Option<&'a mut u64>,
     /// Collects the lines to print.
     pub output: &'a mut Output,
 }

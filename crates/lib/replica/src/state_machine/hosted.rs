@@ -26,9 +26,10 @@ use raftwright_protocol::report::files::FileStats;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::Permissions;
 
-use super::codec::encode_response;
+use super::codec::{encode_response, response_digest};
+use super::digest::{Digest, mix};
 use super::feed::RecentCommands;
-use super::state_lock::StateLock;
+use super::state_lock::{LiveState, StateLock};
 use super::{
     Answering, AppliedCommand, ApplyContext, Codec, CodecError, DiskStateMachine, DynStateMachine,
     Entry, Gap, MachineStatus, MachineType, NotAdmitted, NotApplied, Persistence, Snapshot,
@@ -342,7 +343,8 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn apply(&mut self, entry: &Entry, context: ApplyContext<'_>) -> Result<Bytes, NotApplied> {
-        let ApplyContext { user, address, certificate, users, previous, output } = context;
+        let ApplyContext { user, address, certificate, users, previous, responses, output } =
+            context;
         let command = decode_command::<M>(&entry.command).map_err(NotApplied::Unknown)?;
         let permits =
             |granted: &Permissions| (M::EXTENSIONS.permits)(&self.state.read(), granted, &command);
@@ -356,8 +358,11 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
             output.show(|| (M::EXTENSIONS.output)(state, &entry.command));
             Ok(response)
         };
-        let response = self.state.change(apply).map_err(NotApplied::Failed)?;
-        let response = encode_response::<M::Codec, _>(&response);
+        let value = self.state.change(apply).map_err(NotApplied::Failed)?;
+        let response = encode_response::<M::Codec, _>(&value);
+        if let Some(digest) = responses.filter(|_| M::COMPARES_RESPONSES) {
+            *digest = mix(*digest, response_digest::<M::Codec, _>(&value, &response));
+        }
         lock(&self.common.view.0.recent).push(previous, entry, &response);
         Ok(response)
     }
@@ -428,7 +433,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        let error = match self.state.read().snapshot() {
+        let error = match self.state.read().snapshot_beside(LiveState::of(&self.state)) {
             Ok(snapshot) => return Ok(snapshot),
             Err(error) => error,
         };
@@ -438,6 +443,10 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
             Some(error) => Ok(Box::new(FailedSnapshot(error.clone()))),
             None => Err(error),
         }
+    }
+
+    fn digest(&self) -> Result<Option<Digest>, CodecError> {
+        self.state.read().digest()
     }
 
     fn checkpoint(&self) -> io::Result<Box<dyn Snapshot>> {

@@ -10,7 +10,10 @@
 //! Two members that have applied the same commands therefore have the same [state
 //! hash](Snapshot::hash).
 
+mod cloned;
 mod codec;
+mod digest;
+mod dropped;
 mod erased;
 mod extensions;
 mod feed;
@@ -31,8 +34,10 @@ use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_log::{ListedFile, StateFiles};
 
+pub use cloned::ValueSnapshot;
 pub(crate) use codec::stored_response;
 pub use codec::{Codec, CodecError, Raw, decode_response};
+pub use digest::{Digest, Subject};
 pub use erased::{ApplyContext, DynStateMachine, MachineStatus, MachineType, NotApplied};
 pub use extensions::{
     Admission, Answering, Authorization, Extensions, Maintenance, NotAdmitted, Queries,
@@ -45,6 +50,7 @@ pub use file_storage::{FileNeeds, FileStorage, FileWork};
 pub use hosted::{Hosted, StateView};
 pub use leases::{LeaseRequest, LeaseResponse, LeaseTable};
 pub use serde_codecs::{Json, MessagePack};
+pub use state_lock::LiveState;
 pub use value::State;
 
 /// How a member stores its state machine's state on disk. This is determined by the state machine's
@@ -93,6 +99,10 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// trait has no effect unless it is also enabled here.
     const EXTENSIONS: Extensions<Self> = Extensions::NONE;
 
+    /// Whether the members compare their responses. All releases must then encode them alike.
+    #[doc(hidden)]
+    const COMPARES_RESPONSES: bool = true;
+
     /// The encoding of the commands and the responses, such as [`Json`] or [`MessagePack`].
     type Codec: Codec<Self::Command> + Codec<Self::Response>;
     /// The command that a client sends to modify the state.
@@ -122,6 +132,18 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// After a [`CodecError`], the member reports a problem, continues to serve, and retries later. Any
     /// other error stops the member, like an error from `apply`.
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>>;
+
+    /// Like [`Self::snapshot`], for a snapshot that may check itself against the state.
+    #[doc(hidden)]
+    fn snapshot_beside(&self, _live: LiveState<Self>) -> io::Result<Box<dyn Snapshot>> {
+        self.snapshot()
+    }
+
+    /// Hashes the state without copying it, if that is possible.
+    #[doc(hidden)]
+    fn digest(&self) -> Result<Option<Digest>, CodecError> {
+        Ok(None)
+    }
 
     /// Replaces the state with that of a snapshot. `from` yields exactly the bytes that
     /// [`Snapshot::write`] wrote.
@@ -307,6 +329,12 @@ pub trait Snapshot: Send {
     /// Return an error if the state cannot be read.
     fn hash(&self, hasher: &mut dyn Write) -> io::Result<()> {
         self.write(hasher)
+    }
+
+    /// Returns the cheaper interface that the snapshot of a [`State`] has.
+    #[doc(hidden)]
+    fn as_value(&self) -> Option<&dyn ValueSnapshot> {
+        None
     }
 }
 

@@ -7,13 +7,19 @@
 //!
 //! These codecs therefore decode everything that they encode and compare the result with the
 //! original. They also sort every `HashMap` and `HashSet`, so that equal values have equal bytes.
+//! Decoding fails if it would drop a field (`dropped.rs`).
 
 use std::any::type_name;
+use std::error::Error;
+use std::io::{self, BufReader, BufWriter, Read, Write};
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_transcode::Transcoder;
 
+use super::digest::{Digest, Subject};
+use super::dropped::dropped_field;
 use super::sorted::Sorted;
 use super::{Codec, CodecError};
 
@@ -25,6 +31,9 @@ const DEPTH_MAX: usize = 128;
 /// A value either survives the round trip unchanged or is not encoded at all. Prefer a derived
 /// `PartialEq`, because this check does not cover fields that a hand-written `==` ignores.
 ///
+/// Decoding fails if the input has a field that the type would ignore, unless that field is empty: null, false,
+/// zero, an empty string or list, or an object of such values.
+///
 /// The entries of a `HashMap` or `HashSet` are written in sorted order. The exception is a map that
 /// serde merges into its parent, as with `#[serde(flatten)]`: use a `BTreeMap` there.
 ///
@@ -34,7 +43,8 @@ const DEPTH_MAX: usize = 128;
 /// - `Some(None)`, `Some(())` and `Some(Value::Null)`, which JSON cannot distinguish from `None`;
 /// - arrays and objects that are nested 128 or more levels deep;
 /// - a variant of an untagged enum that an earlier variant also matches;
-/// - a skipped field that does not have its default value;
+/// - a skipped field that does not have its default value, unless [`State::rebuild`](super::State::rebuild)
+///   restores it;
 /// - a 128-bit integer in an untagged or internally tagged enum, or in a flattened field.
 #[derive(Clone, Copy, Debug)]
 pub enum Json {}
@@ -47,51 +57,161 @@ pub enum Json {}
 #[derive(Clone, Copy, Debug)]
 pub enum MessagePack {}
 
-impl<T: Serialize + DeserializeOwned + PartialEq> Codec<T> for Json {
-    fn encode(value: &T) -> Result<Bytes, CodecError> {
-        let context = || format!("cannot encode {} as JSON", type_name::<T>());
-        let bytes = serde_json::to_vec(&Sorted(value))
-            .map_err(|error| CodecError::with_source(&context(), error))?;
-        check_round_trip::<Self, T>(value, bytes.into(), context)
-    }
+type FormatError = Box<dyn Error + Send + Sync>;
 
-    fn decode(bytes: &Bytes) -> Result<T, CodecError> {
-        serde_json::from_slice(bytes).map_err(|error| {
-            CodecError::with_source(&format!("cannot decode {} from JSON", type_name::<T>()), error)
-        })
-    }
-}
+/// A serde format, without any checks.
+pub(super) trait Format {
+    const NAME: &str;
 
-impl<T: Serialize + DeserializeOwned + PartialEq> Codec<T> for MessagePack {
-    fn encode(value: &T) -> Result<Bytes, CodecError> {
-        let context = || format!("cannot encode {} as MessagePack", type_name::<T>());
-        let bytes = rmp_serde::to_vec_named(&Sorted(value))
-            .map_err(|error| CodecError::with_source(&context(), error))?;
-        check_round_trip::<Self, T>(value, bytes.into(), context)
-    }
+    fn write(value: &impl Serialize, to: impl Write) -> Result<(), FormatError>;
+    fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, FormatError>;
+    fn read<T: DeserializeOwned>(from: impl Read) -> Result<T, FormatError>;
 
-    fn decode(bytes: &Bytes) -> Result<T, CodecError> {
-        let mut deserializer = rmp_serde::Deserializer::from_read_ref(&bytes[..]);
-        deserializer.set_max_depth(DEPTH_MAX);
-        T::deserialize(&mut deserializer).map_err(|error| {
-            let context = format!("cannot decode {} from MessagePack", type_name::<T>());
-            CodecError::with_source(&context, error)
-        })
+    /// Returns the loose digest of whatever `bytes` encode.
+    fn untyped_digest(bytes: &[u8]) -> Option<u64>;
+
+    fn to_vec(value: &impl Serialize) -> Result<Vec<u8>, FormatError> {
+        let mut bytes = Vec::with_capacity(128);
+        Self::write(value, &mut bytes).map(|()| bytes)
     }
 }
 
-/// Returns `bytes` if they decode to `value`. `context` is the beginning of the error message.
-pub(super) fn check_round_trip<C: Codec<T>, T: PartialEq>(
-    value: &T,
-    bytes: Bytes,
+impl Format for Json {
+    const NAME: &str = "JSON";
+
+    fn write(value: &impl Serialize, to: impl Write) -> Result<(), FormatError> {
+        Ok(serde_json::to_writer(to, &Sorted(value))?)
+    }
+
+    fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, FormatError> {
+        Ok(serde_json::from_slice(bytes)?)
+    }
+
+    fn read<T: DeserializeOwned>(from: impl Read) -> Result<T, FormatError> {
+        Ok(serde_json::from_reader(from)?)
+    }
+
+    fn untyped_digest(bytes: &[u8]) -> Option<u64> {
+        let mut from = serde_json::Deserializer::from_slice(bytes);
+        Some(Digest::of(&Transcoder::new(&mut from), Subject::Untyped)?.loose)
+    }
+}
+
+impl Format for MessagePack {
+    const NAME: &str = "MessagePack";
+
+    fn write(value: &impl Serialize, mut to: impl Write) -> Result<(), FormatError> {
+        Ok(rmp_serde::encode::write_named(&mut to, &Sorted(value))?)
+    }
+
+    fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, FormatError> {
+        let mut from = rmp_serde::Deserializer::from_read_ref(bytes);
+        from.set_max_depth(DEPTH_MAX);
+        Ok(T::deserialize(&mut from)?)
+    }
+
+    fn read<T: DeserializeOwned>(from: impl Read) -> Result<T, FormatError> {
+        let mut from = rmp_serde::Deserializer::new(from);
+        from.set_max_depth(DEPTH_MAX);
+        Ok(T::deserialize(&mut from)?)
+    }
+
+    fn untyped_digest(bytes: &[u8]) -> Option<u64> {
+        let mut from = rmp_serde::Deserializer::from_read_ref(bytes);
+        from.set_max_depth(DEPTH_MAX);
+        Some(Digest::of(&Transcoder::new(&mut from), Subject::Untyped)?.loose)
+    }
+}
+
+/// A reader or writer that keeps its error, which a format would turn into one of its own.
+struct Watched<'a, T>(T, &'a mut Option<io::Error>);
+
+impl<T> Watched<'_, T> {
+    fn keep(&mut self, error: io::Error) -> io::Error {
+        self.1.insert(error).kind().into()
+    }
+}
+
+impl<T: Read> Read for Watched<'_, T> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        self.0.read(bytes).map_err(|error| self.keep(error))
+    }
+}
+
+impl<T: Write> Write for Watched<'_, T> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write_all(bytes).map(|()| bytes.len()).map_err(|error| self.keep(error))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn encoding_error<F: Format, T>(error: FormatError) -> CodecError {
+    CodecError::with_source(&format!("cannot encode {} as {}", type_name::<T>(), F::NAME), error)
+}
+
+fn decoding_error<F: Format, T>(error: FormatError) -> CodecError {
+    CodecError::with_source(&format!("cannot decode {} from {}", type_name::<T>(), F::NAME), error)
+}
+
+/// Implements [`Codec`] for each [`Format`].
+macro_rules! serde_codec {
+    ($($format:ty),*) => {$(
+        impl<T: Serialize + DeserializeOwned + PartialEq> Codec<T> for $format {
+            fn encode(value: &T) -> Result<Bytes, CodecError> {
+                let bytes = Self::to_vec(value).map_err(encoding_error::<Self, T>)?;
+                let decoded = Self::parse(&bytes).map_err(decoding_error::<Self, T>);
+                let context = || format!("cannot encode {} as {}", type_name::<T>(), Self::NAME);
+                check_round_trip(decoded.map(|it: T| it == *value), context)?;
+                Ok(bytes.into())
+            }
+
+            fn decode(bytes: &Bytes) -> Result<T, CodecError> {
+                let value = Self::parse(bytes).map_err(decoding_error::<Self, T>)?;
+                let Some(field) = dropped_field::<Self, T>(bytes, &value) else { return Ok(value) };
+                let what = format!(
+                    "the data in the field {field:?} would be lost, because this release does not know that \
+                     field. Run a release that has it, or keep the old name with #[serde(rename = {field:?})]"
+                );
+                Err(decoding_error::<Self, T>(what.into()))
+            }
+
+            fn write_unchecked(value: &T, to: &mut dyn Write) -> io::Result<()> {
+                let mut failure = None;
+                let mut to = BufWriter::new(Watched(to, &mut failure));
+                let written = Self::write(value, &mut to).and_then(|()| Ok(to.flush()?));
+                drop(to);
+                written.map_err(|error| failure.unwrap_or(encoding_error::<Self, T>(error).into()))
+            }
+
+            fn read_unchecked(from: &mut dyn Read) -> io::Result<T> {
+                let mut failure = None;
+                let read = Self::read(BufReader::new(Watched(from, &mut failure)));
+                read.map_err(|error| failure.unwrap_or(decoding_error::<Self, T>(error).into()))
+            }
+
+            fn digest(value: &T, subject: Subject) -> Option<Digest> {
+                Digest::of(value, subject)
+            }
+        }
+    )*};
+}
+
+serde_codec!(Json, MessagePack);
+
+/// Fails unless an encoding was decoded as the same value. `context` is the beginning of the error message.
+pub(super) fn check_round_trip(
+    is_same: Result<bool, CodecError>,
     context: impl Fn() -> String,
-) -> Result<Bytes, CodecError> {
-    match C::decode(&bytes) {
-        Ok(decoded) if decoded == *value => Ok(bytes),
-        Ok(_) => Err(CodecError::new(format!(
+) -> Result<(), CodecError> {
+    match is_same {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(CodecError::new(format!(
             "{}: it would be decoded as a different value; look for Some(None), Some(()) or \
-             Some(Value::Null), a float that is NaN or infinite, a skipped field, or an ambiguous \
-             untagged enum",
+             Some(Value::Null), a float that is NaN or infinite, a skipped field that `State::rebuild` \
+             does not restore, or an ambiguous untagged enum",
             context()
         ))),
         Err(error) => Err(error.within(&format!("{}: the result could not be decoded", context()))),

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError, Weak};
 
 /// A read-write lock around a state machine. There can be many readers, but the only writer is the
 /// state machine's current *job*, such as applying a batch of entries.
@@ -17,6 +17,34 @@ pub(super) struct StateLock<M> {
     is_hidden: AtomicBool,
     /// Index of the last command that the state includes. It changes only while nobody can read.
     pub(super) last_command: AtomicU64,
+    /// How often the state may have changed.
+    changes: AtomicU64,
+}
+
+/// Lets a snapshot read the state that it was taken from, for as long as that is unchanged.
+#[derive(derive_more::Debug)]
+#[debug("LiveState")]
+pub struct LiveState<M> {
+    state: Weak<StateLock<M>>,
+    changes: u64,
+}
+
+impl<M> Default for LiveState<M> {
+    fn default() -> Self {
+        Self { state: Weak::new(), changes: 0 }
+    }
+}
+
+impl<M> LiveState<M> {
+    pub(super) fn of(state: &Arc<StateLock<M>>) -> Self {
+        Self { state: Arc::downgrade(state), changes: state.changes.load(Ordering::Relaxed) }
+    }
+
+    pub(super) fn read_if_unchanged<T>(&self, read: impl FnOnce(&M) -> T) -> Option<T> {
+        let lock = self.state.upgrade()?;
+        let state = lock.state.read().ok()?;
+        (lock.changes.load(Ordering::Relaxed) == self.changes).then(|| read(&state))
+    }
 }
 
 impl<M> StateLock<M> {
@@ -28,6 +56,7 @@ impl<M> StateLock<M> {
             is_writer_waiting,
             is_hidden,
             last_command: AtomicU64::new(0),
+            changes: AtomicU64::new(0),
         }
     }
 
@@ -57,6 +86,7 @@ impl<M> StateLock<M> {
         self.is_writer_waiting.store(true, Ordering::Relaxed);
         let state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         self.is_writer_waiting.store(false, Ordering::Relaxed);
+        self.changes.fetch_add(1, Ordering::Relaxed);
         state
     }
 

@@ -6,16 +6,10 @@
 //! captures it with `Clone`, and checks with `PartialEq` that the encoded bytes decode to the same
 //! state. Locks, atomics and channels are not `PartialEq`, so they cannot be part of it.
 
-use std::any::type_name;
-use std::cell::LazyCell;
-use std::io::{self, Read, Write};
-use std::marker::PhantomData;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::io::{self, Read};
 
-use bytes::Bytes;
-
-use super::serde_codecs::check_round_trip;
-use super::{Codec, CodecError, Entry, Extensions, Snapshot, StateMachine};
+use super::cloned::{Cloned, digest_of};
+use super::{Codec, CodecError, Digest, Entry, Extensions, LiveState, Snapshot, StateMachine};
 
 /// A replicated state that fits in memory, and the commands that change it.
 ///
@@ -118,6 +112,10 @@ pub trait State: Clone + Default + PartialEq + Send + Sync + 'static {
         let _ = entry;
     }
 
+    /// Rebuilds the fields that are derived from the others and marked `#[serde(skip)]`, such as an index. It
+    /// is called for every state that was decoded. The result must equal the state that was encoded.
+    fn rebuild(&mut self) {}
+
     /// Raises the counters that clients remember, such as fencing tokens, by `amount`.
     ///
     /// A cluster that was restored from a backup may be missing acknowledged writes, and could hand
@@ -137,6 +135,7 @@ impl<S: State> StateMachine for S {
     const VERSION: u32 = <S as State>::VERSION;
     const OLDEST_VERSION: u32 = <S as State>::OLDEST_VERSION;
     const EXTENSIONS: Extensions<Self> = <S as State>::EXTENSIONS;
+    const COMPARES_RESPONSES: bool = true;
     type Codec = <S as State>::Codec;
     type Command = <S as State>::Command;
     type Response = <S as State>::Response;
@@ -146,13 +145,20 @@ impl<S: State> StateMachine for S {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        let state = self.clone();
-        let bytes = LazyCell::new(move || without_panic(|| encode_state(&state)));
-        Ok(Box::new(Cloned::<S, _> { bytes, state: PhantomData }))
+        self.snapshot_beside(LiveState::default())
+    }
+
+    fn snapshot_beside(&self, live: LiveState<Self>) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(Cloned::new(self.clone(), live)))
+    }
+
+    fn digest(&self) -> Result<Option<Digest>, CodecError> {
+        digest_of(self)
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
         *self = <S as State>::Codec::read_from(from)?;
+        State::rebuild(self);
         Ok(())
     }
 
@@ -171,44 +177,5 @@ impl<S: State> StateMachine for S {
 
     fn bump_counters(&mut self, amount: u64) {
         State::bump_counters(self, amount);
-    }
-}
-
-/// A clone of a state. The thread that first needs its bytes encodes it, and then drops it.
-struct Cloned<S, F> {
-    bytes: LazyCell<Result<Bytes, CodecError>, F>,
-    state: PhantomData<S>,
-}
-
-impl<S: State, F: FnOnce() -> Result<Bytes, CodecError> + Send> Snapshot for Cloned<S, F> {
-    fn write(&self, to: &mut dyn Write) -> io::Result<()> {
-        to.write_all(&(*self.bytes).clone()?)
-    }
-
-    /// Fails if an equal state has other bytes, because the hash would then stop a correct member.
-    fn hash(&self, hasher: &mut dyn Write) -> io::Result<()> {
-        let bytes = (*self.bytes).clone()?;
-        let again = without_panic(|| S::Codec::encode(&<S::Codec as Codec<S>>::decode(&bytes)?))?;
-        if again != bytes {
-            let what = "two equal states have different encodings, so states cannot be compared; \
-                        look for a persistent or flattened hash map, and use an ordered map instead";
-            return Err(CodecError::new(what).into());
-        }
-        hasher.write_all(&bytes)
-    }
-}
-
-/// Encodes a state, and checks the result even if the codec is the application's own. The log will be
-/// deleted, so these bytes may become the only copy of the state.
-fn encode_state<S: State>(state: &S) -> Result<Bytes, CodecError> {
-    let context = || format!("cannot encode {}", type_name::<S>());
-    check_round_trip::<S::Codec, S>(state, S::Codec::encode(state)?, context)
-}
-
-/// Turns a panic into an error. The member can continue, because `encode` only has a clone.
-fn without_panic(encode: impl FnOnce() -> Result<Bytes, CodecError>) -> Result<Bytes, CodecError> {
-    match catch_unwind(AssertUnwindSafe(encode)) {
-        Ok(result) => result,
-        Err(_panic) => Err(CodecError::new("the codec panicked while it encoded the state")),
     }
 }

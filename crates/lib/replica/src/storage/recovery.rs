@@ -284,7 +284,7 @@ pub fn apply_whole_log(
         error => RecoveryError::Database(error),
     })?;
 
-    let verdict = find_verdict(inspection.identity.id, &inspection.log, machine.applied());
+    let verdict = find_verdict(inspection.identity.id, &inspection.log, machine.applied(), None);
     if let Some(at) = verdict.map(Divergence::index) {
         notices.push(Notice::Warning(format!(
             "this member's state may be wrong: its hash at index {at} differed from the \

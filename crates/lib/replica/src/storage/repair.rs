@@ -87,7 +87,7 @@ impl Corruption {
         // The log is known to be corrupt, so it may be unreadable. The member then knows only its
         // initial configuration.
         let log = inspect(dir.disk(), &mut |_| {}).map(|found| found.log).unwrap_or_default();
-        if let Some(verdict) = find_verdict(me.id, &log, Index(0))
+        if let Some(verdict) = find_verdict(me.id, &log, Index(0), None)
             && dir.has_database()
         {
             return Err(NoRepair::HashMismatch(verdict.index()));

@@ -111,7 +111,7 @@ impl Salvage {
     ) -> Result<Option<String>, RecoveryError> {
         let log = &inspection.log;
         if let Some(at) =
-            find_verdict(inspection.identity.id, log, self.at.index).map(Divergence::index)
+            find_verdict(inspection.identity.id, log, self.at.index, None).map(Divergence::index)
         {
             self.warnings.push(format!(
                 "this member's state may be wrong: its hash at index {at} differed from the \

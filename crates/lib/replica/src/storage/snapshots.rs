@@ -27,6 +27,7 @@ use raftwright_log::{
 use raftwright_protocol::wire::SnapshotAnswer;
 
 use crate::notice::Notice;
+use crate::replica::Hashes;
 use crate::replica::{FrozenState, Machine, SlowAnswer, SlowQuery, decode_state_machine_name};
 use crate::state_machine::{CodecError, FileWork, Persistence};
 use crate::storage::file_repair::{RepairDone, RepairJob, RepairWorker};
@@ -120,7 +121,7 @@ pub enum SnapshotDone {
     /// or could not restore the encoded state.
     Unencodable(String),
     /// Result of `Hash`: the hash, or the state machine's error message.
-    Hashed(Result<u64, String>),
+    Hashed(Result<Hashes, String>),
     /// Result of `Maintain`.
     Maintained {
         /// `true` if the step failed because the disk is full, a file is corrupt, or the process is
@@ -214,7 +215,7 @@ impl SnapshotWorker {
         Ok(Some(match job {
             SnapshotJob::Write(frozen) => self.write(&frozen)?,
             SnapshotJob::Hash(frozen) => {
-                SnapshotDone::Hashed(frozen.hash().map_err(|error| error.to_string()))
+                SnapshotDone::Hashed(frozen.hashes().map_err(|error| error.to_string()))
             }
             SnapshotJob::Query(query) => SnapshotDone::Answered(query.run()),
             SnapshotJob::Open { peer, transfer } => {
@@ -444,7 +445,16 @@ pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo
     let dir = snapshots.state_files();
     let files = state.files(&dir).map_err(|error| file_error(snapshots, error))?;
 
-    let written = snapshots.write(frozen.at(), &frozen.own(), files, |to| state.write(to));
+    let (at, own) = (frozen.at(), frozen.own());
+    let written = match state.as_value() {
+        Some(value) => snapshots.write_checked(
+            at,
+            &own,
+            |to| value.write_unchecked(to),
+            |from, bytes| value.check(from, bytes),
+        ),
+        None => snapshots.write(at, &own, files, |to| state.write(to)),
+    };
     written.map_err(|error| match error {
         // An encoding error must not be treated as a disk failure.
         SnapshotError::Io { source, .. } if CodecError::inside(&source).is_some() => {

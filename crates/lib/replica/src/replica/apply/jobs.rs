@@ -25,6 +25,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use raftwright_core::{Index, Input, LogId, Snapshot, Term, Time};
 use raftwright_log::{Entry, Kind};
 use raftwright_protocol::diagnosis::Asked;
+use raftwright_protocol::wire::LogDigest;
 use raftwright_protocol::{Answer, ErrorSource};
 
 use crate::replica::apply::machine::Machine;
@@ -33,6 +34,9 @@ use crate::replica::read::queries::{PendingRead, ReadNumber, ReadResult};
 use crate::replica::snapshot::frozen_state::FrozenState;
 use crate::replica::{MachineSlot, Ready, Replica};
 use crate::state_machine::{Persistence, Show};
+
+/// A state that is cloned within this many milliseconds is small, or shares its data with the clone.
+const CHEAP_CLONE_MS: u64 = 20;
 
 /// A unit of work for the state machine. The job owns the state machine while it exists.
 ///
@@ -53,6 +57,8 @@ pub struct MachineJob {
     wants_file: bool,
     /// Whether the copy is for hashing rather than for a snapshot file.
     is_for_hash: bool,
+    /// See [`Jobs::is_clone_cheap`].
+    is_clone_cheap: bool,
     /// Time at which the job was created.
     now: Time,
     /// Approximate limit on the total size of query responses, in bytes. The remaining queries are
@@ -90,6 +96,9 @@ pub(crate) struct Jobs {
     is_replaced: bool,
     /// An entry that may be applied only once it is durable on this member.
     awaited_durable_index: Index,
+    /// Whether the state was quickly cloned for its last snapshot. All members hash at the same time, so they
+    /// clone only such a state for that. Hashing any other state in place takes about as long as cloning it.
+    is_clone_cheap: bool,
 }
 
 /// Result of applying one log entry.
@@ -99,8 +108,8 @@ pub(crate) struct AppliedEntry {
     pub(crate) term: Term,
     /// Response to the request that proposed the entry.
     pub(crate) answer: Option<Answer>,
-    /// Digest of the log up to this entry.
-    pub(crate) digest: u64,
+    /// Digests of the log and of the responses up to this entry.
+    pub(crate) digest: LogDigest,
     /// The commands version that the cluster had agreed on at this entry.
     pub(crate) commands_version: u32,
 }
@@ -191,8 +200,10 @@ impl MachineJob {
         let what = format!("{doing} at entry {}", position.at);
         let save = || {
             self.machine.commit(&position)?;
-            if self.is_for_hash {
+            if self.is_for_hash && self.is_clone_cheap {
                 return self.machine.freeze_for_hash(position).map(Some);
+            } else if self.is_for_hash {
+                return self.machine.hash_in_place(position).map(Some);
             }
             let frozen =
                 if self.wants_file { self.machine.freeze(position).map(Some) } else { Ok(None) };
@@ -421,6 +432,7 @@ impl Replica {
                 || is_file_due
                 || self.verifier.is_capturing(),
             is_for_hash: self.verifier.is_capturing(),
+            is_clone_cheap: self.jobs.is_clone_cheap,
             now,
             answer_bytes_max: self.limits.answer_bytes_max,
         }));
@@ -522,6 +534,7 @@ impl Replica {
             if self.verifier.is_capturing() {
                 self.verifier.hash_copy(frozen, &mut self.ready);
             } else {
+                self.jobs.is_clone_cheap = now - self.jobs.began <= CHEAP_CLONE_MS;
                 self.write_snapshot(now, frozen);
             }
         }
@@ -535,7 +548,7 @@ impl Replica {
         for mut entry in applied {
             let verified = entry.answer.take_if(|answer| matches!(answer, Answer::Verified(_)));
             self.proposals.answer(entry.index, entry.term, entry.answer, &mut self.ready);
-            self.compare_digests(entry.index, entry.digest);
+            self.compare_digests(entry.digest);
             if let Some(Answer::Verified(result)) = verified
                 && self.condition.may_serve().is_ok()
             {

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::{ChangeOutcome, Index, LogId, Membership, NodeId, RequestId, Snapshot, Term};
 use raftwright_log::{Entry, ListedFile, SnapshotReader, StateFiles};
-use raftwright_protocol::format::{FormatChange, describe, has_format_4};
+use raftwright_protocol::format::{FormatChange, describe, has_format_4, has_format_5};
 use raftwright_protocol::keyring::KEYRING;
 use raftwright_protocol::member_data::decode_member_data;
 use raftwright_protocol::payload::{CommandKey, EntryTime, Payload};
@@ -279,6 +279,15 @@ impl Machine {
         Ok(self.freeze_with(position, self.apply.snapshot()?))
     }
 
+    /// Like [`Self::freeze_for_hash`], but hashes the state machine's data now if that spares a copy.
+    pub(crate) fn hash_in_place(&self, position: Snapshot) -> io::Result<FrozenState> {
+        let hashed = has_format_5(self.format).then(|| self.apply.digest().transpose()).flatten();
+        if hashed.is_none() {
+            return self.freeze_for_hash(position);
+        }
+        Ok(FrozenState { hashed, ..self.freeze_with(position, Box::new(Bytes::new())) })
+    }
+
     /// Like [`Self::freeze`], but uses `state` as the state machine's data.
     pub(crate) fn freeze_with(
         &self,
@@ -289,12 +298,15 @@ impl Machine {
             position,
             state_machine: self.name(),
             state,
+            hashed: None,
             last_command: self.last_command.max(self.format_4_at),
             sessions: self.sessions.clone(),
             last_change: self.last_change,
             final_membership: self.final_membership.clone(),
             format: self.format,
             digest: self.digest,
+            responses: self.responses,
+            release: self.release,
             time: self.time,
             pending_bump: self.pending_bump,
             backup: Arc::clone(&self.backup),
@@ -335,6 +347,7 @@ impl Machine {
             // An older release must not run the new cluster. It could bump other counters.
             format: self.newest_format,
             digest: 0,
+            responses: 0,
             pending_bump: (amount > 0)
                 .then_some(PendingBump { fixed: Some(amount), grows_since_ms }),
             // The operator has chosen this state, and all members start with it.
@@ -419,6 +432,8 @@ impl Machine {
         self.summary.final_membership = (final_membership_index, Arc::new(final_membership));
         self.summary.format = own.format;
         self.summary.digest = own.digest;
+        self.summary.responses = own.responses;
+        self.summary.restored_release = own.release;
         self.summary.time = own.time;
         self.summary.users = Arc::new(Users::new(users));
         let bump = PendingBump { fixed: own.bump, grows_since_ms: own.bump_grows_since_ms };
@@ -469,7 +484,7 @@ impl Machine {
             {
                 bytes += response.len() as u64;
             }
-            let (digest, commands_version) = (self.digest, self.commands_version());
+            let (digest, commands_version) = (self.digest(), self.commands_version());
             applied.push(AppliedEntry { index, term, answer, digest, commands_version });
             let shown = output.into_lines();
             if !shown.is_empty() {
@@ -604,8 +619,10 @@ impl Machine {
     ) -> Result<Result<Bytes, Reason>, Halt> {
         let at = entry.id;
         let revision = self.backup.id().map(|_| self.revision());
-        let (users, previous) = (&self.summary.users, self.last_command);
-        let context = ApplyContext { user, address, certificate, users, previous, output };
+        let Summary { users, last_command: previous, format, responses, .. } = &mut self.summary;
+        let (previous, responses) = (*previous, has_format_5(*format).then_some(responses));
+        let context =
+            ApplyContext { user, address, certificate, users, previous, responses, output };
         let response = match self.apply.apply(entry, context) {
             Ok(response) => response,
             Err(NotApplied::Denied(reason)) => return Ok(Err(reason)),

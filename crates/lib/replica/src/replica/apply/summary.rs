@@ -34,6 +34,10 @@ pub struct Summary {
     pub(crate) machine_type: Arc<dyn MachineType>,
     /// Newest format version that this binary supports.
     pub(crate) newest_format: u32,
+    /// See [`Limits::release`](crate::replica::Limits::release).
+    pub(crate) release: u64,
+    /// The release that has written the snapshot that this state was restored from, or 0.
+    pub(crate) restored_release: u64,
     pub(crate) session_limits: (Limits, Limits),
     /// The configuration before the first entry.
     pub(crate) initial_members: Arc<Membership>,
@@ -63,6 +67,8 @@ pub struct Summary {
     pub(crate) format: u32,
     /// Digest of all applied entries.
     pub(crate) digest: u64,
+    /// Digest of the responses to all commands since the cluster has had format version 5.
+    pub(crate) responses: u64,
     /// Highest cluster time of any applied entry, in milliseconds.
     pub(crate) time: u64,
     /// Users and roles.
@@ -194,6 +200,9 @@ impl Summary {
             database: None,
             format: FORMAT_OLDEST,
             digest: 0,
+            responses: 0,
+            release: 0,
+            restored_release: 0,
             time: 0,
             users: Arc::default(),
             member_data: Arc::default(),
@@ -223,6 +232,7 @@ impl Summary {
         let initial_members = Arc::clone(&self.initial_members);
         let summary = Self {
             newest_format: self.newest_format,
+            release: self.release,
             session_limits: self.session_limits,
             files: self.files.clone(),
             final_membership: self.final_membership.clone(),
@@ -285,7 +295,8 @@ impl Summary {
     /// Returns the digest of all applied entries.
     #[must_use]
     pub const fn digest(&self) -> LogDigest {
-        LogDigest { through: self.applied, value: self.digest, time: self.time }
+        let (value, responses) = (self.digest, self.responses);
+        LogDigest { through: self.applied, value, responses, time: self.time }
     }
 
     /// Returns the last applied configuration that is not joint, and its index.

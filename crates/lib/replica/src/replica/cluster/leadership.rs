@@ -160,6 +160,7 @@ impl Replica {
             is_corrupt: self.file_repair.is_needed(),
             has_lost_entries: self.raft.last_lost_id().is_some(),
             needs_comparison: self.machine.needs_comparison(),
+            is_suspicious: self.verifier.suspicion.is_own(),
             has_accepted_loss: self.has_accepted_loss(),
         }
     }

@@ -7,6 +7,9 @@
 //! For example, the leader sends its digest for index 120 to a follower that has applied up to 100.
 //! The follower keeps the value, and compares it with its own digest after it applies entry 120. If
 //! the two differ, the logs have diverged and the follower stops serving.
+//!
+//! A second digest covers the responses to all commands. If only that one differs, either member may be wrong,
+//! so the follower asks for a comparison of all members (`repair/suspicion.rs`).
 
 use raftwright_core::{Index, Term, Time};
 use raftwright_log::Entry;
@@ -100,18 +103,25 @@ impl Replica {
             .is_some_and(|stored| stored.through > self.machine.applied());
         if digest.through >= self.machine.applied() && !has_pending {
             self.leader_progress.digest = Some(digest);
-            let own = self.machine.digest();
-            self.compare_digests(own.through, own.value);
+            self.compare_digests(self.machine.digest());
         }
     }
 
-    /// Compares `own`, this member's digest at `index`, with the leader's digest for that index if
-    /// there is one. Stops serving if they differ.
-    pub(crate) fn compare_digests(&mut self, index: Index, own: u64) {
-        if let Some(leaders) = self.leader_progress.digest.take_if(|it| it.through == index)
-            && leaders.value != own
-        {
-            self.stop_serving(Divergence::Log(index));
+    /// Compares this member's digest with the leader's digest for the same index, if there is one.
+    pub(crate) fn compare_digests(&mut self, own: LogDigest) {
+        let at = own.through;
+        let Some(leaders) = self.leader_progress.digest.take_if(|it| it.through == at) else {
+            return;
+        };
+        if leaders.value != own.value {
+            return self.stop_serving(Divergence::Log(at));
+        }
+        if self.verifier.suspicion.note_responses(leaders.responses != own.responses) {
+            self.ready.warning = Some(format!(
+                "up to index {at}, this member has computed other responses than the leader; look for a \
+                 change of `apply` that does not check `entry.version`, and for anything in it that depends \
+                 on a clock, on chance or on the order of a hash map"
+            ));
         }
     }
 }

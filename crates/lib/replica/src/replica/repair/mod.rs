@@ -6,4 +6,5 @@ pub(super) mod file_repair;
 pub(super) mod rejoin;
 pub(super) mod rescue;
 pub(super) mod resync;
+pub(super) mod suspicion;
 pub(super) mod verification;

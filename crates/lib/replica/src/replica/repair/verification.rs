@@ -7,7 +7,8 @@
 //!
 //! If the states differ and none has a majority, they are *in dispute*. The cluster then refuses writes
 //! until a later comparison has a majority, or an operator chooses a state. `repair/copies.rs` starts the
-//! comparisons that follow a dispute or a transfer of state.
+//! comparisons that follow a dispute or a transfer of state, and `repair/suspicion.rs` those that follow a
+//! differing response or a new release.
 //!
 //! # Example
 //!
@@ -37,9 +38,10 @@ use raftwright_protocol::{Answer, Outcome, Reason, Rejection, Request, fill};
 use crate::replica::cluster::members::member_at;
 use crate::replica::context::{Context, context};
 use crate::replica::repair::copies::Doubts;
+use crate::replica::repair::suspicion::Suspicion;
 use crate::replica::snapshot::lifecycle::applied_position;
 use crate::replica::write::proposals::QueuedRequest;
-use crate::replica::{Divergence, FrozenState, Limits, Origin, Ready, Replica, Summary};
+use crate::replica::{Divergence, FrozenState, Hashes, Limits, Origin, Ready, Replica, Summary};
 use crate::state_machine::Persistence;
 
 /// After the leader has computed its own hash, it waits for the other members for this multiple of
@@ -63,6 +65,7 @@ pub(crate) struct Verifier {
     /// The member whose state one of those clients has chosen.
     choice: Option<NodeId>,
     pub(crate) doubts: Doubts,
+    pub(crate) suspicion: Suspicion,
     compares_copies: bool,
     /// `true` if this leader has proposed the end of an upgrade, and has not applied it yet.
     awaits_upgrade: bool,
@@ -196,7 +199,7 @@ impl Verifier {
     }
 
     /// Answers the request for the oldest pending copy of the state.
-    fn finish_hash(&mut self, hash: Result<u64, String>, cx: &mut Context<'_>) {
+    fn finish_hash(&mut self, hash: Result<Hashes, String>, cx: &mut Context<'_>) {
         if self.hashing.is_empty() {
             return;
         }
@@ -204,8 +207,11 @@ impl Verifier {
         let commands = commands_version(cx.machine.newest_format);
         let program = format!("{}/{commands}", env!("CARGO_PKG_VERSION"));
         match hash {
-            Ok(hash) => {
-                let state = fill!(StateHash { program, hash: format!("{hash:016x}"), is_copy });
+            Ok(Hashes { state, responses, fields }) => {
+                let hash = format!("{state:016x}");
+                let release =
+                    if has_format_5(cx.machine.format()) { cx.machine.release } else { 0 };
+                let state = fill!(StateHash { program, hash, is_copy, release, responses, fields });
                 self.answer_hash(origin, Answer::Hash(state), cx);
             }
             Err(error) => self.reject_hash(origin, &error, cx),
@@ -290,8 +296,12 @@ impl Verifier {
             self.awaits_upgrade = false;
             is_due |= cx.raft.is_leader();
         }
-        // A single member would hash its whole state with nothing to compare it to.
-        let is_useful = cx.raft.membership().members.len() > 1;
+        // A single member would hash its whole state with nothing to compare it to. Before format version 5, the
+        // hash of an application's state in memory needs several copies of it.
+        let is_costly = cx.machine.release != 0
+            && cx.machine.persistence() == Persistence::Snapshot
+            && !has_format_5(cx.machine.format());
+        let is_useful = cx.raft.membership().members.len() > 1 && !is_costly;
         // Nothing checks that equal databases have equal hashes, so the application must have asked for
         // comparisons in some way.
         let has_stable_hash = cx.machine.persistence() != Persistence::Database
@@ -299,6 +309,7 @@ impl Verifier {
             || cx.machine.disputed_at.is_some();
         if !self.requesters.is_empty()
             || is_due && is_useful
+            || self.suspicion.take_due(may_append && is_useful, cx)
             || may_append && self.compares_copies && has_stable_hash && self.doubts.take_due(cx)
         {
             self.begin_round(cx);
@@ -378,6 +389,7 @@ impl Verifier {
     fn note_result(&mut self, result: &Verification, cx: &mut Context<'_>) {
         self.last = cx.now;
         self.doubts.note_result(result);
+        self.suspicion.note_result(self.me, result);
         if let Some(round) = self.round.take_if(|round| round.index == result.index) {
             cx.ready.reply_all(round.clients, &Answer::Verified(Box::new(result.clone())));
         }
@@ -410,7 +422,7 @@ impl Divergence {
 impl Replica {
     /// Handles the result of hashing the oldest pending copy of the state: the hash, or the state
     /// machine's error.
-    pub fn handle_state_hashed(&mut self, now: Time, hash: Result<u64, String>) {
+    pub fn handle_state_hashed(&mut self, now: Time, hash: Result<Hashes, String>) {
         self.begin_call(now);
         self.verifier.finish_hash(hash, context!(self, now));
     }

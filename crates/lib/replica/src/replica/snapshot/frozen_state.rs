@@ -3,6 +3,7 @@
 //! A snapshot has two parts. The first part, called `own` in the code, is the replica's own state:
 //! configuration, client sessions, users and so on. The second part is the state machine's data.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use raftwright_core::{Index, LogId, Membership, NodeId, RequestId, Snapshot};
 use raftwright_protocol::backup::BackupState;
-use raftwright_protocol::format::has_format_4;
+use raftwright_protocol::format::{has_format_4, has_format_5};
 use raftwright_protocol::member_data::{DataByMember, encode_member_data};
 use raftwright_protocol::wire::{decode_membership, encode_membership, encode_users};
 use xxhash_rust::xxh3::Xxh3Default;
@@ -18,7 +19,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 use crate::replica::apply::bump::PendingBump;
 use crate::replica::repair::copies::NOBODY;
 use crate::sessions::{Sessions, SessionsBody};
-use crate::state_machine;
+use crate::state_machine::{self, CodecError, Digest};
 use crate::users::Users;
 
 /// A copy of the replicated state as of one log entry.
@@ -34,12 +35,16 @@ pub struct FrozenState {
     /// The state machine's data. The fields from `sessions` to `date_ms` are copied from
     /// the [`Machine`](crate::replica::Machine) fields of the same names.
     pub(crate) state: Box<dyn state_machine::Snapshot>,
+    /// Takes the place of `state`, if that was hashed without being copied.
+    pub(crate) hashed: Option<Result<Digest, CodecError>>,
     pub(crate) sessions: Sessions,
     pub(crate) last_command: Index,
     pub(crate) last_change: Option<RequestId>,
     pub(crate) final_membership: (Index, Arc<Membership>),
     pub(crate) format: u32,
     pub(crate) digest: u64,
+    pub(crate) responses: u64,
+    pub(crate) release: u64,
     pub(crate) time: u64,
     pub(crate) users: Arc<Users>,
     pub(crate) member_data: Arc<DataByMember>,
@@ -53,6 +58,15 @@ pub struct FrozenState {
     /// Hash of the database commit record from which the cluster was recovered. Set only in the
     /// first snapshot of a recovered cluster.
     pub(crate) supersedes: Option<u64>,
+}
+
+/// What a member contributes to a comparison.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Hashes {
+    /// The state hash.
+    pub state: u64,
+    pub(crate) responses: u64,
+    pub(crate) fields: BTreeMap<u64, u64>,
 }
 
 /// Protobuf encoding of the first part of a snapshot, which contains the replica's own state, such
@@ -111,12 +125,17 @@ pub(crate) struct ReplicaStateBody {
     pub(crate) computed_by: Option<u64>,
     #[prost(uint64, tag = "31")]
     pub(crate) date_ms: u64,
+    /// Zero before format version 5. The state hash covers it.
+    #[prost(fixed64, tag = "32")]
+    pub(crate) responses: u64,
+    #[prost(fixed64, tag = "33")]
+    pub(crate) release: u64,
 }
 
 impl ReplicaStateBody {
     /// Clears the fields that differ between two members with the same state.
     fn without_local_fields(self) -> Self {
-        Self { computed_by: None, date_ms: 0, ..self }
+        Self { computed_by: None, date_ms: 0, release: 0, ..self }
     }
 }
 
@@ -141,14 +160,22 @@ impl FrozenState {
         &*self.state
     }
 
-    /// Hashes the state, for comparison with other members. Takes as long as encoding a snapshot.
-    ///
-    /// The hash does not cover the stored responses. Two releases of an application may have encoded
-    /// them differently, although the members have the same state.
+    /// Returns the state hash of [`Self::hashes`].
     ///
     /// # Errors
     /// Returns any error from the state machine.
     pub fn hash(&self) -> io::Result<u64> {
+        Ok(self.hashes()?.state)
+    }
+
+    /// Hashes the state, for comparison with other members. Takes as long as encoding a snapshot.
+    ///
+    /// The hash covers the digest of the responses, but not the stored ones. Two releases of an application
+    /// may have encoded them differently, although the members have the same state.
+    ///
+    /// # Errors
+    /// Returns any error from the state machine.
+    pub fn hashes(&self) -> io::Result<Hashes> {
         let mut hasher = Xxh3Default::new();
         // `last_command` depends on the snapshots that this member has loaded before format version 4.
         let mut body = ReplicaStateBody {
@@ -165,8 +192,18 @@ impl FrozenState {
             sessions.clear_responses();
         }
         hasher.write_all(&body.encode_to_vec())?;
-        self.state.hash(&mut hasher)?;
-        Ok(hasher.digest())
+        let digest = match (&self.hashed, self.state.as_value()) {
+            (Some(digest), _) => Some(digest.clone()?),
+            (None, Some(value)) if has_format_5(self.format) => value.digest()?,
+            _ => None,
+        };
+        if let Some(digest) = &digest {
+            hasher.update(&digest.exact.to_le_bytes());
+        } else {
+            self.state.hash(&mut hasher)?;
+        }
+        let fields = digest.unwrap_or_default().fields;
+        Ok(Hashes { state: hasher.digest(), responses: self.responses, fields })
     }
 
     /// Encodes the replica's own state, which precedes the state machine's data in a snapshot.
@@ -201,6 +238,8 @@ impl FrozenState {
             disputed_at: self.disputed_at.map(|at| at.0),
             computed_by: self.computed_by.map(|id| id.0),
             date_ms: self.date_ms,
+            responses: self.responses,
+            release: self.release,
         }
     }
 }

@@ -21,7 +21,8 @@
 //!    9000, again keeping 64 MiB. A follower that needs deleted entries receives the snapshot.
 //!
 //! A state in memory also gets a snapshot every minute if it has changed, and one at shutdown, so that
-//! a restart replays little (`apply/last_save.rs`).
+//! a restart replays little (`apply/last_save.rs`). A snapshot doubles the memory of such a state, and is due on all
+//! members at once. They therefore take turns, so that one memory limit cannot end all of them.
 //!
 //! If the state is kept in files, a snapshot is a cheap *checkpoint* that only lists those files,
 //! and the log is kept in proportion to the state. With 100 MiB of files, a checkpoint is due after
@@ -63,6 +64,8 @@ const SHRINK_MAX: u64 = 16;
 /// Each time this many bytes fit into the last snapshot, the next one waits for another
 /// [`SnapshotLimits::interval_ms`]. By default, this limits periodic snapshots to 280 KB/s.
 const SNAPSHOT_BYTES_PER_INTERVAL: u64 = 16 * 1024 * 1024;
+/// A member's turn lasts one second for each time that this many bytes fit into its state.
+const TURN_BYTES_PER_SECOND: u64 = 8 * 1024 * 1024;
 /// A checkpoint is due when the log has grown by the size of the state divided by this number.
 const STATE_PER_CHECKPOINT: u64 = 4;
 /// Log growth in bytes below which a small state does not make checkpoints more frequent.
@@ -172,6 +175,8 @@ pub(crate) struct ReplicaSnapshots {
     taken_at: Time,
     /// The cluster time in that snapshot. Unlike `taken_at`, it survives a restart.
     taken_at_cluster_ms: u64,
+    /// When it is this member's turn for the snapshot that its log or its timer calls for.
+    turn: Option<Time>,
     last_snapshot: LastSnapshot,
     /// Commit index at startup. Log growth triggers no snapshot before this index is applied,
     /// because the snapshot would slow down the replay and free little of the log.
@@ -459,6 +464,7 @@ impl ReplicaSnapshots {
         assert!(self.writing.is_none(), "another snapshot is already being written");
         assert!(self.waiting.is_empty(), "clients wait for a snapshot that is not being written");
         self.writing = Some(at);
+        self.turn = None;
         self.waiting.append(&mut self.requesters);
         self.log_bytes_baseline = self.log_bytes;
         if std::mem::take(&mut self.is_file_needed) {
@@ -524,22 +530,42 @@ impl Replica {
         if self.file_repair.holds_checkpoints() {
             return false;
         }
-        let bytes_max = match self.persistence() {
-            Persistence::Database => {
-                return self.database_commit_due_at().is_some_and(|due| due <= now);
-            }
-            Persistence::Files => self.file_scheduler.stagger(self.log_bytes_between_snapshots()),
-            Persistence::Snapshot => self.log_bytes_between_snapshots(),
-        };
-        let entries_max = self.limits.snapshots.entries;
-        let has_grown =
-            self.snapshots.has_log_outgrown(self.machine.applied(), bytes_max, entries_max);
-        let due_at = self.snapshots.periodic_due_at(&self.machine, &self.limits.snapshots);
-        let is_wanted = has_grown
-            || due_at.is_some_and(|at| at <= now)
+        if self.persistence() == Persistence::Database {
+            return self.database_commit_due_at().is_some_and(|due| due <= now);
+        }
+        let is_wanted = self.is_snapshot_old(now) && self.snapshots.turn.is_none_or(|at| at <= now)
             || self.snapshots.wants_last_snapshot(self.machine.applied())
             || self.is_checkpoint_wanted(now);
         self.snapshots.is_due(now, is_wanted)
+    }
+
+    /// Returns `true` if the growth of the log or the age of the last snapshot calls for a new one.
+    fn is_snapshot_old(&self, now: Time) -> bool {
+        let mut bytes_max = self.log_bytes_between_snapshots();
+        if self.persistence() == Persistence::Files {
+            bytes_max = self.file_scheduler.stagger(bytes_max);
+        }
+        let entries_max = self.limits.snapshots.entries;
+        let due_at = self.snapshots.periodic_due_at(&self.machine, &self.limits.snapshots);
+        self.snapshots.has_log_outgrown(self.machine.applied(), bytes_max, entries_max)
+            || due_at.is_some_and(|at| at <= now)
+    }
+
+    /// Makes a due snapshot of a state in memory wait for the turns of the members with lower IDs.
+    fn plan_turn(&mut self, now: Time) {
+        let takes_turns = self.persistence() == Persistence::Snapshot
+            && !self.snapshots.is_writing()
+            && self.is_snapshot_old(now)
+            && !self.is_short_of_space();
+        let snapshots = &mut self.snapshots;
+        let turn = || {
+            // The log tells the size of a state that has grown since its last snapshot.
+            let growth = snapshots.log_bytes.saturating_sub(snapshots.log_bytes_baseline);
+            let seconds = snapshots.size.max(growth / LOG_PER_SNAPSHOT) / TURN_BYTES_PER_SECOND;
+            let earlier = self.raft.membership().members.range(..self.raft.id()).count();
+            snapshots.turn.unwrap_or(now + 1000 * seconds * earlier as u64)
+        };
+        snapshots.turn = takes_turns.then(turn);
     }
 
     /// Returns when the next periodic snapshot is due.
@@ -552,7 +578,9 @@ impl Replica {
             || self.is_machine_busy()
             || self.snapshots.is_writing()
             || self.raft.durable_index() < self.machine.applied();
-        (!is_waiting).then(|| due_at.max(self.snapshots.not_before))
+        (!is_waiting).then(|| {
+            due_at.max(self.snapshots.not_before).max(self.snapshots.turn.unwrap_or_default())
+        })
     }
 
     /// Returns the bytes of new log after which a snapshot is due.
@@ -581,6 +609,7 @@ impl Replica {
 
     /// Returns the position of the snapshot that the next job must take, if any.
     pub(crate) fn prepare_snapshot(&mut self, now: Time) -> Option<Snapshot> {
+        self.plan_turn(now);
         let (is_due, is_wanted) = (self.snapshot_is_due(now), self.is_checkpoint_wanted(now));
         self.snapshots.prepare(is_due, is_wanted, context!(self, now))
     }

@@ -185,7 +185,7 @@ impl Member {
     pub fn new(start: Start<'_>) -> Result<Self, Unusable> {
         let Start { settings, config, limits, me, log, mut machine, room, seed, now, .. } = start;
         let recovered = recovered(&me, log, machine.restored_snapshot())?;
-        let verdict = find_verdict(me.id, log, machine.applied());
+        let verdict = find_verdict(me.id, log, machine.applied(), Some(limits.release));
         machine.divergence = log.diverged_at.map(Divergence::Log).or(verdict);
         // The snapshots of version 0.7.0 lack the alarm.
         if machine.computed_by.is_none() && verdict.is_none() {

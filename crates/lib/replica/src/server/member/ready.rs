@@ -329,7 +329,7 @@ impl Member {
             Divergence::Log(at) => Notice::Diverged { at, remedy },
             Divergence::State(at) => Notice::HashMismatch { at, address: self.me.address.clone() },
             Divergence::Overruled(at) => Notice::Warning(format!(
-                "state hash mismatch at index {at}: an operator has chosen another member's state, so \
+                "state hash mismatch at index {at}: the cluster has settled on another member's state, so \
                  this member stops serving until it has copied that state"
             )),
             Divergence::Undecided(at) => Notice::Warning(format!(

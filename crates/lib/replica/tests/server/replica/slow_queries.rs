@@ -119,7 +119,7 @@ fn a_member_that_diverges_sends_no_answer_from_its_views() {
     );
     fixture.persisted();
     let (origins, mut running) = ask_many(&mut fixture);
-    let other = LogDigest { through: Index(1), value: 7, time: 0 };
+    let other = LogDigest { through: Index(1), value: 7, responses: 0, time: 0 };
     fixture.step(vec![call(move |replica, now| replica.receive_digest(now, Term(2), other))]);
     for origin in &origins {
         assert_eq!(fixture.rejection(*origin).reason, Reason::Diverged { at: Index(1) });

@@ -234,7 +234,7 @@ fn a_member_with_a_different_log_stops_serving() {
 
     // The leader's digest covers more entries than this member has, so it is compared after they
     // are applied.
-    let ahead = LogDigest { through: Index(2), value: 7, time: 0 };
+    let ahead = LogDigest { through: Index(2), value: 7, responses: 0, time: 0 };
     fixture.step(vec![call(move |replica, now| replica.receive_digest(now, Term(2), ahead))]);
     assert_eq!(fixture.replica.status().diverged_at, None);
     fixture.follow(LogId::new(1, 2), &[(Kind::NOOP, b"")], 2);

@@ -1,0 +1,74 @@
+//! Starts a comparison for a member that suspects its state or the leader's.
+//!
+//! A member is suspicious while its responses differ from the leader's, and from its start with another release
+//! of the application until its first comparison. Each of its messages says so. A bad release thus stops at its
+//! first member, while the majority is still right.
+
+use std::collections::BTreeSet;
+
+use raftwright_core::{Index, NodeId, Time};
+use raftwright_protocol::verification::{Verdict, Verification};
+
+use crate::replica::context::Context;
+
+/// The leader waits this many milliseconds, so that one comparison serves all members and a started one has
+/// caught up. The wait doubles while a suspicious member provides no hash, at most [`DOUBLINGS_MAX`] times.
+const WAIT_MS: u64 = 1500;
+const DOUBLINGS_MAX: u32 = 11;
+
+/// This member's own suspicion, and what it knows of the others'.
+#[derive(Debug, Default)]
+pub(crate) struct Suspicion {
+    responses_differ: bool,
+    /// If this member has started with another release, the end of its log at that time.
+    pub(crate) new_release_at: Option<Index>,
+    /// The suspicious members, as of their last messages.
+    peers: BTreeSet<NodeId>,
+    /// Since when this leader has waited.
+    since: Option<Time>,
+    doublings: u32,
+}
+
+impl Suspicion {
+    pub(crate) const fn is_own(&self) -> bool {
+        self.responses_differ || self.new_release_at.is_some()
+    }
+
+    /// Records whether the responses differ from the leader's. Returns `true` if that is news.
+    pub(crate) const fn note_responses(&mut self, differ: bool) -> bool {
+        !std::mem::replace(&mut self.responses_differ, differ) && differ
+    }
+
+    pub(crate) fn note_report(&mut self, peer: NodeId, is_suspicious: bool) {
+        if !is_suspicious {
+            self.peers.remove(&peer);
+        } else if self.peers.insert(peer) {
+            self.doublings = 0;
+        }
+    }
+
+    pub(crate) fn note_result(&mut self, me: NodeId, result: &Verification) {
+        let has = |id, verdict| result.member(id).is_some_and(|it| it.verdict == verdict);
+        let is_compared = |id| result.member(id).is_some_and(|it| it.state.is_some());
+        self.new_release_at.take_if(|at| *at <= result.index && is_compared(me));
+        // An outvoted member sends no more messages.
+        self.peers.retain(|id| !has(*id, Verdict::HashMismatch));
+        let is_repeated = self.is_own() && !is_compared(me)
+            || self.peers.iter().any(|id| has(*id, Verdict::NoAnswer));
+        self.doublings = if is_repeated { DOUBLINGS_MAX.min(self.doublings + 1) } else { 0 };
+        self.since = None;
+    }
+
+    /// Returns `true` if this member is a leader that must start a comparison now.
+    pub(crate) fn take_due(&mut self, may_begin: bool, cx: &Context<'_>) -> bool {
+        // Whoever differs from this leader says so.
+        self.responses_differ &= !cx.raft.is_leader();
+        let is_wanted = self.is_own() || self.peers.iter().any(|id| cx.peers.is_linked(*id));
+        if !may_begin || !is_wanted || cx.machine.disputed_at.is_some() {
+            self.since = None;
+            return false;
+        }
+        let due = *self.since.get_or_insert(cx.now) + (WAIT_MS << self.doublings);
+        self.since.take_if(|_| due <= cx.now).is_some()
+    }
+}
