@@ -31,7 +31,6 @@ const SETUP: &str = "
 const SET_COMMIT_RECORD: &str = "REPLACE INTO raft_commit_record VALUES (1, ?1)";
 
 #[derive(PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(crate) struct Command {
     pub(crate) statement: String,
     pub(crate) parameters: Vec<Value>,

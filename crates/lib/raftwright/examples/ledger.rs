@@ -24,7 +24,6 @@ struct Ledger {
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 enum Command {
     Open(String),
     Transfer {

@@ -196,7 +196,7 @@ impl Admin {
     /// If a majority of the voters agrees on a hash, any member with a different hash stops
     /// serving. Use [`Self::resync`] to bring that member back.
     ///
-    /// To compute the hash, each member encodes its entire state on a background thread. An
+    /// To compute the hash, each member reads its entire state. An
     /// unresponsive member delays the result by 10 s or more, and that wait does not count against
     /// the timeout.
     ///

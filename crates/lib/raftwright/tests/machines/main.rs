@@ -15,6 +15,7 @@ mod leases;
 mod limits;
 mod members;
 mod metrics;
+mod mistakes;
 mod on_disk;
 mod pipeline;
 mod reads;

@@ -8,10 +8,7 @@ use std::time::Duration;
 use raftwright::backup::Source;
 use raftwright::client::{ClientOptions, TypedClient};
 use raftwright::testing::{Cause, Cluster, FreePort, Random, check, check_upgrade};
-use raftwright::{
-    Builder, Consistency, Entry, IdempotencyKey, Json, Node, SnapshotLimits, State, Verdict,
-    block_on,
-};
+use raftwright::{Builder, Consistency, Entry, Json, Node, SnapshotLimits, State, block_on};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
@@ -66,17 +63,17 @@ impl<const RELEASE: u8> State for Ledger<RELEASE> {
 }
 
 /// The addresses and directories of three members, which can run any release.
-struct Site([FreePort; 3], TempDir);
+pub(crate) struct Site([FreePort; 3], TempDir);
 
 impl Site {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(
             [(); 3].map(|()| FreePort::new().expect("a port")),
             TempDir::new().expect("a directory"),
         )
     }
 
-    fn builder(&self, member: usize) -> Builder {
+    pub(crate) fn builder(&self, member: usize) -> Builder {
         raftwright::node(self.1.path().join(member.to_string()))
             .listen(self.0[member].address().clone())
             .cluster(self.0.iter().map(|port| port.address().clone()))
@@ -84,7 +81,7 @@ impl Site {
     }
 
     /// Returns the builder of a cluster with only the first member.
-    fn alone(&self) -> Builder {
+    pub(crate) fn alone(&self) -> Builder {
         self.builder(0).cluster([self.0[0].address().clone()])
     }
 
@@ -255,24 +252,17 @@ fn a_release_that_cannot_decode_the_snapshot_does_not_replay_the_log_instead() {
 }
 
 #[test]
-fn a_changed_response_stops_no_member() {
+fn a_changed_response_stops_its_member_although_the_states_are_equal() {
     let site = Site::new();
     let old = [0, 1, 2].map(|member| site.start::<FIRST>(member));
-    // Each release stores its own response to the writes that it applies.
-    let new = [0, 1, 2].map(|member| {
-        let key = IdempotencyKey::new(member.to_string(), TIMEOUT).expect("a key");
-        old[member]
-            .write_idempotent(key, ("bob".into(), 1))
-            .wait()
-            .expect("written")
-            .expect("paid");
-        let node = site.upgrade::<CARELESS_RECEIPT>(member, &old[member]);
-        block_on(node.ready()).expect("ready");
-        node
-    });
-    assert_eq!(finish_upgrade(&new[0]), 1);
-    let result = new[0].verify().wait().expect("a comparison");
-    assert!(result.members.iter().all(|member| member.verdict == Verdict::Agrees), "{result:?}");
+    block_on(old[0].ready()).expect("ready");
+    let careless = site.upgrade::<CARELESS_RECEIPT>(0, &old[0]);
+    old[1].write(("bob".into(), 1)).wait().expect("written").expect("paid");
+    let began = std::time::Instant::now();
+    while careless.status().wait().expect("a status").diverged_at.is_none() {
+        assert!(began.elapsed() < TIMEOUT, "nobody has compared the responses");
+    }
+    assert_eq!(paid_to_bob(&old[2]), Some(1));
 }
 
 #[test]
@@ -291,23 +281,17 @@ fn a_fix_takes_effect_on_all_members_when_the_upgrade_is_finished() {
 }
 
 #[test]
-fn a_member_that_has_diverged_during_an_upgrade_stops_serving_when_it_is_finished() {
+fn a_client_goes_on_from_a_member_that_has_diverged_during_an_upgrade() {
     let site = Site::new();
     let old = [0, 1, 2].map(|member| site.start::<FIRST>(member));
     block_on(old[0].ready()).expect("ready");
     let careless = site.upgrade::<CARELESS_LIMIT>(0, &old[0]);
     let _paid_or_not = old[1].write(("bob".into(), 2000)).wait().expect("written");
-    let paid = (paid_to_bob(&careless), paid_to_bob(&old[1]), paid_to_bob(&old[2]));
-    assert_eq!(paid, (None, Some(2000), Some(2000)));
-
-    let others = [1, 2].map(|member| site.upgrade::<CARELESS_LIMIT>(member, &old[member]));
-    finish_upgrade(&others[0]);
     let began = std::time::Instant::now();
     while careless.status().wait().expect("a status").diverged_at.is_none() {
         assert!(began.elapsed() < TIMEOUT, "nobody has compared the states");
     }
 
-    // A client goes on to the next member.
     let endpoints = site.0.iter().map(|port| port.address().clone());
     let mut options = ClientOptions::default();
     options.timeout = TIMEOUT;
