@@ -6,6 +6,7 @@
 //! ```text
 //! NODE         the identity of the directory and its member
 //! END          how far the log was durable about a second ago, or at shutdown
+//! FEED         the recently applied commands, as of the last graceful shutdown
 //! LOCK         locked by the process that is using the directory
 //! SHOWN        the log index up to which the state machine's output was printed
 //! STARTS       a list of the server's earlier startups

@@ -19,6 +19,7 @@ use raftwright_protocol::{Address, MemberData};
 use raftwright_replica::notice::Notice;
 use raftwright_replica::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
 use raftwright_replica::server::{ClusterState, Pass, Settings};
+use raftwright_replica::state_machine::FeedFile;
 use raftwright_replica::storage::database::{self, LoadError};
 use raftwright_replica::{
     DiskStateMachine, DynStateMachine, Hosted, Persistence, State, StateMachine, StateView,
@@ -280,6 +281,8 @@ impl Builder {
 
     /// Sets how many bytes of recent commands and responses this node keeps in memory for
     /// [`Node::feed`]. The default is 16 MiB, in which each command counts 160 bytes more than its size.
+    ///
+    /// A graceful shutdown writes them to the data directory. With zero, the node keeps and writes none.
     #[must_use]
     pub const fn feed_bytes(mut self, bytes: usize) -> Self {
         self.feed_bytes = bytes;
@@ -361,9 +364,15 @@ impl Builder {
         let security = Arc::new(Security { key: Some(key), local_servers, ..self.security });
         let handshakes = HandshakeThreads::start(Arc::clone(&security))
             .map_err(Failure::cannot("start a thread"))?;
+        let feed = FeedFile::new(machine.view());
         #[cfg_attr(not(feature = "backup"), expect(unused_mut))]
-        let mut context =
-            NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));
+        let mut context = NodeContext::new(
+            settings,
+            handshakes,
+            Arc::clone(&observed),
+            Arc::clone(&budget),
+            feed,
+        );
         #[cfg(feature = "backup")]
         {
             use crate::workers::backup::NodeBackup;

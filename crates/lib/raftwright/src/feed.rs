@@ -54,9 +54,10 @@ impl<M: StateMachine> Node<M> {
     /// current state, take the index from [`Self::read_with_index`]. Changes that
     /// [`wake`](crate::State::wake) makes are not commands, and do not appear.
     ///
-    /// The node keeps only its [most recent commands](crate::Builder::feed_bytes), and after a restart
-    /// only those after its last snapshot. If it lacks the next command, the feed delivers a [`Gap`] and
-    /// continues after it. Read the state again to make up for the missing commands.
+    /// The node keeps only its [most recent commands](crate::Builder::feed_bytes). They survive a
+    /// [graceful shutdown](Self::shutdown), but a crash may leave only those after the last snapshot. If
+    /// the node lacks the next command, the feed delivers a [`Gap`] and continues after it. Read the state
+    /// again to make up for the missing commands.
     ///
     /// An index belongs to one cluster. After a restore from a backup, start again with a read.
     #[must_use]
@@ -82,7 +83,7 @@ impl<M: StateMachine> Feed<M> {
     fn decode(&mut self, command: &AppliedCommand) -> Item<M> {
         let AppliedCommand { entry, response, .. } = command;
         let after = std::mem::replace(&mut self.after, entry.id.index);
-        // `apply` has decoded the same bytes, so only a faulty codec can fail here.
+        // An earlier release may have applied a command that this release cannot decode.
         let command = M::Codec::decode(&entry.command).or(Err(Gap::new(after, self.after)))?;
         // The writer of the command has received the error.
         let response = decode_response::<M::Codec, _>(response).ok();

@@ -382,8 +382,8 @@ impl<M: StateMachine> Node<M> {
     /// leadership. Writes in progress complete normally if they are applied before the node stops.
     /// The remaining writes fail with [`Outcome::Unknown`].
     ///
-    /// The node then saves its state, so that the next release has nothing to replay. Wait for that
-    /// with [`Self::shutdown`] before the process exits.
+    /// The node then saves its state, so that the next release has nothing to replay, and the recent
+    /// commands of its [feed](Self::feed). Wait for that with [`Self::shutdown`] before the process exits.
     pub fn stop(&self) {
         self.shared.stop();
     }

@@ -6,6 +6,7 @@
 
 pub(crate) mod corrupt;
 pub(crate) mod end;
+mod feed;
 pub mod layout;
 pub(crate) mod node_file;
 mod previous_release;
@@ -349,6 +350,7 @@ fn reject_foreign_files(disk: &dyn Disk) -> Result<(), OpenError> {
         LOCK_NAME,
         KEY_NAME,
         end::END_NAME,
+        feed::FEED_NAME,
         SHOWN_NAME,
         SHOWN_TEMPORARY_NAME,
         NODE_TEMPORARY_NAME,

@@ -14,6 +14,7 @@ use raftwright_protocol::MembershipState;
 use raftwright_protocol::hello::HelloRejected;
 use raftwright_replica::notice::{Notice, escaped};
 use raftwright_replica::server::{ConnectionId, LocalClients, Settings};
+use raftwright_replica::state_machine::FeedFile;
 use tokio::sync::mpsc;
 
 #[cfg(feature = "backup")]
@@ -41,6 +42,8 @@ pub(crate) struct NodeContext {
     pub(crate) jobs: Arc<JobSlot>,
     /// Operations that the embedding application has submitted.
     pub(crate) clients: LocalClients<Caller>,
+    /// Saves and loads the commands that `Node::feed` delivers.
+    pub(crate) feed: FeedFile,
     pub(crate) handshakes: HandshakeThreads,
     pub(crate) budget: Arc<Budget>,
     /// Feeds the streams that `Node::leadership` returns.
@@ -93,6 +96,7 @@ impl NodeContext {
         handshakes: HandshakeThreads,
         observed: Arc<Observed>,
         budget: Arc<Budget>,
+        feed: FeedFile,
     ) -> Self {
         let (sender, incoming) = mpsc::unbounded_channel();
         let (outside_sender, outside_events) = mpsc::unbounded_channel();
@@ -101,6 +105,7 @@ impl NodeContext {
         Self {
             settings,
             clients,
+            feed,
             handshakes,
             budget,
             leadership: Watched::new(),

@@ -163,6 +163,9 @@ impl<'a> Reactor<'a> {
                 return Err(failure);
             }
             if let Some(end) = self.server.take_end() {
+                if let Some(warning) = self.context.feed.save(self.dir, &self.server, &end) {
+                    notice::emit(&warning);
+                }
                 return Ok(self.server.into_next(end));
             }
 

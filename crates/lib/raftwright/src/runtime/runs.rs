@@ -222,7 +222,8 @@ async fn load_member(
         notice::emit(&Notice::Fact(note.clone()));
     }
 
-    // Only the first run as a member sets up the state machine and its output.
+    // Only the first run as a member sets up the state machine, its output and its feed.
+    let is_first_run = carry_over.initial_parts.is_some();
     if let Some((apply, lines)) = carry_over.initial_parts.take() {
         let (mark, lost) = read_shown_mark(dir, log.recovered.last_index)
             .map_err(Failure::cannot("access the file SHOWN, which tracks printed output"))?;
@@ -242,6 +243,9 @@ async fn load_member(
             return Err(Failure::from_error(FailureClass::Corrupt, error));
         }
         Err(error) => return Err(error.into()),
+    }
+    if is_first_run && let Some(warning) = context.feed.load(dir, me, machine) {
+        notice::emit(&warning);
     }
     Ok(carry_over.machine.take().map(|machine| (log, machine)))
 }

@@ -8,12 +8,16 @@
 //! for more, and the next record is 17 with the predecessor 14. The subscriber has missed the commands
 //! through 14. If the predecessor were 10, then entries 11 to 16 would not have been commands.
 
+mod file;
+
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raftwright_core::Index;
 
 use super::Entry;
+
+pub use file::FeedFile;
 
 /// Approximate memory use of a record apart from its command and response, in bytes.
 const RECORD_BYTES: usize = 160;
@@ -53,6 +57,10 @@ pub(super) struct RecentCommands {
     pub(super) bytes_max: usize,
     /// Index of the last command that the state includes.
     last: Index,
+    /// The last command according to the state with which this buffer was loaded from its file. That can
+    /// be later than `last`, because a snapshot counts the entry that set the cluster's format as a
+    /// command. No real command lies between the two.
+    loaded_at: Index,
 }
 
 impl Gap {
@@ -76,6 +84,7 @@ impl RecentCommands {
         if entry.id.index <= self.last {
             return;
         }
+        let previous = if previous == self.loaded_at { previous.min(self.last) } else { previous };
         self.last = entry.id.index;
         if self.bytes_max == 0 {
             return;
@@ -94,7 +103,9 @@ impl RecentCommands {
 
     /// Records that the state includes the command at `last`, which may have come with a snapshot.
     pub(super) fn skip_to(&mut self, last: Index) {
-        self.last = self.last.max(last);
+        if last > self.loaded_at {
+            self.last = self.last.max(last);
+        }
     }
 
     /// Returns the next commands after the index `after`, without a gap between them.

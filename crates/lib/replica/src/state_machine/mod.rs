@@ -42,7 +42,7 @@ pub use erased::{ApplyContext, DynStateMachine, MachineStatus, MachineType, NotA
 pub use extensions::{
     Admission, Answering, Authorization, Extensions, Maintenance, NotAdmitted, Queries,
 };
-pub use feed::{AppliedCommand, Gap};
+pub use feed::{AppliedCommand, FeedFile, Gap};
 pub use file_repair::{
     RepairFuture, RepairPeers, RepairPoll, RepairedFiles, RunningRepair, StoredCheckpoint,
 };
