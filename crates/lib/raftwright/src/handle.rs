@@ -4,7 +4,7 @@
 //! channel, and reads the state machine directly through a shared `StateView`.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use raftwright_protocol::client_core::{ClientError, Op};
@@ -95,15 +95,23 @@ impl<M: StateMachine> Node<M> {
     /// Replicates a command, and returns the state machine's response.
     ///
     /// You can call this on any member, because a follower forwards the command to the leader. The
-    /// operation completes when a majority has the command on disk and the leader has applied it.
-    /// The command takes effect only once, even if the library has to resend it. Concurrent writes may
-    /// be applied in any order; use a [pipeline](Self::pipeline) to keep theirs.
+    /// operation completes when a majority has the command on disk and this node has applied it, so
+    /// every later read on this node sees it. The command takes effect only once, even if the library has
+    /// to resend it. Concurrent writes may be applied in any order; use a [pipeline](Self::pipeline) to
+    /// keep theirs.
     ///
-    /// Dropping the returned [`Pending`] does not cancel the write. An encoded command and its
-    /// response are each limited to 16 MiB.
+    /// **The write is eager.** This call submits it, and dropping the returned [`Pending`] does not cancel
+    /// it. `tokio::select!` evaluates the expression of a disabled branch too, so write
+    /// `async { node.write(command).await }` there.
+    ///
+    /// An encoded command and its response are each limited to 16 MiB.
     ///
     /// # Errors
     /// [`ClientError::outcome`] tells you whether the command may have been applied.
+    ///
+    /// A follower that could not apply the command rejects it with
+    /// [`CannotApply`](crate::client::Reason::CannotApply), for example if its disk is full or it is more
+    /// than 5 s behind the leader. Retry later or on another member.
     ///
     /// If the command cannot be encoded, the outcome is [`Outcome::NotApplied`]. If the command
     /// succeeded but its response cannot be encoded or decoded, the outcome is
@@ -111,7 +119,7 @@ impl<M: StateMachine> Node<M> {
     /// [`CodecError`](crate::CodecError). A command or a response that is too large has the same
     /// outcomes, with the reason [`TooLarge`](crate::client::Reason::TooLarge).
     pub fn write(&self, command: M::Command) -> Pending<M::Response> {
-        self.submit_encoded(M::Codec::encode(&command), Op::Write, take_response::<M>)
+        self.writer().submit_encoded(M::Codec::encode(&command), Op::Write, take_response::<M>)
     }
 
     /// Like [`Self::write`], but deduplicates the command with an idempotency key.
@@ -141,15 +149,28 @@ impl<M: StateMachine> Node<M> {
         command: M::Command,
     ) -> Pending<M::Response> {
         let to_op = |bytes| Op::KeyedWrite(key, bytes);
-        self.submit_encoded(M::Codec::encode(&command), to_op, take_response::<M>)
+        self.writer().submit_encoded(M::Codec::encode(&command), to_op, take_response::<M>)
+    }
+
+    /// Returns a handle whose writes complete only after this node has applied them. Other requests must
+    /// not use it, because a node that cannot apply entries would reject even a request for its status.
+    fn writer(&self) -> Admin {
+        let mut admin = self.admin.clone();
+        admin.applies_locally = true;
+        admin
     }
 
     /// Calls `read` with this node's state machine, and returns the result.
     ///
     /// - With [`Consistency::Linearizable`], the read sees every write that any member acknowledged
     ///   before the call.
-    /// - With [`Consistency::Local`], the read sees this node's current state, which may be stale.
-    ///   It needs no network round trip.
+    /// - With [`Consistency::Local`], the read sees this node's current state. That includes every write
+    ///   that this node has acknowledged, but may lack those of other members. It needs no network round
+    ///   trip and no quorum.
+    ///
+    /// After a start, a local read waits until the node has joined its cluster and replayed its log. After a
+    /// crash, the state may still lack the node's last writes, mainly if it finds no leader within two
+    /// election timeouts. It then replays only the entries that it knows to be committed.
     ///
     /// `read` runs on one of the node's reader threads, concurrently with other reads. Up to 32
     /// reads run at a time, and any further reads wait for a thread without a timeout.
@@ -162,7 +183,8 @@ impl<M: StateMachine> Node<M> {
     /// opened inside `read` sees only the last database commit, so it can miss acknowledged writes.
     ///
     /// # Errors
-    /// Fails without calling `read` if the timeout expires or the node has stopped.
+    /// Fails without calling `read` if the timeout expires, or if the node has stopped or was removed
+    /// from its cluster.
     ///
     /// # Panics
     /// If `read` panics, the panic is propagated to the caller. The node keeps running.
@@ -173,7 +195,7 @@ impl<M: StateMachine> Node<M> {
     ) -> Reading<T> {
         let node = self.clone();
         Reading(Box::pin(async move {
-            let until = node.begin_read(consistency).await?;
+            let until = node.begin_checked_read(consistency).await?;
             node.read_on_thread(until, |state, _| read(state), |result| result).await
         }))
     }
@@ -190,7 +212,7 @@ impl<M: StateMachine> Node<M> {
     ) -> Reading<(T, Index)> {
         let node = self.clone();
         Reading(Box::pin(async move {
-            let until = node.begin_read(consistency).await?;
+            let until = node.begin_checked_read(consistency).await?;
             node.read_on_thread(until, |state, index| (read(state), index), |result| result).await
         }))
     }
@@ -252,6 +274,17 @@ impl<M: StateMachine> Node<M> {
         let read = move || block_on(node.finish_read(until, read, permits)).map(then);
         let result = self.shared.readers.run(read).await;
         result.unwrap_or_else(|| Err(ended_error("the node has stopped")))
+    }
+
+    /// Like [`Self::begin_read`], but fails unless the node's state is fit for a local read. A front end
+    /// skips this check, because it reports on a node that is no member too.
+    async fn begin_checked_read(&self, consistency: Consistency) -> Result<Instant, ClientError> {
+        if self.shared.observed.serves_local_reads.load(Ordering::Acquire) {
+            return self.begin_read(consistency).await;
+        }
+        let until = Instant::now() + self.timeout;
+        self.read_barrier(consistency).await?;
+        Ok(until)
     }
 
     /// Waits until a read has been scheduled and the writes that it must see have been applied.

@@ -207,9 +207,9 @@ impl<M: StateMachine> Node<M> {
         self.with(|admin| admin.wants_token = false)
     }
 
-    /// Returns a handle whose writes complete only after this node has applied them, so that later
-    /// local reads see them. While the node cannot apply entries, for example because its disk is
-    /// full, the handle's operations fail with [`Reason::CannotApply`].
+    /// Returns a handle that treats all operations as [`Node::write`] does. Changes of users complete
+    /// only after this node has applied them. While the node cannot apply entries, for example because
+    /// its disk is full, the handle's operations fail with [`Reason::CannotApply`].
     #[must_use]
     pub fn applying_locally(mut self) -> Self {
         self.admin.applies_locally = true;
@@ -217,7 +217,8 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Like [`Node::write`], but returns the command's log position and the response in encoded
-    /// form.
+    /// form. It does not wait for this node to apply the command, unless the handle
+    /// [asks for that](Self::applying_locally).
     ///
     /// # Errors
     /// [`ClientError::outcome`] tells you whether the command may have been applied.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{self, Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -62,6 +62,8 @@ pub(crate) struct Observed {
     pub(crate) state_version: watch::Sender<u64>,
     /// The index of the last applied entry, which wakes the [feeds](crate::Feed).
     pub(crate) applied: watch::Sender<u64>,
+    /// Whether a local read may skip the event loop, because the server would not refuse it.
+    pub(crate) serves_local_reads: AtomicBool,
     pub(crate) syncs: Latencies,
     pub(crate) requests: Latencies,
     sync_durations: Durations<AtomicU64>,
@@ -176,6 +178,7 @@ impl Observed {
             disk_free: AtomicU64::new(Space::Unknown.as_limit()),
             disk_size: AtomicU64::new(Space::Unknown.as_limit()),
             repairs: AtomicU64::new(0),
+            serves_local_reads: AtomicBool::new(false),
             syncs: Latencies::new(),
             requests: Latencies::new(),
             sync_durations: Durations::default(),

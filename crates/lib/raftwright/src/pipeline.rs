@@ -31,7 +31,8 @@ impl<M: StateMachine> Node<M> {
     /// ```
     #[must_use]
     pub fn pipeline(&self) -> Pipeline<M> {
-        Pipeline { node: self.clone(), pipeline: client_core::Pipeline::default(), last: None }
+        let node = self.clone().applying_locally();
+        Pipeline { node, pipeline: client_core::Pipeline::default(), last: None }
     }
 }
 

@@ -7,6 +7,7 @@
 use std::net::TcpListener;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use raftwright_core::Time;
 use raftwright_log::NodeState;
@@ -134,6 +135,7 @@ impl NodeContext {
         (self.sender, self.incoming) = mpsc::unbounded_channel();
         let now = self.now();
         self.clients.handle_new_server(now);
+        self.observed.serves_local_reads.store(false, Ordering::Release);
         self.leadership.set(Leadership::Unknown);
         let state = match identity {
             NodeState::New { .. } => MembershipState::New,

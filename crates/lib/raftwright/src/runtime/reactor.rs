@@ -357,6 +357,9 @@ impl<'a> Reactor<'a> {
     /// Publishes the results of this cycle to the embedding application, the backup uploader and
     /// the monitor.
     fn notify_program(&mut self) {
+        let serves = self.server.serves_local_reads(self.context.now());
+        self.context.observed.serves_local_reads.store(serves, Ordering::Release);
+
         if let Some(members) = self.server.member_mut().and_then(Member::take_members) {
             self.context.membership.set(Membership { state: MembershipState::Member, members });
         }

@@ -1,4 +1,4 @@
-//! Tests that reads run concurrently on the node's threads.
+//! Tests that reads run concurrently on the node's threads, and what a local read sees.
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -8,11 +8,13 @@ use std::task::{Context, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use raftwright::testing::Cluster;
-use raftwright::{ClientError, Consistency, Node, block_on};
+use raftwright::client::Reason;
+use raftwright::testing::{Cluster, FreePort};
+use raftwright::{ClientError, Consistency, IdempotencyKey, MembershipState, Node, block_on};
 use tokio::task::JoinSet;
 
 use crate::TIMEOUT;
+use crate::feed::List;
 use crate::leases::{Command, Leases};
 
 /// A barrier that fails the test instead of blocking forever.
@@ -205,4 +207,98 @@ fn waiting_for_a_change_ends_with_a_write_or_with_the_node() {
     block_on(node.shutdown()).expect("stopped");
     let last = block_on(node.changed(u64::MAX)).expect("a version");
     assert!(block_on(node.changed(last)).is_err());
+}
+
+fn local_length(node: &Node<List>) -> Result<usize, ClientError> {
+    node.read(Consistency::Local, |list| list.0.len()).wait()
+}
+
+#[test]
+fn a_follower_reads_its_own_writes() {
+    let cluster = Cluster::<List>::start();
+    let node = cluster.node((cluster.leader() + 1) % 3);
+    let mut pipeline = node.pipeline();
+    for number in 0..300 {
+        let write = match number % 3 {
+            0 => node.write(1.0),
+            1 => {
+                let key = IdempotencyKey::new(number.to_string(), TIMEOUT).expect("a key");
+                node.write_idempotent(key, 1.0)
+            }
+            _ => pipeline.write(1.0),
+        };
+        let length = write.wait().expect("written");
+        assert_eq!(local_length(node), Ok(length), "write {number}");
+    }
+}
+
+#[test]
+fn a_write_waits_until_its_own_node_has_applied_it() {
+    let cluster = Cluster::start_with(3, |builder, _| builder.start_with(Leases::correct));
+    let follower = cluster.node((cluster.leader() + 1) % 3);
+    assert_eq!(follower.write(take(1)).wait().ok(), Some(1));
+    let _long = begin_long_read(follower);
+    let node = follower.with_timeout(Duration::from_millis(500));
+    let key = IdempotencyKey::new("key", TIMEOUT).expect("a key");
+    let mut pipeline = node.pipeline();
+    for write in [node.write(take(2)), node.write_idempotent(key, take(3)), pipeline.write(take(4))]
+    {
+        assert!(write.wait().is_err(), "the read keeps the node from applying the write");
+    }
+}
+
+#[test]
+fn only_a_member_serves_local_reads() {
+    let cluster = Cluster::start_with(1, |builder, _| builder.start::<List>());
+    cluster.node(0).write(1.0).wait().expect("written");
+    let (port, dir) = (FreePort::new().expect("a port"), tempfile::tempdir().expect("a directory"));
+    let start = || {
+        let builder = raftwright::node(dir.path()).listen(port.address().clone());
+        builder.start::<List>().expect("a node").with_timeout(TIMEOUT)
+    };
+    let refusal = |node: &Node<List>| local_length(node).expect_err("a refusal").reason;
+
+    let node = start();
+    node.status().wait().expect("it runs");
+    assert_eq!(refusal(&node.with_timeout(Duration::from_secs(1))), Some(Reason::NotReady));
+
+    // The first read that succeeds includes what was written before the node was added.
+    let added = cluster.node(0).add_member(port.address());
+    assert_eq!(local_length(&node), Ok(1));
+    added.wait().expect("added");
+
+    let mut membership = node.membership();
+    cluster.node(0).remove_member(port.address()).wait().expect("removed");
+    let mut state = || block_on(membership.next()).expect("the node runs").state;
+    while !matches!(state(), MembershipState::Removed { .. }) {}
+    assert!(matches!(refusal(&node), Some(Reason::Removed { .. })));
+
+    block_on(node.shutdown()).expect("a clean stop");
+    assert!(matches!(refusal(&start()), Some(Reason::Removed { .. })));
+}
+
+#[test]
+fn a_local_read_after_a_crash_waits_for_the_replay() {
+    let mut cluster = Cluster::start_with(1, |builder, _| builder.start::<List>());
+    for round in 1..=3 {
+        let writes = Vec::from_iter((0..400).map(|_| cluster.node(0).write(1.0)));
+        assert!(writes.into_iter().all(|write| write.wait().is_ok()));
+        cluster.restart(0);
+        assert_eq!(local_length(cluster.node(0)), Ok(round * 400));
+    }
+}
+
+#[test]
+fn a_local_read_after_a_restart_needs_no_quorum() {
+    let mut cluster = Cluster::<List>::start();
+    let leader = cluster.leader();
+    cluster.node(leader).write(1.0).wait().expect("written");
+    cluster.crash((leader + 1) % 3);
+    cluster.crash((leader + 2) % 3);
+    // The log ends with an entry that cannot be committed.
+    let short_timeout = cluster.node(leader).with_timeout(Duration::from_millis(100));
+    assert!(short_timeout.write(2.0).wait().is_err());
+    block_on(cluster.node(leader).shutdown()).expect("a clean stop");
+    cluster.restart(leader);
+    assert_eq!(local_length(cluster.node(leader)), Ok(1));
 }

@@ -71,6 +71,7 @@ use cluster::leadership::Leadership;
 use cluster::members::MemberRequests;
 use cluster::peers::Peers;
 use log::ReplicaLog;
+use read::local::ReplayEnd;
 use read::queries::Queries;
 use repair::digest::LeaderProgress;
 use repair::file_repair::FileRepair;
@@ -161,6 +162,8 @@ pub struct Replica {
     forwards: Forwards,
     /// Reads in progress.
     queries: Queries,
+    /// Keeps local reads from seeing an older state than before the start.
+    replay_end: ReplayEnd,
     renewals: Renewals,
     /// Membership changes and leadership transfers that clients wait for.
     members: MemberRequests,

@@ -16,7 +16,7 @@ use super::{
     AcceptedLoss, BackupDuty, BackupService, ClusterClock, Condition, DatabaseCommits, DiskSpace,
     Divergence, FileRepair, FileScheduler, Forwards, Jobs, LeaderProgress, Leadership, Limits,
     Machine, MachineSlot, MemberRequests, OwnEntries, OwnResync, Peers, PostponedRequests,
-    Proposals, Queries, Ready, Renewals, Replica, ReplicaLog, ReplicaSnapshots, Resyncs,
+    Proposals, Queries, Ready, Renewals, ReplayEnd, Replica, ReplicaLog, ReplicaSnapshots, Resyncs,
     SignalHistory, SnapshotCheck, Step, Verifier,
 };
 use crate::notice::Notice;
@@ -72,11 +72,12 @@ impl Replica {
             recovered.commit_index = recovered.commit_index.max(at.min(last));
         }
 
-        let members = MemberRequests::new(config.election_timeout);
-        let leadership = Leadership::new(config.election_timeout);
-        let signals = SignalHistory::new(config.election_timeout);
+        let election_timeout = config.election_timeout;
+        let members = MemberRequests::new(election_timeout);
+        let leadership = Leadership::new(election_timeout);
+        let signals = SignalHistory::new(election_timeout);
         let file_scheduler = FileScheduler::new(now, seed);
-        let file_repair = FileRepair::new(config.election_timeout);
+        let file_repair = FileRepair::new(election_timeout);
         let snapshots =
             ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots, now);
         machine.measure_usage();
@@ -84,8 +85,8 @@ impl Replica {
         if divergence.is_none() {
             machine.make_current();
         }
-        let own_resync = OwnResync::new(config.election_timeout);
-        let doubts = Doubts::new(config.election_timeout);
+        let own_resync = OwnResync::new(election_timeout);
+        let doubts = Doubts::new(election_timeout);
         let raft = Raft::restore(config, recovered, seed, now);
         let mut verifier = Verifier::new(raft.id(), &limits, doubts, now);
         machine.summary.release = limits.release;
@@ -100,6 +101,7 @@ impl Replica {
                 .map(|database| DatabaseCommits::new(database.at, interval)),
             step: Step { core_due: raft.next_deadline(), ..Step::default() },
             log: ReplicaLog::new(last, raft.commit_index()),
+            replay_end: ReplayEnd::new(raft.last_log_id(), election_timeout, now),
             raft,
             condition: Condition::Healthy,
             machine: MachineSlot::Idle(Box::new(machine)),

@@ -32,7 +32,9 @@ use raftwright_log::{MemberIdentity, NodeState};
 use raftwright_protocol::backup::LocalBackup;
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{Address, MemberData, Reason, Rejection, Reply, Request, UserId};
+use raftwright_protocol::{
+    Address, Consistency, MemberData, Reason, Rejection, Reply, Request, UserId,
+};
 
 use crate::notice::Notice;
 use crate::replica::{Halt, Machine, Origin};
@@ -360,6 +362,13 @@ impl Server {
             }
             Self::Member(member) => member.replica().apply_obstacle(now, request),
         }
+    }
+
+    /// Returns `true` if a client inside this process may read the state without a
+    /// [barrier](Request::Barrier). Otherwise, the reply to a barrier says why it may not.
+    #[must_use]
+    pub fn serves_local_reads(&self, now: Time) -> bool {
+        self.member().is_some_and(|it| it.replica().check_read(now, Consistency::Local).is_ok())
     }
 
     /// Cancels a request if it is still waiting in the fair queue. A canceled request gets no

@@ -155,7 +155,9 @@ async fn leave_queue(etcd: &Etcd, entry: &LeaderKey, written: u64) {
     // lost the permission for it.
     let etcd = etcd.as_user(UserId::ROOT);
     let command = Command::Txn(txn).encode();
-    while let Err(status) = decode_answer(etcd.node.write(command.clone()).await) {
+    while let Err(status) =
+        decode_answer(etcd.node.append(command.clone()).await.map(|written| written.response))
+    {
         let is_temporary = matches!(status.code, Code::Unavailable | Code::ResourceExhausted);
         let gives_up = !is_temporary || etcd.phase() != Phase::Open || etcd.node.has_ended();
         let next = if gives_up { "the key stays until its lease expires" } else { "trying again" };

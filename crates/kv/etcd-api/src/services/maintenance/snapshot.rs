@@ -66,7 +66,7 @@ pub(crate) async fn snapshot(
     let read = |store: &Store| (store.map_view(), compacted_revision(store));
     // A member that has lost its files rejects every client's read, but not its own.
     let node = if is_local { &etcd.own } else { &etcd.node };
-    let read = node.read(consistency, read).await;
+    let read = node.read_inline_for_any_user(consistency, read).await;
     // Check again, because the user may have lost the permission since the call started.
     etcd.check_administrator(etcd.node.user())?;
     let (map, compacted) = read?;

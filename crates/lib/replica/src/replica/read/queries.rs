@@ -2,8 +2,9 @@
 //!
 //! Any member can answer a read, but its state may be stale. For a linearizable read, the Raft core
 //! first *confirms* the read: it obtains the leader's commit index, which this member must apply
-//! before answering (ReadIndex, Raft thesis section 6.4). A local read skips the confirmation. A
-//! read can also be a long poll that waits until the queried data changes.
+//! before answering (ReadIndex, Raft thesis section 6.4). A local read skips the confirmation,
+//! once `local.rs` has admitted it. A read can also be a long poll that waits until the queried data
+//! changes.
 //!
 //! # Example
 //!

@@ -179,10 +179,12 @@ impl Replica {
             // Already handled by `dispatch_request`.
             Request::Report(_) | Request::Init | Request::Snapshot => {}
             Request::Read { query, consistency, wait } => {
+                self.check_read(now, consistency)?;
                 let read = QueryRequest { query: Some(query), consistency, wait };
                 self.queries.add(now, origin, read, &self.limits, &mut self.ready);
             }
             Request::Barrier(consistency) => {
+                self.check_read(now, consistency)?;
                 let read = QueryRequest { query: None, consistency, wait: None };
                 self.queries.add(now, origin, read, &self.limits, &mut self.ready);
             }

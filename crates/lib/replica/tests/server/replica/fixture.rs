@@ -182,11 +182,14 @@ impl Fixture {
 
     /// Creates a replica with the given state machine and an empty log.
     pub(crate) fn of(machine: Machine, limits: Limits) -> Self {
-        let recovered = Recovered {
-            memberships: vec![(Index(0), Arc::new(initial_members()))],
-            ..Recovered::default()
-        };
-        let replica = Replica::new(Config::new(N1), recovered, machine, limits, 1, Time(0));
+        Self::start(N1, Recovered::default(), machine, limits)
+    }
+
+    /// Creates the replica of the member `id`, whose log has no configuration entries.
+    pub(crate) fn start(id: NodeId, log: Recovered, machine: Machine, limits: Limits) -> Self {
+        let recovered =
+            Recovered { memberships: vec![(Index(0), Arc::new(initial_members()))], ..log };
+        let replica = Replica::new(Config::new(id), recovered, machine, limits, 1, Time(0));
         Self {
             replica,
             now: 0,

@@ -1,12 +1,17 @@
 //! Tests of reads in a replica: linearizable reads, local reads, and reads that wait for changes.
 
 use bytes::Bytes;
-use raftwright_core::{Direction, Index, LogId, Message, ReadIndexResponse, Term, Time};
-use raftwright_log::Kind;
+use raftwright_core::{
+    Config, Direction, HardState, Index, LogId, Message, NodeId, ReadIndexResponse, Recovered,
+    Term, Time,
+};
+use raftwright_log::{Kind, decode_entries, encode_entry};
 use raftwright_protocol::{Consistency, Reason, Rejection, Request, ServerRole, WaitCondition};
-use raftwright_replica::replica::{Chunk, LOCAL, Limits, Origin, Replica};
+use raftwright_replica::replica::{Chunk, LOCAL, Limits, Origin, Ready, Replica};
 
-use super::fixture::{Fixture, N2, N3, asked_by, call, read, timer, told, wait, write};
+use super::fixture::{
+    Call, Fixture, N1, N2, N3, asked_by, call, counter_machine, read, timer, told, wait, write,
+};
 
 #[test]
 fn a_leader_answers_a_read_when_a_majority_confirmed_that_it_still_leads() {
@@ -47,6 +52,85 @@ fn without_a_leader_only_local_reads_are_answered() {
     assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::NoLeader));
     let origin = fixture.ask(read(Consistency::Local));
     assert_eq!(fixture.answer(origin), told(0, 0, true));
+}
+
+/// Restarts a member whose log has four entries of term 1. It knows that the first `commit` are committed,
+/// and replays them when the test makes the returned call.
+fn restart(commit: u64) -> (Fixture, Call) {
+    let log = Recovered {
+        hard_state: HardState { term: Term(1), voted_for: None },
+        last_index: Index(4),
+        term_starts: vec![(Index(1), Term(1))],
+        commit_index: Index(commit),
+        ..Recovered::default()
+    };
+    let mut fixture = Fixture::start(N1, log, counter_machine(Index(0)), Limits::default());
+    fixture.step(vec![]);
+    let replay = answer_log_read(&fixture);
+    (fixture, replay)
+}
+
+/// Returns the call that delivers the entries of term 1 for which the last step has asked.
+fn answer_log_read(fixture: &Fixture) -> Call {
+    let asked = |ready: &Ready| ready.log_reads.first().map(|it| (it.request, it.first, it.last));
+    let (request, first, last) = fixture.find(asked).expect("a read of the log");
+    let encode = |index| encode_entry(Index(index), Term(1), Kind::NOOP, &[b""]);
+    let bytes = Bytes::from_iter((first.0..=last.0).flat_map(encode));
+    let chunk = Chunk { entries: decode_entries(&bytes).expect("entries"), bytes: vec![bytes] };
+    call(move |replica, now| replica.handle_log_read(now, request, Some(chunk)))
+}
+
+fn assert_is_replaying(fixture: &mut Fixture, progress: &str) {
+    for request in [read(Consistency::Local), Request::Barrier(Consistency::Local)] {
+        let origin = fixture.ask(request);
+        let reason = fixture.rejection(origin).reason;
+        assert!(reason.retryable() && reason.to_string().contains(progress), "{reason}");
+    }
+}
+
+fn assert_reads_locally(fixture: &mut Fixture, applied: u64) {
+    let origin = fixture.ask(read(Consistency::Local));
+    assert_eq!(fixture.answer(origin), told(0, applied, true));
+}
+
+#[test]
+fn a_local_read_is_refused_until_the_log_is_replayed() {
+    let (mut fixture, replay) = restart(4);
+    assert_is_replaying(&mut fixture, "0 of 4 entries");
+    fixture.step(vec![replay]);
+    assert_reads_locally(&mut fixture, 4);
+}
+
+#[test]
+fn without_a_leader_the_replay_ends_with_the_entries_that_are_known_to_be_committed() {
+    let until = 2 * Config::new(N1).election_timeout;
+    let (mut fixture, replay) = restart(3);
+    fixture.step(vec![replay]);
+    fixture.now = until - 1;
+    assert_is_replaying(&mut fixture, "3 of 4 entries");
+    fixture.now = until;
+    assert_reads_locally(&mut fixture, 3);
+
+    let (mut slow, _) = restart(3);
+    slow.now = until;
+    assert_is_replaying(&mut slow, "0 of 4 entries");
+}
+
+#[test]
+fn the_replay_ends_when_a_leader_has_replaced_the_rest_of_the_log() {
+    let (mut fixture, replay) = restart(2);
+    fixture.step(vec![replay]);
+    fixture.follow(LogId::new(2, 1), &[(Kind::NOOP, b"")], 3);
+    fixture.persisted();
+    assert_reads_locally(&mut fixture, 3);
+}
+
+#[test]
+fn a_new_member_refuses_local_reads_until_it_has_applied_its_addition() {
+    let machine = counter_machine(Index(0));
+    let mut fixture = Fixture::start(NodeId(9), Recovered::default(), machine, Limits::default());
+    let origin = fixture.ask(read(Consistency::Local));
+    assert_eq!(fixture.rejection(origin), Rejection::not_applied(Reason::NotReady));
 }
 
 #[test]
