@@ -8,7 +8,7 @@
 use std::io;
 
 use bytes::{Buf, BufMut, Bytes};
-use raftwright_replica::{FileStorage, ListedFile, Maintenance, StateMachine};
+use raftwright_replica::{ListedFile, StateMachine, StoreHooks};
 use raftwright_store::{Command, Keys, Query, Range, StorageOptions, Store, Txn, TxnOp};
 use raftwright_testkit::log::state_file;
 use xxhash_rust::xxh3::xxh3_64;

@@ -38,7 +38,7 @@ use crate::alarms::ALARMS_MAX;
 use crate::command::{
     GRANT_FIXED_KIND, OVERLAPPING_TXN_FORMAT, PUT_BACK_FORMAT, RENEW_FIXED_KIND, REVERT_FORMAT,
 };
-use crate::mvcc::cost::{has_scan, txn_in};
+use crate::mvcc::cost::txn_in;
 use crate::permissions::leases_of;
 use crate::{
     COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Store,
@@ -168,10 +168,6 @@ impl Admission for Store {
                 bytes_max,
             })
             .collect()
-    }
-
-    fn may_be_costly(command: &Bytes) -> bool {
-        txn_in(command).is_some_and(|txn| has_scan(&txn))
     }
 
     fn cost(&self, command: &Bytes) -> u32 {

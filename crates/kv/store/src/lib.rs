@@ -10,7 +10,7 @@
 //!   line: `count` prints the number of messages, and `print` prints all messages. Both are stored
 //!   and counted like any other message.
 //!
-//! A server gives the store a [directory for its files](FileStorage), so the key-value store can
+//! A server gives the store a [directory for its files](StoreHooks::use_files), so the key-value store can
 //! grow larger than memory.
 //!
 //! Applying a command is kept cheap by sharing data instead of copying it. For example, `print`
@@ -58,16 +58,15 @@ mod status;
 mod watch;
 
 use std::io::{self, Read};
-use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use raftwright_replica::{
-    Answering, Authorization, Entry, Extensions, FileNeeds, FileStorage, Index, LeaseTable,
-    ListedFile, Maintenance, NotAdmitted, Permissions, Queries, Raw, Show, Snapshot, StateFiles,
-    StateMachine, StoredCheckpoint, Term,
+    Answering, CommandFacts, Entry, Extensions, FileNeeds, Index, LeaseTable, ListedFile,
+    NotAdmitted, Permissions, Queries, Raw, Sender, Show, Snapshot, StateFiles, StateMachine,
+    StoreHooks, StoredCheckpoint, Term,
 };
 
 use admission::{adds_data, clears_rejected_bytes};
@@ -76,6 +75,7 @@ use authors::Authors;
 use command::answer::encode_txn;
 use command::{OVERLAPPING_TXN_FORMAT, RENEW_FIXED_KIND, parse_single_put, unchecked_txn};
 use message_files::MessageFiles;
+use mvcc::cost::has_scan;
 use mvcc::{Expiry, MvccMap};
 use retention::RevisionTimes;
 use reverts::Reverts;
@@ -150,8 +150,6 @@ pub struct Store {
     /// When each recent revision was created, and by whom.
     authors: Authors,
     reverts: Reverts,
-    /// The change of the last command, until [`Maintenance::note_sender`] names its author.
-    unattributed: Option<Unattributed>,
     /// Log index of the last applied command.
     index: Index,
     /// Whether leases have expired by a command since the last history compaction.
@@ -163,15 +161,6 @@ pub struct Store {
     awaited_bytes: AtomicU64,
     /// The cluster times of a sample of revisions, which are used to compact the history by age.
     revision_times: RevisionTimes,
-}
-
-/// Revisions that a client's command has just created.
-#[derive(Debug)]
-struct Unattributed {
-    /// The store's revision before the command.
-    before: u64,
-    date_ms: u64,
-    cause: Cause,
 }
 
 /// Size limits of a store.
@@ -258,7 +247,7 @@ impl Store {
     }
 
     /// Starts to erase all compacted history from this member's files, including the [kept](Undo) part. The work runs through
-    /// [`FileStorage::file_needs`], like all background work, and commands continue meanwhile.
+    /// [`StoreHooks::file_needs`], like all background work, and commands continue meanwhile.
     pub fn defragment(&self) {
         self.map.defragment(true);
     }
@@ -382,16 +371,29 @@ impl Store {
         Answering::Done(answer)
     }
 
-    /// Notes that `entry` has created the revisions after `before`, if there are any.
-    fn attribute<C>(&mut self, entry: &Entry<C>, before: u64, cause: Cause) {
+    /// Records that `entry` has created the revisions after `before`, if there are any. A client's change
+    /// gets no author if its sender is unknown.
+    fn attribute<C>(
+        &mut self,
+        entry: &Entry<C>,
+        before: u64,
+        cause: Cause,
+        sender: Option<Sender<'_>>,
+    ) {
+        let sender = if cause == Cause::LeaseExpired { Some(Sender::default()) } else { sender };
         // Entries of commands version 0 have no authors, and must replay to the recorded state hashes.
-        if before < self.map.revision && entry.version >= 1 {
+        if let Some(Sender { user, address }) = sender
+            && before < self.map.revision
+            && entry.version >= 1
+        {
             let date_ms = entry.date_ms;
-            self.unattributed = Some(Unattributed { before, date_ms, cause });
-            if cause == Cause::LeaseExpired {
-                self.note_sender("", None);
-            }
+            self.authors.record((before, self.map.revision), date_ms, (cause, user, address));
+            self.forget_old_authors();
         }
+    }
+
+    fn forget_old_authors(&mut self) {
+        self.authors.forget_old(self.map.oldest, |block| self.map.keep_authors(block));
     }
 
     /// Returns `true` if a fence is set. Clients then cannot change keys, leases or the history, and
@@ -452,26 +454,14 @@ impl Store {
         self.messages.push(message);
         if message == COUNT { self.messages.count().to_string().into() } else { Bytes::new() }
     }
-}
-
-impl StateMachine for Store {
-    const NAME: &str = "raft-store";
-    const VERSION: u32 = COMMANDS_VERSION;
-    const EXTENSIONS: Extensions<Self> = Extensions::all().with_file_storage();
-    // A release may reword a rejection, and the members compare their states anyway.
-    const COMPARES_RESPONSES: bool = false;
-    type Codec = Raw;
-    type Command = Bytes;
-    type Response = Bytes;
 
     /// Applies a command. The response is an encoded [`StoreAnswer`], unless the command is a message.
     ///
     /// # Errors
     /// Returns [`io::ErrorKind::Unsupported`] if the command has an unknown format, and any I/O
     /// error from the store's files.
-    fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
+    fn apply_command(&mut self, entry: &Entry, sender: Option<Sender<'_>>) -> io::Result<Bytes> {
         self.index = entry.id.index;
-        self.unattributed = None;
         let before = self.map.revision;
 
         // Fast path: most commands are a single put, which is parsed without copying.
@@ -480,7 +470,7 @@ impl StateMachine for Store {
         {
             *self.rejected_bytes.get_mut() = 0;
             let revision = self.map.apply_put(key, value)?;
-            self.attribute(&entry, before, Cause::Write);
+            self.attribute(entry, before, Cause::Write, sender);
             self.record_time(entry.time_ms);
             return Ok(encode_txn(revision, true, &[Done::Put]));
         }
@@ -558,9 +548,25 @@ impl StateMachine for Store {
             }
             Err(rejection) => StoreAnswer::Rejected(rejection),
         };
-        self.attribute(&entry, before, cause);
+        self.attribute(entry, before, cause, sender);
         self.record_time(entry.time_ms);
         Ok(answer.encode())
+    }
+}
+
+impl StateMachine for Store {
+    const NAME: &str = "raft-store";
+    const VERSION: u32 = COMMANDS_VERSION;
+    const EXTENSIONS: Extensions<Self> =
+        Extensions::NONE.with_admission().with_queries().with_store_hooks();
+    // A release may reword a rejection, and the members compare their states anyway.
+    const COMPARES_RESPONSES: bool = false;
+    type Codec = Raw;
+    type Command = Bytes;
+    type Response = Bytes;
+
+    fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
+        self.apply_command(&entry, None)
     }
 
     fn needed_version(command: &Bytes) -> u32 {
@@ -582,7 +588,7 @@ impl StateMachine for Store {
         let ended = self.leases().ended(entry.time_ms);
         let before = self.map.revision;
         self.map.end_leases(ended)?;
-        self.attribute(&entry, before, Cause::LeaseExpired);
+        self.attribute(&entry, before, Cause::LeaseExpired, None);
         self.record_time(entry.time_ms);
         Ok(())
     }
@@ -603,64 +609,35 @@ impl StateMachine for Store {
     }
 }
 
-impl FileStorage for Store {
-    fn use_files(&mut self, files: StateFiles) {
-        self.map.use_files(files, &self.storage);
-    }
+impl StoreHooks for Store {
+    const HAS_FILES: bool = true;
 
-    fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {
-        let Some(files) = self.map.checkpoint() else { return self.snapshot() };
-        self.message_files.plan(&self.messages, &self.storage.options);
-        let message_files = self.message_files.clone();
-        Ok(Box::new(StoreSnapshot { files: Some(files), message_files, ..self.capture() }))
-    }
-
-    fn restore_checkpoint(
-        &mut self,
-        from: &mut dyn Read,
-        files: Vec<ListedFile>,
-    ) -> io::Result<()> {
-        *self =
-            Self { limits: self.limits, ..snapshot::read_snapshot(from, files, &self.storage)? };
-        Ok(())
-    }
-
-    fn open_checkpoint(
-        &self,
-        from: &mut dyn Read,
-        files: Vec<ListedFile>,
-    ) -> io::Result<Box<dyn StoredCheckpoint>> {
-        Ok(Box::new(repair::Checkpoint::open(from, files, &self.storage)?))
-    }
-
-    fn file_needs(&self) -> FileNeeds {
-        let mut needs = self.map.file_needs();
-        needs.wants_checkpoint |= self.message_files.has_corrupt_file();
-        needs
-    }
-
-    fn file_stats(&self) -> FileStats {
-        Self::file_stats(self)
-    }
-
-    /// Starts reading the index pages that `command` will need, without waiting for the disk. Does
-    /// nothing if the whole index fits in the cache.
-    fn prefetch(&self, command: &Bytes) {
-        if self.map.is_index_cold() {
-            self.map.prefetch(command);
+    fn inspect(command: &Bytes, permissions: Option<&Permissions>) -> CommandFacts {
+        if permissions.is_none() && parse_single_put(command).is_some() {
+            return CommandFacts { is_permitted: true, may_be_costly: false, adds_data: true };
         }
-    }
-
-    fn adds_data(command: &Bytes) -> bool {
-        Command::decode(command).is_ok_and(|command| adds_data(&command))
+        let decoded = match unchecked_txn(command) {
+            Some(txn) => Ok(Command::Txn(txn)),
+            None => Command::decode(command),
+        };
+        let is_permitted = permissions.is_none_or(|granted| match &decoded {
+            // As in etcd, these need an administrator. `permits` is more lenient, because a log may
+            // have such commands of other users.
+            Ok(Command::DiscardHistory(_) | Command::Compact(_) | Command::SetAlarm { .. })
+            | Err(_) => false,
+            Ok(decoded) => permissions::permits(granted, decoded),
+        });
+        CommandFacts {
+            is_permitted,
+            may_be_costly: matches!(&decoded, Ok(Command::Txn(txn)) if has_scan(txn)),
+            adds_data: decoded.as_ref().is_ok_and(adds_data),
+        }
     }
 
     fn admit(&self, command: &Bytes, ahead: u64) -> Result<u64, NotAdmitted> {
         self.admit_command(command, ahead)
     }
-}
 
-impl Authorization for Store {
     fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
         Command::decode(command).is_ok_and(|command| {
             permissions::permits(permissions, &command)
@@ -668,81 +645,24 @@ impl Authorization for Store {
         })
     }
 
-    fn permits_proposal(permissions: &Permissions, command: &Bytes) -> bool {
-        let decoded = match unchecked_txn(command) {
-            Some(txn) => Ok(Command::Txn(txn)),
-            None => Command::decode(command),
-        };
-        match decoded {
-            // As in etcd, these need an administrator. `permits` is more lenient, because a log may
-            // have such commands of other users.
-            Ok(Command::DiscardHistory(_) | Command::Compact(_) | Command::SetAlarm { .. })
-            | Err(_) => false,
-            Ok(decoded) => permissions::permits(permissions, &decoded),
-        }
-    }
-
     fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
         let query = Query::decode(&Bytes::copy_from_slice(query));
         query.is_ok_and(|query| permissions::permits_query(permissions, &query))
     }
-}
 
-impl Queries for Store {
-    type Query = Bytes;
-    type Answer = Bytes;
-
-    fn query(&self, query: &Bytes) -> Bytes {
-        self.begin_query(query).finish()
+    fn apply_from(&mut self, entry: Entry, sender: Sender<'_>) -> io::Result<Bytes> {
+        let response = self.apply_command(&entry, Some(sender))?;
+        // A compaction makes authors obsolete, although it creates no revision.
+        self.forget_old_authors();
+        Ok(response)
     }
 
-    fn begin_query(&self, query: &Bytes) -> Answering<Bytes> {
-        match Query::decode(query) {
-            Ok(query) => self.begin_answer(query).map(|answer| answer.encode()),
-            Err(rejection) => Answering::Done(StoreAnswer::Rejected(rejection).encode()),
-        }
-    }
-
-    /// Returns the total number of revisions and messages.
-    fn version(&self, _: Index) -> u64 {
-        self.map.revision + self.messages.count()
-    }
-
-    /// Returns `true` if the response to `query` may have changed since the version `since`.
-    ///
-    /// A waiting query for the events of some keys is not woken by messages or by changes to other
-    /// keys.
-    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
-        let version = self.version(Index(0));
-        if version <= since {
-            return false;
-        }
-        match Query::decode(query) {
-            // Each revision and each message increments the version, so at most `version - since`
-            // revisions are new.
-            Ok(Query::Events { keys, after, skip: 0 }) => {
-                let oldest = self.map.revision.saturating_sub(version - since);
-                self.map.has_events(&keys, after, oldest)
-            }
-            _ => true,
-        }
-    }
-}
-
-impl Maintenance for Store {
     fn skip_revisions(&mut self, amount: u64) {
         self.map.bump_revision(amount);
     }
 
     fn revision(&self) -> u64 {
         self.map.revision
-    }
-
-    fn note_sender(&mut self, user: &str, address: Option<IpAddr>) {
-        if let Some(Unattributed { before, date_ms, cause }) = self.unattributed.take() {
-            self.authors.record((before, self.map.revision), date_ms, (cause, user, address));
-        }
-        self.authors.forget_old(self.map.oldest, |block| self.map.keep_authors(block));
     }
 
     /// Returns the line that the messages `count` and `print` produce.
@@ -790,5 +710,93 @@ impl Maintenance for Store {
 
     fn is_keep_alive(command: &Bytes) -> bool {
         command.starts_with(&[LEASE_FORMAT, RENEW_FIXED_KIND])
+    }
+
+    fn use_files(&mut self, files: StateFiles) {
+        self.map.use_files(files, &self.storage);
+    }
+
+    fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {
+        let Some(files) = self.map.checkpoint() else { return self.snapshot() };
+        self.message_files.plan(&self.messages, &self.storage.options);
+        let message_files = self.message_files.clone();
+        Ok(Box::new(StoreSnapshot { files: Some(files), message_files, ..self.capture() }))
+    }
+
+    fn restore_checkpoint(
+        &mut self,
+        from: &mut dyn Read,
+        files: Vec<ListedFile>,
+    ) -> io::Result<()> {
+        *self =
+            Self { limits: self.limits, ..snapshot::read_snapshot(from, files, &self.storage)? };
+        Ok(())
+    }
+
+    fn open_checkpoint(
+        &self,
+        from: &mut dyn Read,
+        files: Vec<ListedFile>,
+    ) -> io::Result<Box<dyn StoredCheckpoint>> {
+        Ok(Box::new(repair::Checkpoint::open(from, files, &self.storage)?))
+    }
+
+    fn file_needs(&self) -> FileNeeds {
+        let mut needs = self.map.file_needs();
+        needs.wants_checkpoint |= self.message_files.has_corrupt_file();
+        needs
+    }
+
+    fn file_stats(&self) -> FileStats {
+        Self::file_stats(self)
+    }
+
+    /// Starts reading the index pages that `command` will need, without waiting for the disk. Does
+    /// nothing if the whole index fits in the cache.
+    fn prefetch(&self, command: &Bytes) {
+        if self.map.is_index_cold() {
+            self.map.prefetch(command);
+        }
+    }
+}
+
+impl Queries for Store {
+    type Query = Bytes;
+    type Answer = Bytes;
+
+    fn query(&self, query: &Bytes) -> Bytes {
+        self.begin_query(query).finish()
+    }
+
+    fn begin_query(&self, query: &Bytes) -> Answering<Bytes> {
+        match Query::decode(query) {
+            Ok(query) => self.begin_answer(query).map(|answer| answer.encode()),
+            Err(rejection) => Answering::Done(StoreAnswer::Rejected(rejection).encode()),
+        }
+    }
+
+    /// Returns the total number of revisions and messages.
+    fn version(&self, _: Index) -> u64 {
+        self.map.revision + self.messages.count()
+    }
+
+    /// Returns `true` if the response to `query` may have changed since the version `since`.
+    ///
+    /// A waiting query for the events of some keys is not woken by messages or by changes to other
+    /// keys.
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
+        let version = self.version(Index(0));
+        if version <= since {
+            return false;
+        }
+        match Query::decode(query) {
+            // Each revision and each message increments the version, so at most `version - since`
+            // revisions are new.
+            Ok(Query::Events { keys, after, skip: 0 }) => {
+                let oldest = self.map.revision.saturating_sub(version - since);
+                self.map.has_events(&keys, after, oldest)
+            }
+            _ => true,
+        }
     }
 }

@@ -23,9 +23,7 @@ use raftwright_protocol::{
 pub use raftwright_replica::server::ClusterState;
 use raftwright_replica::server::LocalClient;
 pub use raftwright_replica::users::Users;
-pub use raftwright_replica::{
-    Access, Authorization, FileStorage, Maintenance, Permissions, Render, Scope, Show, StateFiles,
-};
+pub use raftwright_replica::{Access, Permissions, Render, Scope, Show, StateFiles, StoreHooks};
 use raftwright_replica::{Hosted, StateMachine};
 use tokio::sync::mpsc;
 
@@ -228,7 +226,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Like [`Node::write`], for a command of up to 16 KiB that is harmless to repeat, such as a
     /// lease renewal. It does not queue behind this client's other requests, and the leader may
-    /// [answer it from memory](Maintenance::lease_table).
+    /// [answer it from memory](StoreHooks::lease_table).
     pub fn write_without_session(&self, command: M::Command) -> Pending<M::Response> {
         let node = self.with(|admin| {
             if let LocalClient::Requests(number) = admin.client {
@@ -359,7 +357,7 @@ impl<M: StateMachine> Node<M> {
         self.shared.send(NodeRequest::HandOver);
     }
 
-    /// Makes the node call [`file_needs`](FileStorage::file_needs) again. Use
+    /// Makes the node call [`file_needs`](StoreHooks::file_needs) again. Use
     /// it after starting work on the files without a command, such as a manual compaction.
     pub fn refresh_file_needs(&self) {
         self.shared.send(NodeRequest::RefreshFileNeeds);
@@ -422,7 +420,7 @@ impl Builder {
         self.restore_hosted(source, Hosted::new(create))
     }
 
-    /// Sets the callback that receives the state machine's [output](Maintenance::output). By default,
+    /// Sets the callback that receives the state machine's [output](StoreHooks::output). By default,
     /// the lines are discarded.
     #[must_use]
     pub fn lines(mut self, lines: Lines) -> Self {
@@ -520,7 +518,7 @@ impl Builder {
     }
 }
 
-/// Returns temporary [file storage](FileStorage) in which to build a state
+/// Returns temporary [file storage](StoreHooks::HAS_FILES) in which to build a state
 /// for [`Builder::import`].
 ///
 /// The files are created on the volume that holds `data_dir`, which does not have to exist yet.

@@ -31,9 +31,9 @@ pub use raftwright_protocol::stats::Usage;
 pub use raftwright_protocol::users::{Access, Permission, Permissions, Scope, end_of_prefix};
 
 pub use state_machine::{
-    Admission, Answering, AppliedCommand, Authorization, Codec, CodecError, DiskStateMachine,
-    DynStateMachine, Entry, Extensions, FileNeeds, FileStorage, FileWork, Gap, Hosted, Json,
-    LeaseRequest, LeaseResponse, LeaseTable, Maintenance, MessagePack, NotAdmitted, Output,
-    Persistence, Queries, Raw, Render, RepairFuture, RepairPeers, RepairedFiles, Show, Snapshot,
-    State, StateMachine, StateView, StoredCheckpoint, decode_response,
+    Admission, Answering, AppliedCommand, Codec, CodecError, CommandFacts, DiskStateMachine,
+    DynStateMachine, Entry, Extensions, FileNeeds, FileWork, Gap, Hosted, Json, LeaseRequest,
+    LeaseResponse, LeaseTable, MessagePack, NotAdmitted, Output, Persistence, Queries, Raw, Render,
+    RepairFuture, RepairPeers, RepairedFiles, Sender, Show, Snapshot, State, StateMachine,
+    StateView, StoreHooks, StoredCheckpoint, decode_response,
 };

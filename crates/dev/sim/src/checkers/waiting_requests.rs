@@ -7,7 +7,7 @@
 
 use raftwright_protocol::Request;
 use raftwright_protocol::wire::Frame;
-use raftwright_replica::Admission;
+use raftwright_replica::StoreHooks;
 use raftwright_replica::replica::{Origin, Replica};
 use raftwright_replica::server::ConnectionId;
 use raftwright_store::Store;
@@ -40,7 +40,7 @@ impl Checkers {
         self.waiting_requests.remove(&(origin.connection, origin.request));
         if let Request::Write { command, .. } = request
             && replica.is_machine_busy()
-            && Store::may_be_costly(command)
+            && Store::inspect(command, None).may_be_costly
         {
             self.guessing_hosts.insert(host);
         }

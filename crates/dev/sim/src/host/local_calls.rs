@@ -12,7 +12,7 @@ use bytes::Bytes;
 use raftwright_protocol::client_core::{ClientError, Op, OpId, Success};
 use raftwright_protocol::{Answer, Outcome, Reason, Request, UserId};
 use raftwright_replica::server::{LocalClient, LocalClients, Operation};
-use raftwright_replica::{Authorization, Queries};
+use raftwright_replica::{Queries, StoreHooks};
 
 use super::{Host, Process};
 use crate::host::observed_store::ObservedStore;

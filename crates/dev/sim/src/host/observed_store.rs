@@ -14,7 +14,6 @@
 
 use std::cell::RefCell;
 use std::io::{self, Read, Write};
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -22,9 +21,9 @@ use raftwright_core::{LogId, Term};
 use raftwright_log::Disk;
 use raftwright_protocol::stats::Usage;
 use raftwright_replica::{
-    Admission, Authorization, Entry, Extensions, FileNeeds, FileStats, FileStorage, Hosted, Index,
-    LeaseTable, ListedFile, Maintenance, NotAdmitted, Permissions, Queries, Raw, Show, Snapshot,
-    StateFiles, StateMachine, StateView, StoredCheckpoint,
+    Admission, CommandFacts, Entry, Extensions, FileNeeds, FileStats, Hosted, Index, LeaseTable,
+    ListedFile, NotAdmitted, Permissions, Queries, Raw, Sender, Show, Snapshot, StateFiles,
+    StateMachine, StateView, StoreHooks, StoredCheckpoint,
 };
 use raftwright_store::{
     Attribution, Author, COMPACT_FORMAT, Cause, Keys, LEASE_FORMAT, Limits, Messages, PastView,
@@ -373,30 +372,14 @@ pub(crate) fn message_text(command: &Bytes) -> Bytes {
 impl StateMachine for ObservedStore {
     const NAME: &str = "observed-store";
     const VERSION: u32 = COMMANDS_VERSION;
-    const EXTENSIONS: Extensions<Self> = Extensions::all().with_file_storage();
+    const EXTENSIONS: Extensions<Self> =
+        Extensions::NONE.with_admission().with_queries().with_store_hooks();
     type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;
 
     fn apply(&mut self, entry: Entry) -> io::Result<Bytes> {
-        if self.limits.is_older_program && Self::needed_version(&entry.command) > 0 {
-            return Err(io::Error::other("a new command is in the log before the upgrade"));
-        }
-        let (at, time_ms, command) = (entry.id, entry.time_ms, message_text(&entry.command));
-        let state = &mut *lock(&self.state);
-        if state.trail.last().is_some_and(|last| last.at == at) {
-            // Leases expired at this same entry, which recorded `LEASES_ENDED`. Replace that
-            // record, because the command's record has the same cluster time.
-            Arc::make_mut(&mut state.trail).pop();
-            state.activity.seen.pop();
-        }
-        let response = state.store.apply(entry.clone())?;
-        state.record(&entry, command, response.clone());
-        // Set an alarm now and then, to test that all members wake at the same cluster time.
-        if at.index.0.is_multiple_of(8) && time_ms > 0 && state.alarm == 0 {
-            state.alarm = time_ms + ALARM_AFTER;
-        }
-        Ok(response)
+        self.apply_from(entry, Sender::default())
     }
 
     fn next_wake(&self) -> Option<u64> {
@@ -444,7 +427,86 @@ impl StateMachine for ObservedStore {
 }
 
 #[deny(clippy::missing_trait_methods, reason = "as above")]
-impl FileStorage for ObservedStore {
+impl StoreHooks for ObservedStore {
+    const HAS_FILES: bool = true;
+
+    fn apply_from(&mut self, entry: Entry, sender: Sender<'_>) -> io::Result<Bytes> {
+        if self.limits.is_older_program && Self::needed_version(&entry.command) > 0 {
+            return Err(io::Error::other("a new command is in the log before the upgrade"));
+        }
+        let (at, time_ms, command) = (entry.id, entry.time_ms, message_text(&entry.command));
+        let state = &mut *lock(&self.state);
+        if state.trail.last().is_some_and(|last| last.at == at) {
+            // Leases expired at this same entry, which recorded `LEASES_ENDED`. Replace that
+            // record, because the command's record has the same cluster time.
+            Arc::make_mut(&mut state.trail).pop();
+            state.activity.seen.pop();
+        }
+        let response = state.store.apply_from(entry.clone(), sender)?;
+        state.record(&entry, command, response.clone());
+        // Set an alarm now and then, to test that all members wake at the same cluster time.
+        if at.index.0.is_multiple_of(8) && time_ms > 0 && state.alarm == 0 {
+            state.alarm = time_ms + ALARM_AFTER;
+        }
+
+        // Ask the store, so that the checkers compare what `raft history` would show.
+        let query =
+            Query::Attributions { revisions: vec![state.store.revision()], with_authors: true };
+        let attribution = match state.store.ask(&query) {
+            StoreAnswer::Attributions(mut found) => found.remove(0),
+            _ => None,
+        };
+        let seen = state.activity.seen.last_mut().expect("a command has just been applied");
+        seen.attribution = attribution;
+        if let Some(sent) = &mut seen.sent {
+            sent.author = Some(Author {
+                cause: Cause::Write,
+                user: sender.user.into(),
+                address: sender.address,
+            });
+        }
+        Ok(response)
+    }
+
+    fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
+        lock(&self.state).store.permits(permissions, command)
+    }
+
+    fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
+        Store::permits_query(permissions, query)
+    }
+
+    /// The checkers of the history expect revisions without gaps, so they check only the log entry.
+    fn skip_revisions(&mut self, _amount: u64) {}
+
+    fn revision(&self) -> u64 {
+        lock(&self.state).store.revision()
+    }
+
+    fn output(&self, command: &Bytes) -> Option<Show> {
+        lock(&self.state).store.output(command)
+    }
+
+    fn leader_proposal(&self, term: Term, time_ms: u64) -> Option<Bytes> {
+        lock(&self.state).store.leader_proposal(term, time_ms)
+    }
+
+    fn proposal_warning(&self, command: &Bytes) -> Option<String> {
+        lock(&self.state).store.proposal_warning(command)
+    }
+
+    fn lease_table(&self) -> Option<Arc<dyn LeaseTable>> {
+        lock(&self.state).store.lease_table()
+    }
+
+    fn reclaim(&mut self) -> bool {
+        lock(&self.state).store.reclaim()
+    }
+
+    fn is_keep_alive(command: &Bytes) -> bool {
+        Store::is_keep_alive(command)
+    }
+
     fn use_files(&mut self, files: StateFiles) {
         lock(&self.state).store.use_files(files);
     }
@@ -467,8 +529,8 @@ impl FileStorage for ObservedStore {
         lock(&self.state).store.prefetch(command);
     }
 
-    fn adds_data(command: &Bytes) -> bool {
-        <Store as FileStorage>::adds_data(command)
+    fn inspect(command: &Bytes, permissions: Option<&Permissions>) -> CommandFacts {
+        Store::inspect(command, permissions)
     }
 
     fn admit(&self, command: &Bytes, ahead: u64) -> Result<u64, NotAdmitted> {
@@ -530,21 +592,6 @@ impl Admission for ObservedStore {
 }
 
 #[deny(clippy::missing_trait_methods, reason = "as above")]
-impl Authorization for ObservedStore {
-    fn permits_proposal(permissions: &Permissions, command: &Bytes) -> bool {
-        Store::permits_proposal(permissions, command)
-    }
-
-    fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
-        lock(&self.state).store.permits(permissions, command)
-    }
-
-    fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
-        Store::permits_query(permissions, query)
-    }
-}
-
-#[deny(clippy::missing_trait_methods, reason = "as above")]
 impl Queries for ObservedStore {
     type Query = Bytes;
     type Answer = Bytes;
@@ -563,57 +610,6 @@ impl Queries for ObservedStore {
 
     fn has_changes(&self, query: &Bytes, since: u64) -> bool {
         lock(&self.state).store.has_changes(query, since)
-    }
-}
-
-#[deny(clippy::missing_trait_methods, reason = "as above")]
-impl Maintenance for ObservedStore {
-    /// The checkers of the history expect revisions without gaps, so they check only the log entry.
-    fn skip_revisions(&mut self, _amount: u64) {}
-
-    fn revision(&self) -> u64 {
-        lock(&self.state).store.revision()
-    }
-
-    fn note_sender(&mut self, user: &str, address: Option<IpAddr>) {
-        let state = &mut *lock(&self.state);
-        state.store.note_sender(user, address);
-        // Ask the store, so that the checkers compare what `raft history` would show.
-        let query =
-            Query::Attributions { revisions: vec![state.store.revision()], with_authors: true };
-        let attribution = match state.store.ask(&query) {
-            StoreAnswer::Attributions(mut found) => found.remove(0),
-            _ => None,
-        };
-        let seen = state.activity.seen.last_mut().expect("a command has just been applied");
-        seen.attribution = attribution;
-        if let Some(sent) = &mut seen.sent {
-            sent.author = Some(Author { cause: Cause::Write, user: user.into(), address });
-        }
-    }
-
-    fn output(&self, command: &Bytes) -> Option<Show> {
-        lock(&self.state).store.output(command)
-    }
-
-    fn leader_proposal(&self, term: Term, time_ms: u64) -> Option<Bytes> {
-        lock(&self.state).store.leader_proposal(term, time_ms)
-    }
-
-    fn proposal_warning(&self, command: &Bytes) -> Option<String> {
-        lock(&self.state).store.proposal_warning(command)
-    }
-
-    fn lease_table(&self) -> Option<Arc<dyn LeaseTable>> {
-        lock(&self.state).store.lease_table()
-    }
-
-    fn reclaim(&mut self) -> bool {
-        lock(&self.state).store.reclaim()
-    }
-
-    fn is_keep_alive(command: &Bytes) -> bool {
-        Store::is_keep_alive(command)
     }
 }
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::BoxStream;
 use prost::Message as _;
-use raftwright::internal::{FileStorage, Users};
+use raftwright::internal::{StoreHooks, Users};
 use raftwright::{Address, Node};
 use raftwright_protocol::Consistency;
 use raftwright_protocol::client_core::ClientError;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raftwright_replica::disk_budget::Space;
-use raftwright_replica::{Admission, FileStorage, Maintenance, NotAdmitted};
+use raftwright_replica::{Admission, NotAdmitted, StoreHooks};
 use raftwright_store::{
     Command, Keys, Only, Range, ReadMode, SMALL_READS_BYTES_MAX, StorageOptions, Txn, TxnOp,
 };

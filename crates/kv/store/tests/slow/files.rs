@@ -4,7 +4,7 @@
 //! and of when flushes, compactions, garbage collection, restarts and transfers happen.
 
 use bytes::Bytes;
-use raftwright_replica::{Admission, FileStorage, Maintenance, NotAdmitted, StateMachine};
+use raftwright_replica::{Admission, NotAdmitted, StateMachine, StoreHooks};
 use raftwright_store::watcher::compacted_revision;
 use raftwright_store::{
     Command, Compare, CompareOp, Keys, Limits, MapImport, Only, Query, Range, ReadError, ReadMode,

@@ -5,7 +5,7 @@
 use std::error::Error;
 
 use bytes::Bytes;
-use raftwright_replica::{FileStorage, Maintenance};
+use raftwright_replica::StoreHooks;
 use raftwright_store::{Command, Keys, Store, Txn, TxnOp};
 use raftwright_testkit::log::{Crash, MemDisk, Random};
 

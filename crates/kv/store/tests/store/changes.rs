@@ -2,7 +2,7 @@
 //! the cost follows what is delivered.
 
 use bytes::Bytes;
-use raftwright_replica::Maintenance;
+use raftwright_replica::StoreHooks;
 use raftwright_store::watcher::{
     Block, ChangeBatch, ChangeLimits, ChangeReader, KeySet, PastChanges, WatchFilter,
 };

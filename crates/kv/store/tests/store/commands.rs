@@ -4,7 +4,7 @@ use std::io;
 
 use bytes::Bytes;
 use raftwright_replica::{
-    Admission, Entry, LogId, Maintenance, NotAdmitted, Output, Show, StateMachine,
+    Admission, Entry, LogId, NotAdmitted, Output, Show, StateMachine, StoreHooks,
 };
 use raftwright_store::{
     ANSWER_BYTES_MAX, CHANGE_BYTES_MAX, COMMAND_OPS_MAX, Command, KEY_BYTES_MAX, Keys, Limits,
@@ -16,7 +16,7 @@ fn apply(store: &mut Store, message: &[u8], is_wanted: bool) -> (Bytes, Vec<Stri
     let (id, command) = (LogId::new(1, 1), raftwright_store::message(message));
     let mut output = Output::new(is_wanted);
     let response = store.apply(Entry::new(id, command.clone()));
-    output.show(|| Maintenance::output(store, &command));
+    output.show(|| StoreHooks::output(store, &command));
     (response.expect("no error"), shown(&output.into_lines()))
 }
 

@@ -1,7 +1,7 @@
 //! Tests the validation of a transaction's keys: its result, and the work that it takes.
 
 use bytes::Bytes;
-use raftwright_replica::{Admission, Authorization, Permissions};
+use raftwright_replica::{Admission, Permissions, StoreHooks};
 use raftwright_store::{Command, Keys, NESTING_MAX, Store, StoreRejection, TXN_FORMAT, Txn, TxnOp};
 
 use crate::support::chance::Chance;
@@ -109,7 +109,7 @@ fn the_leader_does_not_validate_a_transaction_before_it_is_applied() {
     let parsing = allocated_bytes(|| assert!(Command::decode(&command).is_ok())) - validation;
     let (store, nothing) = (Store::default(), Permissions::from_iter([]));
     for bytes in [
-        allocated_bytes(|| assert!(!Store::permits_proposal(&nothing, &command))),
+        allocated_bytes(|| assert!(!Store::inspect(&command, Some(&nothing)).is_permitted)),
         allocated_bytes(|| assert_eq!(store.cost(&command), 0)),
         allocated_bytes(|| assert!(store.admits(&command, 0).is_ok())),
     ] {

@@ -1,7 +1,7 @@
 //! Tests the limit on the number of keys that a transaction may scan.
 
 use bytes::Bytes;
-use raftwright_replica::{Admission, Entry, LogId, NotAdmitted, StateMachine};
+use raftwright_replica::{Admission, Entry, LogId, NotAdmitted, StateMachine, StoreHooks};
 use raftwright_store::{Command, Compare, CompareOp, Keys, Range, Store, Test, Txn, TxnOp};
 
 fn encoded(txn: Txn) -> Bytes {
@@ -65,11 +65,11 @@ fn admission_of_many_ranges_waits_for_pending_writes_that_could_enlarge_them() {
 fn only_large_scans_cost_more_than_their_bytes() {
     let store = filled();
     for txn in [Txn::put("a", "b"), Txn::cas("a", None, "b"), Txn::delete(Keys::prefix(""))] {
-        assert!(!Store::may_be_costly(&encoded(txn)));
+        assert!(!Store::inspect(&encoded(txn), None).may_be_costly);
     }
     assert_eq!(store.cost(&encoded(ops(2, read("lock/", 0, 0)))), 0);
     let costly = encoded(compares(50, Test::Exists(true)));
-    assert!(Store::may_be_costly(&costly) && store.cost(&costly) > 900);
+    assert!(Store::inspect(&costly, None).may_be_costly && store.cost(&costly) > 900);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Tests the fence, which makes a store read-only.
 
-use raftwright_replica::{Admission, Maintenance, StateMachine, Term};
+use raftwright_replica::{Admission, StateMachine, StoreHooks, Term};
 use raftwright_store::{Command, Keys, Store, StoreAnswer, StoreRejection, Txn, message};
 
 use crate::support::{apply, saved};

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_replica::{Admission, Entry, Maintenance, NotAdmitted, StateMachine};
+use raftwright_replica::{Admission, Entry, NotAdmitted, StateMachine, StoreHooks};
 use raftwright_store::watcher::{WatchFilter, compacted_revision};
 use raftwright_store::{Command, Keys, Limits, Query, Retention, Storage, Store, StoreAnswer, Txn};
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_history::{History, Source, Value};
 use raftwright_replica::disk_budget::{Space, Volume};
-use raftwright_replica::{Entry, Maintenance, StateMachine};
+use raftwright_replica::{Entry, Sender, StoreHooks};
 use raftwright_store::{
     Command, Keys, Moment, Position, Query, Selection, StorageOptions, Store, StoreAnswer,
     StoreRejection, Txn, Undo,
@@ -266,8 +266,10 @@ fn authors_and_dates_outlast_their_place_in_the_replicated_state() {
         for command in [Txn::put("k", "v").into(), Command::Compact(revision)] {
             let mut entry = Entry::new(LogId::new(revision, 1), command.encode());
             (entry.date_ms, entry.version) = (1000 * revision, 1);
-            member.store.apply(entry).unwrap();
-            member.store.note_sender(&user(revision), None);
+            member
+                .store
+                .apply_from(entry, Sender { user: &user(revision), address: None })
+                .unwrap();
         }
     }
     for _ in 0..2 {
@@ -296,10 +298,7 @@ fn a_time_before_the_first_date_names_the_last_revision_without_one() {
         let command = Command::from(Txn::put("k", "v")).encode();
         let mut entry = Entry::new(LogId::new(index, 1), command);
         (entry.date_ms, entry.version) = (1000 * index, version);
-        store.apply(entry).unwrap();
-        if version > 0 {
-            store.note_sender("alice", None);
-        }
+        store.apply_from(entry, Sender { user: "alice", address: None }).unwrap();
     }
     let source = Asked(&store);
     let history = History::open(&source, Selection::of(Keys::ALL), true).unwrap();

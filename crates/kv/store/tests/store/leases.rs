@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_replica::{Admission, Entry, LeaseRequest, Maintenance, StateMachine, Term};
+use raftwright_replica::{Admission, Entry, LeaseRequest, StateMachine, StoreHooks, Term};
 use raftwright_store::{
     Command, Compare, CompareOp, Done, Keys, LARGE_OPS_MAX, Limits, Only, Query, Range, Store,
     StoreAnswer, StoreRejection, Test, Txn, TxnOp,

@@ -4,7 +4,7 @@
 use std::io::ErrorKind;
 use std::ops::Range;
 
-use raftwright_replica::{FileStorage, ListedFile, StateMachine};
+use raftwright_replica::{ListedFile, StateMachine, StoreHooks};
 use raftwright_store::{Store, message};
 
 use crate::support::member::{Member, TINY, empty_store};

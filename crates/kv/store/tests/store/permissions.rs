@@ -1,8 +1,6 @@
 //! Tests which permissions commands and queries require.
 
-use raftwright_replica::{
-    Authorization, Entry, LogId, Permission, Permissions, Scope, StateMachine,
-};
+use raftwright_replica::{Entry, LogId, Permission, Permissions, Scope, StateMachine, StoreHooks};
 use raftwright_store::{Command, Compare, Keys, Query, Range, Store, Test, Txn, TxnOp};
 
 fn may(read: &str, write: &str, command: impl Into<Command>) -> bool {
@@ -17,7 +15,7 @@ fn may(read: &str, write: &str, command: impl Into<Command>) -> bool {
     let granted = [permission(read, true, false), permission(write, false, true)];
     let (granted, command) = (Permissions::from_iter(granted), command.into().encode());
     assert_eq!(
-        Store::permits_proposal(&granted, &command),
+        Store::inspect(&command, Some(&granted)).is_permitted,
         Store::default().permits(&granted, &command)
     );
     Store::default().permits(&granted, &command)
@@ -29,7 +27,7 @@ fn compactions_and_alarms_need_an_administrator_unless_they_are_already_logged()
     let all = Permissions::from_iter([all]);
     let alarm = Command::SetAlarm { member: 1, is_on: true };
     for command in [Command::DiscardHistory(2), Command::Compact(2), alarm] {
-        assert!(!Store::permits_proposal(&all, &command.encode()), "{command:?}");
+        assert!(!Store::inspect(&command.encode(), Some(&all)).is_permitted, "{command:?}");
         assert!(Store::default().permits(&all, &command.encode()), "{command:?}");
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::support::chance::Chance;
 use crate::support::member::{COMMAND_MS, Member, TINY, apply_at};
 use bytes::Bytes;
-use raftwright_replica::{FileStorage, ListedFile, StateMachine};
+use raftwright_replica::{ListedFile, StateMachine, StoreHooks};
 use raftwright_store::{
     Command, Compare, CompareOp, Keys, Loss, Query, Range, Record, Salvage, SalvageSummary,
     StorageOptions, Store, StoreAnswer, Test, Txn, TxnOp, has_messages, message,

@@ -81,7 +81,7 @@ impl<'a> Source<'a> {
     ///
     /// Missing log entries are skipped, so the result can be a state that the old cluster never had.
     /// If no checkpoint is intact, a state machine with
-    /// [file storage](raftwright_replica::FileStorage) receives corrupt files, as it does from
+    /// [file storage](raftwright_replica::StoreHooks::HAS_FILES) receives corrupt files, as it does from
     /// [`Self::salvage`]. [`Restore::report`](super::Restore::report) says what is lost.
     #[cfg(feature = "backup")]
     pub fn salvage_backup(backup: &'a Backup, until: Until) -> Self {
@@ -110,7 +110,7 @@ impl<'a> Source<'a> {
     ///
     /// The restore loads the newest readable snapshot and applies the log up to the first corrupt
     /// entry. [`Restore::salvaged`](super::Restore::salvaged) says whether entries are missing. A
-    /// state machine with [file storage](raftwright_replica::FileStorage) receives the snapshot's
+    /// state machine with [file storage](raftwright_replica::StoreHooks::HAS_FILES) receives the snapshot's
     /// files even if they are corrupt or missing, and decides what to make of them.
     ///
     /// A [`DiskStateMachine`](crate::DiskStateMachine) cannot be salvaged, because its state is not

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use raftwright::backup::Source;
 use raftwright::client::{Client, ClientOptions, TypedClient};
-use raftwright::internal::Maintenance;
+use raftwright::internal::StoreHooks;
 use raftwright::state_machine::{Extensions, Queries};
 use raftwright::testing::{Cause, Cluster, check};
 use raftwright::{
@@ -55,7 +55,7 @@ fn bad_numbers() -> Numbers {
 
 impl State for Jobs {
     const NAME: &str = "jobs";
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries().with_maintenance();
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries().with_store_hooks();
     type Codec = Json;
     type Command = Command;
     type Response = Numbers;
@@ -115,7 +115,7 @@ impl DiskStateMachine for JobsOnDisk {
     }
 }
 
-impl Maintenance for Jobs {
+impl StoreHooks for Jobs {
     /// Proposes a command that cannot be encoded whenever the cost is negative.
     fn leader_proposal(&self, _: raftwright::Term, _time_ms: u64) -> Option<Command> {
         (self.cost < 0.0).then_some(Command::Charge(f64::NAN))

@@ -19,7 +19,7 @@ use super::apply::jobs::Halt;
 use super::repair::digest::Divergence;
 use super::snapshot::frozen_state::FrozenState;
 use super::snapshot::lifecycle::Compaction;
-use crate::state_machine::Show;
+use crate::state_machine::{CommandFacts, Show};
 
 /// Value of [`Origin::client`] for urgent requests from the application that embeds a member, such
 /// as health checks.
@@ -64,6 +64,9 @@ pub struct Origin {
     pub address: Option<IpAddr>,
     /// The name in the certificate that the client presented to that member.
     pub certificate: Option<CertificateName>,
+    /// What this member has found out about the request's command, and the
+    /// [revision](crate::users::Users::revision) of the permissions at that time.
+    pub facts: Option<(CommandFacts, Index)>,
 }
 
 impl Origin {
@@ -80,6 +83,7 @@ impl Origin {
         user: UserId::ROOT,
         address: None,
         certificate: None,
+        facts: None,
     };
 
     /// Returns `true` if this is an [`URGENT`] request.

@@ -18,8 +18,8 @@ use raftwright_protocol::users::Permissions;
 use raftwright_protocol::{Reason, UserId};
 
 use super::{
-    Answering, CodecError, Entry, FileNeeds, LeaseTable, NotAdmitted, Output, Persistence,
-    Snapshot, StoredCheckpoint,
+    Answering, CodecError, CommandFacts, Entry, FileNeeds, LeaseTable, NotAdmitted, Output,
+    Persistence, Snapshot, StoredCheckpoint,
 };
 use crate::users::Users;
 
@@ -45,20 +45,15 @@ pub trait MachineType: Send + Sync {
     /// [published](DynStateMachine::publish).
     fn hide(&self);
 
-    /// Returns the commands version that a command needs, or 0 if it cannot be decoded.
+    /// Returns the commands version that a command needs, or 0 if it cannot be decoded. Unlike
+    /// [`Self::inspect`], this always decodes the command.
     fn needed_version(&self, command: &Bytes) -> u32;
 
-    /// Returns `true` if a user with these permissions may propose the command.
-    fn permits_proposal(&self, permissions: &Permissions, command: &Bytes) -> bool;
+    /// Describes a command from a user with these permissions, or from one who may do everything.
+    fn inspect(&self, command: &Bytes, permissions: Option<&Permissions>) -> CommandFacts;
 
     /// Returns `true` if a user with these permissions may run the query.
     fn permits_query(&self, permissions: &Permissions, query: &[u8]) -> bool;
-
-    /// Returns `true` if the command could be slow to apply, depending on the state.
-    fn may_be_costly(&self, command: &Bytes) -> bool;
-
-    /// Returns `true` if the command may add data.
-    fn adds_data(&self, command: &Bytes) -> bool;
 
     /// Returns `true` if the command only postpones an expiry.
     fn is_keep_alive(&self, command: &Bytes) -> bool;
@@ -91,7 +86,7 @@ pub trait DynStateMachine: Send {
         version: u32,
     ) -> Result<Option<(Bytes, Option<String>)>, CodecError>;
 
-    /// Calls [`FileStorage::prefetch`](super::FileStorage::prefetch) for each command.
+    /// Calls [`StoreHooks::prefetch`](super::StoreHooks::prefetch) for each command.
     fn prefetch(&self, commands: &mut dyn Iterator<Item = Bytes>);
 
     /// Applies a committed command if its user may run it, and returns the encoded response. If the
@@ -211,13 +206,13 @@ pub enum NotApplied {
 /// What the replica needs to know about the state after each job.
 #[derive(derive_more::Debug, Default)]
 pub struct MachineStatus {
-    /// Whether [`Maintenance::reclaim`](super::Maintenance::reclaim) has work left.
+    /// Whether [`StoreHooks::reclaim`](super::StoreHooks::reclaim) has work left.
     pub has_maintenance_work: bool,
     /// See [`Queries::version`](super::Queries::version).
     pub version: u64,
-    /// See [`Maintenance::lease_table`](super::Maintenance::lease_table).
+    /// See [`StoreHooks::lease_table`](super::StoreHooks::lease_table).
     #[debug(skip)]
     pub leases: Option<Arc<dyn LeaseTable>>,
-    /// See [`FileStorage::file_needs`](super::FileStorage::file_needs).
+    /// See [`StoreHooks::file_needs`](super::StoreHooks::file_needs).
     pub file_needs: FileNeeds,
 }

@@ -20,7 +20,7 @@ use raftwright_log::{ListedFile, StateFiles};
 use super::hosted::lock;
 
 /// A checkpoint on this member's disk, any of whose files may be corrupt. See
-/// [`FileStorage::open_checkpoint`](super::FileStorage::open_checkpoint).
+/// [`StoreHooks::open_checkpoint`](super::StoreHooks::open_checkpoint).
 pub trait StoredCheckpoint: Send {
     /// Responds to a request that another member's repair has [sent](RepairPeers::ask). That
     /// member's checkpoint may be older or newer than this one.

@@ -31,9 +31,9 @@ use super::digest::{Digest, mix};
 use super::feed::RecentCommands;
 use super::state_lock::{LiveState, StateLock};
 use super::{
-    Answering, AppliedCommand, ApplyContext, Codec, CodecError, DiskStateMachine, DynStateMachine,
-    Entry, Gap, MachineStatus, MachineType, NotAdmitted, NotApplied, Persistence, Snapshot,
-    StateMachine, StoredCheckpoint,
+    Answering, AppliedCommand, ApplyContext, Codec, CodecError, CommandFacts, DiskStateMachine,
+    DynStateMachine, Entry, Gap, MachineStatus, MachineType, NotAdmitted, NotApplied, Persistence,
+    Sender, Snapshot, StateMachine, StoredCheckpoint,
 };
 use crate::users::Users;
 
@@ -102,14 +102,14 @@ impl<M: StateMachine> Hosted<M> {
     /// snapshot. Each call must return an empty state machine that shares no state with the others.
     #[must_use]
     pub fn new(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
-        if M::EXTENSIONS.checkpoint.is_none() {
+        if !M::EXTENSIONS.has_files {
             return Self::without_files(create);
         }
         Self::with_backend(Arc::new(StateLock::new(create())), Backend::Files(Box::new(create)))
     }
 
     /// Like [`Self::new`], but every snapshot contains the complete state, even if the state
-    /// machine implements [`FileStorage`](super::FileStorage).
+    /// machine [has files](super::StoreHooks::HAS_FILES).
     #[must_use]
     pub fn without_files(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
         Self::with_backend(Arc::new(StateLock::new(create())), Backend::Snapshot(Box::new(create)))
@@ -265,22 +265,12 @@ impl<M: StateMachine> MachineType for Common<M> {
         decode_command::<M>(command).map_or(0, |command| M::needed_version(&command))
     }
 
-    fn permits_proposal(&self, permissions: &Permissions, command: &Bytes) -> bool {
-        let Ok(command) = decode_command::<M>(command) else { return false };
-        (M::EXTENSIONS.permits_proposal)(permissions, &command)
+    fn inspect(&self, command: &Bytes, permissions: Option<&Permissions>) -> CommandFacts {
+        (M::EXTENSIONS.inspect)(command, permissions)
     }
 
     fn permits_query(&self, permissions: &Permissions, query: &[u8]) -> bool {
         (M::EXTENSIONS.permits_query)(permissions, query)
-    }
-
-    fn may_be_costly(&self, command: &Bytes) -> bool {
-        (M::EXTENSIONS.may_be_costly)(command)
-    }
-
-    fn adds_data(&self, command: &Bytes) -> bool {
-        let Ok(command) = decode_command::<M>(command) else { return true };
-        (M::EXTENSIONS.adds_data)(&command)
     }
 
     fn is_keep_alive(&self, command: &Bytes) -> bool {
@@ -352,8 +342,13 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
 
         let apply = |state: &mut M| {
             wake_if_due(state, entry.with(()))?;
-            let response = state.apply(entry.with(command))?;
-            (M::EXTENSIONS.note_sender)(state, &users.author(user, certificate), address);
+            let response = match M::EXTENSIONS.apply_from {
+                None => state.apply(entry.with(command))?,
+                Some(apply_from) => {
+                    let user = &users.author(user, certificate);
+                    apply_from(state, entry.with(command), Sender { user, address })?
+                }
+            };
             self.state.last_command.store(entry.id.index.0, Ordering::Relaxed);
             output.show(|| (M::EXTENSIONS.output)(state, &entry.command));
             Ok(response)
@@ -380,7 +375,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         // This runs after every job, even a job that only starts a read, so it must not wait for
         // readers. If the lock is taken, report that work remains so that the caller tries again.
         let has_maintenance_work = match self.state.try_write() {
-            Some(mut state) => M::EXTENSIONS.reclaim(&mut state),
+            Some(mut state) => (M::EXTENSIONS.reclaim)(&mut state),
             None => true,
         };
         let state = self.state.read();
@@ -450,8 +445,8 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn checkpoint(&self) -> io::Result<Box<dyn Snapshot>> {
-        match (&self.common.backend, M::EXTENSIONS.checkpoint) {
-            (Backend::Files(_), Some(checkpoint)) => self.state.change(checkpoint),
+        match self.common.backend {
+            Backend::Files(_) => self.state.change(M::EXTENSIONS.checkpoint),
             _ => self.snapshot(),
         }
     }

@@ -26,12 +26,12 @@ pub struct LeaseRequest<'a> {
     /// The encoded command.
     pub command: &'a Bytes,
     /// The user's permissions, if they are limited. The table must check whatever
-    /// [`Authorization::permits`](super::Authorization::permits) would.
+    /// [`StoreHooks::permits`](super::StoreHooks::permits) would.
     pub permissions: Option<&'a Permissions>,
     /// The leader's term.
     pub term: Term,
     /// The cluster time at which the write arrived. It is never earlier than that of the last
-    /// [`Maintenance::leader_proposal`](super::Maintenance::leader_proposal).
+    /// [`StoreHooks::leader_proposal`](super::StoreHooks::leader_proposal).
     pub time_ms: u64,
     /// The revision of the state before the commands that are being applied.
     pub revision: u64,

@@ -1,9 +1,15 @@
 //! The interface between the server and the application's replicated state machine.
 //!
 //! An application implements [`State`], or [`StateMachine`] and [`DiskStateMachine`] for a state in a
-//! database. [`Hosted`] wraps that implementation for the server: it decodes commands and lets the
-//! application read the state concurrently. The replica uses the wrapper through the type-erased
-//! traits [`DynStateMachine`] and [`MachineType`].
+//! database. A committed command gets from the replica to that implementation through three types:
+//!
+//! 1. [`MachineJob::run`](crate::replica::MachineJob::run) takes a batch of entries to any thread.
+//! 2. [`Machine::apply_entry`](crate::replica::Machine::apply_entry) skips a retry that its session
+//!    has already seen, and applies the library's own entries.
+//! 3. [`Hosted::apply`](DynStateMachine::apply) decodes the command, checks the user, locks the state,
+//!    and calls [`StateMachine::apply`], or [`StoreHooks::apply_from`] for the built-in store.
+//!
+//! The replica is not generic, so it knows [`Hosted`] only as a [`DynStateMachine`].
 //!
 //! **Invariant:** [`StateMachine::apply`] is deterministic. Every member passes it each committed
 //! command exactly once and in the same order, and it must not depend on a clock or on randomness.
@@ -18,12 +24,12 @@ mod erased;
 mod extensions;
 mod feed;
 mod file_repair;
-mod file_storage;
 mod hosted;
 mod leases;
 mod serde_codecs;
 mod sorted;
 mod state_lock;
+mod store_hooks;
 mod value;
 
 use std::fmt;
@@ -39,18 +45,16 @@ pub(crate) use codec::stored_response;
 pub use codec::{Codec, CodecError, Raw, decode_response};
 pub use digest::{Digest, Subject};
 pub use erased::{ApplyContext, DynStateMachine, MachineStatus, MachineType, NotApplied};
-pub use extensions::{
-    Admission, Answering, Authorization, Extensions, Maintenance, NotAdmitted, Queries,
-};
+pub use extensions::{Admission, Answering, Extensions, NotAdmitted, Queries};
 pub use feed::{AppliedCommand, FeedFile, Gap};
 pub use file_repair::{
     RepairFuture, RepairPeers, RepairPoll, RepairedFiles, RunningRepair, StoredCheckpoint,
 };
-pub use file_storage::{FileNeeds, FileStorage, FileWork};
 pub use hosted::{Hosted, StateView};
 pub use leases::{LeaseRequest, LeaseResponse, LeaseTable};
 pub use serde_codecs::{Json, MessagePack};
 pub use state_lock::LiveState;
+pub use store_hooks::{CommandFacts, FileNeeds, FileWork, Sender, StoreHooks};
 pub use value::State;
 
 /// How a member stores its state machine's state on disk. This is determined by the state machine's
@@ -63,7 +67,7 @@ pub enum Persistence {
     /// *commit record* and serves as the member's snapshot. A snapshot file is only written when a
     /// peer or a backup needs one.
     Database,
-    /// The state is in the immutable files of a [`FileStorage`]. Each snapshot is a *checkpoint*,
+    /// The state is in [immutable files](StoreHooks::HAS_FILES). Each snapshot is a *checkpoint*,
     /// which lists those files instead of copying them.
     Files,
 }
@@ -262,7 +266,7 @@ impl<C> Entry<C> {
     }
 }
 
-/// The lines that a member prints for one entry. See [`Maintenance::output`].
+/// The lines that a member prints for one entry. See [`StoreHooks::output`].
 ///
 /// The node passes the lines to the callback that was set with `Builder::lines`, or discards them
 /// if there is no callback. Each line is delivered at most once: lines are not repeated when
@@ -306,7 +310,7 @@ pub trait Snapshot: Send {
     /// Return any error from writing to `to`.
     fn write(&self, to: &mut dyn Write) -> io::Result<()>;
 
-    /// Returns the files that belong to a [checkpoint](FileStorage::checkpoint), after creating any
+    /// Returns the files that belong to a [checkpoint](StoreHooks::checkpoint), after creating any
     /// that do not exist yet in `dir`. The server calls this before [`Self::write`]. The default
     /// returns no files.
     ///

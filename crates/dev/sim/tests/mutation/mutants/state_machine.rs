@@ -40,11 +40,10 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "state machine safety",
         edits: &[Edit {
             file: "kv/store/src/lib.rs",
-            find: "            self.unattributed = Some(Unattributed { before, date_ms, cause });",
+            find: "            let date_ms = entry.date_ms;",
             replace: "            static CLOCK: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
             let tick = || CLOCK.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            let date_ms = if MUTATED { tick() } else { date_ms };
-            self.unattributed = Some(Unattributed { before, date_ms, cause });",
+            let date_ms = if MUTATED { tick() } else { entry.date_ms };",
         }],
     },
     Mutant {

@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftwright::internal::FileStorage;
+use raftwright::internal::StoreHooks;
 use raftwright_handlers::read::lazy_message::LazyMessage;
 use raftwright_handlers::read::view::{NEWEST_ONLY, View};
 use raftwright_handlers::status::{Code, Status, precondition};

@@ -32,8 +32,8 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use raftwright_replica::{
-    Authorization, Entry, Extensions, FileNeeds, FileStorage, ListedFile, Maintenance, NotAdmitted,
-    Permissions, Queries, Raw, Snapshot, StateFiles, StateMachine,
+    Entry, Extensions, FileNeeds, ListedFile, Permissions, Queries, Raw, Snapshot, StateFiles,
+    StateMachine, StoreHooks,
 };
 
 use super::layers::{Layers, NEWEST, Version};
@@ -107,7 +107,7 @@ pub struct SalvageSummary {
 }
 
 impl Salvage {
-    /// Creates an empty store. It needs a [directory](FileStorage::use_files) before it can read a
+    /// Creates an empty store. It needs a [directory](StoreHooks::use_files) before it can read a
     /// checkpoint.
     #[must_use]
     pub fn new(options: StorageOptions, progress: SalvageProgress) -> Self {
@@ -221,8 +221,7 @@ fn overlaps(gaps: &[Range<Revision>], revisions: &Range<Revision>) -> bool {
 impl StateMachine for Salvage {
     const NAME: &str = Store::NAME;
     const VERSION: u32 = Store::VERSION;
-    const EXTENSIONS: Extensions<Self> =
-        Extensions::NONE.with_authorization().with_queries().with_maintenance().with_file_storage();
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries().with_store_hooks();
     type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;
@@ -255,7 +254,9 @@ impl StateMachine for Salvage {
     }
 }
 
-impl FileStorage for Salvage {
+impl StoreHooks for Salvage {
+    const HAS_FILES: bool = true;
+
     fn use_files(&mut self, files: StateFiles) {
         self.dir = Some(files.clone());
         self.store.use_files(files);
@@ -277,16 +278,6 @@ impl FileStorage for Salvage {
         self.store.file_needs()
     }
 
-    fn adds_data(command: &Bytes) -> bool {
-        Store::adds_data(command)
-    }
-
-    fn admit(&self, command: &Bytes, ahead: u64) -> Result<u64, NotAdmitted> {
-        self.store.admit(command, ahead)
-    }
-}
-
-impl Authorization for Salvage {
     fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
         let permits_keys = crate::Command::decode(command)
             .is_ok_and(|it| crate::permissions::permits(permissions, &it));
@@ -294,16 +285,10 @@ impl Authorization for Salvage {
             || self.store.permits(permissions, command)
     }
 
-    fn permits_proposal(permissions: &Permissions, command: &Bytes) -> bool {
-        Store::permits_proposal(permissions, command)
-    }
-
     fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
         Store::permits_query(permissions, query)
     }
-}
 
-impl Maintenance for Salvage {
     fn revision(&self) -> u64 {
         self.store.revision()
     }

@@ -7,9 +7,7 @@ use bytes::Bytes;
 use raftwright_core::{LogId, Term};
 use raftwright_log::{DataDir, Scrub, Snapshots};
 use raftwright_replica::state_machine::{RepairPoll, RunningRepair};
-use raftwright_replica::{
-    Entry, FileStorage, Maintenance, Snapshot, StateMachine, StoredCheckpoint,
-};
+use raftwright_replica::{Entry, Snapshot, StateMachine, StoreHooks, StoredCheckpoint};
 use raftwright_store::{Limits, Retention, Storage, StorageOptions, Store};
 
 /// The cluster time between two commands.

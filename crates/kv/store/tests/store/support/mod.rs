@@ -11,7 +11,7 @@ use std::io;
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_replica::{Entry, Maintenance, Snapshot, StateMachine};
+use raftwright_replica::{Entry, Snapshot, StateMachine, StoreHooks};
 use raftwright_store::{Command, Found, Limits, Record, Retention, Store, StoreAnswer, Txn};
 
 /// The fields of a record: key, value, `create_revision`, `mod_revision`, version.

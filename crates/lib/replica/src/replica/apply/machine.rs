@@ -71,7 +71,7 @@ pub struct Machine {
     /// The last applied entry and its configuration. Set only while the machine is carried over a
     /// restart of the member within the same process.
     pub(crate) position: Option<Snapshot>,
-    /// Whether [`Maintenance::reclaim`](crate::Maintenance::reclaim) has work left. If so, another
+    /// Whether [`StoreHooks::reclaim`](crate::StoreHooks::reclaim) has work left. If so, another
     /// job is due.
     pub(crate) has_maintenance_work: bool,
     /// Whether the state machine's files wanted a checkpoint at the end of the last job.
@@ -224,7 +224,7 @@ impl Machine {
     /// entries that are admitted but not applied yet. Updates `was_full` if the command is rejected
     /// for lack of space. `cannot_repair` makes the rejection for a corrupt file final.
     ///
-    /// Returns the command's [copied bytes](crate::FileStorage::admit).
+    /// Returns the command's [copied bytes](crate::StoreHooks::admit).
     pub(crate) fn admit(
         &mut self,
         command: &Bytes,

@@ -19,11 +19,11 @@ use raftwright_protocol::stats::Usage;
 use raftwright_protocol::wire::LogDigest;
 use raftwright_protocol::{Reason, UserId};
 
-use crate::replica::Machine;
 use crate::replica::apply::bump::PendingBump;
 use crate::replica::apply::commit_record::Database;
+use crate::replica::{Machine, Origin};
 use crate::sessions::Limits;
-use crate::state_machine::{LeaseTable, MachineType, Persistence};
+use crate::state_machine::{CommandFacts, LeaseTable, MachineType, Persistence};
 use crate::users::Users;
 
 /// The part of a [`Machine`] that is cheap to copy. While a job runs, the replica has a copy from
@@ -346,9 +346,12 @@ impl Summary {
         &self.users
     }
 
-    /// Checks that a user may propose a command.
-    pub(crate) fn permits_proposal(&self, user: UserId, command: &Bytes) -> Result<(), Reason> {
-        self.users.check(user, |granted| self.machine_type.permits_proposal(granted, command))
+    /// Describes the command of a request. Reuses the facts in `origin`, unless permissions have changed.
+    pub(crate) fn inspect(&self, origin: &Origin, command: &Bytes) -> CommandFacts {
+        match origin.facts {
+            Some((facts, revision)) if revision == self.users.revision() => facts,
+            _ => self.machine_type.inspect(command, self.users.limited_permissions(origin.user)),
+        }
     }
 
     /// Checks that a user may run a query.

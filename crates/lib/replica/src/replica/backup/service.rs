@@ -47,7 +47,7 @@ pub struct BackupView {
     pub membership_at: Index,
     /// Digest of the log up to the last applied entry.
     pub digest: u64,
-    /// [Revision](crate::Maintenance::revision) of the state after the last applied entry.
+    /// [Revision](crate::StoreHooks::revision) of the state after the last applied entry.
     pub revision: u64,
     /// Index of the last entry that reported a state hash mismatch between a member and the
     /// majority. A checkpoint from before this index may contain that member's wrong state.

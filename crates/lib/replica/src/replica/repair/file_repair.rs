@@ -1,4 +1,4 @@
-//! Repairs the corrupt files of a [`FileStorage`](crate::FileStorage) state machine.
+//! Repairs the corrupt files of a [state machine](crate::StoreHooks::HAS_FILES).
 //!
 //! The log, the term and the vote do not depend on those files, so the member keeps voting and
 //! appending entries throughout. It also keeps applying entries and serving reads, unless it is

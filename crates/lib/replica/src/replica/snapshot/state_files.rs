@@ -1,4 +1,4 @@
-//! Schedules the work on the files of a [`FileStorage`](crate::FileStorage) state machine.
+//! Schedules the work on the files of a [state machine](crate::StoreHooks::HAS_FILES).
 //!
 //! The state machine reports what its files need, and the replica decides when the work runs. There
 //! are three kinds of work: checkpoints (snapshots that only list the files), background work such

@@ -25,7 +25,7 @@ use raftwright_protocol::wire::{
 };
 use raftwright_protocol::{
     Answer, CertificateName, ClientId, InitObstacle, Outcome, Reason, Reply, Request, RequestName,
-    RequestToken, Rules, UserId, WriteResult,
+    RequestToken, Rules, WriteResult,
 };
 
 use crate::replica::context::context;
@@ -78,11 +78,17 @@ impl Replica {
     /// [`ClientLimits`](crate::replica::ClientLimits) and not counting its size.
     ///
     /// Returns `None` if the cost depends on the state and cannot be computed now, because a job is
-    /// using the state.
-    pub(crate) fn command_cost(&self, user: UserId, request: &Request) -> Option<u32> {
+    /// using the state. If the command has to be inspected, `origin` keeps the result for later checks.
+    pub(crate) fn command_cost(&self, origin: &mut Origin, request: &Request) -> Option<u32> {
         let Request::Write { command, .. } = request else { return Some(0) };
+        let (user, users) = (origin.user, self.machine.users());
+        let mut facts = || {
+            let facts = self.machine.inspect(origin, command);
+            origin.facts = Some((facts, users.revision()));
+            facts
+        };
         // The estimate searches the state, which is wasted on a command that will be rejected.
-        if check_size(request).is_err() || self.machine.permits_proposal(user, command).is_err() {
+        if check_size(request).is_err() || users.check(user, |_| facts().is_permitted).is_err() {
             return Some(0);
         }
         if let Some(machine) = self.idle_machine()
@@ -90,7 +96,7 @@ impl Replica {
         {
             return Some(cost);
         }
-        if self.machine.machine_type.may_be_costly(command) { None } else { Some(0) }
+        if facts().may_be_costly { None } else { Some(0) }
     }
 
     /// Returns why this member could not apply the entry of `request`, or the entries before it, if
@@ -495,7 +501,7 @@ impl Replica {
     }
 
     /// Checks whether a request may be appended to the log, and returns the reason if it may not.
-    /// Otherwise, returns its [copied bytes](crate::FileStorage::admit).
+    /// Otherwise, returns its [copied bytes](crate::StoreHooks::admit).
     ///
     /// If this member is out of disk space but a quorum of the others is not, this also schedules a
     /// leadership transfer.

@@ -208,9 +208,9 @@ impl Replica {
         };
         // Freeing space takes time, so it starts while writes still fit.
         let headroom = self.bytes_reserved_for_files() / 2;
-        // Check the space first, because `adds_data` has to decode the command.
+        // Check the space first, because `inspect` may have to decode the command.
         if fits(self.garbage_margin().max(headroom), 0)
-            || !self.machine.machine_type.adds_data(&queued.command)
+            || !self.machine.inspect(&queued.origin, &queued.command).adds_data
         {
             return Ok(());
         }
@@ -302,7 +302,9 @@ impl Replica {
         let (first, last) = (self.machine.applied().next(), self.raft.last_log_id().index);
         let unapplied = self.log.buffer.slice(first, last).map_or(whole_log, |it| byte_count(&it));
         let adds_data = |entry: &Entry| match Payload::decode(entry.kind, &entry.payload) {
-            Ok(Payload::Command { bytes, .. }) => self.machine.machine_type.adds_data(&bytes),
+            Ok(Payload::Command { bytes, .. }) => {
+                self.machine.machine_type.inspect(&bytes, None).adds_data
+            }
             // Applying an invalid entry reports the error.
             Ok(_) | Err(_) => false,
         };

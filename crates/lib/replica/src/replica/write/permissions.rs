@@ -34,7 +34,9 @@ impl Replica {
             Allowed::Writers => {
                 users.check(origin.user, |granted| !granted.scopes(Access::Write).is_empty())
             }
-            Allowed::Command(command) => self.machine.permits_proposal(origin.user, command),
+            Allowed::Command(command) => {
+                users.check(origin.user, |_| self.machine.inspect(origin, command).is_permitted)
+            }
             Allowed::Query => Ok(()),
         }
     }

@@ -24,7 +24,7 @@ use crate::replica::{Origin, Ready};
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
     /// Admitted requests that will be proposed at the end of the step, each with its
-    /// [copied bytes](crate::FileStorage::admit).
+    /// [copied bytes](crate::StoreHooks::admit).
     batch: Vec<(QueuedRequest, u64)>,
     /// Proposed requests that wait for their entries to be applied, in index order.
     pending: VecDeque<PendingProposal>,

@@ -184,7 +184,7 @@ impl Member {
 
     /// Submits a client request to the fair queue. All client requests enter here, whether they
     /// arrive on a socket or come from inside this process.
-    pub fn handle_request(&mut self, origin: Origin, request: Request) {
+    pub fn handle_request(&mut self, mut origin: Origin, request: Request) {
         // Urgent requests come from a member itself, so they are not counted as client requests.
         if !origin.is_urgent() {
             self.counts.requests += 1 + u64::from(origin.sharers);
@@ -195,7 +195,7 @@ impl Member {
         if origin.is_urgent() || matches!(request, Request::Read { wait: Some(_), .. }) {
             return self.requests.push((origin, request));
         }
-        let command_cost = self.replica.command_cost(origin.user, &request);
+        let command_cost = self.replica.command_cost(&mut origin, &request);
         let started_before = self.requests.len();
         let is_report = matches!(request, Request::Report(_));
         if !self.connections.admit(origin, request, command_cost, &mut self.requests) {

@@ -21,7 +21,7 @@ use raftwright_replica::replica::{
 };
 use raftwright_replica::{
     Admission, Answering, Codec, Entry, Extensions, Hosted, LeaseRequest, LeaseResponse,
-    LeaseTable, Maintenance, NotAdmitted, Queries, Raw, Show, Snapshot, StateMachine,
+    LeaseTable, NotAdmitted, Queries, Raw, Show, Snapshot, StateMachine, StoreHooks,
 };
 
 pub(crate) const N1: NodeId = NodeId(1);
@@ -39,7 +39,7 @@ struct Counter(u64);
 impl StateMachine for Counter {
     const NAME: &str = "counter";
     const EXTENSIONS: Extensions<Self> =
-        Extensions::NONE.with_admission().with_queries().with_maintenance();
+        Extensions::NONE.with_admission().with_queries().with_store_hooks();
     type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;
@@ -67,7 +67,7 @@ impl StateMachine for Counter {
     }
 }
 
-impl Maintenance for Counter {
+impl StoreHooks for Counter {
     fn output(&self, _: &Bytes) -> Option<Show> {
         Some(Show::Text(self.0.to_string().into()))
     }

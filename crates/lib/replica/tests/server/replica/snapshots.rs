@@ -15,8 +15,8 @@ use raftwright_replica::replica::{Compaction, InstalledSnapshot, Limits, Machine
 use raftwright_replica::storage::file_repair::{RepairDone, RepairJob, RepairStep};
 use raftwright_replica::storage::snapshots::SnapshotJob;
 use raftwright_replica::{
-    DynStateMachine, Entry, Extensions, FileNeeds, FileStats, FileStorage, Hosted, Raw, Snapshot,
-    StateMachine, decode_response,
+    CommandFacts, DynStateMachine, Entry, Extensions, FileNeeds, FileStats, Hosted, Permissions,
+    Raw, Snapshot, StateMachine, StoreHooks, decode_response,
 };
 
 use super::fixture::{
@@ -305,7 +305,7 @@ struct InFiles(u64, Mutex<Vec<Bytes>>, bool);
 
 impl StateMachine for InFiles {
     const NAME: &str = "in-files";
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_file_storage();
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_store_hooks();
     type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;
@@ -326,8 +326,8 @@ impl StateMachine for InFiles {
     }
 }
 
-impl FileStorage for InFiles {
-    fn use_files(&mut self, _: StateFiles) {}
+impl StoreHooks for InFiles {
+    const HAS_FILES: bool = true;
 
     fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {
         self.2 = false;
@@ -359,8 +359,8 @@ impl FileStorage for InFiles {
         self.1.lock().unwrap().push(command.clone());
     }
 
-    fn adds_data(command: &Bytes) -> bool {
-        command == "copy"
+    fn inspect(command: &Bytes, _: Option<&Permissions>) -> CommandFacts {
+        CommandFacts { adds_data: command == "copy", ..CommandFacts::default() }
     }
 
     fn admit(&self, command: &Bytes, _: u64) -> Result<u64, raftwright_replica::NotAdmitted> {

@@ -7,6 +7,7 @@ use raftwright_protocol::users::{AdminCommand, Permission, Scope};
 use raftwright_protocol::{
     Answer, Consistency, Denial, Outcome, Reason, Request, Sections, UserId, fill,
 };
+use raftwright_replica::CommandFacts;
 use raftwright_replica::replica::Origin;
 
 use super::fixture::{Fixture, asked_by, read, write};
@@ -107,11 +108,16 @@ fn roles_determine_what_a_user_may_do() {
     assert!(matches!(cluster.fixture.answer(origin), Some(Answer::Written { .. })));
     let origin = cluster.ask(alice, read(Consistency::Local));
     assert!(cluster.is_denied(origin), "she may only write");
+    let permitted = CommandFacts { is_permitted: true, ..CommandFacts::default() };
+    let facts = Some((permitted, cluster.fixture.replica.summary().users().revision()));
     cluster.administer(set_role(true, false));
     let origin = cluster.ask(alice, read(Consistency::Local));
     assert!(matches!(cluster.fixture.answer(origin), Some(Answer::Read(_))));
     let origin = cluster.ask(alice, write(session, 2, b"x"));
     assert!(cluster.is_denied(origin), "she may only read");
+    let origin = Origin { facts, ..cluster.origin(alice) };
+    cluster.fixture.step(vec![asked_by(origin, write(session, 2, b"x"))]);
+    assert!(cluster.is_denied(origin), "the write was inspected before her role changed");
 }
 
 #[test]

@@ -15,7 +15,7 @@ use raftwright_protocol::{Answer, Request};
 use raftwright_replica::replica::{BackupNeeds, BackupView, Limits};
 use raftwright_replica::server::{Member, Settings};
 use raftwright_replica::{
-    Codec, Entry, Extensions, Hosted, Maintenance, Raw, Snapshot, StateMachine,
+    Codec, Entry, Extensions, Hosted, Raw, Snapshot, StateMachine, StoreHooks,
 };
 use tempfile::TempDir;
 
@@ -31,7 +31,7 @@ struct Leases(u64);
 
 impl StateMachine for Leases {
     const NAME: &str = "echo";
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_maintenance();
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_store_hooks();
     type Codec = Raw;
     type Command = Bytes;
     type Response = ();
@@ -55,7 +55,7 @@ impl StateMachine for Leases {
     }
 }
 
-impl Maintenance for Leases {
+impl StoreHooks for Leases {
     fn revision(&self) -> u64 {
         self.0
     }
