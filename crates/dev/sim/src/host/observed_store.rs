@@ -459,11 +459,8 @@ impl StoreHooks for ObservedStore {
         let seen = state.activity.seen.last_mut().expect("a command has just been applied");
         seen.attribution = attribution;
         if let Some(sent) = &mut seen.sent {
-            sent.author = Some(Author {
-                cause: Cause::Write,
-                user: sender.user.into(),
-                address: sender.address,
-            });
+            let Sender { user, address } = sender;
+            sent.author = Some(Author { cause: Cause::Write, user: user.into(), address });
         }
         Ok(response)
     }

@@ -195,7 +195,7 @@ fn open(
     let files = reader.state_files_despite_gaps().map_err(io::Error::other)?;
     let names = files.iter().map(|listed| listed.file.name()).collect();
     let mut state = reader.contents().map_err(io::Error::other)?;
-    Ok((machine.open_checkpoint(&mut state, files)?, names))
+    Ok((machine.apply.open_checkpoint(&mut state, files)?, names))
 }
 
 /// Atomically replaces the checkpoint `at` with a copy that lists `files`. The inner error means

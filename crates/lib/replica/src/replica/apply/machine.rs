@@ -19,7 +19,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_core::{ChangeOutcome, Index, LogId, Membership, NodeId, RequestId, Snapshot, Term};
+use raftwright_core::{ChangeOutcome, Index, LogId, Membership, NodeId, RequestId, Snapshot};
 use raftwright_log::{Entry, ListedFile, SnapshotReader, StateFiles};
 use raftwright_protocol::format::{FormatChange, describe, has_format_4, has_format_5};
 use raftwright_protocol::keyring::KEYRING;
@@ -41,8 +41,8 @@ use crate::replica::snapshot::frozen_state::{FrozenState, decode_replica_state, 
 use crate::sessions::{Admission, Sessions};
 use crate::state_machine;
 use crate::state_machine::{
-    ApplyContext, CodecError, DynStateMachine, FileNeeds, FileWork, MachineStatus, NotAdmitted,
-    NotApplied, Output, Persistence, Show, StoredCheckpoint, stored_response,
+    ApplyContext, DynStateMachine, FileNeeds, FileWork, MachineStatus, NotAdmitted, NotApplied,
+    Output, Persistence, Show, stored_response,
 };
 use crate::users::Users;
 
@@ -129,15 +129,6 @@ impl Machine {
         if let Some(files) = &self.files {
             files.forget_corruption_except(&self.base_files);
         }
-    }
-
-    /// Opens a checkpoint for the repair of corrupt files.
-    pub(crate) fn open_checkpoint(
-        &self,
-        state: &mut dyn Read,
-        files: Vec<ListedFile>,
-    ) -> io::Result<Box<dyn StoredCheckpoint>> {
-        self.apply.open_checkpoint(state, files)
     }
 
     /// Limits this machine to format versions up to `newest_format`.
@@ -243,14 +234,6 @@ impl Machine {
             NotAdmitted::Undecided(what) | NotAdmitted::Unreadable(what) => Reason::Busy { what },
             NotAdmitted::Invalid(what) => Reason::Invalid(what),
         })
-    }
-
-    pub(crate) fn leader_proposal(
-        &self,
-        term: Term,
-        time_ms: u64,
-    ) -> Result<Option<(Bytes, Option<String>)>, CodecError> {
-        self.apply.leader_proposal(term, time_ms, self.commands_version())
     }
 
     pub(crate) fn is_full(&self) -> bool {

@@ -58,7 +58,8 @@ impl Replica {
             return;
         }
         let time = self.arrival_time().min(self.renewals.first_arrival().unwrap_or(u64::MAX));
-        let (command, warning) = match machine.leader_proposal(self.raft.term(), time) {
+        let (term, version) = (self.raft.term(), machine.commands_version());
+        let (command, warning) = match machine.apply.leader_proposal(term, time, version) {
             Ok(Some(proposal)) => proposal,
             Ok(None) => return,
             Err(error) => {
