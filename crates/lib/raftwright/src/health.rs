@@ -13,7 +13,8 @@ use raftwright_protocol::{Consistency, NodeStatus, Outcome};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::metrics::MetricsPage;
+use crate::metrics::Metrics;
+use crate::metrics::page::MetricsPage;
 use crate::{ClientError, Node, Pending, StateMachine};
 
 /// How long a check waits for the event loop to respond. This can be short because health checks
@@ -106,6 +107,15 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// Returns the same errors as [`Node::liveness`].
     pub async fn metrics(&self) -> Result<String, Unhealthy> {
+        Ok(self.metric_samples().await?.to_string())
+    }
+
+    /// Returns the same metrics as [`Node::metrics`], as values. Use them to add your own labels, to
+    /// put several nodes on one page, or to feed your own registry. See [`metrics`](crate::metrics).
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Node::liveness`].
+    pub async fn metric_samples(&self) -> Result<Metrics, Unhealthy> {
         let status = self.checked_status().await?;
         Ok(MetricsPage::default().with_node(&status, self.budget()).into())
     }

@@ -45,7 +45,7 @@ use crate::event::NodeRequest;
 pub use crate::faults::Faults;
 pub use crate::health::BoundedRequests;
 pub use crate::incidents::LineLimit;
-pub use crate::metrics::MetricsPage;
+pub use crate::metrics::page::MetricsPage;
 pub use crate::monitor::{AuditEnd, KEY_BYTES, Monitor, RecordedCall};
 pub use crate::net::dial::DialError;
 pub use crate::net::foreign_peers::ForeignPeers;

@@ -13,7 +13,7 @@
 //! | Add or remove members | [`Admin`] |
 //! | React to leader and membership changes | [`Node::leadership`], [`Node::membership`] |
 //! | Connect from another process | [`client::TypedClient`], [`client::Client`] |
-//! | Serve health checks and metrics | [`Node::liveness`], [`Node::readiness`], [`Node::metrics`] |
+//! | Serve health checks and metrics | [`Node::liveness`], [`Node::readiness`], [`Node::metrics`], [`metrics`] |
 //! | Back up and restore | [`backup`] |
 //!
 //! # Logging
@@ -22,6 +22,16 @@
 //! with the target `raft`. To print them, call `tracing_subscriber::fmt::init()` before you start
 //! the node. The node calls the subscriber synchronously. If your subscriber can block, put a queue
 //! in front of it, for example with `tracing_appender::non_blocking`.
+//!
+//! The events are inside the span that was current when you started the node. If a process has several
+//! nodes, start each in its own span:
+//!
+//! ```
+//! # use raftwright::{Builder, Failure, Node, State};
+//! fn start_shard<S: State>(builder: Builder, shard: u32) -> Result<Node<S>, Failure> {
+//!     tracing::info_span!("shard", shard).in_scope(|| builder.start())
+//! }
+//! ```
 //!
 //! # Without TLS
 //!
@@ -47,7 +57,7 @@ mod incidents;
 #[doc(hidden)]
 pub mod internal;
 mod join;
-mod metrics;
+pub mod metrics;
 mod monitor;
 mod net;
 mod notice;

@@ -1,16 +1,26 @@
-//! Tests a node's metrics in the Prometheus text format.
+//! Tests a node's metrics, as samples and in the Prometheus text format.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 
+use raftwright::block_on;
 use raftwright::internal::MetricsPage;
 use raftwright::internal::budget::Budget;
+use raftwright::metrics::{Kind, Metrics, MetricsError, Value};
+use raftwright::testing::Cluster;
 use raftwright_protocol::stats::{Counters, Durations, Probes, Stats, Usage};
 use raftwright_protocol::{
     Index, LogId, MembershipState, NodeId, NodeStatus, ServerRole, Term, fill,
 };
 
+use crate::leases::Leases;
+
+fn collect(status: &NodeStatus) -> Metrics {
+    MetricsPage::default().with_node(status, &Budget::new(1 << 20, 1024)).into()
+}
+
 fn render(status: NodeStatus) -> String {
-    MetricsPage::default().with_node(&status, &Budget::new(1 << 20, 1024)).into()
+    collect(&status).to_string()
 }
 
 fn example_status() -> NodeStatus {
@@ -118,4 +128,74 @@ fn a_server_without_a_cluster_has_metrics_too() {
     let samples = parse_metrics(&render(status));
     assert_eq!(samples["raft_is_leader"].1 as u64, 0);
     assert_eq!(samples["raft_wal_fsync_duration_seconds_count"].1 as u64, 0);
+}
+
+fn labeled(name: &str, value: &str) -> Result<Metrics, MetricsError> {
+    collect(&example_status()).with_label(name, value)
+}
+
+#[test]
+fn samples_have_unescaped_labels_and_whole_histograms() {
+    let metrics = labeled("shard", "a\"b").expect("a valid label");
+    let family = |name| metrics.families().iter().find(|it| it.name == name).expect(name);
+    let term = family("raft_term");
+    assert_eq!((term.kind, &*term.help), (Kind::Gauge, "The current term."));
+    assert_eq!(term.samples[0].labels, [("shard".to_owned(), "a\"b".to_owned())]);
+    assert_eq!(term.samples[0].value, Value::Number(4.0));
+    let syncs = &family("raft_wal_fsync_duration_seconds").samples[0].value;
+    let Value::Histogram { buckets, sum, count } = syncs else { panic!("{syncs:?}") };
+    assert_eq!((buckets[2], buckets[16]), ((0.0002, 7), (f64::INFINITY, 8)));
+    assert_eq!((*sum, *count), (2.5, 8));
+}
+
+#[test]
+fn label_values_are_escaped() {
+    let text = labeled("shard", "a\"b\\c\nd,e").expect("a valid label").to_string();
+    assert_eq!(parse_metrics(&text)[r#"raft_term{shard="a\"b\\c\nd,e"}"#].1, 4.0);
+}
+
+#[test]
+fn invalid_label_names_are_refused() {
+    for name in ["", "1st", "my-shard", "a b", "a:b", "__name__", "größe"] {
+        assert_eq!(labeled(name, "1").err(), Some(MetricsError::InvalidLabel(name.into())));
+    }
+    let twice = labeled("_shard1", "1").expect("a valid label").with_label("_shard1", 2);
+    assert_eq!(twice.err(), Some(MetricsError::LabelInUse("_shard1".into())));
+}
+
+#[test]
+fn the_labels_of_the_library_are_refused_even_while_no_sample_has_them() {
+    // A server without a cluster has a finding.
+    let statuses = [example_status(), NodeStatus::default()].map(|status| collect(&status));
+    let samples = statuses.iter().flat_map(Metrics::families).flat_map(|family| &family.samples);
+    let names = samples.flat_map(|sample| &sample.labels).map(|(name, _)| name.as_str());
+    for name in names.chain(["le"]) {
+        let error = Metrics::default().with_label(name, 1).err();
+        assert_eq!(error, Some(MetricsError::LabelInUse(name.into())));
+    }
+}
+
+#[test]
+fn nodes_with_the_same_labels_cannot_be_merged() {
+    let with = |first, second| labeled(first, "1")?.with_label(second, "1");
+    let merged = with("a", "b").and_then(|first| first.merge(with("b", "a")?));
+    assert_eq!(merged.err(), Some(MetricsError::DuplicateSample("raft_has_leader".into())));
+}
+
+#[test]
+fn several_nodes_give_one_valid_page() -> Result<(), Box<dyn Error>> {
+    let cluster = Cluster::start_with(2, |builder, _| builder.start_with(Leases::correct));
+    let mut page = Metrics::default();
+    for (shard, node) in cluster.nodes().enumerate() {
+        // The call times out after a second on a busy machine.
+        let samples = (0..60).find_map(|_| block_on(node.metric_samples()).ok());
+        page = page.merge(samples.ok_or("no metrics")?.with_label("shard", shard)?)?;
+    }
+    let samples = parse_metrics(&page.to_string());
+    for shard in 0..2 {
+        assert!(samples[&format!("raft_term{{shard=\"{shard}\"}}")].1 >= 1.0);
+        let bucket = format!("raft_apply_duration_seconds_bucket{{shard=\"{shard}\",le=\"+Inf\"}}");
+        assert!(samples.contains_key(&bucket), "{page}");
+    }
+    Ok(())
 }

@@ -1,45 +1,52 @@
-//! Metrics in the Prometheus text format.
-//!
-//! [`Node::metrics`](crate::Node::metrics) returns the standard metrics of a node. Use
-//! [`MetricsPage`] to change their names or to add your own metrics.
-//!
-//! This module writes the format directly. The node already maintains its own counters, so a
-//! metrics library would only be needed for formatting.
+//! The standard metrics of a node.
 
 use std::collections::BTreeSet;
-use std::fmt::{Display, Write};
 
 use raftwright_protocol::NodeStatus;
 use raftwright_protocol::health::diagnose_alone;
-use raftwright_protocol::stats::{BUCKETS_US, Durations, Usage};
+use raftwright_protocol::stats::Usage;
 
+use super::Kind;
+use super::page::{MetricsPage, micros_to_seconds, sample};
 use crate::budget::Budget;
 
-/// The HTTP content type of [`Node::metrics`](crate::Node::metrics), the Prometheus text format.
-pub const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+/// The names of all labels in this file, and that of a histogram's buckets. The application can never
+/// add them. Some appear only when there is a problem, which is the worst time for a scrape to fail.
+pub(super) const LABELS: [&str; 10] = [
+    "address",
+    "cluster_id",
+    "kind",
+    "le",
+    "member",
+    "quantile",
+    "severity",
+    "To",
+    "version",
+    "what",
+];
 
-/// Builds a page of metrics in the Prometheus text format. Convert it with [`String::from`] to get
-/// the text.
-///
-/// Use each metric name only once per page. By default, all names get the prefix `raft_`.
-#[derive(Debug)]
-pub struct MetricsPage {
-    text: String,
-    full_name: fn(&str) -> String,
-    /// Full name of the metric whose samples are being written.
-    current: String,
-}
-
-impl Default for MetricsPage {
-    fn default() -> Self {
-        Self::with_names(|name| format!("raft_{name}"))
+impl MetricsPage {
+    /// Adds the standard metrics of a node, given its status and its budget.
+    #[must_use]
+    pub fn with_node(mut self, status: &NodeStatus, budget: &Budget) -> Self {
+        add_consensus_metrics(status, &mut self);
+        add_log_metrics(status, &mut self);
+        add_state_machine_metrics(status, &mut self);
+        add_file_metrics(status, &mut self);
+        add_load_metrics(status, &mut self);
+        add_peer_metrics(status, &mut self);
+        add_server_metrics(status, &mut self);
+        add_health_metrics(status, &mut self);
+        add_backup_metrics(status, &mut self);
+        add_budget_metrics(budget, &mut self);
+        self
     }
 }
 
 fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let stats = &status.stats;
     for (name, help, count) in stats.counters.iter() {
-        page.counter(name, help, count);
+        page.counter(name, help, *count);
     }
     page.gauge(
         "uptime_seconds",
@@ -75,12 +82,11 @@ fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         );
     }
     let cluster = status.cluster.map(|id| format!("{id:032x}")).unwrap_or_default();
-    let version = escape_label(&status.version);
-    let address = escape_label(&status.address);
     // The name `cluster` would collide with a common target label.
-    let labels = format!("version=\"{version}\",address=\"{address}\",cluster_id=\"{cluster}\"");
+    let labels =
+        [("version", &*status.version), ("address", &*status.address), ("cluster_id", &*cluster)];
     let help = "Always 1; the labels give the version, address and cluster ID.";
-    page.gauges("info", help, [(labels, 1)]);
+    page.add("info", Kind::Gauge, help, [sample(labels, 1.0)]);
 }
 
 fn add_health_metrics(status: &NodeStatus, page: &mut MetricsPage) {
@@ -91,12 +97,14 @@ fn add_health_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     // Findings can have equal labels, and Prometheus rejects a series that appears twice.
     let mut series = BTreeSet::new();
     for finding in &findings {
-        let member = escape_label(finding.member.as_deref().unwrap_or_default());
-        let (kind, severity) = (finding.kind, finding.severity);
-        series.insert(format!("kind=\"{kind}\",severity=\"{severity}\",member=\"{member}\""));
+        let member = finding.member.as_deref().unwrap_or_default();
+        series.insert((finding.kind.to_string(), finding.severity.to_string(), member));
     }
     let help = "1 for each thing that this server finds wrong with itself or with a peer.";
-    page.gauges("finding", help, series.into_iter().map(|labels| (labels, 1)));
+    let samples = series.iter().map(|(kind, severity, member)| {
+        sample([("kind", &**kind), ("severity", &**severity), ("member", *member)], 1.0)
+    });
+    page.add("finding", Kind::Gauge, help, samples);
 }
 
 fn add_corruption_metrics(status: &NodeStatus, page: &mut MetricsPage) {
@@ -203,8 +211,8 @@ fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
 
 fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let stats = &status.stats;
-    let syncs = [(String::new(), stats.sync_durations)];
-    page.histograms("wal_fsync_duration_seconds", "Latency of WAL fsyncs.", syncs);
+    let syncs = [sample([], stats.sync_durations)];
+    page.add("wal_fsync_duration_seconds", Kind::Histogram, "Latency of WAL fsyncs.", syncs);
     page.gauge(
         "wal_write_pending_seconds",
         "Time spent so far on the WAL write in progress; 0 if there is none.",
@@ -217,7 +225,7 @@ fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     );
     page.gauge("data_dir_bytes", "Disk space used by the data directory.", stats.disk_used);
     // Report unknown free space as NaN, because zero would trigger disk-full alerts.
-    let free = stats.disk_free.map_or_else(|| "NaN".to_owned(), |bytes| bytes.to_string());
+    let free = stats.disk_free.map_or(f64::NAN, |bytes| bytes as f64);
     page.gauge(
         "disk_free_bytes",
         "Free space on the file system of the data directory; NaN if unknown.",
@@ -226,15 +234,16 @@ fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
 }
 
 fn add_state_machine_metrics(status: &NodeStatus, page: &mut MetricsPage) {
-    let applies = [(String::new(), status.stats.apply_durations)];
-    page.histograms(
+    let applies = [sample([], status.stats.apply_durations)];
+    page.add(
         "apply_duration_seconds",
+        Kind::Histogram,
         "How long the state machine took to apply a batch of entries.",
         applies,
     );
     let mut usage_gauge = |name: &str, help: &str, of: fn(&Usage) -> u64| {
-        let sample = |it: &Usage| (format!("what=\"{}\"", escape_label(&it.what)), of(it));
-        page.gauges(name, help, status.stats.usage.iter().map(sample));
+        let parts = status.stats.usage.iter().map(|it| sample([("what", &*it.what)], of(it)));
+        page.add(name, Kind::Gauge, help, parts);
     };
     usage_gauge("state_bytes", "Size of each part of the state.", |usage| usage.bytes);
     usage_gauge("state_max_bytes", "Size limit of each part of the state.", |usage| {
@@ -246,9 +255,8 @@ fn add_file_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let Some(files) = &status.stats.files else { return };
     let stats = &files.stats;
     let mut by_kind = |name, help, value_log: u64, index: u64| {
-        page.write_header(name, "gauge", help);
-        page.write_sample("{kind=\"value_log\"}", value_log);
-        page.write_sample("{kind=\"index\"}", index);
+        let kinds = [("value_log", value_log), ("index", index)];
+        page.add(name, Kind::Gauge, help, kinds.map(|(kind, it)| sample([("kind", kind)], it)));
     };
     by_kind("store_files", "Number of store files.", stats.value_log_files, stats.index_files);
     by_kind(
@@ -281,7 +289,7 @@ fn add_file_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let help = "Bytes that the scrub, the background scan for corruption, has verified.";
     page.counter("store_scrubbed_bytes_total", help, files.scrubbed_bytes);
     let help = "Time since the scrub last finished a pass over all files; NaN before the first.";
-    let age = files.scrub_age_ms.map_or_else(|| "NaN".into(), |ms| micros_to_seconds(ms * 1000));
+    let age = files.scrub_age_ms.map_or(f64::NAN, |ms| micros_to_seconds(ms * 1000));
     page.gauge("store_scrub_age_seconds", help, age);
 }
 
@@ -304,129 +312,16 @@ fn add_peer_metrics(status: &NodeStatus, page: &mut MetricsPage) {
 
 fn add_load_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let stats = &status.stats;
-    page.write_header(
+    let quantiles = [("0.5", stats.request_p50_us), ("0.99", stats.request_p99_us)];
+    page.add(
         "client_request_duration_seconds",
-        "summary",
+        Kind::Summary,
         "Latency of client requests at the leader, over the last minute.",
+        quantiles.map(|(it, micros)| sample([("quantile", it)], micros_to_seconds(micros))),
     );
-    for (quantile, micros) in [("0.5", stats.request_p50_us), ("0.99", stats.request_p99_us)] {
-        let labels = format!("{{quantile=\"{quantile}\"}}");
-        page.write_sample(&labels, micros_to_seconds(micros));
-    }
     page.counter(
         "processor_seconds_total",
         "CPU time used by the server process, summed over all threads.",
         micros_to_seconds(stats.processor_us),
     );
-}
-
-/// Formats microseconds as seconds.
-fn micros_to_seconds(micros: u64) -> String {
-    let text = format!("{}.{:06}", micros / 1_000_000, micros % 1_000_000);
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
-}
-
-/// Escapes the value of a Prometheus label.
-fn escape_label(text: &str) -> String {
-    text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
-}
-
-impl From<MetricsPage> for String {
-    fn from(page: MetricsPage) -> Self {
-        page.text
-    }
-}
-
-impl MetricsPage {
-    /// Returns an empty page that passes every metric name through `full_name`, for example to turn
-    /// `term` into `shop_term`.
-    #[must_use]
-    pub fn with_names(full_name: fn(&str) -> String) -> Self {
-        Self { text: String::new(), full_name, current: String::new() }
-    }
-
-    /// Adds the standard metrics of a node, given its status and its budget.
-    #[must_use]
-    pub fn with_node(mut self, status: &NodeStatus, budget: &Budget) -> Self {
-        add_consensus_metrics(status, &mut self);
-        add_log_metrics(status, &mut self);
-        add_state_machine_metrics(status, &mut self);
-        add_file_metrics(status, &mut self);
-        add_load_metrics(status, &mut self);
-        add_peer_metrics(status, &mut self);
-        add_server_metrics(status, &mut self);
-        add_health_metrics(status, &mut self);
-        add_backup_metrics(status, &mut self);
-        add_budget_metrics(budget, &mut self);
-        self
-    }
-
-    fn write_header(&mut self, name: &str, kind: &str, help: &str) {
-        self.current = (self.full_name)(name);
-        let name = &self.current;
-        // Writing to a string cannot fail.
-        let _written = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
-    }
-
-    /// Writes a sample of the current metric. `suffix` is appended to the metric's name, and
-    /// includes any labels.
-    fn write_sample(&mut self, suffix: &str, value: impl Display) {
-        let _written = writeln!(self.text, "{}{suffix} {value}", self.current);
-    }
-
-    /// Writes a gauge. `help` must be one line.
-    pub fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
-        self.write_header(name, "gauge", help);
-        self.write_sample("", value);
-    }
-
-    /// Writes a gauge with one sample per label set. A label set has the form `a="1",b="2"`.
-    pub fn gauges(&mut self, name: &str, help: &str, all: impl IntoIterator<Item = (String, u64)>) {
-        self.write_header(name, "gauge", help);
-        for (labels, value) in all {
-            self.write_sample(&format!("{{{labels}}}"), value);
-        }
-    }
-
-    /// Writes a counter. `help` must be one line.
-    pub fn counter(&mut self, name: &str, help: &str, value: impl Display) {
-        self.write_header(name, "counter", help);
-        self.write_sample("", value);
-    }
-
-    /// Writes a counter with one sample per label set. A label set has the form `a="1",b="2"`.
-    pub fn counters(&mut self, name: &str, help: &str, all: impl Iterator<Item = (String, u64)>) {
-        self.write_header(name, "counter", help);
-        for (labels, count) in all {
-            self.write_sample(&format!("{{{labels}}}"), count);
-        }
-    }
-
-    /// Writes a histogram for each label set. A label set has the form `a="1",b="2"`, and may be
-    /// empty.
-    pub fn histograms(
-        &mut self,
-        name: &str,
-        help: &str,
-        all: impl IntoIterator<Item = (String, Durations)>,
-    ) {
-        self.write_header(name, "histogram", help);
-        for (labels, durations) in all {
-            let (prefix, braced) = if labels.is_empty() {
-                (String::new(), String::new())
-            } else {
-                (format!("{labels},"), format!("{{{labels}}}"))
-            };
-
-            // Prometheus buckets are cumulative.
-            let bounds = BUCKETS_US.into_iter().map(micros_to_seconds).chain(["+Inf".into()]);
-            let mut count = 0;
-            for (bound, in_bucket) in bounds.zip(durations.buckets) {
-                count += in_bucket;
-                self.write_sample(&format!("_bucket{{{prefix}le=\"{bound}\"}}"), count);
-            }
-            self.write_sample(&format!("_sum{braced}"), micros_to_seconds(durations.total_us));
-            self.write_sample(&format!("_count{braced}"), count);
-        }
-    }
 }
