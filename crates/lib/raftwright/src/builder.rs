@@ -309,7 +309,8 @@ impl Builder {
     /// Name the type of the state, as in `start::<Counter>()`.
     ///
     /// If the host name of the listen address does not resolve yet, the node waits until it does.
-    /// The node logs to the `tracing` subscriber of the calling thread.
+    /// The node logs to the `tracing` subscriber of the calling thread, inside that thread's current
+    /// span. The span stays open until the node has stopped and its handles are dropped.
     ///
     /// # Errors
     /// Fails if the configuration is invalid, or if the secret, the data directory or the address

@@ -57,6 +57,7 @@ mod incidents;
 #[doc(hidden)]
 pub mod internal;
 mod join;
+mod log_context;
 pub mod metrics;
 mod monitor;
 mod net;

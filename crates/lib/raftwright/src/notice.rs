@@ -7,8 +7,9 @@ use std::thread::{self, JoinHandle};
 
 use raftwright_protocol::rejected::{HelloReason, HelloRejected};
 use raftwright_replica::notice::{Notice, Remedy, escaped};
-use tracing::subscriber::NoSubscriber;
-use tracing::{Dispatch, debug, dispatcher, error, info, warn};
+use tracing::{debug, error, info, warn};
+
+use crate::log_context::LogContext;
 
 /// Maximum number of distinct handshake rejections to log. Logging more would not help the
 /// operator.
@@ -70,7 +71,8 @@ pub(crate) fn emit_event(kind: &str, text: &str) {
     debug!(target: "raft", kind, "{}", escaped(text));
 }
 
-/// Spawns a named thread whose `tracing` events go to the current thread's subscriber.
+/// Spawns a named thread whose `tracing` events go to the current thread's subscriber, inside the
+/// current span.
 ///
 /// # Errors
 /// Fails if the operating system cannot create a thread.
@@ -78,14 +80,10 @@ pub fn spawn<T: Send + 'static>(
     name: &str,
     run: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
-    let subscriber = dispatcher::get_default(Dispatch::clone);
+    let context = LogContext::current();
     thread::Builder::new().name(name.into()).spawn(move || {
-        if subscriber.is::<NoSubscriber>() {
-            // Do not pin the empty subscriber, because the application may still install a global
-            // one.
-            return run();
-        }
-        dispatcher::with_default(&subscriber, run)
+        let _entered = context.enter();
+        run()
     })
 }
 

@@ -26,6 +26,8 @@ use std::thread::JoinHandle;
 
 use tokio::runtime::{Builder, Runtime};
 
+use crate::log_context::LogContext;
+
 /// Locks a mutex, ignoring poisoning. This is safe because no code in this crate leaves a guarded
 /// value half updated when it panics.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -56,7 +58,16 @@ pub(crate) struct DetachedRuntime(pub(crate) Option<Runtime>);
 impl DetachedRuntime {
     /// Creates a single-threaded runtime with I/O and timers enabled.
     pub(crate) fn new() -> io::Result<Self> {
-        Ok(Self(Some(Builder::new_current_thread().enable_io().enable_time().build()?)))
+        Self::build(&mut Builder::new_current_thread())
+    }
+
+    /// Like [`Self::new`], but the threads for blocking work log as the current thread does.
+    pub(crate) fn with_log_context() -> io::Result<Self> {
+        Self::build(LogContext::current().extend_to(&mut Builder::new_current_thread()))
+    }
+
+    fn build(builder: &mut Builder) -> io::Result<Self> {
+        Ok(Self(Some(builder.enable_io().enable_time().build()?)))
     }
 
     pub(crate) const fn get(&self) -> &Runtime {

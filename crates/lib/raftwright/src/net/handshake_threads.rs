@@ -82,7 +82,7 @@ pub(super) struct RuntimeThread {
 
 impl RuntimeThread {
     pub(super) fn start(name: &str) -> io::Result<Self> {
-        let runtime = DetachedRuntime::new()?;
+        let runtime = DetachedRuntime::with_log_context()?;
         let handle = runtime.get().handle().clone();
         let (_stop, stopped) = oneshot::channel::<()>();
         let thread = notice::spawn(name, move || {

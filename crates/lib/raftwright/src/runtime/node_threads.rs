@@ -227,7 +227,8 @@ pub(crate) fn start(
     heartbeat: Duration,
     node: impl Future<Output = Result<(), Failure>> + Send + 'static,
 ) -> std::io::Result<watch::Receiver<End>> {
-    let event_loop = Box::new(EventLoop { runtime: DetachedRuntime::new()?, node: Box::pin(node) });
+    let event_loop =
+        Box::new(EventLoop { runtime: DetachedRuntime::with_log_context()?, node: Box::pin(node) });
     let (end, ended) = watch::channel(None);
     let threads = Arc::new(NodeThreads {
         state: Mutex::default(),

@@ -110,7 +110,7 @@ impl NodeBackup {
         snapshots: &Snapshots,
         reactor: &UnboundedSender<ReactorEvent>,
     ) -> io::Result<BackupThread> {
-        let runtime = DetachedRuntime::new()?;
+        let runtime = DetachedRuntime::with_log_context()?;
         let member = Arc::new(LocalMember {
             state: Arc::clone(self),
             shown: Mutex::default(),

@@ -6,13 +6,15 @@ use std::sync::Arc;
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
 
+use crate::log_context::LogContext;
 use crate::threads::DetachedRuntime;
 
 /// Maximum number of threads. This exceeds the core count of most machines, because reads may be
 /// waiting for the disk.
 const READERS_MAX: u32 = 32;
 
-/// A pool of threads that are started on demand and exit after 10 s of inactivity.
+/// A pool of threads that are started on demand and exit after 10 s of inactivity. They log as the
+/// thread does that created the pool.
 #[derive(Debug)]
 pub(crate) struct Readers {
     /// A tokio runtime, of which only the blocking thread pool is used.
@@ -26,6 +28,7 @@ impl Default for Readers {
     fn default() -> Self {
         let threads = READERS_MAX as usize;
         let mut pool = Builder::new_current_thread();
+        LogContext::current().extend_to(&mut pool);
         let pool = pool.max_blocking_threads(threads).thread_name("raft-read").build();
         let pool = pool.expect("a runtime without I/O and timers needs no OS resources");
         Self { pool: DetachedRuntime(Some(pool)), permits: Arc::new(Semaphore::new(threads)) }

@@ -6,7 +6,6 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use raftwright_core::{Index, Time, WriteId};
@@ -18,7 +17,7 @@ use tokio::sync::Notify;
 use crate::observe::Observed;
 use crate::threads::{JoinOnDrop, lock};
 use crate::workers::helper::warn_if_unrecorded;
-use crate::{Failure, FailureClass};
+use crate::{Failure, FailureClass, notice};
 
 /// Handle to the WAL thread.
 #[derive(Debug)]
@@ -47,7 +46,7 @@ impl Wal {
     ) -> std::io::Result<Self> {
         let shared = Arc::new(SharedCommits { wake, ..SharedCommits::default() });
         let thread_shared = Arc::clone(&shared);
-        let thread = thread::Builder::new().name("raft-wal".into()).spawn(move || {
+        let thread = notice::spawn("raft-wal", move || {
             if catch_unwind(AssertUnwindSafe(|| run(writer, &thread_shared, &observed))).is_err() {
                 // Tell the reactor, because the queued writes will never complete.
                 thread_shared.has_panicked.store(true, Ordering::Release);

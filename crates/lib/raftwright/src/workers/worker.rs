@@ -7,9 +7,9 @@ use std::sync::mpsc;
 
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::Failure;
 use crate::event::ReactorEvent;
 use crate::threads::JoinOnDrop;
+use crate::{Failure, notice};
 
 /// Handle to a worker thread. Dropping it waits until the submitted jobs have finished.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ impl<Job: Send + 'static> Worker<Job> {
                 let _sent = answers.send(ReactorEvent::WorkFailed { failure });
             }
         };
-        let thread = std::thread::Builder::new().name(name.into()).spawn(run)?;
+        let thread = notice::spawn(name, run)?;
         Ok(Self { jobs, _thread: JoinOnDrop(Some(thread)) })
     }
 

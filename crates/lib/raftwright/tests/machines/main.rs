@@ -13,6 +13,7 @@ mod idempotency;
 mod json;
 mod leases;
 mod limits;
+mod logging;
 mod members;
 mod metrics;
 mod mistakes;

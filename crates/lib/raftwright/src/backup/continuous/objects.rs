@@ -32,6 +32,7 @@ use super::fault::{Cause, Fault};
 use super::listing::{CheckListings, Wanted, list_directory};
 use super::packing::{OBJECT_BYTES_MAX, pack, too_large, unpack};
 use super::{BackupTarget, Location};
+use crate::log_context::LogContext;
 use crate::observe::{Observed, add, count};
 use crate::threads::DetachedRuntime;
 use crate::{Failure, block_on};
@@ -156,13 +157,18 @@ impl Objects {
         target: &BackupTarget,
         work: impl AsyncFnOnce(&Self) -> T,
     ) -> Result<T, Failure> {
-        let runtime = DetachedRuntime::new().map_err(Failure::cannot("start a runtime"))?;
+        let runtime =
+            DetachedRuntime::with_log_context().map_err(Failure::cannot("start a runtime"))?;
         let objects = Self::open(target, runtime.get().handle());
         let objects = objects.map_err(Failure::cannot("open the backup"))?;
         thread::scope(|scope| {
             let (_running, ended) = oneshot::channel::<()>();
             let calls = thread::Builder::new().name("raft-download".into());
-            let started = calls.spawn_scoped(scope, || runtime.get().block_on(ended));
+            let (context, runtime) = (LogContext::current(), runtime.get());
+            let started = calls.spawn_scoped(scope, move || {
+                let _entered = context.enter();
+                runtime.block_on(ended)
+            });
             started.map_err(Failure::cannot("start a thread"))?;
             Ok(block_on(work(&objects)))
         })
