@@ -22,6 +22,7 @@ use std::{env, io, thread};
 use bytes::Bytes;
 use raftwright_core::Random;
 
+use super::entries::{Entries, INTERVAL};
 use super::error::{Cause, CheckError, SEED_VARIABLE};
 use super::replay::{
     Fault, Kind, Observation, Step, Subject, guarded, hashed_bytes, written_bytes,
@@ -31,20 +32,12 @@ use crate::{Codec, DiskStateMachine, Snapshot, State, StateMachine};
 /// Number of entries in a round.
 const ENTRIES: u64 = 100;
 
-/// Average number of entries between disturbances, between database commits, and between entries
-/// that only trigger a wake.
-const INTERVAL: u64 = 10;
-
 /// Number of undisturbed replays used to diagnose a difference. A few would not be enough, because
 /// a `HashMap` with two keys has the same iteration order in about half of all replays.
 const REPLAYS: usize = 32;
 
 /// A pause that is long enough for a clock with a resolution of one second to advance.
 const PAUSE: Duration = Duration::from_millis(1050);
-
-/// The latest wake time that a round jumps to, in milliseconds of cluster time (about 35 years). A
-/// jump to a time near `u64::MAX` would overflow the times of the following entries.
-const WAKE_MAX: u64 = 1 << 40;
 
 /// Checks that a state is deterministic, which all members need in order to stay equal, and that it
 /// keeps your invariants.
@@ -208,42 +201,15 @@ impl<'a, M: StateMachine> Script<'a, M> {
         invariants: &dyn Fn(&M),
     ) -> io::Result<()> {
         let mut first = Subject::new(self.kind)?;
-        let mut time_ms = 0;
-        // Entries are less than 2^`bits_max` ms apart. No time passes in some rounds, and hours
-        // pass in others.
-        let bits_max = random.below(25);
-        for index in 1..=ENTRIES {
-            let bits = random.below(bits_max + 1);
-            time_ms += random.below(1 << bits);
-            let is_wake = random.below(INTERVAL) == 0;
-            let wake = first.machine.next_wake().filter(|wake| is_wake && *wake <= WAKE_MAX);
-            time_ms = time_ms.max(wake.unwrap_or(0));
-
-            let command = match wake {
-                Some(_) => None,
-                None => Some(M::Codec::encode(&command(random))?),
-            };
-            // An in-memory state is compared after every entry. A database is compared only after a
-            // commit. Most entries are not followed by a commit, so that a crash has changes to
-            // lose.
-            let is_saved =
-                self.kind.disk.is_none() || random.below(INTERVAL) == 0 || index == ENTRIES;
+        let mut entries = Entries::new(ENTRIES, None, random);
+        let mut command = |random: &mut Random| M::Codec::encode(&command(random));
+        while let Some(step) = entries.next(&first, random, &mut command)? {
             // Store the step before it is applied, so that the caller can describe it after an
             // error or a panic.
-            let (step, seen) = self.steps.push_mut((
-                Step {
-                    index,
-                    time_ms,
-                    version: M::VERSION,
-                    command,
-                    is_saved,
-                    snapshot: Bytes::new(),
-                },
-                Observation::default(),
-            ));
+            let (step, seen) = self.steps.push_mut((step, Observation::default()));
             *seen = first.apply(step)?;
             invariants(&first.machine);
-            if is_saved {
+            if step.is_saved {
                 step.snapshot = written_bytes(&*first.machine.snapshot()?)?;
                 self.last_snapshot = step.snapshot.clone();
             }

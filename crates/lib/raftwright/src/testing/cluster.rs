@@ -1,28 +1,21 @@
 //! [`Cluster`], which runs real nodes inside a test process and injects crashes and partitions.
 
+use std::any::type_name;
 use std::fmt::{self, Display};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::marker::PhantomData;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use std::{fs, io, thread};
+use std::{io, thread};
 
-use socket2::{Domain, Socket, Type};
-use tempfile::TempDir;
-
+use super::member::{AnyNode, Member, Release, TIMEOUT, must};
+use crate::client::Changed;
 use crate::clients::admin::timeout_ms;
-use crate::faults::Faults;
-use crate::{Address, Builder, DiskStateMachine, Node, ServerRole, State, StateMachine, block_on};
-
-/// Timeout for every wait. It is long so that tests do not fail on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::{Address, Builder, DiskStateMachine, Node, ServerRole, State, StateMachine};
 
 /// If you change this value, update the documentation of [`Cluster::start_with`].
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Starts a member, given its builder and a directory for its other files.
-type Start<M> = dyn Fn(Builder, &Path) -> Result<Node<M>, String> + Send + Sync;
 
 /// A test cluster of real nodes in the current process.
 ///
@@ -32,21 +25,32 @@ type Start<M> = dyn Fn(Builder, &Path) -> Result<Node<M>, String> + Send + Sync;
 /// The methods block the calling thread. You can still call them from async tests, because the
 /// nodes run on their own threads.
 ///
+/// Members can run different releases of your application. `M` is the release with which the cluster
+/// starts:
+///
+/// ```
+/// # use raftwright::State;
+/// # use raftwright::testing::Cluster;
+/// # fn upgrade<Old: State, New: State>() {
+/// let mut cluster = Cluster::<Old>::start();
+/// cluster.restart_as::<New>(0);
+/// cluster.roll_back(0);
+/// for member in 0..3 {
+///     cluster.restart_as::<New>(member);
+/// }
+/// cluster.finish_upgrade();
+/// let added = cluster.add_member_as::<New>();
+/// let node = cluster.node_as::<New>(added);
+/// # }
+/// ```
+///
 /// # Panics
 /// Every method panics if it cannot finish within a minute, or if the member number is out of
-/// range.
+/// range. The methods that start another release panic if its [`NAME`](State::NAME) differs.
 pub struct Cluster<M: StateMachine> {
-    members: Vec<Member<M>>,
-    start: Box<Start<M>>,
-}
-
-/// A member keeps its port and its directory across restarts.
-struct Member<M> {
-    /// `None` after a crash.
-    node: Option<Node<M>>,
-    is_cut_off: bool,
-    port: FreePort,
-    dir: TempDir,
+    members: Vec<Member>,
+    first_release: Release,
+    state: PhantomData<fn() -> M>,
 }
 
 impl<M: StateMachine> Cluster<M> {
@@ -80,10 +84,13 @@ impl<M: StateMachine> Cluster<M> {
         members: usize,
         start: impl Fn(Builder, &Path) -> Result<Node<M>, E> + Send + Sync + 'static,
     ) -> Self {
-        let members =
-            (0..members).map(|_| must(Member::new(), "cannot create a port or a directory"));
-        let start = move |builder, dir: &Path| start(builder, dir).map_err(|why| why.to_string());
-        let mut cluster = Self { members: members.collect(), start: Box::new(start) };
+        let first_release = Release::new(start);
+        let mut members: Vec<_> = (0..members).map(|_| Member::new(&first_release)).collect();
+        let addresses: Vec<_> = members.iter().map(|member| member.address().clone()).collect();
+        for member in &mut members {
+            member.initial_members.clone_from(&addresses);
+        }
+        let mut cluster = Self { members, first_release, state: PhantomData };
         for member in 0..cluster.members.len() {
             cluster.restart(member);
         }
@@ -94,22 +101,33 @@ impl<M: StateMachine> Cluster<M> {
     /// Returns a member's node, whose operations have a timeout of one minute.
     ///
     /// # Panics
-    /// Panics if the member has crashed and has not been restarted.
+    /// Panics if the member has crashed and has not been restarted, or runs another release.
     #[must_use]
     pub fn node(&self, member: usize) -> &Node<M> {
-        let node = self.members[member].node.as_ref();
-        node.unwrap_or_else(|| panic!("member {member} has crashed: restart it first"))
+        self.node_as(member)
     }
 
-    /// Returns the nodes of all members that have not crashed.
+    /// Like [`Self::node`], for a member that runs the release `N`.
+    ///
+    /// # Panics
+    /// Panics if the member has crashed and has not been restarted, or does not run `N`.
+    #[must_use]
+    pub fn node_as<N: StateMachine>(&self, member: usize) -> &Node<N> {
+        self.running(member).downcast().unwrap_or_else(|| {
+            let (runs, wanted) = (self.members[member].release.name, type_name::<N>());
+            panic!("member {member} runs {runs}, not {wanted}: call `node_as` with that type")
+        })
+    }
+
+    /// Returns the nodes of all members that have not crashed and run the release `M`.
     pub fn nodes(&self) -> impl Iterator<Item = &Node<M>> {
-        self.members.iter().filter_map(|member| member.node.as_ref())
+        self.members.iter().filter_map(|member| member.node()?.downcast())
     }
 
     /// Returns the address of a member.
     #[must_use]
     pub fn address(&self, member: usize) -> &Address {
-        self.members[member].port.address()
+        self.members[member].address()
     }
 
     /// Waits until there is a leader that a majority follows, and returns its member number. On a
@@ -119,12 +137,12 @@ impl<M: StateMachine> Cluster<M> {
         // A leader that has lost its quorum keeps its role for a while, so call `ready` to have a
         // majority confirm it. The timeout is short because another member may become the leader in
         // the meantime.
-        let leads = |node: &Node<M>| {
-            node.status().wait().is_ok_and(|status| status.role == ServerRole::Leader)
-                && block_on(node.with_timeout(4 * ELECTION_TIMEOUT).ready()).is_ok()
+        let leads = |node: &dyn AnyNode| {
+            node.has_role(ServerRole::Leader) && node.wait_until_ready(4 * ELECTION_TIMEOUT).is_ok()
         };
-        wait_for("no leader has a quorum", || {
-            self.members.iter().position(|member| member.reachable().is_some_and(leads))
+        wait_for(|| {
+            let leader = self.members.iter().position(|it| it.reachable().is_some_and(leads));
+            leader.ok_or("no leader has a quorum")
         })
     }
 
@@ -134,26 +152,71 @@ impl<M: StateMachine> Cluster<M> {
     /// Because a thread cannot be killed, this method waits for any command or read that is
     /// currently running.
     pub fn crash(&mut self, member: usize) {
-        if let Some(node) = self.members[member].node.take() {
-            node.crash();
-            block_on(node.threads_ended());
-        }
+        self.members[member].crash();
     }
 
-    /// Restarts a member with its existing data, and heals its partition. If the member is still
-    /// running, it is crashed first.
+    /// Restarts a member with its existing data and the release that it last ran, and heals its
+    /// partition. If the member is still running, it is crashed first. For a graceful restart, call
+    /// [`Node::shutdown`] before this method.
     ///
     /// Existing handles still refer to the old node. Call [`Self::node`] to get the new one.
     pub fn restart(&mut self, member: usize) {
-        self.crash(member);
-        let dir = self.members[member].dir.path();
-        let builder = crate::node(dir.join("raft"))
-            .listen(self.address(member).clone())
-            .cluster(self.members.iter().map(|member| member.port.address().clone()))
-            .election_timeout(ELECTION_TIMEOUT);
-        let node = must((self.start)(builder, &dir.join("own")), "a member failed to start");
-        self.members[member].node = Some(node.with_timeout(TIMEOUT));
-        self.members[member].is_cut_off = false;
+        self.members[member].restart(ELECTION_TIMEOUT);
+    }
+
+    /// Like [`Self::restart`], but the member runs the release `N` from now on. Call
+    /// [`Self::node_as`] to get its node.
+    ///
+    /// The settings from [`Self::start_with`] do not apply to `N`. If you need them, call
+    /// [`Self::restart_with`].
+    pub fn restart_as<N: State>(&mut self, member: usize) {
+        self.restart_with(member, |builder, _| builder.start::<N>());
+    }
+
+    /// Like [`Self::restart_as`], with custom settings or a database. `start` is the same as for
+    /// [`Self::start_with`].
+    pub fn restart_with<N: StateMachine, E: Display>(
+        &mut self,
+        member: usize,
+        start: impl Fn(Builder, &Path) -> Result<Node<N>, E> + Send + Sync + 'static,
+    ) {
+        self.members[member].release = Self::other_release(start);
+        self.restart(member);
+    }
+
+    /// Like [`Self::restart`], but the member returns to the release and the settings with which the
+    /// cluster was started.
+    pub fn roll_back(&mut self, member: usize) {
+        self.members[member].release = self.first_release.clone();
+        self.restart(member);
+    }
+
+    /// Calls [`Admin::finish_upgrade`](crate::Admin::finish_upgrade) until the leader is connected to
+    /// all members, which must run the new release. Returns the agreed commands version.
+    pub fn finish_upgrade(&self) -> u32 {
+        let version = wait_for(|| self.running(self.leader()).admin().finish_upgrade().wait());
+        self.catch_up();
+        version
+    }
+
+    /// Starts a new member with the release and the settings with which the cluster was started, and
+    /// waits until it is a voter. Returns its member number.
+    pub fn add_member(&mut self) -> usize {
+        self.add(&self.first_release.clone())
+    }
+
+    /// Like [`Self::add_member`], but the member runs the release `N`, as after [`Self::restart_as`].
+    pub fn add_member_as<N: State>(&mut self) -> usize {
+        self.add_member_with(|builder, _| builder.start::<N>())
+    }
+
+    /// Like [`Self::add_member_as`], with custom settings or a database. `start` is the same as for
+    /// [`Self::start_with`].
+    pub fn add_member_with<N: StateMachine, E: Display>(
+        &mut self,
+        start: impl Fn(Builder, &Path) -> Result<Node<N>, E> + Send + Sync + 'static,
+    ) -> usize {
+        self.add(&Self::other_release(start))
     }
 
     /// Partitions a member from all other members until [`Self::heal`] is called. The test and
@@ -178,127 +241,83 @@ impl<M: StateMachine> Cluster<M> {
     /// The cluster time also keeps advancing with real time. If a deadline in your state must not
     /// expire before this call, set it minutes or hours ahead.
     pub fn advance_time(&self, by: Duration) {
-        let skip_to = |time| block_on(self.node(self.leader()).skip_time_to(time));
+        let skip_to = |time| self.running(self.leader()).skip_time(time);
         // The cluster time never goes back, so skipping to zero just reads it.
-        let time = wait_for("the leader has stopped", || skip_to(0)).saturating_add(timeout_ms(by));
+        let now = wait_for(|| skip_to(0).ok_or("the leader has stopped"));
+        let time = now.saturating_add(timeout_ms(by));
         // Retry until an entry with the new time is applied, because a leader change can discard
         // the entry.
-        wait_for("the cluster time did not advance", || {
-            skip_to(time).filter(|applied| *applied >= time)
+        wait_for(|| {
+            let applied = skip_to(time).filter(|applied| *applied >= time);
+            applied.ok_or("the cluster time did not advance")
         });
         self.catch_up();
+    }
+
+    fn other_release<N: StateMachine, E: Display>(
+        start: impl Fn(Builder, &Path) -> Result<Node<N>, E> + Send + Sync + 'static,
+    ) -> Release {
+        assert_eq!(M::NAME, N::NAME, "all releases must have the same NAME");
+        Release::new(start)
+    }
+
+    fn add(&mut self, release: &Release) -> usize {
+        let member = self.members.len();
+        self.members.push(Member::new(release));
+        self.restart(member);
+        // Retry, because the leader can change, and accepts only one membership change at a time.
+        wait_for(|| {
+            match self.running(self.leader()).admin().add_member(self.address(member)).wait() {
+                Ok(Changed::Added { .. } | Changed::AlreadyMember { .. }) => Ok(()),
+                Ok(undone) => Err(format!("cannot add member {member}: {undone}")),
+                Err(error) => Err(format!("cannot add member {member}: {error}")),
+            }
+        });
+        self.catch_up();
+        member
+    }
+
+    fn running(&self, member: usize) -> &dyn AnyNode {
+        let node = self.members[member].node();
+        node.unwrap_or_else(|| panic!("member {member} has crashed: restart it first"))
     }
 
     /// Waits until all reachable members have applied all committed entries.
     fn catch_up(&self) {
         let members = self.members.iter().filter_map(Member::reachable);
-        let is_removed = |node: &&Node<M>| {
-            node.status().wait().is_ok_and(|status| status.role == ServerRole::Removed)
-        };
         // A removed member receives no more entries, so it would never become ready.
-        for node in members.filter(|node| !is_removed(node)) {
-            must(block_on(node.ready()), "a member is not ready");
-        }
-    }
-}
-
-impl<M: StateMachine> Member<M> {
-    fn new() -> io::Result<Self> {
-        let dir = tempfile::tempdir()?;
-        fs::create_dir(dir.path().join("own"))?;
-        Ok(Self { node: None, is_cut_off: false, port: FreePort::new()?, dir })
-    }
-
-    /// Returns the node, unless it is crashed, stopped or partitioned. Panics if the node has
-    /// failed.
-    fn reachable(&self) -> Option<&Node<M>> {
-        let node = self.node.as_ref().filter(|_| !self.is_cut_off)?;
-        if node.has_ended() {
-            must(block_on(node.ended()), "a member has failed");
-            return None;
-        }
-        Some(node)
-    }
-
-    fn set_cut_off(&mut self, is_cut_off: bool) {
-        self.is_cut_off = is_cut_off;
-        if let Some(node) = &self.node {
-            node.set_faults(Faults { is_cut_off, ..Faults::default() });
-            // The node handles requests in order, so the faults are in effect once it responds. An
-            // error only means that the node has stopped, which does not matter here.
-            let _status = node.status().wait();
+        for node in members.filter(|node| !node.has_role(ServerRole::Removed)) {
+            must(node.wait_until_ready(TIMEOUT), "a member is not ready");
         }
     }
 }
 
 impl<M: StateMachine> Drop for Cluster<M> {
     fn drop(&mut self) {
-        for node in self.nodes() {
-            node.crash();
-        }
+        let nodes = || self.members.iter().filter_map(Member::node);
+        nodes().for_each(AnyNode::begin_crash);
         // Unlike `crash`, do not wait for the state machines. After a test failure, one of them may
         // be blocked forever.
-        for node in self.nodes() {
-            let _result = block_on(node.ended());
+        for node in nodes() {
+            let _result = node.wait_until_ended();
         }
     }
 }
 
 impl<M: StateMachine> fmt::Debug for Cluster<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.members.iter().map(|member| member.port.address())).finish()
+        f.debug_list().entries(self.members.iter().map(Member::address)).finish()
     }
 }
 
-/// A reserved TCP port on 127.0.0.1.
-///
-/// Until this value is dropped, the operating system does not hand the port to sockets that ask for
-/// any free port, even while nothing listens on it. Nodes can still listen on the port, and so can
-/// the `TcpListener`s of the standard library and tokio.
-#[derive(Debug)]
-pub struct FreePort {
-    address: Address,
-    /// The socket that holds the reservation. It is bound to the wildcard address and never
-    /// listens, so both Linux and macOS allow a listener with `SO_REUSEADDR` to bind the same port.
-    _bound: Socket,
-}
-
-impl FreePort {
-    /// Reserves a port. Also [raises the process's limit](crate::raise_open_files_limit) on
-    /// open files.
-    ///
-    /// # Errors
-    /// Fails if no port or no file descriptor is available.
-    pub fn new() -> io::Result<Self> {
-        // Tests run many nodes in one process, and each needs a port.
-        crate::budget::raise_open_files_limit();
-        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-        socket.set_reuse_address(true)?;
-        socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
-        let bound = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
-        let bound = SocketAddr::from((Ipv4Addr::LOCALHOST, bound.port()));
-        Ok(Self { address: crate::net::dial::parse(&bound.to_string())?, _bound: socket })
-    }
-
-    /// Returns the loopback address with the reserved port.
-    #[must_use]
-    pub const fn address(&self) -> &Address {
-        &self.address
-    }
-}
-
-/// Unwraps `result`, or panics with `problem` and the error.
-fn must<T>(result: Result<T, impl Display>, problem: &str) -> T {
-    result.unwrap_or_else(|error| panic!("{problem}: {error}"))
-}
-
-/// Calls `poll` until it returns a value. Panics with `problem` after [`TIMEOUT`].
-fn wait_for<T>(problem: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+/// Calls `poll` until it succeeds. Panics with its last error after [`TIMEOUT`].
+fn wait_for<T, E: Display>(mut poll: impl FnMut() -> Result<T, E>) -> T {
     let until = Instant::now() + TIMEOUT;
     loop {
-        if let Some(value) = poll() {
-            return value;
-        }
+        let problem = match poll() {
+            Ok(value) => return value,
+            Err(problem) => problem,
+        };
         assert!(Instant::now() < until, "timed out after {} s: {problem}", TIMEOUT.as_secs());
         thread::sleep(POLL_INTERVAL);
     }

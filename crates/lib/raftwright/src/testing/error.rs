@@ -91,10 +91,17 @@ pub enum Cause {
     ChangedResponse,
     /// One release cannot read the other's snapshots or commands, or reads them as something else.
     #[display(
-        "the releases encode a value differently; give new fields a default, do not rename or remove \
-         anything, and raise VERSION"
+        "the releases encode a value differently; give new fields a default, remove nothing, keep \
+         the old name of a field or variant with serde(rename) and not serde(alias), and raise VERSION"
     )]
     ChangedEncoding,
+    /// After the upgrade is finished, a member that has applied all entries differs from one that has
+    /// restored the old release's snapshot.
+    #[display(
+        "the new version depends on something that the old release's snapshot lacks, such as an index \
+         that restore does not rebuild, or it is not deterministic; run check on the new release"
+    )]
+    AfterUpgrade,
 }
 
 impl fmt::Debug for CheckError {

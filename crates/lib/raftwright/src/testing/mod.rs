@@ -1,8 +1,9 @@
 //! Tools for testing your state machine. This module requires the `testing` feature.
 //!
 //! [`check`] verifies that the state machine is deterministic and keeps your invariants.
-//! [`check_upgrade`] verifies that a new release can run beside the previous one. [`Cluster`] runs real
-//! nodes inside the test process, and lets you inject crashes and network partitions.
+//! [`check_upgrade`] verifies that a new release can run beside the previous one, and take over from it.
+//! [`Cluster`] runs real nodes inside the test process, and lets you inject crashes and network
+//! partitions, add members, and mix releases.
 //!
 //! ```
 //! # #[derive(Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
@@ -30,12 +31,16 @@
 
 mod check;
 mod cluster;
+mod entries;
 mod error;
+mod free_port;
+mod member;
 mod replay;
 mod upgrade;
 
 pub use check::{check, check_on_disk};
-pub use cluster::{Cluster, FreePort};
+pub use cluster::Cluster;
 pub use error::{Cause, CheckError};
+pub use free_port::FreePort;
 pub use raftwright_core::Random;
 pub use upgrade::{check_upgrade, check_upgrade_on_disk};

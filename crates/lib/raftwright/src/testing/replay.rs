@@ -51,7 +51,7 @@ pub(super) struct Disk<M> {
 }
 
 /// A generated log entry.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Step {
     pub(super) index: u64,
     pub(super) time_ms: u64,
@@ -79,7 +79,7 @@ pub(super) struct Observation {
 /// A state machine under test, with the directory for its database.
 pub(super) struct Subject<'a, M> {
     pub(super) machine: M,
-    kind: &'a Kind<'a, M>,
+    pub(super) kind: &'a Kind<'a, M>,
     /// `None` for a state in memory.
     dir: Option<TempDir>,
 }

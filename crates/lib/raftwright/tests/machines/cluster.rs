@@ -5,7 +5,8 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use raftwright::testing::{Cluster, FreePort};
-use raftwright::{Consistency, Node, Outcome, block_on};
+use raftwright::{Consistency, Entry, Json, Node, Outcome, State, block_on};
+use serde::{Deserialize, Serialize};
 
 use crate::leases::{Command, Leases};
 
@@ -100,4 +101,73 @@ fn a_free_port_refuses_connections_until_somebody_listens() {
     assert_eq!(rejected.kind(), ErrorKind::ConnectionRefused);
     let _listener = TcpListener::bind(&address).expect("a port for the test");
     TcpStream::connect(&address).expect("a listener");
+}
+
+#[test]
+fn an_added_member_has_the_state_and_a_vote() {
+    let mut cluster = Cluster::start_on_disk(Leases::open);
+    take(cluster.node(0), 1);
+    assert_eq!((cluster.add_member(), cluster.add_member()), (3, 4));
+    assert_eq!(keys(cluster.node(4), Consistency::Local), [1]);
+    // The majority now needs both new members.
+    cluster.crash(0);
+    cluster.crash(1);
+    cluster.restart(3);
+    assert_eq!(take(cluster.node(3), 2), 2);
+}
+
+/// Adds each command to a sum, and from version 1 on adds it twice.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Sum<const VERSION: u32>(u64);
+
+impl<const VERSION: u32> State for Sum<VERSION> {
+    const NAME: &str = "sum";
+    const VERSION: u32 = VERSION;
+    type Codec = Json;
+    type Command = u64;
+    type Response = u64;
+
+    fn apply(&mut self, entry: Entry<u64>) -> u64 {
+        self.0 += entry.command * if entry.version >= 1 { 2 } else { 1 };
+        self.0
+    }
+}
+
+#[test]
+fn members_are_upgraded_and_rolled_back_one_at_a_time() {
+    let mut cluster = Cluster::<Sum<0>>::start();
+    let add_one = |cluster: &Cluster<_>, member| cluster.node_as::<Sum<1>>(member).write(1).wait();
+    cluster.restart_as::<Sum<1>>(0);
+    assert_eq!(add_one(&cluster, 0), Ok(1));
+    assert_eq!(cluster.node(1).write(1).wait(), Ok(2));
+    assert_eq!(cluster.nodes().count(), 2);
+    cluster.restart(0);
+    assert_eq!(add_one(&cluster, 0), Ok(3));
+    cluster.roll_back(0);
+    assert_eq!(cluster.node(0).write(1).wait(), Ok(4));
+
+    block_on(cluster.node(0).shutdown()).expect("a clean stop");
+    (0..3).for_each(|member| cluster.restart_as::<Sum<1>>(member));
+    assert_eq!(cluster.finish_upgrade(), 1);
+    let added = cluster.add_member_as::<Sum<1>>();
+    cluster.advance_time(HOUR);
+    cluster.partition(cluster.leader());
+    assert_eq!(add_one(&cluster, cluster.leader()), Ok(6));
+    cluster.heal();
+    assert_eq!(add_one(&cluster, added), Ok(8));
+}
+
+#[test]
+#[should_panic(expected = "call `node_as` with that type")]
+fn the_node_of_another_release_needs_its_type() {
+    let mut cluster = Cluster::start_with(1, |builder, _| builder.start::<Sum<0>>());
+    cluster.restart_as::<Sum<1>>(0);
+    let _node = cluster.node(0);
+}
+
+#[test]
+#[should_panic(expected = "all releases must have the same NAME")]
+fn another_application_is_no_release() {
+    let mut cluster = Cluster::start_with(1, |builder, _| builder.start_with(Leases::correct));
+    cluster.restart_as::<Sum<1>>(0);
 }

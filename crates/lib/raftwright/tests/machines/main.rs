@@ -4,6 +4,7 @@
 mod backup;
 mod budget;
 mod check;
+mod check_upgrade;
 mod cluster;
 mod commands;
 mod connections;
