@@ -235,6 +235,8 @@ where
     let rolled_back: Node<Old> = restart(&site, 0, &new);
     wait_until(|| block_on(rolled_back.readiness()).is_ok());
     assert_eq!(read(&rolled_back), read(&old[2]));
+    let first = block_on(rolled_back.feed(raftwright::Index(0)).next());
+    assert!(matches!(first, Some(Err(_))), "the feed has commands from the wrong state");
     wait_until_all_agree(&old[1]);
 }
 

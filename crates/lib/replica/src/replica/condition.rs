@@ -162,7 +162,10 @@ impl Replica {
         | Condition::Overruled(_)
         | Condition::WrongState(_) = self.condition
         {
-            self.verifier.outvoted_at = None;
+            if self.verifier.outvoted_at.take().is_some() {
+                // The responses came from the wrong state.
+                self.machine.machine_type.forget_commands();
+            }
             self.condition =
                 if self.machine.is_blocked() { Condition::Blocked } else { Condition::Healthy };
         }

@@ -45,6 +45,9 @@ pub trait MachineType: Send + Sync {
     /// [published](DynStateMachine::publish).
     fn hide(&self);
 
+    /// Empties the feed's buffer.
+    fn forget_commands(&self);
+
     /// Returns the commands version that a command needs, or 0 if it cannot be decoded. Unlike
     /// [`Self::inspect`], this always decodes the command.
     fn needed_version(&self, command: &Bytes) -> u32;

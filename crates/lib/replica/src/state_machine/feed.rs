@@ -101,6 +101,10 @@ impl RecentCommands {
         self.records.push_back(record);
     }
 
+    pub(super) fn clear(&mut self) {
+        (self.records, self.bytes) = Default::default();
+    }
+
     /// Records that the state includes the command at `last`, which may have come with a snapshot.
     pub(super) fn skip_to(&mut self, last: Index) {
         if last > self.loaded_at {

@@ -261,6 +261,10 @@ impl<M: StateMachine> MachineType for Common<M> {
         }
     }
 
+    fn forget_commands(&self) {
+        self.view.recent().clear();
+    }
+
     fn needed_version(&self, command: &Bytes) -> u32 {
         decode_command::<M>(command).map_or(0, |command| M::needed_version(&command))
     }
