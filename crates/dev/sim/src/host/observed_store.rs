@@ -20,6 +20,7 @@ use bytes::Bytes;
 use raftwright_core::{LogId, Term};
 use raftwright_log::Disk;
 use raftwright_protocol::stats::Usage;
+use raftwright_replica::state_machine::{CodecError, Digest, LiveState, ValueSnapshot};
 use raftwright_replica::{
     Admission, CommandFacts, Entry, Extensions, FileNeeds, FileStats, Hosted, Index, LeaseTable,
     ListedFile, NotAdmitted, Permissions, Queries, Raw, Sender, Show, Snapshot, StateFiles,
@@ -421,6 +422,14 @@ impl StateMachine for ObservedStore {
         Ok(Self::wrap(&state, state.store.snapshot()?))
     }
 
+    fn snapshot_beside(&self, _: LiveState<Self>) -> io::Result<Box<dyn Snapshot>> {
+        self.snapshot()
+    }
+
+    fn digest(&self) -> Result<Option<Digest>, CodecError> {
+        Ok(None)
+    }
+
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
         self.restore_checkpoint(from, Vec::new())
     }
@@ -669,6 +678,10 @@ impl ObservedSnapshot {
     reason = "a default would run in place of the wrapped method"
 )]
 impl Snapshot for ObservedSnapshot {
+    fn as_value(&self) -> Option<&dyn ValueSnapshot> {
+        None
+    }
+
     fn hash(&self, hasher: &mut dyn Write) -> io::Result<()> {
         self.write_own(hasher)?;
         self.store.hash(hasher)

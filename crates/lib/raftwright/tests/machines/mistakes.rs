@@ -323,12 +323,12 @@ fn a_derived_index_is_rebuilt_after_a_restart() {
 static COPIES: [AtomicUsize; 2] = [AtomicUsize::new(0), AtomicUsize::new(0)];
 
 #[derive(Debug, PartialEq)]
-struct Counted;
+struct Counted(());
 
 impl Default for Counted {
     fn default() -> Self {
         COPIES[1].fetch_max(COPIES[0].fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-        Self
+        Self(())
     }
 }
 

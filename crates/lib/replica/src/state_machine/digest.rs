@@ -403,6 +403,7 @@ impl ser::SerializeMap for Parts<'_> {
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_types, reason = "the order of hash maps is under test")]
 mod tests {
     use std::collections::{BTreeSet, HashMap, HashSet};
 

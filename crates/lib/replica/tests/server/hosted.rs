@@ -18,6 +18,7 @@ use crate::Counter;
 pub(crate) fn add(counter: &mut dyn DynStateMachine, bytes: &Bytes) -> Result<Bytes, NotApplied> {
     let (users, output) = (&Users::default(), &mut Output::default());
     let context = ApplyContext {
+        responses: None,
         user: UserId::ROOT,
         address: None,
         certificate: None,
