@@ -30,6 +30,7 @@ use crate::clients::admin::timeout_ms;
 use crate::handle::SharedHandle;
 use crate::health::Checks;
 use crate::join::prepare_secret;
+use crate::log_context::LogContext;
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::observe::Observed;
 use crate::release::release_of;
@@ -310,7 +311,7 @@ impl Builder {
     ///
     /// If the host name of the listen address does not resolve yet, the node waits until it does.
     /// The node logs to the `tracing` subscriber of the calling thread, inside that thread's current
-    /// span. The span stays open until the node has stopped and its handles are dropped.
+    /// span. The span stays open until the node has stopped.
     ///
     /// # Errors
     /// Fails if the configuration is invalid, or if the secret, the data directory or the address
@@ -395,7 +396,9 @@ impl Builder {
         // This must match the heartbeat interval in `runs::create_member`.
         let heartbeat = self.election_timeout / 10;
         let run = runs::run(context, dir, Box::new(machine), self.lines, limits, listen_address);
-        let end = node_threads::start(jobs, heartbeat, close_after(run, database))
+        let log_context = Arc::new(LogContext::current());
+        let readers = Readers::new(log_context.downgrade());
+        let end = node_threads::start(jobs, heartbeat, close_after(run, database, log_context))
             .map_err(Failure::cannot("start a thread"))?;
 
         let shared = SharedHandle {
@@ -408,7 +411,7 @@ impl Builder {
             checks: Checks::default(),
             runtime,
             last_client: 1.into(),
-            readers: Readers::default(),
+            readers,
         };
         let node = Node::new(shared, state);
         if let Some(token) = self.join {
@@ -626,9 +629,13 @@ impl Builder {
     }
 }
 
-/// Runs a node, and closes its database when it stops. Otherwise, any handle that the application
-/// still holds would keep the database open.
-async fn close_after<M, T>(run: impl Future<Output = T>, database: Option<StateView<M>>) -> T {
+/// Runs a node, and closes its database and its span when it stops. Otherwise, any handle that the
+/// application still holds would keep them open.
+async fn close_after<M, T>(
+    run: impl Future<Output = T>,
+    database: Option<StateView<M>>,
+    _log_context: Arc<LogContext>,
+) -> T {
     let end = run.await;
     if let Some(database) = database {
         database.close();

@@ -21,7 +21,7 @@
 //! | `supervisor`, `top` | quota tracking and readiness notification; reports for `raft top` |
 
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use tokio::runtime::{Builder, Runtime};
@@ -53,31 +53,39 @@ impl Drop for JoinOnDrop {
 /// A tokio runtime whose drop does not wait for blocking tasks such as DNS lookups. Unlike a plain
 /// `Runtime`, it can be dropped in async code.
 #[derive(Debug)]
-pub(crate) struct DetachedRuntime(pub(crate) Option<Runtime>);
+pub(crate) struct DetachedRuntime {
+    runtime: Option<Runtime>,
+    log_context: Option<Arc<LogContext>>,
+}
 
 impl DetachedRuntime {
     /// Creates a single-threaded runtime with I/O and timers enabled.
     pub(crate) fn new() -> io::Result<Self> {
-        Self::build(&mut Builder::new_current_thread())
+        Self::build(Builder::new_current_thread().enable_io().enable_time())
     }
 
     /// Like [`Self::new`], but the threads for blocking work log as the current thread does.
     pub(crate) fn with_log_context() -> io::Result<Self> {
-        Self::build(LogContext::current().extend_to(&mut Builder::new_current_thread()))
+        let context = Arc::new(LogContext::current());
+        let mut builder = Builder::new_current_thread();
+        context.downgrade().extend_to(&mut builder);
+        let mut runtime = Self::build(builder.enable_io().enable_time())?;
+        runtime.log_context = Some(context);
+        Ok(runtime)
     }
 
-    fn build(builder: &mut Builder) -> io::Result<Self> {
-        Ok(Self(Some(builder.enable_io().enable_time().build()?)))
+    pub(crate) fn build(builder: &mut Builder) -> io::Result<Self> {
+        Ok(Self { runtime: Some(builder.build()?), log_context: None })
     }
 
     pub(crate) const fn get(&self) -> &Runtime {
-        self.0.as_ref().expect("the runtime is present until drop")
+        self.runtime.as_ref().expect("the runtime is present until drop")
     }
 }
 
 impl Drop for DetachedRuntime {
     fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
+        if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
     }

@@ -4,6 +4,7 @@
 //! and segment preallocation never queue behind them. On Linux they also run at a lower priority,
 //! so that serving requests comes first when CPU time is scarce.
 
+use std::sync::Arc;
 use std::{fs, io};
 
 use raftwright_log::disk_budget::Volume;
@@ -13,6 +14,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tracing::warn;
 
 use crate::event::ReactorEvent;
+use crate::log_context::LogContext;
 use crate::system;
 use crate::workers::readers::Readers;
 use crate::workers::worker::Worker;
@@ -32,6 +34,7 @@ pub(crate) struct SnapshotThreads {
     merges: Worker<SnapshotJob>,
     /// Runs slow queries at normal priority, because clients are waiting for them.
     queries: Readers,
+    _log_context: Arc<LogContext>,
     answers: UnboundedSender<ReactorEvent>,
 }
 
@@ -41,11 +44,13 @@ impl SnapshotThreads {
         answers: &UnboundedSender<ReactorEvent>,
     ) -> io::Result<Self> {
         let start = |name| start_thread(name, snapshots.clone(), answers.clone());
+        let log_context = Arc::new(LogContext::current());
         Ok(Self {
             snapshots: start("raft-snapshot")?,
             hashes: start("raft-hash")?,
             merges: start("raft-merge")?,
-            queries: Readers::default(),
+            queries: Readers::new(log_context.downgrade()),
+            _log_context: log_context,
             answers: answers.clone(),
         })
     }
