@@ -301,6 +301,9 @@ impl<'a> Reactor<'a> {
         let Some(job) = self.server.member_mut().and_then(Member::take_job) else { return };
         self.job_began = Instant::now();
         self.job_began_at = self.context.now();
+        if let Some(workers) = self.workers.as_ref().filter(|_| job.clones_for_snapshot()) {
+            return workers.snapshots.submit_clone(job);
+        }
         if let Some(result) = self.context.jobs.run(job, &self.context.sender).await {
             self.finish_job(*result);
             self.execute_actions();

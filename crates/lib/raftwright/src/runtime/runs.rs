@@ -91,9 +91,10 @@ pub(crate) async fn run(
             (NodeState::Member(me), None) => {
                 match load_member(&mut context, &mut dir, &me, &mut carry_over).await {
                     Ok(Some((mut log, machine))) => {
+                        let persistence = machine.persistence();
                         let member =
                             create_member(&context, me, &mut log, machine, limits.clone())?;
-                        let workers = start_workers(&context, &dir, log, &wal_wake)
+                        let workers = start_workers(&context, &dir, log, persistence, &wal_wake)
                             .map_err(Failure::cannot("start a thread"))?;
                         (Server::Member(Box::new(member)), Some(workers))
                     }
@@ -329,6 +330,7 @@ fn start_workers(
     context: &NodeContext,
     dir: &DataDir,
     log: Log,
+    persistence: raftwright_replica::Persistence,
     wal_wake: &Arc<Notify>,
 ) -> io::Result<Workers> {
     let NodeContext { observed, sender, .. } = context;
@@ -344,7 +346,7 @@ fn start_workers(
     let scrub = raftwright_log::LogScrub::new(log.reader.clone());
     observed.set_log_corruption(None);
     let helper = helper::start(log.reader, log.spares, log_end, state_files, disk, sender.clone())?;
-    let snapshots = SnapshotThreads::start(&log.snapshots, sender)?;
+    let snapshots = SnapshotThreads::start(&log.snapshots, persistence, sender)?;
     let host = host::start(Arc::clone(dir.disk()), scrub, Arc::clone(observed), sender.clone())?;
     Ok(Workers {
         #[cfg(feature = "backup")]

@@ -3,12 +3,18 @@
 //! These jobs can take a long time. They are kept apart from the helper thread, so that log reads
 //! and segment preallocation never queue behind them. On Linux they also run at a lower priority,
 //! so that serving requests comes first when CPU time is scarce.
+//!
+//! A state in memory is also cloned by the thread that writes its snapshot. Allocators keep freed memory for the
+//! thread that has allocated it, so the copy that checks the snapshot could otherwise not take the clone's place.
+//! Commands wait for the clone, so that thread then keeps its priority.
 
 use std::sync::Arc;
 use std::{fs, io};
 
 use raftwright_log::disk_budget::Volume;
 use raftwright_log::{Snapshots, layout};
+use raftwright_replica::Persistence;
+use raftwright_replica::replica::MachineJob;
 use raftwright_replica::storage::snapshots::{SnapshotDone, SnapshotJob, SnapshotWorker};
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::warn;
@@ -29,26 +35,34 @@ const FREE_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// compacted.
 #[derive(Debug)]
 pub(crate) struct SnapshotThreads {
-    snapshots: Worker<SnapshotJob>,
-    hashes: Worker<SnapshotJob>,
-    merges: Worker<SnapshotJob>,
+    snapshots: Worker<Job>,
+    hashes: Worker<Job>,
+    merges: Worker<Job>,
     /// Runs slow queries at normal priority, because clients are waiting for them.
     queries: Readers,
     _log_context: Arc<LogContext>,
     answers: UnboundedSender<ReactorEvent>,
 }
 
+#[derive(Debug)]
+enum Job {
+    Snapshot(Box<SnapshotJob>),
+    Clone(Box<MachineJob>),
+}
+
 impl SnapshotThreads {
     pub(crate) fn start(
         snapshots: &Snapshots,
+        persistence: Persistence,
         answers: &UnboundedSender<ReactorEvent>,
     ) -> io::Result<Self> {
-        let start = |name| start_thread(name, snapshots.clone(), answers.clone());
+        let start =
+            |name, is_urgent| start_thread(name, is_urgent, snapshots.clone(), answers.clone());
         let log_context = Arc::new(LogContext::current());
         Ok(Self {
-            snapshots: start("raft-snapshot")?,
-            hashes: start("raft-hash")?,
-            merges: start("raft-merge")?,
+            snapshots: start("raft-snapshot", persistence == Persistence::Snapshot)?,
+            hashes: start("raft-hash", false)?,
+            merges: start("raft-merge", false)?,
             queries: Readers::new(log_context.downgrade()),
             _log_context: log_context,
             answers: answers.clone(),
@@ -57,8 +71,8 @@ impl SnapshotThreads {
 
     pub(crate) fn submit(&self, job: SnapshotJob) {
         match job {
-            SnapshotJob::Hash(_) => self.hashes.submit(job),
-            SnapshotJob::Maintain(_) => self.merges.submit(job),
+            SnapshotJob::Hash(_) => self.hashes.submit(Job::Snapshot(job.into())),
+            SnapshotJob::Maintain(_) => self.merges.submit(Job::Snapshot(job.into())),
             SnapshotJob::Query(query) => {
                 let answers = self.answers.clone();
                 self.queries.spawn(move || {
@@ -67,22 +81,32 @@ impl SnapshotThreads {
                         answers.send(ReactorEvent::Snapshot(SnapshotDone::Answered(query.run())));
                 });
             }
-            _ => self.snapshots.submit(job),
+            _ => self.snapshots.submit(Job::Snapshot(job.into())),
         }
+    }
+
+    /// Runs a job that [clones the state](MachineJob::clones_for_snapshot).
+    pub(crate) fn submit_clone(&self, job: Box<MachineJob>) {
+        self.snapshots.submit(Job::Clone(job));
     }
 }
 
 fn start_thread(
     name: &str,
+    is_urgent: bool,
     snapshots: Snapshots,
     answers: UnboundedSender<ReactorEvent>,
-) -> io::Result<Worker<SnapshotJob>> {
+) -> io::Result<Worker<Job>> {
     let mut worker = SnapshotWorker::new(snapshots.clone());
     let mut is_first = true;
     Worker::start(name, answers, move |job| {
-        if std::mem::take(&mut is_first) {
+        if std::mem::take(&mut is_first) && !is_urgent {
             system::lower_thread_priority();
         }
+        let job = match job {
+            Job::Snapshot(job) => *job,
+            Job::Clone(job) => return Some(ReactorEvent::MachineDone(Box::new(job.run()))),
+        };
         if let SnapshotJob::Begin { info, .. } = &job {
             make_room(&snapshots, info.bytes);
         }

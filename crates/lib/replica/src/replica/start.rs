@@ -94,7 +94,9 @@ impl Replica {
         let is_new_release = machine.restored_release != limits.release
             && last > Index(0)
             && limits.verify_interval.is_some();
-        verifier.suspicion.new_release_at = is_new_release.then_some(last);
+        if is_new_release {
+            verifier.suspicion.note_new_release(last);
+        }
         let mut replica = Self {
             database_commits: machine
                 .database

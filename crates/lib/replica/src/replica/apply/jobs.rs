@@ -130,6 +130,14 @@ pub enum Halt {
 }
 
 impl MachineJob {
+    /// Returns `true` if the job clones a state in memory for a snapshot file.
+    #[must_use]
+    pub fn clones_for_snapshot(&self) -> bool {
+        self.snapshot.is_some()
+            && !self.is_for_hash
+            && self.machine.persistence() == Persistence::Snapshot
+    }
+
     /// Runs the job. This blocks for as long as the state machine needs.
     #[must_use]
     pub fn run(mut self) -> MachineResult {

@@ -13,15 +13,23 @@ use crate::replica::context::Context;
 
 /// The leader waits this many milliseconds, so that one comparison serves all members and a started one has
 /// caught up. The wait doubles while a suspicious member provides no hash, at most [`DOUBLINGS_MAX`] times.
-const WAIT_MS: u64 = 1500;
+const WAIT_MS: u64 = 1000;
 const DOUBLINGS_MAX: u32 = 11;
+
+/// A member reports differing responses after this many milliseconds. A comparison without a majority stops all
+/// writes, so a member that is briefly away should take part. A new release reports at once, before its rollout
+/// goes on to the next member.
+const REPORT_AFTER_MS: u64 = 3500;
 
 /// This member's own suspicion, and what it knows of the others'.
 #[derive(Debug, Default)]
 pub(crate) struct Suspicion {
     responses_differ: bool,
-    /// If this member has started with another release, the end of its log at that time.
-    pub(crate) new_release_at: Option<Index>,
+    /// When this member reports that they do, and whether that time has come.
+    report: Option<(Time, bool)>,
+    is_new_release: bool,
+    /// The end of the log when the new release started, until it has been compared.
+    new_release_at: Option<Index>,
     /// The suspicious members, as of their last messages.
     peers: BTreeSet<NodeId>,
     /// Since when this leader has waited.
@@ -30,8 +38,14 @@ pub(crate) struct Suspicion {
 }
 
 impl Suspicion {
+    /// Records that this member has started with another release, and a log that ends at `last`.
+    pub(crate) const fn note_new_release(&mut self, last: Index) {
+        (self.is_new_release, self.new_release_at) = (true, Some(last));
+    }
+
     pub(crate) const fn is_own(&self) -> bool {
-        self.responses_differ || self.new_release_at.is_some()
+        self.responses_differ && matches!(self.report, Some((_, true)))
+            || self.new_release_at.is_some()
     }
 
     /// Records whether the responses differ from the leader's. Returns `true` if that is news.
@@ -63,6 +77,9 @@ impl Suspicion {
     pub(crate) fn take_due(&mut self, may_begin: bool, cx: &Context<'_>) -> bool {
         // Whoever differs from this leader says so.
         self.responses_differ &= !cx.raft.is_leader();
+        let delay = if self.is_new_release { 0 } else { REPORT_AFTER_MS };
+        let at = self.report.map_or(cx.now + delay, |(at, _)| at);
+        self.report = self.responses_differ.then_some((at, at <= cx.now));
         let is_wanted = self.is_own() || self.peers.iter().any(|id| cx.peers.is_linked(*id));
         if !may_begin || !is_wanted || cx.machine.disputed_at.is_some() {
             self.since = None;
