@@ -64,7 +64,8 @@ impl<M: StateMachine> Node<M> {
     ///
     /// The node is ready if it is a member, its disk works, and a linearizable read succeeds within
     /// 5 s. A node that was offline therefore becomes ready only after it has caught up. No node is ready
-    /// while the members' states differ without a majority.
+    /// while the members' states differ without a majority. A node that has started with another release of the
+    /// application is ready only after it has been compared with the others.
     ///
     /// # Errors
     /// Fails with [`Unhealthy::NotReady`], or like [`Node::liveness`].
@@ -86,17 +87,21 @@ impl<M: StateMachine> Node<M> {
             Unhealthy::NotReady(format!("this server has not caught up with a leader: {why}"))
         })?;
 
+        // The node may have learned more while it caught up.
+        let now = self.checked_status().await?;
+
         // The next entry would stop this node, so a rollout must not go on to the other members. Only a
         // node that has caught up knows the agreed version.
-        let oldest = M::OLDEST_VERSION;
-        if commands_version(status.format) < oldest {
-            let agreed = commands_version(self.checked_status().await?.format);
-            if agreed < oldest {
-                return Err(Unhealthy::NotReady(format!(
-                    "the cluster uses commands version {agreed}, but this release applies only \
-                     version {oldest} and later; run the previous release, and finish its upgrade first"
-                )));
-            }
+        let (agreed, oldest) = (commands_version(now.format), M::OLDEST_VERSION);
+        if agreed < oldest {
+            return Err(Unhealthy::NotReady(format!(
+                "the cluster uses commands version {agreed}, but this release applies only \
+                 version {oldest} and later; run the previous release, and finish its upgrade first"
+            )));
+        }
+        if now.awaits_comparison || now.state_differs_at.is_some() {
+            let why = "this server's state has not been found to agree with the other members' yet";
+            return Err(Unhealthy::NotReady(why.into()));
         }
         Ok(())
     }

@@ -136,6 +136,10 @@ pub struct NodeStatus {
     /// The index at which a verification found that this member's state hash differs from another
     /// member's.
     pub state_differs_at: Option<Index>,
+    /// `true` if this member has started with another release of its application, and has not been compared with
+    /// the others yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_comparison: bool,
     /// Describes corruption in the server's log or snapshots. If this is set, the server is not
     /// serving and is waiting for a leader to repair it.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -17,7 +17,7 @@
 //! comparison finds it in the majority.
 //!
 //! Two releases of an application encode the same state differently. They are compared by their responses, and by
-//! the fields of the state that both have.
+//! the fields of the state that both have. A field that only some members have counts if those disagree on it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -129,16 +129,20 @@ impl StateHash {
         let is_one_program = all.iter().all(|it| it.program == self.program);
         let is_one_release = is_one_program && all.iter().all(|it| it.release == self.release);
         let is_common = |field: &u64| all.iter().all(|it| it.fields.contains_key(field));
-        let common = Vec::from_iter(self.fields.iter().filter(|(field, _)| is_common(field)));
+        let is_compared = |(field, hash): &(&u64, &u64)| {
+            let is_disputed =
+                all.iter().any(|it| it.fields.get(field).is_some_and(|it| it != *hash));
+            // An empty field agrees with a missing one.
+            **hash != 0 && (is_common(field) || is_disputed)
+        };
+        let compared = Vec::from_iter(self.fields.iter().filter(is_compared));
+        let has_fields = all.iter().all(|it| !it.fields.is_empty());
         let has_other_responses = all.iter().any(|it| it.responses != self.responses);
-        if is_one_release || common.is_empty() && (is_one_program || !has_other_responses) {
+        if is_one_release || !has_fields && (is_one_program || !has_other_responses) {
             return self.clone();
         }
-        Self {
-            program: String::new(),
-            hash: format!("{} {common:?}", self.responses),
-            ..self.clone()
-        }
+        let hash = format!("{} {:?}", self.responses, has_fields.then_some(compared));
+        Self { program: String::new(), hash, ..self.clone() }
     }
 }
 

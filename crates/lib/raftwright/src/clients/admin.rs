@@ -230,8 +230,8 @@ impl Admin {
     /// nothing to choose, or `member` provided no hash.
     ///
     /// # Errors
-    /// Fails like [`Self::verify`], and if `member` is not a voter or the cluster's upgrade is not
-    /// [finished](Self::finish_upgrade).
+    /// Fails like [`Self::verify`], and if `member` is not a voter or the upgrade from version 0.7.0
+    /// of this library is not [finished](Self::finish_upgrade).
     pub fn choose_state(&self, member: &Address) -> Pending<Verification> {
         let request = Request::ChooseState { member: member.to_string() };
         self.send(request, take!(Answer::Verified(result) => *result))

@@ -229,6 +229,12 @@ where
         wait_until_all_agree(&old[1]);
         pay();
     }
+    if !pays_while_it_runs {
+        wait_until(|| {
+            let why = block_on(new.readiness()).expect_err("it is never ready");
+            why.to_string().contains("state hash mismatch")
+        });
+    }
     wait_until_outvoted(&new);
     pay();
 
@@ -253,6 +259,28 @@ fn a_forgotten_version_stops_the_first_member_until_it_is_rolled_back() {
 #[test]
 fn a_new_release_is_compared_even_if_its_responses_are_the_same() {
     stops_at_its_first_member::<Quiet, QuietlyLimited>(false);
+}
+
+values! {
+    struct Sum { sum: u64 }
+    struct SumAndLast { sum: u64, #[serde(default)] last: u64 }
+}
+state!(Sum, 0, |it, entry: u64| -> () { it.sum += entry.command });
+state!(SumAndLast, 1, |it, entry: u64| -> () {
+    (it.sum, it.last) = (it.sum + entry.command, entry.command);
+});
+
+#[test]
+fn a_new_field_that_is_set_too_early_stops_one_member_and_not_the_cluster() {
+    let site = Site::new();
+    let old = [0, 1, 2].map(|member| start::<Sum>(&site, member));
+    read(&old[0]);
+    let first: Node<SumAndLast> = restart(&site, 0, &old[0]);
+    wait_until(|| block_on(first.readiness()).is_ok());
+    old[1].write(7).wait().expect("written");
+    let second: Node<SumAndLast> = restart(&site, 1, &old[1]);
+    wait_until_outvoted(&first);
+    second.write(1).wait().expect("written");
 }
 
 const fn ten() -> u8 {

@@ -98,6 +98,7 @@ impl Replica {
             diverged_at: self.condition.diverged_at(),
             lost_files: self.condition.lost_files().map(str::to_owned),
             state_differs_at: self.state_differs_at(),
+            awaits_comparison: self.awaits_comparison(),
             lost_entries: self.lost_entries(),
             awaits_init: false,
             awaits_backup: None,

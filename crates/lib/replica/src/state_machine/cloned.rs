@@ -90,7 +90,7 @@ impl<S: State> Snapshot for Cloned<S> {
 
 impl<S: State> ValueSnapshot for Cloned<S> {
     fn write_unchecked(&self, to: &mut dyn Write) -> io::Result<()> {
-        self.with_state(|state| S::Codec::write_unchecked(state, to))
+        self.with_state(|state| S::Codec::write_unchecked(state, false, to))
     }
 
     fn check(&self, written: &mut dyn Read, bytes: u64) -> io::Result<()> {
@@ -118,7 +118,7 @@ pub(super) fn digest_of<S: State>(state: &S) -> Result<Option<Digest>, CodecErro
 
 fn encode<S: State>(state: &S) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    S::Codec::write_unchecked(state, &mut bytes).map(|()| bytes)
+    S::Codec::write_unchecked(state, true, &mut bytes).map(|()| bytes)
 }
 
 /// Decodes a state that was just encoded. Fails unless `is_same` accepts it.

@@ -50,9 +50,10 @@ pub trait Codec<T> {
         Ok(Self::decode(&bytes.into())?)
     }
 
-    /// Writes the bytes of [`Self::encode`], if possible without holding or checking them.
+    /// Writes the bytes of [`Self::encode`], if possible without holding or checking them. Hash maps may keep
+    /// their order unless `is_sorted` is set, because sorting needs memory.
     #[doc(hidden)]
-    fn write_unchecked(value: &T, to: &mut dyn Write) -> io::Result<()> {
+    fn write_unchecked(value: &T, _is_sorted: bool, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&Self::encode(value)?)
     }
 
@@ -210,7 +211,7 @@ pub(super) fn encode_response<C: Codec<T>, T>(response: &T) -> Bytes {
 
 /// Returns the hash by which members compare a response, whose encoding is `bytes`.
 pub(super) fn response_digest<C: Codec<T>, T>(response: &T, bytes: &Bytes) -> u64 {
-    C::digest(response, Subject::Response)
+    C::digest(response, Subject::Other)
         .map_or_else(|| digest::of_bytes(&stored_response(bytes)), |it| it.loose)
 }
 

@@ -40,10 +40,9 @@ pub enum Subject {
     /// A state, for which all hashes are computed.
     #[default]
     State,
-    /// A response, for which only the loose hash is needed.
-    Response,
-    /// An encoding without its type. A struct then looks like a map, so keys alone do not count.
-    Untyped,
+    /// Any other value, for which only the loose hash is needed. A map then counts as a struct, which is how it
+    /// looks when it is encoded, so a key with an empty value does not count.
+    Other,
 }
 
 /// The serializer for one place in a value.
@@ -304,7 +303,7 @@ impl<'a> Serializer for Place<'a> {
     }
 
     fn serialize_map(self, len: Option<usize>) -> Result<Parts<'a>, Error> {
-        let has_fields = len.is_none() || self.digest.subject == Subject::Untyped;
+        let has_fields = len.is_none() || self.digest.subject == Subject::Other;
         Ok(Parts { has_fields, ..self.parts(false) })
     }
 
@@ -380,7 +379,7 @@ impl ser::SerializeMap for Parts<'_> {
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
-        let mut digest = Digest { subject: Subject::Response, ..Digest::default() };
+        let mut digest = Digest { subject: Subject::Other, ..Digest::default() };
         digest.add(Path::default(), key)?;
         self.key = (digest.exact, digest.loose);
         Ok(())

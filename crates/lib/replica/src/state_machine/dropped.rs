@@ -4,8 +4,8 @@
 //! all such fields either, because it buffers tagged enums and flattened structs first. The decoded value is
 //! therefore encoded again and compared with the input, in steps of rising cost:
 //!
-//! 1. The bytes are equal, unless another release has written them.
-//! 2. The [digests](super::digest) are equal if the releases differ only by empty fields.
+//! 1. The bytes are equal, unless another release has written them, or they contain a hash map.
+//! 2. The [digests](super::digest) are equal if the releases differ only by empty fields and by order.
 //! 3. Otherwise, each field that is missing now is replaced by nonsense in the input. If that changes nothing,
 //!    the field was dropped. An alias or a conversion passes this test.
 

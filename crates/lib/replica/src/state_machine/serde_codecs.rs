@@ -80,7 +80,7 @@ impl Format for Json {
     const NAME: &str = "JSON";
 
     fn write(value: &impl Serialize, to: impl Write) -> Result<(), FormatError> {
-        Ok(serde_json::to_writer(to, &Sorted(value))?)
+        Ok(serde_json::to_writer(to, value)?)
     }
 
     fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, FormatError> {
@@ -93,7 +93,7 @@ impl Format for Json {
 
     fn untyped_digest(bytes: &[u8]) -> Option<u64> {
         let mut from = serde_json::Deserializer::from_slice(bytes);
-        Some(Digest::of(&Transcoder::new(&mut from), Subject::Untyped)?.loose)
+        Some(Digest::of(&Transcoder::new(&mut from), Subject::Other)?.loose)
     }
 }
 
@@ -101,7 +101,7 @@ impl Format for MessagePack {
     const NAME: &str = "MessagePack";
 
     fn write(value: &impl Serialize, mut to: impl Write) -> Result<(), FormatError> {
-        Ok(rmp_serde::encode::write_named(&mut to, &Sorted(value))?)
+        Ok(rmp_serde::encode::write_named(&mut to, value)?)
     }
 
     fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, FormatError> {
@@ -119,7 +119,7 @@ impl Format for MessagePack {
     fn untyped_digest(bytes: &[u8]) -> Option<u64> {
         let mut from = rmp_serde::Deserializer::from_read_ref(bytes);
         from.set_max_depth(DEPTH_MAX);
-        Some(Digest::of(&Transcoder::new(&mut from), Subject::Untyped)?.loose)
+        Some(Digest::of(&Transcoder::new(&mut from), Subject::Other)?.loose)
     }
 }
 
@@ -161,7 +161,7 @@ macro_rules! serde_codec {
     ($($format:ty),*) => {$(
         impl<T: Serialize + DeserializeOwned + PartialEq> Codec<T> for $format {
             fn encode(value: &T) -> Result<Bytes, CodecError> {
-                let bytes = Self::to_vec(value).map_err(encoding_error::<Self, T>)?;
+                let bytes = Self::to_vec(&Sorted(value)).map_err(encoding_error::<Self, T>)?;
                 let decoded = Self::parse(&bytes).map_err(decoding_error::<Self, T>);
                 let context = || format!("cannot encode {} as {}", type_name::<T>(), Self::NAME);
                 check_round_trip(decoded.map(|it: T| it == *value), context)?;
@@ -173,15 +173,20 @@ macro_rules! serde_codec {
                 let Some(field) = dropped_field::<Self, T>(bytes, &value) else { return Ok(value) };
                 let what = format!(
                     "the data in the field {field:?} would be lost, because this release does not know that \
-                     field. Run a release that has it, or keep the old name with #[serde(rename = {field:?})]"
+                     field. Run a release that has it, or keep the old name with #[serde(rename = {field:?})]. \
+                     After a rollback, you can instead replace this member"
                 );
                 Err(decoding_error::<Self, T>(what.into()))
             }
 
-            fn write_unchecked(value: &T, to: &mut dyn Write) -> io::Result<()> {
+            fn write_unchecked(value: &T, is_sorted: bool, to: &mut dyn Write) -> io::Result<()> {
                 let mut failure = None;
                 let mut to = BufWriter::new(Watched(to, &mut failure));
-                let written = Self::write(value, &mut to).and_then(|()| Ok(to.flush()?));
+                let written = match is_sorted {
+                    true => Self::write(&Sorted(value), &mut to),
+                    false => Self::write(value, &mut to),
+                };
+                let written = written.and_then(|()| Ok(to.flush()?));
                 drop(to);
                 written.map_err(|error| failure.unwrap_or(encoding_error::<Self, T>(error).into()))
             }

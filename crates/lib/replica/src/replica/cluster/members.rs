@@ -20,7 +20,7 @@ use raftwright_core::{
 };
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
-use raftwright_protocol::format::{FormatChange, describe};
+use raftwright_protocol::format::{FormatChange, describe, has_format_5};
 use raftwright_protocol::{
     Address, Answer, Changed, MemberChange, MemberName, MemberRow, MembersView, Outcome, Reason,
     Rejection, fill,
@@ -366,6 +366,10 @@ impl Replica {
         }
         if self.membership().pending_change.is_some() {
             return Err(Reason::ChangeInProgress);
+        }
+        // There would be no way back to the release that may be right. An older format cannot choose a state.
+        if let Some(at) = self.machine.disputed_at.filter(|_| has_format_5(self.machine.format())) {
+            return Err(Reason::StatesDiffer { at });
         }
         self.peers.check_upgrade(&self.raft, newest)?;
         self.audit(origin, format!("finish the upgrade to {}", describe(newest)));

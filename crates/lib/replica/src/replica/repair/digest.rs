@@ -120,7 +120,7 @@ impl Replica {
             self.ready.warning = Some(format!(
                 "up to index {at}, this member has computed other responses than the leader; look for a \
                  change of `apply` that does not check `entry.version`, and for anything in it that depends \
-                 on a clock, on chance or on the order of a hash map"
+                 on a clock, on chance or on the order of a hash map. If a release is being rolled out, roll it back"
             ));
         }
     }

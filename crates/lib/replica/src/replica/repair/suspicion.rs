@@ -2,7 +2,7 @@
 //!
 //! A member is suspicious while its responses differ from the leader's, and from its start with another release
 //! of the application until its first comparison. Each of its messages says so. A bad release thus stops at its
-//! first member, while the majority is still right.
+//! first member, while the majority is still right. Until that comparison, a new release is not ready.
 
 use std::collections::BTreeSet;
 
@@ -11,15 +11,15 @@ use raftwright_protocol::verification::{Verdict, Verification};
 
 use crate::replica::context::Context;
 
-/// The leader waits this many milliseconds, so that one comparison serves all members and a started one has
-/// caught up. The wait doubles while a suspicious member provides no hash, at most [`DOUBLINGS_MAX`] times.
-const WAIT_MS: u64 = 1000;
-const DOUBLINGS_MAX: u32 = 11;
+/// The leader waits this many milliseconds, so that one comparison serves all members. The wait doubles
+/// while a suspicious member provides no hash, at most [`DOUBLINGS_MAX`] times.
+const WAIT_MS: u64 = 250;
+const DOUBLINGS_MAX: u32 = 14;
 
 /// A member reports differing responses after this many milliseconds. A comparison without a majority stops all
 /// writes, so a member that is briefly away should take part. A new release reports at once, before its rollout
 /// goes on to the next member.
-const REPORT_AFTER_MS: u64 = 3500;
+const REPORT_AFTER_MS: u64 = 4000;
 
 /// This member's own suspicion, and what it knows of the others'.
 #[derive(Debug, Default)]
@@ -30,6 +30,8 @@ pub(crate) struct Suspicion {
     is_new_release: bool,
     /// The end of the log when the new release started, until it has been compared.
     new_release_at: Option<Index>,
+    /// Whether this member's state could not be hashed. Waiting for a comparison is then of no use.
+    pub(super) cannot_hash: bool,
     /// The suspicious members, as of their last messages.
     peers: BTreeSet<NodeId>,
     /// Since when this leader has waited.
@@ -41,6 +43,10 @@ impl Suspicion {
     /// Records that this member has started with another release, and a log that ends at `last`.
     pub(crate) const fn note_new_release(&mut self, last: Index) {
         (self.is_new_release, self.new_release_at) = (true, Some(last));
+    }
+
+    pub(crate) const fn awaits_comparison(&self) -> bool {
+        self.new_release_at.is_some() && !self.cannot_hash
     }
 
     pub(crate) const fn is_own(&self) -> bool {

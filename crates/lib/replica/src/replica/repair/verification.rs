@@ -204,6 +204,7 @@ impl Verifier {
             return;
         }
         let (origin, is_copy) = self.hashing.remove(0);
+        self.suspicion.cannot_hash = hash.is_err();
         let commands = commands_version(cx.machine.newest_format);
         let program = format!("{}/{commands}", env!("CARGO_PKG_VERSION"));
         match hash {
@@ -431,6 +432,13 @@ impl Replica {
     pub(crate) fn state_differs_at(&self) -> Option<Index> {
         let has_diverged = self.condition.diverged_at().is_some();
         self.verifier.outvoted_at.or(self.machine.disputed_at.filter(|_| !has_diverged))
+    }
+
+    /// Returns `true` if this member runs a new release that the others can check, and have not checked yet.
+    pub(crate) fn awaits_comparison(&self) -> bool {
+        self.verifier.suspicion.awaits_comparison()
+            && has_format_5(self.machine.format())
+            && self.membership().members.len() > 1
     }
 
     /// Handles the applied result of a comparison. Stops serving if this member's state is wrong.
