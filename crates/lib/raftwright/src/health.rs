@@ -65,7 +65,8 @@ impl<M: StateMachine> Node<M> {
     /// The node is ready if it is a member, its disk works, and a linearizable read succeeds within
     /// 5 s. A node that was offline therefore becomes ready only after it has caught up. No node is ready
     /// while the members' states differ without a majority. A node that has started with another release of the
-    /// application is ready only after it has been compared with the others.
+    /// application is ready only while its responses agree with the leader's. Its state must have been
+    /// [compared](crate::Builder::verify_interval) too.
     ///
     /// # Errors
     /// Fails with [`Unhealthy::NotReady`], or like [`Node::liveness`].

@@ -374,16 +374,32 @@ impl OnVolume {
     /// Applies a command that adds data. Returns `false` if the leader would reject it.
     fn add(&mut self, command: &Bytes) -> bool {
         self.settle();
-        let fits = self.free() > self.0.store.file_needs().reserved_bytes;
+        let needs = |volume: &Self| volume.0.store.file_needs();
+        while needs(self).expendable_bytes > 0 && self.free() <= needs(self).reserved_bytes {
+            self.0.snapshots.state_files().set_space_wanted(true);
+            self.settle();
+        }
+        let fits = self.free() > needs(self).reserved_bytes;
         if fits {
             self.0.apply(command);
         }
         fits
     }
 
+    /// Offers a command to the leader until it has decided.
+    fn admit(&mut self, command: &Bytes) -> Result<(), NotAdmitted> {
+        for _ in 0..20 {
+            match self.0.store.admits(command, 0) {
+                Err(NotAdmitted::Undecided(_)) => self.settle(),
+                decided => return decided,
+            }
+        }
+        panic!("the command waits forever");
+    }
+
     fn delete(&mut self, keys: Keys) -> Result<(), NotAdmitted> {
         let command = txn([TxnOp::Delete(keys)]);
-        self.0.store.admits(&command, 0)?;
+        self.admit(&command)?;
         self.0.apply(&command);
         self.settle();
         Ok(())
@@ -441,7 +457,8 @@ fn a_deletion_that_does_not_fit_waits_for_an_unfinished_checkpoint() {
     let (mut volume, chance) = (OnVolume(new_member(1, OPTIONS)), &mut Chance::new(1, 0));
     while volume.add(&put_random_keys(chance)) {}
     volume.0.capture();
-    assert!(matches!(volume.delete(Keys::ALL), Err(NotAdmitted::Undecided(_))));
+    let admitted = volume.0.store.admits(&txn([TxnOp::Delete(Keys::ALL)]), 0);
+    assert!(matches!(admitted, Err(NotAdmitted::Undecided(_))));
 }
 
 #[test]
@@ -496,8 +513,7 @@ fn deletions_on_a_full_volume_wait_until_earlier_ones_are_reclaimed() {
         if let Err(why) = volume.0.store.admits(&command, 0) {
             assert!(matches!(why, NotAdmitted::Undecided(_)), "{why:?}");
             waits += 1;
-            volume.settle();
-            assert_eq!(volume.0.store.admits(&command, 0), Ok(()));
+            assert_eq!(volume.admit(&command), Ok(()));
         }
         volume.0.apply(&command);
         volume.measure();

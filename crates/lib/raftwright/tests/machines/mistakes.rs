@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use raftwright::client::Reason;
 use raftwright::testing::Cluster;
@@ -281,6 +281,20 @@ fn a_new_field_that_is_set_too_early_stops_one_member_and_not_the_cluster() {
     let second: Node<SumAndLast> = restart(&site, 1, &old[1]);
     wait_until_outvoted(&first);
     second.write(1).wait().expect("written");
+}
+
+#[test]
+fn a_new_release_whose_state_is_not_compared_is_not_ready_with_other_responses() {
+    let site = Site::new();
+    let old = [0, 1, 2].map(|member| start::<Fund>(&site, member));
+    read(&old[0]);
+    block_on(old[0].shutdown()).expect("a clean stop");
+    old[1].write(2000).wait().expect("written");
+    let new = site.builder(0).verify_interval(Duration::ZERO).start::<Limited>().expect("a node");
+    wait_until(|| {
+        let why = block_on(new.readiness()).expect_err("it is never ready");
+        why.to_string().contains("state hash mismatch")
+    });
 }
 
 const fn ten() -> u8 {

@@ -91,11 +91,8 @@ impl Replica {
         let mut verifier = Verifier::new(raft.id(), &limits, doubts, now);
         machine.summary.release = limits.release;
         // Without a snapshot, the state is replayed by this release, which may be another one.
-        let is_new_release = machine.restored_release != limits.release
-            && last > Index(0)
-            && limits.verify_interval.is_some();
-        if is_new_release {
-            verifier.suspicion.note_new_release(last);
+        if machine.restored_release != limits.release && last > Index(0) {
+            verifier.suspicion.note_new_release(limits.verify_interval.is_some());
         }
         let mut replica = Self {
             database_commits: machine

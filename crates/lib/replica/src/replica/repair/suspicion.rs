@@ -2,11 +2,11 @@
 //!
 //! A member is suspicious while its responses differ from the leader's, and from its start with another release
 //! of the application until its first comparison. Each of its messages says so. A bad release thus stops at its
-//! first member, while the majority is still right. Until that comparison, a new release is not ready.
+//! first member, while the majority is still right. A new release is not ready while it is suspicious.
 
 use std::collections::BTreeSet;
 
-use raftwright_core::{Index, NodeId, Time};
+use raftwright_core::{NodeId, Time};
 use raftwright_protocol::verification::{Verdict, Verification};
 
 use crate::replica::context::Context;
@@ -28,8 +28,8 @@ pub(crate) struct Suspicion {
     /// When this member reports that they do, and whether that time has come.
     report: Option<(Time, bool)>,
     is_new_release: bool,
-    /// The end of the log when the new release started, until it has been compared.
-    new_release_at: Option<Index>,
+    /// Whether the state has yet to be compared under the new release.
+    is_uncompared: bool,
     /// Whether this member's state could not be hashed. Waiting for a comparison is then of no use.
     pub(super) cannot_hash: bool,
     /// The suspicious members, as of their last messages.
@@ -40,18 +40,18 @@ pub(crate) struct Suspicion {
 }
 
 impl Suspicion {
-    /// Records that this member has started with another release, and a log that ends at `last`.
-    pub(crate) const fn note_new_release(&mut self, last: Index) {
-        (self.is_new_release, self.new_release_at) = (true, Some(last));
+    /// Records that this member has started with another release. Unless `compares_state` is set, only its
+    /// responses are checked.
+    pub(crate) const fn note_new_release(&mut self, compares_state: bool) {
+        (self.is_new_release, self.is_uncompared) = (true, compares_state);
     }
 
     pub(crate) const fn awaits_comparison(&self) -> bool {
-        self.new_release_at.is_some() && !self.cannot_hash
+        self.is_uncompared && !self.cannot_hash || self.is_new_release && self.responses_differ
     }
 
     pub(crate) const fn is_own(&self) -> bool {
-        self.responses_differ && matches!(self.report, Some((_, true)))
-            || self.new_release_at.is_some()
+        self.responses_differ && matches!(self.report, Some((_, true))) || self.is_uncompared
     }
 
     /// Records whether the responses differ from the leader's. Returns `true` if that is news.
@@ -67,13 +67,13 @@ impl Suspicion {
         }
     }
 
-    pub(crate) fn note_result(&mut self, me: NodeId, result: &Verification) {
+    pub(crate) fn note_result(&mut self, me: NodeId, release: u64, result: &Verification) {
         let has = |id, verdict| result.member(id).is_some_and(|it| it.verdict == verdict);
-        let is_compared = |id| result.member(id).is_some_and(|it| it.state.is_some());
-        self.new_release_at.take_if(|at| *at <= result.index && is_compared(me));
+        let own = result.member(me).and_then(|it| it.state.as_ref());
+        self.is_uncompared &= own.is_none_or(|state| state.release != release);
         // An outvoted member sends no more messages.
         self.peers.retain(|id| !has(*id, Verdict::HashMismatch));
-        let is_repeated = self.is_own() && !is_compared(me)
+        let is_repeated = self.is_own() && own.is_none()
             || self.peers.iter().any(|id| has(*id, Verdict::NoAnswer));
         self.doublings = if is_repeated { DOUBLINGS_MAX.min(self.doublings + 1) } else { 0 };
         self.since = None;

@@ -390,7 +390,7 @@ impl Verifier {
     fn note_result(&mut self, result: &Verification, cx: &mut Context<'_>) {
         self.last = cx.now;
         self.doubts.note_result(result);
-        self.suspicion.note_result(self.me, result);
+        self.suspicion.note_result(self.me, cx.machine.release, result);
         if let Some(round) = self.round.take_if(|round| round.index == result.index) {
             cx.ready.reply_all(round.clients, &Answer::Verified(Box::new(result.clone())));
         }
