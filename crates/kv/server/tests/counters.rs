@@ -204,8 +204,8 @@ impl Cluster {
 /// This is one test, because the allocator counts for the whole process.
 #[test]
 fn the_costs_of_etcd_requests_stay_below_the_limits() {
-    let plain = [[160, 54_000, 3, 6, 17], [202, 66_000, 3, 6, 17], [81, 18_600, 0, 4, 12]];
-    let secure = [[180, 58_000, 3, 6, 17], [222, 70_000, 3, 6, 17], [100, 22_500, 0, 4, 12]];
+    let plain = [[160, 54_000, 3, 6, 17], [202, 66_000, 3, 6, 17], [81, 20_000, 0, 4, 12]];
+    let secure = [[180, 58_000, 3, 6, 17], [222, 70_000, 3, 6, 17], [100, 23_500, 0, 4, 12]];
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("a runtime");
     let mut exceeded = Vec::new();

@@ -39,7 +39,7 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
         Command::DiscardHistory(_) | Command::Compact(_) | Command::SetAlarm { .. } => {
             permissions.allow(Access::Write, &Scope::all_keys())
         }
-        // A note never replaces another one, so it can only make someone else's revert skip keys.
+        // A note cannot move the plan of someone else's revert.
         Command::NoteRevert(_) => !permissions.scopes(Access::Write).is_empty(),
         Command::SetFence { .. } | Command::ExpireLeases(_) => false,
     }

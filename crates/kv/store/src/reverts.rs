@@ -25,6 +25,8 @@ pub struct Revert {
     pub through: u64,
     /// The store's revision when it was first planned.
     pub planned_at: u64,
+    /// Whether it has dealt with all keys.
+    pub is_finished: bool,
 }
 
 /// The recent reverts, oldest first.
@@ -32,28 +34,33 @@ pub struct Revert {
 pub(crate) struct Reverts(pub(crate) Arc<Vec<Revert>>);
 
 impl Revert {
-    pub(crate) const fn to_numbers(self) -> [u64; 5] {
-        [self.id, self.selection, self.to_revision, self.through, self.planned_at]
+    pub(crate) const fn to_numbers(self) -> [u64; 6] {
+        let Self { id, selection, to_revision, through, planned_at, is_finished } = self;
+        [id, selection, to_revision, through, planned_at, is_finished as u64]
     }
 
-    pub(crate) const fn from_numbers(numbers: [u64; 5]) -> Self {
-        let [id, selection, to_revision, through, planned_at] = numbers;
-        Self { id, selection, to_revision, through, planned_at }
+    /// Reads the numbers of [`Self::to_numbers`].
+    pub(crate) fn read<E>(mut next: impl FnMut() -> Result<u64, E>) -> Result<Self, E> {
+        let [id, selection, to_revision] = [next()?, next()?, next()?];
+        let [through, planned_at, is_finished] = [next()?, next()?, next()?];
+        Ok(Self { id, selection, to_revision, through, planned_at, is_finished: is_finished != 0 })
     }
 }
 
 impl Reverts {
     pub(crate) fn note(&mut self, new: Revert) {
+        let all = Arc::make_mut(&mut self.0);
         // Nobody can move a first plan to a later revision.
-        if self.0.iter().any(|old| (old.id, old.to_revision) == (new.id, new.to_revision)) {
+        let is_same = |old: &&mut Revert| (old.id, old.to_revision) == (new.id, new.to_revision);
+        if let Some(old) = all.iter_mut().find(is_same) {
+            old.is_finished |= new.is_finished;
             return;
         }
-        let all = Arc::make_mut(&mut self.0);
         all.drain(..all.len().saturating_sub(REVERTS_MAX - 1));
         all.push(new);
     }
 
-    /// Writes the number of reverts, and five numbers for each.
+    /// Writes the number of reverts, and six numbers for each.
     pub(crate) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         let numbers = self.0.iter().flat_map(|revert| revert.to_numbers());
         [self.0.len() as u64]
@@ -67,15 +74,7 @@ impl Reverts {
         if !(1..=REVERTS_MAX as u64).contains(&count) {
             return Err(corruption_error("the number of reverts is invalid"));
         }
-        let mut read = || {
-            Ok(Revert::from_numbers([
-                from.u64()?,
-                from.u64()?,
-                from.u64()?,
-                from.u64()?,
-                from.u64()?,
-            ]))
-        };
+        let mut read = || Revert::read(|| from.u64());
         Ok(Self(Arc::new((0..count).map(|_| read()).collect::<io::Result<_>>()?)))
     }
 }

@@ -167,7 +167,11 @@ impl MapModel {
         let is_first = |position: &usize| {
             notes[..*position].iter().all(|(_, it)| it.id != notes[*position].1.id)
         };
-        (0..notes.len()).filter(is_first).map(|position| notes[position].1).collect()
+        let with_its_end = |first: Revert| {
+            let is_finished = notes.iter().any(|(_, it)| it.id == first.id && it.is_finished);
+            Revert { is_finished, ..first }
+        };
+        (0..notes.len()).filter(is_first).map(|position| with_its_end(notes[position].1)).collect()
     }
 
     /// Records the date and the author of the revisions after `before`.

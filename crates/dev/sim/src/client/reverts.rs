@@ -46,6 +46,7 @@ impl Cluster {
                 to_revision: 1,
                 through: 2,
                 planned_at: unique,
+                is_finished: unique.is_multiple_of(3),
             }),
             _ => {
                 let mut keys = TXN_KEYS.map(Bytes::from_static);

@@ -239,10 +239,12 @@ fn a_revert_leaves_keys_with_a_lease_alone_unless_asked() {
 
     let revert = format!("revert b/ --prefix --to-revision {good}");
     let last_index = || ask(site.http[0], "", "maintenance/status", "{}")["raftIndex"].clone();
-    site.back_up();
-    let before = last_index();
-    assert_eq!(site.json(&format!("{revert} --with-leases --dry-run"), 0)["created"], 3);
-    assert_eq!(last_index(), before, "a plan writes nothing");
+    // The backup writes a few entries of its own.
+    wait_until("a plan writes nothing", || {
+        let before = last_index();
+        assert_eq!(site.json(&format!("{revert} --with-leases --dry-run"), 0)["created"], 3);
+        last_index() == before
+    });
 
     let result = site.json(&format!("{revert} --yes"), 3);
     assert_eq!(

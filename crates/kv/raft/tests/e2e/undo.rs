@@ -159,7 +159,6 @@ fn a_repeated_revert_leaves_alone_what_was_written_after_its_first_plan() {
     let last = site.put("b/later", "new");
     let including_last = format!("--until-revision {last}");
     site.run(&revert).exits(3).says(["first planned at revision", &including_last]);
-    site.run(&format!("revert b/ --prefix --to-revision {} --yes", good - 1)).exits(3);
     assert_eq!(site.contents(), "b/a new b/b new b/later new");
     let anew = format!("{revert} {including_last}");
     assert_eq!(site.json(&anew, 0)["updated"], 2);
@@ -171,11 +170,28 @@ fn a_repeated_revert_leaves_alone_what_was_written_after_its_first_plan() {
 }
 
 #[test]
+fn an_interrupted_revert_also_limits_one_in_other_words() {
+    let site = Site::with(1, &["--quota", "8MiB"]);
+    let good = (0..20).map(|n| site.put_bytes(&format!("b/{n}"), &[b'g'; 300_000])).max();
+    let revert = |revision: u64| format!("revert b/ --prefix --to-revision {revision} --yes");
+    let also_good = site.put("other", "1");
+    site.delete_all();
+    site.compact();
+    site.put_bytes("ballast", &vec![1; (8 << 20) - 200_000]);
+    site.run(&revert(good.expect("a revision"))).says(["To continue"]);
+
+    site.run("del ballast").exits(0);
+    site.put("b/0", "new");
+    assert_eq!(site.json(&revert(also_good), 3)["created"], 19);
+    assert_eq!(site.run("get b/0").out.trim(), "new");
+}
+
+#[test]
 fn a_plan_is_remembered_without_steps_and_despite_other_reverts() {
     let site = Site::start(1);
     let good = site.put("b/a", "old");
     let revert = format!("revert b/ --prefix --to-revision {good} --yes");
-    site.run(&revert).exits(0).says(["nothing to change"]);
+    assert!(site.run(&revert).exits(0).out.contains("nothing to change"));
     site.put("b/a", "new");
     site.put("b/b", "new");
     site.run(&format!("revert b/b --to-revision {good} --yes")).exits(0);

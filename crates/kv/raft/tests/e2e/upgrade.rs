@@ -15,6 +15,7 @@ struct NextStore(Store);
 impl StateMachine for NextStore {
     const NAME: &str = Store::NAME;
     const VERSION: u32 = COMMANDS_VERSION + 1;
+    const COMPARES_RESPONSES: bool = Store::COMPARES_RESPONSES;
     type Codec = Raw;
     type Command = Bytes;
     type Response = Bytes;

@@ -21,7 +21,8 @@ fn the_page_loads_no_external_resources() {
     for (path, text) in files() {
         let foreign = ["https://", "http://", "//cdn", "@import"];
         let named = |line: &&str| {
-            foreign.iter().any(|mark| line.contains(mark)) && !line.contains("www.w3.org")
+            let is_harmless = line.contains("www.w3.org") || line.starts_with("/** @import {");
+            foreign.iter().any(|mark| line.contains(mark)) && !is_harmless
         };
         assert_eq!(text.lines().find(named), None, "{path}");
     }

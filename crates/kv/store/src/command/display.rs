@@ -29,8 +29,9 @@ impl fmt::Display for Command {
             Self::SetAlarm { member, is_on: false } => write!(f, "clear NOSPACE alarm {member:x}"),
             Self::SetFence { id, is_on: true } => write!(f, "set fence {id:x}"),
             Self::SetFence { id, is_on: false } => write!(f, "lift fence {id:x}"),
-            Self::NoteRevert(Revert { to_revision, planned_at, .. }) => {
-                write!(f, "begin a revert from revision {planned_at} to {to_revision}")
+            Self::NoteRevert(Revert { to_revision, planned_at, is_finished, .. }) => {
+                let verb = if *is_finished { "finish" } else { "begin" };
+                write!(f, "{verb} a revert from revision {planned_at} to {to_revision}")
             }
             Self::PutBack { unchanged_since, txn } => {
                 write!(f, "unless changed after revision {unchanged_since}: {txn}")

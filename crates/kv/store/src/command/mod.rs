@@ -228,8 +228,16 @@ impl Command {
             (8, _) => Self::RenewLeases(numbers),
             (9, _) => Self::TimeToLive(numbers),
             (10, _) => Self::ExpireLeases(numbers),
-            (REVERT_KIND, &[id, selection, to_revision, through, planned_at]) => {
-                Self::NoteRevert(Revert { id, selection, to_revision, through, planned_at })
+            (REVERT_KIND, &[id, selection, to_revision, through, planned_at, last @ 0..=1]) => {
+                let is_finished = last == 1;
+                Self::NoteRevert(Revert {
+                    id,
+                    selection,
+                    to_revision,
+                    through,
+                    planned_at,
+                    is_finished,
+                })
             }
             _ => return Err(StoreRejection::Malformed),
         })

@@ -300,15 +300,7 @@ impl PastAnswer {
             3 => Self::Moment(Moment::TooEarly { undated: from.u64()? }),
             4 => Self::Moment(Moment::Uncertain { revision: from.u64()?, by_ms: from.u64()? }),
             5 => Self::Lease(from.flag()?),
-            6 => Self::Reverts(from.list(REVERTS_MAX, |from| {
-                Ok(Revert::from_numbers([
-                    from.u64()?,
-                    from.u64()?,
-                    from.u64()?,
-                    from.u64()?,
-                    from.u64()?,
-                ]))
-            })?),
+            6 => Self::Reverts(from.list(REVERTS_MAX, |from| Revert::read(|| from.u64()))?),
             7 => Self::Bounds,
             _ => return Err(StoreRejection::Malformed),
         })

@@ -44,8 +44,15 @@ fn a_key_that_has_changed_is_left_alone_even_if_it_is_gone_again() {
 #[test]
 fn the_newest_reverts_are_remembered_in_snapshots() {
     let mut store = Store::default();
-    let revert = |id| Revert { id, selection: 1, to_revision: 2, through: 3, planned_at: 4 };
-    let moved = Revert { planned_at: 5, ..revert(2000) };
+    let revert = |id| Revert {
+        id,
+        selection: 1,
+        to_revision: 2,
+        through: 3,
+        planned_at: 4,
+        is_finished: false,
+    };
+    let moved = Revert { planned_at: 5, is_finished: true, ..revert(2000) };
     let anew = Revert { to_revision: 5, ..revert(2000) };
     for noted in (1..=2000).map(revert).chain([moved, anew]) {
         let command = Command::NoteRevert(noted).encode();
@@ -57,5 +64,5 @@ fn the_newest_reverts_are_remembered_in_snapshots() {
     let query = Query::Past { query: PastQuery::Reverts, with_compacted: false };
     let StoreAnswer::Past(_, PastAnswer::Reverts(all)) = restored.ask(&query) else { panic!() };
     assert_eq!((all.len(), all[0]), (1024, revert(978)));
-    assert_eq!(all[1022..], [revert(2000), anew]);
+    assert_eq!(all[1022..], [Revert { planned_at: 4, ..moved }, anew]);
 }

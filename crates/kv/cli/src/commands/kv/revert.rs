@@ -4,8 +4,8 @@
 //!
 //! 1. It decides on each key, and saves the steps as a *plan* in a temporary file (`plan.rs`). The values may
 //!    thus exceed the memory, and cannot expire while the user decides. Nothing is written so far.
-//! 2. It has the cluster remember the revision at which the plan was made. If the same keys are reverted to
-//!    before that revision again, what has changed after it is left alone.
+//! 2. It has the cluster remember the revision at which the plan was made. If the command runs again, it
+//!    leaves alone what has changed after that revision.
 //! 3. It takes each step on the condition that the key has not changed since (`writer.rs`).
 
 mod namespace;
@@ -114,7 +114,8 @@ impl RevertArgs {
         let dated = if self.is_by_changes() { past.1 } else { present };
         let through = self.end(dated, to_revision, output)?.min(newest);
         let [id, selection] = self.hashes()?;
-        let new = Revert { id, selection, to_revision, through, planned_at: newest };
+        let new =
+            Revert { id, selection, to_revision, through, planned_at: newest, is_finished: false };
         let revert = self.resume(new, present, output)?;
         let rules = Rules {
             only_missing: self.only_missing || self.keys.namespace.is_some(),
@@ -132,7 +133,7 @@ impl RevertArgs {
         if summary.changes() == 0 {
             // A repetition may well have steps, for example with --with-leases.
             if self.yes {
-                writer.note()?;
+                writer.note(true)?;
             }
             let text = format!("nothing to change: {}", summary.describe_unchanged(&goal));
             return summary.finish(&text, result);
@@ -310,9 +311,10 @@ impl RevertArgs {
         // A command that names its last revision means the same whenever it runs.
         let has_end =
             self.until_revision.or(self.past.revision).is_some_and(|it| it <= new.through);
-        let similar = earlier
-            .iter()
-            .filter(|old| !has_end && old.selection == new.selection && is_overlapping(old));
+        // After an interruption, people may try again in other words.
+        let interrupted = earlier.iter().filter(|old| !old.is_finished && !has_end);
+        let similar =
+            interrupted.filter(|old| old.selection == new.selection && is_overlapping(old));
         let Some(planned_at) = similar.chain(same).map(|old| old.planned_at).min() else {
             return Ok(new);
         };

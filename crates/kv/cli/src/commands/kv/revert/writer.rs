@@ -92,8 +92,8 @@ impl<'a> Writer<'a> {
         steps: Steps,
         summary: &mut Summary<'_>,
     ) -> Result<u64, Problem> {
-        self.note()?;
-        self.take_all(steps, summary).map_err(|problem| {
+        self.note(false)?;
+        self.take_all(steps, summary).and_then(|()| self.note(true)).map_err(|problem| {
             let hint = problem.hint.as_ref().map(|it| format!("{it}; ")).unwrap_or_default();
             let advice = self.repeat_advice();
             problem.hint(format!("{hint}some keys may already be reverted. To continue, {advice}"))
@@ -102,11 +102,11 @@ impl<'a> Writer<'a> {
     }
 
     /// Has the cluster remember the plan.
-    pub(super) fn note(&self) -> Result<(), Problem> {
+    pub(super) fn note(&self, is_finished: bool) -> Result<(), Problem> {
         if !self.is_upgraded {
             return Ok(());
         }
-        let note = Command::NoteRevert(self.revert);
+        let note = Command::NoteRevert(Revert { is_finished, ..self.revert });
         match self.write(&note).map_err(|error| self.config.problem(&error, "reverted"))? {
             Ok(StoreAnswer::Rejected(rejection)) | Err(rejection) => Err(rejection.into()),
             Ok(_) => Ok(()),
