@@ -85,14 +85,14 @@ func (u upgrade) thereAndBack(load *load) error {
 			return err
 		}
 		// Until the upgrade is finished, each release must be able to restore what the other has uploaded.
-		if err := errors.Join(u.checkBackup(u.previous), u.checkBackup(u.current), u.checkAuthor()); err != nil {
+		if err := errors.Join(u.checkBackup(u.previous), u.checkBackup(u.current), u.checkAuthor(program)); err != nil {
 			return err
 		}
 	}
 	if err := u.Run(u.current, "member", "finish-upgrade"); err != nil {
 		return err
 	}
-	return errors.Join(restartAll(u.Cluster, load), u.checkAuthor())
+	return errors.Join(restartAll(u.Cluster, load), u.checkAuthor(u.current))
 }
 
 // checkBackup writes a key, waits until the continuous backup has it, and has the given binary restore
@@ -118,13 +118,13 @@ func (u upgrade) checkBackup(program string) error {
 	return nil
 }
 
-// checkAuthor checks that `raft history` shows the author of a new change.
-func (u upgrade) checkAuthor() error {
+// checkAuthor checks that `raft history` of the members' binary shows the author of a new change.
+func (u upgrade) checkAuthor(program string) error {
 	key := prefix + "author"
 	if err := u.Run(u.current, "put", key, "a client"); err != nil {
 		return err
 	}
-	output, err := u.CombinedOutput(u.current, "history", key, "--limit", "1")
+	output, err := u.CombinedOutput(program, "history", key, "--limit", "1")
 	const expected = " at 198.18."
 	if err != nil || !strings.Contains(string(output), expected) {
 		return errors.Join(err, fmt.Errorf("the history lacks %q: %s", expected, output))
