@@ -7,6 +7,7 @@ use raftwright_core::{
     Config, Index, Member, Membership, NodeId, Raft, Recovered, Rejections, Snapshot, Term, Time,
 };
 use raftwright_log::{DataDir, Kind, MemberIdentity, RecoveredLog, Shown, ShownMark};
+use raftwright_protocol::format::has_format_5;
 use raftwright_protocol::payload::Payload;
 use raftwright_protocol::wire::{WireError, decode_membership};
 
@@ -91,7 +92,10 @@ impl Replica {
         let mut verifier = Verifier::new(raft.id(), &limits, doubts, now);
         machine.summary.release = limits.release;
         // Without a snapshot, the state is replayed by this release, which may be another one.
-        if machine.restored_release != limits.release && last > Index(0) {
+        let is_new_release = machine.restored_release != limits.release && last > Index(0);
+        // An older format has no such comparison, so all members would become unready at once when it ends.
+        let is_compared = machine.restored_snapshot().is_none() || has_format_5(machine.format());
+        if is_new_release && is_compared {
             verifier.suspicion.note_new_release(limits.verify_interval.is_some());
         }
         let mut replica = Self {
