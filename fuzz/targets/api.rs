@@ -13,7 +13,6 @@ use axum::http::{HeaderValue, Request, header};
 use bytes::Buf;
 use http_body_util::BodyExt;
 use raftwright::{Node, block_on};
-use raftwright_etcd_api::top::Collector;
 use raftwright_etcd_api::{Api, ApiOptions, Client, Etcd, Response, error_response};
 use raftwright_store::Store;
 use serde_json::{Deserializer, Value};
@@ -49,11 +48,10 @@ impl Server {
         let node = node.expect("the node starts");
         let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
         let etcd = runtime.block_on(async {
-            let collector = Collector::start(&node, &ApiOptions::default()).expect("a thread");
             let options = ApiOptions { bcrypt_cost: 4, ..options };
-            let etcd = Etcd::start(node.clone(), collector, options, |_| {
-                Err(ErrorKind::Unsupported.into())
-            });
+            let (etcd, _) = Etcd::start(&node, options, |_| Err(ErrorKind::Unsupported.into()))
+                .expect("a thread");
+            tokio::spawn(Arc::clone(&etcd).follow_health(dir.path().to_owned()));
             while !etcd.wait_for_users().await {}
             etcd
         });

@@ -52,11 +52,6 @@ impl Route {
         }
     }
 
-    /// Returns `true` if this process is a server that was started with etcd's flags.
-    pub(crate) const fn has_etcd_flags(&self) -> bool {
-        self.peer_scheme.is_some()
-    }
-
     pub(crate) const fn uses_client_urls(&self) -> bool {
         !matches!(self.way, Way::MemberPort)
     }

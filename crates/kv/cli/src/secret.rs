@@ -109,14 +109,14 @@ pub(crate) fn file_to_read(named: Option<&Path>) -> Option<PathBuf> {
 pub(crate) fn file_to_create(named: Option<&Path>) -> Result<PathBuf, Problem> {
     named_or_default_file(named).ok_or_else(|| {
         Problem::usage("cannot choose a default secret file because HOME is not set")
-            .hint("specify the file: --secret-file FILE")
+            .hint("specify the file: --secret-file FILE (RAFT_SECRET_FILE)")
     })
 }
 
 /// Creates the error for a secret file that could not be created.
 pub(crate) fn creation_problem(file: &Path, error: &io::Error) -> Problem {
     Problem::new(Exit::Io, format!("cannot create {}: {error}", file.display()))
-        .hint("choose another path for the secret: --secret-file FILE")
+        .hint("choose another path for the secret: --secret-file FILE (RAFT_SECRET_FILE)")
 }
 
 /// Returns the file that `--secret-file` or `RAFT_SECRET_FILE` names.

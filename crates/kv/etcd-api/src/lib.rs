@@ -8,27 +8,21 @@
 //! - `transport/` implements the two protocols and routes each request to its method.
 //! - `services/` has one module for each gRPC service. The handlers for keys, leases and watches
 //!   are in [`raftwright_handlers`], so that the simulator can run them.
-//! - `audit/` writes the audit log.
+//! - `observe/` has the metrics, [`top`], the lines about slow requests, the audit log and the incidents.
 //! - `database/` reads and writes etcd's database files.
 //! - [`client`] makes gRPC calls to other servers.
-//! - [`top`] measures client load and data sizes for `raft top`.
 //!
 //! [`Node`]: raftwright::Node
 
-mod audit;
-mod call_counts;
 pub mod client;
 mod convert;
 mod database;
 mod method;
 mod metric_names;
+mod observe;
 mod options;
 mod password;
-mod rejection_log;
 mod services;
-mod slow_calls;
-mod store_problem;
-pub mod top;
 mod transport;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -36,26 +30,26 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use raftwright::internal::ForeignPeers;
 
-pub use audit::AuditLog;
-pub use call_counts::CallCounts;
 pub use database::directory::{Directory, DirectoryError, wal_files};
 pub use database::import::{Database, FileHash, Imported, is_database};
 pub use database::members::StoredMember;
 pub use database::replay::LogTail;
 pub use method::Method;
 pub use metric_names::metrics_page;
+pub use observe::audit::AuditLog;
+pub use observe::metrics::CallCounts;
+pub use observe::slow::SlowLimits;
+pub use observe::top;
 pub use options::ApiOptions;
 pub use password::{BCRYPT_COST, BCRYPT_COSTS, hash_password, is_hash_of};
 pub use raftwright_handlers::{BodyChunk, Code, Status, messages};
-pub use rejection_log::RejectionLog;
 pub use services::auth::jwt::JwtKeys;
 pub use services::auth::login::Client;
+pub use services::connection::ServingThread;
 pub use services::health::{Phase, READY_CHECKS, ROLLOUT_CHECK};
 pub use services::maintenance::ETCD_VERSION;
 pub use services::request_limits::RequestLimits;
 pub use services::{Counts, Etcd};
-pub use slow_calls::SlowLimits;
-pub use store_problem::store_problem;
 pub use transport::importing::response_during_import;
 pub use transport::request_body::request_window;
 pub use transport::websocket::{accept_websocket, is_websocket};

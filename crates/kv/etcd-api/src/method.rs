@@ -1,7 +1,11 @@
-//! The table of all gRPC methods: their service, their call type, who may call them, and their
-//! paths in the JSON gateway. Other per-method rules are methods of [`Method`].
+//! The table of all gRPC methods: their service, their call type, who may call them, how fresh the
+//! users must be for that, their request, and their paths in the JSON gateway. Other per-method rules are methods of [`Method`].
 
 use std::fmt;
+
+use bytes::Bytes;
+use prost::Message;
+use raftwright_handlers::{Status, messages};
 
 /// A gRPC service. `Console` and `Admin` are specific to this server; all others exist in etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,18 +48,47 @@ pub(crate) enum Callers {
     Administrators,
 }
 
+/// How recent this member's copy of the users must be before it authenticates a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Freshness {
+    /// The member must have applied everything that was committed before it started.
+    Current,
+    /// Without that, a trusted connection may still call the method. It only reports on the cluster,
+    /// reveals no stored data, and operators need it while there is no leader.
+    Optional,
+    /// A voter without a leader relies on the users on its disk, so that an operator can find out why
+    /// there is none.
+    Stored,
+    /// After quorum loss, an operator logs in to rescue the data of a survivor. `etcdctl` times out too
+    /// soon to wait for a leader first.
+    StoredFirst,
+    /// The rescue itself uses the stored users only after it has waited for a leader.
+    StoredLast,
+    /// The method has no user.
+    Unused,
+}
+
 /// The properties of one method: a row of the method table below.
 pub(crate) struct Row {
     pub(crate) name: &'static str,
     pub(crate) service: Service,
     pub(crate) shape: Shape,
     pub(crate) callers: Callers,
+    pub(crate) freshness: Freshness,
     /// The method's paths in the JSON gateway, relative to `/v3/`.
     json_paths: &'static [&'static str],
 }
 
 macro_rules! methods {
-    ($($name:ident $(($on_wire:literal))? $service:ident $shape:ident $callers:ident $json_paths:tt)*) => {
+    ($($name:ident $(($on_wire:literal))? $service:ident $shape:ident $callers:ident
+       $freshness:ident $request:ident $json_paths:tt)*) => {
+        /// The decoded request of each method.
+        #[expect(dead_code, reason = "some requests have no fields, and streams decode their own")]
+        #[derive(Clone)]
+        pub(crate) enum Decoded {
+            $($name(messages::$request),)*
+        }
+
         /// A gRPC method. Each variant has the method's name from `proto/`, except where two
         /// services use the same name.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +100,13 @@ macro_rules! methods {
         impl Method {
             pub(crate) const ALL: &[Self] = &[$(Self::$name,)*];
 
+            pub(crate) fn decode(self, request: Bytes) -> Result<Decoded, Status> {
+                let decoded = match self {
+                    $(Self::$name => Message::decode(request).map(Decoded::$name),)*
+                };
+                decoded.map_err(Status::malformed)
+            }
+
             pub(crate) const fn row(self) -> &'static Row {
                 match self {
                     $(Self::$name => &Row {
@@ -74,6 +114,7 @@ macro_rules! methods {
                         service: Service::$service,
                         shape: Shape::$shape,
                         callers: Callers::$callers,
+                        freshness: Freshness::$freshness,
                         json_paths: &$json_paths,
                     },)*
                 }
@@ -83,65 +124,65 @@ macro_rules! methods {
 }
 
 methods! {
-    Range                 Kv           Unary   Users           ["kv/range"]
-    Put                   Kv           Unary   Users           ["kv/put"]
-    DeleteRange           Kv           Unary   Users           ["kv/deleterange"]
-    Txn                   Kv           Unary   Users           ["kv/txn"]
-    Compact               Kv           Unary   Administrators  ["kv/compaction"]
-    RangeStream           Kv           Pieces  Users           []
-    Watch                 Watch        Bidi    Users           ["watch"]
-    LeaseGrant            Lease        Unary   Users           ["lease/grant"]
-    LeaseRevoke           Lease        Unary   Users           ["lease/revoke", "kv/lease/revoke"]
-    LeaseKeepAlive        Lease        Bidi    Users           ["lease/keepalive"]
-    LeaseTimeToLive       Lease        Unary   Users           ["lease/timetolive", "kv/lease/timetolive"]
-    LeaseLeases           Lease        Unary   Users           ["lease/leases", "kv/lease/leases"]
-    MemberAdd             Cluster      Unary   Administrators  ["cluster/member/add"]
-    MemberRemove          Cluster      Unary   Administrators  ["cluster/member/remove"]
-    MemberUpdate          Cluster      Unary   Administrators  ["cluster/member/update"]
-    MemberList            Cluster      Unary   Everybody       ["cluster/member/list"]
-    MemberPromote         Cluster      Unary   Administrators  ["cluster/member/promote"]
-    Alarm                 Maintenance  Unary   Users           ["maintenance/alarm"]
-    Status                Maintenance  Unary   Users           ["maintenance/status"]
-    Defragment            Maintenance  Unary   Administrators  ["maintenance/defragment"]
-    Hash                  Maintenance  Unary   Administrators  ["maintenance/hash"]
-    HashKV                Maintenance  Unary   Administrators  ["maintenance/hashkv"]
-    MoveLeader            Maintenance  Unary   Administrators  ["maintenance/transfer-leadership"]
-    Snapshot              Maintenance  Stream  Administrators  ["maintenance/snapshot"]
-    AuthEnable            Auth         Unary   Administrators  ["auth/enable"]
-    AuthDisable           Auth         Unary   Administrators  ["auth/disable"]
-    AuthStatus            Auth         Unary   Everybody       ["auth/status"]
-    Authenticate          Auth         Unary   Everybody       ["auth/authenticate"]
-    UserAdd               Auth         Unary   Administrators  ["auth/user/add"]
-    UserGet               Auth         Unary   Users           ["auth/user/get"]
-    UserList              Auth         Unary   Administrators  ["auth/user/list"]
-    UserDelete            Auth         Unary   Administrators  ["auth/user/delete"]
-    UserChangePassword    Auth         Unary   Administrators  ["auth/user/changepw"]
-    UserGrantRole         Auth         Unary   Administrators  ["auth/user/grant"]
-    UserRevokeRole        Auth         Unary   Administrators  ["auth/user/revoke"]
-    RoleAdd               Auth         Unary   Administrators  ["auth/role/add"]
-    RoleGet               Auth         Unary   Users           ["auth/role/get"]
-    RoleList              Auth         Unary   Administrators  ["auth/role/list"]
-    RoleDelete            Auth         Unary   Administrators  ["auth/role/delete"]
-    RoleGrantPermission   Auth         Unary   Administrators  ["auth/role/grant"]
-    RoleRevokePermission  Auth         Unary   Administrators  ["auth/role/revoke"]
-    Lock                  Lock         Unary   Users           ["lock/lock"]
-    Unlock                Lock         Unary   Users           ["lock/unlock"]
-    Campaign              Election     Unary   Users           ["election/campaign"]
-    Proclaim              Election     Unary   Users           ["election/proclaim"]
-    Leader                Election     Unary   Users           ["election/leader"]
-    Resign                Election     Unary   Users           ["election/resign"]
-    Observe               Election     Stream  Users           ["election/observe"]
-    Check                 Health       Unary   Everybody       []
-    HealthWatch("Watch")  Health       Stream  Everybody       []
-    KeyList               Console      Unary   Users           ["console/keys"]
-    KeyHistory            Console      Unary   Users           ["console/history"]
-    KeyChange             Console      Unary   Users           ["console/change"]
-    DeletedKeyList        Console      Unary   Users           ["console/deleted"]
-    Undo                  Console      Unary   Users           ["console/undo"]
-    LeaseList             Console      Unary   Users           ["console/leases"]
-    Connect               Admin        Unary   Administrators  []
-    Send                  Admin        Unary   Administrators  []
-    MemberStatus          Admin        Unary   Administrators  []
+    Range                Kv          Unary  Users          Current     RangeRequest ["kv/range"]
+    Put                  Kv          Unary  Users          Current     PutRequest ["kv/put"]
+    DeleteRange          Kv          Unary  Users          Current     DeleteRangeRequest ["kv/deleterange"]
+    Txn                  Kv          Unary  Users          Current     TxnRequest ["kv/txn"]
+    Compact              Kv          Unary  Administrators Current     CompactionRequest ["kv/compaction"]
+    RangeStream          Kv          Pieces Users          Current     RangeRequest []
+    Watch                Watch       Bidi   Users          Current     WatchRequest ["watch"]
+    LeaseGrant           Lease       Unary  Users          Current     LeaseGrantRequest ["lease/grant"]
+    LeaseRevoke          Lease       Unary  Users          Current     LeaseRevokeRequest ["lease/revoke", "kv/lease/revoke"]
+    LeaseKeepAlive       Lease       Bidi   Users          Current     LeaseKeepAliveRequest ["lease/keepalive"]
+    LeaseTimeToLive      Lease       Unary  Users          Current     LeaseTimeToLiveRequest ["lease/timetolive", "kv/lease/timetolive"]
+    LeaseLeases          Lease       Unary  Users          Current     LeaseLeasesRequest ["lease/leases", "kv/lease/leases"]
+    MemberAdd            Cluster     Unary  Administrators Current     MemberAddRequest ["cluster/member/add"]
+    MemberRemove         Cluster     Unary  Administrators Current     MemberRemoveRequest ["cluster/member/remove"]
+    MemberUpdate         Cluster     Unary  Administrators Current     MemberUpdateRequest ["cluster/member/update"]
+    MemberList           Cluster     Unary  Everybody      Optional    MemberListRequest ["cluster/member/list"]
+    MemberPromote        Cluster     Unary  Administrators Current     MemberPromoteRequest ["cluster/member/promote"]
+    Alarm                Maintenance Unary  Users          Current     AlarmRequest ["maintenance/alarm"]
+    Status               Maintenance Unary  Users          Optional    StatusRequest ["maintenance/status"]
+    Defragment           Maintenance Unary  Administrators Current     DefragmentRequest ["maintenance/defragment"]
+    Hash                 Maintenance Unary  Administrators Current     HashRequest ["maintenance/hash"]
+    HashKV               Maintenance Unary  Administrators Current     HashKvRequest ["maintenance/hashkv"]
+    MoveLeader           Maintenance Unary  Administrators Current     MoveLeaderRequest ["maintenance/transfer-leadership"]
+    Snapshot             Maintenance Stream Administrators StoredLast  SnapshotRequest ["maintenance/snapshot"]
+    AuthEnable           Auth        Unary  Administrators Current     AuthRequest ["auth/enable"]
+    AuthDisable          Auth        Unary  Administrators Current     AuthRequest ["auth/disable"]
+    AuthStatus           Auth        Unary  Everybody      Current     AuthRequest ["auth/status"]
+    Authenticate         Auth        Unary  Everybody      StoredFirst AuthPasswordRequest ["auth/authenticate"]
+    UserAdd              Auth        Unary  Administrators Current     AuthUserAddRequest ["auth/user/add"]
+    UserGet              Auth        Unary  Users          Current     AuthNameRequest ["auth/user/get"]
+    UserList             Auth        Unary  Administrators Current     AuthRequest ["auth/user/list"]
+    UserDelete           Auth        Unary  Administrators Current     AuthNameRequest ["auth/user/delete"]
+    UserChangePassword   Auth        Unary  Administrators Current     AuthPasswordRequest ["auth/user/changepw"]
+    UserGrantRole        Auth        Unary  Administrators Current     AuthUserGrantRoleRequest ["auth/user/grant"]
+    UserRevokeRole       Auth        Unary  Administrators Current     AuthUserRevokeRoleRequest ["auth/user/revoke"]
+    RoleAdd              Auth        Unary  Administrators Current     AuthNameRequest ["auth/role/add"]
+    RoleGet              Auth        Unary  Users          Current     AuthRoleRequest ["auth/role/get"]
+    RoleList             Auth        Unary  Administrators Current     AuthRequest ["auth/role/list"]
+    RoleDelete           Auth        Unary  Administrators Current     AuthRoleRequest ["auth/role/delete"]
+    RoleGrantPermission  Auth        Unary  Administrators Current     AuthRoleGrantPermissionRequest ["auth/role/grant"]
+    RoleRevokePermission Auth        Unary  Administrators Current     AuthRoleRevokePermissionRequest ["auth/role/revoke"]
+    Lock                 Lock        Unary  Users          Current     LockRequest ["lock/lock"]
+    Unlock               Lock        Unary  Users          Current     UnlockRequest ["lock/unlock"]
+    Campaign             Election    Unary  Users          Current     CampaignRequest ["election/campaign"]
+    Proclaim             Election    Unary  Users          Current     ProclaimRequest ["election/proclaim"]
+    Leader               Election    Unary  Users          Current     LeaderRequest ["election/leader"]
+    Resign               Election    Unary  Users          Current     ResignRequest ["election/resign"]
+    Observe              Election    Stream Users          Current     LeaderRequest ["election/observe"]
+    Check                Health      Unary  Everybody      Unused      HealthCheckRequest []
+    HealthWatch("Watch") Health      Stream Everybody      Unused      HealthCheckRequest []
+    KeyList              Console     Unary  Users          Current     KeyListRequest ["console/keys"]
+    KeyHistory           Console     Unary  Users          Current     KeyHistoryRequest ["console/history"]
+    KeyChange            Console     Unary  Users          Current     KeyChangeRequest ["console/change"]
+    DeletedKeyList       Console     Unary  Users          Current     DeletedKeyListRequest ["console/deleted"]
+    Undo                 Console     Unary  Users          Current     UndoRequest ["console/undo"]
+    LeaseList            Console     Unary  Users          Current     LeaseListRequest ["console/leases"]
+    Connect              Admin       Unary  Administrators Stored      ConnectRequest []
+    Send                 Admin       Unary  Administrators Stored      SendRequest []
+    MemberStatus         Admin       Unary  Administrators Current     MemberStatusRequest []
 }
 
 impl Service {
@@ -182,10 +223,18 @@ impl Method {
         matches!(self.row().shape, Shape::Stream | Shape::Bidi)
     }
 
-    /// Returns `true` if the method only reports on the cluster. Such a method exposes no stored
-    /// data, and operators need it while there is no leader.
-    pub(crate) const fn is_report(self) -> bool {
-        matches!(self, Self::MemberList | Self::Status)
+    /// Returns `true` if no call of this method changes anything or needs an administrator's attention.
+    pub(crate) const fn only_reads(self) -> bool {
+        use Method::{
+            AuthStatus, Leader, LeaseKeepAlive, LeaseLeases, LeaseTimeToLive, MemberList,
+        };
+        use Method::{MemberStatus, Observe, Range, RangeStream, Status, Undo, Watch};
+        match self {
+            Range | RangeStream | Watch | LeaseKeepAlive | LeaseTimeToLive | LeaseLeases => true,
+            MemberList | MemberStatus | Status | AuthStatus | Leader | Observe => true,
+            Undo => false,
+            _ => matches!(self.row().service, Service::Health | Service::Console),
+        }
     }
 
     /// Returns `true` if the server runs the call as root, regardless of who the caller is.
@@ -194,7 +243,7 @@ impl Method {
     /// until it has committed an entry, and authentication may already be enabled on another
     /// member.
     pub(crate) fn runs_as_root(self) -> bool {
-        self.is_report() || self.row().callers == Callers::Everybody
+        self.row().freshness == Freshness::Optional || self.row().callers == Callers::Everybody
     }
 
     /// Returns `true` if a learner serves the method, as in etcd. A learner serves `Range` only if

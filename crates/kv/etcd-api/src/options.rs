@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::audit::AuditLog;
+use crate::observe::audit::AuditLog;
+use crate::observe::slow::SlowLimits;
 use crate::password::BCRYPT_COST;
 use crate::services::auth::jwt::JwtKeys;
 use crate::services::auth::tokens::TOKEN_TTL;
 use crate::services::request_limits::RequestLimits;
-use crate::slow_calls::SlowLimits;
 
 /// Default interval between progress notifications, for idle watchers that have requested them.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);

@@ -88,6 +88,10 @@ pub trait Backend: Sized + 'static {
 pub enum Observation<'a> {
     /// A range is read.
     Range,
+    /// A transaction that cannot write has compared or read these keys.
+    TxnRead { op: &'static str, key: &'a [u8], end: &'a [u8] },
+    /// Such a transaction, or one that is nested in it, has run the branch for this result.
+    TxnEnded { succeeded: bool },
     /// This many leases were renewed.
     LeasesRenewed(usize),
     /// A request of `bytes` asks for a watcher of `key`, with etcd's `range_end` as `end`.

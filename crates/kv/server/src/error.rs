@@ -116,7 +116,7 @@ pub enum ConfigError {
     #[error(transparent)]
     Access(#[from] AccessError),
     /// A setting for client certificates was given without a client CA.
-    #[error("--client-crl and --common-name-users require --client-ca")]
+    #[error("--client-crl and --common-name-users require --client-ca (--trusted-ca-file)")]
     NoClientCa,
     /// The certificates for client connections cannot be loaded. The string gives the file and the
     /// reason.
@@ -126,14 +126,14 @@ pub enum ConfigError {
     #[error("cannot use the peer certificates: {0}")]
     PeerCertificates(String),
     /// The file with root's password cannot be used. The string gives the file and the reason.
-    #[error("cannot use --root-password-file: {0}")]
+    #[error("cannot use the root password file: {0}")]
     RootPassword(String),
     /// The backup location is neither a directory nor a bucket, or the upload interval is invalid.
     #[error(transparent)]
     BackupLocation(Failure),
     /// The backup location is inside the member's own directory, so the backup would be lost
     /// together with the member's data.
-    #[error("--backup {0} is inside this member's data directory")]
+    #[error("the backup {0} is inside this member's data directory")]
     BackupInDataDir(String),
     /// The backup's encryption key cannot be read.
     #[error(transparent)]

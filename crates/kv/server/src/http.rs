@@ -31,4 +31,5 @@ pub use page::{inline_module, page_file};
 pub use raftwright_etcd_api::{MEMBER_CLIENT_URLS, MEMBER_NAME};
 pub use server::serve;
 pub(crate) use server::serve_on_threads;
+pub(crate) use source::TIMEOUT;
 pub use source::{HttpSource, OwnServer};

@@ -1,13 +1,11 @@
 //! The handle to a running server, and the hooks and stop handle that control it.
 
 use std::io;
-use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use axum::Router;
 use raftwright::internal::Lines;
 use raftwright::{Node, block_on};
-use raftwright_etcd_api::top::Collector;
 use raftwright_store::Store;
 use tokio::sync::watch;
 
@@ -59,8 +57,7 @@ pub struct StopHandle(watch::Sender<bool>);
 #[derive(Debug)]
 pub(crate) struct Running {
     node: Node<Store>,
-    pub(crate) collector: Option<Arc<Collector>>,
-    /// These threads exit once the node and the collector have stopped.
+    /// These threads exit once the node has stopped.
     pub(crate) threads: Vec<JoinHandle<()>>,
 }
 
@@ -162,7 +159,7 @@ impl StopHandle {
 
 impl Running {
     pub(crate) const fn new(node: Node<Store>) -> Self {
-        Self { node, collector: None, threads: Vec::new() }
+        Self { node, threads: Vec::new() }
     }
 }
 
@@ -171,9 +168,6 @@ impl Drop for Running {
         // The node is still running here only if startup failed. Ignore the result, because startup
         // reports its own error.
         let _ended = block_on(self.node.shutdown());
-        if let Some(collector) = &self.collector {
-            collector.stop();
-        }
         for thread in self.threads.drain(..) {
             // If a thread panicked, it has already reported the panic.
             let _ended = thread.join();

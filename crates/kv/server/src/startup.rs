@@ -3,7 +3,6 @@
 
 mod backup;
 pub(crate) mod dry_run;
-mod findings;
 pub(crate) mod force_new_cluster;
 mod former_standby;
 mod ignored_members;
@@ -22,8 +21,7 @@ use raftwright::backup::BackupTarget;
 use raftwright::internal::ClusterState;
 use raftwright::internal::budget::{Budget, available_memory};
 use raftwright::{Builder, FailureClass, Node, PeerCertificates, PeerTrust, ServerCertificates};
-use raftwright_etcd_api::top::Collector;
-use raftwright_etcd_api::{ETCD_PEERS, MEMBER_CLIENT_URLS, MEMBER_NAME};
+use raftwright_etcd_api::{ETCD_PEERS, Etcd, MEMBER_CLIENT_URLS, MEMBER_NAME};
 use raftwright_import::etcd::{Activity, Import, ImportError};
 use raftwright_protocol::member_data::MEMBER_CLUSTER_TOKEN;
 use raftwright_store::{Limits, Storage, Store, Undo};
@@ -85,14 +83,15 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
     }
     let node = start_node(builder, limits, &storage, &stop)?;
     let mut running = Running::new(node.clone());
+    let credentials = loaded.credentials.clone();
+    let connect = move |member| credentials.probe(member, http::TIMEOUT);
+    let (etcd, thread) = Etcd::start(&node, config.api.clone(), connect).map_err(Error::Thread)?;
+    running.threads.push(thread);
     if let Some(on_node_start) = on_node_start {
         on_node_start(&node);
     }
 
-    // Start the collector for `raft top` before HTTP, which reports every call to it.
-    let collector = Collector::start(&node, &config.api).map_err(Error::Thread)?;
-    running.collector = Some(Arc::clone(&collector));
-    let own = OwnServer { node: &node, config: &config, collector: &collector };
+    let own = OwnServer { node: &node, config: &config, etcd: &etcd };
     let http = if listeners.is_empty() {
         None
     } else {
@@ -102,7 +101,7 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
 
     // Start the supervisor last, because it reports to systemd and to the log that the server is
     // ready.
-    let supervisor = Supervisor { config, node, collector, storage, http, stop };
+    let supervisor = Supervisor { config, node, etcd, storage, http, stop };
     running.threads.push(supervisor.start().map_err(Error::Thread)?);
     Ok(running)
 }
@@ -168,7 +167,7 @@ fn store_limits(config: &Config) -> Limits {
     if limits.text_bytes_max > room {
         warn!(
             target: "raft",
-            "--text-log-max is {} bytes, but messages and leases are limited to {} MiB by this \
+            "--text-log-max (RAFT_TEXT_LOG_MAX) is {} bytes, but messages and leases are limited to {} MiB by this \
              process's memory; writes beyond that limit are rejected",
             limits.text_bytes_max,
             room >> 20

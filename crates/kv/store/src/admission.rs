@@ -34,7 +34,6 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use raftwright_replica::{Admission, NotAdmitted, Usage};
 
-use crate::alarms::ALARMS_MAX;
 use crate::command::{
     GRANT_FIXED_KIND, OVERLAPPING_TXN_FORMAT, PUT_BACK_FORMAT, RENEW_FIXED_KIND, REVERT_FORMAT,
 };
@@ -141,24 +140,9 @@ impl Admission for Store {
 
     fn usage(&self) -> Vec<Usage> {
         let history = self.map.history_bytes;
-        let fences = Quota {
-            what: status::FENCES,
-            bytes: 8 * self.fences.0.len() as u64,
-            bytes_max: 8 * ALARMS_MAX as u64,
-        };
         let mut quotas =
             vec![self.message_log_quota(), self.map_quota(history), self.history_quota()];
         quotas.extend(self.memory_quota());
-        if fences.bytes > 0 {
-            quotas.push(fences);
-        }
-        if !self.alarms.0.is_empty() {
-            quotas.push(Quota {
-                what: status::ALARMS,
-                bytes: 8 * self.alarms.0.len() as u64,
-                ..fences
-            });
-        }
         quotas
             .into_iter()
             .map(|Quota { what, bytes, bytes_max }| Usage {

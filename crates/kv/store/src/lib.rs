@@ -65,8 +65,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use raftwright_replica::{
     Answering, CommandFacts, Entry, Extensions, FileNeeds, Index, LeaseTable, ListedFile,
-    NotAdmitted, Permissions, Queries, Raw, Sender, Show, Snapshot, StateFiles, StateMachine,
-    StoreHooks, StoredCheckpoint, Term,
+    MemberProblem, NotAdmitted, Permissions, ProblemKind, Queries, Raw, Sender, Show, Snapshot,
+    StateFiles, StateMachine, StoreHooks, StoredCheckpoint, Term,
 };
 
 use admission::{adds_data, clears_rejected_bytes};
@@ -86,7 +86,7 @@ pub use command::answer::{
     ANSWER_BYTES_MAX, ATTRIBUTIONS_MAX, Done, FORMAT, Found, Query, StoreAnswer,
 };
 pub use command::compare::{Compare, CompareOp, Test};
-pub use command::outline::{outline, verb_and_key};
+pub use command::outline::outline;
 pub use command::past::{
     Bounds, ChangesQuery, PastAnswer, PastQuery, Position, Selection, WANTED_MAX, Wanted,
 };
@@ -745,6 +745,17 @@ impl StoreHooks for Store {
         let mut needs = self.map.file_needs();
         needs.wants_checkpoint |= self.message_files.has_corrupt_file();
         needs
+    }
+
+    fn problem(&self) -> Option<MemberProblem> {
+        if self.is_fenced() {
+            let summary = "the cluster is fenced and rejects writes";
+            let details = "unless another cluster has replaced it, lift the fence with raft member \
+                           fence --lift, or with etcdctl alarm disarm if another client has set it";
+            return Some(MemberProblem::new(ProblemKind::Fenced, summary, details));
+        }
+        let summary = "a client has set the NOSPACE alarm, so the cluster rejects puts";
+        self.alarms().next().map(|_| MemberProblem::new(ProblemKind::Alarm, summary, ""))
     }
 
     fn file_stats(&self) -> FileStats {

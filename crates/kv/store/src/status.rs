@@ -9,10 +9,6 @@ pub(crate) const MESSAGE_LOG: &str = "text log";
 pub(crate) const MAP: &str = "map";
 pub(crate) const HISTORY: &str = "history";
 pub(crate) const MEMORY: &str = "memory";
-/// This row is present only while the store is fenced (made read-only by a `CORRUPT` alarm).
-pub(crate) const FENCES: &str = "fences";
-/// This row is present only while a `NOSPACE` alarm is set.
-pub(crate) const ALARMS: &str = "alarms";
 
 /// The state of a member's store, according to the member's status report. Unlike a query, a status
 /// request needs no permissions on keys.
@@ -22,10 +18,6 @@ pub struct StoreStatus {
     pub map: Usage,
     /// Size of the message log in bytes.
     pub message_log_bytes: u64,
-    /// Whether the store rejects writes because a fence is set.
-    pub is_fenced: bool,
-    /// Whether a client has set a `NOSPACE` alarm.
-    pub has_alarm: bool,
 }
 
 impl StoreStatus {
@@ -34,11 +26,6 @@ impl StoreStatus {
     #[must_use]
     pub fn decode(rows: &[Usage]) -> Option<Self> {
         let row = |name| rows.iter().find(|row| row.what == name);
-        Some(Self {
-            map: row(MAP)?.clone(),
-            message_log_bytes: row(MESSAGE_LOG)?.bytes,
-            is_fenced: row(FENCES).is_some(),
-            has_alarm: row(ALARMS).is_some(),
-        })
+        Some(Self { map: row(MAP)?.clone(), message_log_bytes: row(MESSAGE_LOG)?.bytes })
     }
 }

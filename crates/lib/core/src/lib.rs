@@ -66,7 +66,9 @@ pub use interface::message::{
     AppendEntries, AppendEntriesResponse, AppendResult, Message, ReadIndex, ReadIndexResponse,
     ReadRejected, RequestVote, VoteRejection, VoteResponse,
 };
-pub use interface::output::{Output, Persist, ProposeRejected, RoleKind, SnapshotRejected};
+pub use interface::output::{
+    LeaderChange, Output, Persist, ProposeRejected, RoleKind, SnapshotRejected,
+};
 pub use interface::status::{PeerStatus, Status};
 pub use interface::types::{
     EntryKind, EntryMeta, HardState, Index, LogId, NUMBER_MAX, NoTerm, NodeId, RequestId, Snapshot,

@@ -19,6 +19,7 @@ use crate::interface::config::{Config, Recovered};
 use crate::interface::input::{Input, Room};
 use crate::interface::membership::Membership;
 use crate::interface::message::{AppendResult, Message, ReadRejected, VoteRejection};
+use crate::interface::output::LeaderChange;
 use crate::interface::output::Output;
 use crate::interface::types::{EntryKind, HardState, Index, LogId, NodeId, Term, Time, WriteId};
 use crate::random::Random;
@@ -77,6 +78,8 @@ pub struct Raft {
     pub(crate) reads: PendingReads,
     /// Recently rejected requests, for diagnostics.
     pub(crate) rejections: Rejections<Rejected>,
+    /// Why the last leader is being replaced, until the next one is known. No rule reads this.
+    pub(crate) leader_change: Option<LeaderChange>,
     pub(crate) outputs: Vec<Output>,
 }
 
@@ -118,6 +121,7 @@ impl Raft {
             log_reads: 0,
             reads: PendingReads::default(),
             rejections: Rejections::default(),
+            leader_change: None,
             outputs: Vec::new(),
             config,
         };
@@ -318,6 +322,7 @@ impl Raft {
             self.draw_retry_deadline();
         }
         if let RoleState::Leader(was) = was {
+            self.leader_change.get_or_insert(LeaderChange::LaterTerm);
             self.end_leadership(*was);
         }
         self.report_role();
@@ -404,7 +409,9 @@ impl Raft {
             role: self.role.kind(),
             term: self.term(),
             leader: self.leader(),
+            cause: self.leader_change,
         });
+        self.leader_change = self.leader_change.filter(|_| self.leader().is_none());
         self.report_successor();
     }
 

@@ -91,13 +91,15 @@ impl LocalBackup {
     #[must_use]
     pub fn obstacle(&self, cluster: &BackupConfig) -> Option<&'static str> {
         match self {
-            Self::Unset => Some("it was started without --backup"),
-            Self::Off => Some("it was started with --backup off"),
+            Self::Unset => Some("it was started without --backup (RAFT_BACKUP)"),
+            Self::Off => Some("it was started with --backup (RAFT_BACKUP) off"),
             Self::On { config, .. } if config.key == cluster.key || cluster.key.is_empty() => None,
             Self::On { config, .. } if config.key.is_empty() => {
                 Some("the backup is encrypted, but it has no backup key")
             }
-            Self::On { .. } => Some("its --backup-key is not the key of the backup"),
+            Self::On { .. } => {
+                Some("its --backup-key (RAFT_BACKUP_KEY) is not the key of the backup")
+            }
         }
     }
 }

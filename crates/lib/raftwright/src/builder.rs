@@ -357,7 +357,7 @@ impl Builder {
         let settings = self.server_settings::<M>(&address, has_key.then(|| key.incarnation()));
         let budget = self.budget.clone().unwrap_or_else(|| Budget::of_process(None));
         let limits = self.limits::<M>(&budget, machine_type.persistence());
-        let observed = Observed::new(&self.dir);
+        let observed = Observed::new(&self.dir, self.election_timeout);
         #[cfg(feature = "backup")]
         let first_start = self.first_start_settings(dir.identity());
         // Members need each other's permission anyway, unless they have other credentials.

@@ -32,8 +32,12 @@ pub(crate) enum ReactorEvent {
     Accepted { connection: NewConnection, permit: ConnectionPermit },
     /// An inbound connection was closed because the connection limit was reached.
     ConnectionLimit,
-    /// One side of a connection denied access to the other side. `text` explains why.
-    Denied { text: String },
+    /// A connection from the IP address `from` was denied access.
+    Denied { from: IpAddr, why: String },
+    /// One end of an outbound connection denied access to the other end. `text` explains why.
+    DialDenied { text: String },
+    /// The monitor has recorded the call with this number, so its reply may be sent.
+    Recorded(ConnectionId, u64),
     /// A secret is no longer accepted. Clients that may have authenticated with it have to
     /// reconnect.
     SecretWithdrawn,
@@ -110,7 +114,7 @@ pub(crate) enum NodeRequest {
     #[cfg(feature = "testing")]
     SkipTimeTo(u64, tokio::sync::oneshot::Sender<u64>),
     /// Report all later client requests to this monitor.
-    SetMonitor(Arc<dyn Monitor>),
+    SetMonitor(std::sync::Weak<dyn Monitor>),
     /// Reply when the database has committed the entry at `index`. Give up after `timeout`
     /// milliseconds.
     AwaitCommit { index: Index, timeout: u64, committed: tokio::sync::oneshot::Sender<()> },

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftwright_protocol::ProblemKind;
 use raftwright_protocol::format::commands_version;
 use raftwright_protocol::{Consistency, NodeStatus, Outcome};
 use tokio::sync::Semaphore;
@@ -62,7 +61,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Checks that this node can serve requests.
     ///
-    /// The node is ready if it is a member, its disk works, and a linearizable read succeeds within
+    /// The node is ready if it is a member, its disk works, its entries are being committed, and a linearizable read succeeds within
     /// 5 s. A node that was offline therefore becomes ready only after it has caught up. No node is ready
     /// while the members' states differ without a majority. A node that has started with another release of the
     /// application is ready only while its responses agree with the leader's. Its state must have been
@@ -72,14 +71,8 @@ impl<M: StateMachine> Node<M> {
     /// Fails with [`Unhealthy::NotReady`], or like [`Node::liveness`].
     pub async fn readiness(&self) -> Result<(), Unhealthy> {
         let status = self.checked_status().await?;
-        if let Some(obstacle) = status.obstacle() {
-            return Err(Unhealthy::NotReady(obstacle));
-        }
-        if let Some(problem) = status.stats.problem(ProblemKind::StateDiffers) {
-            return Err(Unhealthy::NotReady(problem.to_string()));
-        }
-        if status.leader.is_none() {
-            return Err(Unhealthy::NotReady("this server knows no leader".into()));
+        if let Some(why) = status.unreadiness() {
+            return Err(Unhealthy::NotReady(why));
         }
 
         let barrier = |node: &Self| node.read_barrier(Consistency::Linearizable);

@@ -6,22 +6,20 @@
 use std::io::{self, Read};
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use raftwright_log::RealDisk;
 use raftwright_protocol::client_core::{ClientError, Op};
-use raftwright_protocol::health::Finding;
+use raftwright_protocol::report::incident::Incident;
 use raftwright_protocol::users::{AdminCommand, UsersView};
-use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{
-    Answer, CertificateName, Changed, ClientId, Consistency, MemberChange, MembersView, Reason,
-    Reply, Request, Sections, ServerReport, UserId,
+    Answer, CertificateName, Changed, ClientId, Consistency, MemberChange, MemberProblem,
+    MembersView, Reason, Reply, Request, Sections, ServerReport, UserId,
 };
-pub use raftwright_replica::server::ClusterState;
 use raftwright_replica::server::LocalClient;
+pub use raftwright_replica::server::{ClusterState, EndedCall};
 pub use raftwright_replica::users::Users;
 pub use raftwright_replica::{Access, Permissions, Render, Scope, Show, StateFiles, StoreHooks};
 use raftwright_replica::{Hosted, StateMachine};
@@ -44,9 +42,9 @@ pub use crate::clients::tunnel::{Tunnel, TunnelConnection, TunnelFuture};
 use crate::event::NodeRequest;
 pub use crate::faults::Faults;
 pub use crate::health::BoundedRequests;
-pub use crate::incidents::LineLimit;
+pub use crate::log_limit::{LogLimit, Topic};
 pub use crate::metrics::page::MetricsPage;
-pub use crate::monitor::{AuditEnd, KEY_BYTES, Monitor, RecordedCall};
+pub use crate::monitor::{Monitor, Recorded};
 pub use crate::net::dial::DialError;
 pub use crate::net::foreign_peers::ForeignPeers;
 pub use crate::net::rendezvous::{Rendezvous, Responder};
@@ -313,10 +311,17 @@ impl<M: StateMachine> Node<M> {
         self.shared.observed.set_gauge(name, value);
     }
 
-    /// Logs each finding when it begins and when it ends, and remembers it for `raft why`. Call this
-    /// once per second with all current findings.
-    pub fn follow_findings(&self, findings: Vec<Finding>) {
-        self.shared.observed.follow_findings(findings);
+    /// Replaces the problems that only the application can detect, and the recent incidents. Both appear
+    /// in this node's reports.
+    pub fn publish_health(&self, problems: Vec<MemberProblem>, incidents: Vec<Incident>) {
+        *crate::threads::lock(&self.shared.observed.published) =
+            (Instant::now(), problems, incidents);
+    }
+
+    /// Returns the rate limit for this node's log, which the application's lines should share.
+    #[must_use]
+    pub fn log_limit(&self) -> &Arc<LogLimit> {
+        &self.shared.observed.log_limit
     }
 
     /// Returns the longest write to the log and the longest job of the state machine since `start`.
@@ -326,17 +331,9 @@ impl<M: StateMachine> Node<M> {
         self.shared.observed.delays_since(start)
     }
 
-    /// Sets or clears the problem of the audit log, which then appears in this node's status.
-    pub fn set_audit_error(&self, error: Option<String>) {
-        *crate::threads::lock(&self.shared.observed.audit_error) = error;
-    }
-
-    /// Installs a monitor. The node reports all later requests from remote clients to the monitor,
-    /// and includes the monitor's sections in its reports.
-    ///
-    /// The node keeps the monitor until it stops. If the monitor holds a [`Node`] handle, dropping
-    /// your own handles no longer stops the node, and you have to call [`Node::stop`].
-    pub fn set_monitor(&self, monitor: Arc<dyn Monitor>) {
+    /// Installs a monitor. As long as it exists, the node reports all later requests from remote clients
+    /// to it, and includes its section in reports.
+    pub fn set_monitor(&self, monitor: Weak<dyn Monitor>) {
         self.shared.send(NodeRequest::SetMonitor(monitor));
     }
 
@@ -366,22 +363,11 @@ impl<M: StateMachine> Node<M> {
     /// Handles a request that arrived through a [`Tunnel`], with the permissions of this handle's
     /// user.
     ///
-    /// `secret` and `request` are the values that the client passed to [`TunnelConnection::send`].
-    /// The result is the encoded reply to send back to the client, which may be a rejection. The
-    /// operation has no timeout.
-    ///
-    /// # Errors
-    /// Fails if `request` is not a valid encoded request.
-    pub fn relay(&self, secret: u128, request: &[u8]) -> Result<Pending<Bytes>, ClientError> {
-        let Some(Frame::Request { request, .. }) = Frame::from_bytes(request) else {
-            let why = "the relayed bytes are not a valid request";
-            return Err(ClientError::rejected(Reason::Invalid(why.into())));
-        };
+    /// `secret` is the value that the client passed to [`TunnelConnection::send`]. The result is the
+    /// reply to send back to the client, which may be a rejection. The operation has no timeout.
+    pub fn relay(&self, secret: u128, request: Request) -> Pending<Reply> {
         let node = self.with(|admin| admin.relayed_for = Some(ClientId::of_secret(secret)));
-        Ok(node.send(request, |success| {
-            let reply = Reply { answer: success.answer, forwarded_to: success.forwarded_to };
-            Ok(Frame::Reply { id: 0, reply }.to_bytes())
-        }))
+        node.send(request, |it| Ok(Reply { answer: it.answer, forwarded_to: it.forwarded_to }))
     }
 }
 

@@ -53,11 +53,11 @@ mod faults;
 mod feed;
 mod handle;
 mod health;
-mod incidents;
 #[doc(hidden)]
 pub mod internal;
 mod join;
 mod log_context;
+mod log_limit;
 pub mod metrics;
 mod monitor;
 mod net;

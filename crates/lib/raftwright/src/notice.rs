@@ -1,23 +1,13 @@
 //! Logs a node's notices, its messages for the operator, as `tracing` events with the target
 //! `raft`.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::thread::{self, JoinHandle};
 
-use raftwright_protocol::rejected::{HelloReason, HelloRejected};
 use raftwright_replica::notice::{Notice, Remedy, escaped};
 use tracing::{debug, error, info, warn};
 
 use crate::log_context::LogContext;
-
-/// Maximum number of distinct handshake rejections to log. Logging more would not help the
-/// operator.
-const REJECTIONS_MAX: usize = 256;
-
-/// Maximum number of distinct access denials to log, and likewise of other messages about servers
-/// and clients.
-const MESSAGES_MAX: usize = 64;
 
 /// Logs a notice as a `tracing` event.
 ///
@@ -85,42 +75,4 @@ pub fn spawn<T: Send + 'static>(
         let _entered = context.enter();
         run()
     })
-}
-
-/// The messages about other servers and clients that have already been logged. Other servers retry
-/// forever, and would otherwise flood the log with duplicates.
-#[derive(Debug, Default)]
-pub(crate) struct Reported {
-    rejections: BTreeSet<String>,
-    denials: BTreeSet<String>,
-    messages: BTreeSet<String>,
-}
-
-impl Reported {
-    /// Records a handshake rejection. Returns `true` if it should be logged, that is, if it is new
-    /// and the limit has not been reached.
-    pub(crate) fn insert_rejection(&mut self, rejected: &HelloRejected) -> bool {
-        // Do not log the rejection if the expected server has been added again under a new ID. The
-        // member that dialed the old ID is about to receive the new configuration.
-        if let HelloReason::WrongNode { believed } = &rejected.reason
-            && [rejected.rejecter.incarnation, rejected.rejected.incarnation]
-                .iter()
-                .any(|incarnation| believed.incarnation == Some(*incarnation))
-        {
-            return false;
-        }
-        self.rejections.len() < REJECTIONS_MAX && self.rejections.insert(rejected.to_string())
-    }
-
-    /// Records an access denial. Returns `true` if it is new and the limit has not been reached.
-    ///
-    /// Denials have a separate limit because unknown peers can cause any number of them.
-    pub(crate) fn insert_denial(&mut self, text: &str) -> bool {
-        self.denials.len() < MESSAGES_MAX && self.denials.insert(text.to_owned())
-    }
-
-    /// Records a message. Returns `true` if it is new and the limit has not been reached.
-    pub(crate) fn insert_message(&mut self, text: &str) -> bool {
-        self.messages.len() < MESSAGES_MAX && self.messages.insert(text.to_owned())
-    }
 }

@@ -12,16 +12,16 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use raftwright_core::{NodeId, Term};
 use raftwright_log::Space;
-use raftwright_protocol::diagnosis::PastFinding;
-use raftwright_protocol::fill;
-use raftwright_protocol::health::Finding;
 use raftwright_protocol::report::RecentEvent;
-use raftwright_protocol::report::host::{Host, Resource};
-use raftwright_protocol::stats::{Counters, Durations, Stats};
+use raftwright_protocol::report::host::{Host, Resource, WINDOW_MS};
+use raftwright_protocol::report::incident::Incident;
+use raftwright_protocol::report::problem::Period;
+use raftwright_protocol::stats::{Counters, Durations, SlowSyncs, Stats};
+use raftwright_protocol::{MemberProblem, fill};
 use raftwright_replica::notice::Notice;
 use tokio::sync::watch;
 
-use crate::incidents::{Delays, Incidents, LineLimit};
+use crate::log_limit::{LogLimit, Topic};
 use crate::notice;
 use crate::threads::lock;
 
@@ -44,6 +44,7 @@ const LATENCY_MAX_US: u64 = 3_600_000_000;
 
 /// As in etcd, a sync of the log that takes longer than this is logged.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
+const SLOW_SYNC_LINES: Topic = Topic { what: "slow writes to the log", lines_max: 3 };
 
 /// Counters and events of a node, shared by its threads.
 #[derive(Debug)]
@@ -70,13 +71,12 @@ pub(crate) struct Observed {
     apply_durations: Durations<AtomicU64>,
     sync_delays: Delays,
     apply_delays: Delays,
-    slow_sync_lines: LineLimit,
-    /// Limits the lines about changes of users, roles and members. The limit is high, so that a
-    /// script that creates many users does not hide the one change that matters.
-    pub(crate) admin_lines: LineLimit,
-    incidents: Mutex<Incidents>,
-    /// See [`Stats::audit_error`].
-    pub(crate) audit_error: Mutex<Option<String>>,
+    election_timeout: Duration,
+    /// The latest series, with its period in milliseconds since the node started.
+    slow_syncs: Mutex<SlowSyncs>,
+    pub(crate) log_limit: Arc<LogLimit>,
+    /// What the application has [published](crate::Node::publish_health), and when.
+    pub(crate) published: Mutex<(Instant, Vec<MemberProblem>, Vec<Incident>)>,
     /// When the current WAL write began, in microseconds since the node started. Zero if no write
     /// is in progress.
     log_write_since_us: AtomicU64,
@@ -161,6 +161,35 @@ impl Windows {
     }
 }
 
+/// The recent operations of one kind that took long enough to delay a request.
+#[derive(Debug, Default)]
+struct Delays(Mutex<VecDeque<(Instant, Duration)>>);
+
+impl Delays {
+    /// Shorter operations are not recorded, so a healthy server never takes the lock.
+    const SHORTEST: Duration = Duration::from_millis(5);
+    const COUNT_MAX: usize = 64;
+
+    /// Records an operation that has just ended.
+    fn record(&self, took: Duration) {
+        if took >= Self::SHORTEST {
+            let mut delays = lock(&self.0);
+            // An earlier operation that was no longer can never be the answer again.
+            while delays.pop_back_if(|(_, earlier)| *earlier <= took).is_some() {}
+            delays.push_back((Instant::now(), took));
+            if delays.len() > Self::COUNT_MAX {
+                delays.pop_front();
+            }
+        }
+    }
+
+    /// Returns the longest operation that has ended after `start`.
+    fn longest_since(&self, start: Instant) -> Duration {
+        let delays = lock(&self.0);
+        delays.iter().find(|(ended, _)| *ended >= start).map_or(Duration::ZERO, |(_, took)| *took)
+    }
+}
+
 /// Returns an empty histogram with two significant digits, which keeps the error within 1%. Its
 /// range grows as needed.
 fn histogram() -> Histogram<u64> {
@@ -168,7 +197,7 @@ fn histogram() -> Histogram<u64> {
 }
 
 impl Observed {
-    pub(crate) fn new(dir: &Path) -> Arc<Self> {
+    pub(crate) fn new(dir: &Path, election_timeout: Duration) -> Arc<Self> {
         Arc::new(Self {
             started_at: Instant::now(),
             run_id: rand::random(),
@@ -185,10 +214,10 @@ impl Observed {
             apply_durations: Durations::default(),
             sync_delays: Delays::default(),
             apply_delays: Delays::default(),
-            slow_sync_lines: LineLimit::new("slow writes to the log", 3),
-            admin_lines: LineLimit::new("changes of users, roles or members", 1000),
-            incidents: Mutex::default(),
-            audit_error: Mutex::default(),
+            election_timeout,
+            slow_syncs: Mutex::default(),
+            log_limit: Arc::default(),
+            published: Mutex::new((Instant::now(), Vec::new(), Vec::new())),
             log_write_since_us: AtomicU64::new(0),
             state_version: watch::Sender::new(0),
             applied: watch::Sender::new(0),
@@ -231,7 +260,18 @@ impl Observed {
         self.sync_durations.record(took);
         self.syncs.record([micros]);
         self.sync_delays.record(took);
-        if took > SLOW_SYNC && self.slow_sync_lines.admit() {
+        if took > self.election_timeout / 10 {
+            let (now_ms, took_ms) = (self.now_us() / 1000, took.as_millis() as u64);
+            let mut series = lock(&self.slow_syncs);
+            if series.count == 0 || series.period.ended_ms + WINDOW_MS + took_ms < now_ms {
+                *series = SlowSyncs::default();
+                series.period.began_ms = now_ms.saturating_sub(took_ms);
+            }
+            series.count += 1;
+            series.total_ms += took_ms;
+            series.period.ended_ms = now_ms;
+        }
+        if took > SLOW_SYNC && self.log_limit.admit(SLOW_SYNC_LINES) {
             let ms = took.as_millis();
             let text = format!("slow disk: a write to the log took {ms} ms, including its fsync");
             notice::emit(&Notice::Warning(text));
@@ -259,23 +299,14 @@ impl Observed {
         }
     }
 
-    /// Logs the findings that have begun or ended, and adds them to the recent events.
-    pub(crate) fn follow_findings(&self, findings: Vec<Finding>) {
-        let lines = lock(&self.incidents).update(Instant::now(), findings);
-        for line in lines {
-            self.record_event("problem", line.to_string(), None);
-            notice::emit(&line);
-        }
-    }
-
-    /// Logs how many lines the rate limits have dropped.
-    pub(crate) fn report_dropped_lines(&self) {
-        self.slow_sync_lines.report_dropped();
-        self.admin_lines.report_dropped();
-    }
-
-    pub(crate) fn past_findings(&self) -> Vec<PastFinding> {
-        lock(&self.incidents).past(Instant::now())
+    /// Returns the published incidents, with their current ages.
+    pub(crate) fn incidents(&self) -> Vec<Incident> {
+        let (at, _, incidents) = &*lock(&self.published);
+        let age_ms = at.elapsed().as_millis() as u64;
+        incidents
+            .iter()
+            .map(|it| Incident { ended_ms: it.ended_ms + age_ms, ..it.clone() })
+            .collect()
     }
 
     /// Adds an event to the node's recent events, and drops the oldest one if there are too many.
@@ -359,6 +390,10 @@ impl Observed {
         let syncs = self.syncs.recent();
         let has_enough_syncs = syncs.len() >= PERCENTILE_MIN;
         let requests = self.requests.recent();
+        let slow_syncs = *lock(&self.slow_syncs);
+        let age = |at_ms| (self.now_us() / 1000).saturating_sub(at_ms);
+        let Period { began_ms, ended_ms } = slow_syncs.period;
+        let period = Period { began_ms: age(began_ms), ended_ms: age(ended_ms) };
         fill!(Stats {
             uptime_ms: self.now_us() / 1000,
             run_id: self.run_id,
@@ -368,6 +403,7 @@ impl Observed {
             sync_p50_us: syncs.value_at_quantile(0.5),
             sync_p99_us: if has_enough_syncs { syncs.value_at_quantile(0.99) } else { 0 },
             sync_max_us: syncs.max(),
+            slow_syncs: SlowSyncs { period, ..slow_syncs },
             request_p50_us: requests.value_at_quantile(0.5),
             request_p99_us: requests.value_at_quantile(0.99),
             sync_durations,
@@ -377,7 +413,7 @@ impl Observed {
             disk_free: Space::from_limit(read(&self.disk_free)).known(),
             disk_size: Space::from_limit(read(&self.disk_size)).known(),
             log_write_ms: self.log_write_ms(),
-            audit_error: lock(&self.audit_error).clone(),
+            problems: lock(&self.published).1.clone(),
             host: self.host(),
             data_dir: self.dir.display().to_string(),
             gauges: lock(&self.gauges).clone()
@@ -399,7 +435,7 @@ mod tests {
     /// able to page through all events.
     #[test]
     fn long_events_are_split_across_responses() {
-        let observed = Observed::new(Path::new("data"));
+        let observed = Observed::new(Path::new("data"), SLOW_SYNC);
         for _ in 0..EVENTS_MAX {
             observed.record_event("link", "ä".repeat(10_000), None);
         }
@@ -418,7 +454,7 @@ mod tests {
 
     #[test]
     fn fewer_than_100_syncs_have_no_99th_percentile() {
-        let observed = Observed::new(Path::new("data"));
+        let observed = Observed::new(Path::new("data"), SLOW_SYNC);
         for _ in 0..99 {
             observed.record_sync(Duration::from_millis(70));
         }
@@ -427,6 +463,18 @@ mod tests {
         assert!(stats.sync_p50_us > 69_000 && stats.sync_max_us > 69_000, "{stats:?}");
         observed.record_sync(Duration::from_millis(70));
         assert!(observed.stats().sync_p99_us > 69_000);
+    }
+
+    #[test]
+    fn only_the_delays_during_a_request_explain_it() {
+        let (delays, before) = (Delays::default(), Instant::now());
+        delays.record(Duration::from_millis(900));
+        let between = Instant::now() + Duration::from_nanos(1);
+        while Instant::now() < between {}
+        for ms in [20, 30, 1, 10] {
+            delays.record(Duration::from_millis(ms));
+        }
+        assert_eq!([before, between].map(|it| delays.longest_since(it).as_millis()), [900, 30]);
     }
 
     #[test]

@@ -29,6 +29,7 @@ pub use raftwright_protocol::address::{ip_from_bytes, with_ip_bytes};
 pub use raftwright_protocol::report::files::FileStats;
 pub use raftwright_protocol::stats::Usage;
 pub use raftwright_protocol::users::{Access, Permission, Permissions, Scope, end_of_prefix};
+pub use raftwright_protocol::{MemberProblem, ProblemKind};
 
 pub use state_machine::{
     Admission, Answering, AppliedCommand, Codec, CodecError, CommandFacts, DiskStateMachine,

@@ -142,6 +142,7 @@ impl Checkers {
         response: &Bytes,
     ) {
         let command = &write.command;
+        self.check_recorded_command(at, command);
         if std::mem::take(&mut self.is_full) {
             self.probe(Probe::WrittenAgain);
         }

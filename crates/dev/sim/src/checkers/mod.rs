@@ -15,6 +15,7 @@ mod applied;
 mod authority;
 pub(crate) mod backups;
 mod bootstrap;
+mod call_records;
 mod changes;
 mod clients;
 mod commits;
@@ -81,6 +82,7 @@ pub(crate) struct Checkers {
     /// If set, only this checker can report violations. It is set after a fault that Raft cannot
     /// tolerate, which would trip the other checkers.
     pub only: Option<&'static str>,
+    call_records: call_records::CallRecords,
     disks: disks::DiskModels,
     corruption: corruption::CorruptionChecker,
     /// The last seen state of each server's database: its file, and the last log entry that is

@@ -316,6 +316,7 @@ impl VirtualClient {
             }
             Frame::Reply { id, reply } => {
                 self.check_session_kept(world, &reply.answer);
+                world.checkers.check_call_record(&reply.answer);
                 self.run_core(world, |core, now, outputs| core.reply(now, id, reply, outputs));
             }
             Frame::Pong { .. } => self.run_core(world, ClientCore::heard),

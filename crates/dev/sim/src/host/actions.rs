@@ -212,6 +212,12 @@ impl Process {
             Action::Answer { request, reply } => {
                 self.local.clients.handle_reply(world.now(), request, *reply);
             }
+            Action::CallEnded(call) => {
+                world.checkers.call_ended(self.index, &call);
+                if let Some(reply) = call.reply {
+                    self.sockets.send_frame(world, call.connection, reply, None);
+                }
+            }
             Action::Log(notice) => self.log_notice(world, &notice),
             Action::LogRejection(rejected) => {
                 world.trace(format_args!("{}: {rejected}", self.address));

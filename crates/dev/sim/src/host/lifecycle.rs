@@ -153,7 +153,9 @@ impl ProcessResources {
             now,
         };
         // This cannot fail, because a member can always read what it wrote itself.
-        let member = Member::new(start).unwrap_or_else(|error| panic!("{error}"));
+        let mut member = Member::new(start).unwrap_or_else(|error| panic!("{error}"));
+        member.report_calls();
+        world.checkers.calls_restarted(self.index);
         let workers = MemberWorkers {
             uploader,
             wal: LogThread::new(log.writer),

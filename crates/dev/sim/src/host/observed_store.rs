@@ -439,6 +439,10 @@ impl StateMachine for ObservedStore {
 impl StoreHooks for ObservedStore {
     const HAS_FILES: bool = true;
 
+    fn problem(&self) -> Option<raftwright_protocol::MemberProblem> {
+        lock(&self.state).store.problem()
+    }
+
     fn apply_from(&mut self, entry: Entry, sender: Sender<'_>) -> io::Result<Bytes> {
         if self.limits.is_older_program && Self::needed_version(&entry.command) > 0 {
             return Err(io::Error::other("a new command is in the log before the upgrade"));

@@ -6,13 +6,13 @@
 //!   `go_syntax` parse files and values as etcd does.
 //! - `translate` builds the server configuration from the flags. It uses `peers` for the cluster
 //!   membership flags, and `api` for the flags that configure the client API.
-//! - `own_flags` renames the flags of `raft server` in messages.
+//! - `own_flags` says what replaces each flag of `raft server`.
 //! - `dry_run` reports whether the server would start with that configuration.
 
 mod api;
 mod dry_run;
 mod go_syntax;
-pub(crate) mod own_flags;
+mod own_flags;
 mod peers;
 mod settings;
 pub mod table;

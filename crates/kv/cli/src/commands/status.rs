@@ -63,7 +63,7 @@ impl StatusArgs {
 
 fn read_report(config: &ClientConfig) -> Result<StatusReport, Problem> {
     let surveyed = survey::survey_servers(config, Sections::STATUS)?;
-    Ok(StatusReport::of(&surveyed, &config.route).with_store_problem())
+    Ok(StatusReport::of(&surveyed, &config.route))
 }
 
 /// Formats the status of a single server as the JSON object that `raft status` would print for it.

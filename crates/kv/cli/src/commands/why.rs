@@ -34,7 +34,7 @@ use crate::route::Route;
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
     let config = client.load_for_diagnosis(context)?;
     let surveyed = survey_servers(&config, Sections::DIAGNOSIS)?;
-    let report = StatusReport::of(&surveyed, &config.route).with_store_problem();
+    let report = StatusReport::of(&surveyed, &config.route);
 
     // The load statistics are a separate request, so that collecting them cannot delay the
     // diagnosis request. Wait for the prefix sizes only if the store is running out of space.

@@ -91,6 +91,7 @@ fn cut_from(mut said: ServerReport, peers: &[u64]) -> ServerReport {
 
 /// Lets the member derive its own problems from its status.
 fn with_own_problems(mut said: ServerReport) -> ServerReport {
+    said.status.stats.problems.clear();
     let stats = (*said.status.stats).clone();
     complete_status(&mut said.status, stats, 1000);
     said
@@ -445,6 +446,7 @@ fn clusters_with_a_hash_mismatch() -> Vec<(&'static str, Heard)> {
     let status = &mut mismatched.status;
     (status.role, status.last_log_id) = (ServerRole::Follower, LogId::new(13, 7));
     (status.diverged_at, status.state_differs_at) = (Some(Index(11)), Some(Index(11)));
+    status.stats.problems.clear();
     let stats = (*status.stats).clone();
     complete_status(status, stats, 1000);
     let mut leader = diagnosis(1);

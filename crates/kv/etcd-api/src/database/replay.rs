@@ -298,8 +298,8 @@ impl Replay {
 
     fn change_users(&mut self, index: u64, method: Method, body: Bytes) -> io::Result<()> {
         let above_limit = |why: String| io::Error::new(ErrorKind::InvalidInput, why);
-        let passwords = password_of(method, body.clone());
-        let (password, hashed) = passwords.map_err(|status| corrupt(status.text.to_string()))?;
+        let request = method.decode(body).map_err(|status| corrupt(status.text))?;
+        let [_, password, hashed] = password_of(&request);
         let hash = if hashed.is_empty() && !password.is_empty() {
             // etcd 3.4 logs the password itself. All members must arrive at the same hash.
             let salt = (u128::from(self.origin) << 64 | u128::from(index)).to_be_bytes();
@@ -317,7 +317,7 @@ impl Replay {
 
         let Auth { users, revision, .. } = &mut self.auth;
         // A request that etcd rejects, for example because the role does not exist, has no effect.
-        let Ok(Some(command)) = plan(method, body, hash, users.whole_view()) else {
+        let Ok(Some(command)) = plan(request, hash, users.whole_view()) else {
             return Ok(());
         };
         let is_counted = !matches!(command, AdminCommand::SetAuthEnabled(true));

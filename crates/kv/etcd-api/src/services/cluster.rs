@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use raftwright::internal::new_secret_advice;
 use raftwright::{ClientError, PeerTrust};
-use raftwright_handlers::read::lazy_message::LazyMessage;
 use raftwright_handlers::status::{Code, Status, invalid, precondition};
 use raftwright_handlers::{Backend, REQUEST_TIMEOUT};
 use raftwright_protocol::wire::ADDRESS_BYTES_MAX;
@@ -19,8 +17,7 @@ use crate::messages::{
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse,
 };
-use crate::method::Method;
-use crate::services::{Etcd, decode, encode};
+use crate::services::Call;
 use crate::{MEMBER_CLIENT_URLS, MEMBER_NAME};
 
 /// How long a call waits for a new member to catch up and become a voter. With a large data set
@@ -31,29 +28,14 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 /// for the whole call.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) async fn call(
-    etcd: &Etcd,
-    method: Method,
-    request: Bytes,
-) -> Result<LazyMessage, Status> {
-    Ok(match method {
-        Method::MemberAdd => encode(&add_member(etcd, decode(request)?).await?),
-        Method::MemberRemove => encode(&remove_member(etcd, decode(request)?).await?),
-        Method::MemberUpdate => encode(&update_member(etcd, decode(request)?).await?),
-        Method::MemberPromote => encode(&promote_member(etcd, decode(request)?).await?),
-        Method::MemberList => encode(&list_members(etcd, decode(request)?).await?),
-        _ => return Err(Status::unknown_method()),
-    })
-}
-
-async fn list_members(
-    etcd: &Etcd,
+pub(crate) async fn list_members(
+    call: &Call,
     request: MemberListRequest,
 ) -> Result<MemberListResponse, Status> {
     if request.linearizable {
-        etcd.node.ready().await?;
+        call.node().ready().await?;
     }
-    Ok(MemberListResponse { header: etcd.header(0).await?, members: members(etcd).await? })
+    Ok(MemberListResponse { header: call.header(0).await?, members: members(call).await? })
 }
 
 /// Adds a member.
@@ -61,102 +43,105 @@ async fn list_members(
 /// A server that is already running is added as a voter. A learner, or a server that is not
 /// running yet, is invited instead: it gets a member ID now, and joins when it connects to the
 /// leader.
-async fn add_member(etcd: &Etcd, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
-    let server = peer_address(etcd, &request.peer_ur_ls).await?;
+pub(crate) async fn add_member(
+    call: &Call,
+    request: MemberAddRequest,
+) -> Result<MemberAddResponse, Status> {
+    let server = peer_address(call, &request.peer_ur_ls).await?;
     let address = server.to_string();
-    check_address_unused(etcd, &server, None).await?;
+    check_address_unused(call, &server, None).await?;
 
-    let urls = peer_urls(etcd, &address);
+    let urls = peer_urls(call, &address);
     let is_learner = request.is_learner;
-    if is_learner || !is_running(etcd, &server).await {
-        change_members(etcd, MemberChange::Invite { address, is_learner }).await?;
+    if is_learner || !is_running(call, &server).await {
+        change_members(call, MemberChange::Invite { address, is_learner }).await?;
     } else {
-        add_voter(etcd, &address).await?;
+        add_voter(call, &address).await?;
     }
 
-    let members = changed_members(etcd).await?;
+    let members = changed_members(call).await?;
     let member = members.iter().find(|member| member.peer_ur_ls == urls);
     let member = Some(member.ok_or_else(Status::timed_out)?.clone());
-    Ok(MemberAddResponse { header: etcd.header(0).await?, member, members })
+    Ok(MemberAddResponse { header: call.header(0).await?, member, members })
 }
 
-async fn remove_member(
-    etcd: &Etcd,
+pub(crate) async fn remove_member(
+    call: &Call,
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, Status> {
-    let member = find_member(etcd, request.id).await?;
+    let member = find_member(call, request.id).await?;
     // Build the member list before the change, because this member may be the one that is
     // removed.
-    let mut members = members(etcd).await?;
+    let mut members = members(call).await?;
     members.retain(|member| member.id != request.id);
-    change_members(etcd, MemberChange::Remove(MemberName::Id(NodeId(request.id)))).await?;
-    if !member.invited && matches!(etcd.node.peers(), PeerTrust::Secret) {
+    change_members(call, MemberChange::Remove(MemberName::Id(NodeId(request.id)))).await?;
+    if !member.invited && matches!(call.node().peers(), PeerTrust::Secret) {
         // The response has no field for advice to the operator, so log it.
         tracing::warn!(target: "raft", "{}", new_secret_advice(&member.address));
     }
-    let header = etcd.header(0).await?;
+    let header = call.header(0).await?;
     if header.is_some_and(|header| header.member_id != request.id) {
-        members = changed_members(etcd).await?;
+        members = changed_members(call).await?;
     }
     Ok(MemberRemoveResponse { header, members })
 }
 
-async fn update_member(
-    etcd: &Etcd,
+pub(crate) async fn update_member(
+    call: &Call,
     request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse, Status> {
-    let member = find_member(etcd, request.id).await?;
-    let server = peer_address(etcd, &request.peer_ur_ls).await?;
+    let member = find_member(call, request.id).await?;
+    let server = peer_address(call, &request.peer_ur_ls).await?;
     let address = server.to_string();
     if address != member.address {
-        check_address_unused(etcd, &server, Some(&member)).await?;
+        check_address_unused(call, &server, Some(&member)).await?;
         let member = MemberName::Id(NodeId(request.id));
-        change_members(etcd, MemberChange::Update { member, address }).await?;
+        change_members(call, MemberChange::Update { member, address }).await?;
     }
-    let members = changed_members(etcd).await?;
-    Ok(MemberUpdateResponse { header: etcd.header(0).await?, members })
+    let members = changed_members(call).await?;
+    Ok(MemberUpdateResponse { header: call.header(0).await?, members })
 }
 
 /// Promotes a learner to a voter, provided that it is up.
-async fn promote_member(
-    etcd: &Etcd,
+pub(crate) async fn promote_member(
+    call: &Call,
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse, Status> {
-    let member = find_member(etcd, request.id).await?;
+    let member = find_member(call, request.id).await?;
     if !member.stays_learner {
         return Err(precondition("can only promote a learner member"));
     }
 
-    let view = etcd.node.members().await?;
+    let view = call.node().members().await?;
     if !view.members.iter().any(|row| row.id.0 == request.id && row.up) {
         let text = "can only promote a learner member which is in sync with leader";
         return Err(precondition(text));
     }
 
-    if !add_voter(etcd, &member.address).await? {
+    if !add_voter(call, &member.address).await? {
         return Err(Status::timed_out());
     }
-    let members = changed_members(etcd).await?;
-    Ok(MemberPromoteResponse { header: etcd.header(0).await?, members })
+    let members = changed_members(call).await?;
+    Ok(MemberPromoteResponse { header: call.header(0).await?, members })
 }
 
 /// Converts a member's address to peer URLs. The scheme is `https` if this member requires peer
 /// certificates.
-fn peer_urls(etcd: &Etcd, address: &str) -> Vec<String> {
-    let peers = etcd.node.peers();
+fn peer_urls(call: &Call, address: &str) -> Vec<String> {
+    let peers = call.node().peers();
     let is_https = matches!(peers, PeerTrust::Certificates(_)) && !peers.admits_everybody();
     // An address that is not valid has no URLs.
     address.parse::<Address>().map(|address| address.urls(is_https)).unwrap_or_default()
 }
 
 /// Returns `true` if a server responds at `address` within [`PROBE_TIMEOUT`].
-async fn is_running(etcd: &Etcd, address: &Address) -> bool {
-    let Ok(client) = (etcd.connect)(address.clone()) else { return false };
+async fn is_running(call: &Call, address: &Address) -> bool {
+    let Ok(client) = (call.etcd().connect)(address.clone()) else { return false };
     matches!(timeout(PROBE_TIMEOUT, client.status()).await, Ok(Ok(_)))
 }
 
 /// Converts a member to etcd's `Member` message.
-fn describe(etcd: &Etcd, member: &KnownMember) -> Member {
+fn describe(call: &Call, member: &KnownMember) -> Member {
     // As in etcd, an empty name means that the member has not started yet. A running member
     // without a name is therefore listed under its address.
     let name = match member.data.get(MEMBER_NAME) {
@@ -168,44 +153,44 @@ fn describe(etcd: &Etcd, member: &KnownMember) -> Member {
     Member {
         id: member.id.map_or(0, |id| id.0),
         name,
-        peer_ur_ls: peer_urls(etcd, &member.address),
+        peer_ur_ls: peer_urls(call, &member.address),
         client_ur_ls: urls.filter(|url| !url.is_empty()).map(Into::into).collect(),
         is_learner: member.stays_learner,
     }
 }
 
 /// Returns this member's local view of the member list.
-async fn members(etcd: &Etcd) -> Result<Vec<Member>, Status> {
-    let status = etcd.node.status().await?;
+async fn members(call: &Call) -> Result<Vec<Member>, Status> {
+    let status = call.node().status().await?;
     if status.corruption.is_some() {
         // A member with corrupt files may have only an outdated member list, and no users.
         return Err(Status::starting());
     }
-    Ok(status.members.iter().map(|member| describe(etcd, member)).collect())
+    Ok(status.members.iter().map(|member| describe(call, member)).collect())
 }
 
 /// Returns the member list after a successful change. Every error is reported as a timeout
 /// (unknown outcome), because it must not suggest that the change was not applied.
-async fn changed_members(etcd: &Etcd) -> Result<Vec<Member>, Status> {
-    etcd.node.ready().await.map_err(|_| Status::timed_out())?;
-    members(etcd).await.map_err(|_| Status::timed_out())
+async fn changed_members(call: &Call) -> Result<Vec<Member>, Status> {
+    call.node().ready().await.map_err(|_| Status::timed_out())?;
+    members(call).await.map_err(|_| Status::timed_out())
 }
 
 /// Looks up a member by ID, after catching up with the leader.
-async fn find_member(etcd: &Etcd, id: u64) -> Result<KnownMember, Status> {
-    etcd.writer().ready().await?;
-    let mut members = etcd.node.status().await?.members.into_iter();
+async fn find_member(call: &Call, id: u64) -> Result<KnownMember, Status> {
+    call.writer().ready().await?;
+    let mut members = call.node().status().await?.members.into_iter();
     members.find(|member| member.id.is_some_and(|known| known.0 == id)).ok_or_else(not_found)
 }
 
 /// Fails if `address` overlaps with the address of any member other than `owner`.
 async fn check_address_unused(
-    etcd: &Etcd,
+    call: &Call,
     address: &Address,
     owner: Option<&KnownMember>,
 ) -> Result<(), Status> {
-    etcd.writer().ready().await?;
-    let members = etcd.node.status().await?.members;
+    call.writer().ready().await?;
+    let members = call.node().status().await?.members;
     let others = members.iter().filter(|member| owner.is_none_or(|owner| owner.id != member.id));
     let mut taken = others.filter_map(|member| member.address.parse::<Address>().ok());
     if taken.any(|other| other.is_same_address(address)) {
@@ -218,7 +203,7 @@ async fn check_address_unused(
 ///
 /// A cluster on a single machine may use addresses without a host, such as `:9990`. Such a
 /// cluster accepts only loopback URLs.
-async fn peer_address(etcd: &Etcd, urls: &[String]) -> Result<Address, Status> {
+async fn peer_address(call: &Call, urls: &[String]) -> Result<Address, Status> {
     let parsed = urls.iter().map(|url| Address::parse_url(url).map(|(address, _)| address));
     let parsed: Vec<Address> = parsed.collect::<Result<_, _>>().map_err(|_| invalid_urls())?;
     let address = Address::any_of(parsed).ok_or_else(invalid_urls)?;
@@ -226,7 +211,7 @@ async fn peer_address(etcd: &Etcd, urls: &[String]) -> Result<Address, Status> {
         return Err(invalid_urls());
     }
 
-    let is_hostless = etcd.node.status().await?.address.starts_with(':');
+    let is_hostless = call.node().status().await?.address.starts_with(':');
     match (is_hostless, address.is_loopback()) {
         (true, true) if urls.len() == 1 => Ok(Address::local(address.port())),
         (true, false) => Err(invalid_urls()),
@@ -235,16 +220,16 @@ async fn peer_address(etcd: &Etcd, urls: &[String]) -> Result<Address, Status> {
 }
 
 /// Applies a membership change, waiting at most [`REQUEST_TIMEOUT`].
-async fn change_members(etcd: &Etcd, change: MemberChange) -> Result<(), Status> {
-    let changed = timeout(REQUEST_TIMEOUT, etcd.writer().change_members(change)).await;
+async fn change_members(call: &Call, change: MemberChange) -> Result<(), Status> {
+    let changed = timeout(REQUEST_TIMEOUT, call.writer().change_members(change)).await;
     changed.map_err(|_| Status::timed_out())?.map_err(change_error)?;
     Ok(())
 }
 
 /// Makes a server a voter as soon as it has caught up with the log. Returns `false` if that
 /// takes longer than [`VOTE_TIMEOUT`], in which case the change continues in the background.
-async fn add_voter(etcd: &Etcd, address: &str) -> Result<bool, Status> {
-    let change = etcd.writer().change_members(MemberChange::Add(address.to_owned()));
+async fn add_voter(call: &Call, address: &str) -> Result<bool, Status> {
+    let change = call.writer().change_members(MemberChange::Add(address.to_owned()));
     match timeout(VOTE_TIMEOUT, change).await {
         Ok(Ok(Changed::Undone { .. })) => Err(not_enough_started()),
         Ok(Ok(_)) => Ok(true),

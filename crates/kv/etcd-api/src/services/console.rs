@@ -13,13 +13,12 @@
 //! app/name    a key
 //! ```
 
-mod history;
+pub(super) mod history;
 
 use std::ops::Bound;
 
 use bytes::Bytes;
 use raftwright_handlers::lease::remaining_ms;
-use raftwright_handlers::read::lazy_message::LazyMessage;
 use raftwright_handlers::read::view::{NEWEST_ONLY, View};
 use raftwright_handlers::status::Status;
 use raftwright_handlers::{Backend, LISTED_BYTES};
@@ -30,8 +29,7 @@ use raftwright_store::{Command, Keys, Lease, Only, Range, Record, Store};
 use crate::messages::{
     KeyListRequest, KeyListResponse, KeyRow, LeaseListRequest, LeaseListResponse, LeaseRow,
 };
-use crate::method::Method;
-use crate::services::{Etcd, decode, encode};
+use crate::services::Call;
 
 /// Maximum number of rows in a response.
 const ROWS_MAX: usize = 100;
@@ -53,29 +51,13 @@ const LEASE_KEY_BYTES_MAX: usize = 1024;
 /// is unbounded.
 type Span = (Bytes, Option<Bytes>);
 
-pub(super) async fn call(
-    etcd: &Etcd,
-    method: Method,
-    request: Bytes,
-) -> Result<LazyMessage, Status> {
-    Ok(match method {
-        Method::KeyList => encode(&list_keys(etcd, decode(request)?).await?),
-        Method::KeyHistory => encode(&history::list(etcd, decode(request)?).await?),
-        Method::KeyChange => encode(&history::describe(etcd, decode(request)?).await?),
-        Method::DeletedKeyList => encode(&history::list_deleted(etcd, decode(request)?).await?),
-        Method::Undo => encode(&history::undo(etcd, decode(request)?).await?),
-        Method::LeaseList => encode(&list_lease_rows(etcd, decode(request)?).await?),
-        _ => return Err(Status::unknown_method()),
-    })
-}
-
 /// Returns the key ranges that the user may read, and whether the user is an administrator.
 ///
-/// As with [`Etcd::check_access`], call this after reading.
-fn readable(etcd: &Etcd) -> Result<(Vec<Span>, bool), Status> {
+/// As with a check of permissions, call this after reading.
+fn readable(call: &Call) -> Result<(Vec<Span>, bool), Status> {
     let mut readable = (vec![(Bytes::new(), None)], true);
     // The closure runs only for users with limited permissions.
-    let checked = etcd.node.users().check(etcd.node.user(), |permissions| {
+    let checked = call.node().users().check(call.node().user(), |permissions| {
         let spans = permissions.scopes(Access::Read).iter().filter_map(|scope| match scope {
             Scope::Keys(from, until) => Some((from.clone(), until.clone())),
             Scope::Log => None,
@@ -88,22 +70,25 @@ fn readable(etcd: &Etcd) -> Result<(Vec<Span>, bool), Status> {
 
 /// Lists one page of the keys and folders under a prefix. Each row costs one tree lookup,
 /// regardless of how many keys a folder contains.
-async fn list_keys(etcd: &Etcd, request: KeyListRequest) -> Result<KeyListResponse, Status> {
+pub(crate) async fn list_keys(
+    call: &Call,
+    request: KeyListRequest,
+) -> Result<KeyListResponse, Status> {
     // The work is quadratic in the number of spans, because each span's read is checked against
     // all of the user's permissions.
-    let span_count = readable(etcd)?.0.len();
-    etcd.caller.throttle(request.prefix.len() + span_count * span_count * KEY_WORK).await;
+    let span_count = readable(call)?.0.len();
+    call.caller().throttle(request.prefix.len() + span_count * span_count * KEY_WORK).await;
 
-    let mut view = View::open(etcd, Consistency::Linearizable, NEWEST_ONLY).await?;
-    let (spans, _) = readable(etcd)?;
-    let header = etcd.header(view.revision()).await?;
+    let mut view = View::open(call, Consistency::Linearizable, NEWEST_ONLY).await?;
+    let (spans, _) = readable(call)?;
+    let header = call.header(view.revision()).await?;
     let within = span_of(&request.prefix);
     let count = count_keys(&view, &spans, &within).await?;
     let mut response = KeyListResponse { header, count, ..KeyListResponse::default() };
 
     let mut from = request.from.clone();
     let mut work = 0;
-    let mut memory = etcd.caller.charge(0);
+    let mut memory = call.caller().charge(0);
     'spans: for span in &spans {
         while let Some(keys) = intersect(span, &within, &from) {
             let found = find_match(&mut view, &keys, &request.search, &mut work).await?;
@@ -119,37 +104,37 @@ async fn list_keys(etcd: &Etcd, request: KeyListRequest) -> Result<KeyListRespon
             work += ROW_WORK;
         }
     }
-    etcd.caller.throttle(work).await;
+    call.caller().throttle(work).await;
     Ok(response)
 }
 
 /// Lists one page of leases. Users other than administrators see only the leases that have at
 /// least one key that they may read.
-async fn list_lease_rows(
-    etcd: &Etcd,
+pub(crate) async fn list_lease_rows(
+    call: &Call,
     request: LeaseListRequest,
 ) -> Result<LeaseListResponse, Status> {
-    let count = etcd.read_own(Store::lease_count).await?;
-    etcd.caller.throttle(count * LISTED_BYTES).await;
-    let _guard = etcd.caller.admit(count * LISTED_BYTES).await;
+    let count = call.read_own(Store::lease_count).await?;
+    call.caller().throttle(count * LISTED_BYTES).await;
+    let _guard = call.caller().admit(count * LISTED_BYTES).await;
 
     let read = |store: &Store| {
-        let (spans, is_administrator) = readable(etcd)?;
+        let (spans, is_administrator) = readable(call)?;
         let ids = store.lease_ids().into_iter().filter(|id| *id >= request.from);
         let leases = store.leases();
         let rows = ids.filter_map(|id| Some(lease_row(id, leases.get(id)?, &spans)));
         let rows = rows.filter(|row| is_administrator || row.count > 0);
         Ok::<Vec<_>, Status>(rows.take(ROWS_MAX + 1).collect())
     };
-    let mut rows = etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await??;
+    let mut rows = call.node().read_inline_for_any_user(Consistency::Linearizable, read).await??;
     let work = rows.iter().map(|row| LISTED_BYTES + KEY_WORK * row.count as usize).sum();
-    etcd.caller.throttle(work).await;
+    call.caller().throttle(work).await;
 
     // The extra row was read only to find where the next page starts.
     let next = rows.get(ROWS_MAX).map_or(0, |row| row.id);
     rows.truncate(ROWS_MAX);
     let question = Command::TimeToLive(rows.iter().map(|row| row.id).collect());
-    let (_, times) = remaining_ms(etcd, question).await?;
+    let (_, times) = remaining_ms(call, question).await?;
     for (row, remaining_ms) in rows.iter_mut().zip(times) {
         row.remaining_ms = remaining_ms;
     }
@@ -172,7 +157,7 @@ fn intersect(one: &Span, other: &Span, from: &Bytes) -> Option<Keys> {
 }
 
 /// Counts the keys that are in both `within` and one of `spans`.
-async fn count_keys(view: &View<'_, Etcd>, spans: &[Span], within: &Span) -> Result<u64, Status> {
+async fn count_keys(view: &View<'_, Call>, spans: &[Span], within: &Span) -> Result<u64, Status> {
     let mut count = 0;
     for span in spans {
         if let Some(keys) = intersect(span, within, &within.0) {
@@ -185,7 +170,7 @@ async fn count_keys(view: &View<'_, Etcd>, spans: &[Span], within: &Span) -> Res
 /// Returns the first record whose key contains `search`. If `work` exceeds [`WORK_MAX`] before a
 /// match is found, returns the record at which the scan stopped. The record's value may be omitted.
 async fn find_match(
-    view: &mut View<'_, Etcd>,
+    view: &mut View<'_, Call>,
     keys: &Keys,
     search: &str,
     work: &mut usize,
@@ -208,7 +193,7 @@ async fn find_match(
 /// Builds the row for `record`, which is either the key itself or the folder that contains it. Also
 /// returns the key at which the scan for the next row starts.
 async fn key_row(
-    view: &mut View<'_, Etcd>,
+    view: &mut View<'_, Call>,
     spans: &[Span],
     request: &KeyListRequest,
     record: &Record,

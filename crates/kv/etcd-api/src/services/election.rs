@@ -6,10 +6,8 @@
 use std::mem;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use raftwright_handlers::Backend;
 use raftwright_handlers::kv::{keys_of, range};
-use raftwright_handlers::read::lazy_message::LazyMessage;
 use raftwright_handlers::read::view::check_read;
 use raftwright_handlers::status::Status;
 use raftwright_handlers::watch::subscription::Subscription;
@@ -22,69 +20,58 @@ use crate::messages::{
     ProclaimResponse, RangeRequest, ResignRequest, ResignResponse,
 };
 use crate::method::Method;
+use crate::services::Call;
 use crate::services::lock::queue::{self, failure, queue_range};
-use crate::services::{Etcd, decode, encode};
-
-pub(super) async fn call(
-    etcd: &Arc<Etcd>,
-    method: Method,
-    request: Bytes,
-) -> Result<LazyMessage, Status> {
-    Ok(match method {
-        Method::Campaign => encode(&campaign(etcd, decode(request)?).await?),
-        Method::Proclaim => encode(&proclaim(etcd, decode(request)?).await?),
-        Method::Leader => encode(&leader(etcd, &decode(request)?).await?),
-        Method::Resign => encode(&resign(etcd, decode(request)?).await?),
-        _ => return Err(Status::unknown_method()),
-    })
-}
 
 /// Joins an election, and waits until the caller is the leader.
-async fn campaign(
-    etcd: &Arc<Etcd>,
+pub(crate) async fn campaign(
+    call: &Arc<Call>,
     CampaignRequest { name, lease, value }: CampaignRequest,
 ) -> Result<CampaignResponse, Status> {
-    let (entry, header) = queue::acquire(etcd, name, lease, value).await?;
+    let (entry, header) = queue::acquire(call, name, lease, value).await?;
     Ok(CampaignResponse { header, leader: Some(entry) })
 }
 
 /// Updates the leader's value. Fails if the caller is no longer the leader.
-async fn proclaim(etcd: &Etcd, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
+pub(crate) async fn proclaim(
+    call: &Call,
+    request: ProclaimRequest,
+) -> Result<ProclaimResponse, Status> {
     let entry = request.leader.ok_or_else(missing_leader)?;
     let put = TxnOp::Update {
         key: entry.key.clone(),
         value: Some(request.value),
         lease: Some(entry.lease.cast_unsigned()),
     };
-    match queue::run_if_held(etcd, &entry, put).await? {
-        (revision, true) => Ok(ProclaimResponse { header: etcd.header(revision).await? }),
+    match queue::run_if_held(call, &entry, put).await? {
+        (revision, true) => Ok(ProclaimResponse { header: call.header(revision).await? }),
         (_, false) => Err(failure("election: not leader")),
     }
 }
 
 /// Gives up leadership by deleting the leader's key. Does nothing if the key no longer exists.
-async fn resign(etcd: &Etcd, request: ResignRequest) -> Result<ResignResponse, Status> {
+pub(crate) async fn resign(call: &Call, request: ResignRequest) -> Result<ResignResponse, Status> {
     let entry = request.leader.ok_or_else(missing_leader)?;
     let delete = TxnOp::Delete(Keys::One(entry.key.clone()));
-    let (revision, _) = queue::run_if_held(etcd, &entry, delete).await?;
-    Ok(ResignResponse { header: etcd.header(revision).await? })
+    let (revision, _) = queue::run_if_held(call, &entry, delete).await?;
+    Ok(ResignResponse { header: call.header(revision).await? })
 }
 
 /// Returns the current leader of an election, or an error if there is none.
-async fn leader(etcd: &Etcd, request: &LeaderRequest) -> Result<LeaderResponse, Status> {
-    let (revision, leader) = find_leader(etcd, request).await?;
+pub(crate) async fn leader(call: &Call, request: &LeaderRequest) -> Result<LeaderResponse, Status> {
+    let (revision, leader) = find_leader(call, request).await?;
     let leader = leader.ok_or_else(|| failure("election: no leader"))?;
-    let header = etcd.header(revision).await?;
+    let header = call.header(revision).await?;
     Ok(LeaderResponse { header, kv: Some(key_value(&leader)) })
 }
 
 /// Returns the store's revision, and the leader's record if there is a leader.
 async fn find_leader(
-    etcd: &Etcd,
+    call: &Call,
     request: &LeaderRequest,
 ) -> Result<(u64, Option<Record>), Status> {
     let first = RangeRequest { limit: 1, ..queue_range(&request.name) };
-    let (revision, found) = range::find(etcd, &first).await?;
+    let (revision, found) = range::find(call, &first).await?;
     Ok((revision, found.into_iter().next()))
 }
 
@@ -93,28 +80,32 @@ async fn find_leader(
 ///
 /// An observer that falls behind the feed skips to the latest value.
 pub(crate) async fn observe(
-    etcd: Arc<Etcd>,
+    call: Arc<Call>,
     request: LeaderRequest,
     responses: mpsc::Sender<Result<LeaderResponse, Status>>,
 ) -> Result<(), Status> {
     tokio::select! {
-        followed = follow_leader(&etcd, &request, &responses) => followed,
+        followed = follow_leader(&call, &request, &responses) => followed,
         () = responses.closed() => Ok(()),
     }
 }
 
 async fn follow_leader(
-    etcd: &Arc<Etcd>,
+    call: &Arc<Call>,
     request: &LeaderRequest,
     responses: &mpsc::Sender<Result<LeaderResponse, Status>>,
 ) -> Result<(), Status> {
     let RangeRequest { key, range_end, .. } = queue_range(&request.name);
     let keys = keys_of(&key, &range_end)?;
-    let subscription = Subscription::new(&etcd.handlers, Arc::clone(&etcd.client), [keys.clone()]);
+    let subscription = Subscription::new(
+        &call.etcd().handlers,
+        Arc::clone(&call.connection.source.client),
+        [keys.clone()],
+    );
     let mut sent_revision = 0;
     let mut send = async |revision, leader: &Record| {
         if leader.mod_revision() != mem::replace(&mut sent_revision, leader.mod_revision()) {
-            let header = etcd.header(revision).await?;
+            let header = call.header(revision).await?;
             let response = LeaderResponse { header, kv: Some(key_value(leader)) };
             // If the client has disconnected, `observe` drops this future.
             let _sent = responses.send(Ok(response)).await;
@@ -123,9 +114,9 @@ async fn follow_leader(
     };
     'find: loop {
         // As in etcd, each search for the leader is a new request.
-        let etcd = &etcd.authenticate(Method::Observe).await?;
-        let may_read = || check_read(&**etcd, &keys).is_ok();
-        let (mut after, leader) = find_leader(etcd, request).await?;
+        let call = &call.authenticate(Method::Observe).await?;
+        let may_read = || check_read(&**call, &keys).is_ok();
+        let (mut after, leader) = find_leader(call, request).await?;
         if let Some(leader) = &leader {
             send(after, leader).await?;
         }

@@ -1,23 +1,20 @@
-//! Health checks for this member, and the background task that tracks whether it can serve.
+//! Health checks for this member, and the phases of its life.
 //!
 //! The gRPC Health service and etcd's `/health` and `/readyz` endpoints all use the same definition
 //! of readiness, [`Etcd::readiness`].
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use raftwright::Leadership;
 use raftwright_handlers::status::{Code, Status, precondition};
-use raftwright_protocol::{Consistency, MemberProblem, MembershipState, NodeStatus, ProblemKind};
-use raftwright_store::Store;
+use raftwright_protocol::{MembershipState, NodeStatus, ProblemKind};
 use tokio::time::{sleep, timeout};
 
 use crate::messages::health_check_response::ServingStatus;
 use crate::messages::{HealthCheckRequest, HealthCheckResponse};
 use crate::services::cluster::is_learner;
 use crate::services::{Etcd, maintenance};
-use crate::store_problem;
 
 /// The names of the `/readyz` checks, as in etcd. `/livez` runs only the first check.
 pub const READY_CHECKS: [&str; 4] =
@@ -26,17 +23,14 @@ pub const READY_CHECKS: [&str; 4] =
 /// The name of the additional check that `/readyz?rollout` runs.
 pub const ROLLOUT_CHECK: &str = "rollout";
 
-/// How long [`Etcd::hand_over`] waits for the new leader, and [`Etcd::store_problem`] for the state.
+/// How long [`Etcd::hand_over`] waits for the new leader.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often the node's status is polled. Leader changes are noticed immediately, without polling.
-const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a non-voting member caches the result of checking whether it is a learner.
 const LEARNER_INTERVAL: Duration = Duration::from_millis(5);
-
-/// A member fails its health checks if its entries have waited this many milliseconds for a commit.
-const COMMIT_WAIT_MS_MAX: u64 = 5000;
 
 /// Whether this server wants connections from etcd clients.
 ///
@@ -92,50 +86,6 @@ pub(crate) async fn next_change(
 }
 
 impl Etcd {
-    /// Keeps the term, the phase and `is_serving` up to date. Runs as a background task until the
-    /// node stops.
-    pub(super) async fn follow_health(self: Arc<Self>) {
-        let mut changes = self.own.leadership();
-        let mut has_leader = false;
-        let mut has_obstacle = false;
-        let mut has_lost_leader = false;
-        loop {
-            let is_urgent = std::mem::take(&mut has_lost_leader);
-            let poll = async {
-                // Poll more often without a leader, because this server may just have been removed.
-                let interval = if has_leader { STATUS_INTERVAL } else { STATUS_INTERVAL / 4 };
-                if !is_urgent {
-                    sleep(interval).await;
-                }
-                self.own_status().await
-            };
-            tokio::select! {
-                change = changes.next() => {
-                    let Some(leadership) = change else { return };
-                    if let Leadership::Leader { term } | Leadership::Follower { term, .. } = leadership {
-                        self.term.store(term.0, Ordering::Relaxed);
-                        self.set_phase(Phase::Open);
-                    }
-                    has_leader = leadership != Leadership::Unknown;
-                    has_lost_leader = !has_leader;
-                    // An obstacle is a reason why this server cannot serve even with a leader. A
-                    // new server's obstacle disappears when it finds its first leader, so clear the
-                    // flag now. The next poll sets it again if an obstacle remains.
-                    has_obstacle = false;
-                }
-                status = poll => if let Ok(status) = status {
-                    has_obstacle = status.obstacle().is_some();
-                    self.note_membership(&status);
-                    self.follow_phase(&status);
-                }
-            }
-
-            let is_serving = has_leader && !has_obstacle;
-            self.is_serving
-                .send_if_modified(|old| std::mem::replace(old, is_serving) != is_serving);
-        }
-    }
-
     /// Rejects a call if this member is a learner. etcd's Go client then tries another endpoint.
     pub(crate) async fn check_not_learner(&self) -> Result<(), Status> {
         if self.has_vote.load(Ordering::Relaxed) {
@@ -172,7 +122,7 @@ impl Etcd {
     }
 
     /// Enters the phase that `status` calls for.
-    fn follow_phase(&self, status: &NodeStatus) {
+    pub(super) fn follow_phase(&self, status: &NodeStatus) {
         if let Some(dismissal) = &status.dismissal {
             // The users are as obsolete as the data, so they must not authorize another call.
             self.handlers.is_current.store(false, Ordering::Relaxed);
@@ -185,7 +135,7 @@ impl Etcd {
     }
 
     /// Enters a phase, unless the server is already stopping.
-    fn set_phase(&self, new: Phase) {
+    pub(super) fn set_phase(&self, new: Phase) {
         self.phase
             .send_if_modified(|old| *old != Phase::Stopping && std::mem::replace(old, new) != new);
     }
@@ -258,18 +208,6 @@ impl Etcd {
         self.own.checked_status().await.map_err(|why| why.to_string())
     }
 
-    /// Returns the [problem of the store](store_problem), if it has one. Returns `None` if the state
-    /// cannot be read within 1 s.
-    pub async fn store_problem(&self) -> Option<MemberProblem> {
-        let read = |store: &Store| {
-            let has_alarm = store.alarms().next().is_some();
-            store_problem(store.fences().next().is_some(), has_alarm)
-        };
-        let own = self.own.with_timeout(TIMEOUT);
-        // Whatever keeps the state from being read is a problem in the status.
-        own.read_inline_for_any_user(Consistency::Local, read).await.ok()?
-    }
-
     /// Checks that this server can serve etcd clients, given its `status`. The server must not be a
     /// learner or be stopping, and its [node must be ready](raftwright::Node::readiness).
     ///
@@ -294,9 +232,7 @@ impl Etcd {
             ("non_learner", _) if is_learner(status) => {
                 Err("this server is a learner and rejects most calls until it is promoted".into())
             }
-            ("linearizable_read", _) => {
-                self.check_reads().await.and_then(|()| check_commits(status))
-            }
+            ("linearizable_read", _) => self.check_reads().await,
             (ROLLOUT_CHECK, _) => self.check_rollout(status).await,
             // `serializable_read` is the liveness check, and passes for any server that reports its
             // status. It does not really read, because a member that was restored from a backup
@@ -349,7 +285,7 @@ impl Etcd {
     /// Returns the reason in etcd's format, such as `ALARM NOSPACE` or `RAFT NO LEADER`.
     pub async fn health(&self, query: &str) -> Result<(), String> {
         let result = self.check_health(query).await;
-        self.counters.count_health_check(result.is_ok());
+        self.own_source.thread.counters.count_health_check(result.is_ok());
         result
     }
 
@@ -368,28 +304,13 @@ impl Etcd {
             return Err(format!("ALARM {kind}"));
         }
 
-        match status.leader {
+        match (&status.leader, status.stats.problem(ProblemKind::CommitsStalled)) {
             // Skip the read. A member that was restored from a backup serves no reads until it has
             // a leader, and a liveness probe must not restart it for that.
             _ if has("serializable=true") => Ok(()),
-            None => Err("RAFT NO LEADER".into()),
-            Some(_) => {
-                self.check_reads().await.map_err(|why| unreadable(&why))?;
-                check_commits(&status).map_err(|why| format!("RAFT NO COMMITS:{why}"))
-            }
+            (None, _) => Err("RAFT NO LEADER".into()),
+            (_, Some(problem)) => Err(format!("RAFT NO COMMITS:{}", problem.details)),
+            _ => self.check_reads().await.map_err(|why| unreadable(&why)),
         }
     }
-}
-
-/// Fails if this member's entries are not being committed. Followers confirm reads without their disks,
-/// so unlike in etcd, a successful read does not prove that writes succeed.
-pub(super) fn check_commits(status: &NodeStatus) -> Result<(), String> {
-    let ms = status.signals.commit_wait_ms;
-    if ms >= COMMIT_WAIT_MS_MAX {
-        return Err(format!(
-            "entries have waited {} s for a commit; check the disks and the network of all voters",
-            ms / 1000
-        ));
-    }
-    Ok(())
 }

@@ -29,9 +29,6 @@ const BRANCHES: [u32; 2] = [2, 3];
 /// Protobuf field number of the nested transaction in a `RequestOp`.
 const INNER_TXN: u32 = 4;
 
-/// Protobuf field number of `Compare.key`. In the request messages, the key is field 1.
-const COMPARED_KEY: u32 = 3;
-
 /// The request size limits of one server.
 ///
 /// Members may have different limits, because a request that exceeds a limit is rejected before it
@@ -175,61 +172,9 @@ impl RequestLimits {
     }
 }
 
-/// Returns the first key in an encoded request. For a transaction, this is the key of its first
-/// compare or operation.
-pub(crate) fn first_key(call: Method, request: &[u8]) -> Option<&[u8]> {
-    match call {
-        Method::Txn => first_key_of_txn(request, 0),
-        Method::Range
-        | Method::RangeStream
-        | Method::Put
-        | Method::DeleteRange
-        | Method::Lock
-        | Method::Unlock
-        | Method::Campaign
-        | Method::Leader => find_field(request, 1),
-        _ => None,
-    }
-}
-
-fn first_key_of_txn(mut txn: &[u8], depth: usize) -> Option<&[u8]> {
-    // A malformed request has no key. It is rejected when it is decoded.
-    let (number, mut first) = next_message(&mut txn).ok()??;
-    if !BRANCHES.contains(&number) {
-        return find_field(first, COMPARED_KEY);
-    }
-    // The same applies to a malformed operation.
-    match next_message(&mut first).ok()?? {
-        (INNER_TXN, inner) if depth < NESTING_MAX => first_key_of_txn(inner, depth + 1),
-        (_, request) => find_field(request, 1),
-    }
-}
-
-/// Returns the contents of the length-delimited field with the number `wanted`. If the field is
-/// repeated, the last one counts, as it does when the message is decoded.
-pub(crate) fn find_field(mut message: &[u8], wanted: u32) -> Option<&[u8]> {
-    // Stop at a malformed field. The request is rejected when it is decoded.
-    let fields = std::iter::from_fn(|| next_message(&mut message).ok()?);
-    fields.filter(|(number, _)| *number == wanted).last().map(|(_, bytes)| bytes)
-}
-
-/// Like [`find_field`], for an integer or a flag. A missing field is 0.
-pub(crate) fn find_number(mut message: &[u8], wanted: u32) -> u64 {
-    let mut found = 0;
-    while let Ok((number, kind)) = decode_key(&mut message) {
-        if (number, kind) == (wanted, WireType::Varint) {
-            let Ok(value) = decode_varint(&mut message) else { break };
-            found = value;
-        } else if skip_field(kind, number, &mut message, DecodeContext::default()).is_err() {
-            break;
-        }
-    }
-    found
-}
-
 /// Advances `message` past its next length-delimited field, and returns that field's number and
 /// contents. Skips fields of other wire types.
-pub(crate) fn next_message<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, Status> {
+fn next_message<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, Status> {
     while !message.is_empty() {
         let (number, kind) = decode_key(message).map_err(Status::malformed)?;
         if kind == WireType::LengthDelimited {

@@ -16,135 +16,99 @@ use raftwright_handlers::read::lazy_message::{BodyChunk, CHUNK_BYTES, LazyMessag
 use raftwright_handlers::read::long_responses::{chunks, read_chunks};
 use raftwright_handlers::status::{Code, Status};
 
-use crate::call_counts::CountedCall;
 use crate::method::{Method, Shape};
-use crate::services::Etcd;
 use crate::services::auth::login::needs_leader;
-use crate::top::Recording;
+use crate::services::{Call, routes};
 use crate::transport::call_limits::{check_leader, within_time_limit};
 use crate::transport::request_body::{BodyReader, discard};
 use crate::transport::status::{add_reason, header_value};
 use crate::transport::streams::{self, Encoding, Responses};
 use crate::transport::{Response, ResponseBody, json};
+use raftwright_handlers::Backend;
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 type Frames = stream::BoxStream<'static, io::Result<Frame<BodyChunk>>>;
 
-/// Handles a gRPC call as the user that `etcd` is bound to, and counts the call in the metrics.
+/// Handles a gRPC call, observing the client's timeout and its requirement for a leader.
 pub(super) async fn answer(
-    etcd: &Arc<Etcd>,
-    call: Method,
+    call: &Arc<Call>,
+    method: Method,
     headers: &HeaderMap,
     body: Body,
-    recording: &mut Recording<'_>,
-) -> Result<Response, Status> {
-    let mut counted = etcd.counters.begin_call(call, recording.began());
-    let answered = answer_within_limits(etcd, call, headers, body, recording).await;
-    match answered {
-        Ok(response) if call.is_stream() => Ok(count_at_end(response, counted)),
-        _ => {
-            let code = match &answered {
-                Ok(_) => 0,
-                Err(status) => status.code as usize,
-            };
-            counted.set_code(code);
-            counted.end_at(recording.end());
-            answered
-        }
-    }
-}
-
-/// Defers counting a streaming call until its response body is dropped. The status code is taken
-/// from the trailers.
-fn count_at_end(response: Response, mut counted: CountedCall) -> Response {
-    let note_code = move |frame: Frame<BodyChunk>| {
-        let code =
-            frame.trailers_ref().and_then(|all| all.get(STATUS)?.to_str().ok()?.parse().ok());
-        if let Some(code) = code {
-            counted.set_code(code);
-        }
-        frame
-    };
-    response.map(|body| body.map_frame(note_code).boxed_unsync())
-}
-
-/// Handles a call, observing the client's timeout and its requirement for a leader.
-async fn answer_within_limits(
-    etcd: &Arc<Etcd>,
-    call: Method,
-    headers: &HeaderMap,
-    body: Body,
-    recording: &mut Recording<'_>,
 ) -> Result<Response, Status> {
     if needs_leader(headers)
-        && let Err(status) = Box::pin(check_leader(etcd)).await
+        && let Err(status) = Box::pin(check_leader(call.etcd())).await
     {
         Box::pin(discard(body)).await;
         return Err(status);
     }
 
-    let mut reader = BodyReader::new(etcd, body);
-    if call.is_stream() {
-        return Box::pin(answer_stream(Arc::clone(etcd), call, headers, reader)).await;
+    let mut reader = BodyReader::new(&call.connection, body);
+    if method.is_stream() {
+        return Box::pin(answer_stream(Arc::clone(call), method, headers, reader)).await;
     }
     let answer = async {
         let request = reader.only_message().await?;
-        etcd.counters.count_received(call, request.len());
-        reader.run(pin!(etcd.call(call, request, recording))).await
+        call.connection.source.thread.counters.count_received(method, request.len());
+        reader.run(pin!(routes::run(call, method, request))).await
     };
     let message = within_time_limit(headers, pin!(answer)).await?;
 
-    let is_framed = call.row().shape == Shape::Pieces;
+    let is_framed = method.row().shape == Shape::Pieces;
     if !is_framed && message.len() > i32::MAX as usize {
         let text =
             "the response exceeds gRPC's limit of 2 GiB; set a limit and read the keys in pages";
         return Err(Status::rejection(Code::OutOfRange, text));
     }
 
-    etcd.counters.count_sent(call, message.len());
+    call.connection.source.thread.counters.count_sent(method, message.len());
     let mut message = if is_framed { message } else { message.into_frame() };
     let end = Ok(Frame::trailers(status_headers(None)));
     // Stream a large response in chunks. A small one without unread records fits in a single
     // chunk.
     if message.len() > CHUNK_BYTES / 2 || message.unread_len() > 0 {
-        let data = Box::pin(read_chunks(Arc::clone(etcd), message)).await?.map_ok(Frame::data);
+        let data = Box::pin(read_chunks(Arc::clone(call), message)).await?.map_ok(Frame::data);
         return Ok(response(data.chain(stream::iter([end]))));
     }
-    let charge = etcd.caller.charge_response(&message);
+    let charge = call.caller().charge_response(&message);
     let chunk = message.next_chunk().with_charge(charge);
     Ok(response(stream::iter([Ok(Frame::data(chunk)), end])))
 }
 
 /// Handles a call whose response is a stream.
 async fn answer_stream(
-    etcd: Arc<Etcd>,
-    call: Method,
+    call: Arc<Call>,
+    method: Method,
     headers: &HeaderMap,
     reader: BodyReader,
 ) -> Result<Response, Status> {
-    let responses = streams::open(Arc::clone(&etcd), call, headers, reader, Encoding::Grpc).await?;
+    let responses =
+        streams::open(Arc::clone(&call), method, headers, reader, Encoding::Grpc).await?;
     // An error is sent as trailers. The response body finishes at its first trailers, so the
     // success trailers appended below are then never sent.
+    let complete = Arc::clone(&call);
+    let end = stream::once(async move {
+        complete.lock_record().is_complete = true;
+        Ok(Frame::trailers(status_headers(None)))
+    });
     let frames = responses.flat_map(move |responses| {
-        frames_of(&etcd, call, responses).unwrap_or_else(|status| {
-            if let Some(reason) = status.reason() {
-                etcd.rejections.log("the rest of a stream", reason);
-            }
+        frames_of(&call, method, responses).unwrap_or_else(|status| {
+            streams::note_error(&call, &status);
             stream::iter([Ok(Frame::trailers(status_headers(Some(&status))))]).boxed()
         })
     });
-    Ok(response(frames.chain(stream::iter([Ok(Frame::trailers(status_headers(None)))]))))
+    Ok(response(frames.chain(end)))
 }
 
 /// Encodes a group of stream responses as HTTP/2 data frames.
-fn frames_of(etcd: &Arc<Etcd>, call: Method, responses: Responses) -> Result<Frames, Status> {
+fn frames_of(call: &Arc<Call>, method: Method, responses: Responses) -> Result<Frames, Status> {
     let responses = responses?;
     for message in &responses {
-        etcd.counters.count_sent(call, message.len());
+        call.connection.source.thread.counters.count_sent(method, message.len());
     }
     let all = LazyMessage::framed(responses);
-    Ok(chunks(Arc::clone(etcd), all).map_ok(Frame::data).boxed())
+    Ok(chunks(Arc::clone(call), all).map_ok(Frame::data).boxed())
 }
 
 /// Returns `true` if the request has the gRPC content type. A cross-site web page cannot send this

@@ -27,16 +27,16 @@ use raftwright_handlers::status::{Code, Status};
 use serde_json::json;
 
 use crate::method::Method;
-use crate::services::Etcd;
 use crate::services::auth::login::needs_leader;
 use crate::services::maintenance::ETCD_VERSION;
-use crate::top::Recording;
+use crate::services::{Call, routes};
 use crate::transport::call_limits::{check_leader, within_time_limit};
 use crate::transport::request_body::BodyReader;
 use crate::transport::status::{add_reason, http_status};
 use crate::transport::streams::{self, Encoding};
 use crate::transport::transcoder::{Transcoder, from_json, types_of};
 use crate::transport::{Response, whole_response};
+use raftwright_handlers::Backend;
 
 pub(super) const UNKNOWN_CALL: &str =
     "this server does not implement this method; see docs/etcd/differences.md";
@@ -56,7 +56,7 @@ const CHUNK_OVERHEAD_BYTES: usize = 1024;
 
 /// Converts the response to a unary call, one chunk at a time.
 struct Chunks {
-    etcd: Arc<Etcd>,
+    call: Arc<Call>,
     input: BoxStream<'static, io::Result<BodyChunk>>,
     /// The memory that came with the last chunk of the input.
     input_charge: Option<Charge>,
@@ -65,7 +65,7 @@ struct Chunks {
 
 /// Converts the messages of a stream to lines.
 struct Lines {
-    etcd: Arc<Etcd>,
+    call: Arc<Call>,
     messages: BoxStream<'static, Result<LazyMessage, Status>>,
     kind: MessageDescriptor,
     /// Set between the pieces of a large watch response.
@@ -88,10 +88,10 @@ fn json_response(status: u16, json: impl Into<BodyChunk>) -> Response {
 }
 
 /// Builds the response for a failed call.
-pub(crate) fn error_response(call: Option<Method>, status: &Status) -> Response {
+pub(crate) fn error_response(method: Option<Method>, status: &Status) -> Response {
     let text = json!(status.text);
     let code = status.code as u16;
-    let json = if call.is_some_and(Method::is_stream) {
+    let json = if method.is_some_and(Method::is_stream) {
         stream_error(status)
     } else {
         // Send the text twice, because some clients read `error` and others read `message`.
@@ -112,17 +112,16 @@ fn stream_error(status: &Status) -> String {
     json!({ "error": error }).to_string()
 }
 
-/// Handles a request to the gateway or to `/version`. `call` is the result of [`call_of`] for the
+/// Handles a request to the gateway or to `/version`. `method` is the result of [`call_of`] for the
 /// request's path.
 pub(super) async fn answer(
-    etcd: Arc<Etcd>,
-    call: Option<Method>,
+    call: Arc<Call>,
+    method: Option<Method>,
     head: &Parts,
     body: Body,
-    recording: &mut Recording<'_>,
 ) -> Result<Response, Status> {
     let rejection = |code, text: &str, why| Err(Status::with_text(code, text.into()).because(why));
-    let method = match call {
+    let method = match method {
         None if head.uri.path() == "/version" => return Ok(version()),
         None => return rejection(Code::NotFound, "Not Found", UNKNOWN_CALL),
         Some(_) if head.method != axum::http::Method::POST => {
@@ -131,21 +130,21 @@ pub(super) async fn answer(
         Some(method) => method,
     };
     if needs_leader(&head.headers) {
-        check_leader(&etcd).await?;
+        check_leader(call.etcd()).await?;
     }
 
-    let mut reader = BodyReader::new(&etcd, body);
+    let mut reader = BodyReader::new(&call.connection, body);
     if method.is_stream() {
-        return answer_stream(etcd, method, head, reader).await;
+        return answer_stream(call, method, head, reader).await;
     }
     let (request, response) = types_of(method)?;
-    let request = only_request(&etcd, &head.headers, &mut reader, request).await?;
-    let call = etcd.call(method, request, recording);
-    let message = reader.run(pin!(within_time_limit(&head.headers, pin!(call)))).await?;
+    let request = only_request(&call, &head.headers, &mut reader, request).await?;
+    let run = routes::run(&call, method, request);
+    let message = reader.run(pin!(within_time_limit(&head.headers, pin!(run)))).await?;
 
     let transcoder = Transcoder::new(response, message.len());
-    let input = read_chunks(Arc::clone(&etcd), message).await?.boxed();
-    let mut chunks = Chunks { etcd, input, input_charge: None, transcoder };
+    let input = read_chunks(Arc::clone(&call), message).await?.boxed();
+    let mut chunks = Chunks { call, input, input_charge: None, transcoder };
     let first = match chunks.next().await {
         Ok(whole) if chunks.transcoder.is_finished() => return Ok(json_response(200, whole)),
         first => first,
@@ -162,7 +161,7 @@ pub(super) async fn answer(
 /// Handles a call whose response is a stream. It continues until the client closes the connection,
 /// except that `LeaseKeepAlive` ends with the request body.
 async fn answer_stream(
-    etcd: Arc<Etcd>,
+    call: Arc<Call>,
     method: Method,
     head: &Parts,
     reader: BodyReader,
@@ -170,9 +169,9 @@ async fn answer_stream(
     let (request, kind) = types_of(method)?;
     let encoding = Encoding::Json(request);
     let responses =
-        streams::open(Arc::clone(&etcd), method, &head.headers, reader, encoding).await?;
+        streams::open(Arc::clone(&call), method, &head.headers, reader, encoding).await?;
     let messages = responses.map_ok(|all| stream::iter(all).map(Ok)).try_flatten().fuse().boxed();
-    let mut lines = Lines { etcd, messages, kind, unfinished: None };
+    let mut lines = Lines { call, messages, kind, unfinished: None };
 
     // As in etcd, an error in place of the first message becomes the HTTP status of the response.
     let first = lines.next().await.transpose()?;
@@ -201,7 +200,7 @@ fn version() -> Response {
 
 /// Reads the body of a call that has a single request, and converts it to protobuf.
 pub(super) async fn only_request(
-    etcd: &Etcd,
+    call: &Call,
     headers: &HeaderMap,
     reader: &mut BodyReader,
     kind: MessageDescriptor,
@@ -209,30 +208,30 @@ pub(super) async fn only_request(
     // The HTTP server has already rejected a malformed length.
     let length = headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
     let json = reader.whole_json(length).await?;
-    etcd.caller.throttle(BYTE_WORK * json.len()).await;
-    convert_request(etcd, &json, kind)
+    call.caller().throttle(BYTE_WORK * json.len()).await;
+    convert_request(call, &json, kind)
 }
 
-fn convert_request(etcd: &Etcd, json: &[u8], kind: MessageDescriptor) -> Result<Bytes, Status> {
-    let limits = etcd.options.limits;
+fn convert_request(call: &Call, json: &[u8], kind: MessageDescriptor) -> Result<Bytes, Status> {
+    let limits = call.etcd().options.limits;
     limits.check_json(json)?;
     from_json(json, kind, limits)
 }
 
 /// Reads the next request of a stream, and converts it to protobuf. Returns `None` at its end.
 pub(super) async fn next_request(
-    etcd: &Etcd,
+    call: &Call,
     reader: &mut BodyReader,
     kind: MessageDescriptor,
 ) -> Result<Option<Bytes>, Status> {
     let Some(json) = reader.next_json().await? else { return Ok(None) };
-    etcd.caller.add_work(REQUEST_WORK + BYTE_WORK * json.len()).await;
-    convert_request(etcd, &json, kind).map(Some)
+    call.caller().add_work(REQUEST_WORK + BYTE_WORK * json.len()).await;
+    convert_request(call, &json, kind).map(Some)
 }
 
 /// Wraps JSON as a chunk, and charges its memory.
-fn charged(etcd: &Etcd, json: Vec<u8>) -> BodyChunk {
-    let charge = etcd.caller.account.charge_buffer(CHUNK_OVERHEAD_BYTES + json.capacity());
+fn charged(call: &Call, json: Vec<u8>) -> BodyChunk {
+    let charge = call.caller().account.charge_buffer(CHUNK_OVERHEAD_BYTES + json.capacity());
     BodyChunk::from(Bytes::from(json)).with_charge(charge)
 }
 
@@ -251,8 +250,8 @@ impl Chunks {
             }
         }
         let work = BYTE_WORK * json.len();
-        let chunk = charged(&self.etcd, json);
-        self.etcd.caller.throttle(work).await;
+        let chunk = charged(&self.call, json);
+        self.call.caller().throttle(work).await;
         Ok(chunk)
     }
 }
@@ -264,7 +263,7 @@ impl Lines {
     async fn next(&mut self) -> Option<Result<BodyChunk, Status>> {
         let mut json = Vec::new();
         // Not charged as a buffer, or the next piece could wait for memory that this line holds.
-        let mut held = self.etcd.caller.account.charge(0);
+        let mut held = self.call.caller().account.charge(0);
         loop {
             let message = match self.messages.next().await? {
                 Ok(message) => message,
@@ -275,7 +274,7 @@ impl Lines {
             }
             // The vector may double for the next piece.
             if self.unfinished.is_none()
-                || self.etcd.caller.budget().spare_bytes() < json.capacity()
+                || self.call.caller().budget().spare_bytes() < json.capacity()
             {
                 break;
             }
@@ -283,7 +282,7 @@ impl Lines {
         }
         drop(held);
         json.shrink_to_fit();
-        Some(Ok(charged(&self.etcd, json)))
+        Some(Ok(charged(&self.call, json)))
     }
 
     /// Appends the JSON for a message, or for a piece of one.
@@ -292,7 +291,7 @@ impl Lines {
         mut message: LazyMessage,
         json: &mut Vec<u8>,
     ) -> Result<(), Status> {
-        let _guard = self.etcd.caller.account.charge_buffer(COPIES * message.len());
+        let _guard = self.call.caller().account.charge_buffer(COPIES * message.len());
         let mut transcoder = self.unfinished.take().unwrap_or_else(|| {
             json.extend(b"{\"result\":");
             let later_len = message.piece.map_or(0, |piece| piece.later_len);
@@ -302,7 +301,7 @@ impl Lines {
             let before = json.len();
             transcoder.push(message.next_chunk());
             while transcoder.step(json)? {}
-            self.etcd.caller.throttle(BYTE_WORK * (json.len() - before)).await;
+            self.call.caller().throttle(BYTE_WORK * (json.len() - before)).await;
         }
         if transcoder.is_finished() {
             json.extend(b"}\n");
@@ -315,9 +314,7 @@ impl Lines {
     /// Returns the line for an error that ends the stream. Within a line, an error can be reported
     /// only by aborting the response.
     fn error_line(&self, status: &Status) -> io::Result<BodyChunk> {
-        if let Some(reason) = status.reason() {
-            self.etcd.rejections.log("the rest of a stream", reason);
-        }
+        streams::note_error(&self.call, status);
         if self.unfinished.is_some() {
             return Err(io::Error::other(status.text.clone()));
         }

@@ -31,12 +31,13 @@ use raftwright_handlers::read::lazy_message::BodyChunk;
 use raftwright_handlers::status::{Code, Status};
 use raftwright_protocol::UserId;
 
-use crate::audit::Event;
 use crate::locked;
 use crate::method::{Method, Service};
-use crate::services::Etcd;
+use crate::observe::record::{CallRecord, Pace};
+use crate::services::Call;
 use crate::services::auth::login::{Client, Credentials, needs_leader};
-use crate::top::{ClientName, NAME_BYTES};
+use crate::services::connection::{Connection, ServingThread};
+use crate::top::NAME_BYTES;
 use crate::transport::status::http_status;
 
 /// The body of a response. The body finishes at its first trailers frame. If it yields an error,
@@ -56,13 +57,13 @@ pub struct Api {
     last: Mutex<LastCall>,
 }
 
-/// Caches the service handle that the connection's last call used. The cache nearly always hits,
+/// Caches the handle that the connection's last call used. The cache nearly always hits,
 /// because most connections have only one user and one user agent.
 #[derive(Debug)]
 struct LastCall {
-    etcd: Arc<Etcd>,
-    /// The user and the user agent under which `raft top` reports the calls.
-    client: Option<(UserId, Vec<u8>)>,
+    connection: Arc<Connection>,
+    /// The user agent, or `None` before the first call.
+    agent: Option<Vec<u8>>,
 }
 
 /// The protocol of an HTTP request, which determines how errors are formatted.
@@ -158,49 +159,49 @@ impl Api {
     /// Creates the API for a new connection from `peer`, whose memory is charged to `account`. The
     /// server treats each connection as a separate client for fair queuing.
     #[must_use]
-    pub fn new(etcd: &Etcd, account: Arc<Account>, peer: IpAddr) -> Self {
-        let last = LastCall { etcd: Arc::new(etcd.for_connection(account, peer)), client: None };
+    pub fn new(thread: &ServingThread, account: Arc<Account>, peer: IpAddr) -> Self {
+        let last = LastCall { connection: Arc::new(thread.connect(account, peer)), agent: None };
         Self { peer, certificate: OnceLock::new(), last: last.into() }
     }
 
-    /// Returns the cached service handle, for operations that do not depend on its user.
-    fn any_service(&self) -> Arc<Etcd> {
-        Arc::clone(&locked(&self.last).etcd)
+    /// Returns the cached handle, for operations that do not depend on its user.
+    fn any_connection(&self) -> Arc<Connection> {
+        Arc::clone(&locked(&self.last).connection)
     }
 
-    /// Returns a service handle with the permissions of `user`.
+    /// Returns a handle with the permissions of `user`.
     ///
-    /// The handle has the credentials of `call`, and `raft top` attributes the request to its user.
-    /// If `call` is `None`, both are those of the connection's last call.
-    fn service(&self, user: UserId, call: Option<&RoutedCall>, head: &Parts) -> Arc<Etcd> {
+    /// The handle has the credentials of `call`, and the records name its user. If `call` is `None`, both
+    /// are those of the connection's last call.
+    fn connection(&self, user: UserId, call: Option<&RoutedCall>, head: &Parts) -> Arc<Connection> {
         let agent = head.headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
         let agent = &agent[..agent.len().min(NAME_BYTES)];
-        let LastCall { etcd, client } = &mut *locked(&self.last);
-        let last = client.as_ref().map(|(user, agent)| (*user, &agent[..]));
-        let (shown, credentials) = call.map(|call| (call.user, &call.credentials)).unzip();
-        let new_credentials = credentials.filter(|new| **new != *etcd.credentials);
-        let shown = shown.or(last.map(|(user, _)| user)).unwrap_or(UserId::ANONYMOUS);
+        let LastCall { connection: last, agent: last_agent } = &mut *locked(&self.last);
+        let shown = call.map_or(last.source.id, |call| call.user);
+        let new_credentials =
+            call.map(|call| &call.credentials).filter(|new| **new != *last.credentials);
 
-        if user != etcd.login || last != Some((shown, agent)) || new_credentials.is_some() {
-            let mut service = etcd.as_user(user);
+        if (user, shown, Some(agent)) != (last.login, last.source.id, last_agent.as_deref())
+            || new_credentials.is_some()
+        {
+            let mut new = last.as_user(user);
             if let Some(credentials) = new_credentials {
-                service.credentials = Arc::new(credentials.clone());
+                new.credentials = Arc::new(credentials.clone());
             }
             if let Some(name) = self.certificate.get() {
-                service.node = service.node.for_certificate(name);
+                new.node = new.node.for_certificate(name);
             }
-            let users = etcd.node.users();
+            let users = new.node.users();
             let name = match self.certificate.get() {
                 Some(name) if shown == UserId::ANONYMOUS => name,
-                None if shown == UserId::ANONYMOUS && etcd.requires_logins() => "(not logged in)",
+                None if shown == UserId::ANONYMOUS && users.is_auth_enabled() => "(not logged in)",
                 _ => users.name(shown),
             };
-            service.client = ClientName::new(name, self.peer, agent).into();
-            service.caller.account.set_client(service.client.describe());
-            *etcd = Arc::new(service);
-            *client = Some((shown, agent.into()));
+            new.source = new.source.of(shown, name, self.peer, agent);
+            new.caller.account.set_client(new.source.client.describe());
+            (*last, *last_agent) = (Arc::new(new), Some(agent.into()));
         }
-        Arc::clone(etcd)
+        Arc::clone(last)
     }
 
     /// Determines the method of an API request and authenticates its user.
@@ -227,20 +228,20 @@ impl Api {
             && credentials.is_go_client
             && needs_leader(&head.headers)
         {
-            Box::pin(self.any_service().wait_for_first_leader()).await;
+            Box::pin(self.any_connection().etcd.wait_for_first_leader()).await;
         }
         let (user, is_authenticated) = match method {
-            // `/version` and health checks need no authentication.
-            None | Some(Method::Check | Method::HealthWatch) => (UserId::ANONYMOUS, false),
+            // `/version` needs no authentication.
+            None => (UserId::ANONYMOUS, false),
             Some(call) => {
-                let etcd = self.any_service();
-                match etcd.find_user(call, &credentials).await {
+                let connection = self.any_connection();
+                match connection.find_user(call, &credentials).await {
                     // As in etcd, the stream opens, and each of its watchers is canceled. jetcd then
                     // logs in again, but gives up a watcher whose stream fails.
                     Err(status)
                         if (call, protocol) == (Method::Watch, Protocol::Grpc)
                             && status.is_about_credentials()
-                            && etcd.requires_logins() =>
+                            && connection.etcd.requires_logins() =>
                     {
                         (UserId::ANONYMOUS, false)
                     }
@@ -257,103 +258,79 @@ impl Api {
     /// # Errors
     /// Fails if the client has not authenticated.
     pub async fn find_login(&self, head: &Parts, client: &Client) -> Result<UserId, Status> {
-        self.any_service().find_login(&Credentials::new(&head.headers, client)).await
+        self.any_connection().find_login(&Credentials::new(&head.headers, client)).await
     }
 
-    /// Records a call that was rejected before it reached [`Self::answer`], in the metrics and for
-    /// `raft top`, which attribute it to the user of the connection's last call. The audit log names
-    /// the user whom the call's own credentials identify.
+    /// Records a call that was rejected before it reached [`Self::answer`]. `raft top` attributes it to
+    /// the user of the connection's last call. The audit log names the user whom the call's own
+    /// credentials identify.
     pub fn count_rejection(&self, head: &Parts, client: Option<&Client>, status: &Status) {
-        let etcd = self.service(UserId::ANONYMOUS, None, head);
-        let path = head.uri.path();
-        let method = match (Protocol::of(head), grpc::call_of(path)) {
-            (Protocol::Grpc, Ok(method)) => {
-                etcd.counters.begin_call(method, Instant::now()).set_code(status.code as usize);
-                Some(method)
-            }
-            _ => json::call_of(path),
+        let (path, is_grpc) = (head.uri.path(), Protocol::of(head) == Protocol::Grpc);
+        // An unknown method has no record.
+        let Some(method) = (if is_grpc { grpc::call_of(path).ok() } else { json::call_of(path) })
+        else {
+            return;
         };
-        if let Some(method) = method {
-            let mut recording = etcd.begin_recording(method);
-            recording.set_error(status);
-            if etcd.options.audit_log.is_some() {
-                recording.audit_user = Some(etcd.name_for_audit(&head.headers, client));
-            }
-        }
+        let call = Call::begin(self.connection(UserId::ANONYMOUS, None, head), method, is_grpc);
+        call.note_effects(|it| it.user = Some(call.etcd().name_for_audit(&head.headers, client)));
+        call.respond(Some(status));
     }
 
-    /// Adds a request that is not for etcd's API, such as `POST /v1/log`, to the audit log.
-    pub fn audit_other(&self, head: &Parts, client: Option<&Client>, result: StatusCode) {
-        let etcd = self.any_service();
-        let Some(log) = &etcd.options.audit_log else { return };
-        if head.uri.path().starts_with("/v1/") && log.includes(head.method.is_safe()) {
-            let mut event =
-                Event::new(format!("{:.10} {:.100}", head.method.as_str(), head.uri.path()));
-            event.set_result(&if result.is_success() { "ok".into() } else { result.to_string() });
-            let address = self.peer.to_canonical().to_string();
-            log.add(&etcd.name_for_audit(&head.headers, client), &address, event);
+    /// Adds a request that is not for etcd's API, such as `POST /v1/log`, to the audit log. Its response
+    /// must wait for this.
+    pub async fn audit_other(&self, head: &Parts, client: Option<&Client>, result: StatusCode) {
+        let (connection, path) = (self.any_connection(), head.uri.path());
+        let method = format!("{:.10} {path:.100}", head.method.as_str());
+        let effects = connection.etcd.observers.effects_of(method, head.method.is_safe());
+        let Some(mut effects) = effects.filter(|_| path.starts_with("/v1/")) else { return };
+        effects.user = Some(connection.etcd.name_for_audit(&head.headers, client));
+        let error =
+            (!result.is_success()).then(|| Status::with_text(Code::Unknown, result.to_string()));
+        if let Some(recorded) = Call::unnamed(connection, Some(effects)).respond(error.as_ref()) {
+            recorded.await;
         }
     }
 
     /// Handles a request with the permissions of its user.
-    pub async fn answer(&self, call: RoutedCall, head: &Parts, body: Body) -> Response {
-        let runs_as_root = call.method.is_some_and(Method::runs_as_root);
-        let user = if runs_as_root { UserId::ROOT } else { call.user };
-        let etcd = self.service(user, Some(&call), head);
-
-        let recording = &mut match call.method {
-            Some(method) => etcd.begin_recording(method),
-            None if head.uri.path() == "/version" => etcd.begin_recording_other("Version"),
-            None => etcd.begin_recording_other("(unknown)"),
+    pub async fn answer(&self, routed: RoutedCall, head: &Parts, body: Body) -> Response {
+        let (method, is_grpc) = (routed.method, routed.protocol == Protocol::Grpc);
+        let user =
+            if method.is_some_and(Method::runs_as_root) { UserId::ROOT } else { routed.user };
+        let connection = self.connection(user, Some(&routed), head);
+        let call = match method {
+            Some(method) => Call::begin(connection, method, is_grpc),
+            None => {
+                let name = if head.uri.path() == "/version" { "Version" } else { "(unknown)" };
+                Call::new(connection, CallRecord::new(name, Pace::Slow, Instant::now()))
+            }
         };
-        if call.protocol != Protocol::Grpc
-            && matches!(
-                call.method,
-                Some(
-                    Method::Range
-                        | Method::KeyList
-                        | Method::KeyHistory
-                        | Method::KeyChange
-                        | Method::DeletedKeyList
-                        | Method::LeaseList
-                )
-            )
-            && head.headers.contains_key("raft-console")
+        let is_for_pages = |it: Method| {
+            it == Method::Range || it.row().service == Service::Console && it.only_reads()
+        };
+        if !is_grpc && method.is_some_and(is_for_pages) && head.headers.contains_key("raft-console")
         {
-            recording.set_console();
+            call.lock_record().is_of_console = true;
         }
 
         // As in etcd, a learner serves only a few methods.
-        if call.method.is_some_and(|method| !method.is_served_by_learners())
-            && let Err(status) = etcd.check_not_learner().await
-        {
-            recording.set_error(&status);
-            return Box::pin(reject(head, body, status)).await;
-        }
-
-        let answered = match (call.protocol, call.method) {
-            (Protocol::Grpc, Some(method)) => {
-                grpc::answer(&etcd, method, &head.headers, body, recording).await
+        let answered = match method {
+            Some(method)
+                if !method.is_served_by_learners()
+                    && let Err(status) = call.etcd().check_not_learner().await =>
+            {
+                Box::pin(request_body::discard(body)).await;
+                Err(status)
             }
-            _ => {
-                Box::pin(json::answer(Arc::clone(&etcd), call.method, head, body, recording)).await
-            }
+            Some(method) if is_grpc => grpc::answer(&call, method, &head.headers, body).await,
+            _ => Box::pin(json::answer(Arc::clone(&call), method, head, body)).await,
         };
-        let answered = answered.map(|response| match recording.begin_sending() {
-            Some(sending) => response.map(|body| {
-                let keep = move |frame| {
-                    let _held_until_body_is_dropped = &sending;
-                    frame
-                };
-                body.map_frame(keep).boxed_unsync()
-            }),
-            None => response,
-        });
+        if let Some(recorded) = call.respond(answered.as_ref().err()) {
+            recorded.await;
+        }
         answered.unwrap_or_else(|mut status| {
-            recording.set_error(&status);
             // etcd's Go client gives up a watch if the login for its new stream fails.
             status.is_for_another_member |=
-                call.method == Some(Method::Authenticate) && status.is_stopped();
+                method == Some(Method::Authenticate) && status.is_stopped();
             error_response(head, status)
         })
     }

@@ -17,7 +17,7 @@ use raftwright_handlers::REQUEST_TIMEOUT;
 use raftwright_handlers::status::{Code, Status};
 use tokio::time::{Instant, timeout};
 
-use crate::services::Etcd;
+use crate::services::connection::Connection;
 use crate::services::request_limits::RequestLimits;
 
 /// Size of the header that precedes each gRPC message: a compression flag (1 byte) and the length
@@ -47,7 +47,7 @@ pub(super) struct BodyReader {
     charge: Charge,
     /// `true` if the request has waited for its turn, and `charge` covers all of it.
     is_admitted: bool,
-    etcd: Arc<Etcd>,
+    connection: Arc<Connection>,
 }
 
 /// Finds the end of a JSON object whose bytes arrive in pieces.
@@ -98,13 +98,13 @@ impl JsonScanner {
 }
 
 impl BodyReader {
-    pub(super) fn new(etcd: &Arc<Etcd>, body: Body) -> Self {
+    pub(super) fn new(connection: &Arc<Connection>, body: Body) -> Self {
         Self {
             body: body.into_data_stream(),
             rest: Bytes::new(),
-            charge: etcd.caller.charge(0),
+            charge: connection.caller.charge(0),
             is_admitted: false,
-            etcd: Arc::clone(etcd),
+            connection: Arc::clone(connection),
         }
     }
 
@@ -112,7 +112,7 @@ impl BodyReader {
     /// window, and the request is rejected if there is no memory even for that.
     async fn wait_for_turn(&mut self, length: usize) -> Result<(), Status> {
         self.charge.await_client(false);
-        let account = &self.etcd.caller.account;
+        let account = &self.connection.caller.account;
         let mut admit = Box::pin(account.admit(length));
         // Each piece that arrives wakes this call.
         let admitted = poll_fn(|context| {
@@ -134,7 +134,7 @@ impl BodyReader {
             if let Ok(result) = Box::pin(timeout(REQUEST_TIMEOUT, call.as_mut())).await {
                 return result;
             }
-            self.charge = self.etcd.caller.charge(self.charge.bytes());
+            self.charge = self.connection.caller.charge(self.charge.bytes());
         }
         call.await
     }
@@ -162,19 +162,22 @@ impl BodyReader {
             self.charge.raise_to(count)?;
             return Ok(self.rest.split_to(count));
         }
-        let mut may_wait = count > window && self.etcd.caller.account.is_authenticated();
+        let mut may_wait = count > window && self.connection.caller.account.is_authenticated();
         let (mut bytes, mut admitted_at) = (Vec::new(), None);
         self.charge.await_client(true);
         while bytes.len() < count && self.fill().await? {
             // A client must send a part of its request first, or announcing requests would be
             // enough to make others wait.
-            if may_wait && bytes.len() > window / 8 && self.etcd.caller.account.may_wait(count) {
+            if may_wait
+                && bytes.len() > window / 8
+                && self.connection.caller.account.may_wait(count)
+            {
                 self.wait_for_turn(count).await?;
                 (may_wait, admitted_at) = (false, Some(Instant::now()));
             }
             if admitted_at.take_if(|at| at.elapsed() >= RESERVATION_TIMEOUT).is_some() {
                 (self.charge, self.is_admitted) =
-                    (self.etcd.caller.charge(bytes.capacity()), false);
+                    (self.connection.caller.charge(bytes.capacity()), false);
                 self.charge.await_client(true);
             }
             let piece = self.rest.split_to(self.rest.len().min(count - bytes.len()));
@@ -191,10 +194,10 @@ impl BodyReader {
 
     /// Reads and decompresses the message of a gRPC call that has a single request.
     pub(super) async fn only_message(&mut self) -> Result<Bytes, Status> {
-        let window = request_window(self.etcd.caller.budget());
+        let window = request_window(self.connection.caller.budget());
         let (message, plain_length) = self.message(window).await?.ok_or_else(Status::incomplete)?;
         let Some(plain_length) = plain_length else { return Ok(message) };
-        self.etcd.caller.throttle(GZIP_WORK * plain_length).await;
+        self.connection.caller.throttle(GZIP_WORK * plain_length).await;
         decompress(&message, plain_length)
     }
 
@@ -206,7 +209,7 @@ impl BodyReader {
             return Ok(None);
         };
         let Some(plain_length) = plain_length else { return Ok(Some(message)) };
-        self.etcd.caller.add_work(GZIP_WORK * plain_length).await;
+        self.connection.caller.add_work(GZIP_WORK * plain_length).await;
         decompress(&message, plain_length).map(Some)
     }
 
@@ -217,7 +220,7 @@ impl BodyReader {
             return Ok(None);
         }
         let (is_compressed, length) = (head.get_u8() != 0, head.get_u32() as usize);
-        self.etcd.options.limits.check_message(length)?;
+        self.connection.etcd.options.limits.check_message(length)?;
         let message = self.take(length, window).await?;
         if message.len() < length {
             return Err(Status::incomplete());
@@ -227,14 +230,14 @@ impl BodyReader {
         }
         // Check and charge the decompressed size before anything is decompressed.
         let plain_length = gzip_length(&message)?;
-        self.etcd.options.limits.check_message(plain_length)?;
+        self.connection.etcd.options.limits.check_message(plain_length)?;
         self.charge.raise_to(length + plain_length)?;
         Ok(Some((message, Some(plain_length))))
     }
 
     /// Reads the whole body of a JSON request. `length` is its declared length, if it has one.
     pub(super) async fn whole_json(&mut self, length: Option<usize>) -> Result<Bytes, Status> {
-        let limits = self.etcd.options.limits;
+        let limits = self.connection.etcd.options.limits;
         // Asking for one more byte finds the end of the body.
         let count = length.unwrap_or(usize::MAX).min(limits.json_bytes()) + 1;
         // Most JSON clients use HTTP/1.1, where the rest of a waiting request stays in the socket.
@@ -256,7 +259,7 @@ impl BodyReader {
             }
             let end = scanner.find_end(&self.rest);
             let piece = self.rest.split_to(end.unwrap_or(self.rest.len()));
-            self.etcd.options.limits.check_json_length(json.len() + piece.len())?;
+            self.connection.etcd.options.limits.check_json_length(json.len() + piece.len())?;
             json.put(piece);
             self.charge.raise_to(json.capacity())?;
             self.charge.await_client(end.is_none() && !json.is_empty());

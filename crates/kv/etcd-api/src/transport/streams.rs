@@ -7,18 +7,18 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use prost_reflect::MessageDescriptor;
-use raftwright_handlers::lease;
 use raftwright_handlers::read::lazy_message::LazyMessage;
 use raftwright_handlers::status::Status;
 use raftwright_handlers::watch::{StreamOptions, watch};
+use raftwright_handlers::{Backend, lease};
 use tokio::sync::mpsc;
 
-use crate::messages::{HealthCheckRequest, LeaseKeepAliveRequest, SnapshotRequest};
-use crate::method::Method;
+use crate::messages::{HealthCheckRequest, LeaseKeepAliveRequest};
+use crate::method::{Decoded, Method};
 use crate::services::auth::login::needs_leader;
 use crate::services::lock::queue::NAME_COPIES;
 use crate::services::maintenance::snapshot::snapshot;
-use crate::services::{Etcd, decode, election, encode, health};
+use crate::services::{Call, Etcd, election, encode, health};
 use crate::top::Load;
 use crate::transport::call_limits::limit_stream;
 use crate::transport::json;
@@ -54,77 +54,87 @@ pub(super) enum Encoding {
 
 /// Starts a streaming call, and returns its responses. They end after the first error.
 pub(super) async fn open(
-    etcd: Arc<Etcd>,
-    call: Method,
+    call: Arc<Call>,
+    method: Method,
     headers: &HeaderMap,
     mut reader: BodyReader,
     encoding: Encoding,
 ) -> Result<impl Stream<Item = Responses> + Send + use<>, Status> {
     let needs_leader = needs_leader(headers);
-    let bytes = if call == Method::LeaseKeepAlive { RENEWAL_STREAM_BYTES } else { STREAM_BYTES };
-    etcd.caller.account.check_lasting_room(bytes)?;
-    let mut charge = etcd.caller.account.charge_lasting(bytes);
-    let responses = match call {
+    let bytes = if method == Method::LeaseKeepAlive { RENEWAL_STREAM_BYTES } else { STREAM_BYTES };
+    call.caller().account.check_lasting_room(bytes)?;
+    let mut charge = call.caller().account.charge_lasting(bytes);
+    let responses = match method {
         Method::Watch => {
             let copies = if matches!(encoding, Encoding::Grpc) { 1 } else { json::COPIES };
             let options = StreamOptions {
-                client: Arc::clone(&etcd.client),
+                client: Arc::clone(&call.connection.source.client),
                 copies,
-                progress_interval: etcd.options.progress_interval,
-                logs_in_again: etcd.credentials.is_go_client,
+                progress_interval: call.etcd().options.progress_interval,
+                logs_in_again: call.connection.credentials.is_go_client,
             };
-            watch(&etcd, requests(&etcd, call, reader, encoding), options).boxed()
+            watch(&call, requests(&call, method, reader, encoding), options).boxed()
         }
         Method::LeaseKeepAlive => {
-            keep_leases_alive(Arc::clone(&etcd), requests(&etcd, call, reader, encoding)).boxed()
+            keep_leases_alive(Arc::clone(&call), requests(&call, method, reader, encoding)).boxed()
         }
         _ => {
-            let count = |request: &Bytes| etcd.counters.count_received(call, request.len());
+            let count = |request: &Bytes| {
+                call.connection.source.thread.counters.count_received(method, request.len())
+            };
             let request = match encoding {
                 Encoding::Grpc => reader.only_message().await.inspect(count)?,
                 Encoding::Json(kind) => {
-                    json::only_request(&etcd, headers, &mut reader, kind).await?
+                    json::only_request(&call, headers, &mut reader, kind).await?
                 }
             };
             drop(reader);
             charge.grow(NAME_COPIES * request.len());
-            let etcd = Arc::clone(&etcd);
-            match call {
-                Method::HealthWatch => watch_health(etcd, decode(request)?).boxed(),
-                Method::Observe => {
-                    let request = decode(request)?;
-                    spawn(etcd, call, move |etcd, to| election::observe(etcd, request, to)).boxed()
+            let call = call.authenticate(method).await?;
+            match call.decode(method, request)? {
+                Decoded::HealthWatch(request) => {
+                    watch_health(Arc::clone(call.etcd()), request).boxed()
                 }
-                _ => {
-                    let etcd = etcd.authenticate(call).await?;
-                    let SnapshotRequest {} = decode(request)?;
-                    spawn(etcd, call, move |etcd, to| snapshot(etcd, needs_leader, to)).boxed()
+                Decoded::Observe(request) => {
+                    spawn(call, method, move |call, to| election::observe(call, request, to))
+                        .boxed()
                 }
+                _ => spawn(call, method, move |call, to| snapshot(call, needs_leader, to)).boxed(),
             }
         }
     };
-    let token = etcd.hold_token();
-    Ok(limit_stream(etcd, needs_leader, responses).inspect(move |_| {
-        let _held_until_stream_ends = (&charge, &token);
+    let token = call.etcd().hold_token(&call.connection.credentials);
+    Ok(limit_stream(Arc::clone(call.etcd()), needs_leader, responses).inspect(move |_| {
+        let _held_until_stream_ends = (&charge, &token, &call);
     }))
+}
+
+/// Notes the error that ends a stream.
+pub(super) fn note_error(call: &Call, status: &Status) {
+    call.lock_record().error = Some(status.clone().into());
+    if let Some(reason) = status.reason() {
+        call.etcd().log_limit.log_refusal("the rest of a stream", reason);
+    }
 }
 
 /// Returns the decoded requests of a client stream. The stream finishes after its first error.
 fn requests<M: prost::Message + Default>(
-    etcd: &Arc<Etcd>,
-    call: Method,
+    call: &Arc<Call>,
+    method: Method,
     reader: BodyReader,
     encoding: Encoding,
 ) -> impl Stream<Item = Result<M, Status>> + use<M> {
-    let state = (Arc::clone(etcd), reader, encoding);
-    stream::try_unfold(state, move |(etcd, mut reader, encoding)| async move {
-        let count = |request: &Bytes| etcd.counters.count_received(call, request.len());
+    let state = (Arc::clone(call), reader, encoding);
+    stream::try_unfold(state, move |(call, mut reader, encoding)| async move {
+        let count = |request: &Bytes| {
+            call.connection.source.thread.counters.count_received(method, request.len())
+        };
         let request = match &encoding {
             Encoding::Grpc => reader.next_in_stream().await?.inspect(count),
-            Encoding::Json(kind) => json::next_request(&etcd, &mut reader, kind.clone()).await?,
+            Encoding::Json(kind) => json::next_request(&call, &mut reader, kind.clone()).await?,
         };
         let Some(request) = request else { return Ok(None) };
-        Ok(Some((decode(request)?, (etcd, reader, encoding))))
+        Ok(Some((M::decode(request).map_err(Status::malformed)?, (call, reader, encoding))))
     })
 }
 
@@ -136,25 +146,25 @@ fn watch_health(etcd: Arc<Etcd>, request: HealthCheckRequest) -> impl Stream<Ite
 }
 
 fn keep_leases_alive(
-    etcd: Arc<Etcd>,
+    call: Arc<Call>,
     requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>>,
 ) -> impl Stream<Item = Responses> {
     // A client with many leases sends its renewals in a burst, so handle them in batches.
     let groups = requests.ready_chunks(REQUEST_IDS_MAX);
     let renew = move |requests: Vec<Result<_, Status>>| {
-        let etcd = Arc::clone(&etcd);
+        let call = Arc::clone(&call);
         async move {
-            let _guard = etcd.caller.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES);
+            let _guard = call.caller().charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES);
             let requests = requests.into_iter().collect::<Result<Vec<_>, _>>()?;
-            let etcd = etcd.authenticate(Method::LeaseKeepAlive).await?;
-            let responses = lease::renew_leases(&*etcd, &requests).await?;
+            let call = call.authenticate(Method::LeaseKeepAlive).await?;
+            let responses = lease::renew_leases(&*call, &requests).await?;
             let load = Load {
                 calls: requests.len() as u64,
                 received_bytes: encoded_bytes(&requests) as u64,
                 sent_bytes: encoded_bytes(&responses) as u64,
                 ..Load::default()
             };
-            etcd.record_messages("LeaseKeepAlive", b"", load);
+            call.record_messages("LeaseKeepAlive", b"", load);
             Ok(responses.iter().map(encode).collect())
         }
     };
@@ -169,12 +179,12 @@ fn encoded_bytes(messages: &[impl prost::Message]) -> usize {
 
 /// Runs a handler in its own task. Encodes its responses, and records them for `raft top`.
 fn spawn<M: prost::Message + 'static, F: Future<Output = Result<(), Status>> + Send + 'static>(
-    etcd: Arc<Etcd>,
-    call: Method,
-    handler: impl FnOnce(Arc<Etcd>, mpsc::Sender<Result<M, Status>>) -> F,
+    call: Arc<Call>,
+    method: Method,
+    handler: impl FnOnce(Arc<Call>, mpsc::Sender<Result<M, Status>>) -> F,
 ) -> impl Stream<Item = Responses> {
     let (sender, mut receiver) = mpsc::channel(RESPONSES_AHEAD);
-    let handled = handler(Arc::clone(&etcd), sender.clone());
+    let handled = handler(Arc::clone(&call), sender.clone());
     tokio::spawn(async move {
         if let Err(status) = handled.await {
             // The client may have disconnected.
@@ -182,13 +192,14 @@ fn spawn<M: prost::Message + 'static, F: Future<Output = Result<(), Status>> + S
         }
     });
     stream::poll_fn(move |context| receiver.poll_recv(context)).and_then(move |message| {
-        let etcd = Arc::clone(&etcd);
+        let call = Arc::clone(&call);
         async move {
             // Responses outlast the expiry of a token, but not its revocation.
-            if etcd.authorize(etcd.login, call).is_err() {
-                etcd.authenticate(call).await?;
+            if call.etcd().authorize(call.connection.login, method).is_err() {
+                call.authenticate(method).await?;
             }
-            etcd.record_stream_response(call.row().name, b"", message.encoded_len());
+            let load = Load { sent_bytes: message.encoded_len() as u64, ..Load::default() };
+            call.record_messages(method.row().name, b"", load);
             Ok(vec![encode(&message)])
         }
     })

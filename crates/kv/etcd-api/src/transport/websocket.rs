@@ -133,12 +133,13 @@ impl Api {
         handshake: Parts,
         answer: impl FnOnce(Parts, Body) -> F,
     ) {
-        let etcd = self.any_service();
-        let memory = Mutex::new(InputMemory { charge: etcd.caller.charge(0), frame_bytes: 0 });
+        let connection = self.any_connection();
+        let memory =
+            Mutex::new(InputMemory { charge: connection.caller.charge(0), frame_bytes: 0 });
         let (stream, output) = tokio::io::split(stream);
         let input = ChargedInput { stream, memory: &memory };
         let (mut input, output) = after_handshake_split(input, output, Role::Server);
-        input.set_max_message_size(etcd.options.limits.json_bytes());
+        input.set_max_message_size(connection.etcd.options.limits.json_bytes());
         let output = Output(output.into());
 
         let method = json::call_of(handshake.uri.path());

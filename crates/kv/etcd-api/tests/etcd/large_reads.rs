@@ -19,7 +19,6 @@ use raftwright_etcd_api::messages::{
     DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse, RangeRequest,
     RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
-use raftwright_etcd_api::top::Collector;
 use raftwright_etcd_api::{Api, ApiOptions, Client, Etcd};
 use raftwright_store::{Storage, StorageOptions, Store};
 use serde_json::{Value, json};
@@ -34,7 +33,7 @@ struct Server {
     _dir: TempDir,
 }
 
-/// The node and its collector refer to each other, so dropping the handles would not stop the node.
+/// Stops the node before its directory is removed.
 impl Drop for Server {
     fn drop(&mut self) {
         if let Err(failure) = raftwright::block_on(self.node.shutdown()) {
@@ -68,9 +67,9 @@ impl Server {
         let builder = builder.budget(Budget::new(BUDGET, 1024));
         let node =
             builder.start_with(move || Store::default().with_storage(&storage)).expect("a node");
-        let collector = Collector::start(&node, &ApiOptions::default()).expect("a thread");
         let connect = |_| Err(ErrorKind::Unsupported.into());
-        let etcd = Etcd::start(node.clone(), collector, ApiOptions::default(), connect);
+        let (etcd, _) = Etcd::start(&node, ApiOptions::default(), connect).expect("a thread");
+        tokio::spawn(etcd.clone().follow_health(dir.path().to_owned()));
         while !etcd.wait_for_users().await {
             assert!(!node.has_ended(), "{:?}", node.ended().await);
         }

@@ -37,7 +37,7 @@ struct Server {
     _dir: TempDir,
 }
 
-/// The node and its collector refer to each other, so dropping the handles would not stop the node.
+/// Stops the node before its directory is removed.
 impl Drop for Server {
     fn drop(&mut self) {
         if let Err(failure) = raftwright::block_on(self.node.shutdown()) {
@@ -75,10 +75,9 @@ impl Server {
         let address = Address::local(port.expect("a port").port());
         let builder = raftwright::node(dir.path()).listen(address.clone()).cluster([address]);
         let node = builder.start_with(Store::default).expect("it starts");
-        let collector = raftwright_etcd_api::top::Collector::start(&node, &ApiOptions::default())
-            .expect("a thread");
-        let etcd =
-            Etcd::start(node.clone(), collector, options, |_| Err(ErrorKind::Unsupported.into()));
+        let (etcd, _) =
+            Etcd::start(&node, options, |_| Err(ErrorKind::Unsupported.into())).expect("a thread");
+        tokio::spawn(Arc::clone(&etcd).follow_health(dir.path().to_owned()));
         while !etcd.wait_for_users().await {
             assert!(!node.has_ended(), "{:?}", node.ended().await);
         }

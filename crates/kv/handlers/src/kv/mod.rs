@@ -16,6 +16,7 @@ use raftwright_protocol::Consistency;
 use raftwright_store::{Command, Keys, StoreAnswer, StoreRejection, Txn};
 
 use crate::backend::{Backend, write, write_encoded};
+pub use crate::kv::read_only_txn::is_read_only;
 use crate::kv::txn::{Results, add_operation};
 use crate::messages::request_op::Request;
 use crate::messages::{

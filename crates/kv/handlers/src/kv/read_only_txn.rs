@@ -4,7 +4,7 @@
 use raftwright_protocol::Consistency;
 use raftwright_store::{Compare, Only, Range, Record, Test, Txn, permits_txn};
 
-use crate::backend::Backend;
+use crate::backend::{Backend, Observation};
 use crate::kv::range::{Selected, oldest_wanted, selection_of};
 use crate::kv::txn::{add_response, compare_of, inner_header, request_of, txn_response};
 use crate::messages::request_op::Request;
@@ -19,7 +19,8 @@ fn operations(txn: &TxnRequest) -> impl Iterator<Item = &Request> {
 }
 
 /// Returns `true` if neither branch contains a put or a delete, including in nested transactions.
-pub(super) fn is_read_only(txn: &TxnRequest) -> bool {
+#[must_use]
+pub fn is_read_only(txn: &TxnRequest) -> bool {
     operations(txn).all(|operation| match operation {
         Request::RequestRange(_) => true,
         Request::RequestTxn(txn) => is_read_only(txn),
@@ -72,19 +73,25 @@ pub(super) async fn read_only_txn(
     view.check(|user| permits_txn(user, txn))?;
 
     let header = etcd.header(view.revision()).await?;
-    let mut message = run_in_view(&mut view, request, header).await?;
+    let mut message = run_in_view(etcd, &mut view, request, header).await?;
     message.is_read = true;
     Ok(message)
 }
 
 /// Evaluates the compares against `view`, and then runs the chosen branch.
 async fn run_in_view(
+    etcd: &impl Backend,
     view: &mut View<'_, impl Backend>,
     request: &TxnRequest,
     header: Option<ResponseHeader>,
 ) -> Result<LazyMessage, Status> {
     let mut succeeded = true;
     for compare in &request.compare {
+        etcd.record(Observation::TxnRead {
+            op: "compare",
+            key: &compare.key,
+            end: &compare.range_end,
+        });
         succeeded = succeeded && holds(view, &compare_of(compare)?).await?;
     }
 
@@ -93,13 +100,21 @@ async fn run_in_view(
         let operation = request_of(operation)?;
         let response = match operation {
             Request::RequestRange(range) => {
+                etcd.record(Observation::TxnRead {
+                    op: "get",
+                    key: &range.key,
+                    end: &range.range_end,
+                });
                 let selected = Selected::read(view, range, selection_of(range)?).await?;
                 selected.into_message(inner_header(view.revision()))
             }
-            Request::RequestTxn(txn) => Box::pin(run_in_view(view, txn, inner_header(0))).await?,
+            Request::RequestTxn(txn) => {
+                Box::pin(run_in_view(etcd, view, txn, inner_header(0))).await?
+            }
             Request::RequestPut(_) | Request::RequestDeleteRange(_) => continue,
         };
         add_response(&mut message, operation, response);
     }
+    etcd.record(Observation::TxnEnded { succeeded });
     Ok(message)
 }

@@ -265,14 +265,6 @@ impl LazyMessage {
         self.len
     }
 
-    /// Returns the encoded fields that precede the first record, which include the header.
-    pub fn head(&self) -> &[u8] {
-        match self.parts.front() {
-            Some(Part::Encoded(bytes)) => bytes,
-            _ => &[],
-        }
-    }
-
     /// Returns the number of records and events.
     pub(crate) const fn items(&self) -> usize {
         self.items

@@ -1,6 +1,8 @@
 //! Tests of the audit log, and of the lines about access and slow requests in the server's log.
 
-use std::fs;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::{fs, thread};
 
 use serde_json::{Value, json};
 
@@ -109,6 +111,121 @@ fn the_audit_log_has_reads_on_request() {
         lines.iter().any(|it| it["method"] == "KV/Range" && it["user"] == "alice"),
         "{lines:#?}"
     );
+}
+
+/// A running server with an audit log, and the users root and alice.
+struct Audited {
+    cluster: Cluster,
+    port: u16,
+    path: PathBuf,
+    root: String,
+}
+
+impl Audited {
+    fn start(options: &[&str]) -> Self {
+        let mut cluster = Cluster::new(1);
+        let (port, path) = (cluster.add_http_addresses()[0], cluster.test_dir.join("audit.log"));
+        cluster.servers[0].add_arguments(&["--audit-log", path.to_str().expect("text")]);
+        cluster.servers[0].add_arguments(options);
+        cluster.start_all();
+        cluster.leader();
+        add_root_and_alice(port);
+        Self { root: log_in(port, "root"), cluster, port, path }
+    }
+
+    fn lines(&self) -> Vec<Value> {
+        let text = fs::read_to_string(&self.path).expect("an audit log");
+        text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+    }
+
+    /// Makes a call that must succeed, and returns its line, which must precede the response.
+    fn line_of(&self, token: &str, path: &str, request: &Value) -> Value {
+        let response = ask(self.port, token, path, &request.to_string());
+        assert!(response["error"].is_null(), "{response}");
+        self.lines().pop().expect("a line")
+    }
+}
+
+#[test]
+fn a_line_has_the_full_name_and_what_the_call_has_done() {
+    let server = Audited::start(&[]);
+    let root = |path, request| server.line_of(&server.root, path, &request);
+    let name = format!("spiffe://prod.example.org/{}/worker-eu", "payments/".repeat(9));
+    root("auth/user/add", json!({ "name": name, "password": "pw" }));
+    root("auth/user/grant", json!({ "user": name, "role": "app" }));
+    let token = log_in(server.port, &name);
+    let user = |path, request| server.line_of(&token, path, &request);
+    assert_eq!(user("kv/put", json!({ "key": "b/victim" }))["user"], name);
+
+    let put = |key: String| json!({ "request_put": { "key": key } });
+    let decoys = Vec::from_iter((0..16).map(|number| put(format!("b/{number:01020}"))));
+    let never = json!({ "key": "b/x", "target": "VERSION", "version": 99 });
+    let nested = json!({ "compare": [never], "success": decoys, "failure": [put("b/run".into())] });
+    let delete = json!({ "request_delete_range": { "key": "b/victim" } });
+    let line = user("kv/txn", json!({ "success": [{ "request_txn": nested }, delete] }));
+    let expected = json!([
+        { "op": "compare", "key": "b/x" },
+        { "op": "put", "key": "b/run" },
+        { "op": "delete", "key": "b/victim", "deleted": 1 },
+    ]);
+    assert_eq!((&line["keys"], &line["succeeded"]), (&expected, &json!(true)));
+
+    assert_eq!(root("lease/grant", json!({ "ID": 26, "TTL": 600 }))["ttl"], 600);
+    assert_eq!(root("kv/put", json!({ "key": "b/leased", "lease": 26 }))["keys"][0]["lease"], "1a");
+    let line = user("lease/revoke", json!({ "ID": 26 }));
+    assert_eq!(line["keys"], json!([{ "op": "delete", "key": "b/leased", "deleted": 1 }]));
+    root("lease/grant", json!({ "ID": 26, "TTL": 600 }));
+    assert_eq!(user("lease/revoke", json!({ "ID": 26 }))["keys"], Value::Null);
+
+    for kind in ["read", "readwrite"] {
+        let grant =
+            json!({ "name": "app", "perm": { "permType": kind.to_uppercase(), "key": "k" } });
+        assert_eq!(root("auth/role/grant", grant)["keys"][0]["permission"], kind);
+    }
+}
+
+#[test]
+fn acknowledged_writes_keep_their_lines_when_the_server_is_killed() {
+    let mut server = Audited::start(&[]);
+    let mut acknowledged = Vec::new();
+    for round in 0..4 {
+        let (port, root) = (server.port, log_in(server.port, "root"));
+        let put = |_| ask(port, &root, "kv/put", r#"{"key":"k"}"#)["header"]["revision"].clone();
+        thread::scope(|scope| {
+            let writers = [0; 4].map(|_| scope.spawn(|| Vec::from_iter((0..10).map(put))));
+            acknowledged.extend(writers.into_iter().flat_map(|it| it.join().unwrap()));
+        });
+        if round % 2 == 1 {
+            let put = raft(["put", "native", "v", "--endpoints", &server.cluster.list]);
+            run(&server.cluster.test_dir, put).exits(0);
+        }
+        server.cluster.servers[0].kill();
+        server.cluster.start_all();
+        server.cluster.leader();
+    }
+    let lines = server.lines();
+    let logged = BTreeSet::from_iter(lines.iter().map(|line| line["revision"].to_string()));
+    assert!(acknowledged.iter().all(|it| logged.contains(it.as_str().unwrap())), "{logged:?}");
+    assert_eq!(lines.iter().filter(|line| line["keys"][0]["key"] == "native").count(), 2);
+}
+
+#[test]
+fn a_user_without_a_role_cannot_rotate_lines_away_and_all_its_calls_are_counted() {
+    let mut server = Audited::start(&["--audit-rotation", r#"{"maxsize":1,"maxbackups":1}"#]);
+    server.line_of(&server.root, "auth/user/add", &json!({ "name": "guest", "password": "pw" }));
+    server.line_of(&server.root, "kv/put", &json!({ "key": "evidence" }));
+    let guest = log_in(server.port, "guest");
+    for number in 0..800 {
+        let delete = |at| json!({ "request_delete_range": { "key": format!("{number}/{at}{}", "\u{1}".repeat(1000)) } });
+        let txn = json!({ "success": [delete(1), delete(2)] }).to_string();
+        assert!(ask(server.port, &guest, "kv/txn", &txn)["error"].is_string());
+    }
+    server.cluster.servers[0].terminate();
+
+    let lines = server.lines();
+    assert!(lines.iter().any(|line| line["keys"][0]["key"] == "evidence"));
+    let of_guest = lines.iter().filter(|line| line["user"] == "guest");
+    assert_eq!(of_guest.map(|line| line["more_calls"].as_u64().unwrap_or(1)).sum::<u64>(), 801);
 }
 
 #[cfg(target_os = "linux")]

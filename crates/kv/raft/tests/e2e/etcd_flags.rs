@@ -148,11 +148,12 @@ fn the_settings_of_common_manifests_work() {
 }
 
 #[test]
-fn the_log_names_only_settings_that_work_with_etcds_flags() {
+fn the_log_names_settings_that_work_with_etcds_flags() {
     let (test_dir, [peer, client]) = (TestDir::new(), free_ports());
     let mut failing = command(&test_dir, &urls(peer, client));
     failing.env("RAFT_ROOT_PASSWORD_FILE", "missing");
-    let ended = run(&test_dir, failing).exits(2).says(["cannot use RAFT_ROOT_PASSWORD_FILE"]);
+    let ended =
+        run(&test_dir, failing).exits(2).says(["cannot use the root password file: missing"]);
     assert!(!ended.err.contains("--root-password-file"), "{ended:?}");
 
     let command = command(&test_dir, &urls(peer, client));
@@ -160,7 +161,7 @@ fn the_log_names_only_settings_that_work_with_etcds_flags() {
     server.wait_err(READY);
     let mut socket = TcpStream::connect(("127.0.0.1", client)).expect("the server listens");
     socket.write_all(&[0x16, 3, 1, 0, 0]).expect("the start of a TLS handshake is sent");
-    server.wait_err("start it with --cert-file and --key-file");
+    server.wait_err("(--cert-file and --key-file)");
 }
 
 #[test]

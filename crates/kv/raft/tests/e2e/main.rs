@@ -31,6 +31,7 @@ mod grpc;
 mod health;
 mod history;
 mod http;
+mod incidents;
 mod input;
 mod listening;
 mod logs;

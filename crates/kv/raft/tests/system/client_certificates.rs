@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 
 use raftwright_testkit::e2e::health::wait_for_metric;
 use raftwright_testkit::e2e::http2::{GOAWAY, Http2, PING};
+use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{
     Ca, Ended, Process, TIMEOUT, TestDir, clean, free_ports, raft, require, run,
 };
@@ -342,4 +343,26 @@ fn an_unfinished_handshake_counts_as_client_memory() {
     };
     let _sockets: Vec<_> = (0..20).map(begin_handshake).collect();
     wait_for_metric(health, "raft_client_memory_bytes", |bytes| bytes > 20 * 64 * 1024);
+}
+
+#[test]
+fn an_expired_certificate_of_a_client_is_a_finding_unless_its_issuer_is_unknown() {
+    let test_dir = TestDir::new();
+    let ca = ca(&test_dir);
+    ca.openssl("req -x509 -nodes -subj /CN=stranger -keyout stranger.key -out stranger.pem");
+    ca.openssl("x509 -in stranger.pem -key stranger.key -days -1 -out stranger.pem");
+    // This certificate is valid only in the second in which it is issued.
+    ca.issue("billing", "DNS:billing", 0);
+    let server = Server::start(&test_dir, "");
+    let why = || run(&test_dir, raft(["why", "--endpoints", &format!(":{}", server.own)])).out;
+
+    assert_eq!(server.call("stranger", "kv/range", "{}"), "");
+    assert!(!why().contains("expired certificate"));
+    wait_until("the certificate has expired", || {
+        server.call("billing", "kv/range", "{}").is_empty()
+    });
+    server.process.wait_err(r#"the certificate of "billing" expired at"#);
+    wait_until("it is a finding", || {
+        why().contains(r#"expired certificate rejected: the certificate of "billing""#)
+    });
 }

@@ -3,7 +3,7 @@
 
 use raftwright_testkit::e2e::health::{Watched, names};
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::{Tracer, append, etcd, require};
+use raftwright_testkit::e2e::{Cluster, Tracer, append, etcd, require};
 
 /// A fault that makes `fdatasync` hang for longer than any test runs.
 const FOR_EVER: &str = "fdatasync:delay_enter=600s";
@@ -51,4 +51,22 @@ fn the_log_and_why_explain_a_slow_disk_after_it_has_recovered() {
     });
     let why = watched.ask("why").1.to_string();
     assert!(why.contains("earlier problems that have ended"), "{why}");
+}
+
+#[test]
+fn a_leader_with_a_slow_disk_logs_why_it_gives_up_leadership() {
+    require(&["strace"]);
+    let mut cluster = Cluster::new(3);
+    cluster.servers.iter_mut().for_each(|server| server.set_election_timeout("1s"));
+    cluster.start_all();
+    let old = &cluster.servers[cluster.leader()];
+    let other = cluster.port(cluster.follower());
+    let tracer = Tracer::attach(&cluster.test_dir, old, "fdatasync,fsync:delay_enter=600ms");
+    let is_reason =
+        |line: &String| line.contains("given up leadership, because") && line.contains("disk");
+    wait_until("the leader blames its disk", || {
+        append(&cluster.test_dir, "beer", other);
+        old.process().seen().err.iter().any(is_reason)
+    });
+    tracer.detach();
 }

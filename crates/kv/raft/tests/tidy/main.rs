@@ -7,6 +7,7 @@
 #[cfg(feature = "lab")]
 mod commands;
 mod documents;
+mod problems;
 mod samples;
 mod source;
 mod tree;

@@ -28,7 +28,7 @@ use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use raftwright::internal::budget::{Charge, ConnectionPermit};
-use raftwright_etcd_api::{Api, Client, Etcd, Phase, Status, is_websocket};
+use raftwright_etcd_api::{Api, Client, Etcd, Phase, ServingThread, Status, is_websocket};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Mutex, SetOnce};
@@ -77,15 +77,15 @@ pub(crate) struct Connection {
     has_sent_goaway: SetOnce<()>,
 }
 
-/// Serves a connection until it is closed. `etcd` is the service handle for the current thread.
+/// Serves a connection until it is closed.
 pub(crate) async fn serve(
     socket: Accepted,
     permit: ConnectionPermit,
     endpoint: Arc<Endpoint>,
-    etcd: Option<Arc<Etcd>>,
+    thread: Option<Arc<ServingThread>>,
 ) {
     let peer = socket.peer();
-    let etcd = etcd.as_deref();
+    let etcd = thread.as_ref().map(|thread| &*thread.etcd);
     let mut charge = permit.account().charge_lasting(0);
     let begin = async {
         let is_open =
@@ -119,7 +119,7 @@ pub(crate) async fn serve(
         // If the connection limit has been reached, the first call reports that.
         let _authenticated = permit.authenticate();
     }
-    let api = etcd.map(|etcd| Api::new(etcd, Arc::clone(permit.account()), peer));
+    let api = thread.as_ref().map(|thread| Api::new(thread, Arc::clone(permit.account()), peer));
     let connection = Connection {
         endpoint,
         permit,
@@ -152,7 +152,7 @@ pub(crate) async fn serve(
         () = served => {}
         () = Box::pin(tls.certificates.revocation(revocable)) => {
             let why = "its certificate was revoked; the client needs a new one";
-            endpoint.rejections.log(format_args!("an open TLS connection from {peer}"), why);
+            endpoint.log_limit.log_refusal(format_args!("an open TLS connection from {peer}"), why);
         }
     }
 }
@@ -264,7 +264,7 @@ async fn open(
         charge.set(TLS_BYTES);
         let (plain, handshake_charge) = charge_handshake(stream, charge.account());
         let handshake =
-            tls::accept(endpoint.tls.as_ref(), &endpoint.rejections, plain, peer, offers_http2);
+            tls::accept(endpoint.tls.as_ref(), &endpoint.log_limit, plain, peer, offers_http2);
         // Port scanners and clients that have lost their network time out, which is not worth logging.
         let (encrypted, proved) = timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()??;
         drop(handshake_charge);

@@ -15,9 +15,10 @@ use axum::http::{HeaderValue, Method, Version, header};
 use futures_util::StreamExt;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
+use raftwright::internal::LogLimit;
 use raftwright_etcd_api::{
-    Api, BodyChunk, Client, Code, Etcd, Protocol, RejectionLog, Response, RoutedCall, Status,
-    accept_websocket, error_response, reject,
+    Api, BodyChunk, Client, Code, Etcd, Protocol, Response, RoutedCall, Status, accept_websocket,
+    error_response, reject,
 };
 use raftwright_protocol::{Address, UserId};
 use tower_service::Service;
@@ -43,7 +44,7 @@ pub(crate) struct Endpoint {
     serves_grpc: bool,
     pub(crate) policy: AccessPolicy,
     pub(crate) tls: Option<Tls>,
-    pub(crate) rejections: Arc<RejectionLog>,
+    pub(crate) log_limit: Arc<LogLimit>,
     /// `None` for the `--health` address and for the console of `raft dev`.
     etcd: Option<Arc<Etcd>>,
     routes: Router,
@@ -68,7 +69,7 @@ impl Endpoint {
             has_console: address.content() != Content::Health,
             policy: address.policy.clone(),
             tls,
-            rejections: Arc::clone(&app.rejections),
+            log_limit: Arc::clone(&app.log_limit),
             etcd: app.etcd.clone().filter(|_| is_for_clients),
             routes: routes::router(Arc::clone(app), address),
         }
@@ -113,7 +114,7 @@ impl Endpoint {
         if protocol == Protocol::Other
             && let Some(api) = &connection.api
         {
-            api.audit_other(&head, connection.client(), response.status());
+            Box::pin(api.audit_other(&head, connection.client(), response.status())).await;
         }
         finish(connection, &head, protocol, response)
     }
@@ -295,8 +296,8 @@ fn finish(
     if let Some(reason) = response.extensions().get().and_then(Status::reason) {
         connection
             .endpoint
-            .rejections
-            .log(format_args!("{:.100} from {}", head.uri.path(), connection.peer), reason);
+            .log_limit
+            .log_refusal(format_args!("{:.100} from {}", head.uri.path(), connection.peer), reason);
     }
     // Browsers cannot make gRPC calls.
     if protocol != Protocol::Grpc {

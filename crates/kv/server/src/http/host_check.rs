@@ -49,7 +49,8 @@ pub fn check_host<'a>(
     }
     let what = format!(
         "this server does not accept the host name '{}' from a browser; use localhost or an IP \
-         address, or give the server that name in --client-url or --host-whitelist",
+         address, or give the server that name in --client-url (--advertise-client-urls) or \
+         --host-whitelist",
         host.escape_debug()
     );
     Err(Status::rejection(Code::PermissionDenied, what))

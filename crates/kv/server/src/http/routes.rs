@@ -13,8 +13,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
 use futures_util::stream::{self, StreamExt};
+use raftwright::internal::LogLimit;
 use raftwright::internal::budget::Budget;
-use raftwright_etcd_api::{Etcd, READY_CHECKS, ROLLOUT_CHECK, RejectionLog};
+use raftwright_etcd_api::{Etcd, READY_CHECKS, ROLLOUT_CHECK};
 use raftwright_protocol::UserId;
 use raftwright_protocol::health::diagnose_alone;
 use serde_json::json;
@@ -39,7 +40,7 @@ pub(crate) struct App {
     pub(crate) filter: RequestFilter,
     /// The host names that a browser may use for any address of this server.
     pub(crate) own_hosts: Vec<String>,
-    pub(crate) rejections: Arc<RejectionLog>,
+    pub(crate) log_limit: Arc<LogLimit>,
     budget: Arc<Budget>,
     other_routes: Router,
     /// When the HTTP server started, in milliseconds since the Unix epoch.
@@ -58,7 +59,7 @@ impl App {
     ) -> io::Result<Self> {
         Ok(Self {
             watch: Arc::new(ClusterMonitor::new(source, source.admin(TIMEOUT)?, etcd.clone())),
-            rejections: etcd.as_ref().map(|etcd| Arc::clone(&etcd.rejections)).unwrap_or_default(),
+            log_limit: etcd.as_ref().map(|etcd| Arc::clone(&etcd.log_limit)).unwrap_or_default(),
             etcd,
             filter: source.own.map(|own| own.config.filter.clone()).unwrap_or_default(),
             own_hosts: source.own.map(|own| own_hosts(own.config)).unwrap_or_default(),
@@ -114,12 +115,10 @@ async fn get_metrics(
     let _guard = turn.lock().await;
     tokio::task::yield_now().await;
     match etcd.own_status().await {
-        Ok(mut status) => {
-            let (problem, counts) = tokio::join!(etcd.store_problem(), etcd.counts());
-            status.stats.problems.extend(problem);
+        Ok(status) => {
             let mut page = metrics::render_metrics(status, &app.budget, app.started_ms);
             page += &etcd.call_metrics();
-            if let Some(counts) = counts {
+            if let Some(counts) = etcd.counts().await {
                 page += &metrics::render_counts(counts);
             }
             ([(header::CONTENT_TYPE, raftwright::METRICS_CONTENT_TYPE)], page).into_response()
@@ -166,8 +165,7 @@ async fn get_probe(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response 
     }
 
     // Findings only inform. A member that can serve must stay in its load balancer.
-    if let Ok(mut status) = status {
-        status.stats.problems.extend(etcd.store_problem().await);
+    if let Ok(status) = status {
         let findings = diagnose_alone(&status).into_iter();
         let own = findings.filter(|finding| finding.member.as_ref() == Some(&status.address));
         lines.extend(own.map(|finding| format!("problem: {}", finding.cause)));

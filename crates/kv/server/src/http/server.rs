@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use raftwright::Node;
 use raftwright::internal::budget::Budget;
 use raftwright::internal::spawn_thread;
-use raftwright_etcd_api::{Etcd, Phase};
+use raftwright_etcd_api::{Etcd, Phase, ServingThread};
 use raftwright_store::Store;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::mpsc;
@@ -26,7 +26,7 @@ use crate::http::connection;
 use crate::http::endpoint::Endpoint;
 use crate::http::listen::{Content, HttpListeners, Listener};
 use crate::http::routes::App;
-use crate::http::source::{HttpSource, OwnServer, TIMEOUT};
+use crate::http::source::{HttpSource, OwnServer};
 
 /// Upper limit for the default number of client threads. More threads would submit work faster than
 /// the node's event loop can process it.
@@ -48,7 +48,7 @@ const BLOCKING_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 struct Worker {
     runtime: Handle,
-    etcd: Option<Arc<Etcd>>,
+    serving: Option<Arc<ServingThread>>,
 }
 
 /// Accepts the connections of one address.
@@ -85,30 +85,22 @@ fn run_on_thread(
     })
 }
 
-/// Starts the client threads, which exit when the node stops. The background tasks of etcd's API
-/// run on the first of them.
+/// Starts the client threads, which exit when the node stops.
 fn start_workers(
     source: &HttpSource<'_>,
     threads: &mut Vec<JoinHandle<()>>,
-) -> io::Result<(Vec<Worker>, Option<Arc<Etcd>>)> {
-    let Some(own) = source.own else { return Ok((Vec::new(), None)) };
-    let OwnServer { node, config, collector } = own;
+) -> io::Result<Vec<Worker>> {
+    let Some(OwnServer { node, config, etcd }) = source.own else { return Ok(Vec::new()) };
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let count = config.http_threads.map_or((cores / 2).clamp(1, THREADS_MAX), NonZero::get);
-    let credentials = source.credentials.clone();
-    let connect = move |member| credentials.probe(member, TIMEOUT);
 
     let mut workers = Vec::new();
-    let mut etcd = None;
     for _ in 0..count {
         let runtime = new_runtime()?;
         let entered = runtime.enter();
-        let start = || {
-            Etcd::start(node.clone(), Arc::clone(collector), config.api.clone(), connect.clone())
-        };
-        let etcd = Some(Arc::new(etcd.get_or_insert_with(start).for_this_thread()));
+        let serving = Some(Arc::new(etcd.for_this_thread()));
         drop(entered);
-        workers.push(Worker { runtime: runtime.handle().clone(), etcd });
+        workers.push(Worker { runtime: runtime.handle().clone(), serving });
         let node = node.clone();
         threads.push(run_on_thread(
             "http-clients",
@@ -117,7 +109,7 @@ fn start_workers(
             async move { _ = node.ended().await },
         )?);
     }
-    Ok((workers, etcd))
+    Ok(workers)
 }
 
 /// Starts serving HTTP on `addresses`, using new threads.
@@ -141,13 +133,14 @@ pub(crate) fn serve_on_threads(
     source: &HttpSource<'_>,
     threads: &mut Vec<JoinHandle<()>>,
 ) -> io::Result<StopHandle> {
-    let (workers, etcd) = start_workers(source, threads)?;
+    let workers = start_workers(source, threads)?;
+    let etcd = source.own.map(|own| Arc::clone(own.etcd));
     let node = source.own.map(|own| own.node.clone());
     let budget =
         node.as_ref().map_or_else(|| Budget::of_process(None), |node| Arc::clone(node.budget()));
     let app = Arc::new(App::new(source, etcd.clone(), Arc::clone(&budget))?);
     let runtime = new_runtime()?;
-    let own = Worker { runtime: runtime.handle().clone(), etcd: None };
+    let own = Worker { runtime: runtime.handle().clone(), serving: None };
 
     let (open, closed) = mpsc::channel(1);
     let mut acceptors = JoinSet::new();
@@ -223,24 +216,24 @@ impl Acceptor {
                 Err(error) => {
                     // A client that gives up early is not a problem of this server.
                     if error.kind() != io::ErrorKind::ConnectionAborted {
-                        self.endpoint.rejections.log("a connection", &error.to_string());
+                        self.endpoint.log_limit.log_refusal("a connection", &error.to_string());
                     }
                     sleep(PAUSE).await;
                     continue;
                 }
             };
             let Some(permit) = self.budget.admit(&socket, socket.peer()).await else {
-                self.endpoint.rejections.log(
+                self.endpoint.log_limit.log_refusal(
                     "a connection",
                     "this process has too few free file descriptors; raise ulimit -n",
                 );
                 continue;
             };
             let endpoint = Arc::clone(&self.endpoint);
-            let etcd = worker.etcd.clone();
+            let serving = worker.serving.clone();
             let open = self.open.clone();
             worker.runtime.spawn(async move {
-                connection::serve(socket, permit, endpoint, etcd).await;
+                connection::serve(socket, permit, endpoint, serving).await;
                 drop(open);
             });
         }

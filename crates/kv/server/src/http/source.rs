@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::Router;
 use raftwright::client::{Client, ClientOptions};
 use raftwright::{Admin, Node};
-use raftwright_etcd_api::top::Collector;
+use raftwright_etcd_api::Etcd;
 use raftwright_protocol::{Address, fill};
 use raftwright_store::Store;
 
@@ -42,8 +42,8 @@ pub struct OwnServer<'a> {
     pub node: &'a Node<Store>,
     /// The settings of the server.
     pub config: &'a Config,
-    /// Collects the node's statistics for `raft top`.
-    pub collector: &'a Arc<Collector>,
+    /// The state of its etcd API.
+    pub etcd: &'a Arc<Etcd>,
 }
 
 impl HttpSource<'_> {

@@ -32,7 +32,7 @@ pub(super) fn own_quota(config: &Config) -> u64 {
             target: "raft",
             "the quota of {quota} bytes is more than a fifth of the volume of {}, so a full store may \
              leave no room for a recovery or for catching up from a snapshot; enlarge the volume, or \
-             set --quota to at most {fitting}",
+             set --quota (--quota-backend-bytes) to at most {fitting}",
             config.data_dir.display()
         );
     }

@@ -48,7 +48,7 @@ pub(super) async fn keep_in_effect(config: &Config, node: &Node<Store>) {
             && let Err(error) = apply(file, node, &mut verified).await
             && error != last_error
         {
-            warn!(target: "raft", "cannot apply --root-password-file, retrying: {error}");
+            warn!(target: "raft", "cannot apply the root password file, retrying: {error}");
             last_error = error;
         }
     }

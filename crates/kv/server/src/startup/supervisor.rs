@@ -7,18 +7,18 @@ use std::thread::JoinHandle;
 
 use raftwright::Node;
 use raftwright::internal::spawn_thread;
-use raftwright_etcd_api::top::Collector;
+use raftwright_etcd_api::Etcd;
 use raftwright_store::{Storage, Store};
 
 use super::systemd::Systemd;
-use super::{findings, ignored_members, quota, readiness, root_password};
+use super::{ignored_members, quota, readiness, root_password};
 use crate::{Config, StopHandle};
 
-/// Keeps the quota up to date, reports readiness, and carries out stop requests.
+/// Keeps the quota up to date, reports health and readiness, and carries out stop requests.
 pub(super) struct Supervisor {
     pub(super) config: Config,
     pub(super) node: Node<Store>,
-    pub(super) collector: Arc<Collector>,
+    pub(super) etcd: Arc<Etcd>,
     pub(super) storage: Arc<Storage>,
     pub(super) http: Option<StopHandle>,
     pub(super) stop: StopHandle,
@@ -39,11 +39,11 @@ impl Supervisor {
     }
 
     async fn run(&self) {
-        let Self { config, node, collector, storage, .. } = self;
+        let Self { config, node, etcd, storage, .. } = self;
         let systemd = config.notify_socket.as_deref().and_then(Systemd::connect);
         tokio::join!(
             quota::follow_smallest_disk(config, node, storage),
-            findings::log_changes(config, node, collector),
+            Arc::clone(etcd).follow_health(raftwright_log::member_dir(&config.data_dir)),
             ignored_members::warn_about_unknown(config, node),
             root_password::keep_in_effect(config, node),
             self.stop_on_request(systemd.as_ref()),

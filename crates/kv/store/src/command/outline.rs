@@ -1,8 +1,6 @@
 //! One-line summaries of encoded commands. A summary can be built from just the first bytes of a
 //! command.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 
 use crate::command::codec::Reader;
@@ -11,7 +9,7 @@ use crate::command::rejection::StoreRejection;
 use crate::command::txn::{COMMAND_OPS_MAX, TxnOp};
 use crate::command::{
     COMPACT_FORMAT, Command, LEASE_FORMAT, MESSAGE_FORMAT, PUT_BACK_FORMAT, REVERT_FORMAT,
-    TIMER_FORMAT, TXN_FORMAT, parse_single_put,
+    TIMER_FORMAT, TXN_FORMAT,
 };
 
 /// Returns a short description of a command. `start` may be truncated at any position.
@@ -36,17 +34,6 @@ pub fn outline(start: &Bytes) -> String {
 /// Converts bytes to text, dropping a truncated UTF-8 character at the end.
 fn decode_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim_end_matches(char::REPLACEMENT_CHARACTER).to_owned()
-}
-
-/// Returns the verb of a transaction, as in its [`outline`], and its first key. Returns `None` for
-/// other commands.
-#[must_use]
-pub fn verb_and_key(command: &Bytes) -> Option<(&'static str, Cow<'_, [u8]>)> {
-    if let Some((key, _)) = parse_single_put(command) {
-        return Some(("put", key.into()));
-    }
-    let Ok(Some((verb, key, _))) = first_key(command) else { return None };
-    Some((verb, Vec::from(key).into()))
 }
 
 fn outline_transaction(start: &Bytes) -> Option<String> {

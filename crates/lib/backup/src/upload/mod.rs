@@ -408,7 +408,7 @@ impl<'a, M: Member> Upload<'a, M> {
             };
             return Err(Error::Local(format!(
                 "backup {id} in the same target {why}, so nothing is uploaded unencrypted; start \
-                 all voters with --backup-key FILE, or with --backup-key none"
+                 all voters with --backup-key (RAFT_BACKUP_KEY) set to a file, or to none"
             )));
         }
         Ok(())

@@ -182,7 +182,7 @@ impl fmt::Display for Output {
                 write!(f, "installed {at}{}", if *kept { ", log kept" } else { "" })
             }
             Self::SnapshotRejected { at, why } => write!(f, "snapshot {at} refused: {why}"),
-            Self::RoleChanged { role, term, leader } => {
+            Self::RoleChanged { role, term, leader, .. } => {
                 write!(f, "{role} term={term} leader={}", or_none(*leader))
             }
             Self::MembershipChanged { index, membership } => {

@@ -130,6 +130,8 @@ pub enum Output {
         term: Term,
         /// The leader of the current term, if known.
         leader: Option<NodeId>,
+        /// Why this member has lost its last leader or its own leadership, if it knows.
+        cause: Option<LeaderChange>,
     },
     /// A different configuration is now in effect.
     MembershipChanged {
@@ -233,4 +235,27 @@ pub enum RoleKind {
     Candidate,
     /// Won the election of the current term.
     Leader,
+}
+
+/// Why a leader was replaced, as one member has seen it. This serves only the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaderChange {
+    /// That leader was silent for an election timeout.
+    Silent(NodeId),
+    /// That leader's process has exited.
+    Exited(NodeId),
+    /// That leader has asked this member to take over.
+    Invited(NodeId),
+    /// This leader had not heard from a quorum for an election timeout.
+    NoQuorum,
+    /// This leader had not committed its entries for three election timeouts.
+    NoProgress,
+    /// This leader's writes to its log were much slower than those of the other voters.
+    SlowDisk,
+    /// This leader is losing its vote.
+    NotVoter,
+    /// The caller has asked this leader for a transfer.
+    Requested,
+    /// This leader has learned of a later term.
+    LaterTerm,
 }

@@ -23,6 +23,7 @@
 use alloc::string::String;
 use alloc::sync::Arc;
 
+use crate::LeaderChange;
 use crate::interface::membership::{
     Change, ChangeKind, ChangeOutcome, ChangeRejected, Member, Membership, OUTCOMES_MAX,
     PendingChange,
@@ -294,7 +295,7 @@ impl Raft {
             // The leader itself is to lose its vote, so it transfers leadership instead of starting
             // the change. The client retries at the next leader, which then removes or demotes this
             // member.
-            self.start_transfer(None);
+            self.start_transfer(None, LeaderChange::NotVoter);
             let rejected = match self.handing_over() {
                 Some(to) => ChangeRejected::HandingOver { to },
                 // The sockets to all other voters are full at the moment.
@@ -473,7 +474,7 @@ impl Raft {
     fn try_transfer_before_losing_vote(&mut self) -> bool {
         let RoleState::Leader(leader) = &mut self.role else { return false };
         let tried = core::mem::replace(&mut leader.tried_transfer, true);
-        tried || !self.start_transfer(None)
+        tried || !self.start_transfer(None, LeaderChange::NotVoter)
     }
 
     /// Steps down if this leader is not a voter in the committed configuration. Before it does, it
@@ -484,6 +485,7 @@ impl Raft {
             let commit_index = self.commit_index;
             self.replicate();
             self.send_heartbeats(|progress| progress.lacks_commit(commit_index));
+            self.leader_change = Some(LeaderChange::NotVoter);
             self.become_follower(self.term(), None);
         }
     }

@@ -22,6 +22,7 @@
 //! leader's process has exited, and there is no reason to wait. The follower then starts the
 //! election within T/5, and retries up to [`QUICK_ROUNDS`] times with a short timeout.
 
+use crate::LeaderChange;
 use crate::interface::message::{Message, RequestVote, VoteRejection, VoteResponse};
 use crate::interface::output::Output;
 use crate::interface::types::{Index, NodeId, Term, Time};
@@ -111,6 +112,7 @@ impl Raft {
             lost.rounds_left = lost.rounds_left.saturating_sub(1);
         }
 
+        self.leader_change = self.leader().map(LeaderChange::Silent).or(self.leader_change);
         if !self.may_campaign() {
             // Forget the unresponsive leader, and wait for another member to be elected.
             if self.leader().is_some() || !matches!(self.role, RoleState::Follower(_)) {
@@ -158,6 +160,7 @@ impl Raft {
             RoleState::Candidate(_) | RoleState::Leader(_) => false,
         };
         if invited && self.may_campaign() {
+            self.leader_change = Some(LeaderChange::Invited(from));
             self.become_candidate(true);
         }
     }
@@ -469,6 +472,7 @@ impl Raft {
     /// Starts a quick election, because the process of the leader `peer` has exited.
     pub(crate) fn campaign_soon(&mut self, peer: NodeId) {
         self.election.lost = Some(LostLeader { peer, rounds_left: QUICK_ROUNDS });
+        self.leader_change = Some(LeaderChange::Exited(peer));
         self.become_follower(self.term(), None);
         self.draw_quick_election_deadline();
     }

@@ -18,6 +18,7 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+use crate::LeaderChange;
 use crate::interface::message::{AppendEntriesResponse, AppendResult};
 use crate::interface::output::{Output, ProposeRejected};
 use crate::interface::types::{EntryKind, EntryMeta, Index, LogId, NodeId, Time};
@@ -289,6 +290,11 @@ impl Raft {
         let RoleState::Leader(leader) = &self.role else { return };
         let (now, interval) = (self.now, self.config.heartbeat_interval);
         if self.step_down_deadline(leader).is_some_and(|end| end <= now) {
+            let timeout = self.config.election_timeout;
+            let is_heard = |id| id == self.id || leader.last_heard_from(id) + timeout > now;
+            let has_quorum = self.membership().is_quorum(is_heard);
+            self.leader_change =
+                Some(if has_quorum { LeaderChange::NoProgress } else { LeaderChange::NoQuorum });
             return self.become_follower(self.term(), None);
         }
         self.yield_to_faster_disks();

@@ -12,6 +12,7 @@
 //! - All processes are suspended for 5 s. When they resume, they give each other time to send a
 //!   message instead of starting an election.
 
+use crate::LeaderChange;
 use crate::interface::types::Time;
 use crate::raft::Raft;
 use crate::state::role::{Leader, RoleState};
@@ -56,8 +57,9 @@ impl Raft {
         } else if leader.slow_write != write {
             leader.slow_write = write;
             leader.next_disk_check = self.now + self.config.election_timeout;
-            self.start_transfer(None);
+            self.start_transfer(None, LeaderChange::SlowDisk);
         } else {
+            self.leader_change = Some(LeaderChange::SlowDisk);
             self.become_follower(self.term(), None);
         }
     }

@@ -4,6 +4,7 @@
 //! `TimeoutNow`, which makes the target start an election immediately. If the target has not taken
 //! over within an election timeout, the leader cancels the transfer and resumes normal operation.
 
+use crate::LeaderChange;
 use crate::interface::message::Message;
 use crate::interface::output::Output;
 use crate::interface::types::{Index, NodeId};
@@ -21,7 +22,7 @@ impl Raft {
         if to == Some(self.id) {
             return self.outputs.push(Output::TransferEnded { to, told: false });
         }
-        if self.handing_over().is_none() && !self.start_transfer(to) {
+        if self.handing_over().is_none() && !self.start_transfer(to, LeaderChange::Requested) {
             self.outputs.push(Output::TransferEnded { to: None, told: false });
         }
     }
@@ -29,7 +30,7 @@ impl Raft {
     /// Starts a leadership transfer to the voter `to`, or to the best successor if `to` is `None`.
     /// A transfer that is already in progress continues unchanged. Returns `false` if there is no
     /// suitable target.
-    pub(crate) fn start_transfer(&mut self, to: Option<NodeId>) -> bool {
+    pub(crate) fn start_transfer(&mut self, to: Option<NodeId>, cause: LeaderChange) -> bool {
         let target = match to {
             Some(id) if self.membership().voters.contains(&id) && id != self.id => Some(id),
             Some(_) => None,
@@ -41,6 +42,7 @@ impl Raft {
             && leader.transfer.is_none()
         {
             leader.transfer = Some(Transfer { to, deadline, told: false });
+            self.leader_change = Some(cause);
         }
         target.is_some()
     }
@@ -72,6 +74,8 @@ impl Raft {
     pub(crate) fn end_expired_transfer(&mut self) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         if let Some(late) = leader.transfer.take_if(|transfer| transfer.deadline <= self.now) {
+            // A target that was told may still take over.
+            self.leader_change = self.leader_change.filter(|_| late.told);
             self.outputs.push(Output::TransferEnded { to: None, told: late.told });
         }
     }

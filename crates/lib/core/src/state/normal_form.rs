@@ -78,6 +78,7 @@ impl Hash for Raft {
             log_reads,
             reads,
             rejections: _,
+            leader_change: _,
             outputs: _,
         } = self;
         (id, now, random, hard_state, role, log).hash(hasher);
@@ -119,6 +120,7 @@ impl Raft {
             log_reads,
             reads: _,
             rejections,
+            leader_change,
             outputs: _,
         } = self;
         *now = Time(0);
@@ -126,6 +128,7 @@ impl Raft {
         *election = ElectionTimer::default();
         *successor_by = None;
         *rejections = Rejections::default();
+        *leader_change = None;
         let durable = pending_writes.renumber_from_zero();
         normalize_replies(pending_replies, durable);
         match role {
@@ -170,6 +173,7 @@ impl Raft {
             log_reads: _,
             reads,
             rejections: _,
+            leader_change: _,
             outputs: _,
         } = self;
         *id = names(*id);

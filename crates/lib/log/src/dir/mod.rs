@@ -356,6 +356,9 @@ fn reject_foreign_files(disk: &dyn Disk) -> Result<(), OpenError> {
         NODE_TEMPORARY_NAME,
         STARTS_NAME,
         STARTS_TEMPORARY_NAME,
+        // The server's notes for `raft why`.
+        "incidents.json",
+        "incidents.tmp",
     ];
     let mut found = Vec::new();
     for name in list(".").map_err(io_error(disk, ".", "list"))? {

@@ -40,17 +40,6 @@ impl PastRejection {
     }
 }
 
-/// A problem that a server has had, or has seen in a peer, and that is over.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PastFinding {
-    /// The finding as it was first reported, with its measurements.
-    pub text: String,
-    /// How long it lasted, in milliseconds.
-    pub lasted_ms: u64,
-    /// Milliseconds since it ended.
-    pub ended_ms: u64,
-}
-
 /// A server's term, last log entry and leader at the time when it rejected a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

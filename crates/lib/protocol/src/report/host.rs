@@ -111,7 +111,7 @@ impl fmt::Display for ClientMemory {
         write!(
             f,
             "{client} held {held} MiB on {connections} connection{plural}, and all clients held \
-             {used} of {max} MiB (--client-memory)"
+             {used} of {max} MiB (--client-memory, RAFT_CLIENT_MEMORY)"
         )
     }
 }
@@ -157,13 +157,13 @@ pub(super) fn find_problems(host: &Host) -> Vec<MemberProblem> {
     let slow = host.slow_ms;
     let seconds = WINDOW_MS / 1000;
     let mut problems = Vec::from_iter(wrong_clock(&host.links));
-    let mut add = |kind, summary: &str, details: String| {
-        problems.push(MemberProblem::new(kind, summary, &details));
+    let mut add = |kind, summary: &str, details: String, lingers_ms| {
+        problems.push(MemberProblem::new(kind, summary, &details).during(0, lingers_ms));
     };
 
     if let Some(memory) = host.memory.filter(|memory| memory.percent() >= 90) {
         let details = format!("using {} of {} MiB", memory.used >> 20, memory.max >> 20);
-        add(ProblemKind::LowMemory, "low memory", details);
+        add(ProblemKind::LowMemory, "low memory", details, 0);
     }
     // Clients are turned away well before the descriptors run out, because many are reserved.
     if let Some(clients @ Resource { used, max }) = host.connections {
@@ -175,43 +175,43 @@ pub(super) fn find_problems(host: &Host) -> Vec<MemberProblem> {
         );
         if host.rejects_connections {
             let details = format!("new clients were rejected in the last {seconds} s; {details}");
-            add(ProblemKind::ConnectionLimit, "too many connections", details);
+            add(ProblemKind::ConnectionLimit, "too many connections", details, WINDOW_MS);
         } else if clients.percent() >= 80 {
-            add(ProblemKind::ManyConnections, "many connections", details);
+            add(ProblemKind::ManyConnections, "many connections", details, 0);
         }
     }
     if let Some(memory) = &host.memory_rejections {
         let details = format!("calls were rejected in the last {seconds} s; {memory}");
-        add(ProblemKind::ClientMemory, "client memory full", details);
+        add(ProblemKind::ClientMemory, "client memory full", details, WINDOW_MS);
     } else if let Some(memory) = &host.memory_waits {
         let details = format!("calls had to wait in the last {seconds} s; {memory}");
-        add(ProblemKind::ClientMemory, "clients wait for memory", details);
+        add(ProblemKind::ClientMemory, "clients wait for memory", details, WINDOW_MS);
     }
     if let Some(memory) = &host.evictions {
         let details = format!("connections were closed in the last minute; {memory}");
-        add(ProblemKind::ClientsEvicted, "clients evicted", details);
+        add(ProblemKind::ClientsEvicted, "clients evicted", details, EVICTION_WINDOW_MS);
     }
     if let Some(Resource { used, max }) = host.descriptors.filter(|files| files.percent() >= 80) {
         let details = format!("using {used} of {max} file descriptors");
-        add(ProblemKind::LowDescriptors, "too many open files", details);
+        add(ProblemKind::LowDescriptors, "too many open files", details, 0);
     }
     if let Some(ms) = host.hanging_read_ms() {
         let details = format!("a read from the disk has been in progress for {} s", ms / 1000);
-        add(ProblemKind::ReadHangs, "read hangs", details);
+        add(ProblemKind::ReadHangs, "read hangs", details, 0);
     }
     if host.paused_ms >= 3 * PAUSE_MS_MAX {
         let details = format!(
             "the event loop did not run for at least {} ms of the last {seconds} s",
             host.paused_ms
         );
-        add(ProblemKind::Starved, "process pauses", details);
+        add(ProblemKind::Starved, "process pauses", details, WINDOW_MS - 3 * PAUSE_MS_MAX);
     }
     if host.slow_apply_ms >= WINDOW_MS / 2 {
         let details = format!(
             "for most of the last {seconds} s, the state machine was busy with work that took more \
              than {slow} ms"
         );
-        add(ProblemKind::SlowStateMachine, "slow state machine", details);
+        add(ProblemKind::SlowStateMachine, "slow state machine", details, WINDOW_MS / 2);
     }
     problems
 }

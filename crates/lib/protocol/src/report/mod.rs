@@ -9,7 +9,9 @@ pub mod diagnosis;
 pub mod files;
 pub mod health;
 pub mod host;
+pub mod incident;
 mod json;
+pub mod kinds;
 pub mod problem;
 pub mod signals;
 pub mod stats;
@@ -20,7 +22,8 @@ use raftwright_core::{Index, NodeId, Term};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use self::diagnosis::{ChangeView, PastFinding, PastRejection, PeerView};
+use self::diagnosis::{ChangeView, PastRejection, PeerView};
+use self::incident::Incident;
 use self::status::NodeStatus;
 
 /// Maximum length of [`TailEntry::text`], in bytes.
@@ -66,9 +69,9 @@ pub struct ServerReport {
     #[serde(deserialize_with = "json::known_items")]
     #[serde(rename = "refused")]
     pub rejected: Vec<PastRejection>,
-    /// Diagnosis: the most recent findings that have ended, oldest first. A restart forgets them.
+    /// With the diagnosis or the events: the current and the most recent incidents, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub past: Vec<PastFinding>,
+    pub past: Vec<Incident>,
     /// Diagnosis: the replication progress of the other members. Empty unless this server is the
     /// leader.
     pub peers: Vec<PeerView>,

@@ -7,8 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::backup::BackupStatus;
 use super::files::FilesStatus;
+use super::host::WINDOW_MS;
+pub use super::kinds::ProblemKind;
 use super::signals::Dispute;
-use crate::stats::{DISK_FREE_LOW, Stats, Usage};
+use crate::stats::{DISK_FREE_LOW, SlowSyncs, Stats, Usage};
 use crate::status::{AddressClaim, NodeStatus};
 
 /// A problem is reported if a certificate expires in less than this many seconds (30 days).
@@ -18,8 +20,8 @@ const CERTIFICATE_SECONDS_LOW: i64 = 30 * 86_400;
 const DISK_FREE_WARNING: u64 = 2_000_000_000;
 
 /// Commits have stalled if none has happened for this many milliseconds while entries were pending.
-/// Shorter delays are reported by their causes, such as a slow disk.
-const COMMIT_WAIT_MS_MAX: u64 = 30_000;
+/// Followers confirm reads without their disks, so a successful read does not reveal that.
+const COMMIT_WAIT_MS_MAX: u64 = 5_000;
 
 /// Rejections are a problem once they have continued for this many milliseconds. A shorter burst is
 /// backpressure, or the mistake of one client.
@@ -50,158 +52,34 @@ pub struct MemberProblem {
     pub summary: String,
     /// A human-readable explanation with the relevant values. May be empty.
     pub details: String,
+    /// When the fault was present. Only the member's own process knows this.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub period: Period,
 }
 
-/// Kind of a [`MemberProblem`], or of a finding about a cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
-#[serde(rename_all = "snake_case")]
-#[display(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum ProblemKind {
-    /// Two clusters with data of the same origin share an address, and both may be serving.
-    TwoClusters,
-    /// An unrelated cluster uses one of this cluster's addresses.
-    OtherCluster,
-    /// The member has stopped serving, because an operator has replaced its cluster.
-    Replaced,
-    /// The member's data directory is an older copy, so a peer rejects the member.
-    RolledBack,
-    /// The member does not know of a leader.
-    NoLeader,
-    /// The member has stopped serving, because its log differs from the leader's or its state hash
-    /// differs from the majority's.
-    Diverged,
-    /// The member's state hash differs from another member's, and no hash has a majority.
-    StateDiffers,
-    /// The member is not serving, because its log or its snapshots are corrupt.
-    Corrupt,
-    /// The member is not serving, because files of its data directory were deleted or replaced.
-    FilesLost,
-    /// The member's last log write is corrupt, and may have contained entries that the member
-    /// acknowledged.
-    LostEntries,
-    /// A leader has recently found that the member lacked entries which it had acknowledged.
-    DroppedWrites,
-    /// A write to the log has been in progress for longer than the election timeout.
-    DiskHangs,
-    /// The 99th percentile of fsync latency exceeds a tenth of the election timeout, or the median
-    /// exceeds half of it.
-    SlowDisk,
-    /// The disk is nearly full.
-    DiskNearlyFull,
-    /// A part of the state machine is close to its size limit.
-    StateNearlyFull,
-    /// The history is being compacted early because it is running out of space.
-    HistoryShortened,
-    /// One of the server's certificates, or a CA that they depend on, will expire soon.
-    Certificate,
-    /// Committed entries have been waiting for the state machine for several election timeouts.
-    NotApplied,
-    /// The leader cannot write the continuous backup, or the backup lags too far behind.
-    Backup,
-    /// The member's backup settings differ from the cluster's configuration.
-    BackupSettings,
-    /// The member could not write the backup if it became the leader.
-    BackupTakeover,
-    /// The members' backup settings cannot become the cluster's configuration.
-    #[serde(rename = "backup_refused")]
-    #[display("backup_refused")]
-    BackupRejected,
-    /// The backup has no point that is known to be restorable, or that point is too old.
-    BackupUnverified,
-    /// The leader is replacing objects of the backup that are missing or corrupt.
-    BackupRepair,
-    /// The backup works but needs attention, for example because of an object of another cluster.
-    BackupWarning,
-    /// The state machine cannot produce a snapshot that it can also restore. For an in-memory state
-    /// machine, this means that the log keeps growing.
-    SnapshotFailed,
-    /// A file of the state machine is corrupt, and the member is serving the rest of its data.
-    CorruptFile,
-    /// Writes are being rejected because a disk or the state machine is full.
-    WritesRejected,
-    /// The cluster is fenced, and rejects writes.
-    Fenced,
-    /// There is no recent report from the server.
-    Unknown,
-    /// The server does not respond to the observer.
-    NoResponse,
-    /// The server denies access to the observer.
-    AccessDenied,
-    /// The server has not created or joined a cluster yet.
-    NoCluster,
-    /// The server is importing the data of another system, and does not serve yet.
-    Importing,
-    /// The server was removed from its cluster.
-    Removed,
-    /// The server is not the member that the configuration expects, or is not in the configuration.
-    WrongServer,
-    /// A new member at the same address is about to replace this member.
-    BeingReplaced,
-    /// The member and some of its peers cannot reach each other, in one direction or in both.
-    Unreachable,
-    /// A peer rejects the member's connections.
-    ConnectionsRejected,
-    /// The member has lacked committed entries for several election timeouts.
-    Behind,
-    /// The member considers itself the leader, although a later term has a leader.
-    StaleLeader,
-    /// Two members are leaders of the same term.
-    TwoLeaders,
-    /// The member's wall clock differs from that of most members.
-    WrongClock,
-    /// The process has nearly reached a limit on its memory.
-    LowMemory,
-    /// The process has nearly reached its limit on open files.
-    LowDescriptors,
-    /// The link to another member is slow or loses packets.
-    BadLink,
-    /// The event loop pauses repeatedly, for example because the process gets too little CPU time.
-    Starved,
-    /// The state machine takes a long time for its commands or queries.
-    SlowStateMachine,
-    /// The disk still has room, but is going to need more.
-    DiskFilling,
-    /// The member has been rejecting client requests for minutes, although it has a leader.
-    RequestsRejected,
-    /// The member has a leader and pending entries, but none of them is being committed.
-    CommitsStalled,
-    /// The server does not run at its recorded address, or a peer does not reach it there.
-    WrongAddress,
-    /// The member cannot create a log segment or a snapshot, although the disk reports free space.
-    CannotCreateFiles,
-    /// The servers that are to create the cluster disagree about its initial members.
-    InitialMembersDiffer,
-    /// A client has set etcd's `NOSPACE` alarm, so the cluster rejects puts.
-    Alarm,
-    /// A read from the data directory has been in progress for several seconds.
-    ReadHangs,
-    /// Writes have long been slowed down, because the background work on files cannot keep up.
-    Backpressure,
-    /// One of the server's certificates, or a CA that they depend on, has expired.
-    CertificateExpired,
-    /// The certificate files cannot be loaded, or the peer certificate is not from a trusted CA.
-    CertificateUnusable,
-    /// The clients have nearly reached the limit on connections.
-    ManyConnections,
-    /// The server rejects new clients, because it has reached the limit on connections.
-    ConnectionLimit,
-    /// Calls wait or are rejected, because clients hold much of their memory budget.
-    ClientMemory,
-    /// The server has closed client connections to release their memory.
-    ClientsEvicted,
-    /// The audit log has recently lost lines, or its disk hangs.
-    AuditLog,
-    /// A kind that was introduced by a newer version.
-    #[serde(other)]
-    Other,
+/// When the fault behind a problem was present, in milliseconds before the report. A problem outlasts its
+/// fault if it is measured over a window. The default says only that the fault is present now.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Period {
+    /// The age of its first evidence.
+    pub began_ms: u64,
+    /// The age of its latest evidence, at most.
+    pub ended_ms: u64,
 }
 
 impl MemberProblem {
     /// Creates a problem.
     #[must_use]
     pub fn new(kind: ProblemKind, summary: &str, details: &str) -> Self {
-        Self { kind, summary: summary.into(), details: details.into() }
+        Self { kind, summary: summary.into(), details: details.into(), period: Period::default() }
+    }
+
+    /// Sets the [period](Period) of the fault.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn during(self, began_ms: u64, ended_ms: u64) -> Self {
+        Self { period: Period { began_ms, ended_ms }, ..self }
     }
 }
 
@@ -214,44 +92,26 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         find_wrong_address(status),
     ];
     let mut problems: Vec<MemberProblem> = of_identity.into_iter().flatten().collect();
-    let mut add = |kind, summary: &str, details: &str| {
-        problems.push(MemberProblem::new(kind, summary, details));
-    };
-
-    // Problems with the cluster and with the member's data.
-    if let Some((kind, summary, details)) = describe_corruption(status) {
-        add(kind, summary, &details);
-    }
-    if let Some((kind, summary, details)) = describe_corrupt_file(status) {
-        add(kind, summary, &details);
-    }
+    problems.extend(describe_corruption(status));
+    problems.extend(describe_corrupt_file(status));
     if status.leader.is_none() && !status.is_out_of_service() {
-        add(ProblemKind::NoLeader, "no leader", &describe_isolation(status));
+        let details = describe_isolation(status);
+        problems.push(MemberProblem::new(ProblemKind::NoLeader, "no leader", &details));
     }
-    if let Some((kind, summary, details)) = describe_divergence(status) {
-        add(kind, summary, &details);
-    }
+    problems.extend(describe_divergence(status));
 
-    // Problems with the disk.
     let stats = &status.stats;
     if stats.log_write_ms > election_timeout {
         let time = format_seconds(stats.log_write_ms);
         let details = format!("a write to the log has been in progress for {time}");
-        add(ProblemKind::DiskHangs, "disk hangs", &details);
+        let problem = MemberProblem::new(ProblemKind::DiskHangs, "disk hangs", &details);
+        problems.push(problem.during(stats.log_write_ms, 0));
     }
-    // Multiplying milliseconds by 100 gives a tenth of the election timeout in microseconds.
-    if stats.sync_p99_us > election_timeout * 100 {
-        let details =
-            format!("the 99th percentile of fsync latency is {} ms", stats.sync_p99_us / 1000);
-        add(ProblemKind::SlowDisk, "slow disk", &details);
-    } else if stats.sync_p50_us > election_timeout * 500 {
-        // A disk that is this slow completes too few fsyncs to have a 99th percentile.
-        let details = format!("the median fsync latency is {} ms", stats.sync_p50_us / 1000);
-        add(ProblemKind::SlowDisk, "slow disk", &details);
-    }
-    if let Some((kind, summary, details)) = describe_disk_space(status) {
-        add(kind, summary, &details);
-    }
+    problems.extend(find_slow_disk(stats, election_timeout));
+    problems.extend(describe_disk_space(status));
+    let mut add = |kind, summary: &str, details: &str, (began_ms, ended_ms)| {
+        problems.push(MemberProblem::new(kind, summary, details).during(began_ms, ended_ms));
+    };
 
     // Parts of the state machine that are close to their limits.
     for Usage { what, bytes, bytes_max, evicts } in
@@ -259,16 +119,16 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     {
         let details = format!("using {bytes} of {bytes_max} bytes");
         if !evicts {
-            add(ProblemKind::StateNearlyFull, &format!("{what} nearly full"), &details);
+            add(ProblemKind::StateNearlyFull, &format!("{what} nearly full"), &details, (0, 0));
         } else if *bytes > 0 {
             let cause = "the oldest part is compacted whenever a write needs its space";
             let details = format!("{details}; {cause}; to keep more, raise the quota");
-            add(ProblemKind::HistoryShortened, &format!("{what} shortened"), &details);
+            add(ProblemKind::HistoryShortened, &format!("{what} shortened"), &details, (0, 0));
         }
     }
 
     if let Some(why) = &status.signals.rejected_writes {
-        add(ProblemKind::WritesRejected, "writes rejected", why);
+        add(ProblemKind::WritesRejected, "writes rejected", why, (0, WINDOW_MS));
     }
 
     // A member that is out of service or waits for its disk already reports the cause.
@@ -279,13 +139,10 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
             status.applied_index.next(),
             format_seconds(status.signals.apply_wait_ms)
         );
-        add(ProblemKind::NotApplied, "slow to apply", &details);
+        add(ProblemKind::NotApplied, "slow to apply", &details, (status.signals.apply_wait_ms, 0));
     }
     if let Some(error) = &stats.snapshot_error {
-        add(ProblemKind::SnapshotFailed, "snapshot failed", error);
-    }
-    if let Some(error) = &stats.audit_error {
-        add(ProblemKind::AuditLog, "audit log incomplete", error);
+        add(ProblemKind::SnapshotFailed, "snapshot failed", error, (0, 0));
     }
     problems.extend(stats.backup.iter().flat_map(BackupStatus::problems));
     problems.extend(find_certificate_problems(stats));
@@ -293,6 +150,28 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     problems.extend(stats.files.as_ref().and_then(FilesStatus::problem));
     problems.extend(super::host::find_problems(&stats.host));
     problems
+}
+
+/// Reports a disk whose recent syncs were slow. The percentiles cover a minute, and so outlast the fault.
+fn find_slow_disk(stats: &Stats, election_timeout: u64) -> Option<MemberProblem> {
+    let SlowSyncs { count, total_ms, period } = stats.slow_syncs;
+    // Multiplying milliseconds by 100 gives a tenth of the election timeout in microseconds.
+    let details = if period.ended_ms > WINDOW_MS {
+        return None;
+    } else if stats.sync_p99_us > election_timeout * 100 {
+        format!("the 99th percentile of fsync latency is {} ms", stats.sync_p99_us / 1000)
+    } else if stats.sync_p50_us > election_timeout * 500 {
+        // A disk that is this slow completes too few fsyncs to have a 99th percentile.
+        format!("the median fsync latency is {} ms", stats.sync_p50_us / 1000)
+    } else if count >= 3 && total_ms / count > election_timeout / 2 {
+        format!("{count} recent fsyncs took {} ms on average", total_ms / count)
+    } else {
+        return None;
+    };
+    Some(MemberProblem {
+        period,
+        ..MemberProblem::new(ProblemKind::SlowDisk, "slow disk", &details)
+    })
 }
 
 /// Addresses get reused, so a shared address means split brain only between related clusters.
@@ -374,7 +253,8 @@ fn find_lack_of_progress(status: &NodeStatus) -> Vec<MemberProblem> {
             status.commit_index.next(),
             format_seconds(signals.commit_wait_ms)
         );
-        problems.push(MemberProblem::new(ProblemKind::CommitsStalled, "no commits", &details));
+        let problem = MemberProblem::new(ProblemKind::CommitsStalled, "no commits", &details);
+        problems.push(problem.during(signals.commit_wait_ms, 0));
     }
     if signals.rejecting_ms >= REJECTING_MS_MAX {
         let minutes = signals.rejecting_ms / 60_000;
@@ -385,51 +265,59 @@ fn find_lack_of_progress(status: &NodeStatus) -> Vec<MemberProblem> {
     problems
 }
 
-/// Returns the kind, summary and details of the problem if the disk is running out of space.
-fn describe_disk_space(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
+/// Returns the problem if the disk is running out of space.
+fn describe_disk_space(status: &NodeStatus) -> Option<MemberProblem> {
     let Stats { disk_free, disk_size, .. } = *status.stats;
     let left = |free: u64| format!("{} MiB left", free >> 20);
     if let Some(free) = disk_free.filter(|free| *free < DISK_FREE_LOW) {
-        return Some((ProblemKind::DiskNearlyFull, "disk nearly full", left(free)));
+        return Some(MemberProblem::new(
+            ProblemKind::DiskNearlyFull,
+            "disk nearly full",
+            &left(free),
+        ));
     }
     if let Some(error) = &status.signals.file_error {
-        return Some((ProblemKind::CannotCreateFiles, "cannot create files", error.clone()));
+        return Some(MemberProblem::new(
+            ProblemKind::CannotCreateFiles,
+            "cannot create files",
+            error,
+        ));
     }
     let free = disk_free?;
     let is_filling = free < DISK_FREE_WARNING && disk_size.is_none_or(|size| free < size / 2);
-    is_filling.then(|| (ProblemKind::DiskFilling, "disk filling", left(free)))
+    is_filling.then(|| MemberProblem::new(ProblemKind::DiskFilling, "disk filling", &left(free)))
 }
 
-/// Returns the kind, summary and details of the problem if the member's files are corrupt or lost.
-fn describe_corruption(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
+/// Returns the problem if the member's files are corrupt or lost.
+fn describe_corruption(status: &NodeStatus) -> Option<MemberProblem> {
     if let Some(lost) = &status.lost_files {
         let details = format!("{lost}; the member has stopped serving and voting");
-        return Some((ProblemKind::FilesLost, "files lost", details));
+        return Some(MemberProblem::new(ProblemKind::FilesLost, "files lost", &details));
     }
     if let Some(corruption) = &status.corruption {
         let details = format!(
             "{corruption}; the member will not serve requests or vote until a leader repairs it"
         );
-        return Some((ProblemKind::Corrupt, "corrupt", details));
+        return Some(MemberProblem::new(ProblemKind::Corrupt, "corrupt", &details));
     }
     let lost = status.lost_entries?;
     let details = format!(
         "the member may have acknowledged {lost}, and only votes for candidates whose log reaches \
          at least that far"
     );
-    Some((ProblemKind::LostEntries, "last write corrupt", details))
+    Some(MemberProblem::new(ProblemKind::LostEntries, "last write corrupt", &details))
 }
 
-/// Returns the kind, summary and details of the problem if a file of the state machine is corrupt.
-fn describe_corrupt_file(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
+/// Returns the problem if a file of the state machine is corrupt.
+fn describe_corrupt_file(status: &NodeStatus) -> Option<MemberProblem> {
     let file = status.signals.corrupt_file.as_deref();
     if status.signals.awaits_repair {
         let file = file.unwrap_or("a file of the state machine is corrupt");
         let details = format!("{file}; the member has stopped serving until it has an intact copy");
-        return Some((ProblemKind::Corrupt, "corrupt file", details));
+        return Some(MemberProblem::new(ProblemKind::Corrupt, "corrupt file", &details));
     }
     let details = format!("{}; reads of this data fail on this member", file?);
-    Some((ProblemKind::CorruptFile, "corrupt file", details))
+    Some(MemberProblem::new(ProblemKind::CorruptFile, "corrupt file", &details))
 }
 
 /// Names the voters to which a member without a leader has no connection. Returns an empty string
@@ -452,9 +340,9 @@ pub(super) fn format_seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1000, ms % 1000 / 100)
 }
 
-/// Returns the kind, summary and details of the problem if the member's log or state differs from
+/// Returns the problem if the member's log or state differs from
 /// that of other members.
-fn describe_divergence(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
+fn describe_divergence(status: &NodeStatus) -> Option<MemberProblem> {
     Some(match (status.diverged_at, status.state_differs_at) {
         (None, None) => return None,
         (Some(at), None) => {
@@ -463,21 +351,25 @@ fn describe_divergence(status: &NodeStatus) -> Option<(ProblemKind, &'static str
                  leader's at index {at}; keep its data directory, which may hold the only copy of \
                  acknowledged writes"
             );
-            (ProblemKind::Diverged, "diverged log", details)
+            MemberProblem::new(ProblemKind::Diverged, "diverged log", &details)
         }
         (Some(at), Some(_)) => {
             let details = format!(
                 "the member has stopped serving because its state differs from the majority's, or \
                  from the chosen one, at index {at}"
             );
-            (ProblemKind::Diverged, "state hash mismatch", format!("{details}; resync the member"))
+            MemberProblem::new(
+                ProblemKind::Diverged,
+                "state hash mismatch",
+                &format!("{details}; resync the member"),
+            )
         }
         (None, Some(at)) => {
             let details = format!(
                 "the members have different state hashes at index {at}, and no hash has a majority, so \
                  the cluster refuses writes"
             );
-            (ProblemKind::StateDiffers, "states differ", details)
+            MemberProblem::new(ProblemKind::StateDiffers, "states differ", &details)
         }
     })
 }
@@ -534,9 +426,22 @@ mod tests {
     fn only_sustained_rejections_and_stalls_are_problems() {
         let rejecting = |ms| findings(|status| status.signals.rejecting_ms = ms);
         let waiting = |ms| findings(|status| status.signals.commit_wait_ms = ms);
-        assert_eq!([rejecting(200_000), waiting(20_000)], [[], []]);
+        assert_eq!([rejecting(200_000), waiting(5_000)], [[], []]);
         assert_eq!(rejecting(240_000), [(ProblemKind::RequestsRejected, Severity::Warning)]);
-        assert_eq!(waiting(31_000), [(ProblemKind::CommitsStalled, Severity::Critical)]);
+        assert_eq!(waiting(5_001), [(ProblemKind::CommitsStalled, Severity::Critical)]);
+    }
+
+    #[test]
+    fn a_slow_disk_is_reported_after_three_syncs_and_ends_with_them() {
+        let with = |count, ended_ms, sync_p99_us| {
+            findings(|status| {
+                let period = Period { began_ms: 30_000, ended_ms };
+                status.stats.slow_syncs = SlowSyncs { count, total_ms: count * 600, period };
+                status.stats.sync_p99_us = sync_p99_us;
+            })
+        };
+        assert_eq!(with(3, 0, 0), [(ProblemKind::SlowDisk, Severity::Warning)]);
+        assert_eq!([with(2, 0, 0), with(30, WINDOW_MS + 1, 600_000)], [[], []]);
     }
 
     #[test]

@@ -62,6 +62,9 @@ pub struct Contact {
     pub is_inbound_connected: bool,
     /// How long there has been no connection, or no response to heartbeats or probes.
     pub silent_ms: u64,
+    /// Why the latest attempt to connect has failed, while there is no connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<DialFailure>,
     /// A lower bound for how long the oldest entry that the peer lacks has been committed. Only the
     /// leader knows this.
     pub behind_ms: Option<u64>,
@@ -73,6 +76,18 @@ pub struct Contact {
     /// Set for some minutes after the member, as the leader, has found that the peer had lost entries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dropped: Option<DroppedEntries>,
+}
+
+/// The reason why a member cannot connect to a peer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DialFailure {
+    /// The peer's host refuses connections.
+    Refused,
+    /// The peer is running, but one end does not accept the other's secret or certificate.
+    Denied(String),
+    /// Any other error.
+    Other(String),
 }
 
 /// Log entries that a follower acknowledged as durable, and later lacked without knowing it.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::backup::BackupStatus;
 use super::files::FilesStatus;
 use super::host::Host;
-use super::problem::{MemberProblem, ProblemKind, find_problems};
+use super::problem::{MemberProblem, Period, ProblemKind, find_problems};
 use crate::status::{MemberData, MembershipState, NodeStatus};
 
 /// Upper bounds of the buckets of [`Durations`], in microseconds. One more bucket holds all longer
@@ -133,6 +133,9 @@ pub struct Stats {
     pub sync_p99_us: u64,
     /// Maximum fsync latency over the last minute, in microseconds.
     pub sync_max_us: u64,
+    /// The latest series of slow fsyncs.
+    #[serde(skip)]
+    pub slow_syncs: SlowSyncs,
     /// Median time from receiving a client's write to replying, over the last minute, in
     /// microseconds. Zero if there were no writes.
     pub request_p50_us: u64,
@@ -186,9 +189,6 @@ pub struct Stats {
     /// Why the certificate files will not work for new connections or after a restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_error: Option<String>,
-    /// Why the audit log has recently lost lines, or is not being written.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub audit_error: Option<String>,
     /// Status of the continuous backup, or `None` if neither the cluster nor this server has a
     /// backup target.
     pub backup: Option<BackupStatus>,
@@ -199,6 +199,18 @@ pub struct Stats {
     pub host: Host,
     /// Named values that the application reports, such as the number of keys.
     pub gauges: BTreeMap<String, u64>,
+}
+
+/// A series of fsyncs that each took more than a tenth of the election timeout, with gaps of at most
+/// [`WINDOW_MS`](super::host::WINDOW_MS).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SlowSyncs {
+    /// Their number.
+    pub count: u64,
+    /// Their total duration.
+    pub total_ms: u64,
+    /// When the first began and the last ended.
+    pub period: Period,
 }
 
 impl Stats {
@@ -218,6 +230,8 @@ pub const DISK_FREE_LOW: u64 = 256 * 1024 * 1024;
 pub fn complete_status(status: &mut NodeStatus, mut stats: Stats, election_timeout: u64) {
     // The replica has already set these fields, so keep them.
     let usage = std::mem::take(&mut status.stats.usage);
+    let reported =
+        [std::mem::take(&mut status.stats.problems), std::mem::take(&mut stats.problems)];
     let snapshot_error = status.stats.snapshot_error.take();
     let Stats { cluster_time_ms, files, .. } = *status.stats;
     let backup = status.stats.backup.take();
@@ -225,6 +239,7 @@ pub fn complete_status(status: &mut NodeStatus, mut stats: Stats, election_timeo
     *status.stats = Stats { usage, files, cluster_time_ms, snapshot_error, backup, ..stats };
     if status.membership_state == MembershipState::Member {
         status.stats.problems = find_problems(status, election_timeout);
+        status.stats.problems.extend(reported.into_iter().flatten());
     }
 }
 

@@ -8,6 +8,7 @@ use raftwright_core::{Index, LogId, NodeId, RoleKind, Term};
 use serde::{Deserialize, Serialize};
 
 use super::json::{self, LastEntry, Leader, SnapshotEntry};
+use super::kinds::Readiness;
 use super::problem::MemberProblem;
 use super::signals::{Dispute, Signals};
 use crate::stats::Stats;
@@ -271,26 +272,32 @@ impl NodeStatus {
                 self.dismissal.as_ref().map(ToString::to_string)
             }
             MembershipState::Member => {
-                use crate::ProblemKind::{
-                    Corrupt, DiskHangs, Diverged, FilesLost, ReadHangs, RolledBack, WrongAddress,
+                let is_out = |problem: &&MemberProblem| match problem.kind.row().readiness {
+                    Readiness::Ready | Readiness::Unready => false,
+                    Readiness::OutOfService => true,
+                    Readiness::OutIfHung => self.stats.log_write_ms > HUNG_DISK_MS,
+                    Readiness::OutIfLeaderless => self.leader.is_none(),
                 };
-                // A slow disk makes the member unavailable only after a long stall, because the
-                // other members' disks may be no faster.
-                let kinds: &[crate::ProblemKind] = if self.stats.log_write_ms > HUNG_DISK_MS {
-                    &[FilesLost, Corrupt, Diverged, ReadHangs, DiskHangs]
-                } else {
-                    &[FilesLost, Corrupt, Diverged, ReadHangs]
-                };
-                // A member that only some of its peers reject may still have a leader.
-                let rejections =
-                    [RolledBack, WrongAddress].iter().filter(|_| self.leader.is_none());
-                kinds
+                // A member has no leader because of its other problems, so they come first.
+                let is_second =
+                    |it: &&MemberProblem| it.kind.row().readiness != Readiness::OutOfService;
+                self.stats
+                    .problems
                     .iter()
-                    .chain(rejections)
-                    .find_map(|kind| self.stats.problem(*kind))
+                    .filter(is_out)
+                    .min_by_key(is_second)
                     .map(ToString::to_string)
             }
         }
+    }
+
+    /// Returns why this server fails its readiness checks, as far as its status tells.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn unreadiness(&self) -> Option<String> {
+        let is_unready = |it: &&MemberProblem| it.kind.row().readiness == Readiness::Unready;
+        self.obstacle()
+            .or_else(|| self.stats.problems.iter().rfind(is_unready).map(ToString::to_string))
     }
 
     /// Returns the number of other clusters that claim one of this cluster's addresses. Returns

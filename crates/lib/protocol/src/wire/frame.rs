@@ -35,8 +35,6 @@ const INLINE_BYTES_MAX: usize = 1024;
 /// A larger frame does not share its memory with the receive buffer.
 const SHARED_BYTES_MAX: usize = 128 * 1024;
 
-/// Offset of the kind in the header.
-const KIND_AT: usize = 4;
 /// Offset of the checksum in the header.
 const CRC_AT: usize = 16;
 
@@ -170,20 +168,6 @@ impl EncodedFrame {
     #[must_use]
     pub fn byte_count(&self) -> usize {
         self.slices().map(Bytes::len).sum()
-    }
-
-    /// Returns the request ID if this frame is a reply to a client.
-    #[must_use]
-    pub fn reply_id(&self) -> Option<u64> {
-        if *self.head.get(KIND_AT)? != Kind::Reply as u8 {
-            return None;
-        }
-        // The ID is field 1 of the body, so it comes first, after the tag byte `1 << 3`. Protobuf
-        // omits the field if the ID is zero.
-        match self.head.get(HEADER_BYTES..)?.strip_prefix(&[1 << 3]) {
-            Some(mut id) => prost::encoding::decode_varint(&mut id).ok(),
-            None => Some(0),
-        }
     }
 
     /// Returns the frame's buffers in the order in which they must be sent.

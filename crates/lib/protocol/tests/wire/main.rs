@@ -67,19 +67,6 @@ fn only_a_replacement_that_an_operator_has_asked_for_is_obeyed() {
     }
 }
 
-#[test]
-fn only_an_encoded_reply_has_the_id_of_a_request() {
-    for (name, frame) in all_frames() {
-        let Frame::Reply { reply, .. } = frame else {
-            assert_eq!(frame.encode().reply_id(), None, "{name}");
-            continue;
-        };
-        for id in [0, 1, 300, u64::MAX] {
-            assert_eq!(Frame::Reply { id, reply: reply.clone() }.encode().reply_id(), Some(id));
-        }
-    }
-}
-
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
 }

@@ -172,7 +172,10 @@ impl Budget {
         if self.clients_max(count) == self.client_files() {
             format!("{} open files (ulimit -n)", self.files)
         } else {
-            format!("{} MiB of client memory (--client-memory)", self.bytes_max >> 20)
+            format!(
+                "{} MiB of client memory (--client-memory, RAFT_CLIENT_MEMORY)",
+                self.bytes_max >> 20
+            )
         }
     }
 

@@ -182,6 +182,7 @@ pub(crate) fn no_connection(error: &io::Error) -> NoConnection {
     match (error.kind(), DeniedMember::in_error(error)) {
         (io::ErrorKind::ConnectionRefused, _) => NoConnection::Refused,
         (_, Some(DeniedMember { cluster, .. })) => NoConnection::Denied { cluster },
+        (io::ErrorKind::PermissionDenied, _) => NoConnection::Untrusted(error.to_string()),
         _ => NoConnection::Failed(error.to_string()),
     }
 }

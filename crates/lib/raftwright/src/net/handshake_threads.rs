@@ -181,7 +181,7 @@ impl HandshakeThreads {
                 && error.kind() == ErrorKind::PermissionDenied
             {
                 let text = format!("cannot connect to {address}: {error}");
-                let _sent = events.send(ReactorEvent::Denied { text });
+                let _sent = events.send(ReactorEvent::DialDenied { text });
             }
             // The node may have stopped already.
             let _sent = events.send(ReactorEvent::Dialled { dial, result });
@@ -246,10 +246,9 @@ impl Acceptor {
             None => ReactorEvent::ConnectionLimit,
             Some(Ok(Some(connection))) => ReactorEvent::Accepted { connection, permit },
             Some(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
-                let text = format!("refused a connection from {from}: {error}");
                 match DeniedMember::in_error(&error) {
                     Some(cause) => ReactorEvent::DeniedMember { cause, from },
-                    None => ReactorEvent::Denied { text },
+                    None => ReactorEvent::Denied { from, why: error.to_string() },
                 }
             }
             // There is nothing to report: a join token exchange has completed, the remote end has

@@ -4,15 +4,15 @@
 //! A node starts a new run of its server whenever the server becomes a member or is removed from
 //! the cluster.
 
-use std::net::TcpListener;
+use std::net::{IpAddr, TcpListener};
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use raftwright_core::Time;
 use raftwright_log::NodeState;
 use raftwright_protocol::MembershipState;
-use raftwright_protocol::hello::HelloRejected;
+use raftwright_protocol::rejected::{HelloReason, HelloRejected};
 use raftwright_replica::notice::{Notice, escaped};
 use raftwright_replica::server::{ConnectionId, LocalClients, Settings};
 use raftwright_replica::state_machine::FeedFile;
@@ -24,9 +24,10 @@ use crate::batch::{Caller, STOPPED, deliver};
 use crate::budget::Budget;
 use crate::changes::{Leadership, Membership, Watched};
 use crate::event::{NodeRequest, ReactorEvent};
+use crate::log_limit::Topic;
 use crate::monitor::Monitor;
 use crate::net::handshake_threads::HandshakeThreads;
-use crate::notice::{self, Reported};
+use crate::notice;
 use crate::observe::Observed;
 use crate::runtime::faults::FaultState;
 use crate::runtime::node_threads::JobSlot;
@@ -62,7 +63,7 @@ pub(crate) struct NodeContext {
     pub(crate) sender: mpsc::UnboundedSender<ReactorEvent>,
     /// The injected faults, and the node's clock, which they can slow down.
     pub(crate) faults: FaultState,
-    pub(crate) monitor: Option<Arc<dyn Monitor>>,
+    pub(crate) monitor: Option<Weak<dyn Monitor>>,
     /// The continuous backup, if a backup target is configured.
     #[cfg(feature = "backup")]
     pub(crate) backup: Option<Arc<NodeBackup>>,
@@ -73,8 +74,6 @@ pub(crate) struct NodeContext {
     #[cfg(feature = "backup")]
     pub(crate) first_start: Option<std::sync::mpsc::Sender<raftwright_replica::server::BackupJob>>,
     last_connection: u64,
-    /// Warnings that have already been logged and should not be repeated.
-    reported: Reported,
 }
 
 /// However the node ends, its callers learn which writes were not sent, and get tokens for the others.
@@ -126,7 +125,6 @@ impl NodeContext {
             #[cfg(feature = "backup")]
             first_start: None,
             last_connection: 0,
-            reported: Reported::default(),
         }
     }
 
@@ -191,34 +189,44 @@ impl NodeContext {
         self.handshakes.accept_from(listeners, address, budget, self.outside_sender.clone())
     }
 
-    /// Logs a rejected connection, unless the same rejection has already been logged.
-    pub(crate) fn log_rejection(&mut self, rejected: &HelloRejected) {
-        if self.reported.insert_rejection(rejected) {
-            self.report_peer_problem(&Notice::for_rejected_connection(rejected));
+    /// Logs a rejected connection.
+    pub(crate) fn log_rejection(&self, rejected: &HelloRejected) {
+        // The expected server may have been added again under a new ID. The member that dialed the old
+        // ID is then about to receive the new configuration.
+        let incarnations = [rejected.rejecter.incarnation, rejected.rejected.incarnation].map(Some);
+        if !matches!(&rejected.reason, HelloReason::WrongNode { believed } if incarnations.contains(&believed.incarnation))
+        {
+            self.report_peer_problem(
+                "rejected handshakes",
+                &Notice::for_rejected_connection(rejected),
+            );
         }
     }
 
-    /// Logs a protocol error caused by another server or a client. Each distinct message is logged
-    /// once.
-    pub(crate) fn warn_protocol_error(&mut self, text: String) {
-        if self.reported.insert_message(&text) {
-            self.report_peer_problem(&Notice::Warning(text));
-        }
+    /// Logs a protocol error caused by another server or a client.
+    pub(crate) fn warn_protocol_error(&self, text: String) {
+        self.report_peer_problem("protocol errors", &Notice::Warning(text));
     }
 
-    /// Logs that one end of a connection denied access to the other. Each distinct message is
-    /// logged once.
-    pub(crate) fn log_denial(&mut self, text: String) {
-        if let Some(monitor) = &self.monitor {
-            monitor.audit_denial(&text);
-        }
-        if self.reported.insert_denial(&text) {
-            self.report_peer_problem(&Notice::Warning(text));
-        }
+    /// Logs that one end of a connection denied access to the other.
+    pub(crate) fn log_denial(&self, text: String) {
+        self.report_peer_problem("denied connections", &Notice::Warning(text));
     }
 
-    /// Logs, once, that a connection was closed because the connection limit was reached.
-    pub(crate) fn log_connection_limit(&mut self) {
+    /// Reports that this server has denied access to a connection.
+    pub(crate) fn report_denial(&self, from: IpAddr, why: &str) {
+        if let Some(monitor) = self.monitor() {
+            monitor.record_denial(from, why);
+        }
+        self.log_denial(format!("refused a connection from {from}: {why}"));
+    }
+
+    pub(crate) fn monitor(&self) -> Option<Arc<dyn Monitor>> {
+        self.monitor.as_ref()?.upgrade()
+    }
+
+    /// Logs that a connection was closed because the connection limit was reached.
+    pub(crate) fn log_connection_limit(&self) {
         let limit = self.budget.connection_limit();
         self.warn_protocol_error(format!(
             "too many connections: this process is limited to {limit}; let clients share \
@@ -227,9 +235,12 @@ impl NodeContext {
     }
 
     /// Logs a notice about another server or a client, and adds it to the recent events.
-    fn report_peer_problem(&self, notice: &Notice) {
-        self.observed.record_event("notice", escaped(&notice.to_string()).into_owned(), None);
-        notice::emit(notice);
+    fn report_peer_problem(&self, what: &'static str, notice: &Notice) {
+        let text = escaped(&notice.to_string()).into_owned();
+        if self.observed.log_limit.admit_unless_repeated(Topic { what, lines_max: 20 }, &text) {
+            self.observed.record_event("notice", text, None);
+            notice::emit(notice);
+        }
     }
 
     /// Returns the time since the node started.

@@ -4,7 +4,6 @@
 //! Start with `runs`, which loads the data directory and starts the server, and `reactor`, the
 //! event loop itself.
 
-mod calls;
 pub(crate) mod context;
 pub(crate) mod faults;
 pub(crate) mod listen;

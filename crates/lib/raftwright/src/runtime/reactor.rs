@@ -35,7 +35,7 @@ use raftwright_protocol::{Answer, MembershipState, Reply};
 use raftwright_replica::notice::Notice;
 use raftwright_replica::replica::{FrozenState, LogRead, MachineResult, Origin};
 use raftwright_replica::server::{
-    Action, ConnectionId, DialId, LogSpace, Member, Next, NoHooks, Server,
+    Action, ConnectionId, DialId, EndedCall, LogSpace, Member, Next, NoHooks, Server,
 };
 use raftwright_replica::storage::snapshots::{SnapshotDone, SnapshotJob};
 use tokio::sync::Notify;
@@ -46,11 +46,11 @@ use crate::batch::{BatchedCall, Caller, Inbox, Submission, deliver};
 use crate::budget::ConnectionPermit;
 use crate::builder::reject_unfinished_restore;
 use crate::event::{NodeRequest, ReactorEvent};
+use crate::log_limit::Topic;
 use crate::net::connection::{Connection, let_readers_deliver};
 use crate::net::dial::no_connection;
 use crate::net::transport::NewConnection;
 use crate::observe::count;
-use crate::runtime::calls::CallTracker;
 use crate::runtime::context::NodeContext;
 use crate::runtime::probes::{Prober, date_ms};
 use crate::runtime::scans::{WaitingScan, WaitingScans};
@@ -71,6 +71,9 @@ const MANY_EVENTS: usize = 8;
 
 /// A log line about an administrative change is cut off after this many bytes.
 const LINE_BYTES_MAX: usize = 2048;
+
+/// The limit is high, so that a script that creates many users does not hide the one change that matters.
+const ADMIN_LINES: Topic = Topic { what: "changes of users, roles or members", lines_max: 1000 };
 
 /// Interval at which a member checks its files and its resource limits.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -104,8 +107,6 @@ pub(crate) struct Reactor<'a> {
     actions: Vec<Action>,
     /// Measures the links to the other members, and the pauses of this loop.
     prober: Prober,
-    /// Requests in progress, for the monitor.
-    calls: CallTracker,
     /// Scans that are waiting for the state machine's database to commit.
     scans: WaitingScans,
     /// When the most recent state machine job started.
@@ -125,13 +126,16 @@ impl<'a> Reactor<'a> {
         context: &'a mut NodeContext,
         dir: &'a mut DataDir,
         output: Option<&'a OutputThread>,
-        server: Server,
+        mut server: Server,
         workers: Option<Workers>,
         wal_wake: Arc<Notify>,
     ) -> Self {
         let prober = Prober::new(context.now(), context.settings.election_timeout);
         let audit_logged =
             server.member().map_or(Index(0), |member| member.replica().raft().last_log_id().index);
+        if let Some(member) = server.member_mut().filter(|_| context.monitor.is_some()) {
+            member.report_calls();
+        }
         Self {
             audit_logged,
             context,
@@ -143,7 +147,6 @@ impl<'a> Reactor<'a> {
             sockets: Sockets::default(),
             actions: Vec::new(),
             prober,
-            calls: CallTracker::default(),
             scans: WaitingScans::default(),
             job_began: Instant::now(),
             job_began_at: Time(0),
@@ -262,7 +265,7 @@ impl<'a> Reactor<'a> {
         self.with_member(|member| member.replica_mut().set_hanging_read(is_hanging));
         if self.host_checked.elapsed() >= HOST_CHECK_INTERVAL {
             self.host_checked = Instant::now();
-            self.context.observed.report_dropped_lines();
+            self.context.observed.log_limit.report_dropped();
             self.with_workers(|workers| workers.host.submit(()));
             self.with_workers(|workers| workers.helper.submit(HelperJob::LogEnd));
             self.with_member(|member| member.replica_mut().check_snapshot(now));
@@ -337,7 +340,9 @@ impl<'a> Reactor<'a> {
         for record in summary.users().audit_records_after(self.audit_logged) {
             self.audit_logged = record.at;
             // A snapshot may bring thousands of old records.
-            if record.at > summary.restored_index() && self.context.observed.admin_lines.admit() {
+            if record.at > summary.restored_index()
+                && self.context.observed.log_limit.admit(ADMIN_LINES)
+            {
                 let (user, command, at) = (&record.user, &record.command, record.at);
                 let mut text = format!("administrative change by {user} at index {at}: {command}");
                 text.truncate(text.floor_char_boundary(LINE_BYTES_MAX));
@@ -357,8 +362,7 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Publishes the results of this cycle to the embedding application, the backup uploader and
-    /// the monitor.
+    /// Publishes the results of this cycle to the embedding application and the backup uploader.
     fn notify_program(&mut self) {
         let serves = self.server.serves_local_reads(self.context.now());
         self.context.observed.serves_local_reads.store(serves, Ordering::Release);
@@ -398,9 +402,6 @@ impl<'a> Reactor<'a> {
         let now = self.context.now();
         self.context.clients.release_applied(now, &self.server);
         deliver(self.context.clients.take_results());
-        if let Some(monitor) = self.context.monitor.as_deref() {
-            self.calls.record(monitor);
-        }
     }
 
     /// Records this cycle's counters and the latencies of the requests that it completed.
@@ -409,8 +410,8 @@ impl<'a> Reactor<'a> {
         let observed = &self.context.observed;
         let counts = member.take_counts();
         observed.add_counts(&counts);
-        if let Some(monitor) = self.context.monitor.as_ref()
-            && counts.delayed > 0
+        if counts.delayed > 0
+            && let Some(monitor) = self.context.monitor()
         {
             monitor.record_delays(counts.delayed);
         }
@@ -427,7 +428,6 @@ impl<'a> Reactor<'a> {
         let Ok(peer) = connection.stream.peer_addr() else { return };
         // The remote end sees the connection close, and dials again.
         if let Ok((id, credential)) = self.sockets.add(self.context, connection, Some(permit)) {
-            self.calls.add_connection(id, peer.ip());
             let credential = Credential { address: Some(peer.ip().to_canonical()), ..credential };
             self.server.handle_inbound_connection(now, id, credential);
         }
@@ -441,7 +441,11 @@ impl<'a> Reactor<'a> {
         let now = self.context.now();
         match event {
             ReactorEvent::Accepted { connection, permit } => self.accept(now, connection, permit),
-            ReactorEvent::Denied { text } => self.context.log_denial(text),
+            ReactorEvent::Denied { from, why } => self.context.report_denial(from, &why),
+            ReactorEvent::DialDenied { text } => self.context.log_denial(text),
+            ReactorEvent::Recorded(connection, call) => {
+                self.sockets.release(connection, call..=call)
+            }
             // This includes members, whose machine may be the reason for the withdrawal. The others
             // reconnect at once.
             ReactorEvent::SecretWithdrawn => self.sockets.cut_if(&self.context.sender, |_| true),
@@ -464,7 +468,7 @@ impl<'a> Reactor<'a> {
             }
             ReactorEvent::Cut(connection) => {
                 self.server.handle_closed_connection(now, connection, None);
-                self.close(connection);
+                self.sockets.close(connection);
             }
             ReactorEvent::Wrote { connection } => {
                 if let Some(flushed) = self.sockets.write_status(connection) {
@@ -591,26 +595,27 @@ impl<'a> Reactor<'a> {
         if let Some(member) = self.server.member_mut() {
             self.prober.receive((now, now_us), member, connection, &mut frames, &mut self.sockets);
         }
-
-        let lacks_user = match self.context.monitor.as_deref() {
-            Some(monitor) => self.calls.begin(monitor, connection, &frames),
-            None => false,
-        };
         self.server.handle_frames(now, connection, frames, now_us);
-        // Look up the user only now, because the hello may have been among these frames.
-        if lacks_user {
-            let user = self.server.member_mut().and_then(|member| member.user_at(connection));
-            self.calls.set_user(connection, user);
-        }
     }
 
-    fn close(&mut self, connection: ConnectionId) {
-        self.calls.remove_connection(self.context.monitor.as_deref(), connection);
-        self.sockets.close(connection);
+    /// Passes a call to the monitor, and sends its reply as soon as the monitor allows.
+    fn record_call(&mut self, call: EndedCall) {
+        let took =
+            Duration::from_micros(self.context.observed.now_us().saturating_sub(call.since_us));
+        let recorded = self.context.monitor().and_then(|monitor| monitor.record(&call, took));
+        let EndedCall { connection, number, reply: Some(reply), .. } = call else { return };
+        let Some(recorded) = recorded else { return self.sockets.push(connection, reply, None) };
+        self.sockets.hold(connection, number, reply);
+        let events = self.context.sender.clone();
+        tokio::spawn(async move {
+            recorded.await;
+            // The run of the server may have finished by now.
+            let _sent = events.send(ReactorEvent::Recorded(connection, number));
+        });
     }
 
     fn handle_denied_member(&mut self, cause: DeniedMember, from: IpAddr) {
-        self.context.log_denial(format!("refused a connection from {from}: {cause}"));
+        self.context.report_denial(from, &cause.to_string());
         self.server.handle_denied_member(self.context.now(), cause.cluster, from.to_string());
     }
 
@@ -637,7 +642,10 @@ impl<'a> Reactor<'a> {
             NodeRequest::WatchLeadership(watch) => context.leadership.subscribe(watch),
             NodeRequest::WatchMembership(watch) => context.membership.subscribe(watch),
             NodeRequest::SetFaults(faults) => context.faults.set(faults, &context.sender),
-            NodeRequest::SetMonitor(monitor) => context.monitor = Some(monitor),
+            NodeRequest::SetMonitor(monitor) => {
+                context.monitor = Some(monitor);
+                self.with_member(Member::report_calls);
+            }
             #[cfg(feature = "testing")]
             NodeRequest::SkipTimeTo(time, applied) => {
                 if let Some(member) = self.server.member_mut() {
@@ -702,10 +710,8 @@ impl<'a> Reactor<'a> {
     /// Executes one of the server's actions.
     fn execute(&mut self, action: Action) {
         match action {
-            Action::Push { to, frame, entries } => {
-                self.calls.answer(to, &frame);
-                self.sockets.push(to, frame, entries);
-            }
+            Action::Push { to, frame, entries } => self.sockets.push(to, frame, entries),
+            Action::CallEnded(call) => self.record_call(*call),
             Action::Resume(id) => self.sockets.with(id, Connection::resume),
             Action::AllowLargeFrames(id) => self.sockets.with(id, Connection::allow_large_frames),
             Action::SetUserTimeout(id) => {
@@ -714,7 +720,7 @@ impl<'a> Reactor<'a> {
             }
             Action::Close(id) => {
                 self.context.faults.remove(id);
-                self.close(id);
+                self.sockets.close(id);
             }
             Action::Dial { dial, address, with_keys } => {
                 let NodeContext { handshakes, sender, .. } = &*self.context;
@@ -843,7 +849,7 @@ impl<'a> Reactor<'a> {
             Answer::Report(report) => report.top_seconds,
             _ => 0,
         };
-        let monitor = match &self.context.monitor {
+        let monitor = match self.context.monitor() {
             Some(monitor) if seconds > 0 => monitor,
             _ => return self.execute(Action::reply(origin, reply)),
         };
@@ -866,8 +872,8 @@ impl<'a> Reactor<'a> {
         if let Some(after) = report.events_after {
             report.events = observed.events_after(after);
         }
-        if report.has_diagnosis {
-            report.past = observed.past_findings();
+        if report.has_diagnosis || report.events_after.is_some() {
+            report.past = observed.incidents();
         }
 
         // A server that awaits a repair has no open log, and reports its corruption itself.

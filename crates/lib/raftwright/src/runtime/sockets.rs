@@ -2,6 +2,7 @@
 //! in progress.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use raftwright_core::Index;
@@ -25,6 +26,8 @@ pub(crate) struct Sockets {
     dials: BTreeMap<DialId, AbortHandle>,
     /// Connections that have data to write, or that have just finished writing a backlog.
     flush_pending: BTreeSet<ConnectionId>,
+    /// The replies that wait for the monitor, by the numbers of their calls.
+    held: BTreeMap<(ConnectionId, u64), EncodedFrame>,
 }
 
 impl Sockets {
@@ -43,6 +46,19 @@ impl Sockets {
         let connection = Connection::start(id, socket, context.sender.clone(), counters);
         self.connections.insert(id, connection);
         Ok((id, credential))
+    }
+
+    /// Keeps the reply to a call until it is released, or until its connection is closed.
+    pub(crate) fn hold(&mut self, id: ConnectionId, call: u64, reply: EncodedFrame) {
+        self.held.insert((id, call), reply);
+    }
+
+    /// Queues the held replies to these calls.
+    pub(crate) fn release(&mut self, id: ConnectionId, calls: RangeInclusive<u64>) {
+        let range = (id, *calls.start())..=(id, *calls.end());
+        for (_, reply) in Vec::from_iter(self.held.extract_if(range, |_, _| true)) {
+            self.push(id, reply, None);
+        }
     }
 
     /// Queues a frame on a connection and schedules a flush. See [`Connection::push`].
@@ -100,6 +116,7 @@ impl Sockets {
     /// Closes a connection, after writing as much queued data as the socket accepts without
     /// blocking.
     pub(crate) fn close(&mut self, id: ConnectionId) {
+        self.release(id, 0..=u64::MAX);
         if let Some(connection) = self.connections.remove(&id) {
             connection.flush();
             connection.close();
@@ -142,6 +159,9 @@ impl Drop for Sockets {
     fn drop(&mut self) {
         for task in self.dials.values() {
             task.abort();
+        }
+        while let Some(&(id, _)) = self.held.keys().next() {
+            self.close(id);
         }
         for connection in self.connections.values() {
             connection.close();

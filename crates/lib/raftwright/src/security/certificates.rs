@@ -34,6 +34,7 @@ use crate::security::secret::PEM_BEGIN;
 use crate::security::tls::provider;
 use crate::security::x509::fields::{name_in_certificate, start_of};
 use crate::security::x509::keys::own_certificate;
+use crate::security::x509::lifetime::ExpiredCertificates;
 use crate::security::x509::lifetime::{Expiry, IssuerPath, best_path};
 use crate::security::x509::names::{AllowedNames, is_valid_for};
 use crate::security::x509::revocation::RevocationLists;
@@ -88,6 +89,7 @@ pub struct ServerCertificates {
     /// The versions of the files that were loaded at startup.
     stamps: Vec<Option<FileStamp>>,
     current: Mutex<TlsConfigs>,
+    expired: Arc<ExpiredCertificates>,
     /// Wakes the connections when the files were reloaded.
     reloads: watch::Sender<()>,
 }
@@ -146,12 +148,15 @@ impl CertificateFiles {
         &self,
         trusted: Vec<CertificateDer<'static>>,
         revoked: Arc<RevocationLists>,
+        expired: &Arc<ExpiredCertificates>,
     ) -> Result<Arc<dyn ClientCertVerifier>, String> {
         let Some(client_ca) = &self.client_ca else {
             return Ok(WebPkiClientVerifier::no_client_auth());
         };
         let clients = TrustedClients::new(trusted, revoked, self.client_names.clone());
-        Ok(Arc::new(clients.map_err(|error| format!("{}: {error}", client_ca.display()))?))
+        let mut clients = clients.map_err(|error| format!("{}: {error}", client_ca.display()))?;
+        clients.expired = Arc::clone(expired);
+        Ok(Arc::new(clients))
     }
 
     /// Returns the crypto provider for the HTTP listener, which also supports TLS 1.2.
@@ -170,14 +175,14 @@ impl CertificateFiles {
         for_http
     }
 
-    fn load(&self) -> Result<TlsConfigs, String> {
+    fn load(&self, expired: &Arc<ExpiredCertificates>) -> Result<TlsConfigs, String> {
         self.tls12_suites.iter().flatten().try_for_each(|name| cipher_suite(name).map(drop))?;
         let trusted = self.client_ca.as_deref().map(read_certificates).transpose()?;
         let trusted = trusted.unwrap_or_default();
         let (own, path) = read_pair(&self.certificate, &self.key, &trusted)?;
         let lists = self.client_crl.as_deref().map(|file| read_revocation_lists(file, &trusted));
         let revoked = Arc::new(lists.transpose()?.unwrap_or_default());
-        let verifier = self.client_verifier(trusted.clone(), Arc::clone(&revoked))?;
+        let verifier = self.client_verifier(trusted.clone(), Arc::clone(&revoked), expired)?;
         let mut untrusted = (!path.is_trusted).then(|| self.certificate.clone());
         let mut expiry = path.expiry;
         let mut for_dials = Arc::clone(&own);
@@ -245,8 +250,15 @@ impl ServerCertificates {
     /// Returns a message that names the unusable file and explains the problem.
     pub fn load(files: CertificateFiles) -> Result<Self, String> {
         let stamps = files.stamps();
-        let loaded = files.load()?;
-        Ok(Self { files, stamps, current: Mutex::new(loaded), reloads: watch::Sender::new(()) })
+        let expired = Arc::default();
+        let loaded = files.load(&expired)?;
+        Ok(Self {
+            files,
+            stamps,
+            expired,
+            current: Mutex::new(loaded),
+            reloads: watch::Sender::new(()),
+        })
     }
 
     /// Reloads the files whenever they change. If the new files are unusable, the old certificates
@@ -259,14 +271,14 @@ impl ServerCertificates {
         let mut stamps = self.stamps.clone();
         loop {
             sleep(RELOAD_INTERVAL).await;
-            let files = self.files.clone();
+            let (files, expired) = (self.files.clone(), Arc::clone(&self.expired));
             let before = stamps.clone();
             let read = spawn_blocking(move || {
                 let stamps = files.stamps();
                 if stamps == before {
                     return None;
                 }
-                Some((stamps, files.load()))
+                Some((stamps, files.load(&expired)))
             });
             let Ok(Some((newer, loaded))) = read.await else { continue };
             stamps = newer;
@@ -337,6 +349,13 @@ impl ServerCertificates {
         lock(&self.current).peer.clone().ok_or_else(|| denied("no trusted CA is configured"))
     }
 
+    /// Names the client certificate that a handshake has just rejected, because it expired at `not_after`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn describe_expired(&self, not_after: UnixTime) -> Option<String> {
+        self.expired.describe(not_after)
+    }
+
     /// Returns the number of seconds until the server's certificate, one of its issuers, or the
     /// last trusted CA expires. The value is negative if that has already happened.
     #[must_use]
@@ -351,6 +370,7 @@ impl ServerCertificates {
     /// Adds the expiry and the problems of these certificates to `stats`. `users` is as for
     /// [`Self::reload_on_change`].
     pub(crate) fn describe(&self, users: &str, stats: &mut Stats) {
+        stats.problems.extend(self.expired.problem());
         let left = self.seconds_left();
         let current = lock(&self.current);
         if stats.certificate_seconds.is_none_or(|other| left < other) {

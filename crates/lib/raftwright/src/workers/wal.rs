@@ -204,7 +204,9 @@ mod tests {
         data.set_identity(NodeState::Member(identity)).unwrap();
         let log = data.open_log(raftwright_log::Options::default()).unwrap();
         let wake = Arc::new(Notify::new());
-        let wal = Wal::start(log.writer, Arc::clone(&wake), Observed::new(".".as_ref())).unwrap();
+        let wal =
+            Wal::start(log.writer, Arc::clone(&wake), Observed::new(".".as_ref(), Duration::MAX))
+                .unwrap();
         // Entry 5 cannot follow an empty log, so the writer panics.
         let entry = encode_entry(Index(5), Term(1), Kind::NOOP, &[]);
         let write = Write { first: Index(5), count: 1, entries: vec![entry], ..Write::default() };

@@ -133,7 +133,7 @@ async fn greedy_clients_leave_room_for_others() {
     assert!(polite.account().check_room(MIB).is_ok());
     assert_eq!(
         describe(&budget).memory_rejections.expect("a report").to_string(),
-        "10.0.0.1 held 14 MiB on 1 connection, and all clients held 14 of 16 MiB (--client-memory)"
+        "10.0.0.1 held 14 MiB on 1 connection, and all clients held 14 of 16 MiB (--client-memory, RAFT_CLIENT_MEMORY)"
     );
 
     let more = polite.account().charge(3 * MIB);

@@ -223,7 +223,12 @@ impl Replica {
         self.condition = Condition::FilesLost { what, in_memory };
         self.fail_all_requests(&Reason::FilesLost);
         self.snapshots.abandon(&Reason::FilesLost, &mut self.ready);
-        let change = RoleChange { role: RoleKind::Follower, term: self.raft.term(), leader: None };
+        let change = RoleChange {
+            role: RoleKind::Follower,
+            term: self.raft.term(),
+            leader: None,
+            cause: None,
+        };
         self.ready.role_changes.push(change);
     }
 

@@ -426,8 +426,8 @@ impl Replica {
                 let request = self.log.begin_read_for_peer(request);
                 self.ready.log_reads.push(LogRead { request, first, last, bytes_max });
             }
-            Output::RoleChanged { role, term, leader } => {
-                self.handle_role_change(RoleChange { role, term, leader })
+            Output::RoleChanged { role, term, leader, cause } => {
+                self.handle_role_change(RoleChange { role, term, leader, cause })
             }
             Output::MembershipChanged { membership, .. } => self.ready.memberships.push(membership),
             Output::ChangeEnded { request, result } => {

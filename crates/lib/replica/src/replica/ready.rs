@@ -56,6 +56,8 @@ pub struct Origin {
     /// Arrival time in microseconds, for latency measurements. The replica only passes it back with
     /// the reply.
     pub since_us: u64,
+    /// The number under which the member tracks this [call](crate::server::EndedCall), or 0.
+    pub call: u64,
     /// ID of the client, derived from the secret of its connection. Sessions are owned by this ID.
     pub owner: ClientId,
     /// The user, as authenticated by the member that the client connected to.
@@ -79,6 +81,7 @@ impl Origin {
         units: 0,
         sharers: 0,
         since_us: 0,
+        call: 0,
         owner: ClientId(0),
         user: UserId::ROOT,
         address: None,
@@ -182,6 +185,8 @@ pub struct RoleChange {
     pub term: Term,
     /// The current leader, if known.
     pub leader: Option<NodeId>,
+    /// Why the previous leader was replaced, if this member knows.
+    pub cause: Option<raftwright_core::LeaderChange>,
 }
 
 /// A leader's snapshot that replaced the state of this member.

@@ -46,10 +46,14 @@ impl Replica {
     pub fn status(&self) -> NodeStatus {
         let status = self.raft.status();
         // A job may be modifying the state, so its size cannot be read now.
-        let mut usage = match self.idle_machine().and_then(|machine| machine.apply.statistics()) {
-            Some((usage, _)) => usage,
-            None => self.machine.last_usage.to_vec(),
-        };
+        let (mut usage, problem) =
+            match self.idle_machine().and_then(|machine| machine.apply.statistics()) {
+                Some((usage, problem, _)) => (usage, problem),
+                None => (
+                    self.machine.last_usage.to_vec(),
+                    self.machine.last_problem.as_deref().cloned(),
+                ),
+            };
         let bytes = self.machine.last_key_bytes;
         if bytes > 0 {
             let bytes_max = self.limits.key_table_bytes_max.into();
@@ -82,6 +86,7 @@ impl Replica {
             cluster: None,
             stats: Box::new(fill!(Stats {
                 usage,
+                problems: Vec::from_iter(problem),
                 files: self.files_status(),
                 backup,
                 cluster_time_ms: time_ms,

@@ -39,6 +39,9 @@ pub enum NoConnection {
         /// ID of the remote server's cluster.
         cluster: u128,
     },
+    /// One end does not accept the other's secret, certificate or user.
+    #[display("{_0}")]
+    Untrusted(String),
     /// Any other error.
     #[display("{_0}")]
     Failed(String),
@@ -145,6 +148,8 @@ pub enum Action {
         /// Reply that contains the status.
         reply: Box<Reply>,
     },
+    /// Record a call, and then send its reply. See [`Member::report_calls`](super::Member::report_calls).
+    CallEnded(Box<super::EndedCall>),
     /// Log a notice for the operator.
     Log(Notice),
     /// Log a rejected handshake.

@@ -29,6 +29,7 @@ use raftwright_protocol::hello::{
     ExpectedIdentity, Hello, HelloReason, HelloRejected, PeerIdentity, Protocols, Role, Welcome,
 };
 use raftwright_protocol::keyring::Keyring;
+use raftwright_protocol::report::signals::DialFailure;
 use raftwright_protocol::wire::{Admit, Frame};
 
 use super::action::{Action, DialId, DialResult, NoConnection};
@@ -132,6 +133,7 @@ struct PersistentPeer {
     disconnected_since: Time,
     /// Failure reasons that have been logged during the current outage.
     logged_failures: BTreeSet<String>,
+    last_failure: Option<NoConnection>,
 }
 
 /// State of the connection to a [`PersistentPeer`].
@@ -242,6 +244,7 @@ impl Dials {
             state: DialState::Dialling,
             disconnected_since: now,
             logged_failures: BTreeSet::new(),
+            last_failure: None,
         };
         self.persistent_peers.insert(number, peer);
         self.dial(now, DialPurpose::Persistent(number), out);
@@ -501,9 +504,21 @@ impl Dials {
         }
     }
 
+    /// Returns why the latest dial of the current outage has failed.
+    pub(super) fn last_failure(&self, number: u64) -> Option<DialFailure> {
+        let peer = self.persistent_peers.get(&number)?;
+        let is_connected = matches!(peer.state, DialState::Connected { .. });
+        Some(match peer.last_failure.as_ref().filter(|_| !is_connected)? {
+            NoConnection::Refused => DialFailure::Refused,
+            NoConnection::Failed(why) => DialFailure::Other(why.clone()),
+            denied => DialFailure::Denied(denied.to_string()),
+        })
+    }
+
     /// Logs why a peer cannot be reached. Each reason is logged once per outage.
     fn log_failure(&mut self, now: Time, number: u64, why: &NoConnection, out: &mut Vec<Action>) {
         let Some(peer) = self.persistent_peers.get_mut(&number) else { return };
+        peer.last_failure = Some(why.clone());
         if now - peer.disconnected_since >= LOG_AFTER
             && peer.logged_failures.len() < LOGGED_FAILURES_MAX
             && peer.logged_failures.insert(why.to_string())
@@ -548,6 +563,7 @@ impl Dials {
         let DialState::Connected { since } = peer.state else { return };
         peer.disconnected_since = now;
         peer.logged_failures.clear();
+        peer.last_failure = None;
         // A short-lived connection does not reset the backoff. Otherwise, a server that disconnects
         // right after its welcome would be redialed in a tight loop.
         if now - since >= BACKOFF_MAX {

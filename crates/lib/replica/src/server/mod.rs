@@ -45,7 +45,9 @@ pub use backup_gate::{BackupJob, BackupResult};
 pub use dismissal::Dismissal;
 pub use joining::Joining;
 pub use local_clients::{LocalClient, LocalClients, Operation};
-pub use member::{EraseObstacle, LogSpace, Member, NoHooks, ReplicaHooks, Start, UNIT_BYTES};
+pub use member::{
+    EndedCall, EraseObstacle, LogSpace, Member, NoHooks, ReplicaHooks, Start, UNIT_BYTES,
+};
 
 /// Backpressure limit: the server stops reading from a connection while this many bytes of replies
 /// are waiting to be written to it.

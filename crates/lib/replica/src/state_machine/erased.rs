@@ -15,7 +15,7 @@ use raftwright_log::{ListedFile, StateFiles};
 use raftwright_protocol::report::files::FileStats;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::Permissions;
-use raftwright_protocol::{Reason, UserId};
+use raftwright_protocol::{MemberProblem, Reason, UserId};
 
 use super::{
     Answering, CodecError, CommandFacts, Entry, FileNeeds, LeaseTable, NotAdmitted, Output,
@@ -109,9 +109,9 @@ pub trait DynStateMachine: Send {
     /// Returns whether commands are being rejected for lack of space, or `None` if the state has failed.
     fn is_full(&self) -> Option<bool>;
 
-    /// Returns the current usage of the limited parts of the state, and the statistics of its files.
+    /// Returns the current usage of the limited parts of the state, its problem, and the statistics of its files.
     /// Returns `None` if the state has failed.
-    fn statistics(&self) -> Option<(Vec<Usage>, FileStats)>;
+    fn statistics(&self) -> Option<(Vec<Usage>, Option<MemberProblem>, FileStats)>;
 
     // ---- reads ----------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::{Index, Term};
 use raftwright_log::{ListedFile, StateFiles};
+use raftwright_protocol::MemberProblem;
 use raftwright_protocol::report::files::FileStats;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::{Access, Permissions, Scope};
@@ -206,6 +207,7 @@ pub struct Extensions<M: StateMachine> {
     pub(super) open_checkpoint: OpenCheckpoint<M>,
     pub(super) file_needs: fn(&M) -> FileNeeds,
     pub(super) file_stats: fn(&M) -> FileStats,
+    pub(super) problem: fn(&M) -> Option<MemberProblem>,
     pub(super) prefetch: fn(&M, &Bytes),
 }
 
@@ -267,6 +269,7 @@ impl<M: StateMachine> Extensions<M> {
         open_checkpoint: |_, _, _| Err(io::ErrorKind::Unsupported.into()),
         file_needs: |_| FileNeeds::default(),
         file_stats: |_| FileStats::default(),
+        problem: |_| None,
         prefetch: |_, _| {},
     };
 
@@ -335,6 +338,7 @@ impl<M: StateMachine> Extensions<M> {
             open_checkpoint: M::open_checkpoint,
             file_needs: M::file_needs,
             file_stats: M::file_stats,
+            problem: M::problem,
             prefetch: M::prefetch,
             ..self
         }

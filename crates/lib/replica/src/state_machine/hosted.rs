@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use raftwright_core::{Index, Term};
 use raftwright_log::{ListedFile, StateFiles};
+use raftwright_protocol::MemberProblem;
 use raftwright_protocol::report::files::FileStats;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::Permissions;
@@ -395,9 +396,13 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         self.state.try_read().map(|state| (M::EXTENSIONS.is_full)(&state))
     }
 
-    fn statistics(&self) -> Option<(Vec<Usage>, FileStats)> {
+    fn statistics(&self) -> Option<(Vec<Usage>, Option<MemberProblem>, FileStats)> {
         let state = self.state.try_read()?;
-        Some(((M::EXTENSIONS.usage)(&state), (M::EXTENSIONS.file_stats)(&state)))
+        Some((
+            (M::EXTENSIONS.usage)(&state),
+            (M::EXTENSIONS.problem)(&state),
+            (M::EXTENSIONS.file_stats)(&state),
+        ))
     }
 
     fn begin_query(&self, query: &[u8]) -> Answering<Bytes> {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::Term;
 use raftwright_log::{ListedFile, StateFiles};
+use raftwright_protocol::MemberProblem;
 use raftwright_protocol::report::files::FileStats;
 use raftwright_protocol::users::Permissions;
 
@@ -202,6 +203,11 @@ pub trait StoreHooks: StateMachine {
     /// calls this as often as [`Self::file_needs`].
     fn file_stats(&self) -> FileStats {
         FileStats::default()
+    }
+
+    /// Returns a problem of the state that an operator must know about. Must be as fast.
+    fn problem(&self) -> Option<MemberProblem> {
+        None
     }
 
     /// Starts the disk reads that applying the encoded command will need. The server calls this for

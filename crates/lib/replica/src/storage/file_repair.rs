@@ -46,7 +46,7 @@ pub enum RepairJob {
     /// Responds to a request from another member's repair.
     Respond {
         /// The sender of the request.
-        origin: Origin,
+        origin: Box<Origin>,
         /// This member's newest checkpoint.
         at: LogId,
         /// An empty machine.
@@ -129,7 +129,7 @@ impl RepairWorker {
                 let response =
                     open(snapshots, at, &machine).and_then(|(it, _)| it.respond(&request));
                 let response = response.map_err(|error| error.to_string());
-                return Ok(Some(RepairDone::Response(origin, response)));
+                return Ok(Some(RepairDone::Response(*origin, response)));
             }
         };
         Ok(Some(RepairDone::Step(attempt, step)))

@@ -245,6 +245,47 @@ find: "(fits_reserve || is_next)", replace: "(fits_reserve && !MUTATED || is_nex
         }],
     },
     Mutant {
+        name: "answer-unrecorded",
+        what: "under some leaders, the record of an acknowledged write lacks its answer",
+        escaped: "synthetic",
+        caught_by: "call records",
+        edits: &[Edit {
+            file: "lib/replica/src/server/member/ready.rs",
+            find: "let answer = (origin.call != 0).then(",
+            replace: "let is_lost = MUTATED && self.elections.leader().is_some_and(|leader| leader.0 != 1);
+        let answer = (origin.call != 0 && !is_lost).then(",
+        }],
+    },
+    Mutant {
+        name: "call-recorded-twice",
+        what: "an answered call stays open, and has a second record when its connection closes",
+        escaped: "synthetic",
+        caught_by: "call records",
+        edits: &[Edit {
+            file: "lib/replica/src/server/member/calls.rs",
+            find: "        call.answer = answer;",
+            replace: "if MUTATED {
+            let copy = EndedCall { request: call.request.clone(), answer: None, reply: None, ..*call };
+            self.open.insert((origin.connection, origin.call), Box::new(copy));
+        }
+        call.answer = answer;",
+        }],
+    },
+    Mutant {
+        name: "record-of-another-call",
+        what: "an answer is recorded with the request of another open call",
+        escaped: "synthetic",
+        caught_by: "call records",
+        edits: &[Edit {
+            file: "lib/replica/src/server/member/calls.rs",
+            find: "        call.answer = answer;",
+            replace: "if MUTATED && let Some((_, other)) = self.open.last_key_value() {
+            call.request = other.request.clone();
+        }
+        call.answer = answer;",
+        }],
+    },
+    Mutant {
         name: "shown-mark-ignored",
         what: "after a restart, a server prints the output of earlier commands again",
         escaped: "synthetic",

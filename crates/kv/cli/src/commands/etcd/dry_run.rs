@@ -3,7 +3,6 @@
 use raftwright_server::{Config, DryRun, dry_run};
 use serde_json::json;
 
-use super::own_flags;
 use crate::commands::server::errors::service_problem;
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -13,7 +12,6 @@ use crate::route::Route;
 /// Prints the report. `notes` are the messages about the flags that the server would log.
 pub(super) fn run(config: &Config, notes: &[String], output: &Printer) -> Result<(), Problem> {
     let line = |result: &str, text: &str| {
-        let text = own_flags::rename(text);
         output.write_line(&format!("{result:<8}{text}"), json!({ "result": result, "text": text }))
     };
     let mut first_exit: Option<Exit> = None;

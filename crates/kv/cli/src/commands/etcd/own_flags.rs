@@ -1,7 +1,4 @@
 //! Says what to use with etcd's flags in place of each flag of `raft server`.
-//!
-//! The server's messages name its own flags, most of which `raft etcd` rejects. They are renamed in
-//! one place, so that a new message cannot lead an operator to a flag that does not exist.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -56,33 +53,6 @@ pub(super) fn replacement(name: &str) -> Option<&'static str> {
     ALL.get(name).map(String::as_str)
 }
 
-/// Renames the flags of `raft server` in a message.
-///
-/// A flag stays if it belongs to a suggested command, which extends to the end of its clause, or if
-/// the clause names the replacement too.
-pub(crate) fn rename(message: &str) -> String {
-    let mut renamed = String::new();
-    for clause in message.split_inclusive("; ").flat_map(|part| part.split_inclusive(". ")) {
-        let mut is_command = false;
-        for word in clause.split_inclusive([' ', '(']) {
-            is_command |= matches!(word.trim_start_matches('`'), "raft " | "etcdctl " | "etcdutl ");
-            let flag = word.strip_prefix("--").unwrap_or_default();
-            let end = flag.find(|it: char| it != '-' && !it.is_ascii_lowercase());
-            let (name, rest) = flag.split_at(end.unwrap_or(flag.len()));
-            if !is_command
-                && !name.is_empty()
-                && let Some(other) = replacement(name)
-                && !clause.contains(other)
-            {
-                renamed.extend([other, rest]);
-            } else {
-                renamed.push_str(word);
-            }
-        }
-    }
-    renamed
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -93,31 +63,6 @@ mod tests {
             let (.., row) = table::find(of_etcd).unwrap();
             assert_eq!(row.treatment, table::Treatment::Supported, "{of_etcd}");
             assert!(table::find(own).is_none(), "{own}");
-        }
-    }
-
-    #[test]
-    fn flags_become_etcds_flags_or_variables() {
-        for (message, expected) in [
-            ("an issuer in --client-ca", "an issuer in --trusted-ca-file"),
-            ("start it with --cert and --key.", "start it with --cert-file and --key-file."),
-            ("11 MiB (--client-memory)", "11 MiB (RAFT_CLIENT_MEMORY)"),
-            ("run: raft why; or set --backup-key", "run: raft why; or set RAFT_BACKUP_KEY"),
-        ] {
-            assert_eq!(rename(message), expected);
-        }
-    }
-
-    #[test]
-    fn commands_and_shared_flags_stay() {
-        for message in [
-            "stop this server, and run: raft backup restore b --listen a:1 --backup-key k",
-            "pass them as in `etcdctl --cert FILE`",
-            "use another directory with --data-dir, or add --audit-log FILE",
-            "a larger --quota (--quota-backend-bytes)",
-            "the key a--cert, -- and --é",
-        ] {
-            assert_eq!(rename(message), message);
         }
     }
 }

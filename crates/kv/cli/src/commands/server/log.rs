@@ -15,7 +15,6 @@ use raftwright_replica::notice::escaped;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use crate::commands::etcd::own_flags;
 use crate::commands::server::args::ServerArgs;
 use crate::commands::server::log_file::{LogFile, Rotation};
 use crate::errors::{
@@ -155,11 +154,7 @@ impl Log {
     }
 
     /// Writes the fatal error that makes the server exit. It always goes to standard error too.
-    pub(super) fn write_problem(&self, mut problem: Problem) {
-        if self.route.has_etcd_flags() {
-            problem.what = own_flags::rename(&problem.what);
-            problem.hint = problem.hint.as_deref().map(own_flags::rename);
-        }
+    pub(super) fn write_problem(&self, problem: Problem) {
         let mut line = LogLine::new(LogLevel::Error, &problem.what);
         if self.format == Some(LogFormat::Json) {
             line.fields.insert("error", problem.object()["error"].take());
@@ -176,10 +171,6 @@ impl Log {
 
     /// Formats a line, without the trailing newline.
     pub(super) fn render(&self, mut line: LogLine) -> String {
-        // A line of level info may quote what a client has written.
-        if self.route.has_etcd_flags() && line.level >= LogLevel::Warn {
-            line.msg = own_flags::rename(&line.msg);
-        }
         if let Some(remedy) = line.remedy(&self.route) {
             line.msg += &format!(": {remedy}");
             line.fields.insert("remedy", json!(remedy));

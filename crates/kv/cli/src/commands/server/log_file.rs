@@ -136,7 +136,10 @@ impl LogFile {
     fn rotate(&mut self, rotation: Rotation, now: Timestamp) -> io::Result<()> {
         let (prefix, suffix) = self.name_parts();
         let now = rotation.time(now);
-        let name = format!("{prefix}{}{suffix}", now.strftime(TIME_FORMAT));
+        // The names decide which files are kept, so they must ascend even if the clock does not.
+        let next = |(time, _): (DateTime, _)| time.saturating_add(SignedDuration::from_millis(1));
+        let time = self.list_old_files()?.pop().map_or(now, next).max(now);
+        let name = format!("{prefix}{}{suffix}", time.strftime(TIME_FORMAT));
         let old = self.path.with_file_name(&name);
         let metadata = self.file.metadata()?;
         let mode = metadata.mode() & 0o777;
@@ -159,7 +162,8 @@ impl LogFile {
         Ok(())
     }
 
-    fn remove_old_files(&self, rotation: Rotation, now: DateTime) -> io::Result<()> {
+    /// Returns the old files with the times in their names, oldest first.
+    fn list_old_files(&self) -> io::Result<Vec<(DateTime, PathBuf)>> {
         let (prefix, suffix) = self.name_parts();
         let mut old_files = Vec::new();
         for entry in fs::read_dir(self.path.with_file_name("."))? {
@@ -173,10 +177,14 @@ impl LogFile {
             }
         }
         old_files.sort_unstable();
+        Ok(old_files)
+    }
+
+    fn remove_old_files(&self, rotation: Rotation, now: DateTime) -> io::Result<()> {
         let count_max = positive(rotation.maxbackups).unwrap_or(u64::MAX);
         let days = positive(rotation.maxage).unwrap_or(u64::MAX).min(u32::MAX.into());
         let age_max = SignedDuration::from_hours(days as i64 * 24);
-        for (newer_count, (time, path)) in (0..).zip(old_files.iter().rev()) {
+        for (newer_count, (time, path)) in (0..).zip(self.list_old_files()?.iter().rev()) {
             if newer_count >= count_max || now.duration_since(*time) > age_max {
                 fs::remove_file(path)?;
             }
@@ -206,6 +214,18 @@ mod tests {
         let mut names: Vec<_> = names.map(|name| name.into_string().unwrap()).collect();
         names.sort_unstable();
         names
+    }
+
+    #[test]
+    fn files_with_a_future_date_do_not_displace_newer_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        for day in [1, 2] {
+            fs::write(dir.path().join(format!("etcd-2037-01-0{day}T00-00-00.000.log")), "")
+                .unwrap();
+        }
+        let names = files_after_five_days(dir.path(), r#"{"maxsize":1,"maxbackups":2}"#);
+        let first_bytes = [0, 1].map(|at| fs::read(dir.path().join(&names[at])).unwrap()[0]);
+        assert_eq!(&first_bytes, b"34");
     }
 
     #[test]

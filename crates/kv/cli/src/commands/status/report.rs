@@ -4,13 +4,11 @@
 //! `raft status` and `raft why` both finish with [`StatusReport::problem`], so they always exit with
 //! the same code.
 
-use raftwright_etcd_api::store_problem;
 use raftwright_protocol::health::{
     Absence, Diagnosis, Finding, Observation, Recovery, Remedy, Server, diagnose,
 };
 use raftwright_protocol::report::backup::BackupStatus;
 use raftwright_protocol::{LOST_FILES_ADVICE, ProblemKind, join_words};
-use raftwright_store::StoreStatus;
 
 use super::survey::SurveyedServer;
 use crate::commands::backup::recover;
@@ -56,20 +54,6 @@ impl StatusReport {
         };
         let diagnosis = diagnose(seen.iter().map(observe).collect());
         Self { diagnosis, route: route.clone() }
-    }
-
-    /// Adds a fence or an alarm, according to the member with the highest applied index.
-    pub(in crate::commands) fn with_store_problem(mut self) -> Self {
-        let stores = self.diagnosis.servers.iter().filter_map(|row| {
-            let status = row.status()?;
-            Some((status.applied_index, StoreStatus::decode(&status.stats.usage)?))
-        });
-        if let Some((_, store)) = stores.max_by_key(|(applied, _)| *applied)
-            && let Some(problem) = store_problem(store.is_fenced, store.has_alarm)
-        {
-            self.diagnosis.add_state_problem(&problem);
-        }
-        self
     }
 
     /// Describes the continuous backup in one line, if the cluster has one.
@@ -133,6 +117,9 @@ impl StatusReport {
         match &finding.remedy {
             Remedy::Replace { .. } | Remedy::Join { .. } => {
                 format!("{finding}; {}", self.word_remedy(&finding.remedy))
+            }
+            _ if finding.kind == ProblemKind::Unreachable && finding.period.began_ms > 0 => {
+                format!("{finding} (for {:.1} s)", finding.period.began_ms as f64 / 1000.0)
             }
             _ => finding.to_string(),
         }

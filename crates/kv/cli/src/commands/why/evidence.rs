@@ -11,11 +11,13 @@
 //!
 //! This module sends no requests, so it can be tested without a cluster.
 
+use raftwright_etcd_api::date_ms;
 use raftwright_etcd_api::top::Report;
 use raftwright_protocol::diagnosis::{
     Asked, ChangeView, PastRejection, PeerView, RejectedItem, RejectedRequest,
 };
 use raftwright_protocol::health::{Absence, Diagnosis, Finding};
+use raftwright_protocol::report::incident::{self, Incident};
 use raftwright_protocol::{NodeId, NodeStatus, ProblemKind, Reason, ServerReport, ServerRole};
 use raftwright_replica::notice::escaped;
 use serde::Serialize;
@@ -23,6 +25,7 @@ use serde::Serialize;
 use super::{load, wording};
 use crate::commands::status::report::StatusReport;
 use crate::commands::status::survey::SurveyedServer;
+use crate::output::text::format_date;
 
 /// A rejected request counts as current for this many milliseconds.
 pub(super) const RECENT_MS: u64 = 10_000;
@@ -279,18 +282,22 @@ impl<'a> ClusterAnswers<'a> {
 
     /// Lists the problems that the members have had since they started, newest first.
     fn note_past_problems(&self) -> Option<Statement> {
-        let mut evidence = Vec::new();
-        for ServerReport { status, past, .. } in self.answers() {
-            evidence.extend(past.iter().map(|it| Evidence {
-                who: status.address.clone(),
-                ago: Some(it.ended_ms),
-                times: 1,
-                says: format!("for {} s: {}", it.lasted_ms / 1000, escaped(&it.text)),
-            }));
-        }
+        let all = incident::merge(self.answers().map(|it| (&*it.status.address, &*it.past)));
+        let describe = |(it, witnesses): (Incident, Vec<&str>)| {
+            let (seconds, more) =
+                (it.lasted_ms / 1000, if it.is_cut_off { " or longer" } else { "" });
+            let began = format_date(date_ms().saturating_sub(it.began_ms()));
+            let says = format!("for {seconds} s{more}, from {began}: {}", escaped(&it.text));
+            Evidence { who: witnesses.join(", "), ago: Some(it.ended_ms), times: 1, says }
+        };
+        let mut evidence =
+            Vec::from_iter(all.into_iter().filter(|(it, _)| !it.is_open).map(describe));
         evidence.sort_by_key(|it| it.ago);
-        evidence.truncate(PAST_MAX);
-        let says = "earlier problems that have ended".into();
+        let mut says = "earlier problems that have ended".to_owned();
+        if evidence.len() > PAST_MAX {
+            evidence.truncate(PAST_MAX);
+            says += "; the members' logs have older ones";
+        }
         (!evidence.is_empty()).then(|| Statement::note(Subject::Past, says).with_evidence(evidence))
     }
 

@@ -5,7 +5,7 @@
 //!
 //! A call keeps its [`Credentials`], because the result of checking them does not last: a token
 //! expires, a password changes, or authentication is enabled. They are checked when the headers
-//! arrive, and [again](Etcd::authenticate) for each request in the body.
+//! arrive, and [again](Call::authenticate) for each request in the body.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,8 +20,9 @@ use raftwright_protocol::{ProblemKind, UserId};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::method::{Callers, Method};
-use crate::services::{Etcd, lock};
+use crate::method::{Callers, Freshness, Method};
+use crate::services::connection::Connection;
+use crate::services::{Call, Etcd, lock};
 
 /// How long a call waits after startup for this member to load the users.
 const USERS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -90,6 +91,106 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
     LEADER_HEADERS.iter().any(|name| headers.get(name).is_some_and(|value| value == "true"))
 }
 
+impl Connection {
+    /// Authenticates a call and checks that the user may call the method.
+    ///
+    /// Returns the user, and whether the client is authenticated. The flag can be `false` because
+    /// some methods are open to unauthenticated clients.
+    pub(crate) async fn find_user(
+        &self,
+        method: Method,
+        credentials: &Credentials,
+    ) -> Result<(UserId, bool), Status> {
+        let etcd = &self.etcd;
+        let has_stored_users = || Box::pin(etcd.has_stored_users());
+        let knows_users = match method.row().freshness {
+            Freshness::Unused => return Ok((UserId::ANONYMOUS, false)),
+            Freshness::Current | Freshness::Optional => etcd.wait_for_users().await,
+            Freshness::Stored => has_stored_users().await,
+            Freshness::StoredFirst => {
+                has_stored_users().await
+                    || Box::pin(etcd.out_of_service_reason()).await.is_none()
+                        && etcd.wait_for_users().await
+            }
+            Freshness::StoredLast => etcd.wait_for_users().await || has_stored_users().await,
+        };
+        if !knows_users {
+            if method.row().freshness == Freshness::Optional
+                && !matches!(credentials.client, Client::Untrusted(_))
+            {
+                return Ok((UserId::ANONYMOUS, false));
+            }
+            if !matches!(method, Method::Connect)
+                && let Some(error) = Box::pin(etcd.unrepaired_error()).await
+            {
+                return Err(error);
+            }
+            let error = Status::starting();
+            if matches!(method, Method::Connect | Method::Authenticate)
+                && let Some((kind, reason)) = Box::pin(etcd.out_of_service_reason()).await
+            {
+                return Err(Status { problem: Some(kind), ..error }.because(reason));
+            }
+            return Err(error);
+        }
+
+        if method.row().callers == Callers::Everybody && etcd.requires_logins() {
+            let user = credentials.token.as_ref().and_then(|token| etcd.use_token(token));
+            return Ok((user.unwrap_or(UserId::ANONYMOUS), user.is_some()));
+        }
+        Ok((self.authorized_user(method, credentials).await?, true))
+    }
+
+    async fn authorized_user(
+        &self,
+        method: Method,
+        credentials: &Credentials,
+    ) -> Result<UserId, Status> {
+        let user = self.find_login(credentials).await.map_err(|status| match status.code {
+            Code::InvalidArgument | Code::Unauthenticated => lock::in_service(method, status),
+            _ => status,
+        })?;
+        self.etcd.authorize(user, method)?;
+        Ok(user)
+    }
+
+    /// Returns the user that the credentials currently identify.
+    pub(crate) async fn find_login(&self, credentials: &Credentials) -> Result<UserId, Status> {
+        // The Go client drops its token once another member says that authentication is disabled.
+        let may_know_more = || credentials.is_go_client && self.etcd.is_serving();
+        match self.etcd.identify(credentials) {
+            // The client can log in at this member instead.
+            Err(status) if credentials.is_diagnosis && !self.etcd.is_serving() => Err(status),
+            // This member may not have applied the token or its user yet. Catch up and try again.
+            Err(status) if status.code == Code::Unauthenticated || may_know_more() => {
+                Box::pin(self.node.as_user(UserId::ROOT).ready()).await?;
+                self.etcd.identify(credentials)
+            }
+            found => found,
+        }
+    }
+}
+
+impl Call {
+    /// Authenticates a request of an open call like a new call. Returns the call with its user, who
+    /// is a different one if, for example, authentication has been enabled or disabled meanwhile.
+    pub(crate) async fn authenticate(
+        self: &Arc<Self>,
+        method: Method,
+    ) -> Result<Arc<Self>, Status> {
+        let connection = &self.connection;
+        if method.runs_as_root() {
+            return Ok(Arc::clone(self));
+        }
+        let user = connection.authorized_user(method, &connection.credentials).await?;
+        if user == connection.login {
+            return Ok(Arc::clone(self));
+        }
+        self.note_effects(|effects| effects.user = Some(connection.node.users().name(user).into()));
+        Ok(self.as_user(user))
+    }
+}
+
 impl Etcd {
     /// Returns `true` if authentication is enabled.
     #[must_use]
@@ -155,79 +256,6 @@ impl Etcd {
         self.own.with_timeout(limit).ready().await.is_ok()
     }
 
-    /// Authenticates a call and checks that the user may call the method.
-    ///
-    /// Returns the user, and whether the client is authenticated. The flag can be `false` because
-    /// some methods are open to unauthenticated clients.
-    pub(crate) async fn find_user(
-        &self,
-        call: Method,
-        credentials: &Credentials,
-    ) -> Result<(UserId, bool), Status> {
-        let knows_users = match call {
-            // An operator uses these calls to find out why there is no leader.
-            Method::Connect | Method::Send => Box::pin(self.has_stored_users()).await,
-            // After quorum loss, an operator uses `Authenticate` and `Snapshot` to rescue the data
-            // from a surviving member. `Authenticate` tries the stored users first, because
-            // `etcdctl` times out too soon to wait for a leader twice.
-            Method::Authenticate => {
-                Box::pin(self.has_stored_users()).await
-                    || Box::pin(self.out_of_service_reason()).await.is_none()
-                        && self.wait_for_users().await
-            }
-            Method::Snapshot => {
-                self.wait_for_users().await || Box::pin(self.has_stored_users()).await
-            }
-            _ => self.wait_for_users().await,
-        };
-        if !knows_users {
-            // An operator needs `Status` and `MemberList` while there is no leader, and they reveal
-            // no keys.
-            if call.is_report() && !matches!(credentials.client, Client::Untrusted(_)) {
-                return Ok((UserId::ANONYMOUS, false));
-            }
-            if !matches!(call, Method::Connect)
-                && let Some(error) = Box::pin(self.unrepaired_error()).await
-            {
-                return Err(error);
-            }
-            let error = Status::starting();
-            if matches!(call, Method::Connect | Method::Authenticate)
-                && let Some((kind, reason)) = Box::pin(self.out_of_service_reason()).await
-            {
-                return Err(Status { problem: Some(kind), ..error }.because(reason));
-            }
-            return Err(error);
-        }
-
-        if call.row().callers == Callers::Everybody && self.requires_logins() {
-            let user = credentials.token.as_ref().and_then(|token| self.use_token(token));
-            return Ok((user.unwrap_or(UserId::ANONYMOUS), user.is_some()));
-        }
-        Ok((self.authorized_user(call, credentials).await?, true))
-    }
-
-    /// Authenticates a request of an open call like a new call. Returns a handle for its user, who
-    /// is a different one if, for example, authentication has been enabled or disabled meanwhile.
-    pub(crate) async fn authenticate(self: &Arc<Self>, call: Method) -> Result<Arc<Self>, Status> {
-        if call.runs_as_root() {
-            return Ok(Arc::clone(self));
-        }
-        let user = self.authorized_user(call, &self.credentials).await?;
-        Ok(if user == self.login { Arc::clone(self) } else { Arc::new(self.as_user(user)) })
-    }
-
-    async fn authorized_user(
-        &self,
-        call: Method,
-        credentials: &Credentials,
-    ) -> Result<UserId, Status> {
-        let user =
-            self.find_login(credentials).await.map_err(|why| lock::login_error(call, why))?;
-        self.authorize(user, call)?;
-        Ok(user)
-    }
-
     /// Returns the error for a call if this member cannot catch up, because it needs data from a
     /// corrupt file that it fails to repair.
     async fn unrepaired_error(&self) -> Option<Status> {
@@ -246,23 +274,7 @@ impl Etcd {
         })
     }
 
-    /// Returns the user that the credentials currently identify.
-    pub(crate) async fn find_login(&self, credentials: &Credentials) -> Result<UserId, Status> {
-        // The Go client drops its token once another member says that authentication is disabled.
-        let may_know_more = || credentials.is_go_client && self.is_serving();
-        match self.identify(credentials) {
-            // The client can log in at this member instead.
-            Err(status) if credentials.is_diagnosis && !self.is_serving() => Err(status),
-            // This member may not have applied the token or its user yet. Catch up and try again.
-            Err(status) if status.code == Code::Unauthenticated || may_know_more() => {
-                Box::pin(self.node.as_user(UserId::ROOT).ready()).await?;
-                self.identify(credentials)
-            }
-            found => found,
-        }
-    }
-
-    /// Like [`Self::find_login`], but relies on this member's copy of the users.
+    /// Like [`Connection::find_login`], but relies on this member's copy of the users.
     fn identify(&self, credentials: &Credentials) -> Result<UserId, Status> {
         match &credentials.token {
             Some(token) if self.requires_logins() => {

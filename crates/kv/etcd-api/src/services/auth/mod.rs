@@ -12,7 +12,7 @@ mod without_quorum;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright::internal::Users;
+use raftwright::internal::{Topic, Users};
 use raftwright_handlers::Backend;
 use raftwright_handlers::read::lazy_message::LazyMessage;
 use raftwright_handlers::status::{Code, Status, invalid};
@@ -28,78 +28,73 @@ use crate::messages::{
     AuthRolesResponse, AuthStatusResponse, AuthUserAddRequest, AuthUserGrantRoleRequest,
     AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateResponse, ResponseHeader,
 };
-use crate::method::Method;
+use crate::method::{Decoded, Method};
 use crate::password;
 use crate::services::health::Phase;
-use crate::services::request_limits::find_field;
-use crate::services::{Etcd, decode, encode};
+use crate::services::{Call, encode};
 
 /// The command that carries out a request, or the error with which the request is rejected. There is
 /// no command if the request changes nothing.
 type Plan = Result<Option<AdminCommand>, Status>;
 
-pub(super) async fn call(
-    etcd: &Etcd,
+const FAILED_LOGINS: Topic = Topic { what: "failed logins", lines_max: 20 };
+
+/// Handles a request of this service.
+pub(super) async fn run(
+    call: &Call,
     method: Method,
-    request: Bytes,
+    request: Decoded,
 ) -> Result<LazyMessage, Status> {
-    match method {
-        Method::Authenticate => {
-            let response = authenticate(etcd, decode(request.clone())?).await;
+    match request {
+        Decoded::Authenticate(request) => {
+            // An unknown name is withheld, because it could be a password that was typed into the wrong field.
+            let exists = call.users().whole_view().users.contains_key(&request.name);
+            let name = if exists { request.name.clone() } else { "(unknown user)".into() };
+            call.note_effects(|effects| effects.user = Some(name.clone()));
+            let response = authenticate(call, request).await;
             if response.as_ref().is_err_and(|status| status.text == wrong_password("").text)
-                && etcd.collector.failed_logins.admit()
+                && call.etcd().log_limit.admit(FAILED_LOGINS)
             {
-                let (name, address) = (etcd.name_in_login(&request), &etcd.client.address);
-                tracing::warn!(target: "raft", "failed login of {name} from {address}");
+                tracing::warn!(target: "raft", "failed login of {name} from {}", call.connection.source.client.address);
             }
             response
         }
-        Method::AuthStatus
-        | Method::UserList
-        | Method::UserGet
-        | Method::RoleList
-        | Method::RoleGet => read_users(etcd, method, request).await,
-        _ => change_users(etcd, method, request).await,
-    }
-}
-
-impl Etcd {
-    /// Returns the name in an encoded `Authenticate` request, for the logs. An unknown name is withheld,
-    /// because it could be a password that was typed into the wrong field.
-    pub(crate) fn name_in_login(&self, request: &[u8]) -> String {
-        let name = String::from_utf8_lossy(find_field(request, 1).unwrap_or_default());
-        let exists = self.node.users().whole_view().users.contains_key(&*name);
-        if exists { name.into() } else { "(unknown user)".into() }
+        Decoded::AuthStatus(_)
+        | Decoded::UserList(_)
+        | Decoded::UserGet(_)
+        | Decoded::RoleList(_)
+        | Decoded::RoleGet(_) => read_users(call, method, request).await,
+        _ => change_users(call, &request).await,
     }
 }
 
 /// Reads the users linearizably, and returns them with a response header.
-async fn newest_users(etcd: &Etcd) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
-    etcd.writer().ready().await?;
-    let revision = etcd.read(Consistency::Local, Store::revision).await?;
-    Ok((etcd.node.users(), etcd.header(revision).await?))
+async fn newest_users(call: &Call) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
+    call.writer().ready().await?;
+    let revision = call.read(Consistency::Local, Store::revision).await?;
+    Ok((call.node().users(), call.header(revision).await?))
 }
 
 /// Verifies a user name and password, and issues a token.
-async fn authenticate(etcd: &Etcd, request: AuthPasswordRequest) -> Result<LazyMessage, Status> {
-    if let Some(response) = etcd.log_in_without_quorum(&request).await? {
+async fn authenticate(call: &Call, request: AuthPasswordRequest) -> Result<LazyMessage, Status> {
+    if let Some(response) = call.log_in_without_quorum(&request).await? {
         return Ok(encode(&response));
     }
     // If the quorum has only just been lost, this member still believes in its leader. A diagnosis
     // must not wait for that leader once the member knows better.
     let after_quorum_loss = async {
-        let mut is_serving = etcd.is_serving.subscribe();
+        let mut is_serving = call.etcd().is_serving.subscribe();
         is_serving.wait_for(|it| !*it).await.ok()?;
-        etcd.log_in_without_quorum(&request).await.transpose()
+        call.log_in_without_quorum(&request).await.transpose()
     };
     tokio::select! {
-        response = log_in(etcd, request.clone()) => response,
-        Some(response) = after_quorum_loss, if etcd.credentials.is_diagnosis => Ok(encode(&response?)),
+        response = log_in(call, request.clone()) => response,
+        Some(response) = after_quorum_loss, if call.connection.credentials.is_diagnosis => Ok(encode(&response?)),
     }
 }
 
 /// Authenticates against the latest users, which needs a quorum.
-async fn log_in(etcd: &Etcd, request: AuthPasswordRequest) -> Result<LazyMessage, Status> {
+async fn log_in(call: &Call, request: AuthPasswordRequest) -> Result<LazyMessage, Status> {
     let AuthPasswordRequest { name, password, .. } = request;
     let wrong = || {
         wrong_password(
@@ -114,25 +109,25 @@ async fn log_in(etcd: &Etcd, request: AuthPasswordRequest) -> Result<LazyMessage
         Ok(users.whole_view().users.get(&name).map(|user| user.password_hash.clone()))
     };
     loop {
-        let (users, header) = newest_users(etcd).await?;
+        let (users, header) = newest_users(call).await?;
         let hash = hash_in(&users)?;
         // Many logins may be waiting, and each would keep its own version of the users alive.
         drop(users);
-        let source = etcd.caller.address;
-        if !etcd.passwords.verify(source, &name, hash.as_deref(), &password).await? {
+        let source = call.caller().address;
+        if !call.etcd().passwords.verify(source, &name, hash.as_deref(), &password).await? {
             return Err(wrong());
         }
-        let users = etcd.node.users();
+        let users = call.node().users();
         if hash_in(&users)? != hash {
             continue;
         }
-        let token = match etcd.issue_jwt(&users, &name).await? {
-            None => etcd.issue_own_token(users.whole_view(), &name).await?,
+        let token = match call.etcd().issue_jwt(&users, &name).await? {
+            None => call.etcd().issue_own_token(users.whole_view(), &name).await?,
             jwt => jwt,
         };
         // A stopping server has just ended its streams. The Go client logs in before it reopens them,
         // and must do so at the server that it then uses, which may be restored from a backup.
-        if etcd.phase() == Phase::Stopping {
+        if call.etcd().phase() == Phase::Stopping {
             return Err(Status::stopped());
         }
         return Ok(encode(&AuthenticateResponse { header, token: token.ok_or_else(wrong)? }));
@@ -140,20 +135,18 @@ async fn log_in(etcd: &Etcd, request: AuthPasswordRequest) -> Result<LazyMessage
 }
 
 /// Handles all methods that modify users or roles, or that enable or disable authentication.
-async fn change_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<LazyMessage, Status> {
-    let hash = match password_of(method, request.clone())? {
-        (password, _) if !password.is_empty() => {
-            // Both requests with a password have the user's name as their first field.
-            let AuthNameRequest { name } = decode(request.clone())?;
-            etcd.passwords.hash(etcd.caller.address, &name, password).await?
+async fn change_users(call: &Call, request: &Decoded) -> Result<LazyMessage, Status> {
+    let hash = match password_of(request) {
+        [name, password, _] if !password.is_empty() => {
+            call.etcd().passwords.hash(call.caller().address, name, password.into()).await?
         }
-        (_, hashed) if !hashed.is_empty() => password::decode_hash(&hashed)?,
+        [.., hashed] if !hashed.is_empty() => password::decode_hash(hashed)?,
         // An empty hash matches no password, so nobody can authenticate with an empty password.
         _ => String::new(),
     };
     let plan_now = async || {
-        let (users, header) = newest_users(etcd).await?;
-        let command = plan(method, request.clone(), hash.clone(), users.whole_view())?;
+        let (users, header) = newest_users(call).await?;
+        let command = plan(request.clone(), hash.clone(), users.whole_view())?;
         Ok::<_, Status>((command, users.last_change(), header))
     };
     let (mut planned, mut since, mut header) = plan_now().await?;
@@ -162,7 +155,7 @@ async fn change_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<Laz
         if is_conditional {
             command = AdminCommand::IfUnchanged { since, commands: vec![command] };
         }
-        let Err(text) = etcd.writer().administer(command).await? else { break };
+        let Err(text) = call.writer().administer(command).await? else { break };
         // If a concurrent change has made the request invalid, the new plan has etcd's error.
         let before = since;
         (planned, since, header) = plan_now().await?;
@@ -175,40 +168,39 @@ async fn change_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<Laz
 
 /// Handles the read-only methods. Users other than administrators may read only their own user
 /// and their own roles.
-async fn read_users(etcd: &Etcd, method: Method, request: Bytes) -> Result<LazyMessage, Status> {
-    let (users, header) = newest_users(etcd).await?;
+async fn read_users(call: &Call, method: Method, request: Decoded) -> Result<LazyMessage, Status> {
+    let (users, header) = newest_users(call).await?;
     let view = users.whole_view();
-    let caller = etcd.node.user();
+    let caller = call.node().user();
     // Authorize again, because the read may have revealed a change to the caller's permissions.
-    etcd.authorize(caller, method)?;
+    call.etcd().authorize(caller, method)?;
     let check = |is_own: bool| users.check(caller, |_| is_own).map_err(Status::permission_denied);
-    Ok(match method {
-        Method::AuthStatus => encode(&AuthStatusResponse {
+    Ok(match request {
+        Decoded::AuthStatus(_) => encode(&AuthStatusResponse {
             header,
             enabled: users.is_auth_enabled(),
             auth_revision: users.revision().0,
         }),
-        Method::UserList => {
+        Decoded::UserList(_) => {
             let users = view.users.keys().cloned().collect();
             encode(&AuthUserListResponse { header, users })
         }
-        Method::RoleList => {
+        Decoded::RoleList(_) => {
             let roles = view.roles.keys().cloned().collect();
             encode(&AuthRolesResponse { header, roles })
         }
-        Method::UserGet => {
-            let AuthNameRequest { name } = decode(request)?;
+        Decoded::UserGet(AuthNameRequest { name }) => {
             check(view.users.get(&name).is_some_and(|user| user.id(&name) == caller))?;
             let roles = find_user(view, &name)?.roles.iter().cloned().collect();
             encode(&AuthRolesResponse { header, roles })
         }
-        _ => {
-            let AuthRoleRequest { role } = decode(request)?;
+        Decoded::RoleGet(AuthRoleRequest { role }) => {
             let own = view.users.iter().find(|(name, user)| user.id(name) == caller);
             check(own.is_some_and(|(_, user)| user.roles.contains(&role)))?;
             let perm = listed_permissions(view, &role)?;
             encode(&AuthRoleGetResponse { header, perm })
         }
+        _ => return Err(Status::unknown_method()),
     })
 }
 
@@ -261,46 +253,37 @@ fn listed_permissions(users: &UsersView, role: &str) -> Result<Vec<AuthPermissio
     Ok(listed)
 }
 
-/// Returns the `password` and `hashed_password` fields of a request that sets a password. Either
-/// may be empty, and both are empty for other methods.
-pub(crate) fn password_of(method: Method, request: Bytes) -> Result<(String, String), Status> {
-    match method {
-        Method::UserAdd => {
-            let add: AuthUserAddRequest = decode(request)?;
-            Ok((add.password, add.hashed_password))
-        }
-        Method::UserChangePassword => {
-            let change: AuthPasswordRequest = decode(request)?;
-            Ok((change.password, change.hashed_password))
-        }
-        _ => Ok(Default::default()),
+/// Returns the `name`, `password` and `hashed_password` of a request that sets a password. Either
+/// password may be empty, and all are empty for other methods.
+pub(crate) fn password_of(request: &Decoded) -> [&str; 3] {
+    match request {
+        Decoded::UserAdd(it) => [&it.name, &it.password, &it.hashed_password],
+        Decoded::UserChangePassword(it) => [&it.name, &it.password, &it.hashed_password],
+        _ => [""; 3],
     }
 }
 
 /// Validates a request that changes users or roles, and returns the command that carries it out.
 /// `hash` is the hash of the password in the request, if there is one.
-pub(crate) fn plan(method: Method, request: Bytes, hash: String, users: &UsersView) -> Plan {
-    match method {
-        Method::AuthEnable => require_logins(users),
-        Method::AuthDisable => {
+pub(crate) fn plan(request: Decoded, hash: String, users: &UsersView) -> Plan {
+    match request {
+        Decoded::AuthEnable(_) => require_logins(users),
+        Decoded::AuthDisable(_) => {
             Ok(users.auth_enabled_at.map(|_| AdminCommand::SetAuthEnabled(false)))
         }
-        Method::UserAdd => add_user(decode(request)?, hash, users),
-        Method::UserDelete => {
-            let AuthNameRequest { name } = decode(request)?;
+        Decoded::UserAdd(request) => add_user(request, hash, users),
+        Decoded::UserDelete(AuthNameRequest { name }) => {
             check_not_root(users, &name)?;
             find_user(users, &name)?;
             Ok(Some(AdminCommand::RemoveUser { name }))
         }
-        Method::UserChangePassword => {
-            let AuthPasswordRequest { name, .. } = decode(request)?;
+        Decoded::UserChangePassword(AuthPasswordRequest { name, .. }) => {
             // As in etcd, the call succeeds even if the user can have no password.
             let old = &find_user(users, &name)?.password_hash;
             let hash = if old == User::NO_PASSWORD { old.clone() } else { hash };
             Ok(Some(AdminCommand::SetPassword { name, hash }))
         }
-        Method::UserGrantRole => {
-            let AuthUserGrantRoleRequest { user: name, role } = decode(request)?;
+        Decoded::UserGrantRole(AuthUserGrantRoleRequest { user: name, role }) => {
             if find_user(users, &name)?.roles.contains(&role) {
                 return Ok(None);
             }
@@ -309,8 +292,7 @@ pub(crate) fn plan(method: Method, request: Bytes, hash: String, users: &UsersVi
             }
             Ok(Some(AdminCommand::ChangeUser { name, granted: vec![role], revoked: Vec::new() }))
         }
-        Method::UserRevokeRole => {
-            let AuthUserRevokeRoleRequest { name, role } = decode(request)?;
+        Decoded::UserRevokeRole(AuthUserRevokeRoleRequest { name, role }) => {
             if name == ROOT_ROLE {
                 check_not_root(users, &role)?;
             }
@@ -319,15 +301,14 @@ pub(crate) fn plan(method: Method, request: Bytes, hash: String, users: &UsersVi
             }
             Ok(Some(AdminCommand::ChangeUser { name, granted: Vec::new(), revoked: vec![role] }))
         }
-        _ => plan_role(method, request, users),
+        request => plan_role(request, users),
     }
 }
 
 /// Does the work of [`plan`] for the methods that change roles.
-fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
-    match method {
-        Method::RoleAdd => {
-            let AuthNameRequest { name } = decode(request)?;
+fn plan_role(request: Decoded, users: &UsersView) -> Plan {
+    match request {
+        Decoded::RoleAdd(AuthNameRequest { name }) => {
             if name.is_empty() {
                 return Err(invalid("role name is empty"));
             }
@@ -336,14 +317,12 @@ fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
             }
             Ok(Some(AdminCommand::AddRole { name }))
         }
-        Method::RoleDelete => {
-            let AuthRoleRequest { role: name } = decode(request)?;
+        Decoded::RoleDelete(AuthRoleRequest { role: name }) => {
             check_not_root(users, &name)?;
             find_role(users, &name)?;
             Ok(Some(AdminCommand::RemoveRole { name }))
         }
-        Method::RoleGrantPermission => {
-            let AuthRoleGrantPermissionRequest { name, perm } = decode(request)?;
+        Decoded::RoleGrantPermission(AuthRoleGrantPermissionRequest { name, perm }) => {
             let perm = perm.ok_or_else(|| invalid("permission not given"))?;
             let has_keys = matches!(*perm.range_end, [] | [0]) || perm.key < perm.range_end;
             if perm.key.is_empty() || !has_keys {
@@ -353,8 +332,11 @@ fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
             let granted = vec![permission_of(&perm)];
             Ok(Some(AdminCommand::ChangeRole { name, granted, revoked: Vec::new() }))
         }
-        Method::RoleRevokePermission => {
-            let AuthRoleRevokePermissionRequest { role: name, key, range_end } = decode(request)?;
+        Decoded::RoleRevokePermission(AuthRoleRevokePermissionRequest {
+            role: name,
+            key,
+            range_end,
+        }) => {
             let scope = scope_of(&key, &range_end);
             let present = find_role(users, &name)?;
             let Some(found) = present.iter().find(|permission| permission.scope == scope) else {

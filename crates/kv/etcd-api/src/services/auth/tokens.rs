@@ -219,10 +219,10 @@ impl Etcd {
         self.tokens.accept(users, token, now())
     }
 
-    /// Keeps the caller's token from expiring until the result is dropped. Returns `None` unless it
+    /// Keeps a client's token from expiring until the result is dropped. Returns `None` unless it
     /// is a valid token of the server's own.
-    pub(crate) fn hold_token(&self) -> Option<Arc<()>> {
-        self.tokens.hold(self.node.users().whole_view(), self.credentials.token.as_ref()?, now())
+    pub(crate) fn hold_token(&self, credentials: &super::login::Credentials) -> Option<Arc<()>> {
+        self.tokens.hold(self.node.users().whole_view(), credentials.token.as_ref()?, now())
     }
 
     /// Once per period, replicates the lifetimes of the tokens in use. Returns immediately.

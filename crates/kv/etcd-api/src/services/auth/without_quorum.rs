@@ -12,9 +12,9 @@ use raftwright_store::Store;
 
 use super::{not_enabled, wrong_password};
 use crate::messages::{AuthPasswordRequest, AuthenticateResponse};
-use crate::services::Etcd;
+use crate::services::Call;
 
-impl Etcd {
+impl Call {
     /// Issues a token if there is no quorum and this member's copy of the users confirms an
     /// administrator's password.
     ///
@@ -25,26 +25,27 @@ impl Etcd {
         &self,
         AuthPasswordRequest { name, password, .. }: &AuthPasswordRequest,
     ) -> Result<Option<AuthenticateResponse>, Status> {
-        let is_diagnosis = self.credentials.is_diagnosis;
-        if self.is_serving() {
+        let etcd = self.etcd();
+        let is_diagnosis = self.connection.credentials.is_diagnosis;
+        if etcd.is_serving() {
             return Ok(None);
         }
-        if !self.requires_logins() {
+        if !etcd.requires_logins() {
             return if is_diagnosis { Err(not_enabled()) } else { Ok(None) };
         }
-        let users = self.node.users();
+        let users = self.users();
         let user = users.whole_view().users.get(name);
-        let permission = user.map(|user| self.check_administrator(user.id(name)));
+        let permission = user.map(|user| etcd.check_administrator(user.id(name)));
         let is_right = async {
             if !is_diagnosis && permission != Some(Ok(())) {
                 return Ok(false);
             }
             let hash = user.map(|user| user.password_hash.as_str());
-            self.passwords.verify(self.caller.address, name, hash, password).await
+            etcd.passwords.verify(self.caller().address, name, hash, password).await
         };
         // If this member has not reached a quorum since startup, the connection has already waited
         // for one, so do not wait again.
-        let lacks_quorum = async { !self.handlers.is_current() || self.lacks_quorum().await };
+        let lacks_quorum = async { !etcd.handlers.is_current() || etcd.lacks_quorum().await };
         // Run both checks concurrently, because `etcdctl` allows only 2 s for authentication.
         let (lacks_quorum, is_right) = tokio::join!(lacks_quorum, is_right);
         if !lacks_quorum {
@@ -56,11 +57,11 @@ impl Etcd {
         }
         permission.transpose()?;
         // A member that does not report its status may still be the only survivor.
-        let status = self.own_status().await.ok();
+        let status = etcd.own_status().await.ok();
         let state = status.as_ref().map(|status| status.membership_state);
         // A member that is just joining or leaving must not issue a token that only it accepts,
         // because the client would take it to the other members.
-        if self.is_serving() || matches!(state, Some(MembershipState::Removed { .. })) {
+        if etcd.is_serving() || matches!(state, Some(MembershipState::Removed { .. })) {
             return Ok(None);
         }
         // A restored member serves no reads before its first leader, but has a status.
@@ -69,8 +70,8 @@ impl Etcd {
             None => self.read_own(Store::revision).await?,
         };
         let header = self.header(revision).await?;
-        let token = self.issue_jwt(&users, name).await?;
-        let token = token.or_else(|| self.issue_local_token(users.whole_view(), name));
+        let token = etcd.issue_jwt(&users, name).await?;
+        let token = token.or_else(|| etcd.issue_local_token(users.whole_view(), name));
         Ok(token.map(|token| AuthenticateResponse { header, token }))
     }
 }

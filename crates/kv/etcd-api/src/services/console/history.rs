@@ -20,7 +20,7 @@ use crate::messages::{
     ChangeRow, DeletedKeyListRequest, DeletedKeyListResponse, DifferenceLine, KeyChangeRequest,
     KeyChangeResponse, KeyHistoryRequest, KeyHistoryResponse, UndoRequest, UndoResponse,
 };
-use crate::services::Etcd;
+use crate::services::Call;
 
 /// Maximum number of changes in a page of a key's history.
 const CHANGES_MAX: usize = 50;
@@ -52,20 +52,20 @@ impl Source for Member {
 /// Runs `read` on the history of the selected keys, on a thread that may block. `check` gets what the user may
 /// read, before and after.
 async fn read_history<T: Send + 'static>(
-    etcd: &Etcd,
+    call: &Call,
     selection: Selection,
     check: impl Fn(&[Span]) -> Result<(), Status>,
     read: impl FnOnce(&History<'_, Member>) -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    check(&super::readable(etcd)?.0)?;
-    etcd.caller.throttle(WORK_MAX / 4).await;
-    let _guard = etcd.caller.admit(CALL_BYTES).await;
-    let member = Member(etcd.read(Consistency::Linearizable, Store::past_view).await?);
-    let (_, is_administrator) = super::readable(etcd)?;
+    check(&super::readable(call)?.0)?;
+    call.caller().throttle(WORK_MAX / 4).await;
+    let _guard = call.caller().admit(CALL_BYTES).await;
+    let member = Member(call.read(Consistency::Linearizable, Store::past_view).await?);
+    let (_, is_administrator) = super::readable(call)?;
     let work = move || read(&History::open(&member, selection, is_administrator)?);
-    let result = etcd.run_blocking(work).await??;
+    let result = call.run_blocking(work).await??;
 
-    let (spans, is_still_administrator) = super::readable(etcd)?;
+    let (spans, is_still_administrator) = super::readable(call)?;
     if is_administrator && !is_still_administrator {
         return Err(Status::permission_denied(Reason::denied(
             "the user is no longer an administrator",
@@ -80,13 +80,13 @@ fn covers(spans: &[Span], key: &[u8]) -> bool {
 
 /// Like [`read_history`], for one key.
 async fn read_key<T: Send + 'static>(
-    etcd: &Etcd,
+    call: &Call,
     key: &Bytes,
     read: impl FnOnce(&History<'_, Member>) -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     let denied = || Status::permission_denied(Reason::denied("the user may not read this key"));
     let check = |spans: &[Span]| covers(spans, key).then_some(()).ok_or_else(denied);
-    read_history(etcd, Selection::of(Keys::One(key.clone())), check, read).await
+    read_history(call, Selection::of(Keys::One(key.clone())), check, read).await
 }
 
 /// Returns up to `limit` changes after the revision `after`, up to and including `through`, newest first.
@@ -122,12 +122,12 @@ fn row_of(change: &Change) -> ChangeRow {
 }
 
 /// Lists one page of the changes of a key.
-pub(super) async fn list(
-    etcd: &Etcd,
+pub(crate) async fn list(
+    call: &Call,
     request: KeyHistoryRequest,
 ) -> Result<KeyHistoryResponse, Status> {
     let KeyHistoryRequest { key, before, after } = request;
-    let (bounds, mut rows) = read_key(etcd, &key, move |history| {
+    let (bounds, mut rows) = read_key(call, &key, move |history| {
         let mut changes = newest_changes(history, after, before.wrapping_sub(1), CHANGES_MAX + 1)?;
         history.attribute(&mut changes)?;
         Ok((history.bounds(), Vec::from_iter(changes.iter().map(row_of))))
@@ -136,7 +136,7 @@ pub(super) async fn list(
     let next = rows.get(CHANGES_MAX).map_or(0, |row| row.revision + 1);
     rows.truncate(CHANGES_MAX);
     Ok(KeyHistoryResponse {
-        header: etcd.header(bounds.newest).await?,
+        header: call.header(bounds.newest).await?,
         rows,
         next,
         oldest: bounds.reach,
@@ -167,12 +167,12 @@ fn judge(history: &History<'_, Member>, revision: u64, seen: u64) -> Result<Verd
 }
 
 /// Says what one change has changed, and how to undo it.
-pub(super) async fn describe(
-    etcd: &Etcd,
+pub(crate) async fn describe(
+    call: &Call,
     request: KeyChangeRequest,
 ) -> Result<KeyChangeResponse, Status> {
     let KeyChangeRequest { key, revision } = request;
-    read_key(etcd, &key, move |history| {
+    read_key(call, &key, move |history| {
         let Some(change) = newest_changes(history, revision.saturating_sub(1), revision, 1)?.pop()
         else {
             return Err(Status::rejection(Code::InvalidArgument, "this change is no longer kept"));
@@ -264,19 +264,19 @@ fn revert_command(change: &Change) -> String {
 }
 
 /// Puts a key back to its state before a revision.
-pub(super) async fn undo(etcd: &Etcd, request: UndoRequest) -> Result<UndoResponse, Status> {
+pub(crate) async fn undo(call: &Call, request: UndoRequest) -> Result<UndoResponse, Status> {
     let UndoRequest { key, revision, seen } = request;
     let plan = move |it: &History<'_, Member>| Ok((it.bounds().newest, judge(it, revision, seen)?));
-    let (mut newest, verdict) = read_key(etcd, &key, plan).await?;
+    let (mut newest, verdict) = read_key(call, &key, plan).await?;
     let (mut change, mut skipped) = ("", None);
     match verdict {
         Verdict::Same => {}
         Verdict::Skip(obstacle) => skipped = Some(obstacle),
         Verdict::Take(step) => {
-            let is_upgraded = etcd.own.commands_version().await? >= REVERT_VERSION;
+            let is_upgraded = call.etcd().own.commands_version().await? >= REVERT_VERSION;
             let verb = step.verb();
             let StoreAnswer::Txn { revision, done, .. } =
-                write(etcd, Step::command(&[step], newest, is_upgraded)).await?
+                write(call, Step::command(&[step], newest, is_upgraded)).await?
             else {
                 return Err(StoreRejection::Malformed.into());
             };
@@ -288,12 +288,12 @@ pub(super) async fn undo(etcd: &Etcd, request: UndoRequest) -> Result<UndoRespon
         }
     }
     let skipped = skipped.map(|it| it.to_string()).unwrap_or_default();
-    Ok(UndoResponse { header: etcd.header(newest).await?, change: change.into(), skipped })
+    Ok(UndoResponse { header: call.header(newest).await?, change: change.into(), skipped })
 }
 
 /// Lists one page of the keys that are deleted now.
-pub(super) async fn list_deleted(
-    etcd: &Etcd,
+pub(crate) async fn list_deleted(
+    call: &Call,
     request: DeletedKeyListRequest,
 ) -> Result<DeletedKeyListResponse, Status> {
     let DeletedKeyListRequest { prefix, search, before } = request;
@@ -301,8 +301,8 @@ pub(super) async fn list_deleted(
         "" => Position::after(u64::MAX),
         number => Position::from_number(number.parse().map_err(Status::malformed)?),
     };
-    let (spans, _) = super::readable(etcd)?;
-    let now = etcd.read(Consistency::Linearizable, Store::newest_view).await?;
+    let (spans, _) = super::readable(call)?;
+    let now = call.read(Consistency::Linearizable, Store::newest_view).await?;
 
     let read = move |history: &History<'_, Member>| {
         let mut list = history.changes(before, 0);
@@ -336,8 +336,8 @@ pub(super) async fn list_deleted(
         Ok(DeletedKeyListResponse { rows: found.iter().map(row).collect(), next })
     };
     let selection = Selection { keys: Keys::prefix(prefix), contains: search.into() };
-    let mut response = read_history(etcd, selection, |_| Ok(()), read).await?;
-    let (spans, _) = super::readable(etcd)?;
+    let mut response = read_history(call, selection, |_| Ok(()), read).await?;
+    let (spans, _) = super::readable(call)?;
     response.rows.retain(|row| covers(&spans, &row.key));
     Ok(response)
 }

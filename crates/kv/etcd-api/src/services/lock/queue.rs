@@ -44,7 +44,7 @@ use tokio::time::sleep;
 
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{LeaderKey, LeaseGrantRequest, RangeRequest, ResponseHeader};
-use crate::services::Etcd;
+use crate::services::Call;
 use crate::services::health::Phase;
 
 /// TTL in seconds of the lease that is granted if a request specifies no lease. etcd uses the same
@@ -79,18 +79,18 @@ pub(crate) fn queue_range(name: &Bytes) -> RangeRequest {
 /// Joins a queue and waits until the caller is first. If this future is dropped, the caller's
 /// key is deleted.
 pub(crate) async fn acquire(
-    etcd: &Arc<Etcd>,
+    call: &Arc<Call>,
     name: Bytes,
     lease: i64,
     value: Bytes,
 ) -> Result<Acquired, Status> {
     let (caller, result) = oneshot::channel();
-    let etcd = Arc::clone(etcd);
+    let call = Arc::clone(call);
     // Wait in a separate task, which can still delete the key if the call is canceled.
-    let charge = etcd.caller.charge(TASK_BYTES + NAME_COPIES * name.len() + value.len());
+    let charge = call.caller().charge(TASK_BYTES + NAME_COPIES * name.len() + value.len());
     tokio::spawn(async move {
         let _charge = charge;
-        wait_for_caller(&etcd, &name, lease, value, caller).await;
+        wait_for_caller(&call, &name, lease, value, caller).await;
     });
     result.await.unwrap_or_else(|_| Err(Status::timed_out()))
 }
@@ -98,14 +98,14 @@ pub(crate) async fn acquire(
 /// Waits in a queue on behalf of `caller`. Leaves the queue again unless the caller has been
 /// told that it is first.
 async fn wait_for_caller(
-    etcd: &Arc<Etcd>,
+    call: &Arc<Call>,
     name: &Bytes,
     lease: i64,
     value: Bytes,
     mut caller: oneshot::Sender<Result<Acquired, Status>>,
 ) {
     let is_canceled = || caller.is_closed();
-    let (entry, written) = match join_queue(etcd, name, lease, value, is_canceled).await {
+    let (entry, written) = match join_queue(call, name, lease, value, is_canceled).await {
         Ok(Some(joined)) => joined,
         Ok(None) => return,
         Err(status) => {
@@ -116,11 +116,11 @@ async fn wait_for_caller(
     };
 
     let outcome = tokio::select! {
-        outcome = wait_until_first(etcd, &entry) => outcome,
-        () = caller.closed() => return leave_queue(etcd, &entry, written).await,
-        () = etcd.wait_for_phase(|phase| phase != Phase::Open) => {
+        outcome = wait_until_first(call, &entry) => outcome,
+        () = caller.closed() => return leave_queue(call, &entry, written).await,
+        () = call.etcd().wait_for_phase(|phase| phase != Phase::Open) => {
             // Leave before responding, because the server exits once all calls have finished.
-            leave_queue(etcd, &entry, written).await;
+            leave_queue(call, &entry, written).await;
             // The call may have been canceled.
             let _sent = caller.send(Err(Status::stopped()));
             return;
@@ -129,13 +129,13 @@ async fn wait_for_caller(
     let is_first = outcome.is_ok();
     let sent = caller.send(outcome.map(|header| (entry.clone(), header)));
     if !is_first || sent.is_err() {
-        leave_queue(etcd, &entry, written).await;
+        leave_queue(call, &entry, written).await;
     }
 }
 
 /// Deletes the key of a failed call, which wrote it at the revision `written`, unless another
 /// call may hold the lock with it.
-async fn leave_queue(etcd: &Etcd, entry: &LeaderKey, written: u64) {
+async fn leave_queue(call: &Call, entry: &LeaderKey, written: u64) {
     let key = entry.key.clone();
     let mut txn = Txn {
         success: vec![TxnOp::Delete(Keys::One(key.clone()))],
@@ -153,16 +153,20 @@ async fn leave_queue(etcd: &Etcd, entry: &LeaderKey, written: u64) {
     // The client may keep its lease alive forever, so the key must go even if the cluster is
     // unavailable at the moment, if this member cannot apply the deletion, or if the user has
     // lost the permission for it.
-    let etcd = etcd.as_user(UserId::ROOT);
+    let effects = call.etcd().observers.effects_of("Lock/Release", false);
+    let call = Call::unnamed(call.connection.as_user(UserId::ROOT).into(), effects);
     let command = Command::Txn(txn).encode();
-    while let Err(status) =
-        decode_answer(etcd.node.append(command.clone()).await.map(|written| written.response))
-    {
+    loop {
+        call.note_effects(|effects| effects.proposed = Some(command.clone()));
+        let response = call.node().append(command.clone()).await.map(|written| written.response);
+        call.note_write(&response);
+        let Err(status) = decode_answer(response) else { return drop(call.respond(None)) };
         let is_temporary = matches!(status.code, Code::Unavailable | Code::ResourceExhausted);
-        let gives_up = !is_temporary || etcd.phase() != Phase::Open || etcd.node.has_ended();
+        let gives_up =
+            !is_temporary || call.etcd().phase() != Phase::Open || call.node().has_ended();
         let next = if gives_up { "the key stays until its lease expires" } else { "trying again" };
         let why = format!("{}; {next}", status.text);
-        etcd.rejections.log("the release of a lock after a failed call", &why);
+        call.etcd().log_limit.log_refusal("the release of a lock after a failed call", &why);
         if gives_up {
             return;
         }
@@ -174,7 +178,7 @@ async fn leave_queue(etcd: &Etcd, entry: &LeaderKey, written: u64) {
 /// its request, and keeps its position. Also returns the revision at which this call wrote the
 /// key. Returns `None` if a repeated call was canceled before it wrote anything.
 async fn join_queue(
-    etcd: &Etcd,
+    call: &Call,
     name: &Bytes,
     lease: i64,
     value: Bytes,
@@ -186,7 +190,7 @@ async fn join_queue(
         return Err(StoreRejection::KeyTooLong.into());
     }
     let lease = match lease {
-        0 => grant_lease(etcd, LeaseGrantRequest { ttl: TTL, id: 0 }).await?.id,
+        0 => grant_lease(call, LeaseGrantRequest { ttl: TTL, id: 0 }).await?.id,
         lease => lease,
     };
 
@@ -200,7 +204,7 @@ async fn join_queue(
         failure: vec![TxnOp::Get(Range::of(Keys::One(key.clone())))],
     };
     loop {
-        let TxnOutcome { revision, mut results, .. } = kv::run(etcd, txn.clone()).await?;
+        let TxnOutcome { revision, mut results, .. } = kv::run(call, txn.clone()).await?;
         let mut entry =
             LeaderKey { name: name.clone(), key: key.clone(), rev: revision.cast_signed(), lease };
         let Some(Done::Got(old)) = results.next_done() else { return Ok(Some((entry, revision))) };
@@ -210,7 +214,7 @@ async fn join_queue(
         let old = old.records.first().ok_or(StoreRejection::Malformed)?;
         entry.rev = old.create_revision().cast_signed();
         // The earlier call may have deleted the key meanwhile.
-        if let (revision, true) = run_if_held(etcd, &entry, put.clone()).await? {
+        if let (revision, true) = run_if_held(call, &entry, put.clone()).await? {
             return Ok(Some((entry, revision)));
         }
     }
@@ -219,21 +223,21 @@ async fn join_queue(
 /// Runs `op` if the entry's key still exists with the same creation revision. Returns the
 /// store's revision, and whether `op` ran.
 pub(crate) async fn run_if_held(
-    etcd: &Etcd,
+    call: &Call,
     entry: &LeaderKey,
     op: TxnOp,
 ) -> Result<(u64, bool), Status> {
     let test = Test::Created(CompareOp::Equal, entry.rev.cast_unsigned());
     let compares = vec![Compare { key: entry.key.clone(), test }];
     let txn = Txn { compares, success: vec![op], failure: Vec::new() };
-    let TxnOutcome { revision, succeeded: is_held, .. } = kv::run(etcd, txn).await?;
+    let TxnOutcome { revision, succeeded: is_held, .. } = kv::run(call, txn).await?;
     Ok((revision, is_held))
 }
 
 /// Waits until the queue has no key that is older than `entry`. Fails if the entry's own key is
 /// deleted, for example because its lease expired.
 async fn wait_until_first(
-    etcd: &Arc<Etcd>,
+    call: &Arc<Call>,
     entry: &LeaderKey,
 ) -> Result<Option<ResponseHeader>, Status> {
     let request = RangeRequest {
@@ -244,26 +248,27 @@ async fn wait_until_first(
         ..queue_range(&entry.name)
     };
     loop {
-        let (revision, found) = kv::range::find(&**etcd, &request).await?;
+        let (revision, found) = kv::range::find(&**call, &request).await?;
         // The result is this client's key, followed by the key just ahead of it, if there is
         // one.
         match &found[..] {
-            [own] if *own.key() == *entry.key => return etcd.header(revision).await,
-            [own, _] if *own.key() == *entry.key => wait_for_change(etcd, &found).await?,
+            [own] if *own.key() == *entry.key => return call.header(revision).await,
+            [own, _] if *own.key() == *entry.key => wait_for_change(call, &found).await?,
             _ => return Err(failure("mutex: session is expired")),
         }
     }
 }
 
 /// Waits until one of `records` is modified or deleted.
-async fn wait_for_change(etcd: &Arc<Etcd>, records: &[Record]) -> Result<(), Status> {
+async fn wait_for_change(call: &Arc<Call>, records: &[Record]) -> Result<(), Status> {
     let keys = records.iter().map(|old| Keys::One(Bytes::copy_from_slice(old.key())));
-    let subscription = Subscription::new(&etcd.handlers, Arc::clone(&etcd.client), keys);
+    let subscription =
+        Subscription::new(&call.etcd().handlers, Arc::clone(&call.connection.source.client), keys);
     loop {
-        let view = Arc::new(etcd.read_own(Store::newest_view).await?);
+        let view = Arc::new(call.read_own(Store::newest_view).await?);
         for old in records {
             let key = Bytes::copy_from_slice(old.key());
-            let record = read_view(&**etcd, &view, move |map, mode| map.get(&key, mode)).await?;
+            let record = read_view(&**call, &view, move |map, mode| map.get(&key, mode)).await?;
             if record.is_none_or(|record| record.mod_revision() != old.mod_revision()) {
                 return Ok(());
             }
@@ -283,37 +288,37 @@ mod tests {
     use super::*;
 
     /// Starts a cluster of one member. The caller has to keep the data directory.
-    fn start() -> (TempDir, Arc<Etcd>) {
+    fn start() -> (TempDir, Arc<Call>) {
         let dir = tempfile::tempdir().unwrap();
         let port = TcpListener::bind(("127.0.0.1", 0)).and_then(|socket| socket.local_addr());
         let address = Address::local(port.unwrap().port());
         let builder = raftwright::node(dir.path()).listen(address.clone()).cluster([address]);
         let node = builder.start_with(Store::default).unwrap();
-        let collector = crate::top::Collector::start(&node, &crate::ApiOptions::default()).unwrap();
         let connect = |_| Err(std::io::ErrorKind::Unsupported.into());
-        (dir, Etcd::start(node, collector, crate::ApiOptions::default(), connect))
+        let (etcd, _) = crate::Etcd::start(&node, crate::ApiOptions::default(), connect).unwrap();
+        (dir, etcd.for_this_thread().etcd.own_call())
     }
 
     #[tokio::test]
     async fn a_late_or_canceled_lock_call_does_not_delete_the_key_of_the_holder() {
-        let (_dir, etcd) = start();
+        let (_dir, call) = start();
         let name = Bytes::from("l");
-        let (held, _) = acquire(&etcd, name.clone(), 0, Bytes::new()).await.unwrap();
+        let (held, _) = acquire(&call, name.clone(), 0, Bytes::new()).await.unwrap();
         let join =
-            |is_canceled| join_queue(&etcd, &name, held.lease, "old".into(), move || is_canceled);
+            |is_canceled| join_queue(&call, &name, held.lease, "old".into(), move || is_canceled);
         assert!(join(true).await.unwrap().is_none());
         let (late, written) = join(false).await.unwrap().unwrap();
         assert_eq!(written, held.rev.cast_unsigned() + 1, "the canceled call wrote nothing");
-        leave_queue(&etcd, &late, written).await;
-        assert!(wait_until_first(&etcd, &held).await.is_ok());
+        leave_queue(&call, &late, written).await;
+        assert!(wait_until_first(&call, &held).await.is_ok());
     }
 
     #[tokio::test]
     async fn a_failed_call_releases_the_lock_even_if_its_user_no_longer_exists() {
-        let (_dir, etcd) = start();
-        let (held, _) = acquire(&etcd, Bytes::from("l"), 0, Bytes::new()).await.unwrap();
-        let removed = Arc::new(etcd.as_user(UserId::of_number(7)));
+        let (_dir, call) = start();
+        let (held, _) = acquire(&call, Bytes::from("l"), 0, Bytes::new()).await.unwrap();
+        let removed = call.as_user(UserId::of_number(7));
         leave_queue(&removed, &held, held.rev.cast_unsigned()).await;
-        assert!(wait_until_first(&etcd, &held).await.is_err());
+        assert!(wait_until_first(&call, &held).await.is_err());
     }
 }

@@ -19,25 +19,23 @@ pub(crate) mod snapshot;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::Bytes;
 use raftwright::internal::StoreHooks;
-use raftwright_handlers::read::lazy_message::LazyMessage;
 use raftwright_handlers::read::view::{NEWEST_ONLY, View};
 use raftwright_handlers::status::{Code, Status, precondition};
 use raftwright_handlers::{Backend, REQUEST_TIMEOUT, write};
-use raftwright_protocol::{Consistency, NodeStatus};
+use raftwright_protocol::{Consistency, NodeStatus, ProblemKind};
 use raftwright_store::{Command, Keys, Range, Record, Store, StoreStatus};
 use tokio::time::{sleep, timeout};
 
 use crate::messages::alarm_request::AlarmAction;
 use crate::messages::{
-    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
-    DowngradeInfo, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest,
-    MoveLeaderResponse, StatusRequest, StatusResponse,
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse,
+    DefragmentRequest, DefragmentResponse, DowngradeInfo, HashKvRequest, HashKvResponse,
+    HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest,
+    StatusResponse,
 };
-use crate::method::Method;
 use crate::services::cluster::is_learner;
-use crate::services::{Etcd, decode, encode};
+use crate::services::{Call, Etcd};
 
 /// The etcd version that this server reports to clients. Some clients use certain features only
 /// with this version or later.
@@ -52,16 +50,16 @@ const DEFRAGMENT_POLL: Duration = Duration::from_millis(20);
 /// An alarm's type, and the ID of the member that it applies to.
 type Alarm = (AlarmType, u64);
 
-impl Etcd {
+impl Call {
     /// Waits for the work that [`Store::defragment`] or [`Store::finish_compaction`] has started.
     pub(crate) async fn wait_for_defragmentation(&self) -> Result<(), Status> {
-        self.own.refresh_file_needs();
+        self.etcd().own.refresh_file_needs();
         let mut hurries = true;
         while self.read_own(Store::is_defragmenting).await? {
             // Spare the client the random delay of a checkpoint. After a failure, the member retries
             // the checkpoint by itself, at a slower pace.
             if hurries && self.read_own(|store| store.file_needs().wants_checkpoint).await? {
-                hurries = self.own.snapshot().await.is_ok();
+                hurries = self.etcd().own.snapshot().await.is_ok();
             }
             sleep(DEFRAGMENT_POLL).await;
         }
@@ -69,37 +67,39 @@ impl Etcd {
     }
 }
 
-pub(super) async fn call(
-    etcd: &Etcd,
-    method: Method,
-    request: Bytes,
-) -> Result<LazyMessage, Status> {
-    Ok(match method {
-        Method::Alarm => encode(&alarm(etcd, decode(request)?).await?),
-        Method::Status => encode(&status(etcd, decode(request)?).await?),
-        Method::Defragment => encode(&defragment(etcd, decode(request)?).await?),
-        Method::Hash => encode(&hash_newest(etcd, decode(request)?).await?),
-        Method::HashKV => encode(&hash(etcd, decode(request)?).await?),
-        Method::MoveLeader => encode(&move_leader(etcd, decode(request)?).await?),
-        _ => return Err(Status::unknown_method()),
-    })
+/// Compacts the history. A `physical` compaction also waits for the work that it causes in this member's
+/// files.
+pub(crate) async fn compact(
+    call: &Call,
+    request: CompactionRequest,
+) -> Result<CompactionResponse, Status> {
+    // The handler reads before it writes. A member that cannot apply entries must send the client to
+    // another one before that.
+    call.writer().ready().await?;
+    let response = raftwright_handlers::kv::compact(call, request).await?;
+    if request.physical && request.revision > 0 {
+        call.read_own(Store::finish_compaction).await?;
+        call.wait_for_defragmentation().await?;
+    }
+    Ok(response)
 }
 
 /// Lists, activates or deactivates alarms. The response to a change contains the affected
 /// alarm.
-async fn alarm(etcd: &Etcd, request: AlarmRequest) -> Result<AlarmResponse, Status> {
+pub(crate) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     if request.action() != AlarmAction::Get {
-        etcd.check_administrator(etcd.node.user())?;
+        call.etcd().check_administrator(call.node().user())?;
     }
-    etcd.writer().ready().await?;
+    call.writer().ready().await?;
     // etcd logs even a request that only lists the alarms, and `etcdctl endpoint health` relies on that.
-    let status = etcd.own.status().await?;
-    let commits = super::health::check_commits(&status);
-    commits.map_err(|why| Status::timed_out().because(why))?;
+    let status = call.etcd().own.status().await?;
+    if let Some(problem) = status.stats.problem(ProblemKind::CommitsStalled) {
+        return Err(Status::timed_out().because(problem));
+    }
     let read = |store: &Store| (store.revision(), stored_alarms(store));
     let (revision, mut alarms) =
-        etcd.node.read_inline_for_any_user(Consistency::Local, read).await?;
-    alarms.extend(members_out_of_space(etcd, REQUEST_TIMEOUT).await?);
+        call.node().read_inline_for_any_user(Consistency::Local, read).await?;
+    alarms.extend(members_out_of_space(call.etcd(), REQUEST_TIMEOUT).await?);
     alarms.extend(dispute_alarm(&status));
 
     let kind = request.alarm();
@@ -121,7 +121,7 @@ async fn alarm(etcd: &Etcd, request: AlarmRequest) -> Result<AlarmResponse, Stat
                 AlarmType::Corrupt => Command::SetFence { id: member, is_on },
                 _ => Command::SetAlarm { member, is_on },
             };
-            write(etcd, command).await?;
+            write(call, command).await?;
             alarms = BTreeSet::from([requested_alarm]);
         }
         _ => alarms.clear(),
@@ -129,7 +129,7 @@ async fn alarm(etcd: &Etcd, request: AlarmRequest) -> Result<AlarmResponse, Stat
 
     let alarm = |(kind, member_id): Alarm| AlarmMember { member_id, alarm: kind.into() };
     let alarms = alarms.into_iter().map(alarm).collect();
-    Ok(AlarmResponse { header: etcd.header(revision).await?, alarms })
+    Ok(AlarmResponse { header: call.header(revision).await?, alarms })
 }
 
 /// Returns the active alarms. If `asks_leader` is `false` or the leader does not respond, the
@@ -172,8 +172,8 @@ async fn members_out_of_space(etcd: &Etcd, time_limit: Duration) -> Result<Vec<A
     Ok(view.out_of_space.iter().map(|id| (AlarmType::Nospace, id.0)).collect())
 }
 
-async fn status(etcd: &Etcd, _: StatusRequest) -> Result<StatusResponse, Status> {
-    let status = etcd.node.status().await?;
+pub(crate) async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse, Status> {
+    let status = call.node().status().await?;
     let (bytes, quota) = StoreStatus::decode(&status.stats.usage)
         .map_or((0, 0), |store| (store.map.bytes, store.map.bytes_max));
     // Both sizes leave out the dead bytes, as the quota does. Otherwise tools would warn about
@@ -181,13 +181,13 @@ async fn status(etcd: &Etcd, _: StatusRequest) -> Result<StatusResponse, Status>
     // etcd's database file is never empty, and clients treat a size of zero as a missing field.
     let bytes = bytes.max(1);
     let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
-    let alarms = known_alarms(etcd, &status, true).await?;
+    let alarms = known_alarms(call.etcd(), &status, true).await?;
     let alarms = alarms
         .iter()
         .map(|(kind, member)| format!("memberID:{member} alarm:{}", kind.as_str_name()));
-    let revision = etcd.read_own(Store::revision).await?;
+    let revision = call.read_own(Store::revision).await?;
     Ok(StatusResponse {
-        header: etcd.header(revision).await?,
+        header: call.header(revision).await?,
         version: ETCD_VERSION.into(),
         db_size: bytes.cast_signed(),
         db_size_in_use: bytes.cast_signed(),
@@ -206,12 +206,15 @@ async fn status(etcd: &Etcd, _: StatusRequest) -> Result<StatusResponse, Status>
 /// Removes all dead data from this member's files, and returns when their space is free. Reads
 /// and writes continue meanwhile. If the client gives up, the store's work still finishes, but old
 /// values may stay in the write-ahead log.
-async fn defragment(etcd: &Etcd, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
-    etcd.read_own(Store::defragment).await?;
-    etcd.wait_for_defragmentation().await?;
+pub(crate) async fn defragment(
+    call: &Call,
+    _: DefragmentRequest,
+) -> Result<DefragmentResponse, Status> {
+    call.read_own(Store::defragment).await?;
+    call.wait_for_defragmentation().await?;
     // The old files are deleted only after the last checkpoint has been written.
-    etcd.own.snapshot().await?;
-    etcd.own.erase_log().await.map_err(|why| {
+    call.etcd().own.snapshot().await?;
+    call.etcd().own.erase_log().await.map_err(|why| {
         let text = format!(
             "the store is defragmented, but old values remain in the write-ahead log: {why}; run \
              raft why, and defragment again"
@@ -223,11 +226,11 @@ async fn defragment(etcd: &Etcd, _: DefragmentRequest) -> Result<DefragmentRespo
 }
 
 /// Transfers leadership from this member to another voter.
-async fn move_leader(
-    etcd: &Etcd,
+pub(crate) async fn move_leader(
+    call: &Call,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse, Status> {
-    let status = etcd.node.status().await?;
+    let status = call.node().status().await?;
     if status.leader.is_none_or(|(leader, _)| Some(leader) != status.id) {
         return Err(precondition("not leader"));
     }
@@ -238,24 +241,24 @@ async fn move_leader(
         return Err(precondition("bad leader transferee"));
     };
 
-    let moved = timeout(REQUEST_TIMEOUT, etcd.writer().transfer(Some(&address))).await;
+    let moved = timeout(REQUEST_TIMEOUT, call.writer().transfer(Some(&address))).await;
     moved.map_err(|_| Status::timed_out())??;
     Ok(MoveLeaderResponse { header: None })
 }
 
 /// Handles `Hash`, which returns the hash of all keys and values at the latest revision.
-async fn hash_newest(etcd: &Etcd, _: HashRequest) -> Result<HashResponse, Status> {
-    let HashKvResponse { header, hash, .. } = hash(etcd, HashKvRequest::default()).await?;
+pub(crate) async fn hash_newest(call: &Call, _: HashRequest) -> Result<HashResponse, Status> {
+    let HashKvResponse { header, hash, .. } = hash(call, HashKvRequest::default()).await?;
     Ok(HashResponse { header, hash })
 }
 
 /// Handles `HashKV`, which returns the hash of all keys and values at a revision. Members with
 /// the same data return the same hash.
-async fn hash(etcd: &Etcd, request: HashKvRequest) -> Result<HashKvResponse, Status> {
+pub(crate) async fn hash(call: &Call, request: HashKvRequest) -> Result<HashKvResponse, Status> {
     let revision = request.revision.max(0).cast_unsigned();
     let oldest_revision = if revision == 0 { NEWEST_ONLY } else { revision };
-    let _guard = etcd.hashing.lock().await;
-    let mut view = View::open(etcd, Consistency::Linearizable, oldest_revision).await?;
+    let _guard = call.etcd().hashing.lock().await;
+    let mut view = View::open(call, Consistency::Linearizable, oldest_revision).await?;
 
     // Start at 1, because JSON would omit a hash of 0, and etcd's hash of an empty store is not
     // 0.
@@ -269,7 +272,7 @@ async fn hash(etcd: &Etcd, request: HashKvRequest) -> Result<HashKvResponse, Sta
     let newest = view.revision();
     let compacted = view.compacted();
     Ok(HashKvResponse {
-        header: etcd.header(newest).await?,
+        header: call.header(newest).await?,
         hash,
         compact_revision: if compacted == 0 { -1 } else { compacted.cast_signed() },
         hash_revision: oldest_revision.min(newest).cast_signed(),

@@ -26,7 +26,7 @@ use tokio::task::spawn_blocking;
 
 use crate::database::export::Export;
 use crate::messages::{ResponseHeader, SnapshotResponse};
-use crate::services::Etcd;
+use crate::services::Call;
 use crate::services::maintenance::ETCD_VERSION;
 
 /// Maximum number of file bytes in one response.
@@ -53,27 +53,27 @@ type Responses = mpsc::Sender<Result<SnapshotResponse, Status>>;
 /// Streams a snapshot to `responses`. If `needs_leader` is set or this member has a quorum, the
 /// snapshot contains every write that was acknowledged before the call.
 pub(crate) async fn snapshot(
-    etcd: Arc<Etcd>,
+    call: Arc<Call>,
     needs_leader: bool,
     responses: Responses,
 ) -> Result<(), Status> {
     let _permit = tokio::select! {
-        permit = etcd.snapshots.acquire() => permit,
+        permit = call.etcd().snapshots.acquire() => permit,
         () = responses.closed() => return Ok(()),
     };
-    let is_local = !needs_leader && etcd.lacks_quorum().await;
+    let is_local = !needs_leader && call.etcd().lacks_quorum().await;
     let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
     let read = |store: &Store| (store.map_view(), compacted_revision(store));
     // A member that has lost its files rejects every client's read, but not its own.
-    let node = if is_local { &etcd.own } else { &etcd.node };
+    let node = if is_local { &call.etcd().own } else { call.node() };
     let read = node.read_inline_for_any_user(consistency, read).await;
     // Check again, because the user may have lost the permission since the call started.
-    etcd.check_administrator(etcd.node.user())?;
+    call.etcd().check_administrator(call.node().user())?;
     let (map, compacted) = read?;
-    let users = etcd.node.users();
-    let header = etcd.header(map.revision()).await?;
-    let cluster = etcd.cluster_id().await?;
-    let (revision, client) = (map.revision(), etcd.client.describe());
+    let users = call.node().users();
+    let header = call.header(map.revision()).await?;
+    let cluster = call.etcd().cluster_id().await?;
+    let (revision, client) = (map.revision(), call.connection.source.client.describe());
     tracing::info!(target: "raft", "sending a snapshot of all data at revision {revision} to {client}");
     if is_local {
         tracing::warn!(

@@ -6,13 +6,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use raftwright::ServerCertificates;
+use raftwright::internal::LogLimit;
 use raftwright::internal::{common_name_in_certificate, name_in_certificate};
-use raftwright_etcd_api::{Client, RejectionLog};
+use raftwright_etcd_api::Client;
 use raftwright_protocol::users::CERTIFICATE_PREFIX;
 use tokio::io::AsyncWriteExt;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::Error as TlsError;
 use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::{CertificateError, Error as TlsError};
 
 use super::stream::Stream;
 use crate::http::access::Proof;
@@ -67,7 +68,7 @@ impl Tls {
             Some(certificate) => (
                 name_in_certificate(certificate).map(|name| format!("{CERTIFICATE_PREFIX}{name}")),
                 "the certificate has no URI or DNS name; to use its common name, as etcd does, \
-                 start the server with --common-name-users",
+                 start the server with --common-name-users (--client-cert-auth)",
             ),
         };
         match name {
@@ -78,33 +79,42 @@ impl Tls {
 }
 
 /// Logs why a TLS handshake failed, unless the client simply disconnected.
-fn log_failed_handshake(rejections: &RejectionLog, peer: IpAddr, error: &io::Error) {
+fn log_failed_handshake(tls: &Tls, log_limit: &LogLimit, peer: IpAddr, error: &io::Error) {
+    let mut cause = error.to_string();
     let remedy = match error.get_ref().and_then(|error| error.downcast_ref()) {
         None => return,
+        Some(TlsError::InvalidCertificate(CertificateError::ExpiredContext {
+            not_after, ..
+        })) if let Some(expired) = tls.certificates.describe_expired(*not_after) => {
+            cause = expired;
+            "the client needs a new certificate"
+        }
         Some(TlsError::NoCertificatesPresented | TlsError::InvalidCertificate(_)) => {
-            "the client needs a valid certificate from an issuer in --client-ca"
+            "the client needs a valid certificate from an issuer in --client-ca (--trusted-ca-file)"
         }
         Some(TlsError::PeerIncompatible(_)) => "the client must support TLS 1.2 or 1.3",
         Some(_) => {
-            "check that the client trusts the issuer of --cert and connects to a host name listed \
-             in that certificate"
+            "check that the client trusts the issuer of this server's certificate, and connects to a \
+             host name listed in it"
         }
     };
-    rejections.log(format_args!("a TLS connection from {peer}"), &format!("{error}; {remedy}"));
+    log_limit
+        .log_refusal(format_args!("a TLS connection from {peer}"), &format!("{cause}; {remedy}"));
 }
 
 /// Performs the handshake. Returns the encrypted stream and what the handshake proved about the
 /// client, or `None` if it failed.
 pub(super) async fn accept(
     tls: Option<&Tls>,
-    rejections: &RejectionLog,
+    log_limit: &LogLimit,
     mut stream: impl Stream + 'static,
     peer: IpAddr,
     offers_http2: bool,
 ) -> Option<(Box<dyn Stream>, Proof)> {
     let Some(tls) = tls else {
-        let cause = "this server has no certificate; use http, or start it with --cert and --key";
-        rejections.log(format_args!("a TLS connection from {peer}"), cause);
+        let cause = "this server has no certificate; use http, or start it with --cert and --key \
+                     (--cert-file and --key-file)";
+        log_limit.log_refusal(format_args!("a TLS connection from {peer}"), cause);
         // Respond in plain HTTP, so that the client can tell that this address does not support
         // TLS.
         let _sent =
@@ -113,7 +123,7 @@ pub(super) async fn accept(
     };
     let accepted = tls.acceptor(offers_http2).accept(stream).await;
     let stream =
-        accepted.inspect_err(|error| log_failed_handshake(rejections, peer, error)).ok()?;
+        accepted.inspect_err(|error| log_failed_handshake(tls, log_limit, peer, error)).ok()?;
     let (_, session) = stream.get_ref();
     let client = tls.client_of(session.peer_certificates().and_then(<[_]>::first));
     let server_name = session.server_name().and_then(|name| name.parse().ok());

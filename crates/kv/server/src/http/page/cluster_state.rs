@@ -3,8 +3,9 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use raftwright_protocol::health::{Finding, NoAnswer, Observation, diagnose};
+use raftwright_protocol::report::incident::{self, Incident};
 use raftwright_protocol::report::{TailEntry, TailKind};
-use raftwright_protocol::{MemberProblem, MemberRow, MembersView, NodeStatus, ServerReport};
+use raftwright_protocol::{MemberRow, MembersView, NodeStatus, ServerReport};
 use serde_json::{Value, json};
 
 /// Maximum number of events that a new page receives.
@@ -21,8 +22,6 @@ pub(super) enum StateUpdate {
     Members(MembersView),
     /// A member's report, or the reason why the request failed.
     Member { address: String, answer: Result<Box<ServerReport>, NoAnswer> },
-    /// The problem of the local store, if it has one.
-    Store(Option<MemberProblem>),
 }
 
 /// State of the cluster that the console shows, combined from the reports of all members.
@@ -33,7 +32,6 @@ pub(super) struct ClusterState {
     own: Option<String>,
     view: Option<MembersView>,
     members: Vec<ObservedMember>,
-    store_problem: Option<MemberProblem>,
     /// Latest events, and the number of new ones among them.
     events: VecDeque<Value>,
     new_events: usize,
@@ -50,6 +48,7 @@ struct ObservedMember {
     error: Option<NoAnswer>,
     /// When the last request finished, in milliseconds since 1970.
     observed_at: i64,
+    incidents: Vec<Incident>,
     tail: Vec<TailEntry>,
     tail_is_new: bool,
 }
@@ -73,7 +72,6 @@ impl ClusterState {
     pub(super) fn apply_update(&mut self, update: StateUpdate, now: i64) {
         match update {
             StateUpdate::Members(view) => self.apply_members(view),
-            StateUpdate::Store(problem) => self.store_problem = problem,
             StateUpdate::Member { address, answer: Ok(recent) } => {
                 self.apply_answer(&address, *recent, now)
             }
@@ -121,7 +119,7 @@ impl ClusterState {
             member.tail = recent.tail;
             member.tail_is_new = true;
         }
-        member.status = Some(recent.status);
+        (member.status, member.incidents) = (Some(recent.status), recent.past);
         if has_restarted {
             self.add_event(address, now, "watch", &format!("{address} has restarted"));
         } else if is_back {
@@ -187,11 +185,24 @@ impl ClusterState {
 
     /// Diagnoses the cluster from the latest report of each member.
     fn findings(&self, now: i64) -> Vec<Finding> {
-        let mut diagnosis = diagnose(self.members.iter().map(|it| it.observation(now)).collect());
-        if let Some(problem) = &self.store_problem {
-            diagnosis.add_state_problem(problem);
-        }
-        diagnosis.findings().cloned().collect()
+        diagnose(self.members.iter().map(|it| it.observation(now)).collect())
+            .findings()
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the incidents that the responding members have seen, each once.
+    fn incidents(&self, now: i64) -> Vec<Value> {
+        let responding = self.members.iter().filter(|it| it.error.is_none());
+        let object = |(it, witnesses): (Incident, _)| {
+            let (time, lasted_ms) =
+                (now.saturating_sub_unsigned(it.began_ms()), (!it.is_open).then_some(it.lasted_ms));
+            json!({ "time": time, "lasted_ms": lasted_ms, "text": it.text, "members": witnesses })
+        };
+        incident::merge(responding.map(|it| (&*it.address, &*it.incidents)))
+            .into_iter()
+            .map(object)
+            .collect()
     }
 
     fn render_document(&self, now: i64, members: Vec<Value>, events: Vec<Value>) -> String {
@@ -204,6 +215,7 @@ impl ClusterState {
             "joint": view.is_some_and(|view| view.joint),
             "job": view.and_then(|view| view.job.as_deref()),
             "findings": self.findings(now),
+            "incidents": self.incidents(now),
             "members": members,
             "events": events,
         })

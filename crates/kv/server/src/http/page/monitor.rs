@@ -106,9 +106,6 @@ impl ClusterMonitor {
         let mut tasks = JoinSet::new();
         let mut pollers = BTreeMap::<String, AbortHandle>::new();
         tasks.spawn(poll_members(self.asked.clone(), updates.clone()));
-        if let Some(etcd) = &self.etcd {
-            tasks.spawn(poll_store(Arc::clone(etcd), updates.clone()));
-        }
         let mut ticks = interval(PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut idle = 0;
@@ -159,6 +156,7 @@ impl ClusterMonitor {
         let is_ours = etcd.own_status().await.is_ok_and(|own| own.cluster == report.status.cluster);
         if !is_ours || !etcd.is_serving() || !etcd.has_latest_users().await {
             report.tail.iter_mut().for_each(|entry| entry.text.clear());
+            report.past.clear();
             report.events.retain(|event| matches!(&*event.kind, "role" | "vote" | "link"));
         }
     }
@@ -203,19 +201,6 @@ async fn poll_members(asked: Admin, updates: mpsc::Sender<TimedUpdate>) {
         if let Ok(view) = asked.members().await
             && updates.send((date_ms().cast_signed(), StateUpdate::Members(view))).await.is_err()
         {
-            return;
-        }
-    }
-}
-
-/// Checks the local store for a problem repeatedly.
-async fn poll_store(etcd: Arc<Etcd>, updates: mpsc::Sender<TimedUpdate>) {
-    let mut ticks = interval(MEMBERS_PERIOD);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        let update = StateUpdate::Store(etcd.store_problem().await);
-        if updates.send((date_ms().cast_signed(), update)).await.is_err() {
             return;
         }
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::servers::listed_by;
-use super::{Absence, Diagnosis, Finding, NoAnswer, Remedy, Server, Severity};
+use super::{Absence, Diagnosis, Finding, NoAnswer, Remedy, Server, Severity, is_of_state};
 use crate::report::problem::rolled_back;
 use crate::report::signals::Dispute;
 use crate::{MemberProblem, MembershipState, NodeStatus, ProblemKind, ServerRole};
@@ -39,7 +39,7 @@ impl Diagnosis {
             Err(error) => findings.push(self.explain_absence(server, error)),
             Ok(status) => {
                 findings.extend(self.find_wrong_membership(server, status));
-                let problems = status.stats.problems.iter();
+                let problems = status.stats.problems.iter().filter(|it| !is_of_state(it));
                 findings.extend(problems.map(|it| self.assess_problem(server, status, it)));
                 findings.extend(self.find_stale_leader(status));
             }

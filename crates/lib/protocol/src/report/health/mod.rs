@@ -63,7 +63,19 @@ pub fn diagnose(observations: Vec<Observation>) -> Diagnosis {
     }
     diagnosis.cluster_findings.extend(diagnosis.explain_missing_leader());
     diagnosis.cluster_findings.extend(diagnosis.find_two_leaders());
+    let members = diagnosis.servers.iter().filter(|it| it.is_member(diagnosis.cluster));
+    let newest = members.filter_map(Server::status).max_by_key(|it| it.applied_index);
+    diagnosis.cluster_findings.extend(newest.into_iter().flat_map(find_state_problems));
     diagnosis
+}
+
+/// Returns `true` for a problem of the replicated state, which every member reports.
+const fn is_of_state(problem: &MemberProblem) -> bool {
+    matches!(problem.kind, ProblemKind::Fenced | ProblemKind::Alarm)
+}
+
+fn find_state_problems(status: &NodeStatus) -> impl Iterator<Item = Finding> {
+    status.stats.problems.iter().filter(|it| is_of_state(it)).map(Finding::of_problem)
 }
 
 /// Returns the findings that one server's report supports on its own: the server's problems, and
@@ -74,7 +86,8 @@ pub fn diagnose(observations: Vec<Observation>) -> Diagnosis {
 pub fn diagnose_alone(status: &NodeStatus) -> Vec<Finding> {
     let diagnosis = diagnose(vec![Observation::of(status.clone())]);
     let findings = diagnosis.servers.into_iter().flat_map(|server| server.findings);
-    findings.filter(|finding| finding.kind != ProblemKind::Unknown).collect()
+    let of_state = find_state_problems(status).map(|finding| finding.about(&status.address));
+    findings.chain(of_state).filter(|finding| finding.kind != ProblemKind::Unknown).collect()
 }
 
 impl Diagnosis {
@@ -96,11 +109,6 @@ impl Diagnosis {
     #[must_use]
     pub fn missing_leader(&self) -> Option<&Finding> {
         self.cluster_findings.first().filter(|_| self.leader.is_none())
-    }
-
-    /// Adds a problem of the replicated state, which only the application can detect.
-    pub fn add_state_problem(&mut self, problem: &MemberProblem) {
-        self.cluster_findings.push(Finding::of_problem(problem));
     }
 
     /// Returns the server that the members name as their leader.

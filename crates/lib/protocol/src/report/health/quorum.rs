@@ -1,6 +1,5 @@
 //! Findings about the whole cluster: why it has no leader, and how it can get one again.
 
-use super::finding::advice_for;
 use super::members::{RUNNING, UNTRUSTED};
 use super::servers::{addresses, join_names};
 use super::{Absence, Diagnosis, Finding, Recovery, Remedy, Server, VotingRights};
@@ -110,7 +109,7 @@ impl Diagnosis {
             self.can_vote(it) && other.last_log_id.term < status.last_log_id.term
         };
         if !self.can_vote(newest) && logs.into_iter().any(is_rival) {
-            let text = advice_for(ProblemKind::RolledBack);
+            let text = ProblemKind::RolledBack.row().advice;
             return Some(finding.with_remedy(Remedy::Advice { text }));
         }
         Some(finding.with_remedy(Remedy::Force {

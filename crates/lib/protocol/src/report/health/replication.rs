@@ -14,11 +14,16 @@
 use std::collections::BTreeSet;
 
 use super::servers::join_names;
-use super::{Absence, Diagnosis, Finding, Server};
+use super::{Absence, Diagnosis, Finding, Remedy, Server};
 use crate::report::host::describe_bad_link;
-use crate::report::problem::format_seconds;
-use crate::report::signals::Contact;
+use crate::report::problem::{Period, format_seconds};
+use crate::report::signals::{Contact, DialFailure};
 use crate::{NodeStatus, ProblemKind};
+
+/// The remedy for members that do not accept each other's credentials.
+const DENIED: Remedy = Remedy::Advice {
+    text: "give these members the same cluster secret, or valid certificates from a CA that all trust",
+};
 
 /// What one member reports about another. Both are positions in [`Diagnosis::servers`].
 #[derive(Clone, Copy)]
@@ -127,7 +132,10 @@ impl Diagnosis {
             let is_out = self.is_known_to_be_out(server);
             (is_out, is_outside, peers.len(), is_behind, !self.is_leader(server), is_missed, at)
         };
-        if suspicion(link.from) > suspicion(link.to) { link.from } else { link.to }
+        // A host that refuses connections is reachable, so the silence of its member is not a partition.
+        let is_down = link.contact.failure == Some(DialFailure::Refused)
+            && self.servers[link.to].status().is_none();
+        if !is_down && suspicion(link.from) > suspicion(link.to) { link.from } else { link.to }
     }
 
     /// Describes the broken links that are attributed to the server at position `at`.
@@ -150,8 +158,24 @@ impl Diagnosis {
             (from, to) if from == to => format!("it has no contact with {to}"),
             (from, to) => format!("{from} cannot reach it, and it cannot reach {to}"),
         };
-        let cause = format!("partitioned: {what} (for {})", format_seconds(longest_ms));
-        Some(Finding::new(ProblemKind::Unreachable, "partitioned", cause))
+        let finding = |kind, summary, why: &str| Finding {
+            period: Period { began_ms: longest_ms, ended_ms: 0 },
+            ..Finding::new(kind, summary, format!("{summary}: {what}{why}"))
+        };
+        let unreachable = |why: &str| finding(ProblemKind::Unreachable, "unreachable", why);
+        let failures = links.iter().filter_map(|link| link.contact.failure.as_ref());
+        let start = Remedy::Start { servers: vec![server.address.clone()] };
+        Some(match failures.max_by_key(|it| matches!(it, DialFailure::Denied(_))) {
+            Some(DialFailure::Denied(why)) => {
+                finding(ProblemKind::ConnectionsRejected, "rejected", &format!(": {why}"))
+                    .with_remedy(DENIED)
+            }
+            // Only a member that reports its status is known to be running.
+            _ if server.status().is_some() => finding(ProblemKind::Unreachable, "partitioned", ""),
+            Some(DialFailure::Refused) => unreachable(": connection refused").with_remedy(start),
+            Some(DialFailure::Other(why)) => unreachable(&format!(": {why}")).with_remedy(start),
+            None => unreachable("").with_remedy(start),
+        })
     }
 
     /// Returns the links that work, but are slow or lossy, each with a description.
@@ -217,6 +241,7 @@ impl Diagnosis {
             let size = transfer.bytes.div_ceil(1 << 20);
             cause += &format!("; it has received {percent}% of a snapshot of {size} MiB");
         }
-        Some(Finding::new(ProblemKind::Behind, "behind", cause))
+        let period = Period { began_ms: behind_ms, ended_ms: 0 };
+        Some(Finding { period, ..Finding::new(ProblemKind::Behind, "behind", cause) })
     }
 }

@@ -67,7 +67,7 @@ async fn a_waiting_call_evicts_only_the_clients_that_have_stalled() {
     assert_eq!([&reading, &idle, &resumed].map(is_evicted), [false; 3]);
     assert_eq!(
         describe(&budget).evictions.unwrap().to_string(),
-        "alice held 1 MiB on 2 connections, and all clients held 11 of 16 MiB (--client-memory)"
+        "alice held 1 MiB on 2 connections, and all clients held 11 of 16 MiB (--client-memory, RAFT_CLIENT_MEMORY)"
     );
 }
 

@@ -2,12 +2,63 @@
 //!
 //! The result is only reported, and never decides whether a connection is allowed.
 
-use std::time::SystemTime;
+use std::sync::Mutex;
+use std::time::{Duration, Instant, SystemTime};
 
-use rustls::pki_types::CertificateDer;
+use raftwright_protocol::{MemberProblem, ProblemKind};
+use rustls::pki_types::{CertificateDer, UnixTime};
+use x509_cert::der::DateTime;
 
-use super::fields::{common_name_in_certificate, expiry_of, issuer_of, subject_of};
+use super::fields::{
+    common_name_in_certificate, expiry_of, issuer_of, name_in_certificate, subject_of,
+};
 use super::signed::Signed;
+use crate::threads::lock;
+
+/// An expired certificate is reported for this long after its last use. gRPC clients retry at least every
+/// two minutes.
+const REPORT_TIME: Duration = Duration::from_secs(150);
+
+/// The latest series of connections that were rejected because a trusted certificate had expired.
+#[derive(Debug, Default)]
+pub(crate) struct ExpiredCertificates(Mutex<Option<Rejections>>);
+
+#[derive(Debug)]
+struct Rejections {
+    first: Instant,
+    last: Instant,
+    /// The expiry of the last certificate, and a sentence about it.
+    not_after: UnixTime,
+    text: String,
+}
+
+impl ExpiredCertificates {
+    pub(super) fn note(&self, certificate: &CertificateDer<'_>, not_after: UnixTime) {
+        let name =
+            common_name_in_certificate(certificate).or_else(|| name_in_certificate(certificate));
+        let date = DateTime::from_unix_duration(Duration::from_secs(not_after.as_secs()));
+        let date = date.map(|date| date.to_string()).unwrap_or_default();
+        let text = format!("the certificate of {:?} expired at {date}", name.unwrap_or_default());
+        let (mut series, last) = (lock(&self.0), Instant::now());
+        let first =
+            series.take().filter(|it| last - it.last < REPORT_TIME).map_or(last, |it| it.first);
+        *series = Some(Rejections { first, last, not_after, text });
+    }
+
+    /// Describes the certificate that was just rejected, if it expired at `not_after`.
+    pub(crate) fn describe(&self, not_after: UnixTime) -> Option<String> {
+        lock(&self.0).as_ref().filter(|it| it.not_after == not_after).map(|it| it.text.clone())
+    }
+
+    pub(crate) fn problem(&self) -> Option<MemberProblem> {
+        let series = lock(&self.0);
+        let Rejections { first, last, text, .. } = series.as_ref()?;
+        let summary = "expired certificate rejected";
+        let problem = MemberProblem::new(ProblemKind::PeerCertificateExpired, summary, text);
+        let [first_ms, last_ms] = [first, last].map(|at| at.elapsed().as_millis() as u64);
+        (last.elapsed() < REPORT_TIME).then(|| problem.during(first_ms, last_ms))
+    }
+}
 
 /// When a certificate expires. Ordered by time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

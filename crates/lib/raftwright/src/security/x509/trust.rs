@@ -17,6 +17,7 @@ use x509_cert::der::oid::db::rfc5280::{ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH};
 use super::direct::{DirectCheck, is_ca};
 use super::fields::is_version_1;
 use super::keys::{ALGORITHMS, verify_tls12, verify_tls13};
+use super::lifetime::ExpiredCertificates;
 use super::names::AllowedNames;
 use super::rejection;
 use super::revocation::RevocationLists;
@@ -40,6 +41,8 @@ pub struct TrustedClients {
     allowed: AllowedNames,
     /// `None` if none of the trusted certificates is a CA.
     webpki: Option<Arc<dyn ClientCertVerifier>>,
+    /// Receives the certificates that are rejected only because they have expired.
+    pub(crate) expired: Arc<ExpiredCertificates>,
 }
 
 impl TrustedServers {
@@ -77,7 +80,34 @@ impl TrustedClients {
             Err(VerifierBuilderError::NoRootAnchors) if !all.is_empty() => None,
             built => Some(built?),
         };
-        Ok(Self { trusted, issuers, subjects: all.subjects(), revoked, allowed, webpki })
+        Ok(Self {
+            trusted,
+            issuers,
+            subjects: all.subjects(),
+            revoked,
+            allowed,
+            webpki,
+            expired: Arc::default(),
+        })
+    }
+
+    fn verify_at(
+        &self,
+        presented: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let Self { trusted, issuers, revoked, allowed, webpki, .. } = self;
+        let verdict = match webpki {
+            Some(webpki) => webpki.verify_client_cert(presented, chain, now),
+            None => Err(CertificateError::UnknownIssuer.into()),
+        };
+        let direct = DirectCheck { trusted, purpose: ID_KP_CLIENT_AUTH, now };
+        verdict
+            .and_then(|_| direct.check_limits(presented, chain, &issuers.roots))
+            .or_else(|why| direct.reconsider(presented, why))?;
+        revoked.check(presented, chain)?;
+        allowed.check(presented).map_err(rejection)
     }
 }
 
@@ -139,18 +169,16 @@ impl ClientCertVerifier for TrustedClients {
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let Self { trusted, issuers, revoked, allowed, webpki, .. } = self;
-        let verdict = match webpki {
-            Some(webpki) => webpki.verify_client_cert(presented, chain, now),
-            None => Err(CertificateError::UnknownIssuer.into()),
-        };
-        let direct = DirectCheck { trusted, purpose: ID_KP_CLIENT_AUTH, now };
-        verdict
-            .and_then(|_| direct.check_limits(presented, chain, &issuers.roots))
-            .or_else(|why| direct.reconsider(presented, why))?;
-        revoked.check(presented, chain)?;
-        allowed.check(presented).map_err(rejection)?;
-        Ok(ClientCertVerified::assertion())
+        let verdict = self.verify_at(presented, chain, now);
+        // Anyone can make an expired certificate, so report only one that was valid before.
+        if let Err(Error::InvalidCertificate(CertificateError::ExpiredContext {
+            not_after, ..
+        })) = verdict
+            && self.verify_at(presented, chain, not_after).is_ok()
+        {
+            self.expired.note(presented, not_after);
+        }
+        verdict.map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

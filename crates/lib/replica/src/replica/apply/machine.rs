@@ -200,8 +200,9 @@ impl Machine {
 
     /// Updates the statistics in the summary.
     pub(crate) fn measure_usage(&mut self) {
-        if let Some((usage, file_stats)) = self.apply.statistics() {
+        if let Some((usage, problem, file_stats)) = self.apply.statistics() {
             self.summary.last_usage = usage.into();
+            self.summary.last_problem = problem.map(Box::new);
             self.summary.file_stats = file_stats;
         }
         self.summary.last_key_bytes = self.sessions.keys.bytes();

@@ -109,6 +109,7 @@ pub struct Summary {
     pub(crate) was_full: bool,
     /// Usage of the state machine's limited parts.
     pub(crate) last_usage: Arc<[Usage]>,
+    pub(crate) last_problem: Option<Box<raftwright_protocol::MemberProblem>>,
     /// Size of the table of idempotency keys.
     pub(crate) last_key_bytes: u64,
     pub(crate) file_space: FileSpace,
@@ -219,6 +220,7 @@ impl Summary {
             leases: None,
             was_full: false,
             last_usage: Arc::default(),
+            last_problem: None,
             last_key_bytes: 0,
             file_space: FileSpace::default(),
             file_stats: FileStats::default(),

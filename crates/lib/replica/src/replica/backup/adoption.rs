@@ -69,7 +69,7 @@ pub(crate) fn decide(
                 return Adoption::Keep;
             }
             return Adoption::Reject(format!(
-                "no majority of the voters has identical backup settings; --backup is set on {}",
+                "no majority of the voters has identical backup settings; --backup (RAFT_BACKUP) is set on {}",
                 names(&|voter| voter.config().is_some())
             ));
         };
@@ -90,14 +90,14 @@ pub(crate) fn decide(
         let with_key = names(&|voter| voter.config().is_some_and(|it| !it.key.is_empty()));
         if !with_key.is_empty() {
             return Adoption::Reject(format!(
-                "most voters have no --backup-key, but there is one on {with_key}, so nothing is \
+                "most voters have no --backup-key (RAFT_BACKUP_KEY), but there is one on {with_key}, so nothing is \
                  uploaded unencrypted"
             ));
         }
         if state.was_encrypted && voters.iter().any(is_unconfirmed) {
             return Adoption::Reject(format!(
                 "the backup has been encrypted, and the key is missing on {}; restore \
-                 --backup-key, or turn encryption off with --backup-key none on all voters",
+                 --backup-key (RAFT_BACKUP_KEY), or turn encryption off with --backup-key none on all voters",
                 names(&is_unconfirmed)
             ));
         }

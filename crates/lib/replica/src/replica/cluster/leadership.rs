@@ -78,6 +78,8 @@ pub(crate) struct Leadership {
     last_attempt: Option<(Time, u32)>,
     /// The targets of the transfers that have left this member in office.
     tried: BTreeSet<NodeId>,
+    /// Why this member has asked the core for its latest transfer.
+    transfer_reason: String,
 }
 
 impl Fitness {
@@ -179,8 +181,20 @@ impl Replica {
             let are_equal = candidates.iter().all(|it| it.fitness == candidates[0].fitness);
             candidates.retain(|it| it.is_up && !are_equal);
             let to = choose_successor(Fitness::Stuck, &candidates);
-            self.step_core(now, Input::TransferLeadership { to });
+            self.request_transfer(now, to, "it is stopping".into());
         }
+    }
+
+    /// Asks the core for a transfer. `reason` is logged if this member then loses its leadership.
+    pub(crate) fn request_transfer(&mut self, now: Time, to: Option<NodeId>, reason: String) {
+        if self.raft.handing_over().is_none() {
+            self.leadership.transfer_reason = reason;
+        }
+        self.step_core(now, Input::TransferLeadership { to });
+    }
+
+    pub(crate) fn transfer_reason(&self) -> &str {
+        &self.leadership.transfer_reason
     }
 
     /// Transfers leadership if another voter is clearly fitter than this leader.
@@ -207,7 +221,7 @@ impl Replica {
         let address = self.address_of(to).unwrap_or_default();
         self.ready.warning =
             Some(format!("this leader {own}, so it transfers leadership to {address}"));
-        self.step_core(now, Input::TransferLeadership { to: Some(to) });
+        self.request_transfer(now, Some(to), format!("it {own}"));
     }
 
     /// Returns the voter that could take over a write which needs `bytes` of free space, if this leader

@@ -304,7 +304,7 @@ impl Replica {
             self.propose_queued_requests(now);
         }
         self.members.transfers.push((origin, to));
-        self.step_core(now, Input::TransferLeadership { to: target });
+        self.request_transfer(now, target, "a client has asked for a transfer".into());
         if self.raft.handing_over().is_some() {
             self.members.transferred.get_or_insert(now);
         }

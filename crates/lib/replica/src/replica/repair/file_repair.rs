@@ -467,8 +467,12 @@ impl Replica {
             // The data may still be only in memory. Write it out for the peer's next attempt.
             self.snapshots.request_file();
         }
-        let job =
-            RepairJob::Respond { origin, at, machine: Box::new(self.machine.fresh()), request };
+        let job = RepairJob::Respond {
+            origin: origin.into(),
+            at,
+            machine: Box::new(self.machine.fresh()),
+            request,
+        };
         self.ready.file_jobs.push(SnapshotJob::Repair(job));
         Ok(())
     }

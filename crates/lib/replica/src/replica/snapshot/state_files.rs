@@ -258,7 +258,7 @@ impl Replica {
         // Reads change the statistics of the cache without a job.
         let current = self.idle_machine().and_then(|machine| machine.apply.statistics());
         Some(fill!(FilesStatus {
-            stats: current.map_or(self.machine.file_stats, |(_, stats)| stats),
+            stats: current.map_or(self.machine.file_stats, |(.., stats)| stats),
             backpressure_ms: scheduler.backpressure_since.map_or(0, age),
             scrubbed_bytes: scheduler.scrubbed_bytes,
             scrub_age_ms: scheduler.scrubbed_at.map(age),

@@ -56,7 +56,10 @@ impl Member {
                     self.keys.note_proof(welcome.from.incarnation, key);
                 }
             }
-            DialOutcome::Failed { why: NoConnection::Failed(_), .. } => {}
+            DialOutcome::Failed {
+                why: NoConnection::Failed(_) | NoConnection::Untrusted(_),
+                ..
+            } => {}
             DialOutcome::Failed { number, why: NoConnection::Refused } => {
                 self.replica.handle_input(now, Input::ConnectionRefused { peer: NodeId(number) });
             }

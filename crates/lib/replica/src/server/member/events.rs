@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_core::{
-    ChangeKind, LogId, Membership, Message, NodeId, RoleKind, Term, VoteRejection, VoteResponse,
+    ChangeKind, LeaderChange, LogId, Membership, Message, NodeId, RoleKind, Term, VoteRejection,
+    VoteResponse,
 };
 
 use super::Action;
@@ -17,13 +18,15 @@ pub(super) struct ElectionEvents {
     me: NodeId,
     /// Current leader and its term.
     leader: Option<(NodeId, u64)>,
+    /// Whether this member has known another leader, or term, since it started.
+    has_had_leader: bool,
     /// Last vote response sent to each candidate.
     votes: BTreeMap<NodeId, Message>,
 }
 
 impl ElectionEvents {
     pub(super) const fn new(me: NodeId) -> Self {
-        Self { me, leader: None, votes: BTreeMap::new() }
+        Self { me, leader: None, has_had_leader: false, votes: BTreeMap::new() }
     }
 
     /// Returns the leader that was reported last.
@@ -55,9 +58,10 @@ impl ElectionEvents {
         &mut self,
         change: RoleChange,
         members: &Membership,
+        transfer_reason: &str,
         out: &mut Vec<Action>,
     ) -> bool {
-        let RoleChange { role, term: Term(term), leader } = change;
+        let RoleChange { role, term: Term(term), leader, cause } = change;
         if role == RoleKind::Candidate {
             let text = format!("{} is a candidate in term {term}", self.me);
             out.push(Action::RecordEvent("vote", text));
@@ -67,7 +71,28 @@ impl ElectionEvents {
             return false;
         }
         let had_leader = self.leader.is_some();
+        let was_leader = self.leader() == Some(self.me);
         self.leader = known;
+        self.has_had_leader |= had_leader;
+        let because = cause.map(|cause| describe_cause(cause, members, transfer_reason));
+        let explanation = if was_leader {
+            because.map(|why| format!("has given up leadership, because {why}"))
+        } else if leader == Some(self.me) && self.has_had_leader {
+            // Any other cause is why this member itself has stepped down, and nobody has followed it.
+            let is_of_other = matches!(
+                cause,
+                Some(LeaderChange::Silent(_) | LeaderChange::Exited(_) | LeaderChange::Invited(_))
+            );
+            let why =
+                because.filter(|_| is_of_other).unwrap_or_else(|| "there was no leader".into());
+            Some(format!("has taken over in term {term}, because {why}"))
+        } else {
+            None
+        };
+        if let Some(what) = explanation {
+            out.push(Action::RecordEvent("role", format!("{} {what}", self.me)));
+            out.push(Action::Log(Notice::Fact(format!("this server {what}"))));
+        }
 
         match leader {
             Some(id) => {
@@ -88,6 +113,22 @@ impl ElectionEvents {
             }
         }
         true
+    }
+}
+
+/// Says why a leader was replaced. "It" is this member.
+fn describe_cause(cause: LeaderChange, members: &Membership, transfer_reason: &str) -> String {
+    let leader = |id, what| format!("the leader {} {what}", address_or_id(id, members));
+    match cause {
+        LeaderChange::Silent(id) => leader(id, "was silent for an election timeout"),
+        LeaderChange::Exited(id) => leader(id, "has closed its connection, and refuses new ones"),
+        LeaderChange::Invited(id) => leader(id, "has asked for a transfer"),
+        LeaderChange::NoQuorum => "it did not hear from a majority for an election timeout".into(),
+        LeaderChange::NoProgress => "it committed nothing for three election timeouts".into(),
+        LeaderChange::SlowDisk => "it has a slow disk, and other voters write faster".into(),
+        LeaderChange::NotVoter => "it is being removed, or demoted to a learner".into(),
+        LeaderChange::Requested => transfer_reason.into(),
+        LeaderChange::LaterTerm => "another member has started a later term".into(),
     }
 }
 

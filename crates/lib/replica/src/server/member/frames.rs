@@ -5,7 +5,7 @@ use bytes::Bytes;
 use raftwright_core::{Direction, Input, Message, NodeId, Time};
 use raftwright_log::decode_entries;
 use raftwright_protocol::wire::{AppendHead, Frame, PeerContent, PeerMessage};
-use raftwright_protocol::{Reason, Rejection, Reply, Request, UserId};
+use raftwright_protocol::{Reason, Rejection, Reply, Request};
 
 use super::{Action, ConnectionKind, Member};
 use crate::replica::{Chunk, Origin, entry_metadata};
@@ -30,11 +30,9 @@ impl Member {
         }
     }
 
-    /// Returns the authenticated user of a client connection, or `None` for any other connection.
-    #[must_use]
-    pub fn user_at(&self, id: ConnectionId) -> Option<UserId> {
-        let ConnectionKind::Client(_, user, _) = self.connections.kind(id)? else { return None };
-        Some(user)
+    /// Makes this member report the later requests of remote clients with [`Action::CallEnded`].
+    pub const fn report_calls(&mut self) {
+        self.calls.is_enabled = true;
     }
 
     /// Returns each other member together with this member's outbound connection to it, if there is
@@ -99,10 +97,11 @@ impl Member {
                 ConnectionKind::Client(owner, user, address),
                 Frame::Request { id: request, request: body },
             ) => {
-                let origin = Origin { request, owner, user, address, ..arrival };
+                let mut origin = Origin { request, owner, user, address, ..arrival };
+                self.calls.begin(&mut origin, &body);
                 match limit_request_of_peer(origin, body) {
                     Ok((origin, body)) => self.handle_request(origin, body),
-                    Err(reply) => self.push(id, &Frame::Reply { id: request, reply: *reply }),
+                    Err(reply) => self.reject_request(origin, *reply),
                 }
             }
             (
@@ -201,10 +200,20 @@ impl Member {
         if !self.connections.admit(origin, request, command_cost, &mut self.requests) {
             let what = "too many requests are queued".into();
             let answer = Rejection::not_applied(Reason::Busy { what }).into();
-            self.actions.push(Action::reply(origin, Reply { answer, forwarded_to: None }));
+            self.reject_request(origin, Reply { answer, forwarded_to: None });
         } else if self.requests.len() == started_before && !is_report {
             self.counts.delayed += 1;
         }
+    }
+
+    /// Responds to a request that has not entered the fair queue.
+    fn reject_request(&mut self, origin: Origin, reply: Reply) {
+        let answer = reply.answer.clone();
+        let action = Action::reply(origin, reply);
+        if let Action::Push { to, frame, .. } = &action {
+            self.connections.add_waiting_bytes(*to, frame.byte_count());
+        }
+        self.calls.end(origin, Some(answer), action, &mut self.actions);
     }
 
     /// Cancels a request if it is still waiting in the fair queue.
@@ -344,6 +353,7 @@ impl Member {
     /// Drops all requests that arrived on a closed connection, because their replies can no longer
     /// be delivered.
     fn drop_requests_of_connection(&mut self, now: Time, id: ConnectionId) {
+        self.calls.end_all(id, &mut self.actions);
         self.requests.retain(|(origin, _)| origin.connection != id.0);
         self.replica.drop_requests_of_connection(now, id.0);
     }

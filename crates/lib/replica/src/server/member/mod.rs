@@ -16,6 +16,7 @@
 mod address;
 mod admission;
 mod bind;
+mod calls;
 mod connections;
 mod erase;
 mod events;
@@ -55,6 +56,7 @@ use removal::RemovedPeers;
 use snapshot_transfers::SnapshotTransfers;
 use space::DiskMonitor;
 
+pub use calls::EndedCall;
 pub use erase::EraseObstacle;
 pub use fair_queue::UNIT_BYTES;
 pub use space::LogSpace;
@@ -128,6 +130,7 @@ pub struct Member {
     /// Arrival times of the answered writes, in microseconds.
     write_arrivals_us: Vec<u64>,
     /// Reports votes and leader changes to the operator.
+    calls: calls::OpenCalls,
     elections: ElectionEvents,
     /// Time by which the next step is due. If the step comes much later, this process was stalled.
     step_due: Option<Time>,
@@ -229,6 +232,7 @@ impl Member {
             rollback_expires: now,
             joining_dials_at: None,
             published: Published::new(me.id, settings.member_data.clone()),
+            calls: calls::OpenCalls::default(),
             elections: ElectionEvents::new(me.id),
             settings,
             me,

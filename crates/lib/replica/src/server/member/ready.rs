@@ -155,7 +155,8 @@ impl Member {
     fn note_role_change(&mut self, change: RoleChange) {
         let members = self.replica.raft().membership();
         let has_leader = change.leader.is_some();
-        let is_new = self.elections.handle_role_change(change, members, &mut self.actions);
+        let reason = self.replica.transfer_reason();
+        let is_new = self.elections.handle_role_change(change, members, reason, &mut self.actions);
         self.counts.leader_changes += u64::from(is_new && has_leader);
     }
 
@@ -228,7 +229,7 @@ impl Member {
             _ => {}
         }
 
-        let action = if let Answer::Report(report) = &mut reply.answer {
+        if let Answer::Report(report) = &mut reply.answer {
             let status = &mut report.status;
             status.cluster = Some(self.me.cluster);
             status.claims = self.claims.iter().cloned().collect();
@@ -241,19 +242,22 @@ impl Member {
             for contact in &mut status.signals.contacts {
                 contact.is_inbound_connected = self.connections.inbound(contact.id).is_some();
                 contact.dispute = self.disputes.get(&contact.id).cloned();
+                contact.failure = self.dials.last_failure(contact.id.0);
             }
             status.signals.file_error = self.space.file_error(now);
             status.snapshots.transfers = self.transfers();
             self.add_member_data(&mut status.members);
             // Refresh the free disk space, so that the next status report is up to date.
             self.space.request_check(&mut self.actions);
-            Action::Report { origin, reply: Box::new(reply) }
-        } else {
-            Action::reply(origin, reply)
+        }
+        let answer = (origin.call != 0).then(|| reply.answer.clone());
+        let action = match reply.answer {
+            Answer::Report(_) => Action::Report { origin, reply: Box::new(reply) },
+            _ => Action::reply(origin, reply),
         };
         let is_open = self.connections.handle_answer(origin, &action, &mut self.replica);
         if is_open {
-            self.actions.push(action);
+            self.calls.end(origin, answer, action, &mut self.actions);
         }
     }
 

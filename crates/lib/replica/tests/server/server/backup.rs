@@ -204,7 +204,7 @@ fn the_first_backup_configuration_needs_a_majority_and_must_not_drop_a_key() {
         (["-", "a/k", "a/k"], "a/k", ""),
         (["a/k", "a", "a/k"], "a/k", ""),
         (["-", "-", "off"], "", ""),
-        (["a", "-", "-"], "", "--backup is set on :1"),
+        (["a", "-", "-"], "", "--backup (RAFT_BACKUP) is set on :1"),
         (["a", "b", "c"], "", "no majority"),
         (["a/none", "a/none", "a/k"], "", "there is one on :3"),
     ] {

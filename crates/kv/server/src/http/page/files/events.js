@@ -13,18 +13,26 @@ const KINDS = {
 };
 
 let shownLast = null;
+let shownIncidents = "";
 
 export function showEvents(state) {
   const newest = state.events.at(-1) ?? null;
-  if (newest === shownLast && newest !== null) return;
-  shownLast = newest;
-  const groups = grouped(state.events);
+  const incidents = state.incidents.map(incidentEvent);
+  const texts = incidents.map(({ text }) => text).join();
+  if (newest === shownLast && newest !== null && texts === shownIncidents) return;
+  [shownLast, shownIncidents] = [newest, texts];
+  const groups = [...grouped(state.events), ...incidents].sort((a, b) => a.time - b.time);
   const lines = groups.slice(-SHOWN_MAX).reverse().map(line);
   if (!lines.length) lines.push(make("li", "empty", "Nothing has happened yet."));
   const list = byId("events");
   const top = list.scrollTop;
   list.replaceChildren(...lines);
   list.scrollTop = top;
+}
+
+function incidentEvent({ time, lasted_ms: lastedMs, text, members }) {
+  const end = lastedMs === null ? "still going on" : `ended after ${Math.round(lastedMs / 1000)} s`;
+  return { time, kind: "problem", text: `${text} (${end})`, members };
 }
 
 /** Sorts events by time, and merges those that several members reported. */
@@ -41,7 +49,9 @@ function grouped(events) {
 
 function line(event) {
   const when = new Date(event.time);
-  const time = make("time", "", when.toLocaleTimeString([], { hour12: false }));
+  const isOld = event.kind === "problem" || when.toDateString() !== new Date().toDateString();
+  const date = isOld ? `${when.toLocaleDateString([], { month: "short", day: "numeric" })} ` : "";
+  const time = make("time", "", date + when.toLocaleTimeString([], { hour12: false }));
   time.dateTime = when.toISOString();
   const seen = ["watch", "log"].includes(event.kind) ? "" : `at ${[...event.members].sort().join(", ")}`;
   const item = make("li", "", time, make("span", "kind", KINDS[event.kind] ?? event.kind),

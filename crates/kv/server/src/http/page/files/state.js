@@ -16,6 +16,7 @@ export class State {
     this.job = null;
     /** The server's diagnosis of the cluster. The page shows it, and makes no checks of its own. */
     this.findings = [];
+    this.incidents = [];
     /** The members as reported, each with the `tail` of its log. `before` is a member's status in the previous update. */
     this.members = [];
     this.events = [];
@@ -42,6 +43,7 @@ export class State {
     this.tailMax = update.tail_max;
     this.job = update.job;
     this.findings = update.findings;
+    this.incidents = update.incidents;
     this.changes = update.events;
     this.events = (isWhole ? update.events : this.events.concat(update.events)).slice(-EVENTS_MAX);
     this.forgetOtherCluster();

@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use raftwright_protocol::stats::Durations;
 
+use super::record::CallRecord;
 use crate::method::{Method, Row, Shape};
 use crate::{locked, metrics_page};
 
@@ -59,15 +60,6 @@ struct MethodCounters {
     durations: Durations<AtomicU64>,
 }
 
-/// A gRPC call in progress. Dropping this guard counts the call as handled.
-pub(crate) struct CountedCall {
-    counters: Arc<CallCounters>,
-    method: usize,
-    began: Instant,
-    ended: Option<Instant>,
-    code: usize,
-}
-
 /// A write in progress. Dropping this guard counts the write as failed, unless [`Self::end`]
 /// reported success. This also covers writes that are abandoned when their deadline expires.
 pub(crate) struct CountedWrite<'a>(Option<&'a AtomicU64>);
@@ -97,11 +89,23 @@ fn labels_of(method: Method) -> String {
 }
 
 impl CallCounters {
-    /// Counts the start of a call.
-    pub(crate) fn begin_call(self: &Arc<Self>, method: Method, began: Instant) -> CountedCall {
-        let method = method as usize;
-        add(&self.methods[method].started, 1);
-        CountedCall { counters: Arc::clone(self), method, began, ended: None, code: CANCELED }
+    pub(crate) fn count_start(&self, method: Method) {
+        add(&self.methods[method as usize].started, 1);
+    }
+
+    /// Counts a call as handled, if it is a gRPC call.
+    pub(super) fn count_end(&self, record: &CallRecord, ended: Instant) {
+        let Some(method) = record.grpc else { return };
+        let is_ok =
+            if method.is_stream() { record.is_complete } else { record.responded.is_some() };
+        let code =
+            if is_ok { 0 } else { record.error.as_ref().map_or(CANCELED, |it| it.code as usize) };
+        let counters = &self.methods[method as usize];
+        add(&counters.handled[code], 1);
+        // The time that a client takes to read a response says nothing about the server.
+        counters.durations.record(
+            record.responded.filter(|_| !method.is_stream()).unwrap_or(ended) - record.began,
+        );
     }
 
     pub(crate) const fn begin_write(&self) -> CountedWrite<'_> {
@@ -128,28 +132,6 @@ impl CallCounters {
 
     pub(crate) fn count_health_check(&self, has_passed: bool) {
         add(if has_passed { &self.passed_health_checks } else { &self.failed_health_checks }, 1);
-    }
-}
-
-impl CountedCall {
-    /// Sets the numeric status code of the call. A call that never gets a code is counted as
-    /// canceled by its client.
-    pub(crate) const fn set_code(&mut self, code: usize) {
-        self.code = code;
-    }
-
-    /// Counts the call as handled at `now`. This saves a clock read if the caller already has the
-    /// time.
-    pub(crate) fn end_at(mut self, now: Instant) {
-        self.ended = Some(now);
-    }
-}
-
-impl Drop for CountedCall {
-    fn drop(&mut self) {
-        let method = &self.counters.methods[self.method];
-        add(&method.handled[self.code], 1);
-        method.durations.record(self.ended.unwrap_or_else(Instant::now) - self.began);
     }
 }
 

@@ -13,11 +13,11 @@
 use std::borrow::Borrow;
 use std::hash::{Hash, Hasher};
 
-use raftwright::internal::KEY_BYTES;
 use raftwright_handlers::client_name::printable;
 use serde::{Deserialize, Serialize};
 
 use super::ranking::{Amount, Group, Ranking};
+use crate::observe::record::KEY_BYTES;
 
 /// Maximum number of levels in a prefix. For example, `/registry/pods/` has two levels.
 pub const DEPTH_MAX: usize = 4;

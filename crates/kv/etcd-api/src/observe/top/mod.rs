@@ -13,11 +13,11 @@ mod ranking;
 mod recorder;
 mod report;
 
-pub use collector::Collector;
+pub(crate) use collector::{Collector, serve_reports};
 pub use prefix::{DEPTH_MAX, Prefix};
 pub use raftwright_handlers::client_name::ClientName;
 pub(crate) use raftwright_handlers::client_name::NAME_BYTES;
 pub use ranking::{Amount, Group, Ranking};
+pub(crate) use recorder::Recorder;
 pub use recorder::SECONDS_MAX;
-pub(crate) use recorder::{Recorder, Recording};
 pub use report::{CallName, Calls, Lag, Load, Report, Size, Sizes, SlowCall, Watched};
