@@ -69,7 +69,7 @@ fn read_report(config: &ClientConfig) -> Result<StatusReport, Problem> {
 /// Formats the status of a single server as the JSON object that `raft status` would print for it.
 pub(crate) fn member_object(address: &Address, status: NodeStatus, route: &Route) -> Value {
     let answer = Ok(ServerReport::of(status, Sections::STATUS));
-    let report = StatusReport::of(&[SurveyedServer { address: address.clone(), answer }], route);
+    let report = StatusReport::of(&[SurveyedServer::new(address.clone(), answer)], route);
     // The report also has rows for the server's peers, which were not queried.
     let own = report.diagnosis.servers.iter().find(|row| row.answer.is_ok());
     own.map(|row| view::row_object(&report, row)).unwrap_or_default()

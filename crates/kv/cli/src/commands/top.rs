@@ -161,7 +161,7 @@ impl ClusterTop {
     pub(super) fn of(surveyed: &[SurveyedServer], depth: Option<usize>) -> Self {
         let mut top = Self::default();
         let cluster = choose_cluster(surveyed);
-        for SurveyedServer { address, answer } in surveyed {
+        for SurveyedServer { address, answer, .. } in surveyed {
             let report = match answer {
                 Err(error) => Err(error.to_string()),
                 Ok(response)

@@ -33,7 +33,7 @@ use crate::route::Route;
 
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
     let config = client.load_for_diagnosis(context)?;
-    let surveyed = survey_servers(&config, Sections::DIAGNOSIS)?;
+    let mut surveyed = survey_servers(&config, Sections::DIAGNOSIS)?;
     let report = StatusReport::of(&surveyed, &config.route);
 
     // The load statistics are a separate request, so that collecting them cannot delay the
@@ -53,6 +53,13 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     };
 
     let rivals = split::survey_rivals(&config, &surveyed)?;
+    // A server that does not answer has delayed all this.
+    for seen in &mut surveyed {
+        for incident in seen.answer.iter_mut().flat_map(|report| &mut report.past) {
+            incident.ended_ms =
+                incident.ended_ms.saturating_add(seen.answered.elapsed().as_millis() as u64);
+        }
+    }
     let text = render(&report, &surveyed, &rivals, &top.report, context.output.format);
     context.output.write_text(&text)?;
     if top.needs_secret {

@@ -128,15 +128,12 @@ fn leaderless(id: u64) -> ServerReport {
 
 fn answer(said: ServerReport) -> SurveyedServer {
     let address = said.status.address.parse().expect("an address");
-    SurveyedServer { address, answer: Ok(said) }
+    SurveyedServer::new(address, Ok(said))
 }
 
 fn silent(id: u64) -> SurveyedServer {
     let port = u16::try_from(9989 + id).expect("a port");
-    SurveyedServer {
-        address: Address::local(port),
-        answer: Err(NoAnswer::silence("connection refused")),
-    }
+    SurveyedServer::new(Address::local(port), Err(NoAnswer::silence("connection refused")))
 }
 
 fn past_rejection(what: RejectedItem, count: u64, last_ms: u64) -> PastRejection {

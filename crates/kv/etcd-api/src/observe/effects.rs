@@ -48,7 +48,7 @@ pub(crate) struct Effects {
     /// Number of keys that did not fit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) more_keys: Option<u64>,
-    /// Set if the keys of a revoked lease could not be read.
+    /// Set if a lease may have been revoked, and its keys could not be read.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) keys_unknown: bool,
     pub(super) result: String,
@@ -124,7 +124,7 @@ impl KeyUse {
 }
 
 impl Effects {
-    pub(super) fn new(method: String, is_read: bool) -> Self {
+    pub(crate) fn new(method: String, is_read: bool) -> Self {
         Self { method, is_read, ..Self::default() }
     }
 
@@ -141,7 +141,7 @@ impl Effects {
         self.target = text_of(target.as_bytes(), UNCHANGED_BYTES_MAX);
     }
 
-    pub(super) fn set_subject(&mut self, subject: Subject<'_>) {
+    pub(crate) fn set_subject(&mut self, subject: Subject<'_>) {
         (self.keys, self.has_only_subject) = (vec![KeyUse::of(subject)], true);
     }
 
@@ -191,8 +191,9 @@ impl Effects {
     /// Adds the effects of a command that the store has applied or rejected.
     pub(crate) fn add_applied(&mut self, command: &Command, answer: &StoreAnswer) {
         match (command, answer) {
-            (Command::Txn(txn), StoreAnswer::Txn { succeeded, done, .. }) => {
+            (Command::Txn(txn), StoreAnswer::Txn { succeeded, done, revision }) => {
                 self.drop_subject();
+                self.revision = Some(*revision);
                 self.add_branch(txn, *succeeded, done, !succeeded);
                 self.succeeded = self.method.ends_with("/Txn").then_some(*succeeded);
             }
@@ -252,6 +253,7 @@ impl Effects {
         let Some(Ok(command)) = self.proposed.take().as_ref().map(Command::decode) else { return };
         let (Command::Txn(txn) | Command::PutBack { txn, .. }) = &command else {
             self.has_changed |= may_write;
+            self.keys_unknown = matches!(command, Command::RevokeLease(_));
             return;
         };
         if users.check(user, |permissions| permits_txn(permissions, txn)).is_ok() {
@@ -328,6 +330,14 @@ mod tests {
         effects.add_proposed(&Users::default(), UserId::ROOT, true);
         let keys = Vec::from_iter(effects.keys.iter().map(|it| (&*it.key, it.is_else)));
         assert_eq!(keys, [("a", false), ("b", false), ("c", true)]);
+    }
+
+    #[test]
+    fn a_revocation_without_an_answer_says_that_its_keys_are_unknown() {
+        let mut effects =
+            Effects { proposed: Some(Command::RevokeLease(7).encode()), ..Effects::default() };
+        effects.add_proposed(&Users::default(), UserId::ROOT, true);
+        assert!(effects.keys_unknown && effects.has_changed);
     }
 
     #[test]

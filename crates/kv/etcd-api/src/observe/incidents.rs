@@ -25,9 +25,6 @@ const BEGINS_AFTER_MS: u64 = 2500;
 /// incident. Together with the limited number of kinds, this bounds the rate of lines.
 const ENDS_AFTER_MS: u64 = 5000;
 
-/// An incident continues through a restart of this member that takes at most this long.
-const RESTART_MS_MAX: u64 = 60_000;
-
 /// While an incident is open, the file is written this often, so that it has about the right duration.
 const SAVE_EVERY_MS: u64 = 10_000;
 
@@ -92,21 +89,16 @@ fn still_lacks_contact(incident: &Incident, status: &NodeStatus) -> bool {
 }
 
 impl Incidents {
-    /// Continues with the incidents of an earlier run. The monotonic clock starts at 0.
+    /// Starts with the incidents of an earlier run. The open ones are cut off, because this member does not
+    /// know what has happened while it was stopped. The monotonic clock starts at 0.
     pub(crate) fn resume(saved: Saved, date_ms: u64) -> Self {
-        let (mut all, stopped_ms) = (Self::default(), date_ms.saturating_sub(saved.date_ms));
-        for mut incident in saved.incidents {
-            incident.ended_ms = incident.ended_ms.saturating_add(stopped_ms);
-            let was_open = std::mem::take(&mut incident.is_open);
-            incident.is_cut_off |= was_open;
-            if was_open && stopped_ms <= RESTART_MS_MAX {
-                let logged = incident.stages.len();
-                all.open.push(Open { incident, first_seen_ms: 0, last_seen_ms: 0, logged });
-            } else {
-                all.ended.push(incident);
-            }
+        let mut ended = saved.incidents;
+        for incident in &mut ended {
+            incident.ended_ms =
+                incident.ended_ms.saturating_add(date_ms.saturating_sub(saved.date_ms));
+            incident.is_cut_off |= std::mem::take(&mut incident.is_open);
         }
-        all
+        Self { ended, ..Self::default() }
     }
 
     /// Compares the current `findings` of a member with the earlier ones, and returns the lines to log.
@@ -137,7 +129,15 @@ impl Incidents {
                 self.open.len() - 1
             });
             cause.truncate(cause.floor_char_boundary(CAUSE_BYTES_MAX));
-            self.open[at].incident.add(Stage { kind, summary, cause });
+            // The first and the last seconds of a partition look like lost packets.
+            let Open { incident, logged, .. } = &mut self.open[at];
+            if kind == ProblemKind::BadLink && incident.has(ProblemKind::Unreachable) {
+                continue;
+            }
+            if kind == ProblemKind::Unreachable && *logged == 0 {
+                incident.stages.retain(|it| it.kind != ProblemKind::BadLink);
+            }
+            incident.add(Stage { kind, summary, cause });
             self.open[at].extend(now_ms, period.ended_ms);
         }
 
@@ -171,13 +171,8 @@ impl Incidents {
             } else if open.logged > 0 {
                 let what = Vec::from_iter(stages.iter().map(|it| &*it.summary)).join(", ");
                 let (seconds, ended) = (incident.lasted_ms / 1000, date(incident.ended_ms));
-                let later = if incident.is_cut_off {
-                    " or later, while this member was stopped"
-                } else {
-                    ""
-                };
                 let text = format!(
-                    "problem ended after {seconds} s: {member}: {what} ({began} to {ended}{later})"
+                    "problem ended after {seconds} s: {member}: {what} ({began} to {ended})"
                 );
                 lines.push((Level::INFO, text));
                 self.ended.push(open.incident);
@@ -211,7 +206,7 @@ impl Open {
         let newer_ms = incident.ended_ms.saturating_sub(ended_ms);
         incident.lasted_ms = incident.lasted_ms.saturating_add(newer_ms);
         incident.ended_ms -= newer_ms;
-        (incident.is_open, incident.is_cut_off, self.last_seen_ms) = (true, false, now_ms);
+        (incident.is_open, self.last_seen_ms) = (true, now_ms);
     }
 }
 
@@ -225,7 +220,7 @@ mod tests {
     use super::*;
 
     /// Updates once per letter and second. `s` is a slow disk of `b`, `w` is one whose last evidence is 10 s
-    /// old, and `h` is a hanging disk. `u` means that `b` has been unreachable for 3 s, and `?` that it still
+    /// old, `h` is a hanging disk, and `b` a bad link. `u` means that `b` has been unreachable for 3 s, and `?` that it still
     /// is, but has no finding. Returns the lines, without their dates.
     fn run(incidents: &mut Incidents, seconds: &str) -> Vec<String> {
         let mut lines = Vec::new();
@@ -245,6 +240,7 @@ mod tests {
             let findings = match letter {
                 's' => vec![finding(ProblemKind::SlowDisk, 0, 0)],
                 'w' => vec![finding(ProblemKind::SlowDisk, 0, 10_000)],
+                'b' => vec![finding(ProblemKind::BadLink, 0, 0)],
                 'h' => vec![finding(ProblemKind::DiskHangs, 0, 0)],
                 'u' => vec![finding(ProblemKind::Unreachable, 3000, 0)],
                 _ => Vec::new(),
@@ -275,6 +271,13 @@ mod tests {
     }
 
     #[test]
+    fn a_partition_is_not_called_a_bad_link() {
+        let expected =
+            ["3: problem began: b: unreachable", "10: problem ended after 5 s: b: unreachable"];
+        assert_eq!(lines_for("bbuuuubbbbb"), expected);
+    }
+
+    #[test]
     fn an_incident_does_not_end_because_something_worse_begins() {
         let expected = [
             "3: problem began: b: slow_disk",
@@ -289,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn incidents_survive_a_restart_and_only_a_short_one_continues_them() {
+    fn incidents_survive_a_restart_which_cuts_off_the_open_ones() {
         let dir = tempfile::tempdir().unwrap();
         let mut before = Incidents::default();
         run(&mut before, "ssss.....uuuu");
@@ -300,8 +303,7 @@ mod tests {
             run(&mut incidents, seconds);
             Vec::from_iter(incidents.list().iter().map(|it| (it.lasted_ms / 1000, it.is_cut_off)))
         };
-        assert_eq!(after(20_000, "?uu......"), [(3, false), (28, false)]);
-        assert_eq!(after(20_000, "......"), [(3, false), (6, true)]);
-        assert_eq!(after(3_600_000, "uuuu......"), [(3, false), (6, true), (6, false)]);
+        assert_eq!(after(20_000, "?......"), [(3, false), (6, true)]);
+        assert_eq!(after(20_000, "uuuu......"), [(3, false), (6, true), (6, false)]);
     }
 }

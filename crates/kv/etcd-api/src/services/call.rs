@@ -152,6 +152,23 @@ impl Call {
         self.etcd().observers.audit(&self.connection.source, &mut record)
     }
 
+    /// Gives the call's changes so far a line of their own, before it waits in a queue with `key`.
+    pub(crate) async fn audit_before_waiting(&self, key: &[u8]) {
+        let mut so_far = None;
+        self.note_effects(|effects| {
+            if effects.has_changed {
+                so_far =
+                    Some(std::mem::replace(effects, Effects::new(effects.method.clone(), false)));
+                effects.set_subject(Subject::new("wait", key, b""));
+            }
+        });
+        if let Some((log, effects)) = self.etcd().observers.audit_log.as_ref().zip(so_far)
+            && let Some(recorded) = log.add(self.node(), &self.connection.source, effects, "queued")
+        {
+            recorded.await;
+        }
+    }
+
     /// Records messages on a stream for `raft top`.
     pub(crate) fn record_messages(&self, name: &'static str, key: &[u8], load: Load) {
         let source = &self.connection.source;

@@ -7,6 +7,7 @@ use std::{fs, thread};
 use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::health::Watched;
+use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::logins::{add_root_and_alice, ask, log_in, post};
 use raftwright_testkit::e2e::{Cluster, raft, run};
 
@@ -182,6 +183,28 @@ fn a_line_has_the_full_name_and_what_the_call_has_done() {
             json!({ "name": "app", "perm": { "permType": kind.to_uppercase(), "key": "k" } });
         assert_eq!(root("auth/role/grant", grant)["keys"][0]["permission"], kind);
     }
+}
+
+#[test]
+fn a_waiting_lock_has_its_line_at_once_and_its_release_names_its_user() {
+    let server = Audited::start(&[]);
+    let alice = log_in(server.port, "alice");
+    let lock = json!({ "name": "Yi9s" });
+    server.line_of(&alice, "lock/lock", &lock);
+    let waiting = post(server.port, &alice, "lock/lock", &lock.to_string());
+    let find =
+        |field: &str, value: &str| server.lines().into_iter().find(|line| line[field] == value);
+    wait_until("the waiter has a line", || find("result", "queued").is_some());
+    drop(waiting);
+    wait_until("the release has a line", || find("method", "Lock/Release").is_some());
+
+    let (queued, release) =
+        (find("result", "queued").unwrap(), find("method", "Lock/Release").unwrap());
+    let key = queued["keys"][1]["key"].as_str().unwrap();
+    assert_eq!(release["keys"][1], json!({ "op": "delete", "key": key, "deleted": 1 }));
+    let history = raft(["history", key, "--endpoints", &server.cluster.list]);
+    let history = run(&server.cluster.test_dir, history).exits(0).out;
+    assert_eq!(history.matches("alice").count(), 2, "{history}");
 }
 
 #[test]

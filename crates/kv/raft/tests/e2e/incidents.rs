@@ -2,17 +2,21 @@
 
 use std::time::Instant;
 
+use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::health::Watched;
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::{Cluster, TIMEOUT, TestDir, as_etcd, etcd, free_ports, raft, run};
+use raftwright_testkit::e2e::{
+    Cluster, Signal, TIMEOUT, TestDir, as_etcd, etcd, free_ports, raft, run,
+};
 
 use crate::etcd_flags::urls;
 
 /// Returns the entries of `raft why` about earlier problems that contain `text`.
 fn earlier(watched: &Watched, text: &str) -> Vec<Value> {
-    let (_, why) = watched.ask("why");
+    let why = raft(["why", "-o", "json", "--timeout", "5s", "--endpoints", &watched.cluster.list]);
+    let why: Value = serde_json::from_str(&run(&watched.cluster.test_dir, why).out).expect("JSON");
     let past =
         why["findings"].as_array().expect("a list").iter().filter(|it| it["about"] == "past");
     let entries = past.flat_map(|it| it["evidence"].as_array().expect("a list"));
@@ -57,6 +61,30 @@ fn a_dead_member_is_one_incident_that_outlasts_worse_faults_and_restarts() {
     watched.cluster.start_all();
     watched.cluster.leader();
     wait_until("the incident is listed once", || earlier(&watched, &text).len() == 1);
+}
+
+#[test]
+fn a_suspended_member_says_so_and_does_not_shift_the_dates_of_other_incidents() {
+    let mut watched = Watched::start(3, &[]);
+    let text = format!("{}: unreachable", watched.cluster.servers[1].address());
+    watched.cluster.servers[1].kill();
+    watched.cluster.servers[watched.cluster.leader()].process().wait_err(&text);
+    watched.cluster.start_all();
+    wait_until("the incident is listed", || earlier(&watched, &text).len() == 1);
+    let began = || {
+        let says = earlier(&watched, &text)[0]["says"].to_string();
+        let date =
+            says.split(' ').find_map(|word| word.trim_end_matches(':').parse::<Timestamp>().ok());
+        date.expect("a date")
+    };
+    let before = began();
+
+    let suspended = watched.cluster.servers[1].process();
+    suspended.signal(Signal::STOP);
+    let shift = began().duration_since(before).abs();
+    suspended.signal(Signal::CONT);
+    assert!(shift.as_secs() < 3, "{shift:?}");
+    suspended.wait_err("this server did not run for");
 }
 
 #[test]

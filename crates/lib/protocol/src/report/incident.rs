@@ -55,6 +55,12 @@ impl Incident {
             && self.stages.iter().any(|it| it.kind.row().family == kind.row().family)
     }
 
+    /// Returns `true` if it has a stage of this kind.
+    #[must_use]
+    pub fn has(&self, kind: ProblemKind) -> bool {
+        self.stages.iter().any(|it| it.kind == kind)
+    }
+
     /// Adds a stage. For a known kind, keeps the longer cause, because a fault's last moments often
     /// have fewer details.
     pub fn add(&mut self, stage: Stage) {
@@ -73,6 +79,23 @@ impl Incident {
         self.ended_ms.saturating_add(self.lasted_ms)
     }
 
+    /// Returns a copy, which is about the whole cluster if every member has the same problem.
+    fn with_true_subject(&self) -> Self {
+        use ProblemKind::{
+            Alarm, Fenced, HistoryShortened, StateDiffers, StateNearlyFull, WritesRejected,
+        };
+        let is_shared = |it: &Stage| {
+            matches!(it.kind, Alarm | Fenced | HistoryShortened | StateDiffers | StateNearlyFull)
+        };
+        let mut own = self.stages.iter().filter(|it| !is_shared(it));
+        if !self.stages.iter().any(is_shared) || own.any(|it| it.kind != WritesRejected) {
+            return self.clone();
+        }
+        let mut shared = Self { member: "the cluster".into(), stages: Vec::new(), ..self.clone() };
+        self.stages.iter().for_each(|stage| shared.add(stage.clone()));
+        shared
+    }
+
     /// Returns `true` if `later`, which did not begin before this incident, has the same fault.
     fn is_continued_by(&self, later: &Self) -> bool {
         let is_same = later.stages.iter().any(|it| self.includes(&later.member, it.kind));
@@ -89,13 +112,16 @@ impl Incident {
 pub fn merge<'a>(
     reports: impl Iterator<Item = (&'a str, &'a [Incident])>,
 ) -> Vec<(Incident, Vec<&'a str>)> {
-    let mut all = Vec::from_iter(reports.flat_map(|(by, all)| all.iter().map(move |it| (it, by))));
+    let mut all = Vec::from_iter(
+        reports.flat_map(|(by, all)| all.iter().map(move |it| (it.with_true_subject(), by))),
+    );
     all.sort_by_key(|(it, _)| std::cmp::Reverse(it.began_ms()));
     let mut merged: Vec<(Incident, Vec<&str>)> = Vec::new();
     for (incident, by) in all {
-        let Some((known, witnesses)) = merged.iter_mut().rfind(|it| it.0.is_continued_by(incident))
+        let Some((known, witnesses)) =
+            merged.iter_mut().rfind(|it| it.0.is_continued_by(&incident))
         else {
-            merged.push((incident.clone(), vec![by]));
+            merged.push((incident, vec![by]));
             continue;
         };
         if incident.ended_ms <= known.ended_ms {
@@ -115,7 +141,7 @@ pub fn merge<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ProblemKind::{Behind, DiskFilling, NoLeader, SlowDisk, Unreachable};
+    use ProblemKind::{Behind, DiskFilling, NoLeader, SlowDisk, StateNearlyFull, Unreachable};
 
     /// Merges incidents that are given as witness, member, kind, and the ages of both ends in seconds.
     fn merged(seen: &[(&str, &str, ProblemKind, u64, u64)]) -> Vec<String> {
@@ -144,6 +170,12 @@ mod tests {
             r#"c: unreachable 10 s ["a"]"#,
         ];
         assert_eq!(merged(&seen), expected);
+    }
+
+    #[test]
+    fn a_full_store_is_one_incident_of_the_cluster() {
+        let seen = ["a", "b"].map(|member| (member, member, StateNearlyFull, 70, 30));
+        assert_eq!(merged(&seen), [r#"the cluster: state_nearly_full 40 s ["a", "b"]"#]);
     }
 
     #[test]

@@ -30,6 +30,9 @@ const FIRST_NONCE: u64 = 1 << 63;
 /// A link has no round-trip time until this many probes of the window have returned.
 const RESPONSES_MIN: usize = 10;
 
+/// A pause of the event loop is logged if it has lasted this many milliseconds.
+const LOGGED_PAUSE_MS: u64 = 3000;
+
 /// The measurements of one member. Times of the type [`Time`] are on the node's clock, and the others
 /// are microseconds of real time since the node started.
 #[derive(Debug)]
@@ -110,6 +113,13 @@ impl Prober {
         let replica = member.replica();
         let is_working = replica.is_machine_busy() && !replica.summary().is_blocked();
         self.due = now + INTERVAL_MS;
+        if late >= LOGGED_PAUSE_MS {
+            let text = format!(
+                "this server did not run for {} s; check whether its process or its host was suspended, or lacks CPU time",
+                late / 1000
+            );
+            crate::notice::emit(&raftwright_replica::notice::Notice::Warning(text));
+        }
         if late >= self.slow_ms {
             self.pauses.add(now, late.min(PAUSE_MS_MAX));
         } else if is_working && now - job_began >= self.slow_ms {

@@ -198,7 +198,7 @@ fn change_members(
 
 /// Fails if a server may be running although it did not report its status.
 fn check_all_stopped(servers: &[SurveyedServer]) -> Result<(), Problem> {
-    for SurveyedServer { address, answer } in servers {
+    for SurveyedServer { address, answer, .. } in servers {
         if let Err(error) = answer
             && error.absence != Absence::Stopped
         {
@@ -271,7 +271,7 @@ mod tests {
     fn only_the_cause_of_an_error_shows_that_a_server_is_stopped() {
         let is_stopped = |absence, what: &str| {
             let answer = Err(NoAnswer { absence, what: what.into() });
-            check_all_stopped(&[SurveyedServer { address: Address::local(1), answer }]).is_ok()
+            check_all_stopped(&[SurveyedServer::new(Address::local(1), answer)]).is_ok()
         };
         assert!(is_stopped(Absence::Stopped, "nobody listens"));
         assert!(!is_stopped(Absence::Silent, "the server has refused this client"));

@@ -146,8 +146,7 @@ async fn get_top(State(api): State<Arc<Api>>, uri: Uri) -> Response {
     let survey = move || {
         // The guard moves into the blocking task, which keeps running if the request is canceled.
         let _guard = guard;
-        let first =
-            SurveyedServer { address: report.status.address.parse().ok()?, answer: Ok(report) };
+        let first = SurveyedServer::new(report.status.address.parse().ok()?, Ok(report));
         // The caller turns `None` into an error response.
         let servers = survey_others(&api.config, vec![first], sections).ok()?;
         Some(ClusterTop::of(&servers, depth).object())

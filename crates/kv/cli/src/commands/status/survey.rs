@@ -5,7 +5,8 @@
 //! round queries the members that the responses so far have revealed.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use raftwright::client::{Client, ClientOptions};
 pub use raftwright_protocol::health::NoAnswer;
@@ -35,9 +36,17 @@ pub struct SurveyedServer {
     pub address: Address,
     /// The server's report, or the reason why there is none.
     pub answer: Result<ServerReport, NoAnswer>,
+    /// When the answer arrived. The ages in a report refer to this time.
+    pub answered: Instant,
 }
 
 impl SurveyedServer {
+    /// Describes a server that has just answered, or failed to.
+    #[must_use]
+    pub fn new(address: Address, answer: Result<ServerReport, NoAnswer>) -> Self {
+        Self { address, answer, answered: Instant::now() }
+    }
+
     /// Returns the server's status, if it responded.
     pub(in crate::commands) fn status(&self) -> Option<&NodeStatus> {
         self.answer.as_ref().ok().map(|report| &report.status)
@@ -107,7 +116,7 @@ fn ask_again_by_ip(
     for (position, again) in positions.into_iter().zip(ask_servers(config, &sockets, sections)?) {
         let server = &mut seen[position];
         if again.status().is_some_and(|status| status.address == server.address.to_string()) {
-            server.answer = again.answer;
+            (server.answer, server.answered) = (again.answer, again.answered);
         }
     }
     Ok(())
@@ -178,9 +187,14 @@ pub(in crate::commands) fn ask_servers(
         })?;
         asked.push((address.clone(), client.report(sections), client));
     }
-    let seen = asked.into_iter().map(|(address, answer, _client)| SurveyedServer {
-        address,
-        answer: answer.wait().map_err(NoAnswer::from),
-    });
-    Ok(seen.collect())
+    Ok(thread::scope(|scope| {
+        let waiting = Vec::from_iter(asked.into_iter().map(|(address, answer, client)| {
+            scope.spawn(move || {
+                let answer = answer.wait().map_err(NoAnswer::from);
+                drop(client);
+                SurveyedServer::new(address, answer)
+            })
+        }));
+        waiting.into_iter().map(|it| it.join().expect("waiting does not panic")).collect()
+    }))
 }

@@ -73,7 +73,7 @@ fn status_of_new_server(port: u16, initial_members: &[KnownMember]) -> NodeStatu
 
 fn answered_server(status: NodeStatus) -> SurveyedServer {
     let address = address(&status.address);
-    SurveyedServer { address, answer: Ok(ServerReport::of(status, Sections::STATUS)) }
+    SurveyedServer::new(address, Ok(ServerReport::of(status, Sections::STATUS)))
 }
 
 fn healthy(id: u64) -> SurveyedServer {
@@ -89,10 +89,7 @@ fn new_server(port: u16) -> SurveyedServer {
 }
 
 fn silent_server(port: u16) -> SurveyedServer {
-    SurveyedServer {
-        address: Address::local(port),
-        answer: Err(NoAnswer::silence("connection refused")),
-    }
+    SurveyedServer::new(Address::local(port), Err(NoAnswer::silence("connection refused")))
 }
 
 fn report_of(seen: Vec<SurveyedServer>) -> StatusReport {
@@ -133,7 +130,7 @@ fn a_corrupt_majority_is_salvaged_before_a_possibly_stale_member_is_recovered() 
     let corrupt = |port| {
         let absence = raftwright_protocol::health::Absence::OutOfService(ProblemKind::Corrupt);
         let answer = Err(NoAnswer { absence, what: "block 9 is invalid".into() });
-        SurveyedServer { address: Address::local(port), answer }
+        SurveyedServer::new(Address::local(port), answer)
     };
     let seen = || vec![leaderless(1), corrupt(9991), corrupt(9992)];
     assert!(missing_leader_reason(seen()).ends_with(":9991 and :9992 have corrupt data"));
@@ -162,7 +159,7 @@ fn clones_of_a_leader_are_reported_but_a_second_address_of_one_server_is_not() {
 
 #[test]
 fn a_server_that_runs_but_gives_no_status_gets_a_hint_for_the_cause() {
-    let failing = |error| SurveyedServer { address: Address::local(9992), answer: Err(error) };
+    let failing = |error| SurveyedServer::new(Address::local(9992), Err(error));
     let mut leader = example_status(1);
     leader.signals.contacts = vec![fill!(Contact { id: NodeId(3), connected: true })];
     let hint = |error| hint_for(vec![answered_server(leader.clone()), healthy(2), failing(error)]);

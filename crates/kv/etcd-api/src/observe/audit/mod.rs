@@ -138,7 +138,7 @@ impl AuditLog {
     }
 
     /// Queues the line of a call. Returns what its response must wait for.
-    pub(super) fn add(
+    pub(crate) fn add(
         &self,
         node: &Node<Store>,
         source: &Source,

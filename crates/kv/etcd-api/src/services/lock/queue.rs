@@ -153,15 +153,21 @@ async fn leave_queue(call: &Call, entry: &LeaderKey, written: u64) {
     // The client may keep its lease alive forever, so the key must go even if the cluster is
     // unavailable at the moment, if this member cannot apply the deletion, or if the user has
     // lost the permission for it.
+    call.audit_before_waiting(&entry.key).await;
     let effects = call.etcd().observers.effects_of("Lock/Release", false);
-    let call = Call::unnamed(call.connection.as_user(UserId::ROOT).into(), effects);
+    let (call, mut node) =
+        (Call::unnamed(Arc::clone(&call.connection), effects), call.node().clone());
     let command = Command::Txn(txn).encode();
     loop {
         call.note_effects(|effects| effects.proposed = Some(command.clone()));
-        let response = call.node().append(command.clone()).await.map(|written| written.response);
+        let response = node.append(command.clone()).await.map(|written| written.response);
         call.note_write(&response);
         let Err(status) = decode_answer(response) else { return drop(call.respond(None)) };
         let is_temporary = matches!(status.code, Code::Unavailable | Code::ResourceExhausted);
+        if !is_temporary && node.user() != UserId::ROOT {
+            node = node.as_user(UserId::ROOT);
+            continue;
+        }
         let gives_up =
             !is_temporary || call.etcd().phase() != Phase::Open || call.node().has_ended();
         let next = if gives_up { "the key stays until its lease expires" } else { "trying again" };
@@ -253,7 +259,10 @@ async fn wait_until_first(
         // one.
         match &found[..] {
             [own] if *own.key() == *entry.key => return call.header(revision).await,
-            [own, _] if *own.key() == *entry.key => wait_for_change(call, &found).await?,
+            [own, _] if *own.key() == *entry.key => {
+                call.audit_before_waiting(&entry.key).await;
+                wait_for_change(call, &found).await?;
+            }
             _ => return Err(failure("mutex: session is expired")),
         }
     }

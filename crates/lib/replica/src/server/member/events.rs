@@ -77,7 +77,9 @@ impl ElectionEvents {
         let because = cause.map(|cause| describe_cause(cause, members, transfer_reason));
         let explanation = if was_leader {
             because.map(|why| format!("has given up leadership, because {why}"))
-        } else if leader == Some(self.me) && self.has_had_leader {
+        } else if leader == Some(self.me)
+            && (self.has_had_leader || term > 1 && members.voters.len() > 1)
+        {
             // Any other cause is why this member itself has stepped down, and nobody has followed it.
             let is_of_other = matches!(
                 cause,
