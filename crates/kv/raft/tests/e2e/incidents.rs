@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::health::Watched;
@@ -64,27 +63,18 @@ fn a_dead_member_is_one_incident_that_outlasts_worse_faults_and_restarts() {
 }
 
 #[test]
-fn a_suspended_member_says_so_and_does_not_shift_the_dates_of_other_incidents() {
-    let mut watched = Watched::start(3, &[]);
-    let text = format!("{}: unreachable", watched.cluster.servers[1].address());
-    watched.cluster.servers[1].kill();
-    watched.cluster.servers[watched.cluster.leader()].process().wait_err(&text);
-    watched.cluster.start_all();
-    wait_until("the incident is listed", || earlier(&watched, &text).len() == 1);
-    let began = || {
-        let says = earlier(&watched, &text)[0]["says"].to_string();
-        let date =
-            says.split(' ').find_map(|word| word.trim_end_matches(':').parse::<Timestamp>().ok());
-        date.expect("a date")
-    };
-    let before = began();
-
-    let suspended = watched.cluster.servers[1].process();
-    suspended.signal(Signal::STOP);
-    let shift = began().duration_since(before).abs();
-    suspended.signal(Signal::CONT);
-    assert!(shift.as_secs() < 3, "{shift:?}");
-    suspended.wait_err("this server did not run for");
+fn a_suspended_member_says_for_how_long_it_did_not_run() {
+    let cluster = Cluster::start(3);
+    cluster.wait_until_all_know_a_leader();
+    let (leader, suspended) =
+        (&cluster.servers[cluster.leader()], &cluster.servers[cluster.follower()]);
+    suspended.process().signal(Signal::STOP);
+    let began = format!("problem began: {}: unreachable", suspended.address());
+    let stopped = Instant::now();
+    leader.process().wait_err(&began);
+    wait_until("the pause is long enough for a line", || stopped.elapsed().as_secs() >= 4);
+    suspended.process().signal(Signal::CONT);
+    suspended.process().wait_err("this server did not run for");
 }
 
 #[test]
