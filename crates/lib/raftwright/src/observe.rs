@@ -80,6 +80,8 @@ pub(crate) struct Observed {
     /// When the current WAL write began, in microseconds since the node started. Zero if no write
     /// is in progress.
     log_write_since_us: AtomicU64,
+    /// When the event loop was last seen running, and when its last long pause ended.
+    running: Mutex<Option<(Instant, Instant)>>,
     /// The node's recent events, for its status.
     events: Mutex<VecDeque<RecentEvent>>,
     /// The data directory, as an absolute path.
@@ -219,6 +221,7 @@ impl Observed {
             log_limit: Arc::default(),
             published: Mutex::new((Instant::now(), Vec::new(), Vec::new())),
             log_write_since_us: AtomicU64::new(0),
+            running: Mutex::default(),
             state_version: watch::Sender::new(0),
             applied: watch::Sender::new(0),
             events: Mutex::default(),
@@ -254,8 +257,21 @@ impl Observed {
         }
     }
 
-    /// Records the duration of a WAL fsync.
+    /// Records that the event loop is running. Call this several times per second.
+    pub(crate) fn note_running(&self) {
+        let (mut running, now) = (lock(&self.running), Instant::now());
+        let unbroken = running.filter(|(seen, _)| now - *seen <= SLOW_SYNC);
+        *running = Some((now, unbroken.map_or(now, |(_, since)| since)));
+    }
+
+    /// Records the duration of a WAL fsync, unless the whole process was suspended during it.
     pub(crate) fn record_sync(&self, took: Duration) {
+        let has_paused = |(seen, since): (Instant, Instant)| {
+            seen.elapsed() > SLOW_SYNC || since.elapsed() < took / 2
+        };
+        if took > SLOW_SYNC && lock(&self.running).is_some_and(has_paused) {
+            return;
+        }
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.sync_durations.record(took);
         self.syncs.record([micros]);
@@ -430,6 +446,16 @@ fn processor_us() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_write_during_a_pause_of_the_process_is_no_slow_sync() {
+        let observed = Observed::new(Path::new("data"), SLOW_SYNC);
+        observed.record_sync(2 * SLOW_SYNC);
+        // The event loop has just woken up.
+        observed.note_running();
+        observed.record_sync(3600 * SLOW_SYNC);
+        assert_eq!(lock(&observed.slow_syncs).total_ms, 2000);
+    }
 
     /// Other servers control part of an event's text. However long the texts are, a client must be
     /// able to page through all events.

@@ -18,8 +18,11 @@ use raftwright_protocol::{NodeStatus, ProblemKind};
 use serde::{Deserialize, Serialize};
 use tracing::Level;
 
-/// An incident is reported once its findings have lasted this long. Starts and elections cause shorter ones.
+/// An incident is reported once it has lasted this long without a break. Starts and elections cause shorter ones.
 const BEGINS_AFTER_MS: u64 = 2500;
+
+/// A fault that is found late needs only a second look. The first after a pause of the process is misleading.
+const CONFIRMED_AFTER_MS: u64 = 500;
 
 /// An incident has ended once it had no finding for this long, so a fault that comes and goes is one
 /// incident. Together with the limited number of kinds, this bounds the rate of lines.
@@ -131,10 +134,11 @@ impl Incidents {
             cause.truncate(cause.floor_char_boundary(CAUSE_BYTES_MAX));
             // The first and the last seconds of a partition look like lost packets.
             let Open { incident, logged, .. } = &mut self.open[at];
-            if kind == ProblemKind::BadLink && incident.has(ProblemKind::Unreachable) {
+            let is_cut = |kind| matches!(kind, ProblemKind::Unreachable | ProblemKind::NoLeader);
+            if kind == ProblemKind::BadLink && incident.stages.iter().any(|it| is_cut(it.kind)) {
                 continue;
             }
-            if kind == ProblemKind::Unreachable && *logged == 0 {
+            if is_cut(kind) && *logged == 0 {
                 incident.stages.retain(|it| it.kind != ProblemKind::BadLink);
             }
             incident.add(Stage { kind, summary, cause });
@@ -159,7 +163,13 @@ impl Incidents {
                 let continues = |it: &Stage| format!("problem continues: {member}: {}", it.cause);
                 lines.extend(stages[open.logged..].iter().map(|it| (Level::WARN, continues(it))));
                 open.logged = stages.len();
-            } else if open.last_seen_ms - open.first_seen_ms >= BEGINS_AFTER_MS {
+            } else if !incident.is_open {
+                // Two short elections are no long outage.
+                continue;
+            } else if let seen_ms = now_ms - open.first_seen_ms
+                && (seen_ms >= BEGINS_AFTER_MS
+                    || seen_ms >= CONFIRMED_AFTER_MS && incident.lasted_ms >= BEGINS_AFTER_MS)
+            {
                 lines.push((
                     Level::WARN,
                     format!("problem began: {} (since {began})", incident.text),
@@ -258,7 +268,7 @@ mod tests {
 
     #[test]
     fn a_fault_that_comes_and_goes_has_two_lines_and_a_brief_one_has_none() {
-        assert_eq!(lines_for("sss........s......"), [""; 0]);
+        assert_eq!(lines_for("sss.s.s.ss.s......"), [""; 0]);
         let expected =
             ["3: problem began: b: slow_disk", "15: problem ended after 10 s: b: slow_disk"];
         assert_eq!(lines_for("ssss..s...s......."), expected);
@@ -266,6 +276,7 @@ mod tests {
 
     #[test]
     fn an_incident_has_the_duration_of_its_fault() {
+        assert_eq!(lines_for("uu.....")[1], "6: problem ended after 4 s: b: unreachable");
         assert_eq!(lines_for("uuuu.....")[1], "8: problem ended after 6 s: b: unreachable");
         assert_eq!(lines_for("sssswwwwwwww.....")[1], "16: problem ended after 3 s: b: slow_disk");
     }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use raftwright_testkit::e2e::health::Watched;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::logins::{add_root_and_alice, ask, log_in, post};
-use raftwright_testkit::e2e::{Cluster, raft, run};
+use raftwright_testkit::e2e::{Cluster, Server, raft, run};
 
 #[test]
 fn the_log_shows_failed_logins_changes_of_access_and_downloads() {
@@ -205,6 +205,25 @@ fn a_waiting_lock_has_its_line_at_once_and_its_release_names_its_user() {
     let history = raft(["history", key, "--endpoints", &server.cluster.list]);
     let history = run(&server.cluster.test_dir, history).exits(0).out;
     assert_eq!(history.matches("alice").count(), 2, "{history}");
+}
+
+#[test]
+fn an_attempt_to_release_a_lock_has_a_line_even_if_it_times_out() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("audit.log");
+    let mut watched = Watched::start(3, &["--audit-log", path.to_str().unwrap()]);
+    let (port, lock) = (watched.http, r#"{"name":"TA=="}"#);
+    let find = |text: &str| {
+        fs::read_to_string(&path).unwrap().lines().find(|it| it.contains(text)).map(String::from)
+    };
+    assert!(ask(port, "", "lock/lock", lock)["key"].is_string());
+    let waiting = post(port, "", "lock/lock", lock);
+    wait_until("the waiter has a line", || find("queued").is_some());
+    watched.cluster.servers[1..].iter_mut().for_each(Server::kill);
+    drop(waiting);
+    wait_until("the attempt has a line", || find("Lock/Release").is_some());
+    let line = find("Lock/Release").unwrap();
+    assert!(!line.contains(r#""result":"ok""#), "{line}");
 }
 
 #[test]

@@ -55,12 +55,6 @@ impl Incident {
             && self.stages.iter().any(|it| it.kind.row().family == kind.row().family)
     }
 
-    /// Returns `true` if it has a stage of this kind.
-    #[must_use]
-    pub fn has(&self, kind: ProblemKind) -> bool {
-        self.stages.iter().any(|it| it.kind == kind)
-    }
-
     /// Adds a stage. For a known kind, keeps the longer cause, because a fault's last moments often
     /// have fewer details.
     pub fn add(&mut self, stage: Stage) {

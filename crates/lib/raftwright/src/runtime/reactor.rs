@@ -261,6 +261,7 @@ impl<'a> Reactor<'a> {
     fn probe(&mut self, now: Time, now_us: u64) {
         let Some(member) = self.server.member() else { return };
         self.prober.probe((now, now_us), self.job_began_at, member, &mut self.sockets);
+        self.context.observed.note_running();
         let is_hanging = self.context.observed.has_hanging_read();
         self.with_member(|member| member.replica_mut().set_hanging_read(is_hanging));
         if self.host_checked.elapsed() >= HOST_CHECK_INTERVAL {

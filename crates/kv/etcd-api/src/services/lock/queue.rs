@@ -154,15 +154,17 @@ async fn leave_queue(call: &Call, entry: &LeaderKey, written: u64) {
     // unavailable at the moment, if this member cannot apply the deletion, or if the user has
     // lost the permission for it.
     call.audit_before_waiting(&entry.key).await;
-    let effects = call.etcd().observers.effects_of("Lock/Release", false);
-    let (call, mut node) =
-        (Call::unnamed(Arc::clone(&call.connection), effects), call.node().clone());
-    let command = Command::Txn(txn).encode();
+    let (command, mut node) = (Command::Txn(txn).encode(), call.node().clone());
     loop {
+        // Each attempt has its own line, because one that has timed out may be the one that takes effect.
+        let effects = call.etcd().observers.effects_of("Lock/Release", false);
+        let call = Call::unnamed(Arc::clone(&call.connection), effects);
         call.note_effects(|effects| effects.proposed = Some(command.clone()));
         let response = node.append(command.clone()).await.map(|written| written.response);
         call.note_write(&response);
-        let Err(status) = decode_answer(response) else { return drop(call.respond(None)) };
+        let error = decode_answer(response).err();
+        drop(call.respond(error.as_ref()));
+        let Some(status) = error else { return };
         let is_temporary = matches!(status.code, Code::Unavailable | Code::ResourceExhausted);
         if !is_temporary && node.user() != UserId::ROOT {
             node = node.as_user(UserId::ROOT);
