@@ -165,7 +165,7 @@ fn frozen_clients_are_evicted_for_a_client_that_reads() {
         synchronise(client);
     }
     assert!(healthy.ask("KV/Range", &range).len() > 600_000);
-    check_diagnosis(&cluster, port, &["clients evicted", "127.0.0.1", "16 MiB (--client-memory)"]);
+    check_diagnosis(&cluster, port, &["clients evicted", "127.0.0.1", "16 MiB (--client-memory, "]);
     assert!(metric(port, EVICTIONS) > 0);
     healthy.ask("KV/Range", &range);
     drop(frozen);
