@@ -151,7 +151,7 @@ impl AccessPolicy {
     /// Returns the identity of the client that has sent a request on a connection from `direct`.
     pub(crate) fn sender<'a>(&self, direct: &'a Client, headers: &HeaderMap) -> &'a Client {
         let is_forwarded = matches!(self, Self::LocalUsers(_))
-            && FORWARDED_HEADERS.iter().any(|name| headers.contains_key(name));
+            && headers.keys().any(|name| FORWARDED_HEADERS.contains(name));
         if is_forwarded { &FORWARDED } else { direct }
     }
 

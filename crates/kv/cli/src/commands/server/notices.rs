@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use raftwright_replica::notice::escaped;
 use tracing::field::{Field, Visit};
+use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
@@ -129,6 +130,11 @@ fn level_of(metadata: &Metadata<'_>) -> LogLevel {
 impl Subscriber for Notices {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.is_event() && metadata.target() == "raft" && level_of(metadata) >= self.level
+    }
+
+    /// Without this, each of the hundreds of trace points that a request passes in `h2` costs a call.
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Some(if self.level == LogLevel::Debug { LevelFilter::DEBUG } else { LevelFilter::INFO })
     }
 
     fn event(&self, event: &Event<'_>) {

@@ -38,6 +38,9 @@ use crate::state_machine::{Persistence, Show};
 /// A state that is cloned within this many milliseconds is small, or shares its data with the clone.
 const CHEAP_CLONE_MS: u64 = 20;
 
+/// Reads cause a job at least this often, because they can make maintenance due, such as a purge of tombstones.
+const REFRESH_MS: u64 = 100;
+
 /// A unit of work for the state machine. The job owns the state machine while it exists.
 ///
 /// A job applies entries, takes a snapshot, commits a database, or restores a database from a
@@ -379,10 +382,28 @@ impl Replica {
         let reads = self.queries.take_ready(applied, answer_bytes_max);
         let needs_refresh =
             std::mem::take(&mut self.file_scheduler.needs_refresh) || has_maintenance_work;
-        if entries.is_empty() && reads.is_empty() && snapshot.is_none() && !needs_refresh {
+        let has_only_reads = entries.is_empty() && snapshot.is_none() && !needs_refresh;
+        if has_only_reads && reads.is_empty() {
             return;
         }
+        let is_fresh = now - self.jobs.began < REFRESH_MS;
+        if has_only_reads && is_fresh && reads.iter().all(|(_, read)| read.is_barrier()) {
+            return self.answer_barriers(now, reads);
+        }
         self.lend_machine(now, entries, reads, snapshot);
+    }
+
+    /// Answers barriers without a job. They run no code of the state machine, so they cannot take long.
+    fn answer_barriers(&mut self, now: Time, barriers: Vec<(ReadNumber, PendingRead)>) {
+        let machine = self.machine.idle().expect("no job owns the state machine");
+        let answer = |(number, read): (_, PendingRead)| {
+            let result = read.result(number, now, machine, &mut 0);
+            (number, read, result)
+        };
+        let (results, stop_reason) =
+            (barriers.into_iter().map(answer).collect(), self.condition.may_serve().err());
+        self.queries.finish_reads(results, stop_reason.as_ref(), &mut self.ready);
+        self.note_rejections(now, Asked::Read);
     }
 
     /// Creates the next job that [rebuilds](Self::state_to_rebuild) a wrong state, if one is due.

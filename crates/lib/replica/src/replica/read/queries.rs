@@ -177,6 +177,10 @@ impl PendingRead {
         self.request.query_bytes() + READ_BYTES
     }
 
+    pub(crate) const fn is_barrier(&self) -> bool {
+        self.request.query.is_none()
+    }
+
     /// Runs the read on the current state. `bytes_left` is the job's remaining budget of response
     /// bytes, and is reduced by the size of this response.
     pub(crate) fn result(
@@ -188,7 +192,7 @@ impl PendingRead {
     ) -> ReadResult {
         // The response to a barrier contains no data, so it needs no permission, and does not wait
         // behind large responses.
-        let is_barrier = self.request.query.is_none();
+        let is_barrier = self.is_barrier();
         // The job may have stopped before its last entry.
         if *bytes_left == 0 && !is_barrier || machine.applied() < self.index {
             return ReadResult::Postponed;
