@@ -64,7 +64,9 @@ pub fn diagnose(observations: Vec<Observation>) -> Diagnosis {
     diagnosis.cluster_findings.extend(diagnosis.explain_missing_leader());
     diagnosis.cluster_findings.extend(diagnosis.find_two_leaders());
     let members = diagnosis.servers.iter().filter(|it| it.is_member(diagnosis.cluster));
-    let newest = members.filter_map(Server::status).max_by_key(|it| it.applied_index);
+    // A member of the previous release does not report these problems, so prefer one that does.
+    let rank = |it: &&NodeStatus| (it.applied_index, it.stats.problems.iter().any(is_of_state));
+    let newest = members.filter_map(Server::status).max_by_key(rank);
     diagnosis.cluster_findings.extend(newest.into_iter().flat_map(find_state_problems));
     diagnosis
 }
@@ -119,5 +121,38 @@ impl Diagnosis {
 
     fn is_leader(&self, server: &Server) -> bool {
         self.leader.as_ref().is_some_and(|(id, _)| server.id == Some(*id) && server.voter.is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{KnownMember, MembershipState, NodeId};
+
+    #[test]
+    fn a_fence_is_found_whichever_of_the_newest_members_reports_it() {
+        let member = |id| KnownMember {
+            id: Some(NodeId(id)),
+            address: format!(":{id}"),
+            voter: true,
+            ..KnownMember::default()
+        };
+        for reporter in [1, 2] {
+            let observe = |id| {
+                let mut status = NodeStatus {
+                    id: Some(NodeId(id)),
+                    address: format!(":{id}"),
+                    cluster: Some(7),
+                    membership_state: MembershipState::Member,
+                    members: vec![member(1), member(2)],
+                    ..NodeStatus::default()
+                };
+                let fence = MemberProblem::new(ProblemKind::Fenced, "fenced", "");
+                status.stats.problems.extend((id == reporter).then_some(fence));
+                Observation::of(status)
+            };
+            let diagnosis = diagnose(vec![observe(1), observe(2)]);
+            assert!(diagnosis.findings().any(|it| it.kind == ProblemKind::Fenced), "{reporter}");
+        }
     }
 }
