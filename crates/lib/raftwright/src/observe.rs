@@ -264,8 +264,11 @@ impl Observed {
         *running = Some((now, unbroken.map_or(now, |(_, since)| since)));
     }
 
-    /// Records the duration of a WAL fsync, unless the whole process was suspended during it.
+    /// Records the duration of a WAL fsync. If the whole process stood still meanwhile, the duration counts
+    /// in the metrics, but is no evidence of a slow disk.
     pub(crate) fn record_sync(&self, took: Duration) {
+        self.sync_durations.record(took);
+        self.sync_delays.record(took);
         let has_paused = |(seen, since): (Instant, Instant)| {
             seen.elapsed() > SLOW_SYNC || since.elapsed() < took / 2
         };
@@ -273,9 +276,7 @@ impl Observed {
             return;
         }
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        self.sync_durations.record(took);
         self.syncs.record([micros]);
-        self.sync_delays.record(took);
         if took > self.election_timeout / 10 {
             let (now_ms, took_ms) = (self.now_us() / 1000, took.as_millis() as u64);
             let mut series = lock(&self.slow_syncs);
@@ -455,6 +456,7 @@ mod tests {
         observed.note_running();
         observed.record_sync(3600 * SLOW_SYNC);
         assert_eq!(lock(&observed.slow_syncs).total_ms, 2000);
+        assert_eq!(observed.sync_delays.longest_since(observed.started_at), 3600 * SLOW_SYNC);
     }
 
     /// Other servers control part of an event's text. However long the texts are, a client must be
