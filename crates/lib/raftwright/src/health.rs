@@ -61,8 +61,10 @@ impl<M: StateMachine> Node<M> {
 
     /// Checks that this node can serve requests.
     ///
-    /// The node is ready if it is a member, its disk works, its entries are being committed, and a linearizable read succeeds within
-    /// 5 s. A node that was offline therefore becomes ready only after it has caught up. No node is ready
+    /// The node is ready if it is a member, its disk works, its entries are being committed, and a
+    /// linearizable read succeeds within 5 s.
+    ///
+    /// A node that was offline therefore becomes ready only after it has caught up. No node is ready
     /// while the members' states differ without a majority. A node that has started with another release of the
     /// application is ready only while its responses agree with the leader's. Its state must have been
     /// [compared](crate::Builder::verify_interval) too.

@@ -349,14 +349,14 @@ fn an_unfinished_handshake_counts_as_client_memory() {
 fn an_expired_certificate_of_a_client_is_a_finding_unless_its_issuer_is_unknown() {
     let test_dir = TestDir::new();
     let ca = ca(&test_dir);
-    ca.openssl("req -x509 -nodes -subj /CN=stranger -keyout stranger.key -out stranger.pem");
-    ca.openssl("x509 -in stranger.pem -key stranger.key -days -1 -out stranger.pem");
+    ca.openssl("req -x509 -nodes -subj /CN=untrusted -keyout untrusted.key -out untrusted.pem");
+    ca.openssl("x509 -in untrusted.pem -key untrusted.key -days -1 -out untrusted.pem");
     // This certificate is valid only in the second in which it is issued.
     ca.issue("billing", "DNS:billing", 0);
     let server = Server::start(&test_dir, "");
     let why = || run(&test_dir, raft(["why", "--endpoints", &format!(":{}", server.own)])).out;
 
-    assert_eq!(server.call("stranger", "kv/range", "{}"), "");
+    assert_eq!(server.call("untrusted", "kv/range", "{}"), "");
     assert!(!why().contains("expired certificate"));
     wait_until("the certificate has expired", || {
         server.call("billing", "kv/range", "{}").is_empty()

@@ -205,7 +205,8 @@ pub trait StoreHooks: StateMachine {
         FileStats::default()
     }
 
-    /// Returns a problem of the state that an operator must know about. Must be as fast.
+    /// Returns a problem of the state that an operator must know about. The server calls this after every
+    /// batch of commands, so it must be fast.
     fn problem(&self) -> Option<MemberProblem> {
         None
     }

@@ -18,7 +18,7 @@ pub(super) struct ElectionEvents {
     me: NodeId,
     /// Current leader and its term.
     leader: Option<(NodeId, u64)>,
-    /// Whether this member has known another leader, or term, since it started.
+    /// Whether this member has known a leader before the current one.
     has_had_leader: bool,
     /// Last vote response sent to each candidate.
     votes: BTreeMap<NodeId, Message>,

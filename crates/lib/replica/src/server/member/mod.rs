@@ -129,8 +129,9 @@ pub struct Member {
     counts: Counters,
     /// Arrival times of the answered writes, in microseconds.
     write_arrivals_us: Vec<u64>,
-    /// Reports votes and leader changes to the operator.
+    /// The requests of remote clients that have no record yet.
     calls: calls::OpenCalls,
+    /// Reports votes and leader changes to the operator.
     elections: ElectionEvents,
     /// Time by which the next step is due. If the step comes much later, this process was stalled.
     step_due: Option<Time>,
