@@ -321,6 +321,25 @@ fn a_hidden_page_closes_its_stream_and_a_dead_server_is_healed() {
     browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 2");
 }
 
+#[test]
+fn the_page_stays_where_it_is_after_raft_dev_has_ended() {
+    let browser = Browser::open();
+    let dev = Dev::start();
+    browser.go(&dev.url);
+    browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 2");
+    browser.run(
+        "const plain = fetch;
+         let tries = 0;
+         window.fetch = (path, options) => {
+           if (path === '/v1/events') document.body.dataset.tries = ++tries;
+           return plain(path, options);
+         };",
+    );
+    drop(dev);
+    // A member's console moves to another member after three attempts.
+    browser.until("document.body.dataset.tries > 3");
+}
+
 /// A script that returns the parts of the cluster view that are not fully on screen.
 const OFF_SCREEN: &str = "
 const parts = '#ring, #logs, .members-card, #fault-rows, #faults button, #append, #lost-write';

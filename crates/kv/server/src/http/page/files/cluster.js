@@ -35,7 +35,8 @@ export const clusterView = {
     if (session.is_dev) startFaults();
     follow("/v1/events", onUpdate, () => {
       tries += 1;
-      const other = tries >= TRIES_MAX && otherPage(state.answering);
+      // The console of `raft dev` outlives its servers. Once it has ended, their ports may belong to another cluster.
+      const other = !session.is_dev && tries >= TRIES_MAX && otherPage(state.answering);
       if (other) location.replace(other);
       else refreshNow();
     });
