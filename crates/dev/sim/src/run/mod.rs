@@ -252,6 +252,8 @@ mod tests {
         let settings = RunSettings { has_files: true, chunk_bytes: 4096, ..quiet_settings() };
         let mut cluster = Cluster::new(&Plan::of_seed(seed), settings, false);
         while cluster.world.checkers.committed_count() < 100 && cluster.run_briefly() {}
+        // The members need to agree only once no more faults are injected.
+        cluster.end_all_faults();
         for host in 0..3 {
             cluster.write_checkpoint(host);
         }
