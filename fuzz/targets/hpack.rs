@@ -48,7 +48,7 @@ fn rewrite(input: &[u8]) -> Verdict {
 fn rewritten(sent: &[u8], piece_bytes: usize) -> Vec<u8> {
     let (mut correction, mut bytes) = (NameCorrection::new(), sent.to_vec());
     for piece in bytes.chunks_mut(piece_bytes) {
-        correction.correct(piece);
+        correction.correct(piece, |_| ());
     }
     bytes
 }

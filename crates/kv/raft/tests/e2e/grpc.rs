@@ -7,7 +7,7 @@ use ::http::{HeaderMap, Request};
 use bytes::Bytes;
 use raftwright_testkit::e2e::etcd::start_raft;
 use raftwright_testkit::e2e::health::{metric, wait_for_metric};
-use raftwright_testkit::e2e::http2::{DATA, Http2, RST_STREAM, field};
+use raftwright_testkit::e2e::http2::{DATA, Http2, PING, RST_STREAM, field};
 use raftwright_testkit::e2e::{Cluster, Signal, TIMEOUT, TestDir};
 
 /// An encoded request that puts the value `beer` under the key `a`.
@@ -120,6 +120,21 @@ fn every_rejection_is_a_status_and_a_line_in_the_log() {
     wrong_port.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("sent");
     drop(wrong_port.read_to_end(&mut Vec::new()));
     server.process().wait_err("clients and browsers need a client URL");
+}
+
+#[test]
+fn a_ping_is_answered_late() {
+    let test_dir = TestDir::new();
+    let (_server, port) = start_raft(&test_dir);
+    let mut client = Http2::open(port, 1 << 30);
+    client.ask("KV/Put", PUT);
+    let sent = std::time::Instant::now();
+    client.frame(PING, 0, 0, b"the ping");
+    client.flush();
+    assert_eq!(client.wait_for(PING).payload, b"the ping");
+    // A quick answer would keep the flow-control window of a gRPC client small.
+    assert!(sent.elapsed().as_millis() >= 50);
+    client.ask("KV/Put", PUT);
 }
 
 #[test]

@@ -7,6 +7,7 @@
 
 mod http2;
 pub(super) mod import_calls;
+mod pings;
 mod server_name;
 mod socket;
 mod stream;

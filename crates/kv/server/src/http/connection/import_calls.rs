@@ -77,7 +77,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for CorrectedReader<R> {
     ) -> Poll<io::Result<()>> {
         let start = buffer.filled().len();
         ready!(Pin::new(&mut self.reader).poll_read(context, buffer))?;
-        self.names.correct(&mut buffer.filled_mut()[start..]);
+        self.names.correct(&mut buffer.filled_mut()[start..], |_| ());
         Poll::Ready(Ok(()))
     }
 }

@@ -121,8 +121,9 @@ impl NameCorrection {
         Self { position: Position::Payload([0, 0, PREFACE.len()]), headers }
     }
 
-    /// Processes the next bytes from the client, overwriting `:authority` values in place.
-    pub(super) fn correct(&mut self, mut bytes: &mut [u8]) {
+    /// Processes the next bytes from the client, overwriting `:authority` values in place. For each
+    /// frame, `on_frame` gets the bytes from its start on, and may change them.
+    pub(super) fn correct(&mut self, mut bytes: &mut [u8], mut on_frame: impl FnMut(&mut [u8])) {
         while let Some(&byte) = bytes.first() {
             let mut taken = 1;
             self.position = match self.position {
@@ -136,6 +137,7 @@ impl NameCorrection {
                 }
                 Position::Payload([0, 0, 0]) => {
                     taken = 0;
+                    on_frame(bytes);
                     Position::FrameHead([0; 9], 0)
                 }
                 Position::Payload([0, 0, after]) => {
@@ -317,7 +319,7 @@ mod tests {
     fn corrected(sent: &[u8], part_bytes: usize) -> Vec<u8> {
         let mut correction = NameCorrection::new();
         let mut received = sent.to_vec();
-        received.chunks_mut(part_bytes).for_each(|part| correction.correct(part));
+        received.chunks_mut(part_bytes).for_each(|part| correction.correct(part, |_| ()));
         received
     }
 

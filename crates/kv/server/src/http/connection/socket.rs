@@ -23,6 +23,7 @@ use raftwright::internal::budget::{Account, Charge};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
+use super::pings::Pings;
 use super::server_name::NameCorrection;
 use super::stream::Stream;
 
@@ -56,6 +57,7 @@ pub(super) struct Socket(Arc<Mutex<State>>);
 struct State {
     stream: Box<dyn Stream>,
     names: NameCorrection,
+    pings: Pings,
     /// How many bytes this round has read.
     read: usize,
     /// How many bytes of output this round has produced.
@@ -83,6 +85,7 @@ impl Socket {
         Self(Arc::new(Mutex::new(State {
             stream,
             names: NameCorrection::new(),
+            pings: Pings::default(),
             read: 0,
             produced: 0,
             turn: None,
@@ -106,7 +109,14 @@ impl Socket {
     /// Writes the output of the current round and starts the next round.
     pub(super) fn end_round(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.state();
-        state.produced = 0;
+        let produced = std::mem::take(&mut state.produced);
+        // Only a blocked stream makes `h2` stop within a frame. This task runs again once it is unblocked.
+        if !state.is_blocked
+            && let Some(answer) = state.pings.take_answer(produced, context)
+        {
+            state.output.reserve_exact(answer.len());
+            state.output.extend(answer);
+        }
         let was_held_back = std::mem::take(&mut state.is_held_back) || state.is_blocked;
         let has_read_much = std::mem::take(&mut state.read) > SHORT_ROUND_BYTES;
         // A turn ends with its round, and a client that does not read loses its place in the queue.
@@ -192,7 +202,7 @@ impl AsyncRead for Socket {
         }
         let read = buffer.filled_mut().get_mut(before..).unwrap_or_default();
         state.read += read.len();
-        state.names.correct(read);
+        state.names.correct(read, |frame| state.pings.intercept(frame));
         Poll::Ready(Ok(()))
     }
 }
