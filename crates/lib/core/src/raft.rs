@@ -202,7 +202,17 @@ impl Raft {
         self.send_replies();
         self.acknowledge();
 
+        self.evict_entries();
+    }
+
+    /// Evicts old entries from memory. Only those that a follower lacks may take the whole limit.
+    fn evict_entries(&mut self) {
         let evictable = self.pending_writes.durable_index().min(self.applied_index);
+        let mut unneeded = evictable;
+        if let RoleState::Leader(leader) = &self.role {
+            unneeded = leader.peers().values().fold(unneeded, |at, it| at.min(it.match_index));
+        }
+        self.log.evict_oldest_entries(unneeded, self.config.tail_bytes_max / 8);
         self.log.evict_oldest_entries(evictable, self.config.tail_bytes_max);
     }
 

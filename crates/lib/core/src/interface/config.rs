@@ -25,7 +25,7 @@ pub struct Config {
     /// heartbeats.
     pub inflight_appends_max: usize,
     /// Size limit of the entries kept in memory, in bytes. Entries that are not yet durable and
-    /// applied stay in memory regardless of the limit.
+    /// applied stay in memory regardless of the limit. Those that no follower lacks get an eighth of it.
     pub tail_bytes_max: u64,
     /// How long a learner may make no progress before the leader abandons its promotion to voter.
     pub join_timeout: u64,
