@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use raftwright_core::{Index, NodeId};
 use raftwright_log::{
     DataDir, Disk, DiskFile, InitialMember, ListedFile, LockHolder, Log, MemberIdentity, NodeState,
-    OpenError, Options, Space, Span, StateFiles, Writing,
+    OpenError, Options, PageCache, Space, Span, StateFiles, Writing,
 };
 
 /// The smallest unit that a disk reads.
@@ -82,6 +82,8 @@ struct Inner {
     /// clean.
     fail_sync_at: Option<u64>,
     syncs: u64,
+    /// Whether [`DiskFile::read_cached`] finds all bytes, or else is unavailable.
+    has_page_cache: bool,
     free: Option<u64>,
     dead: bool,
 }
@@ -149,6 +151,11 @@ impl Inner {
 impl MemDisk {
     fn inner(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap()
+    }
+
+    /// Makes all bytes readable without waiting.
+    pub fn enable_page_cache(&self) {
+        self.inner().has_page_cache = true;
     }
 
     pub fn fork(&self) -> Self {
@@ -362,6 +369,14 @@ impl Disk for MemDisk {
 }
 
 impl DiskFile for MemFile {
+    fn read_cached(&self, buffer: &mut [u8], offset: u64) -> PageCache {
+        if !self.disk.inner().has_page_cache {
+            return PageCache::Unavailable;
+        }
+        let is_read = self.read_at(buffer, offset).is_ok_and(|count| count == buffer.len());
+        if is_read { PageCache::Hit } else { PageCache::Miss }
+    }
+
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let inner = self.disk.inner();
         let offset = usize::try_from(offset).unwrap();

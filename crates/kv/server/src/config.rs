@@ -154,8 +154,8 @@ pub struct Config {
     pub quota: Option<u64>,
     /// Overrides the default for `quota`, in bytes. With etcd's flags, it is 2 GiB.
     pub default_quota: Option<u64>,
-    /// The size of the in-memory cache for data on disk, in bytes (`--cache`). Defaults to one
-    /// fifth of the memory available to the process.
+    /// The size of the in-memory cache for data on disk, in bytes (`--cache`). By default, the
+    /// cache is small while the page cache can hold the store, and otherwise has a fifth of the memory.
     pub cache: Option<u64>,
     /// Compresses values with LZ4 in newly written files (`--compress`).
     pub compress: bool,

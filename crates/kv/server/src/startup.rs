@@ -72,6 +72,9 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
     // Set the quota before the node starts, because a leader with a lower quota would compact the
     // history.
     let storage = Storage::new(config.storage_options());
+    if config.cache.is_some() {
+        storage.do_without_page_cache();
+    }
     storage.set_quota(quota::own_quota(&config));
     storage.set_undo(Undo::Period(config.undo.as_millis().try_into().unwrap_or(u64::MAX)));
 

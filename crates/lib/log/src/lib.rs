@@ -63,7 +63,7 @@ pub use dir::node_file::{
 pub use dir::shown::{Shown, ShownMark};
 pub use dir::{DataDir, LockHolder, NewIdentity};
 pub use disk::budget::{self as disk_budget, Space};
-pub use disk::{Disk, DiskFile, RealDisk, reserved_descriptors};
+pub use disk::{Disk, DiskFile, PageCache, RealDisk, reserved_descriptors};
 pub use error::{
     OpenError, OtherStateMachine, ReadError, SnapshotError, SpareSegmentError, WriteError, is_full,
     lacks_descriptors,

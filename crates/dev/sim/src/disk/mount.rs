@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use raftwright_log::{Disk, DiskFile, KEPT_DIR, Space};
+use raftwright_log::{Disk, DiskFile, KEPT_DIR, PageCache, Space};
 
 use super::file::{File, SECTOR_BYTES};
 use super::pages::zeros;
@@ -198,6 +198,18 @@ impl DiskFile for MountedFile {
         state.check_read_succeeds(self.mount.start, self.file)?;
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         Ok(state.files.get(&self.file).map_or(0, |file| file.cache.read(buffer, offset)))
+    }
+
+    /// Two thirds of the pages are cached.
+    fn read_cached(&self, buffer: &mut [u8], offset: u64) -> PageCache {
+        let state = lock(&self.mount.state);
+        let is_cached = !(self.file + offset).is_multiple_of(3)
+            && state.check_process_runs(self.mount.start).is_ok();
+        let file = state.files.get(&self.file).filter(|_| is_cached);
+        match file.map(|file| file.cache.read(buffer, offset as usize)) {
+            Some(count) if count == buffer.len() => PageCache::Hit,
+            _ => PageCache::Miss,
+        }
     }
 
     fn write_at(&self, parts: &[&[u8]], offset: u64) -> io::Result<()> {

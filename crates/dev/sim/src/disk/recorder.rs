@@ -8,7 +8,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use raftwright_log::{Disk, DiskFile, Space};
+use raftwright_log::{Disk, DiskFile, PageCache, Space};
 
 use crate::lock;
 use crate::trace::hash::TraceHash;
@@ -184,6 +184,10 @@ impl DiskFile for RecordedFile {
 
     fn prefetch(&self, offset: u64, length: u64) {
         self.file.prefetch(offset, length);
+    }
+
+    fn read_cached(&self, buffer: &mut [u8], offset: u64) -> PageCache {
+        self.file.read_cached(buffer, offset)
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {

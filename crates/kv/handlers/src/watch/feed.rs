@@ -72,6 +72,8 @@ pub(crate) struct Feed {
     announced: VecDeque<u64>,
     /// The oldest large revision of which a watcher has read a piece since the last such call.
     streamed: Option<u64>,
+    /// The oldest revision after which a watcher has asked for changes since the last such call.
+    oldest_read: u64,
 }
 
 /// Records which watchers of one stream have unread changes.
@@ -202,6 +204,7 @@ impl Feed {
             with_previous: BTreeSet::new(),
             announced: VecDeque::from([0]),
             streamed: None,
+            oldest_read: u64::MAX,
         }
     }
 
@@ -220,8 +223,11 @@ impl Feed {
     ///
     /// That is the feed's revision at the last call, so watchers have had time to read the changes.
     /// A large revision takes longer, and is kept for a limited time while watchers make progress.
+    ///
+    /// The buffer drops these changes too, unless a watcher that is still reading needs them.
     pub(crate) fn release(&mut self) -> u64 {
         let (overdue, last) = (self.announced[0], self.announced[self.announced.len() - 1]);
+        self.recent.remove_through(last.min(std::mem::replace(&mut self.oldest_read, u64::MAX)));
         self.announced.push_back(self.through());
         if self.announced.len() > RELEASES_DELAYED_MAX {
             self.announced.pop_front();
@@ -375,11 +381,12 @@ impl Feed {
     /// Returns the first batch of matching events after the revision `after`. Returns `None` if the
     /// buffer does not reach back that far.
     pub(crate) fn read(
-        &self,
+        &mut self,
         selection: &WatchFilter,
         after: u64,
         bytes: usize,
     ) -> Option<EventBatch> {
+        self.oldest_read = self.oldest_read.min(after);
         self.recent.read(selection, after, bytes)
     }
 }

@@ -54,7 +54,7 @@ impl<'a> Subscription<'a> {
     /// revision `after`, which it advances. Returns `None` if the feed no longer has them.
     pub async fn next_changes(&self, after: &mut u64) -> Option<Vec<KeyChange>> {
         self.changed().await;
-        let feed = self.shared.feed();
+        let mut feed = self.shared.feed();
         let (changes, through) = feed.read(self.selections.first()?, *after, EVENT_BYTES)?;
         *after = through.max(*after);
         if through < feed.through() {

@@ -16,6 +16,7 @@ use super::sstable::{SsTable, TableKind, TableMetadata};
 use super::value_log::{ValueLogCursor, ValueLogFile, key_of};
 use super::{FlushPoint, IndexEntry, ReadMode, Revision, Storage};
 use crate::Record;
+use crate::lsm::SLOW_MEMTABLE_BYTES;
 use crate::snapshot_codec::corruption_error;
 
 /// The files of a large store are larger, so that there are about this many of each kind.
@@ -42,6 +43,8 @@ pub(crate) struct FileSet {
 pub(super) struct FileSizes {
     pub(super) value_log: u64,
     pub(super) index: u64,
+    /// A value-log file with fewer live bytes is worth merging with its neighbors.
+    pub(super) small_value_log: u64,
 }
 
 impl FileSet {
@@ -86,6 +89,12 @@ impl FileSet {
         log_files.chain(self.index.list()).collect()
     }
 
+    /// Returns the names of all files.
+    pub(super) fn names(&self) -> impl Iterator<Item = u64> {
+        let index = self.index.files().map(|file| &file.table);
+        self.log_files.iter().map(|file| &file.table).chain(index).map(|table| table.file.name())
+    }
+
     /// Returns each value-log file together with the start of its span, the revision range that it
     /// covers.
     pub(super) fn spans(&self) -> impl Iterator<Item = (Revision, &ValueLogFile)> {
@@ -114,8 +123,11 @@ impl FileSet {
     pub(super) fn file_sizes(&self, storage: &Storage) -> FileSizes {
         let memtable_bytes = storage.fitted_options().memtable_bytes;
         let index = (memtable_bytes / 8).max(INDEX_FILE_BYTES_MIN);
+        let share = self.record_bytes() / FILES_OF_LARGE_STORE;
         FileSizes {
-            value_log: memtable_bytes.max(self.record_bytes() / FILES_OF_LARGE_STORE),
+            value_log: memtable_bytes.max(share),
+            // The file of an ordinary flush must not be written twice.
+            small_value_log: memtable_bytes.min(SLOW_MEMTABLE_BYTES).max(share) / 8,
             index: index.max(self.index.bytes() / FILES_OF_LARGE_STORE),
         }
     }
@@ -162,6 +174,14 @@ impl FileSet {
     /// Returns the record of the change `rev` if it is in the cache.
     pub(crate) fn cached_record(&self, rev: Revision) -> Option<Record> {
         self.log_files.get(self.log_file_at(rev))?.cached(rev)
+    }
+
+    /// Reads the record of `key` that `entry` refers to from the page cache, and adds it to the cache.
+    pub(crate) fn load_record(&self, key: &[u8], entry: &IndexEntry) -> io::Result<Record> {
+        let log_file = self.log_file_of(entry.rev)?;
+        let record = log_file.read(entry.rev, entry.checksum(key), ReadMode::Fast)?;
+        log_file.add_to_cache(entry.rev, &record);
+        Ok(record)
     }
 
     /// Starts reading a record from disk in the background. Prefetching several records lets their

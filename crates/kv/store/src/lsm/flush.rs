@@ -67,13 +67,6 @@ impl LsmTree {
         }
         let run = run.finish()?;
 
-        // The memtable is about to be dropped, and its keys are the most likely to be read.
-        sorted.dedup_by_key(|(key, ..)| *key);
-        for (_, change, _) in sorted.iter().filter(|(_, _, entry)| !entry.is_tombstone()) {
-            let at = log_files.partition_point(|log_file| log_file.end <= change.rev);
-            log_files[at].add_to_cache(change.rev, change.record);
-        }
-
         self.note_flush();
         Ok(self.publish(0, |set| {
             set.log_files.extend(log_files);

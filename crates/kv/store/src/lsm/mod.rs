@@ -80,6 +80,7 @@ pub(crate) use merge_iterator::MergeIterator;
 pub(crate) use repair::{Fetch, Totals, TreeCheckpoint};
 pub(crate) use salvage::{Logged, Remains};
 pub(crate) use sstable::{Summary, read_unverified};
+pub(crate) use storage::{HOT_BYTES, SLOW_MEMTABLE_BYTES};
 pub use storage::{ReadMode, Storage, StorageOptions};
 pub(crate) use tree::{FileStatus, LsmTree};
 

@@ -255,7 +255,7 @@ impl Planner<'_> {
     }
 
     fn is_small(&self, file: &ValueLogFile) -> bool {
-        file.live_bytes() < self.sizes.value_log / 8
+        file.live_bytes() < self.sizes.small_value_log
     }
 
     /// Extends the file at `at` with the adjacent files that have few live records, as long as all

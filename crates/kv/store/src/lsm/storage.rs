@@ -1,8 +1,8 @@
 //! Settings for the key-value store's memory and files, and the cache of pages and records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use foldhash::fast::FixedState;
@@ -12,7 +12,7 @@ use raftwright_replica::disk_budget::{DiskBudget, DiskUsage};
 
 use super::sstable::Page;
 use super::tree::locked;
-use super::{Revision, Undo};
+use super::{FileSet, Revision, Undo};
 use crate::Record;
 
 /// Memory overhead of each cached item, in bytes.
@@ -23,8 +23,12 @@ const ITEM_BYTES: u64 = 128;
 const SHARD_BYTES: u64 = 32 << 20;
 const SHARDS_MAX: u64 = 16;
 
-/// The cache may always use this many bytes, so that a large record fits into each shard.
-const CACHE_BYTES_MIN: u64 = 2 * SHARD_BYTES;
+/// While the page cache can hold the store, the cache has this many bytes for the records that clients read
+/// most often, in addition to the index. A store of at most this size stays in the memtable instead.
+pub(crate) const HOT_BYTES: u64 = 16 << 20;
+
+/// The size at which a memtable that fills slowly is flushed, in bytes.
+pub(crate) const SLOW_MEMTABLE_BYTES: u64 = 4 << 20;
 
 /// Lower bound for a memtable size that is derived from the cache size or the disk size. Explicit
 /// options may set a smaller size.
@@ -34,7 +38,7 @@ const MEMTABLE_BYTES_MIN: u64 = 64 << 10;
 /// the result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StorageOptions {
-    /// Capacity of the cache of pages and records, in bytes.
+    /// Maximum size of the cache of pages and records, in bytes.
     pub cache_bytes: u64,
     /// Size in bytes at which the changes in memory are flushed to files. If flushing falls behind,
     /// up to four times this amount may accumulate.
@@ -48,8 +52,8 @@ pub struct StorageOptions {
 /// Whether a read may block on the disk, and how it uses the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadMode {
-    /// The read uses only memory and finishes quickly. If that is not possible, it fails with
-    /// `WouldBlock`, and the caller can retry it in another mode on a thread that may block.
+    /// The read uses only memory, which includes the page cache, and finishes quickly. Otherwise it fails
+    /// with `WouldBlock`, and the caller can retry it in another mode on a thread that may block.
     Fast,
     /// The read may wait for the disk, and adds what it reads to the cache.
     Blocking,
@@ -77,6 +81,8 @@ pub struct Storage {
     /// searched, by file name and offset. It is kept here because each request of a peer opens the
     /// checkpoint anew. An entry describes 256 KiB, so it is not worth removing.
     pub(super) searched_chunks: Mutex<BTreeMap<(u64, u64), (Revision, Revision)>>,
+    /// Set if the operator has chosen the size of the cache, or the file system offers no reads from the page cache.
+    lacks_page_cache: AtomicBool,
     /// Created on first use. A store without files never needs it.
     #[debug(skip)]
     cache: OnceLock<Cache<CacheKey, Cached, ByBytes, FixedState>>,
@@ -137,7 +143,7 @@ struct ByBytes;
 impl StorageOptions {
     /// Returns the options for a process that may use `bytes` of memory.
     ///
-    /// The cache gets only a fifth of that memory, because the operating system caches the files
+    /// The cache gets at most a fifth of that memory, because the operating system caches the files
     /// too.
     #[must_use]
     pub fn for_memory(bytes: u64) -> Self {
@@ -253,14 +259,41 @@ impl Storage {
         }
     }
 
-    /// Limits the cache to twice the memory that all `keys`, with their `record_bytes` and their
-    /// `index_entries`, would take in it. A larger cache would only fill up with replaced records.
-    pub(crate) fn fit_cache(&self, keys: u64, record_bytes: u64, index_entries: u64) {
-        let items_bytes = keys.saturating_add(index_entries).saturating_mul(ITEM_BYTES);
-        let useful = record_bytes.saturating_add(items_bytes).saturating_mul(2);
-        if self.options.cache_bytes > CACHE_BYTES_MIN {
-            self.cache().set_capacity(useful.clamp(CACHE_BYTES_MIN, self.options.cache_bytes));
+    /// Returns `true` if the page cache can be expected to hold records of this total size. With the
+    /// default cache size, they take at most two fifths of the memory.
+    pub(crate) const fn fits_page_cache(&self, record_bytes: u64) -> bool {
+        record_bytes / 2 <= self.options.cache_bytes
+    }
+
+    /// Lets the cache hold all records that fit into it, even if the page cache has them too.
+    pub fn do_without_page_cache(&self) {
+        if !self.lacks_page_cache.swap(true, Ordering::Relaxed)
+            && self.options.cache_bytes > HOT_BYTES
+        {
+            self.cache().set_capacity(self.options.cache_bytes);
         }
+    }
+
+    /// Sizes the cache for a store that has these files, and `keys` whose records take `record_bytes`.
+    pub(crate) fn fit_cache(&self, files: &FileSet, keys: u64, record_bytes: u64) {
+        let bytes_max = self.options.cache_bytes;
+        if bytes_max <= HOT_BYTES {
+            return;
+        }
+        if !self.fits_page_cache(record_bytes) {
+            return self.cache().set_capacity(bytes_max);
+        }
+        let mut useful = HOT_BYTES + keys * ITEM_BYTES;
+        if self.lacks_page_cache.load(Ordering::Relaxed) {
+            // Up to half of the cached records may have been replaced.
+            useful = 2 * (useful + record_bytes);
+        }
+        self.cache().set_capacity(useful.min(bytes_max));
+        // The cache would otherwise fill up with the contents of replaced files.
+        let names: BTreeSet<u64> = files.names().collect();
+        self.cache().retain(|(CacheKey::Page { file, .. } | CacheKey::Record { file, .. }), _| {
+            names.contains(file)
+        });
     }
 
     /// Returns `true` if an index with this many entries takes at most half of the cache.

@@ -101,16 +101,21 @@ impl ValueLogFile {
         if let Some(record) = self.cached(rev) {
             return Ok(record);
         }
-        let read = |entry: Entry<'_>| Record::from_bytes(entry.value);
-        let record = match self.table.read_first(key_of(rev), None, mode, read) {
-            Ok(found) => self.verified(found, rev, Some(checksum))?,
-            Err(error) if mode == ReadMode::Fast => return Err(error),
-            Err(error) => self.record_in_corrupt_page(rev, checksum).ok_or(error)?,
-        };
+        let record = self.read(rev, checksum, mode)?;
         if mode == ReadMode::Blocking {
             self.add_to_cache(rev, &record);
         }
         Ok(record)
+    }
+
+    /// Like [`Self::record`], but neither looks for the record in the cache nor adds it.
+    pub(super) fn read(&self, rev: Revision, checksum: u32, mode: ReadMode) -> io::Result<Record> {
+        let read = |entry: Entry<'_>| Record::from_bytes(entry.value);
+        match self.table.read_first(key_of(rev), None, mode, read) {
+            Ok(found) => self.verified(found, rev, Some(checksum)),
+            Err(error) if mode == ReadMode::Fast => Err(error),
+            Err(error) => self.record_in_corrupt_page(rev, checksum).ok_or(error),
+        }
     }
 
     /// Returns the record of the change `rev` if it has `checksum`, even though its page is corrupt.

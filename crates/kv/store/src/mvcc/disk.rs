@@ -168,7 +168,7 @@ impl MvccMap {
         let has_garbage = known < self.released_through
             && self.released_through >= self.base()
             && status.would_need_gc(self.bytes + self.history_bytes);
-        let wants_checkpoint = flusher.bytes_since_checkpoint >= flusher.memtable_bytes()
+        let wants_checkpoint = self.is_memtable_full(flusher)
             || self.layers.active.shadowed_count() >= REPLACED_KEYS_MAX && self.is_index_cold()
             || status.has_space_to_free
             || status.has_defragmented

@@ -21,7 +21,9 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use raftwright_replica::{ListedFile, StateFiles, is_full};
 
-use crate::lsm::{FileSet, FlushPoint, LsmTree, Revision, Storage, fingerprint};
+use crate::lsm::{
+    FileSet, FlushPoint, HOT_BYTES, LsmTree, Revision, SLOW_MEMTABLE_BYTES, Storage, fingerprint,
+};
 
 use super::MvccMap;
 use super::memtable::{Memtable, RECORD_OVERHEAD};
@@ -33,6 +35,15 @@ const FIRST_SEQUENCE: u64 = 1;
 /// The applying thread flushes by itself once this many memtables' worth of changes are waiting for
 /// a flush.
 const WAITING_MAX: u64 = 4;
+
+/// A memtable fills slowly if it is not full after this many milliseconds.
+const SLOW_FILL_MS: u64 = 1000;
+
+/// A large store flushes at least its size divided by this number, so that it has few files.
+const FLUSHES_PER_STORE: u64 = 256;
+
+/// A flush is at least this many bytes per lease, because its checkpoint contains all leases.
+const FLUSHED_BYTES_PER_LEASE: u64 = 256;
 
 /// The flush state of a store that has files.
 #[derive(Debug)]
@@ -46,7 +57,9 @@ pub(super) struct Flusher {
     /// Memory used by the changes since the last flush was queued, in bytes.
     new_bytes: u64,
     /// Memory used by the changes since the last checkpoint, in bytes.
-    pub(super) bytes_since_checkpoint: u64,
+    bytes_since_checkpoint: u64,
+    /// When the last checkpoint began, by [`StateFiles::running_ms`].
+    checkpoint_ms: u64,
     /// The GC watermark of the last checkpoint.
     pub(super) checkpoint_gc_watermark: u64,
     /// The [backpressure](crate::lsm::FileStatus::backpressure) when the files were last adopted.
@@ -93,6 +106,7 @@ impl Flusher {
             queued: Vec::new(),
             new_bytes: 0,
             bytes_since_checkpoint: 0,
+            checkpoint_ms: 0,
             checkpoint_gc_watermark: gc_watermark,
             backpressure: 0,
             owed_bytes: 0,
@@ -145,7 +159,7 @@ impl Flush {
             return Ok(result);
         }
         let (keys, bytes) = self.store_size;
-        self.tree.storage.fit_cache(keys, bytes, self.tree.status().index_entries);
+        self.tree.storage.fit_cache(&self.tree.newest(), keys, bytes);
         let Memtable { history, start, .. } = &*self.memtable;
         let changes = Vec::from_iter(history.flushed_changes(*start, *start));
         let set = self.tree.flush(dir, &changes, self.point)?;
@@ -186,6 +200,7 @@ impl MvccMap {
                 tree.kept.reopen(&dir);
             }
             tree.set_dir(dir);
+            tree.storage.fit_cache(&tree.newest(), self.key_count(), self.bytes);
         }
     }
 
@@ -223,6 +238,29 @@ impl MvccMap {
         self.flusher.as_ref().map_or(0, Flusher::waiting_bytes)
     }
 
+    /// Returns the size at which a memtable that fills slowly is flushed, in bytes.
+    fn slow_memtable_bytes(&self, flusher: &Flusher) -> u64 {
+        let for_leases = self.leases.read().iter().len() as u64 * FLUSHED_BYTES_PER_LEASE;
+        let share = (self.bytes + self.history_bytes) / FLUSHES_PER_STORE;
+        let is_small = flusher.tree.storage.fits_page_cache(self.bytes);
+        let wanted =
+            if is_small { SLOW_MEMTABLE_BYTES.max(for_leases).max(share) } else { u64::MAX };
+        wanted.min(flusher.memtable_bytes())
+    }
+
+    /// Returns `true` if the changes since the last checkpoint are worth another one.
+    ///
+    /// A checkpoint has a fixed cost, so a burst of writes may fill the whole memtable. At an ordinary rate,
+    /// that would only take memory.
+    pub(super) fn is_memtable_full(&self, flusher: &Flusher) -> bool {
+        let bytes = flusher.bytes_since_checkpoint;
+        let is_slow = |dir: StateFiles| dir.running_ms() >= flusher.checkpoint_ms + SLOW_FILL_MS;
+        bytes >= flusher.memtable_bytes()
+            || bytes >= SLOW_MEMTABLE_BYTES
+                && bytes >= self.slow_memtable_bytes(flusher)
+                && flusher.tree.dir().is_some_and(is_slow)
+    }
+
     /// Seals the active memtable (makes it read-only), queues its flush, and starts a new one.
     ///
     /// Without changes, the flush writes nothing, but it still advances the GC watermark.
@@ -235,6 +273,12 @@ impl MvccMap {
             changes_after: self.changes_released_through(),
             needed_bytes: is_released.then_some(self.bytes + self.history_bytes),
         };
+        let Some(flusher) = &self.flusher else { return };
+        let mut usual_bytes = flusher.new_bytes.max(self.slow_memtable_bytes(flusher));
+        // The cache would hold such a store too, and a get from the memtable needs no index.
+        if self.bytes + self.key_count() * RECORD_OVERHEAD <= HOT_BYTES {
+            usual_bytes = usual_bytes.max(HOT_BYTES);
+        }
         let Some(flusher) = &mut self.flusher else { return };
         let mut memtable = Arc::default();
         if self.layers.active.start < self.end {
@@ -243,7 +287,8 @@ impl MvccMap {
             let entries =
                 flusher.tree.status().index_entries + self.layers.active.history.count_after(0);
             let is_cached = flusher.tree.storage.caches_index(entries);
-            let inherited_bytes = if is_cached { flusher.memtable_bytes() } else { 0 };
+            let inherited_bytes =
+                if is_cached { usual_bytes.min(flusher.memtable_bytes()) } else { 0 };
             let next = self.layers.active.successor(self.end, inherited_bytes);
             let active = mem::replace(&mut self.layers.active, next);
             memtable = Arc::new(active);
@@ -268,6 +313,7 @@ impl MvccMap {
         let flusher = self.flusher.as_mut()?;
         flusher.tree.release_replaced_files();
         flusher.bytes_since_checkpoint = 0;
+        flusher.checkpoint_ms = flusher.tree.dir().map_or(0, |dir| dir.running_ms());
         flusher.checkpoint_gc_watermark = self.released_through;
         Some(CheckpointFiles {
             sequence: flusher.sequence,

@@ -53,7 +53,7 @@ pub struct Batch {
     pub visited: usize,
     /// Total size of `records` in bytes.
     pub bytes: u64,
-    /// The part of `bytes` that had to be read from disk.
+    /// The part of `bytes` that had to be read from the files.
     pub read_bytes: u64,
     /// `true` if the batch ended because the next record would have exceeded its size limit.
     pub is_full: bool,
@@ -196,6 +196,7 @@ impl ReadView {
 
     /// Like [`Self::read`], but returns at most `bytes_max`. It loads no value beyond that limit,
     /// even if the batch then has no records. Without values, the first record is always returned.
+    /// The batch ends early once it has read [`BATCH_BYTES`] from the files.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -224,8 +225,9 @@ impl ReadView {
         let mut add = |batch: &mut Batch, version: Version<'_>| -> io::Result<()> {
             let head_bytes = (RECORD_BYTES + version.key().len()) as u64;
             let bytes = if range.only == Only::All { version.size() } else { head_bytes };
-            if batch.bytes + bytes > bytes_max && !(takes_first && batch.records.is_empty()) {
-                batch.is_full = true;
+            batch.is_full =
+                batch.bytes + bytes > bytes_max && !(takes_first && batch.records.is_empty());
+            if batch.is_full || batch.read_bytes >= BATCH_BYTES {
                 batch.next = Some(Bytes::copy_from_slice(version.key()));
                 return Ok(());
             }
@@ -238,8 +240,11 @@ impl ReadView {
                 Version::InMemory(record) => Record::clone(record),
                 Version::InFile(_, entry) => match self.layers.files.cached_record(entry.rev) {
                     Some(record) => record,
+                    None if mode == ReadMode::Fast => {
+                        batch.read_bytes += bytes;
+                        self.layers.files.load_record(version.key(), entry)?
+                    }
                     None => {
-                        mode.allow_waiting()?;
                         batch.read_bytes += bytes;
                         unread.push((batch.records.len(), *entry));
                         version.without_value()
@@ -257,14 +262,15 @@ impl ReadView {
             }
         } else {
             let mut scan = self.layers.scan(&range.keys, revision, mode)?;
-            while batch.records.len() < limit && batch.visited < BATCH_KEYS && !batch.is_full {
+            while batch.records.len() < limit && batch.visited < BATCH_KEYS && batch.next.is_none()
+            {
                 let Some(step) = scan.next_borrowed() else { break };
                 batch.visited += 1;
                 if let Some(version) = step? {
                     add(&mut batch, version)?;
                 }
             }
-            if !batch.is_full {
+            if batch.next.is_none() {
                 batch.next = scan.next_key().map(Bytes::copy_from_slice);
             }
         }

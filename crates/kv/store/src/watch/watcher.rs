@@ -206,6 +206,13 @@ impl RecentChanges {
         }
     }
 
+    /// Evicts the changes up to the revision `through`.
+    pub fn remove_through(&mut self, through: u64) {
+        while self.changes.front().is_some_and(|change| change.revision() <= through) {
+            self.remove_oldest();
+        }
+    }
+
     /// Evicts all changes of the oldest buffered revision.
     fn remove_oldest(&mut self) {
         self.after = self.changes.front().map_or(self.through, KeyChange::revision);

@@ -12,6 +12,7 @@ mod history;
 mod kept;
 mod large_transactions;
 mod leases;
+mod memory;
 mod message_files;
 mod message_log;
 mod permissions;

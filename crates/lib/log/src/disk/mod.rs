@@ -108,6 +108,11 @@ pub trait Disk: fmt::Debug + Send + Sync {
 pub trait DiskFile: fmt::Debug + Send + Sync {
     /// Reads until the buffer is full or the file ends; returns the number of bytes read.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
+    /// Fills the buffer if the operating system has these bytes in its page cache, and otherwise returns
+    /// [`PageCache::Miss`]. It never waits for the disk.
+    fn read_cached(&self, _buffer: &mut [u8], _offset: u64) -> PageCache {
+        PageCache::Unavailable
+    }
     /// Hints to the operating system that this byte range will be read soon.
     fn prefetch(&self, _offset: u64, _bytes: u64) {}
     /// Frees the space of a byte range, which must not be read afterwards.
@@ -147,6 +152,17 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// Tries to lock the file exclusively, and returns `false` if another handle holds the lock.
     /// The lock is released when the file is closed, even if the process is killed.
     fn try_lock(&self) -> io::Result<bool>;
+}
+
+/// The result of [`DiskFile::read_cached`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PageCache {
+    /// All bytes were read.
+    Hit,
+    /// Only a read that may wait can get the bytes, or tell what is wrong with them.
+    Miss,
+    /// The file system offers no such reads.
+    Unavailable,
 }
 
 /// A directory of the file system as a [`Disk`]. New files are accessible only to their owner.
@@ -687,6 +703,14 @@ impl DiskFile for RealFile {
             }
         }
         Ok(done)
+    }
+
+    fn read_cached(&self, buffer: &mut [u8], offset: u64) -> PageCache {
+        match self.reads.count(|| system::read_without_waiting(&self.file, buffer, offset)) {
+            Ok(count) if count == buffer.len() => PageCache::Hit,
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => PageCache::Unavailable,
+            _ => PageCache::Miss,
+        }
     }
 
     fn prefetch(&self, offset: u64, bytes: u64) {

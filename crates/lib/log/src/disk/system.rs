@@ -18,6 +18,7 @@ const FOR_WRITING: OFlags = OFlags::RDWR.union(OFlags::CLOEXEC).union(OFlags::NO
 #[cfg(target_os = "linux")]
 mod linux {
     use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
+    use rustix::io::{ReadWriteFlags, preadv2};
 
     use super::*;
 
@@ -29,6 +30,15 @@ mod linux {
     /// Starts reading a byte range into the page cache.
     pub(crate) fn read_ahead(file: &File, offset: u64, bytes: NonZero<u64>) -> io::Result<()> {
         Ok(fadvise(file, offset, Some(bytes), Advice::WillNeed)?)
+    }
+
+    /// Reads as many of the bytes as are in the page cache.
+    pub(crate) fn read_without_waiting(
+        file: &File,
+        buffer: &mut [u8],
+        offset: u64,
+    ) -> rustix::io::Result<usize> {
+        preadv2(file, &mut [io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT)
     }
 
     /// Allocates disk space for the first `bytes` bytes of an empty file, which then read as zeros.
@@ -57,6 +67,15 @@ mod macos {
 
     pub(crate) fn read_ahead(file: &File, offset: u64, bytes: NonZero<u64>) -> io::Result<()> {
         Ok(fcntl_rdadvise(file, offset, bytes.get())?)
+    }
+
+    /// Always fails, because macOS has no such read.
+    pub(crate) const fn read_without_waiting(
+        _: &File,
+        _buffer: &mut [u8],
+        _offset: u64,
+    ) -> rustix::io::Result<usize> {
+        Err(Errno::OPNOTSUPP)
     }
 
     /// Always fails, so that the caller writes zeros instead. APFS is copy-on-write, so allocating

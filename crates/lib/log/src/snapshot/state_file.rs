@@ -19,7 +19,7 @@ use super::section::SECTION_BYTES_MAX;
 use super::streamed::StreamedFile;
 use super::{FileRemovalGuard, KeptFiles, SNAPSHOT_DIR, SnapshotDirectory, locked};
 use crate::disk::budget::Space;
-use crate::disk::{Disk, DiskFile, remove_file_if_exists};
+use crate::disk::{Disk, DiskFile, PageCache, remove_file_if_exists};
 use crate::error::{SnapshotError, lacks_descriptors};
 
 /// File name extension of state files.
@@ -407,6 +407,28 @@ impl StateFile {
     /// one up.
     pub fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         self.read_bytes(offset, length).map_err(SnapshotError::into_io)
+    }
+
+    /// Like [`Self::read`], but only if the file is open and the operating system has the bytes in its page
+    /// cache. It never waits for the disk, and records no corruption.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::Unsupported`] if the file system offers no such reads, and otherwise
+    /// [`io::ErrorKind::WouldBlock`].
+    pub fn read_cached(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+        let file = match &self.source {
+            Source::Named(handle) => handle.cached(),
+            Source::Open(file) => Some(Arc::clone(file)),
+            Source::Scratch(file) => locked(file).clone(),
+        };
+        let is_within = offset.checked_add(length as u64).is_some_and(|end| end <= self.id.bytes);
+        let file = file.filter(|_| is_within).ok_or(io::ErrorKind::WouldBlock)?;
+        let mut bytes = vec![0; length];
+        match file.read_cached(&mut bytes, self.base + offset) {
+            PageCache::Hit => Ok(bytes),
+            PageCache::Miss => Err(io::ErrorKind::WouldBlock.into()),
+            PageCache::Unavailable => Err(io::ErrorKind::Unsupported.into()),
+        }
     }
 
     /// Returns a reader for the whole file. The last read fails if the file does not match its

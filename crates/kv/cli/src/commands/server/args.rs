@@ -199,7 +199,8 @@ pub(crate) struct ServerOptions {
     /// volume]
     #[arg(long, env = "RAFT_QUOTA", value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) quota: Option<u64>,
-    /// Size of the cache for keys and values read from disk [default: 1/5 of the memory]
+    /// Size of the cache for keys and values read from disk [default: small while the page
+    /// cache can hold the store, otherwise 1/5 of the memory]
     #[arg(long, env = "RAFT_CACHE", value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) cache: Option<u64>,
     /// Compress values in new files with lz4, which saves disk space but uses more CPU time

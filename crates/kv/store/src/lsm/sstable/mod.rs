@@ -132,6 +132,29 @@ pub(super) struct SsTable {
 }
 
 impl Pointer {
+    /// Gets the page's bytes from `read`, verifies `checksum` and decodes them. `corrupt` creates the errors.
+    fn read(
+        self,
+        checksum: Option<u64>,
+        read: impl FnOnce(u64, usize) -> io::Result<Vec<u8>>,
+        corrupt: impl Fn(&'static str) -> io::Error,
+    ) -> io::Result<Page> {
+        let Self { offset, stored_bytes, bytes, .. } = self;
+        let bytes_max = PAGE_BYTES_MAX.min(stored_bytes.saturating_mul(COMPRESSION_MAX));
+        if !(stored_bytes..=bytes_max).contains(&bytes) {
+            return Err(corrupt("a page has an invalid size"));
+        }
+        let mut page = read(offset, stored_bytes as usize)?;
+        if checksum.is_some_and(|expected| xxh3_64(&page) != expected) {
+            return Err(corrupt("a page does not match its checksum"));
+        }
+        if stored_bytes != bytes {
+            let plain = lz4_flex::block::decompress(&page, bytes as usize);
+            page = plain.map_err(|_| corrupt("a page cannot be decompressed"))?;
+        }
+        Page::parse(page).ok_or_else(|| corrupt("a page is malformed"))
+    }
+
     fn encode(self, to: &mut Vec<u8>) {
         to.put_u64_le(self.offset);
         to.put_u32_le(self.stored_bytes);
@@ -239,21 +262,23 @@ impl SsTable {
     }
 
     fn read_page_with(&self, pointer: Pointer, checksum: Option<u64>) -> io::Result<Page> {
-        let Pointer { offset, stored_bytes, bytes, .. } = pointer;
-        let corrupt = |what| self.file.report_corruption(offset, what);
-        let bytes_max = PAGE_BYTES_MAX.min(stored_bytes.saturating_mul(COMPRESSION_MAX));
-        if !(stored_bytes..=bytes_max).contains(&bytes) {
-            return Err(corrupt("a page has an invalid size"));
-        }
-        let mut page = self.file.read(offset, stored_bytes as usize)?;
-        if checksum.is_some_and(|expected| xxh3_64(&page) != expected) {
-            return Err(corrupt("a page does not match its checksum"));
-        }
-        if stored_bytes != bytes {
-            let plain = lz4_flex::block::decompress(&page, bytes as usize);
-            page = plain.map_err(|_| corrupt("a page cannot be decompressed"))?;
-        }
-        Page::parse(page).ok_or_else(|| corrupt("a page is malformed"))
+        let corrupt = |what| self.file.report_corruption(pointer.offset, what);
+        pointer.read(checksum, |offset, length| self.file.read(offset, length), corrupt)
+    }
+
+    /// Reads a page from the page cache. Fails with `WouldBlock` even if the page is corrupt, because only a
+    /// read that may wait can work around that.
+    fn read_cached_page(&self, pointer: Pointer) -> io::Result<Page> {
+        let would_block = || io::Error::from(io::ErrorKind::WouldBlock);
+        let read = |offset, length| {
+            self.file.read_cached(offset, length).map_err(|error| {
+                if error.kind() == io::ErrorKind::Unsupported {
+                    self.storage.do_without_page_cache();
+                }
+                would_block()
+            })
+        };
+        pointer.read(Some(pointer.checksum), read, |_| would_block())
     }
 
     /// Returns a page from the cache or from disk. `height` is 0 for a leaf.
@@ -265,14 +290,16 @@ impl SsTable {
         if is_cached && let Some(Cached::Page(page)) = self.storage.cached(key) {
             return Ok(page);
         }
-        mode.allow_waiting()?;
-        if mode == ReadMode::Blocking {
+        let page = Arc::new(match mode {
+            ReadMode::Fast => self.read_cached_page(pointer)?,
+            ReadMode::Blocking | ReadMode::Streaming => self.read_page(pointer)?,
+        });
+        if mode != ReadMode::Streaming {
             self.storage.counters.count_cache_miss();
         }
-        let page = Arc::new(self.read_page(pointer)?);
         // Streaming reads normally do not fill the cache. The few inner pages of a value-log file
         // are an exception, because a scan in key order needs them again for every record.
-        if is_cached && (mode == ReadMode::Blocking || self.metadata.kind == TableKind::ValueLog) {
+        if is_cached && (mode != ReadMode::Streaming || self.metadata.kind == TableKind::ValueLog) {
             self.storage.add_to_cache(key, Cached::Page(Arc::clone(&page)));
         }
         Ok(page)
