@@ -162,15 +162,12 @@ impl ClientCore {
         };
         self.deadlines.remove(&(op.deadline, id));
         op.deadline = now + op.timeout;
-        self.deadlines.insert((op.deadline, id));
+        self.deadlines.insert((op.deadline, id), ());
     }
 
     /// Fails an operation with a timeout error.
     pub(super) fn time_out_operation(&mut self, id: OpId, out: &mut Vec<Output>) {
-        let Some(op) = self.ops.get(&id) else {
-            self.deadlines.retain(|(_, other)| *other != id);
-            return;
-        };
+        let Some(op) = self.ops.get(&id) else { return };
         let error = op.timeout_error(&self.contacts);
         self.finish_operation(id, Err(error), out);
     }

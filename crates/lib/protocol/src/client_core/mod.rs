@@ -69,9 +69,10 @@ mod link;
 mod operation;
 mod outcome;
 mod pipeline;
+mod ring;
 mod slow;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use raftwright_core::{Random, RequestId, Time};
 
@@ -87,6 +88,8 @@ use crate::wire::{ADMIN_COMMAND_BYTES_MAX, encode_admin_command};
 pub use self::operation::Op;
 pub use self::outcome::{ClientError, ClientNotice, Success};
 pub use self::pipeline::{Pipeline, PipelinePlace};
+#[doc(hidden)]
+pub use self::ring::Ring;
 
 /// Maximum total size of the commands in flight, in bytes. A single larger command is sent on its
 /// own.
@@ -159,8 +162,8 @@ pub struct ClientCore {
     left_sessions: VecDeque<u64>,
     /// The next sequence number of the open session.
     next_sequence: u64,
-    /// All unfinished operations. They are boxed, because the map moves its values around.
-    ops: BTreeMap<OpId, Box<PendingOperation>>,
+    /// All unfinished operations.
+    ops: Ring<OpId, PendingOperation>,
     /// Writes that have no sequence number yet, in the order in which they will be sent.
     fresh: VecDeque<OpId>,
     /// All other operations that are ready to be sent.
@@ -168,15 +171,15 @@ pub struct ClientCore {
     /// Rejected operations, ordered by the time of their next attempt.
     retries: BTreeSet<(Time, OpId)>,
     /// The time at which each operation times out.
-    deadlines: BTreeSet<(Time, OpId)>,
+    deadlines: Ring<(Time, OpId), ()>,
     /// The times at which reads in flight move to the next endpoint.
     read_deadlines: BTreeSet<(Time, OpId)>,
     /// The time at which part of a large reply last arrived.
     arrived: Option<Time>,
     /// Operations that are waiting for a reply, by request number.
-    in_flight: BTreeMap<u64, OpId>,
+    in_flight: Ring<u64, OpId>,
     /// Unfinished writes, by session and sequence number.
-    slots: BTreeMap<(u64, u64), OpId>,
+    slots: Ring<(u64, u64), OpId>,
     /// Total size of the commands in `slots`, in bytes.
     slot_bytes: usize,
     next_request: u64,
@@ -210,15 +213,15 @@ impl ClientCore {
             session: Session::None,
             left_sessions: VecDeque::new(),
             next_sequence: 1,
-            ops: BTreeMap::new(),
+            ops: Ring::default(),
             fresh: VecDeque::new(),
             ready: VecDeque::new(),
             retries: BTreeSet::new(),
-            deadlines: BTreeSet::new(),
+            deadlines: Ring::default(),
             read_deadlines: BTreeSet::new(),
             arrived: None,
-            in_flight: BTreeMap::new(),
-            slots: BTreeMap::new(),
+            in_flight: Ring::default(),
+            slots: Ring::default(),
             slot_bytes: 0,
             next_request: 1,
             fails_fast: false,
@@ -239,7 +242,7 @@ impl ClientCore {
 
     /// Returns the number of unfinished operations.
     #[must_use]
-    pub fn pending(&self) -> usize {
+    pub const fn pending(&self) -> usize {
         self.ops.len()
     }
 
@@ -255,7 +258,7 @@ impl ClientCore {
             _ => None,
         };
         let retry = self.retries.first().filter(|_| takes_requests).map(|(at, _)| *at);
-        let deadline = self.deadlines.first().map(|(at, _)| *at);
+        let deadline = self.deadlines.first().map(|(at, _)| at);
         let read_deadline = self.read_deadlines.first().map(|(at, _)| *at);
         let link = self.link.next_deadline(self.is_awaiting_reply());
         [registration, retry, deadline, read_deadline, link].into_iter().flatten().min()
@@ -310,8 +313,8 @@ impl ClientCore {
         let queue = if op.is_write() { &mut self.fresh } else { &mut self.ready };
         queue.push_back(id);
         let pending = PendingOperation::new(now, timeout, op, request);
-        self.deadlines.insert((pending.deadline, id));
-        self.ops.insert(id, Box::new(pending));
+        self.deadlines.insert((pending.deadline, id), ());
+        self.ops.insert(id, pending);
         self.send_pending_operations(now, out);
     }
 
@@ -334,10 +337,7 @@ impl ClientCore {
     /// Fails all operations, because their driver stops. They get the outcomes and the request tokens
     /// that a timeout would give them, and the description `what`.
     pub fn fail_all(&mut self, what: &str, out: &mut Vec<Output>) {
-        let mut ids = Vec::from_iter(self.ops.keys().copied());
-        ids.sort_unstable();
-        for id in ids {
-            let Some(op) = self.ops.get(&id) else { continue };
+        while let Some((id, op)) = self.first_operation() {
             let outcome = op.timeout_error(&self.contacts).outcome;
             self.finish_operation(id, Err(ClientError::new(outcome, None, what)), out);
         }
@@ -378,7 +378,7 @@ impl ClientCore {
         let (absence, error) = (Some(error.absence), error.what);
         self.record(EndpointResult::Unreachable(error.clone()));
         if self.fails_fast {
-            while let Some((&id, op)) = self.ops.first_key_value() {
+            while let Some((id, op)) = self.first_operation() {
                 let error = ClientError {
                     what: error.clone(),
                     absence,
@@ -405,7 +405,7 @@ impl ClientCore {
     pub fn denied(&mut self, now: Time, reason: &Reason, out: &mut Vec<Output>) {
         self.record(EndpointResult::Rejected(reason.clone()));
         if self.contacts.are_all_denied() {
-            for id in self.ops.keys().copied().collect::<Vec<_>>() {
+            while let Some(id) = self.ops.first() {
                 self.time_out_operation(id, out);
             }
         }
@@ -435,7 +435,7 @@ impl ClientCore {
         if let Session::Registering { attempts, .. } = self.session {
             self.session = Session::Wanted { from: now, attempts };
         }
-        for id in std::mem::take(&mut self.in_flight).into_values() {
+        for &id in std::mem::take(&mut self.in_flight).values() {
             self.end_server_time_limit(id);
             let Some(op) = self.ops.get_mut(&id) else { continue };
             op.request = None;
@@ -502,7 +502,7 @@ impl ClientCore {
 
     /// Handles all timeouts that have expired by `now`.
     pub fn timer(&mut self, now: Time, out: &mut Vec<Output>) {
-        while let Some((at, id)) = self.deadlines.first().copied()
+        while let Some((at, id)) = self.deadlines.first()
             && at <= now
         {
             self.time_out_operation(id, out);
@@ -523,6 +523,10 @@ impl ClientCore {
         self.send_pending_operations(now, out);
     }
 
+    fn first_operation(&self) -> Option<(OpId, &PendingOperation)> {
+        self.ops.iter().next()
+    }
+
     /// Records the result of the last attempt at the current endpoint.
     fn record(&mut self, result: EndpointResult) {
         self.contacts.set(self.link.endpoint(), result);
@@ -534,7 +538,7 @@ impl ClientCore {
     }
 
     /// Returns `true` if any request is waiting for a reply.
-    fn is_awaiting_reply(&self) -> bool {
+    const fn is_awaiting_reply(&self) -> bool {
         !self.in_flight.is_empty() || matches!(self.session, Session::Registering { .. })
     }
 
@@ -627,8 +631,8 @@ impl ClientCore {
 
     /// Returns the lowest sequence number in `session` whose reply the client still needs.
     fn lowest_unacknowledged(&self, session: u64) -> u64 {
-        let mut of_session = self.slots.range((session, 0)..=(session, u64::MAX));
-        of_session.next().map_or(self.next_sequence, |((_, sequence), _)| *sequence)
+        let first = self.slots.first_from(&(session, 0)).filter(|(its, _)| *its == session);
+        first.map_or(self.next_sequence, |(_, sequence)| sequence)
     }
 
     /// Sends the request for an operation, unless it is already in flight.

@@ -73,8 +73,9 @@ impl ClientCore {
         }
 
         let may_move = |id: &OpId| self.ops.get(id).is_some_and(|op| op.may_try_next_server());
-        let reads: Vec<_> = self.in_flight.extract_if(.., |_, id| may_move(id)).collect();
-        for (_, id) in reads {
+        let reads = self.in_flight.iter().filter(|(_, id)| may_move(id));
+        for (request, id) in Vec::from_iter(reads.map(|(request, id)| (request, *id))) {
+            self.in_flight.remove(&request);
             self.end_server_time_limit(id);
             if let Some(op) = self.ops.get_mut(&id) {
                 op.request = None;

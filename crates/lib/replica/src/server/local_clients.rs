@@ -25,7 +25,7 @@ use std::net::IpAddr;
 
 use raftwright_core::{Index, Random, Time};
 use raftwright_protocol::client_core::{
-    ClientCore, ClientError, Op, OpId, Output, Settings, Success,
+    ClientCore, ClientError, Op, OpId, Output, Ring, Settings, Success,
 };
 use raftwright_protocol::wire::COMMAND_BYTES_MAX;
 use raftwright_protocol::{
@@ -148,7 +148,7 @@ pub struct LocalClients<T> {
     lanes: Vec<ClientCore>,
     /// For each client with writes in progress: its lane and the number of those writes.
     writers: BTreeMap<u64, (usize, usize)>,
-    open: BTreeMap<OpId, Open<T>>,
+    open: Ring<OpId, Open<T>>,
     relayed: BTreeMap<OpId, (T, Origin)>,
     /// The replies that wait for this member to apply an index, by request number. Their lanes have
     /// not seen them yet, so the operations can still time out or be canceled.
@@ -184,7 +184,7 @@ impl<T> LocalClients<T> {
             random: Random::new(seed),
             lanes: Vec::new(),
             writers: BTreeMap::new(),
-            open: BTreeMap::new(),
+            open: Ring::default(),
             relayed: BTreeMap::new(),
             held: BTreeMap::new(),
             applied: Index(0),

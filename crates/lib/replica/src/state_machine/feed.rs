@@ -12,7 +12,7 @@ mod file;
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use raftwright_core::Index;
 
 use super::Entry;
@@ -21,6 +21,9 @@ pub use file::FeedFile;
 
 /// Approximate memory use of a record apart from its command and response, in bytes.
 const RECORD_BYTES: usize = 160;
+
+/// The commands and responses share allocations of this many bytes.
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Maximum number of records that a subscriber takes at once, while `apply` waits for the lock.
 const BATCH_MAX: usize = 256;
@@ -52,6 +55,8 @@ pub struct Gap {
 #[derive(Debug, Default)]
 pub(super) struct RecentCommands {
     records: VecDeque<AppliedCommand>,
+    /// The unused part of the newest allocation.
+    spare: BytesMut,
     bytes: usize,
     /// Zero keeps nothing. Otherwise the newest record is kept even if it is larger.
     pub(super) bytes_max: usize,
@@ -90,8 +95,8 @@ impl RecentCommands {
             return;
         }
         // A small command would otherwise keep the whole buffer alive in which it has arrived.
-        let entry = entry.with(Bytes::copy_from_slice(&entry.command));
-        let record = AppliedCommand { previous, entry, response: Bytes::copy_from_slice(response) };
+        let entry = entry.with(self.keep(&entry.command));
+        let record = AppliedCommand { previous, entry, response: self.keep(response) };
         self.bytes += record.bytes();
         while self.bytes > self.bytes_max
             && let Some(oldest) = self.records.pop_front()
@@ -99,6 +104,17 @@ impl RecentCommands {
             self.bytes -= oldest.bytes();
         }
         self.records.push_back(record);
+    }
+
+    fn keep(&mut self, bytes: &[u8]) -> Bytes {
+        if bytes.len() > CHUNK_BYTES / 8 {
+            return Bytes::copy_from_slice(bytes);
+        }
+        if self.spare.capacity() < bytes.len() {
+            self.spare = BytesMut::with_capacity(CHUNK_BYTES);
+        }
+        self.spare.extend_from_slice(bytes);
+        self.spare.split().freeze()
     }
 
     pub(super) fn clear(&mut self) {
