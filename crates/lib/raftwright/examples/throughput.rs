@@ -1,8 +1,8 @@
 //! Measures the write throughput and latency of a three-member cluster. Each member is a process with a
 //! durable log. The one that becomes the leader runs the callers, prints the result and exits.
 //!
-//! `bench/library` starts the processes, and alternates between this benchmark and an equivalent one for
-//! hashicorp/raft.
+//! `bench/library` starts the processes, and alternates between this benchmark and equivalent ones for
+//! hashicorp/raft and openraft.
 #![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 use std::error::Error;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use raftwright_core::Index;
 use raftwright_log::{SnapshotInfo, Space, SpareSegmentError};
-use raftwright_protocol::Reply;
 use raftwright_protocol::wire::Frame;
+use raftwright_protocol::{NodeStatus, Reply};
 use raftwright_replica::replica::{Chunk, LogRead, MachineResult, Origin};
 use raftwright_replica::server::{ConnectionId, DialId};
 use raftwright_replica::storage::snapshots::SnapshotDone;
@@ -118,6 +118,8 @@ pub(crate) enum NodeRequest {
     /// Reply when the database has committed the entry at `index`. Give up after `timeout`
     /// milliseconds.
     AwaitCommit { index: Index, timeout: u64, committed: tokio::sync::oneshot::Sender<()> },
+    /// Reply with the replica's own status, if the server is a member.
+    BriefStatus(tokio::sync::oneshot::Sender<NodeStatus>),
     /// Reply with the snapshots in the data directory.
     Snapshots(tokio::sync::oneshot::Sender<Option<raftwright_log::Snapshots>>),
     /// Continue to erase the stale files of the log. Reply with its spares, and with what is in the way.

@@ -354,6 +354,20 @@ impl<M: StateMachine> Node<M> {
         self.shared.send(NodeRequest::HandOver);
     }
 
+    /// Like [`Admin::status`], but several times cheaper. It checks no permission, and may lack the signals, the
+    /// members' data and the statistics of the runtime.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Admin::status`].
+    pub async fn brief_status(&self) -> Result<crate::NodeStatus, ClientError> {
+        let (answer, status) = tokio::sync::oneshot::channel();
+        self.shared.send(NodeRequest::BriefStatus(answer));
+        match status.await {
+            Ok(status) => Ok(status),
+            Err(_no_member) => self.status().await,
+        }
+    }
+
     /// Makes the node call [`file_needs`](StoreHooks::file_needs) again. Use
     /// it after starting work on the files without a command, such as a manual compaction.
     pub fn refresh_file_needs(&self) {

@@ -296,9 +296,10 @@ impl Etcd {
 
         // A dismissed member has no state, so do not wait for its alarms.
         let asks_leader = !has("exclude=NOSPACE") && status.dismissal.is_none();
-        let alarms = maintenance::known_alarms(self, &status, asks_leader)
+        let mut alarms = maintenance::known_alarms(self, asks_leader)
             .await
             .map_err(|it| unreadable(&it.text))?;
+        alarms.extend(maintenance::dispute_alarm(&status));
         let mut kinds = alarms.iter().map(|(kind, _)| kind.as_str_name());
         if let Some(kind) = kinds.find(|kind| !has(&format!("exclude={kind}"))) {
             return Err(format!("ALARM {kind}"));

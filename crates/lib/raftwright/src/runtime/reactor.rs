@@ -658,6 +658,10 @@ impl<'a> Reactor<'a> {
                 self.scans.add(WaitingScan { index, deadline: now + timeout, committed });
                 self.with_member(|member| member.replica_mut().hurry_database_commit(now));
             }
+            NodeRequest::BriefStatus(answer) => {
+                // The caller may have stopped waiting.
+                self.with_member(|member| _ = answer.send(member.replica().status()))
+            }
             NodeRequest::Snapshots(answer) => {
                 // The caller may have stopped waiting.
                 let _sent = answer.send(self.dir.snapshots());

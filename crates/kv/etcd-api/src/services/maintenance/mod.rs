@@ -132,14 +132,13 @@ pub(crate) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmRes
     Ok(AlarmResponse { header: call.header(revision).await?, alarms })
 }
 
-/// Returns the active alarms. If `asks_leader` is `false` or the leader does not respond, the
+/// Returns the active alarms, except for the [`dispute_alarm`]. If `asks_leader` is `false` or the leader does not respond, the
 /// result lacks those for members that are out of space.
 pub(crate) async fn known_alarms(
     etcd: &Etcd,
-    status: &NodeStatus,
     asks_leader: bool,
 ) -> Result<BTreeSet<Alarm>, Status> {
-    let mut alarms = BTreeSet::from_iter(dispute_alarm(status));
+    let mut alarms = BTreeSet::new();
     if asks_leader && etcd.is_serving() {
         let full = members_out_of_space(etcd, LEADER_TIMEOUT).await;
         // Without a response from the leader, only the stored alarms are known.
@@ -160,7 +159,7 @@ pub(crate) async fn known_alarms(
 
 /// Returns the `CORRUPT` alarm if the members' states differ without a majority. As in etcd, it then names
 /// no member.
-fn dispute_alarm(status: &NodeStatus) -> Option<Alarm> {
+pub(crate) fn dispute_alarm(status: &NodeStatus) -> Option<Alarm> {
     let is_disputed = status.state_differs_at.is_some() && status.diverged_at.is_none();
     is_disputed.then_some((AlarmType::Corrupt, 0))
 }
@@ -173,7 +172,10 @@ async fn members_out_of_space(etcd: &Etcd, time_limit: Duration) -> Result<Vec<A
 }
 
 pub(crate) async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse, Status> {
-    let status = call.node().status().await?;
+    let status = timeout(REQUEST_TIMEOUT, call.node().brief_status());
+    let (status, alarms) = tokio::join!(status, known_alarms(call.etcd(), true));
+    let (status, mut alarms) = (status.map_err(|_| Status::timed_out())??, alarms?);
+    alarms.extend(dispute_alarm(&status));
     let (bytes, quota) = StoreStatus::decode(&status.stats.usage)
         .map_or((0, 0), |store| (store.map.bytes, store.map.bytes_max));
     // Both sizes leave out the dead bytes, as the quota does. Otherwise tools would warn about
@@ -181,7 +183,6 @@ pub(crate) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
     // etcd's database file is never empty, and clients treat a size of zero as a missing field.
     let bytes = bytes.max(1);
     let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
-    let alarms = known_alarms(call.etcd(), &status, true).await?;
     let alarms = alarms
         .iter()
         .map(|(kind, member)| format!("memberID:{member} alarm:{}", kind.as_str_name()));
