@@ -19,8 +19,12 @@ fail() {
 }
 
 # build_static PROCESSOR [OPTION...]: builds the static binary for x86_64 or aarch64, and prints its path. The options
-# are passed to Cargo.
+# are passed to Cargo. Only the binary for this machine's processor can be trained, and so optimized from a profile.
 build_static() {
+    if [[ $1 == "$(uname -m)" ]]; then
+        "$ROOT/packaging/build-optimized" "${@:2}"
+        return
+    fi
     local target=$1-unknown-linux-musl
     # Cargo would rebuild the C libraries, and all crates above them, whenever a commit changes the date.
     env -u SOURCE_DATE_EPOCH CARGO_TARGET_DIR="$TARGET" \

@@ -16,7 +16,7 @@ FOLDER = WORK / "static"
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 NATIVE = platform.machine()
 (FOREIGN,) = ARCHITECTURES.keys() - {NATIVE}
-IN_IMAGE = TARGET / f"{NATIVE}-unknown-linux-musl/release/raft"
+IN_IMAGE = TARGET / f"{NATIVE}-unknown-linux-musl/profiled/raft"
 
 
 def install():
