@@ -14,6 +14,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from pathlib import Path
 
@@ -152,12 +153,6 @@ def worked(processes):
     return sum(_seconds(Path(f"/proc/{process.pid}")) for process in processes)
 
 
-def written(processes):
-    """Returns the total number of bytes that these processes have written to disk."""
-    counters = [Path(f"/proc/{process.pid}/io").read_text() for process in processes]
-    return sum(int(re.search(r"^write_bytes: (\d+)", text, re.M)[1]) for text in counters)
-
-
 def thread_worked(process, name):
     """Returns the CPU time of the process's threads that have this name, in seconds."""
     total = 0
@@ -175,6 +170,39 @@ def memory(process):
         return int(re.search(rf"^{name}:\s+(\d+) kB", status, re.M).group(1)) / 1024
 
     return {"rss_mib": mib("VmRSS"), "anonymous_mib": mib("RssAnon"), "peak_mib": mib("VmHWM")}
+
+
+def cached_mib(folder):
+    """Returns how much of a directory's files is in the page cache, in MiB. Hard links count once."""
+    entries = (entry for parent, _, _ in os.walk(folder) for entry in os.scandir(parent) if entry.is_file())
+    files = {entry.inode(): entry.path for entry in entries}
+    # A file that is deleted meanwhile makes fincore fail, but it still prints the others.
+    command = ["fincore", "--bytes", "--noheadings", "--output", "RES", *files.values()]
+    return sum(map(int, subprocess.run(command, capture_output=True, text=True, check=False).stdout.split())) / 2**20
+
+
+@contextlib.contextmanager
+def idleness(seconds):
+    """Yields a dictionary, which afterward says how idle the machine was in the last `seconds` of a `with` block."""
+    samples, found, ended = [], {}, threading.Event()
+
+    def sample():
+        while True:
+            ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
+            samples.append((time.monotonic(), ticks[3] + ticks[4], sum(ticks)))
+            if ended.wait(0.2):
+                return
+
+    thread = threading.Thread(target=sample, daemon=True)
+    thread.start()
+    try:
+        yield found
+    finally:
+        ended.set()
+        thread.join()
+    end, idle, total = samples[-1]
+    _, idle_before, total_before = next(it for it in samples if it[0] >= end - seconds)
+    found["idle_percent"] = 100 * (idle - idle_before) / max(1, total - total_before)
 
 
 def description():

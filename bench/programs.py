@@ -21,6 +21,15 @@ def made(folder, verb, *words, target=machine.TARGET):
     return found[-1]
 
 
+def shipped():
+    """Builds the optimized binary that the image contains, and returns its path."""
+    command = [machine.ROOT / "packaging/build-optimized", "--no-default-features"]
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
+    if done.returncode != 0:
+        raise machine.Failed("packaging/build-optimized failed")
+    return done.stdout.strip()
+
+
 def of_compat(name):
     """Builds one of the Go programs in compat/go/cmd, and returns its path."""
     program = machine.TARGET / "compat/bin" / name

@@ -10,12 +10,10 @@ SIZE = 3
 
 @dataclass(frozen=True)
 class Setup:
-    """The number of members, and the resources of each in bytes. 0 means no limit, or the default cache."""
+    """The number of members, and the memory of each in bytes. 0 means no limit."""
 
     members: int = SIZE
     memory: int = 0
-    # The size of Raftwright's cache. etcd has no such setting, because it uses the page cache.
-    cache: int = 0
 
 
 class Cluster:
@@ -30,8 +28,7 @@ class Cluster:
         self.servers = []
 
     def start(self, at, command):
-        cache = {"RAFT_CACHE": str(self.setup.cache)} if self.setup.cache else {}
-        return machine.start(command, self.home / f"{at}.log", self.cgroups[at], env={**os.environ, **cache})
+        return machine.start(command, self.home / f"{at}.log", self.cgroups[at])
 
     def restart(self, at):
         self.servers[at] = self.start(at, self.command(at))

@@ -188,12 +188,9 @@ class Etcd(Api):
     quota = 4 << 30
     peer_scheme = "http"
 
-    def advertised(self):
-        return self.endpoints
-
     def command(self, at):
         program = [self.programs.etcd] if self.programs.etcd else [self.programs.raft, "etcd"]
-        peers = [f"{self.peer_scheme}://{address}" for address in self.advertised()]
+        peers = [f"{self.peer_scheme}://{address}" for address in self.endpoints]
         client = f"{'https' if self.tls else 'http'}://{self.addresses[at]}"
         return [
             *program,
@@ -244,31 +241,7 @@ class Etcd(Api):
 
 
 class SlowSyncs(Etcd):
-    """A cluster whose fsync and fdatasync calls are delayed by 5 ms. Neither system bypasses them with O_DSYNC."""
-
-    delay = "5ms"
+    """A cluster whose fsync and fdatasync calls are delayed by 30 ms. Neither system bypasses them with O_DSYNC."""
 
     def command(self, at):
-        return [self.programs.slow, "syncs", self.delay, *super().command(at)]
-
-
-class SlowerSyncs(SlowSyncs):
-    delay = "30ms"
-
-
-class FarApart(Etcd):
-    """A cluster whose members connect through relays that add a round-trip time of 20 ms."""
-
-    def advertised(self):
-        return self.spare_addresses
-
-    def __enter__(self):
-        self.relays = [
-            machine.start([self.programs.slow, "link", "10ms", *ends], self.home / "relays.log")
-            for ends in zip(self.advertised(), self.endpoints, strict=True)
-        ]
-        return super().__enter__()
-
-    def __exit__(self, *_):
-        machine.stop(self.relays)
-        super().__exit__()
+        return [self.programs.slow, "syncs", "30ms", *super().command(at)]

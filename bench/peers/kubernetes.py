@@ -122,16 +122,17 @@ class Kubeadm(etcd.Etcd):
         self.start_api_server()
         self.load("create", flags)
         # The first round of compaction only notes the revision, so exactly one compaction falls into the run.
-        restart_s = self.start_api_server(f"--etcd-compaction-interval={0.4 * flags['seconds']:g}s")
+        self.start_api_server(f"--etcd-compaction-interval={0.4 * flags['seconds']:g}s")
         before = machine.worked(self.servers)
         found = self.load("steady", flags)
         if self.is_readable(2):
             raise machine.Failed("Kubernetes has not compacted the history; use a longer run")
+        own = [machine.memory(server)["anonymous_mib"] for server in self.servers]
         return {
             **found,
             "server_us": (machine.worked(self.servers) - before) * 1e6 / found["requests"],
-            "api_restart_us": restart_s * 1e6,
-            "anonymous_mib": max(machine.memory(server)["anonymous_mib"] for server in self.servers),
+            "anonymous_mib": max(own),
+            "total_mib": max(mib + machine.cached_mib(self.home / str(at)) for at, mib in enumerate(own)),
         }
 
     def is_readable(self, revision):

@@ -25,34 +25,22 @@ type options struct {
 	endpoints, processes, work         string
 	callers, keys, valueSize, watchers int
 	rate, light, seconds               float64
-	lightPuts                          bool
 }
 
 func main() {
 	var o options
 	flag.StringVar(&o.endpoints, "endpoints", "127.0.0.1:2379", "comma-separated addresses of the members")
 	flag.StringVar(&o.processes, "processes", "", "comma-separated process IDs of the servers, to report their CPU time and disk writes")
-	flag.StringVar(&o.work, "work", "put", "workload: put, list, mix (equal numbers of gets and compare-and-swaps), renew (leases), new-watcher, status, "+
-		"or one of the scenarios in store.go: fill, resume, first-job")
+	flag.StringVar(&o.work, "work", "put", "workload: put, list, mix (equal numbers of gets and compare-and-swaps), lease-time or status")
 	flag.IntVar(&o.callers, "callers", 256, "number of goroutines that share the client")
 	flag.IntVar(&o.keys, "keys", 2048, "number of keys")
 	flag.IntVar(&o.valueSize, "value-size", 1024, "size of each value in bytes")
 	flag.IntVar(&o.watchers, "watchers", 0, "number of additional clients that watch all keys")
 	flag.Float64Var(&o.rate, "rate", 0, "requests/s to send (default: as fast as the cluster responds)")
-	flag.Float64Var(&o.light, "light", 0, "requests/s of an additional probe client that uses one key")
-	flag.Func("light-work", "what the probe client sends: get (the default) or put", func(work string) error {
-		if o.lightPuts = work == "put"; !o.lightPuts && work != "get" {
-			return errors.New("must be get or put")
-		}
-		return nil
-	})
+	flag.Float64Var(&o.light, "light", 0, "puts/s of an additional probe client that uses one key")
 	flag.Float64Var(&o.seconds, "seconds", 3, "duration of the measurement")
 	flag.Parse()
-	measure, isScenario := scenarios[o.work]
-	if !isScenario {
-		measure = run
-	}
-	found, err := measure(o)
+	found, err := run(o)
 	if err == nil {
 		err = json.NewEncoder(os.Stdout).Encode(found)
 	}
@@ -87,15 +75,8 @@ func run(o options) (figures, error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, client := range clients[2:] {
-		w.watch(client)
-	}
 	lightCallers := slices.Repeat([]call{func(ctx context.Context) error {
-		op := clientv3.OpGet("light")
-		if o.lightPuts {
-			op = clientv3.OpPut("light", "value")
-		}
-		_, err := clients[1].Do(ctx, op)
+		_, err := clients[1].Put(ctx, "light", "value")
 		return err
 	}}, int(o.light))
 
@@ -111,6 +92,14 @@ func run(o options) (figures, error) {
 		return busy, light
 	}
 	phase(warmUp)
+	// A watcher that has once caught up while its client was idle has a large flow-control window from
+	// then on. That would hide the delays of a watcher that has only ever been under load.
+	for _, client := range clients[2:] {
+		if err := w.watch(client); err != nil {
+			return nil, err
+		}
+	}
+	w.reads, w.writes = tally{}, tally{}
 	var light tally
 	found, err := measureCalls(o, &failed, func() (busy tally) {
 		busy, light = phase(o.duration())
@@ -120,7 +109,12 @@ func run(o options) (figures, error) {
 		return nil, err
 	}
 	if len(light.latencies) > 0 {
-		found["light_p99_us"], found["light_max_us"] = light.percentile(99), light.percentile(100)
+		found["light_max_us"] = light.percentile(100)
+	}
+	for name, calls := range map[string]tally{"read_p50_us": w.reads, "write_p50_us": w.writes} {
+		if slices.Sort(calls.latencies); len(calls.latencies) > 0 {
+			found[name] = calls.percentile(50)
+		}
 	}
 	maps.Copy(found, delivery)
 	return found, nil

@@ -1,4 +1,4 @@
-// This file implements the workloads: put, list, mix, renew, new-watcher and status.
+// This file implements the workloads: put, list, mix, lease-time and status.
 
 package main
 
@@ -9,7 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -39,10 +38,13 @@ type work struct {
 	prefix    string
 	valueSize int
 	callers   []call
-	leases    []clientv3.LeaseID // for renew: the lease of each key
+	leases    []clientv3.LeaseID // for lease-time: the lease of each key
 	revisions []int64            // the last known revision of each key
-	filled    int64              // the revision at which all keys exist
 	events    events
+
+	// The latencies of the mix, from the time of sending.
+	lock          sync.Mutex
+	reads, writes tally
 }
 
 func newWork(client *clientv3.Client, o options) (w *work, err error) {
@@ -50,7 +52,7 @@ func newWork(client *clientv3.Client, o options) (w *work, err error) {
 	// can share a cluster.
 	w = &work{client: client, prefix: fmt.Sprintf("/registry/pods/go-%dx%d/", o.keys, o.valueSize), valueSize: o.valueSize}
 	do := map[string]func(context.Context, int) error{
-		"put": w.put, "list": w.list, "mix": w.mix, "renew": w.renew, "new-watcher": w.newWatcher, "status": w.status,
+		"put": w.put, "list": w.list, "mix": w.mix, "lease-time": w.leaseTime, "status": w.status,
 	}[o.work]
 	if do == nil || o.callers < 1 || o.keys < o.callers || o.valueSize < 1 {
 		return nil, errors.New("a load needs a known work, a value, callers, and a key for each caller; see --help")
@@ -63,8 +65,7 @@ func newWork(client *clientv3.Client, o options) (w *work, err error) {
 	if w.revisions, err = putAll(client, o.keys, o.valueSize, w.name); err != nil {
 		return nil, err
 	}
-	w.filled = slices.Max(w.revisions)
-	if o.work == "renew" {
+	if o.work == "lease-time" {
 		return w, w.grantLeases(o.keys)
 	}
 	return w, nil
@@ -87,19 +88,12 @@ func (w *work) grantLeases(count int) error {
 	return nil
 }
 
-func (w *work) renew(ctx context.Context, key int) error {
-	_, err := w.client.KeepAliveOnce(ctx, w.leases[key])
-	return err
-}
-
-// newWatcher creates a watcher and cancels it, as Patroni does in each of its cycles.
-func (w *work) newWatcher(ctx context.Context, key int) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	if response := <-w.client.Watch(ctx, w.name(key), clientv3.WithCreatedNotify()); !response.Created {
-		return fmt.Errorf("a watcher was not created: %v", response.Err())
+func (w *work) leaseTime(ctx context.Context, key int) error {
+	response, err := w.client.TimeToLive(ctx, w.leases[key])
+	if err == nil && response.TTL <= 0 {
+		return errors.New("a lease has expired")
 	}
-	return nil
+	return err
 }
 
 // status asks a member for its status, as Kubernetes does to learn the size of the database.
@@ -179,8 +173,10 @@ func (w *work) read(ctx context.Context, first, count int, name string, options 
 
 func (w *work) mix(ctx context.Context, key int) error {
 	if rand.N(2) == 0 {
+		defer w.note(&w.reads, time.Now())
 		return w.read(ctx, key, 1, w.name(key))
 	}
+	defer w.note(&w.writes, time.Now())
 	unchanged := clientv3.Compare(clientv3.ModRevision(w.name(key)), "=", w.revisions[key])
 	put := clientv3.OpPut(w.name(key), valueOf(key, w.valueSize))
 	sent := time.Now()
@@ -201,6 +197,18 @@ func (w *work) mix(ctx context.Context, key int) error {
 	return nil
 }
 
-func (w *work) watch(client *clientv3.Client) {
-	w.events.receive(client.Watch(client.Ctx(), w.prefix, clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithRev(w.filled+1)))
+// note records the latency of a request that has just been answered.
+func (w *work) note(calls *tally, sent time.Time) {
+	w.lock.Lock()
+	defer w.lock.Unlock()
+	calls.latencies = append(calls.latencies, time.Since(sent))
+}
+
+func (w *work) watch(client *clientv3.Client) error {
+	responses := client.Watch(client.Ctx(), w.prefix, clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())
+	if response := <-responses; !response.Created {
+		return fmt.Errorf("a watcher was not created: %v", response.Err())
+	}
+	w.events.receive(responses)
+	return nil
 }
