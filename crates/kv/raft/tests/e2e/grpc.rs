@@ -138,6 +138,22 @@ fn a_ping_is_answered_late() {
 }
 
 #[test]
+fn all_pings_are_answered_in_order_even_if_the_connection_ends() {
+    let test_dir = TestDir::new();
+    let (_server, port) = start_raft(&test_dir);
+    let mut client = Http2::open(port, 1 << 30);
+    client.ask("KV/Put", PUT);
+    // The server reads these in several pieces, which end within a frame.
+    let payloads = (0..2000_u64).map(u64::to_be_bytes);
+    payloads.clone().for_each(|payload| client.frame(PING, 0, 0, &payload));
+    payloads.for_each(|payload| assert_eq!(client.wait_for(PING).payload, payload));
+
+    client.frame(PING, 0, 0, b"the last");
+    client.frame(PING, 0, 0, b"bad");
+    assert_eq!(client.wait_for(PING).payload, b"the last");
+}
+
+#[test]
 fn a_range_stream_has_growing_messages_and_its_header_in_the_last() {
     let test_dir = TestDir::new();
     let (_server, port) = start_raft(&test_dir);

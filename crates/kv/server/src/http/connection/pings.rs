@@ -35,6 +35,8 @@ struct Unanswered {
     payload: [u8; 8],
     /// The output since it arrived, in bytes.
     output_bytes: usize,
+    /// Set if the input ends within a frame that may be another `PING`, which `h2` would answer first.
+    is_urgent: bool,
     overdue: Pin<Box<Sleep>>,
 }
 
@@ -42,14 +44,30 @@ impl Pings {
     /// If `input` starts with a whole `PING` frame, hides that frame from `h2`. If an earlier one is still
     /// unanswered, `h2` sees that one instead, so that the answers stay in order.
     pub(super) fn intercept(&mut self, input: &mut [u8]) {
-        let Some((head, rest)) = input.split_first_chunk_mut() else { return };
-        let Some(payload) = rest.first_chunk_mut().filter(|_| *head == PING) else { return };
-        if let Some(earlier) = &mut self.0 {
-            return std::mem::swap(&mut earlier.payload, payload);
+        let (head, rest) = input.split_at_mut(PING.len().min(input.len()));
+        if !PING.starts_with(head) {
+            return;
         }
-        head[3] = UNKNOWN_TYPE;
-        let overdue = Box::pin(sleep_until(Instant::now() + 2 * DELAY));
-        self.0 = Some(Unanswered { payload: *payload, output_bytes: 0, overdue });
+        match (&mut self.0, rest.first_chunk_mut()) {
+            (Some(earlier), Some(payload)) => std::mem::swap(&mut earlier.payload, payload),
+            (Some(earlier), None) => earlier.is_urgent = true,
+            (None, Some(&mut payload)) => {
+                head[3] = UNKNOWN_TYPE;
+                let overdue = Box::pin(sleep_until(Instant::now() + 2 * DELAY));
+                self.0 = Some(Unanswered { payload, output_bytes: 0, is_urgent: false, overdue });
+            }
+            (None, None) => {}
+        }
+    }
+
+    /// Returns `true` if no more input may be read before the answer has been taken.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.0.as_ref().is_some_and(|ping| ping.is_urgent)
+    }
+
+    /// Returns the answer even if it is not due, because the connection ends.
+    pub(super) fn take_last_answer(&mut self) -> Option<Vec<u8>> {
+        Some([&ANSWER[..], &self.0.take()?.payload].concat())
     }
 
     /// Returns the frame to send after a round that has produced `output_bytes`, if an answer is due.
@@ -59,13 +77,13 @@ impl Pings {
         output_bytes: usize,
         context: &mut Context<'_>,
     ) -> Option<Vec<u8>> {
-        let ping = self.0.take_if(|ping| {
-            ping.output_bytes += output_bytes;
-            ping.output_bytes >= OUTPUT_BYTES
-                || output_bytes > 0 && Instant::now() + DELAY >= ping.overdue.deadline()
-                || ping.overdue.as_mut().poll(context).is_ready()
-        })?;
-        Some([&ANSWER[..], &ping.payload].concat())
+        let ping = self.0.as_mut()?;
+        ping.output_bytes += output_bytes;
+        let is_due = ping.is_urgent
+            || ping.output_bytes >= OUTPUT_BYTES
+            || output_bytes > 0 && Instant::now() + DELAY >= ping.overdue.deadline()
+            || ping.overdue.as_mut().poll(context).is_ready();
+        if is_due { self.take_last_answer() } else { None }
     }
 }
 

@@ -186,6 +186,7 @@ impl AsyncRead for Socket {
         // No waker needs to be registered, because `end_round` wakes the task in all these cases.
         let quota = round_bytes(state.charge.account()).saturating_sub(state.read);
         let awaits_turn = matches!(state.turn, Some(MaybeDone::Future(_)));
+        state.is_held_back |= state.pings.is_urgent();
         if quota == 0 || awaits_turn || state.is_blocked || state.is_held_back {
             state.is_held_back = true;
             return Poll::Pending;
@@ -230,7 +231,10 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut state = self.state();
+        let state = &mut *self.state();
+        if !state.is_blocked {
+            state.output.extend(state.pings.take_last_answer().unwrap_or_default());
+        }
         ready!(state.poll_send(context))?;
         Pin::new(&mut state.stream).poll_shutdown(context)
     }
