@@ -2,6 +2,8 @@
 //! feature is enabled.
 
 use std::process::ExitCode;
+use std::thread;
+use std::time::Duration;
 
 #[cfg(not(feature = "lab"))]
 use raftwright_cli::NoMoreCommands as More;
@@ -13,6 +15,17 @@ use raftwright_lab::LabCommands as More;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// Returns unused memory to the operating system. By itself, mimalloc does so only while it is busy, so
+/// a quiet server would keep the memory of its last burst.
+fn release_memory() {
+    loop {
+        thread::sleep(Duration::from_secs(2));
+        mimalloc::collect(false);
+    }
+}
+
 fn main() -> ExitCode {
+    // Without this thread, the process only keeps more memory.
+    let _started = thread::Builder::new().name("release-memory".into()).spawn(release_memory);
     raftwright_cli::main::<More>()
 }
