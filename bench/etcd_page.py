@@ -165,6 +165,7 @@ the page, and [you can run it yourself](../../bench/README.md). For rarer worklo
 METHOD = """\
 Raftwright is [the binary of the image](../operate/install.md#the-optimized-binary). Both systems get the same flags
 and the same memory limit. They run alternately, each time with fresh data. Values are random bytes.
+The speed of a virtual machine can vary by a factor of two within an hour, so compare only within a row.
 
 A result is the median of the runs, and is bold if Raftwright did worse. CPU time is the total of all members.
 Memory is that of the largest member at the end of a run, without the program's code. The page cache counts with the

@@ -29,7 +29,9 @@ def certificates():
     """Creates a CA, and one certificate that servers and clients share. Returns the files, keyed by client flag."""
     home = machine.directory()
     new = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
-    machine.run([*new, "-subj", "/CN=issuer", "-out", "ca.pem", "-keyout", "ca.key"], cwd=home)
+    # Python rejects a CA without this extension.
+    usage = ["-addext", "keyUsage=critical,keyCertSign"]
+    machine.run([*new, *usage, "-subj", "/CN=issuer", "-out", "ca.pem", "-keyout", "ca.key"], cwd=home)
     machine.run(
         [
             *new,
