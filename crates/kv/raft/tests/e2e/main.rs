@@ -38,6 +38,7 @@ mod logs;
 mod map;
 mod member;
 mod membership;
+mod memory;
 mod message_log;
 mod mistakes;
 mod nearness;
