@@ -224,10 +224,15 @@ impl Feed {
     /// That is the feed's revision at the last call, so watchers have had time to read the changes.
     /// A large revision takes longer, and is kept for a limited time while watchers make progress.
     ///
-    /// The buffer drops these changes too, unless a watcher that is still reading needs them.
+    /// The buffer drops these changes too, unless a watcher lacks them. It could not read them from the
+    /// store after a compaction.
     pub(crate) fn release(&mut self) -> u64 {
         let (overdue, last) = (self.announced[0], self.announced[self.announced.len() - 1]);
-        self.recent.remove_through(last.min(std::mem::replace(&mut self.oldest_read, u64::MAX)));
+        // A watcher has no mark while it is being served.
+        let unneeded = last.min(std::mem::replace(&mut self.oldest_read, u64::MAX));
+        let watchers = self.single.values().chain(self.ranges.values()).flatten();
+        let marks = watchers.filter_map(|(watcher, marks)| marks.get(watcher.watch_id));
+        self.recent.remove_through(marks.fold(unneeded, u64::min));
         self.announced.push_back(self.through());
         if self.announced.len() > RELEASES_DELAYED_MAX {
             self.announced.pop_front();

@@ -659,7 +659,7 @@ fn a_large_revision_delays_the_release_only_while_it_makes_progress_and_not_for_
 }
 
 #[tokio::test]
-async fn the_feed_keeps_old_changes_only_while_a_watcher_reads_them() {
+async fn the_feed_keeps_old_changes_only_while_a_watcher_lacks_them() {
     let (_dir, etcd) = start().await;
     let revision = put_all(&etcd, ["a".to_owned()].into_iter()).await.cast_unsigned();
     let get = |store: &Store| store.read_view(revision).get(b"a", raftwright_store::ReadMode::Fast);
@@ -667,13 +667,17 @@ async fn the_feed_keeps_old_changes_only_while_a_watcher_reads_them() {
     let change = KeyChange { record: record.expect("the key exists"), before: None };
 
     let mut feed = feed::Feed::new(1 << 20);
+    let (all, marks) = (WatchFilter::of(Keys::ALL), Arc::new(Marks::new(Arc::default())));
+    feed.add(&all, WatcherId { stream: 1, watch_id: 0 }, &marks);
     feed.push(vec![change], revision);
-    let all = WatchFilter::of(Keys::ALL);
     for _ in 0..3 {
         feed.release();
-        assert!(feed.read(&all, revision - 1, EVENT_BYTES).is_some());
     }
-    feed.release();
+    assert!(marks.take_next(0).is_some());
+    for _ in 0..3 {
+        assert!(feed.read(&all, revision - 1, EVENT_BYTES).is_some());
+        feed.release();
+    }
     feed.release();
     assert!(feed.read(&all, revision - 1, EVENT_BYTES).is_none());
     assert!(feed.read(&all, revision, EVENT_BYTES).is_some());
